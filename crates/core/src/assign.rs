@@ -199,6 +199,13 @@ impl Broker {
 
     /// Assigns a queue's ready messages to its recipients.
     pub(crate) fn assign(&mut self, id: QueueId) {
+        if self
+            .queues
+            .get(&id)
+            .is_some_and(|queue| queue.head.settings.is_delay_queue())
+        {
+            return self.serve_delay_queue(id);
+        }
         self.elect(id);
         let mut served = Vec::new();
         let mut shares: BTreeMap<(ClientId, u64), Answer> = BTreeMap::new();

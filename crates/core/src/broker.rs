@@ -1,6 +1,6 @@
 //! [`Broker`], the state of the state machine, and [`apply`](Broker::apply), which changes it.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use quorate_mutants::{elsewhere_ms, mutant, shuffle};
 use serde::{Deserialize, Serialize};
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::access::Access;
 use crate::assign::{Pull, Waiters};
 use crate::cached_map::CachedMap;
-use crate::command::{Command, Request};
+use crate::command::{Command, CopyLimits, Request};
 use crate::contents::SharedContents;
 use crate::deadlines::{Deadlines, Due};
 use crate::dirty_queues::DirtyQueues;
@@ -108,6 +108,9 @@ pub struct Broker {
     pub(crate) deadlines: Deadlines,
     /// Index.
     pub(crate) usage: Usage,
+    pub(crate) copy_limits: CopyLimits,
+    /// Index: the queues whose dead letters wait for their fields.
+    pub(crate) queues_with_unread: BTreeSet<QueueId>,
 
     /// The version that the current entry requests; in force after that entry.
     pub(crate) upgrade: Option<MachineVersion>,
@@ -203,7 +206,12 @@ impl Broker {
     }
 
     fn upgrade_to(&mut self, to: MachineVersion) {
+        let reaches_v4 = self.version < MachineVersion::V4 && to >= MachineVersion::V4;
         self.version = self.version.max(to);
+        if reaches_v4 {
+            self.exchanges.header_generation = 0;
+            self.add_delay_queues();
+        }
         if self.version >= MachineVersion::V3 {
             self.convert_isolated();
             self.assign_dirty_queues();
@@ -437,6 +445,8 @@ impl Broker {
             Command::NodeGone { node, incarnation } => self.node_gone(*node, *incarnation),
             Command::BeginLeadership => self.record_leadership(),
             Command::SetWallOffset(offset) => self.set_wall_offset(*offset),
+            Command::RouteLetters { queue, letters } => self.route_letters(*queue, letters),
+            Command::SetCopyLimits(limits) => self.set_copy_limits(limits),
             Command::Tick => Ok(Reply::Done),
             Command::Upgrade { to } => {
                 self.upgrade = self.upgrade.max(Some(*to));
@@ -527,6 +537,9 @@ impl Broker {
             State::Leased(ref lease) => {
                 self.lease_ran_out(queue, lease.holder);
                 self.fail(queue, position, Returned::LeaseExpired, "lease expired", None);
+            }
+            State::Delayed { .. } if self.held(queue).head.settings.is_delay_queue() => {
+                self.release_delayed(queue, position);
             }
             State::Delayed { .. } if !record.is_expired(self.now) => {
                 let message = record.id;

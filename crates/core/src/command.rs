@@ -6,9 +6,11 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::access::AccessChange;
+pub use crate::dead_letter::{CopyLimits, StoredFields, UnreadLetter};
+pub use crate::exchange::names_delayed_type;
 use crate::ids::{
-    ConsumerId, ExchangeName, Incarnation, MessageId, Millis, NodeId, QueueName, RequestId, ScheduleName,
-    SessionId, Timestamp, Token, VhostName,
+    ConsumerId, ExchangeName, Incarnation, MessageId, Millis, NodeId, QueueId, QueueName, RequestId,
+    ScheduleName, SessionId, Timestamp, Token, VhostName,
 };
 use crate::placement::{Define, PlacementChange};
 use crate::policy::{Policy, PolicyId};
@@ -27,6 +29,9 @@ pub const PUBSUB_EXCHANGE: &str = "amq.pubsub";
 
 /// The queues of direct replies have this name, a dot and a random suffix.
 pub const REPLY_TO: &str = "amq.rabbitmq.reply-to";
+
+/// The queue of an exchange of type `x-delayed-message` has this name, followed by that of the exchange.
+pub const DELAY_QUEUE_PREFIX: &str = "amq.delayed.";
 
 /// A command, and the request id under which its outcome is remembered.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -363,6 +368,15 @@ pub enum Command {
     },
     /// Sets the offset of wall time to cluster time, after the nodes' clocks have changed.
     SetWallOffset(crate::WallOffset),
+    /// Routes the dead letters that waited for the leader to read their contents. Idempotent.
+    RouteLetters {
+        /// The queue that holds them.
+        queue: QueueId,
+        /// By position.
+        letters: BTreeMap<u64, StoredFields>,
+    },
+    /// Tells dead-letter exchanges when to make no copies.
+    SetCopyLimits(CopyLimits),
 }
 
 impl Command {
@@ -437,7 +451,9 @@ impl Target {
         }
     }
 
-    pub(crate) fn extra_keys(&self) -> Option<&[String]> {
+    /// The further keys, if it has any.
+    #[must_use]
+    pub fn extra_keys(&self) -> Option<&[String]> {
         match self {
             Self::ExchangeWithKeys { extra_keys, .. } => Some(extra_keys),
             Self::Queue(_) | Self::Exchange { .. } => None,
@@ -481,7 +497,7 @@ pub struct RoutingFields {
     /// A later message with this id is dropped as a duplicate; up to 255 bytes.
     pub dedup_id: String,
     /// By name. The proposer includes them only where an exchange may match on them: in publishes to exchanges, and to
-    /// queues with a dead-letter exchange.
+    /// queues with a dead-letter exchange or a `dedup_header`.
     pub headers: BTreeMap<String, String>,
 }
 

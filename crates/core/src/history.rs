@@ -8,17 +8,20 @@ use serde::{Deserialize, Serialize};
 
 use crate::broker::Broker;
 use crate::command::{CopyId, DEFAULT_EXCHANGE, Selector, Settings};
+use crate::dead_letter::AsPublished;
 use crate::effect::DeadReason;
-use crate::exchange::NO_HEADERS;
 use crate::ids::{ExchangeName, QueueId, QueueName, Timestamp, Token};
 use crate::limits::DEATHS_MAX;
-use crate::queue::Record;
+use crate::queue::{Head, Record};
 use crate::version::MachineVersion;
+
+/// A message that is published with this header has been a dead letter before.
+pub(crate) const FIRST_DEATH_QUEUE: &str = "x-first-death-queue";
 
 /// Persisted in snapshots, apart from its record.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {
-    /// The keys that it was published with beside its routing key.
+    /// Before machine version 4: the keys that it was published with beside its routing key.
     pub extra_keys: Vec<String>,
     /// One for each queue and reason, in the order in which each first happened; at most [`DEATHS_MAX`].
     pub deaths: Vec<Death>,
@@ -120,19 +123,21 @@ impl Broker {
     /// `x-first-death-*` and `x-last-death-*` that an AMQP consumer will see.
     pub(crate) fn letter_headers<'a>(
         &self,
-        letter: &'a Record,
-        queue: &QueueName,
+        letter: &Record,
+        published: &AsPublished<'a>,
+        queue: &Head,
         reason: DeadReason,
     ) -> Cow<'a, BTreeMap<String, String>> {
-        let own = letter.routing_info().map_or(&NO_HEADERS, |info| &info.headers);
+        let own = published.headers;
         let is_wanted = || self.routes_by_header("x-first-death-") || self.routes_by_header("x-last-death-");
-        if self.version < MachineVersion::V3 || !is_wanted() {
+        if self.version < MachineVersion::V3 || queue.settings.is_delay_queue() || !is_wanted() {
             return Cow::Borrowed(own);
         }
         let mut headers = own.clone();
-        let published_to = letter.extra.as_ref().and_then(|extra| extra.exchange.as_ref());
         let mut describe = |which, (queue, reason, route): (&QueueName, DeadReason, Option<&Route>)| {
-            let exchange = route.and_then(|route| route.exchange.as_ref()).or(published_to);
+            let exchange = route
+                .and_then(|route| route.exchange.as_ref())
+                .or(published.exchange);
             let exchange = exchange
                 .map(ExchangeName::as_str)
                 .filter(|name| *name != DEFAULT_EXCHANGE);
@@ -143,10 +148,14 @@ impl Broker {
             ];
             headers.extend(values.map(|(name, value)| (format!("x-{which}-death-{name}"), value.to_owned())));
         };
-        let last = (queue, reason, letter.history().map(|history| &history.route));
+        let last = (
+            &queue.name,
+            reason,
+            letter.history().map(|history| &history.route),
+        );
         describe("last", last);
         // A client that publishes a dead letter again keeps its first death.
-        if !own.contains_key("x-first-death-queue") {
+        if !own.contains_key(FIRST_DEATH_QUEUE) {
             let first = letter.history().and_then(|history| history.deaths.first());
             describe(
                 "first",

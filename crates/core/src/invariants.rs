@@ -174,6 +174,11 @@ impl Checker<'_> {
             due_times.all(|(position, _)| queue.records.get(position).is_some()),
             || format!("queue {name}: a message with a due time is gone"),
         );
+        let mut kept = queue.fields.by_position.iter();
+        self.ensure(
+            queue.fields.is_consistent() && kept.all(|(position, _)| queue.records.get(position).is_some()),
+            || format!("queue {name}: kept fields are miscounted, or their message is gone"),
+        );
         let mut timed = queue
             .delivery_times
             .iter()

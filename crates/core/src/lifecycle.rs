@@ -182,6 +182,7 @@ impl Broker {
         let record = queue.records.remove(position).expect("the caller saw it");
         queue.lookup.remove(position, &record);
         queue.forget_due_time(position);
+        queue.fields.remove(position);
         queue.isolated.remove(&position);
         queue.groups.leave(record.group);
         self.count_bytes(id, -Tally::of(&record).bytes.cast_signed());

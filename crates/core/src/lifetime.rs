@@ -7,10 +7,12 @@
 //!
 //! From machine version 3 on, an outage deletes no durable queue: a consumer that is interrupted does not trigger
 //! `auto_delete`, and idle times start again with each leadership. A lease call is a use for as long as it waits.
+//! An expiry waits for dead letters whose contents the leader is reading.
 
 use crate::broker::Broker;
 use crate::deadlines::Due;
 use crate::ids::{Millis, QueueId, Timestamp};
+use crate::limits::BACKLOG_RETRY;
 use crate::session::Ending;
 use crate::version::MachineVersion;
 
@@ -34,6 +36,8 @@ impl Broker {
         // Without consumers, the recipients are lease calls.
         if self.counts_waits_as_use(id) && !self.held(id).recipients.is_empty() {
             self.note_use(id);
+        } else if !self.held(id).unread.is_empty() {
+            self.set_expiry(id, Some(self.now.after(BACKLOG_RETRY)));
         } else {
             self.remove_queue(id);
         }

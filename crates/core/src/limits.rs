@@ -174,8 +174,17 @@ pub const PASSED_OVER_MAX: u32 = 64;
 /// machine version 2 on, the work of routing counts as copies too.
 pub const COPIES_PER_ENTRY: usize = 65_536;
 /// Most bytes of headers that a message keeps in memory for its dead-letter exchange, each header counted with
-/// [`KEPT_HEADER_OVERHEAD`] more. From machine version 2 on.
+/// [`KEPT_HEADER_OVERHEAD`] more. Under machine versions 2 and 3.
 pub const KEPT_HEADER_BYTES_MAX: usize = 2 * 1024;
+/// Most bytes of keys and headers that a message keeps in memory for its dead-letter exchange, each counted with
+/// [`KEPT_HEADER_OVERHEAD`] more.
+pub const KEPT_FIELDS_BYTES_MAX: usize = 1024;
+/// Most different sets of those that a queue keeps. It keeps as many again without headers.
+pub const DISTINCT_FIELDS_MAX: usize = 1024;
+/// Most dead letters of one queue whose contents the leader reads for one command.
+pub const LETTERS_PER_READ: usize = 1024;
+/// It adds none to those once their contents have this many bytes.
+pub const LETTER_BYTES_PER_READ: u64 = 1024 * 1024;
 /// Approximate bytes of memory that a header takes in addition to its name and value.
 pub const KEPT_HEADER_OVERHEAD: usize = 48;
 /// A kept header value longer than this many bytes is replaced by its digest.

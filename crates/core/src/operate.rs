@@ -302,6 +302,7 @@ impl Broker {
             to: vec![to],
             held: None,
         };
+        let fields = self.held(queue).fields.get(position);
         let mut record = self.leave(queue, position, RemovalReason::Moved, left);
         if live {
             self.evict_to_fit(target, tally, &mut Evictions::default());
@@ -312,7 +313,11 @@ impl Broker {
         record.extra_mut().arrived = Some(self.index);
         let removal = RemovalReason::Moved;
         self.tell(target, id, Change::Arrived { from, removal });
-        Ok(self.insert(target, record, &group))
+        let position = self.insert(target, record, &group);
+        if let Some(fields) = &fields {
+            self.keep_fields(target, position, fields);
+        }
+        Ok(position)
     }
 }
 

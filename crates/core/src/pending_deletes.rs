@@ -91,6 +91,7 @@ impl Broker {
         }
         queue.lookup.remove(position, record);
         queue.forget_due_time(position);
+        queue.fields.remove(position);
         queue.dedup.left(id, record, RemovalReason::Deleted);
         self.exchanges.message_left(id, record, RemovalReason::Deleted);
         queue.backlog.remove(&position);

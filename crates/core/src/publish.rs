@@ -13,7 +13,7 @@ use std::sync::Arc;
 use crate::broker::Broker;
 use crate::capacity::{Evictions, Reservations};
 use crate::command::{DEFAULT_EXCHANGE, NewMessage, Publish, RoutingFields, Target};
-use crate::dead_letter::RoutingInfo;
+use crate::dead_letter::{Fields, RoutingInfo};
 use crate::dedup::DedupHits;
 use crate::effect::DeadReason;
 use crate::event::{Change, Event};
@@ -64,6 +64,8 @@ struct Copies {
     /// How many there are of each message; empty if there is one of each.
     counts: Vec<u32>,
     /// Of those that are kept.
+    fields: BTreeMap<u32, Arc<Fields>>,
+    /// In their place before machine version 4.
     routing_infos: BTreeMap<u32, Arc<RoutingInfo>>,
     /// Those that entered a full queue.
     overflowed: Vec<(QueueId, u64)>,
@@ -315,7 +317,8 @@ impl Broker {
         }
         evictions.release(queue, more);
         self.count_for_quotas(queue, more.bytes);
-        let addressed = self.held(queue).head.settings.dead_letter_exchange.is_some();
+        let has_exchange = self.held(queue).head.settings.dead_letter_exchange.is_some();
+        let addressed = has_exchange && self.version < MachineVersion::V4;
         for place in places {
             let mut record = self.new_record(queue, plan, place);
             if addressed && let Some(routing_info) = copies.routing_info(self, plan, place) {
@@ -345,6 +348,10 @@ impl Broker {
             };
             self.tell(queue, record.id, published);
             let position = self.insert(queue, record, message.group());
+            if has_exchange && !addressed {
+                let fields = copies.fields(self, plan, place);
+                self.keep_fields(queue, position, &fields);
+            }
             self.note_delivery_time(queue, position, message.deliver_at, self.now.after(message.delay));
             if overflows {
                 copies.overflowed.push((queue, position));
@@ -539,6 +546,20 @@ impl Copies {
 
     fn is_shared(&self, place: u32) -> bool {
         self.counts.get(place as usize).is_some_and(|count| *count > 1)
+    }
+
+    fn fields(&mut self, broker: &Broker, plan: &Plan<'_>, place: u32) -> Arc<Fields> {
+        let new = || {
+            let given = plan.messages[place as usize].routing_fields.as_deref();
+            let (key, headers) = given.map_or(("", &NO_HEADERS), |it| (&it.routing_key, &it.headers));
+            // The proposer of a publish to a queue may have left them out, before a policy or a binding came.
+            let headers = Some(headers).filter(|it| plan.exchange.is_some() || !it.is_empty());
+            Arc::new((broker.exchanges).fields(plan.exchange, key, plan.extra_keys, headers))
+        };
+        match self.is_shared(place) {
+            true => self.fields.entry(place).or_insert_with(new).clone(),
+            false => new(),
+        }
     }
 
     /// The routing key and headers to keep for dead-lettering. None if the queue's name is enough.

@@ -67,9 +67,7 @@ impl Broker {
         }
         settings.check()?;
         self.check_scope(name.vhost(), &settings.target_vhosts())?;
-        if self.queues.len() >= limits::QUEUES_MAX {
-            return Err(Rejection::LimitExceeded(format!("{} queues", limits::QUEUES_MAX)));
-        }
+        self.check_queue_count()?;
         self.check_queue_quotas(name, &settings)?;
         let mut settings = self.policies.effective(name.vhost(), name.as_str(), settings);
         self.place_queue(name, &mut settings)?;
@@ -79,6 +77,11 @@ impl Broker {
         }
         self.insert_queue(id, name, settings);
         Ok(Reply::Declared { created: true })
+    }
+
+    /// One more queue is allowed.
+    pub(crate) fn check_queue_count(&self) -> Result<(), Rejection> {
+        crate::access::check_count(self.queues.len(), limits::QUEUES_MAX, "queues")
     }
 
     /// Adds a queue whose settings include its policies.
@@ -136,7 +139,7 @@ impl Broker {
         } = &self.held(id).head;
         let mut settings = self.policies.effective(name.vhost(), name.as_str(), declared);
         let gains_exchange = before.dead_letter_exchange.is_none() && settings.dead_letter_exchange.is_some();
-        if gains_exchange && settings.discard_dead_letters && self.version >= MachineVersion::V3 {
+        if gains_exchange && settings.discard_dead_letters && self.version == MachineVersion::V3 {
             settings.keys_kept_from = Some(*next_position);
         }
         let single_active_changed = settings.single_active_consumer != before.single_active_consumer;
@@ -278,8 +281,15 @@ impl Broker {
         self.revisions.remove(&Node::Queue(id));
         self.count_queue(id, -1);
         self.queues.remove(&id);
+        self.queues_with_unread.remove(&id);
         self.names.remove(&name);
         count
+    }
+
+    /// The queue of this name, unless it is a delay queue, which only its exchange may fill.
+    pub(crate) fn addressable_queue(&self, name: &QueueName) -> Option<QueueId> {
+        let id = *self.names.get(name)?;
+        (!self.held(id).head.settings.is_delay_queue()).then_some(id)
     }
 
     pub(crate) fn queue_id(&self, name: &QueueName) -> Result<QueueId, Rejection> {

@@ -200,10 +200,12 @@ settings! {
     unlisted {
         /// All arguments of its AMQP declare, as a JSON object.
         100 declared_arguments: String,
-        /// Messages before this position came while it had no dead-letter exchange, so their routing keys were not kept.
+        /// Under machine version 3: messages before this position came while it had no dead-letter exchange, so their routing keys were not kept.
         101 keys_kept_from: u64,
         /// The [placement](crate::placement) that holds its messages. Only the first declare sets it.
         102 placement: PlacementName,
+        /// Set on a [delay queue](Self::is_delay_queue).
+        103 holds_delayed: (),
     }
 }
 
@@ -232,6 +234,10 @@ settings! {
         100 declared_arguments: String,
         /// The [placement](crate::placement) in which it routes. Only the first declare sets it.
         102 placement: PlacementName,
+        /// Holds its messages until their delay ends, if it [is of that type](Self::is_delaying).
+        103 delay_queue: QueueName,
+        /// The user whose quota those messages count for.
+        104 declared_by: UserName,
     }
 }
 

@@ -21,7 +21,8 @@ pub use self::restore::RestoreError;
 use crate::access::Access;
 use crate::assign::Waiter;
 use crate::broker::Broker;
-use crate::command::Binding;
+use crate::command::{Binding, CopyLimits};
+use crate::dead_letter::{Fields, Unread};
 use crate::dedup::{DedupEntry, Window};
 use crate::exchange::Head as ExchangeHead;
 use crate::ids::{ClientId, ConsumerId, MessageId, SessionId, Timestamp};
@@ -61,6 +62,8 @@ pub struct Snapshot {
     shard_role: Option<ShardRole>,
     evicted: Option<VecDeque<(ClientId, u64)>>,
     wall_offset: WallOffset,
+    header_generation: u64,
+    copy_limits: CopyLimits,
     bytes: u64,
 }
 
@@ -78,6 +81,8 @@ struct SavedQueue {
     records: Pages<Record>,
     due_times: Pages<Timestamp>,
     delivery_times: Pages<DeliveryTime>,
+    fields: Pages<Arc<Fields>>,
+    unread: Pages<Unread>,
     dedup: Pages<DedupEntry>,
     buckets: Pages<Bucket>,
     isolated: BTreeSet<u64>,
@@ -141,6 +146,8 @@ impl Broker {
                     records: queue.records.clone(),
                     due_times: queue.due_times.clone(),
                     delivery_times: queue.delivery_times.clone(),
+                    fields: queue.fields.by_position.clone(),
+                    unread: queue.unread.clone(),
                     dedup: queue.dedup.remembered().clone(),
                     buckets: queue.buckets.clone(),
                     isolated: queue.isolated.clone(),
@@ -169,6 +176,8 @@ impl Broker {
             shard_role: self.shard_role,
             evicted: self.requests.evicted.clone(),
             wall_offset: self.wall_offset,
+            header_generation: self.exchanges.header_generation,
+            copy_limits: self.copy_limits.clone(),
             bytes: self.approximate_bytes(),
         }
     }

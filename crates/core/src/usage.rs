@@ -40,6 +40,13 @@ impl Sums {
     }
 }
 
+impl Head {
+    /// A delay queue does not count as a queue, because no client has declared it.
+    fn quota_weight(&self) -> i64 {
+        i64::from(!self.settings.is_delay_queue())
+    }
+}
+
 fn add(sums: &mut BTreeMap<String, i64>, name: &str, change: i64) {
     match sums.get_mut(name) {
         Some(sum) if *sum == -change => drop(sums.remove(name)),
@@ -57,7 +64,7 @@ impl Broker {
             bytes: self.has_byte_quota().then(Sums::default),
         };
         for queue in self.queues.values() {
-            usage.queues.add(&queue.head, 1);
+            usage.queues.add(&queue.head, queue.head.quota_weight());
             if let Some(bytes) = &mut usage.bytes {
                 bytes.add(&queue.head, queue.tallies.all().bytes.cast_signed());
             }
@@ -77,7 +84,9 @@ impl Broker {
     /// Adds a queue and its messages to the usage of its owners if `sign` is 1, or removes them if it is -1.
     pub(crate) fn count_queue(&mut self, id: QueueId, sign: i64) {
         let queue = &self.queues[&id];
-        self.usage.queues.add(&queue.head, sign);
+        self.usage
+            .queues
+            .add(&queue.head, sign * queue.head.quota_weight());
         self.count_bytes(id, sign * queue.tallies.all().bytes.cast_signed());
     }
 
@@ -94,6 +103,6 @@ impl Broker {
     }
 
     fn has_byte_quota(&self) -> bool {
-        self.quotas().values().any(|quota| quota.bytes.is_some())
+        !self.copy_limits.bytes.is_empty() || self.quotas().values().any(|quota| quota.bytes.is_some())
     }
 }

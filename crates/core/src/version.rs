@@ -22,6 +22,9 @@
 //! | 3 | an unroutable dead letter is not dropped if it came before its dead-letter exchange was set | `queues` |
 //! | 3 | a queue keeps the times at which its messages became due | `due_times` |
 //! | 4 | a queue keeps the delivery times of its delayed messages, which follow the wall offset | `wall_time` |
+//! | 4 | messages share the fields that their dead-letter exchange needs, and the leader reads those that are missing | `publish`, `dead_letter` |
+//! | 4 | the copies of a dead letter wait at a quota or an alarm | `dead_letter` |
+//! | 4 | an exchange of type `x-delayed-message` routes when the delay ends | `exchange::delay` |
 //!
 //! Each branch compares with [`MachineVersion::V1`] or a later constant and has a row here. Versions 1 to 3 are
 //! released, so a new command, rule or shape needs a later one.
@@ -100,7 +103,8 @@ impl Command {
         };
         // No wildcard: a new command must name its version.
         match self {
-            Self::SetWallOffset(_) => MachineVersion::V4,
+            Self::SetWallOffset(_) | Self::RouteLetters { .. } | Self::SetCopyLimits(_) => MachineVersion::V4,
+            Self::DeclareExchange { settings, .. } if settings.declared_by.is_some() => MachineVersion::V4,
             Self::DeclareQueue { settings, .. } | Self::UpdateQueue { settings, .. }
                 if settings.needs_v3() =>
             {

@@ -103,9 +103,9 @@ async fn open(wire: &mut Wire, broker: &Broker) -> Result<Opened> {
             channel_max: tuned.channel_max,
             client_properties: serde_json::Value::from(json_object(properties)).to_string(),
         });
-        // A vhost gets them with its first AMQP connection, so one that is used natively lists only its users' exchanges.
-        let standard = quorate_rabbitmq::exchanges::standard(&handle.client().vhost).collect();
-        wire.during(broker.declare_builtin_exchanges(standard)).await??;
+        // A passive declare must find them.
+        wire.during(broker.declare_standard_exchanges(&handle.client().vhost))
+            .await??;
         Ok(handle)
     };
     let handle = connected.await.map_err(|fault: Fault| fault.at((10, 40)))?;

@@ -35,6 +35,7 @@ mod wire;
 use quorate_node::Broker;
 use quorate_node::listener::{Listener, Opening, Task};
 use quorate_node::socket::Socket;
+pub use quorate_rabbitmq::message::stored_routing;
 
 use crate::connection::Connection;
 use crate::wire::Wire;

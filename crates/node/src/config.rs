@@ -10,6 +10,7 @@ use quorate_core::MachineVersion;
 use quorate_raft::{Clock, LogEngine, Recovery, Transport};
 
 use crate::audit::Audit;
+use crate::content::{AmqpRouting, Content};
 
 /// Largest body of a message: 16 MiB.
 pub const BODY_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -86,6 +87,8 @@ pub struct Config {
     /// Publishes are refused while the process has more resident memory. None = 60 % of what its machine or cgroup has;
     /// 0 = never.
     pub memory_max: Option<u64>,
+    /// Reads the AMQP properties of a dead letter, which this crate cannot parse.
+    pub amqp_routing: fn(&Content) -> AmqpRouting,
     /// The transport between nodes: TCP, except in a simulation.
     pub transport: Arc<dyn Transport>,
     /// This node's clock: the system clock, except in a simulation.
@@ -165,6 +168,7 @@ impl Default for Config {
             peers: Vec::new(),
             is_standalone: false,
             auto_join: false,
+            amqp_routing: |_| AmqpRouting::default(),
             peer_dial: BTreeMap::new(),
             heartbeat: raft.heartbeat,
             election_timeout_min: raft.election_timeout_min,

@@ -43,8 +43,20 @@ pub struct Content {
     pub is_from_pubsub: bool,
     /// Whether a schedule published it. Its [headers](crate::schedule::HEADERS) are not in `amqp_properties`.
     pub is_scheduled: bool,
+    /// The keys that it was published with beside `routing_key`. No consumer may see those of `BCC`.
+    #[serde(skip)]
+    pub extra_keys: Vec<String>,
     /// Not stored. A shard sends the details of a lease with its content: see [`Broker::lease_details`](crate::Broker::lease_details).
     pub lease_details: Option<Box<LeaseDetails>>,
+}
+
+/// What the AMQP properties of a content add to its routing.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AmqpRouting {
+    /// As [`Publication::typed_headers`](crate::broker::Publication::typed_headers).
+    pub headers: BTreeMap<String, String>,
+    /// Those of `CC`, for a content of release 0.3.0 or earlier.
+    pub extra_keys: Vec<String>,
 }
 
 impl Content {
@@ -69,6 +81,7 @@ impl Content {
             amqp_properties: self.amqp_properties,
             is_from_pubsub: self.is_from_pubsub,
             is_scheduled: self.is_scheduled,
+            extra_keys: self.extra_keys,
         };
         let length = properties.encoded_len();
         let mut laid_out = BytesMut::with_capacity(LENGTH_BYTES + length + self.body.len());
@@ -105,6 +118,7 @@ impl Content {
             amqp_properties: properties.amqp_properties,
             is_from_pubsub: properties.is_from_pubsub,
             is_scheduled: properties.is_scheduled,
+            extra_keys: properties.extra_keys,
             lease_details: None,
         })
     }
@@ -149,6 +163,7 @@ mod tests {
             amqp_properties: Bytes::from_static(&[0, 0]),
             is_from_pubsub: true,
             is_scheduled: true,
+            extra_keys: vec!["cc".to_owned()],
             headers: BTreeMap::from([("a".to_owned(), "b".to_owned())]),
             body: Bytes::from_static(b"x"),
             exchange: "orders".to_owned(),

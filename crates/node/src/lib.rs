@@ -80,6 +80,7 @@ mod budget;
 mod clock;
 mod consumer_bias;
 mod counters;
+mod dead_letters;
 mod dispatch;
 mod forward;
 mod leadership;

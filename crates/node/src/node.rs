@@ -105,6 +105,7 @@ impl Node {
         let mut tasks = vec![
             tokio::spawn(ticker::run(root.clone())),
             tokio::spawn(clock::follow_wall_clock(root.clone(), root.consensus.clone())),
+            tokio::spawn(crate::dead_letters::run(broker.clone(), config.amqp_routing)),
             tokio::spawn(scheduler::run(broker.clone())),
             tokio::spawn(commands.run(broker.clone(), None)),
             tokio::spawn(socket::supervise(broker.clone())),

@@ -127,7 +127,7 @@ pub fn ttl(span: Millis) -> Millis {
 /// The kind of an exchange of this type.
 pub fn exchange_kind(kind: &str, table: &FieldTable) -> Result<ExchangeKind> {
     let kinds = ExchangeKind::ALL.map(|kind| (kind.name(), kind));
-    // Every exchange honours `x-delay`, so this type is that of its argument.
+    // It routes by the type in its argument.
     if kind == "x-delayed-message" {
         let routed_as = Reader::new(table).choice("x-delayed-type", &kinds)?;
         return routed_as.ok_or_else(|| invalid("x-delayed-type", "an x-delayed-message exchange needs it"));

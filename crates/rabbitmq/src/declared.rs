@@ -59,7 +59,7 @@ pub fn exchange_arguments(settings: &ExchangeSettings) -> Arguments {
 /// The type that an exchange was declared with.
 #[must_use]
 pub fn exchange_type(kind: ExchangeKind, settings: &ExchangeSettings) -> &'static str {
-    match exchange_arguments(settings).contains_key("x-delayed-type") {
+    match settings.is_delaying() {
         true => "x-delayed-message",
         false => kind.name(),
     }

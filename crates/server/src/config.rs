@@ -248,6 +248,7 @@ impl Config {
             disk_free_min: settings.disk_free_min.map(|size| size.0),
             memory_max: settings.memory_max.map(|size| size.0),
             node_down_after: known(settings.node_down_after, "node-down-after")?.0,
+            amqp_routing: quorate_gateway_amqp::stored_routing,
             ..quorate_node::Config::default()
         };
         if let Some(max) = settings.metrics_queues_max {

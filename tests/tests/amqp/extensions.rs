@@ -100,7 +100,11 @@ async fn delays_dedup_ids_groups_and_backoff_are_honoured() -> Result<()> {
 
     declare(&channel, "jobs", backoff).await?;
     let counts = client.describe_queue("jobs").await?.counts;
-    assert_eq!((counts.delayed, counts.duplicates, counts.leased), (2, 1, 1));
+    assert_eq!((counts.delayed, counts.duplicates, counts.leased), (1, 1, 1));
+    assert_eq!(
+        client.describe_queue("amq.delayed.later").await?.counts.delayed,
+        1
+    );
     Ok(())
 }
 

@@ -3,7 +3,7 @@
 //! Each queue and each exchange has a [`Window`] of recent ids. An exchange does not route a message whose id is in its
 //! window, and a queue does not accept its copy. If no queue is left, the message is reported as a duplicate. The state
 //! of the original message is known even after it has left, because every removal updates the windows. Only publishes
-//! are deduplicated: dead-lettered and moved messages keep their ids, but are not checked.
+//! are deduplicated, those in a delay queue when they leave it. Dead-lettered and moved messages keep their ids, but are not checked.
 //!
 //! A queue with a `dedup_header` does not use its window for messages with that header. Their ids are taken while a
 //! message with the same id is ready, delayed or leased.
@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_mutants::{elsewhere_ms, mutant};
 
 use crate::broker::Broker;
-use crate::command::NewMessage;
+use crate::command::{NewMessage, RoutingFields};
 use crate::deadlines::Due;
 use crate::event::Change;
 use crate::exchange::{Exchange, ExchangeId, Exchanges};
@@ -230,6 +230,18 @@ impl Broker {
         });
     }
 
+    /// Whether a queue would drop a message that comes from a delay queue.
+    pub(crate) fn is_duplicate_in(&self, queue: QueueId, record: &Record) -> bool {
+        let message = self.held(queue).as_new(record);
+        self.known_to_queue(queue, &message, &PendingIds::default())
+            .is_some()
+    }
+
+    /// Adds the dedup id of such a message to the window of a queue that it enters.
+    pub(crate) fn remember_arrival(&mut self, queue: QueueId, record: &Record) {
+        self.remember_in_queue(queue, record, &self.held(queue).as_new(record));
+    }
+
     /// Changes a queue's window or its settings, and updates its deadline.
     pub(crate) fn change_queue_window(&mut self, id: QueueId, change: impl FnOnce(&mut Queue)) {
         let queue = self.held_mut(id);
@@ -281,6 +293,20 @@ impl Broker {
 }
 
 impl Queue {
+    /// A message as deduplication sees it. Its headers are not in memory, so its id counts as that of the `dedup_header`.
+    fn as_new(&self, record: &Record) -> NewMessage {
+        let header = self.head.settings.dedup_header.iter();
+        let fields = record.dedup_id().map(|id| RoutingFields {
+            dedup_id: id.to_string(),
+            headers: header.map(|name| (name.clone(), String::new())).collect(),
+            ..RoutingFields::default()
+        });
+        NewMessage {
+            routing_fields: fields.map(Box::new),
+            ..NewMessage::default()
+        }
+    }
+
     fn uses_window_for(&self, message: &NewMessage) -> bool {
         let header = self
             .head

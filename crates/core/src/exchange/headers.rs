@@ -1,8 +1,6 @@
 //! Header matching, and the subset of headers that a message keeps in memory for its dead-letter exchange.
 //!
-//! A message may have 64 KiB of headers, while its record takes about a hundred bytes. The record therefore keeps long
-//! values as digests, and at most [`KEPT_HEADER_BYTES_MAX`] in total. Consumers receive all headers, because those are
-//! stored in the content.
+//! Long values are kept as digests. Consumers receive all headers, because those are stored in the content.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -11,6 +9,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::Exchanges;
 use crate::command::{Binding, HeaderMatch};
+use crate::history::FIRST_DEATH_QUEUE;
 use crate::limits::{KEPT_HEADER_BYTES_MAX, KEPT_HEADER_OVERHEAD, KEPT_VALUE_BYTES_MAX};
 
 /// The headers of a message that is routed.
@@ -47,7 +46,20 @@ impl<'a> Headers<'a> {
 }
 
 impl Exchanges {
-    /// The headers that a message keeps in memory: first those that some binding matches on, then the shortest.
+    /// The headers on which some route can depend.
+    pub(crate) fn named_headers(&self, headers: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+        if self.header_names.is_empty() {
+            return BTreeMap::new();
+        }
+        let named = (headers.iter())
+            .filter(|(name, _)| self.header_names.contains_key(*name) || *name == FIRST_DEATH_QUEUE);
+        named
+            .map(|(name, value)| (name.clone(), shorten(value).into_owned()))
+            .collect()
+    }
+
+    /// The headers that a message keeps under machine versions 2 and 3: first those that some binding matches on, then the
+    /// shortest.
     pub(crate) fn kept_headers(&self, headers: &BTreeMap<String, String>) -> BTreeMap<String, String> {
         let bytes = |name: &str, value: &str| name.len() + value.len() + KEPT_HEADER_OVERHEAD;
         let mut headers: Vec<_> = headers

@@ -3,6 +3,7 @@
 //! A binding is removed when its source or its destination is deleted. Exchanges hold no messages; [`route`] finds a
 //! message's queues.
 
+mod delay;
 mod hash;
 mod headers;
 mod route;
@@ -15,6 +16,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+pub use delay::names_delayed_type;
 pub(crate) use headers::Headers;
 pub(crate) use route::{Flow, Keys, NO_HEADERS, Routed};
 pub(crate) use router::{Node, Router};
@@ -46,6 +48,8 @@ pub(crate) struct Exchanges {
     pub(crate) bindings: usize,
     /// Index: how many bindings and exchanges route by a header of each name.
     pub(crate) header_names: BTreeMap<String, usize>,
+    /// How often a name was added to those since machine version 4 is in force.
+    pub(crate) header_generation: u64,
     /// The `auto_delete` exchanges that the current command has left without a binding.
     pub(crate) unused: Vec<ExchangeId>,
 }
@@ -159,6 +163,7 @@ impl Exchanges {
     fn count_header_names<'a>(&mut self, names: impl IntoIterator<Item = &'a String>, change: isize) {
         for name in names {
             let count = self.header_names.entry(name.clone()).or_default();
+            self.header_generation += u64::from(*count == 0);
             *count = count
                 .checked_add_signed(change)
                 .expect("a name is counted before it is removed");
@@ -208,12 +213,9 @@ impl Broker {
         }
         let mut settings = self.policies.effective(name.vhost(), name.as_str(), settings);
         self.place_exchange(name, &mut settings)?;
-        self.insert_exchange(
-            ExchangeId(self.index << 16 | ordinal as u64),
-            name,
-            kind,
-            settings,
-        );
+        let id = ExchangeId(self.index << 16 | ordinal as u64);
+        self.add_delay_queue(id, name, &mut settings)?;
+        self.insert_exchange(id, name, kind, settings);
         Ok(Reply::Created(true))
     }
 
@@ -312,6 +314,14 @@ impl Broker {
         self.exchanges.names.remove(&name);
         self.revise_for_exchange(id, &name, removed.head.settings.placement.as_ref());
         self.revisions.remove(&Node::Exchange(id));
+        if let Some(queue) = removed
+            .head
+            .settings
+            .delay_queue
+            .and_then(|name| self.names.get(&name))
+        {
+            self.dirty_queues.insert(*queue);
+        }
     }
 
     pub(crate) fn bind(&mut self, binding: &Binding) -> Outcome {

@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-use super::{ExchangeId, Headers, Node};
+use super::{ExchangeId, Headers, Node, Router};
 use crate::broker::Broker;
 use crate::command::NewMessage;
 use crate::ids::{ExchangeName, QueueId, QueueName};
+use crate::version::MachineVersion;
 use crate::work::STEPS_PER_BINDING;
 
 /// Of a message without labels.
@@ -36,6 +37,12 @@ pub(crate) struct Routed {
     pub(crate) flows: BTreeMap<ExchangeId, Flow>,
     /// The [work](crate::work) of routing all messages.
     pub(crate) steps: usize,
+    /// The result may depend on the routing keys.
+    pub(crate) has_read_key: bool,
+    /// The result may depend on the headers.
+    pub(crate) has_read_headers: bool,
+    /// Set by the caller: the message stops in the first [delay queue](super::delay) on each path.
+    is_delayed: bool,
 }
 
 impl Broker {
@@ -53,6 +60,20 @@ impl Broker {
         let mut ahead = vec![exchange];
         while let Some(id) = ahead.pop() {
             let exchange = self.exchanges.held(id);
+            let settings = &exchange.head.settings;
+            let delay_queue = settings.delay_queue.as_ref().filter(|_| routed.is_delayed);
+            if let Some(queue) = delay_queue.and_then(|name| self.names.get(name)) {
+                routed.queues.insert(*queue);
+                continue;
+            }
+            let (is_bound, hashes_header) = (!exchange.bindings.is_empty(), settings.hash_header.is_some());
+            let (by_key, by_headers) = match exchange.router {
+                Router::Fanout(_) => (false, false),
+                Router::Headers(_) => (false, is_bound),
+                _ => (is_bound, is_bound && hashes_header),
+            };
+            routed.has_read_key |= by_key || settings.by_queue_name;
+            routed.has_read_headers |= by_headers;
             let mut fitted = false;
             let mut follow = |node| {
                 fitted = true;
@@ -79,9 +100,9 @@ impl Broker {
                 searched += exchange.router.visit(key, headers, &mut follow);
                 if exchange.head.settings.by_queue_name
                     && let Ok(name) = QueueName::join(exchange.head.name.vhost(), key)
-                    && let Some(queue) = self.names.get(&name)
+                    && let Some(queue) = self.addressable_queue(&name)
                 {
-                    follow(Node::Queue(*queue));
+                    follow(Node::Queue(queue));
                 }
             }
             routed.steps += searched + STEPS_PER_BINDING;
@@ -109,6 +130,7 @@ impl Broker {
             (&routing_fields.routing_key, &routing_fields.headers)
         });
         let shortened = false;
+        routed.is_delayed = self.version >= MachineVersion::V4 && self.due(message).is_some();
         self.route(
             exchange,
             Keys { own, extra },

@@ -27,7 +27,7 @@ pub(crate) use record::{Extra, Holder, Lease, Record, State};
 pub(crate) use settings::{check_label, check_lease, check_span, invalid};
 
 use crate::command::{Overflow, Settings};
-use crate::dead_letter::Retry;
+use crate::dead_letter::{KeptFields, Retry, Unread};
 use crate::dedup::Window;
 use crate::ids::{ClientId, ConsumerId, QueueId, QueueName, SessionId, Timestamp};
 use crate::limits::IDLE_GROUPS_MAX;
@@ -37,7 +37,7 @@ use crate::quantum::Burst;
 use crate::rate_limit::Bucket;
 use crate::wall_time::DeliveryTime;
 
-/// A queue. `head`, `records`, `due_times`, `delivery_times`, `dedup`, `buckets`, `isolated`, `suspects_wait` and the
+/// A queue. `head`, `records`, `due_times`, `delivery_times`, `fields`, `unread`, `dedup`, `buckets`, `isolated`, `suspects_wait` and the
 /// heads of groups are its state; the rest are indexes that are rebuilt from the state of the broker.
 #[derive(Debug)]
 pub(crate) struct Queue {
@@ -47,6 +47,10 @@ pub(crate) struct Queue {
     pub(crate) due_times: Pages<Timestamp>,
     /// Of the delayed messages that wait for a [wall time](crate::wall_time).
     pub(crate) delivery_times: Pages<DeliveryTime>,
+    /// What its messages keep for its dead-letter exchange.
+    pub(crate) fields: KeptFields,
+    /// The dead letters that wait for their fields, in order. Some may have left the backlog since.
+    pub(crate) unread: Pages<Unread>,
     pub(crate) order: Order,
     pub(crate) groups: Groups,
     /// The deduplication window.
@@ -154,6 +158,8 @@ impl Queue {
             records: Pages::default(),
             due_times: Pages::default(),
             delivery_times: Pages::default(),
+            fields: KeptFields::default(),
+            unread: Pages::default(),
             order: Order::default(),
             groups: Groups::default(),
             dedup: Window::default(),

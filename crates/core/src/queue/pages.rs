@@ -93,6 +93,12 @@ impl<T: Clone> Pages<T> {
         self.iter().next().map(|(position, _)| position)
     }
 
+    pub(crate) fn last_position(&self) -> Option<u64> {
+        let (directory, pages) = self.directories.back()?;
+        let (page, items) = pages.iter().last()?;
+        Some((directory * ITEMS + page) * ITEMS + items.iter().last()?.0)
+    }
+
     /// How many items there are. Walks the pages.
     pub(crate) fn count(&self) -> usize {
         self.pages().map(|(_, page)| page.items.len()).sum()

@@ -94,7 +94,7 @@ pub(crate) struct Extra {
     pub(crate) dedup_id: Option<Arc<str>>,
     /// The exchange that it was published to, if that remembers its dedup id or if its queue has a dead-letter exchange.
     pub(crate) exchange: Option<ExchangeName>,
-    /// Kept if its queue had a dead-letter exchange when it was published.
+    /// Before machine version 4: kept if its queue had a dead-letter exchange when it was published.
     pub(crate) routing_info: Option<Arc<RoutingInfo>>,
     /// Of the first lease in this queue that ended in failure.
     pub(crate) first_error: String,

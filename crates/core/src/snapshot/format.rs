@@ -2,13 +2,15 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use crate::access::{Access, TopicPermissions};
 use crate::assign::Waiter;
 use crate::codec::v1;
-use crate::command::Binding;
+use crate::command::{Binding, CopyLimits};
+use crate::dead_letter::{Fields, Unread};
 use crate::dedup::DedupEntry;
 use crate::exchange::Head as ExchangeHead;
 use crate::history::History;
@@ -128,6 +130,14 @@ pub(super) enum Frame<'a> {
     WallOffset(WallOffset),
     /// The number and the items of a page of the delivery times of the queue before it.
     DeliveryTimes(u64, Cow<'a, Page<DeliveryTime>>),
+    /// The number and the items of a page of the kept fields of the queue before it.
+    Fields(u64, Cow<'a, Page<Arc<Fields>>>),
+    /// The number and the items of a page of the unread dead letters of the queue before it.
+    Unread(u64, Cow<'a, Page<Unread>>),
+    /// Unless it is 0.
+    HeaderGeneration(u64),
+    /// Unless there are none.
+    CopyLimits(Cow<'a, CopyLimits>),
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

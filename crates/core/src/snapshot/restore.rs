@@ -167,6 +167,7 @@ struct Restoring {
     clients: BTreeMap<ClientId, Arc<Client>>,
     owner: Owner,
     last_client: Option<ClientId>,
+    header_generation: Option<u64>,
     /// The routing information of messages with several copies, so that the copies share it again.
     routing_infos: BTreeMap<MessageId, Arc<RoutingInfo>>,
 }
@@ -262,6 +263,17 @@ impl Restoring {
             Frame::DeliveryTimes(number, page) => self
                 .queue()
                 .is_some_and(|queue| queue.delivery_times.restore(number, page.into_owned())),
+            Frame::Fields(number, page) => self
+                .queue()
+                .is_some_and(|queue| queue.fields.restore(number, page.into_owned())),
+            Frame::Unread(number, page) => self
+                .queue()
+                .is_some_and(|queue| queue.unread.restore(number, page.into_owned())),
+            Frame::HeaderGeneration(generation) => self.header_generation.replace(generation).is_none(),
+            Frame::CopyLimits(limits) => {
+                self.broker.copy_limits = limits.into_owned();
+                true
+            }
             Frame::WallOffset(offset) => std::mem::replace(&mut self.broker.wall_offset, offset).0 == 0,
             Frame::Buckets(number, page) => self
                 .queue()
@@ -397,6 +409,7 @@ impl Restoring {
             mut broker,
             root,
             clients,
+            header_generation,
             ..
         } = self;
         let root = root.ok_or_else(|| RestoreError::Inconsistent("it has no root".to_owned()))?;
@@ -408,6 +421,7 @@ impl Restoring {
             grants => grants,
         };
         broker.epochs = root.epochs;
+        broker.exchanges.header_generation = header_generation.unwrap_or(0);
         broker.nodes = root.nodes;
         broker.requests.restore(root.uses, clients);
         check_references(&broker)?;
@@ -498,6 +512,9 @@ fn build_indexes(broker: &mut Broker) {
     for id in broker.queues.keys().copied().collect::<Vec<_>>() {
         if let Some(retry) = broker.held(id).head.retry {
             broker.deadlines.insert(retry.at, Due::Backlog { queue: id });
+        }
+        if !broker.held(id).unread.is_empty() {
+            broker.queues_with_unread.insert(id);
         }
         let wait_end = broker.held(id).suspects_wait.and_then(Period::end);
         broker

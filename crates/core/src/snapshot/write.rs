@@ -8,6 +8,7 @@ use xxhash_rust::xxh3::Xxh3;
 use super::format::Frame;
 use super::{PIECE_BYTES_MAX, SavedExchange, SavedQueue, SavedSession, Snapshot};
 use crate::access::Access;
+use crate::command::CopyLimits;
 use crate::dedup::DedupEntry;
 use crate::hash::encode_into;
 use crate::pending_deletes::PendingDelete;
@@ -37,6 +38,8 @@ impl Snapshot {
             records,
             due_times,
             delivery_times,
+            fields,
+            unread,
             dedup,
             buckets,
             isolated,
@@ -73,6 +76,12 @@ impl Snapshot {
             }
             for (number, page) in delivery_times.pages() {
                 writer.frame(&Frame::DeliveryTimes(number, Cow::Borrowed(page)))?;
+            }
+            for (number, page) in fields.pages() {
+                writer.frame(&Frame::Fields(number, Cow::Borrowed(page)))?;
+            }
+            for (number, page) in unread.pages() {
+                writer.frame(&Frame::Unread(number, Cow::Borrowed(page)))?;
             }
             for (number, page) in buckets.pages() {
                 writer.frame(&Frame::Buckets(number, Cow::Borrowed(page)))?;
@@ -167,6 +176,12 @@ impl Snapshot {
         }
         if self.wall_offset.0 != 0 {
             writer.frame(&Frame::WallOffset(self.wall_offset))?;
+        }
+        if self.header_generation != 0 && self.version >= MachineVersion::V4 {
+            writer.frame(&Frame::HeaderGeneration(self.header_generation))?;
+        }
+        if self.copy_limits != CopyLimits::default() {
+            writer.frame(&Frame::CopyLimits(Cow::Borrowed(&self.copy_limits)))?;
         }
         for start in &self.leaderships {
             writer.frame(&Frame::Leadership(*start))?;

@@ -45,6 +45,7 @@ pub(super) fn publication(message: v1::OutgoingMessage) -> Result<Publication, B
     Ok(Publication {
         typed_headers: Default::default(),
         content: Content {
+            extra_keys: Vec::new(),
             amqp_properties: bytes::Bytes::new(),
             is_from_pubsub: false,
             is_scheduled: false,

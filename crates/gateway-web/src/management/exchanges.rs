@@ -63,10 +63,7 @@ pub(super) async fn delete(call: &Call) -> Answer {
 }
 
 pub(super) async fn declare_standard(call: &Call, vhost: &VhostName) -> Result<()> {
-    Ok(call
-        .broker
-        .declare_builtin_exchanges(standard(vhost).collect())
-        .await?)
+    Ok(call.broker.declare_standard_exchanges(vhost).await?)
 }
 
 pub(super) fn reserved(name: &str) -> Problem {

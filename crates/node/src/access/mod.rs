@@ -44,6 +44,7 @@ pub use self::login::{Credentials, Origin};
 pub use self::logins::{LoggedIn, Logins};
 pub(crate) use self::rights::{Action, Rights};
 pub use self::rights::{DEFAULT_EXCHANGE, REPLY_TO};
+pub(crate) use self::schedules::authorized_publishes;
 pub use self::topics::check_topic_permissions;
 use crate::broker::Broker;
 use crate::error::BrokerError;

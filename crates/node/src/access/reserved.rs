@@ -1,7 +1,10 @@
 //! Rules that hold for every caller, administrators included: an exclusive queue belongs to its connection, the default
-//! exchange cannot be bound, changed or deleted, and an internal exchange takes no publishes.
+//! exchange cannot be bound, changed or deleted, an internal exchange takes no publishes, and a delay queue belongs to its exchange.
 
-use quorate_core::command::{Binding, Command, Destination, Publish};
+use quorate_core::Broker as State;
+use quorate_core::command::{
+    Binding, Command, DELAY_QUEUE_PREFIX, Destination, Operation, Publish, Settings, Target,
+};
 use quorate_core::ids::{ExchangeName, QueueName};
 use quorate_core::outcome::Rejection;
 
@@ -22,6 +25,7 @@ impl Rights<'_> {
 
     // No wildcard: a new command must say whether it uses a queue or an exchange.
     pub(super) fn reservations(&self, command: &Command) -> Checked {
+        self.spares_delay_queues(command)?;
         match command {
             // The name of a reply queue does not replace the read permission unless the queue has an owner.
             Command::Subscribe { queue, .. }
@@ -86,8 +90,51 @@ impl Rights<'_> {
             | Command::NodeSilent { .. }
             | Command::NodeGone { .. }
             | Command::SetWallOffset(_)
+            | Command::RouteLetters { .. }
+            | Command::SetCopyLimits(_)
             | Command::Upgrade { .. }
             | Command::BeginLeadership => Ok(()),
+        }
+    }
+
+    /// The messages of a delay queue can be browsed, purged and operated on. The queue can be deleted after its exchange.
+    fn spares_delay_queues(&self, command: &Command) -> Checked {
+        let check = |queue: &QueueName| {
+            let is_delay_queue = |state: &State| state.settings(queue).is_some_and(Settings::is_delay_queue);
+            if queue.as_str().starts_with(DELAY_QUEUE_PREFIX) && self.look(is_delay_queue) {
+                return Err(BrokerError::AccessRefused(format!(
+                    "queue '{queue}' holds the delayed messages of an exchange; publish to that exchange, or delete it"
+                )));
+            }
+            Ok(())
+        };
+        match command {
+            Command::DeleteQueue { name, .. } | Command::DeleteQueueIgnoringLeases { name, .. }
+                if !self.look(|state| state.delays_for_an_exchange(name)) =>
+            {
+                Ok(())
+            }
+            Command::DeclareQueue { name: queue, .. }
+            | Command::UpdateQueue { name: queue, .. }
+            | Command::DeleteQueue { name: queue, .. }
+            | Command::DeleteQueueIgnoringLeases { name: queue, .. }
+            | Command::PauseQueue { name: queue, .. }
+            | Command::Lease { queue, .. }
+            | Command::Consume { queue, .. }
+            | Command::Subscribe { queue, .. }
+            | Command::Get { queue, .. }
+            | Command::Bind(Binding {
+                destination: Destination::Queue(queue),
+                ..
+            })
+            | Command::Operate {
+                operation: Operation::Move { to: queue } | Operation::Redrive { to: Some(queue), .. },
+                ..
+            } => check(queue),
+            _ => (authorized_publishes(command).iter()).try_for_each(|publish| match &publish.target {
+                Target::Queue(queue) => check(queue),
+                _ => Ok(()),
+            }),
         }
     }
 

@@ -80,15 +80,19 @@ impl Broker {
         }
     }
 
-    /// A queue counts for the quota of the user who declares it. A declare leaves out what the machine version in force
+    /// A queue, and the delay queue of an exchange, counts for the quota of the user who declares it. A declare leaves out what the machine version in force
     /// cannot store.
     pub(crate) fn complete_declare(&self, mut command: Command) -> Command {
-        if let Command::DeclareQueue { settings, .. } = &mut command {
-            settings.declared_by = self
-                .user()
-                .filter(|user| user.as_str() != GUEST)
-                .cloned()
-                .map(Some);
+        let user = || self.user().filter(|user| user.as_str() != GUEST).cloned();
+        match &mut command {
+            Command::DeclareQueue { settings, .. } => settings.declared_by = user().map(Some),
+            Command::DeclareExchange { settings, .. }
+                if quorate_core::command::names_delayed_type(settings.declared_arguments.as_deref())
+                    && self.shard().machine_version() >= quorate_core::MachineVersion::V4 =>
+            {
+                settings.declared_by = user();
+            }
+            _ => {}
         }
         match command {
             Command::DeclareQueue { .. } | Command::DeclareExchange { .. } => {
@@ -263,6 +267,8 @@ impl Rights<'_> {
             | Command::NodeSilent { .. }
             | Command::NodeGone { .. }
             | Command::SetWallOffset(_)
+            | Command::RouteLetters { .. }
+            | Command::SetCopyLimits(_)
             | Command::Upgrade { .. }
             | Command::BeginLeadership => self.role(Role::Admin),
         }

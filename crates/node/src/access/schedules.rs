@@ -88,7 +88,7 @@ impl Rights<'_> {
 }
 
 /// The publishes whose permissions a command needs: its own, or that of the schedule that it defines.
-pub(super) fn authorized_publishes(command: &Command) -> &[Publish] {
+pub(crate) fn authorized_publishes(command: &Command) -> &[Publish] {
     match command {
         Command::ChangeSchedule { change, .. } if let ScheduleChange::Set { definition, .. } = &**change => {
             std::slice::from_ref(&definition.publish)

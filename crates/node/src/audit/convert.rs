@@ -280,6 +280,12 @@ fn command(command: &Command, outcome: &Outcome, state: &State) -> AuditCommand 
             incarnation: incarnation.0,
         },
         Command::SetWallOffset(offset) => AuditCommand::SetWallOffset { offset_ms: offset.0 },
+        Command::RouteLetters { letters, .. } => AuditCommand::RouteLetters {
+            letters: letters.len(),
+        },
+        Command::SetCopyLimits(limits) => AuditCommand::SetCopyLimits {
+            is_alarm: limits.is_alarm,
+        },
         Command::Tick => AuditCommand::Tick,
         Command::SetSharedCredit {
             session,

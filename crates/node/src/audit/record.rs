@@ -232,6 +232,14 @@ pub enum Command {
     SetWallOffset {
         offset_ms: i64,
     },
+    /// The leader has read this many dead letters.
+    RouteLetters {
+        letters: usize,
+    },
+    /// From now on, dead letters make no copies if `is_alarm`.
+    SetCopyLimits {
+        is_alarm: bool,
+    },
     /// Only advances cluster time.
     Tick,
     /// The machine version is raised.

@@ -47,9 +47,6 @@ impl Broker {
 
     /// Adds a binding unless it exists. Returns true if it was created.
     pub async fn bind(&self, id: Option<RequestId>, binding: Binding) -> Answered<bool> {
-        if self.rights()?.allows(Action::Read, &binding.source) {
-            self.declare_pubsub_exchange(&binding.source).await;
-        }
         self.created(id, Command::Bind(binding)).await
     }
 
@@ -60,6 +57,7 @@ impl Broker {
 
     /// Returns the read index and one exchange. Linearizable.
     pub async fn exchange(&self, name: &ExchangeName) -> Result<(u64, ExchangeView), BrokerError> {
+        self.declare_for(Action::Inspect, [name]).await?;
         let (index, mut exchange) = self
             .look(false, |state, rights| {
                 rights.check(Action::Inspect, name)?;
@@ -105,6 +103,7 @@ impl Broker {
         key: &str,
         headers: &BTreeMap<String, String>,
     ) -> Result<(Vec<QueueName>, Vec<ExchangeName>), BrokerError> {
+        self.declare_for(Action::Inspect, [exchange]).await?;
         let (_, rights) = self.begin_read(false).await?;
         rights.check(Action::Inspect, exchange)?;
         if key.len() > ROUTING_KEY_BYTES_MAX {

@@ -6,7 +6,7 @@
 //! | `queues` | declare, update, purge, pause, delete and describe queues |
 //! | `explain` | explains why a queue does not deliver |
 //! | `exchanges` | declare, update, delete and describe exchanges; bindings |
-//! | `builtin` | commands as a gateway builds them, and the exchanges that a protocol promises |
+//! | `builtin` | commands as a gateway builds them, and the exchanges that every vhost has |
 //! | `publish` | publishes to queues and exchanges |
 //! | `leasing` | pull leases and settlements |
 //! | `transact` | transactions of settlements and publishes |
@@ -50,6 +50,7 @@ use tokio::time::Instant;
 
 pub use self::access::AccessView;
 pub use self::browse::{Browse, BrowsedMessage, ContentFilter, Page};
+pub use self::builtin::{standard_exchanges, standard_kind};
 pub use self::cluster::MembershipChange;
 pub use self::dead_letters::{DeadLetterGroup, DeadLetterGroups};
 pub use self::explain::Finding;

@@ -65,10 +65,20 @@ impl Broker {
         command: Command,
         contents: Vec<Bytes>,
     ) -> BoxFuture<'_, Proposed> {
-        match self.routes_to_shards() {
-            true => Box::pin(self.propose_placed(id, command, contents)),
-            false => self.propose_in_group(id, command, contents),
+        let missing = self.missing_for(&command);
+        let propose = move || -> BoxFuture<'_, Proposed> {
+            match self.routes_to_shards() {
+                true => Box::pin(self.propose_placed(id, command, contents)),
+                false => self.propose_in_group(id, command, contents),
+            }
+        };
+        if missing.is_empty() {
+            return propose();
         }
+        Box::pin(async move {
+            self.declare_on_use(missing).await;
+            propose().await
+        })
     }
 
     /// [`propose`](Self::propose) in this handle's own Raft group.

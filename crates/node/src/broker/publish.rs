@@ -3,12 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use quorate_core::MachineVersion;
 use quorate_core::command::{self, Command, NewMessage, RoutingFields, Target};
 use quorate_core::ids::{MessageId, Millis, QueueName, RequestId, ShardId, Timestamp};
 use quorate_core::limits::PRIORITY_MAX;
 use quorate_core::outcome::{self, Duplicate, Reply};
 
 use super::{Answered, Broker, check_count, unexpected};
+use crate::access::Action;
 use crate::batcher::{Committed, Proposal, Sequence, Submitted};
 use crate::config::{BODY_BYTES_MAX, HEADERS_BYTES_MAX, Limits};
 use crate::content::Content;
@@ -78,6 +80,8 @@ impl Broker {
         publishes: &mut std::vec::IntoIter<Publish>,
         sequence: &Sequence,
     ) -> Result<SubmittedPublishes, BrokerError> {
+        let exchanges = publishes.as_slice().iter().filter_map(|it| it.target.exchange());
+        self.declare_for(Action::Write, exchanges).await?;
         // Each submission goes either to the root or to shards.
         let mut count = publishes.len();
         if self.routes_to_shards() {
@@ -194,11 +198,14 @@ impl Broker {
         let mut queues: BTreeSet<QueueName> = with_headers.cloned().collect();
         if !queues.is_empty() {
             self.consensus().with_state(|state| {
+                let keeps_headers =
+                    state.machine_version() < MachineVersion::V4 || state.routes_by_header("");
                 queues.retain(|name| {
                     let settings = state.settings(name);
                     // A follower may not have applied its declare yet.
                     settings.is_none_or(|settings| {
-                        settings.dead_letter_exchange.is_some() || settings.dedup_header.is_some()
+                        keeps_headers && settings.dead_letter_exchange.is_some()
+                            || settings.dedup_header.is_some()
                     })
                 });
             });
@@ -306,6 +313,7 @@ impl<'a> Encoder<'a> {
         let mut encoded = Vec::with_capacity(messages.len());
         for mut publication in messages {
             publication.content.exchange.clone_from(&exchange);
+            publication.content.extra_keys = target.extra_keys().unwrap_or_default().to_vec();
             encoded.push(self.message(publication, with_headers)?);
         }
         Ok(command::Publish {

@@ -318,6 +318,9 @@ impl Connection {
         command: Command,
         contents: Vec<Bytes>,
     ) -> Result<Pending, BrokerError> {
+        self.broker
+            .declare_on_use(self.broker.missing_for(&command))
+            .await;
         if self.broker.routes_to_shards() {
             let publisher = *self.publisher.get_or_init(|| self.broker.next_publisher());
             let shard = self

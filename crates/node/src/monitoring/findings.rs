@@ -155,7 +155,9 @@ impl<'a> Survey<'a> {
     fn visit(&mut self, queue: QueueProbe<'_>) {
         let (name, settings, counts) = (queue.name(), queue.settings(), queue.counts());
         self.dead_letter_queues.extend(settings.dead_letter_queue.clone());
-        if let Some(exchange) = &settings.dead_letter_exchange {
+        if let Some(exchange) = &settings.dead_letter_exchange
+            && !settings.is_delay_queue()
+        {
             self.dead_letter_exchanges
                 .insert((exchange.clone(), settings.dead_letter_routing_key.clone()));
         }

@@ -23,11 +23,12 @@ use super::{Task, leader, reports};
 use crate::audit::Audit;
 use crate::broker::Broker;
 use crate::config::Config;
+use crate::content::{AmqpRouting, Content};
 use crate::dispatch::Dispatch;
 use crate::observers::Observers;
 use crate::pipeline::Pipeline;
 use crate::shard::Shard;
-use crate::{clock, liveness, monitoring, ticker, upgrade};
+use crate::{clock, dead_letters, liveness, monitoring, ticker, upgrade};
 
 const CHECK_EVERY: Duration = Duration::from_millis(500);
 const PROPOSE_WITHIN: Duration = Duration::from_secs(2);
@@ -61,6 +62,7 @@ pub(crate) struct Replicas {
     node_down_after: Duration,
     leader_return_after: Duration,
     audit: Audit,
+    amqp_routing: fn(&Content) -> AmqpRouting,
     has_resources: bool,
     dirs: BTreeSet<Dir>,
     open: BTreeMap<ShardId, Open>,
@@ -98,6 +100,7 @@ impl Replicas {
             node_down_after: config.node_down_after,
             leader_return_after: config.leader_return_after,
             audit: config.audit.clone(),
+            amqp_routing: config.amqp_routing,
             has_resources,
             dirs: BTreeSet::new(),
             open: BTreeMap::new(),
@@ -363,6 +366,7 @@ impl Replicas {
             Task::spawn(liveness::announce(replica.clone())),
             Task::spawn(liveness::watch(replica.clone(), down_after)),
             Task::spawn(liveness::end_abandoned(replica.clone(), down_after)),
+            Task::spawn(dead_letters::run(bound.clone(), self.amqp_routing)),
             Task::spawn(leader::define(bound.clone())),
             Task::spawn(leader::supervise(bound.clone(), self.leader_return_after)),
             Task::spawn(watch(bound.clone())),

@@ -337,6 +337,19 @@ impl Broker {
         })
     }
 
+    /// See [`CopyLimits::bytes`](quorate_core::command::CopyLimits::bytes).
+    pub(crate) fn quotas_for_copies(&self) -> BTreeMap<QuotaOwner, u64> {
+        let mut quotas = BTreeMap::new();
+        if self.is_bound_to_replica() {
+            quotas.extend(self.byte_quotas());
+        }
+        if self.has_placements() {
+            let full = self.shards().reports.full_quotas.read();
+            quotas.extend(full.iter().map(|(owner, _)| (owner.clone(), 0)));
+        }
+        quotas
+    }
+
     fn sum_quotas(&self) {
         let mut quotas = self.byte_quotas();
         if !quotas.is_empty() {

@@ -4,46 +4,23 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_core::Applied;
-use quorate_core::command::{Command, ExchangeKind, ExchangeSettingsPatch, Request, Target};
-use quorate_core::ids::{ExchangeName, VhostName};
+use quorate_core::command::{Request, Target};
+use quorate_core::ids::VhostName;
 use quorate_core::limits::ROUTING_KEY_BYTES_MAX;
 use quorate_core::outcome::{Outcome, Reply};
 use quorate_core::schedule::OccurrenceResult;
 
 use super::{PubSub, Subscriptions, pace};
-use crate::broker::{Broker, Publication, Publish};
+use crate::broker::{Publication, Publish};
 use crate::content::Content;
 use crate::error::BrokerError;
 
 /// The topic exchange whose routing keys are the channels of its vhost. Permissions for it are those for pub/sub.
 pub const EXCHANGE: &str = quorate_core::command::PUBSUB_EXCHANGE;
 /// How long a caller waits for it to be declared.
-const DECLARE_WITHIN: Duration = Duration::from_secs(2);
+pub(super) const DECLARE_WITHIN: Duration = Duration::from_secs(2);
 /// A step of routing in the core, in the [steps](pace) of matching.
 const STEPS_PER_ROUTING_STEP: usize = 16;
-
-impl Broker {
-    /// Declares [`EXCHANGE`] in a vhost on first use. Does nothing for any other name.
-    pub(crate) async fn declare_pubsub_exchange(&self, name: &ExchangeName) {
-        let is_missing = || {
-            self.consensus()
-                .with_state(|state| state.exchange_settings(name).is_none())
-        };
-        if name.as_str() == EXCHANGE
-            && is_missing()
-            && self.consensus().hears_leader()
-            && self.shard().check_version().is_ok()
-        {
-            let declared = self.pipeline().submit(Some(Command::DeclareExchange {
-                name: name.clone(),
-                kind: ExchangeKind::Topic,
-                settings: ExchangeSettingsPatch::default(),
-            }));
-            // Pub/sub works without the exchange, and a bind reports that it is missing.
-            let _ = tokio::time::timeout(DECLARE_WITHIN, declared).await;
-        }
-    }
-}
 
 impl PubSub {
     /// The channel as a routing key, if a queue is bound to it.

@@ -122,7 +122,9 @@ impl Broker {
             if !self.catch_up_if_possible().await && self.consensus().hears_leader() {
                 return Err(BrokerError::NotCurrent);
             }
-            self.declare_pubsub_exchange(&exchange).await;
+            // Pub/sub works without the exchange.
+            let declared = self.declare_on_use(self.missing_standard([&exchange]));
+            let _ = tokio::time::timeout(exchange::DECLARE_WITHIN, declared).await;
             Ok(PubSub {
                 connection,
                 broker: self.ignoring_password(),

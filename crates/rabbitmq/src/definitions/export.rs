@@ -51,7 +51,9 @@ async fn read(broker: &Broker) -> Result<Exported, BrokerError> {
 }
 
 fn write(mut topology: Topology, mut notes: Vec<String>) -> Exported {
-    topology.queues.retain(|_, settings| settings.owner.is_none());
+    topology
+        .queues
+        .retain(|_, settings| settings.owner.is_none() && !settings.is_delay_queue());
     let is_exported = |binding: &&Binding| match &binding.destination {
         Destination::Queue(queue) => topology.queues.contains_key(queue),
         Destination::Exchange(_) => true,

@@ -3,13 +3,14 @@
 //! They are stored as they came and delivered byte for byte, unless the broker has something to change in them. The
 //! headers are also stored as text, which is what other protocols and `browse` see.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use amq_protocol::types::{AMQPValue, FieldTable, ShortString};
 use bytes::Bytes;
 use quorate_node::access::REPLY_TO;
 use quorate_node::broker::Publication;
-use quorate_node::content::Content;
+use quorate_node::content::{AmqpRouting, Content};
 use quorate_node::schedule;
 use quorate_node::types::{
     DeadLetter, LeaseDetails, Leased, Millis, QueueName, ROUTING_KEY_BYTES_MAX, SPAN_MAX, User, UserName,
@@ -73,7 +74,6 @@ pub fn inbound(
             .filter(|value| **value != AMQPValue::Void)
             .map(label)
     };
-    let visible = || headers.into_iter().filter(|(name, _)| name.as_str() != "BCC");
     let delay = delay(headers);
     let extra_keys = [keys(headers, "CC")?, keys(headers, "BCC")?].concat();
     let mut publication = Publication {
@@ -81,11 +81,9 @@ pub fn inbound(
         ttl: properties
             .get(Property::Expiration)
             .map_or(Ok(Millis(0)), expiration)?,
-        typed_headers: visible()
-            .filter_map(|(name, value)| typed_text(value).map(|text| (name.to_string(), text)))
-            .collect(),
+        typed_headers: typed_headers(&properties, headers, is_hashed),
         content: Content {
-            headers: visible()
+            headers: visible(headers)
                 .map(|(name, value)| (name.to_string(), text(value)))
                 .collect(),
             body,
@@ -102,19 +100,6 @@ pub fn inbound(
         },
         ..Publication::default()
     };
-
-    let hashed = [Property::CorrelationId, Property::MessageId, Property::Timestamp]
-        .map(|property| properties.get(property));
-    if hashed.iter().any(Option::is_some) && is_hashed() {
-        let named = HASHED_PROPERTIES.iter().zip(hashed);
-        let as_header = |(name, value): (_, Option<&[u8]>)| {
-            Some((
-                format!("{PROPERTY_PREFIX}{name}"),
-                value?.escape_ascii().to_string(),
-            ))
-        };
-        publication.typed_headers.extend(named.filter_map(as_header));
-    }
 
     let changes_headers = delay > 0 || headers.contains_key("BCC");
     if changes_headers {
@@ -135,6 +120,48 @@ pub fn inbound(
         publication,
         extra_keys,
     })
+}
+
+/// What [`inbound`] has derived from the properties of a stored message for its routing.
+#[must_use]
+pub fn stored_routing(content: &Content) -> AmqpRouting {
+    let routing = || -> Result<AmqpRouting> {
+        let properties = PropertyList::parse(&content.amqp_properties)?;
+        let headers = &properties.headers()?;
+        Ok(AmqpRouting {
+            headers: typed_headers(&properties, headers, || true),
+            extra_keys: keys(headers, "CC").unwrap_or_default(),
+        })
+    };
+    // A message of another protocol has no properties.
+    routing().unwrap_or_default()
+}
+
+fn visible(headers: &FieldTable) -> impl Iterator<Item = (&ShortString, &AMQPValue)> {
+    headers.into_iter().filter(|(name, _)| name.as_str() != "BCC")
+}
+
+fn typed_headers(
+    properties: &PropertyList<'_>,
+    headers: &FieldTable,
+    is_hashed: impl FnOnce() -> bool,
+) -> BTreeMap<String, String> {
+    let typed =
+        visible(headers).filter_map(|(name, value)| typed_text(value).map(|text| (name.to_string(), text)));
+    let mut typed = BTreeMap::from_iter(typed);
+    let hashed = [Property::CorrelationId, Property::MessageId, Property::Timestamp]
+        .map(|property| properties.get(property));
+    if hashed.iter().any(Option::is_some) && is_hashed() {
+        let named = HASHED_PROPERTIES.iter().zip(hashed);
+        let as_header = |(name, value): (_, Option<&[u8]>)| {
+            Some((
+                format!("{PROPERTY_PREFIX}{name}"),
+                value?.escape_ascii().to_string(),
+            ))
+        };
+        typed.extend(named.filter_map(as_header));
+    }
+    typed
 }
 
 /// In milliseconds. The plugin reads numbers and numeric strings, and takes anything else for no delay.

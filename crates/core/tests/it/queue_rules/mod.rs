@@ -2,6 +2,7 @@
 //! in this file are of machine version 2, and hold under version 3 too.
 
 mod isolation;
+mod late_routing;
 mod outages;
 pub(crate) mod policies;
 mod quotas;

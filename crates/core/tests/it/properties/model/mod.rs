@@ -587,6 +587,8 @@ impl Model {
             | Command::Define(_)
             | Command::SetCreditInEpoch { .. }
             | Command::SetWallOffset(_)
+            | Command::RouteLetters { .. }
+            | Command::SetCopyLimits(_)
             | Command::ChangeAccess(_) => unreachable!("random logs have none"),
             Command::PauseQueue { name, paused } => {
                 let q = self.queue(name)?;

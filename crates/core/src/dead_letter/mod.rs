@@ -14,22 +14,31 @@
 //! `dead_letter_history`, a rejected message may return to queues that it has left, as in a retry through a queue with
 //! a TTL.
 
+mod copy_limits;
+mod fields;
+mod unread;
+
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use quorate_mutants::mutant;
 use serde::{Deserialize, Serialize};
 
+pub use self::copy_limits::CopyLimits;
+pub(crate) use self::fields::{Fields, KeptFields};
+pub(crate) use self::unread::Unread;
+pub use self::unread::{StoredFields, UnreadLetter};
 use crate::broker::Broker;
 use crate::capacity::Evictions;
 use crate::command::Settings;
 use crate::deadlines::Due;
 use crate::effect::{DeadLetter, DeadReason};
 use crate::event::Change;
-use crate::exchange::{ExchangeId, Flow, Headers, Keys, Routed};
-use crate::ids::{Millis, QueueId, QueueName, Timestamp};
+use crate::exchange::{ExchangeId, Flow, Headers, Keys, NO_HEADERS, Routed};
+use crate::ids::{ExchangeName, Millis, QueueId, QueueName, Timestamp};
 use crate::limits::{BACKLOG_RETRY, COPIES_PER_ENTRY, DEATHS_MAX, DISPLACEMENTS_MAX, PASSED_OVER_MAX};
 use crate::outcome::RemovalReason;
-use crate::queue::{Queue, Record, State, Tally};
+use crate::queue::{Head, Queue, Record, State, Tally};
 use crate::version::MachineVersion;
 use crate::work::STEPS_PER_COPY;
 
@@ -44,11 +53,14 @@ pub(crate) struct Retry {
 }
 
 /// The route of a dead letter.
+#[derive(Default)]
 struct DeadLetterRoute {
     /// To these queues, in the order of their ids.
     targets: Vec<QueueId>,
     /// Through these exchanges.
     flows: BTreeMap<ExchangeId, Flow>,
+    /// What it was routed by.
+    fields: Option<Arc<Fields>>,
 }
 
 /// Why a dead letter is blocked.
@@ -61,6 +73,8 @@ enum Blocked {
     },
     /// It is too large even for an empty target; others may proceed.
     Alone,
+    /// Its route depends on fields that are not in memory, or on an earlier dead letter's that are not.
+    Unread,
     ForGood,
 }
 
@@ -74,26 +88,41 @@ impl Broker {
         reason: DeadReason,
         evictions: &mut Evictions,
     ) {
+        let held = self.held(queue);
+        let route = match held.unread.is_empty() {
+            true => self.dead_letter_route(queue, position, reason, held.fields.get(position), evictions),
+            false => Err(Blocked::Unread),
+        };
+        self.finish_dead_letter(queue, position, reason, route, evictions);
+    }
+
+    /// Acts on the result of the first attempt to route a dead letter.
+    fn finish_dead_letter(
+        &mut self,
+        queue: QueueId,
+        position: u64,
+        reason: DeadReason,
+        route: Result<DeadLetterRoute, Blocked>,
+        evictions: &mut Evictions,
+    ) {
         let settings = &self.held(queue).head.settings;
         // Its own routing key, which was not kept, might have had a route.
-        let lacks_key = settings.dead_letter_exchange.is_some()
+        let lacks_key = self.version < MachineVersion::V4
+            && settings.dead_letter_exchange.is_some()
             && settings.dead_letter_routing_key.is_none()
             && Some(position) < settings.keys_kept_from;
         let discards = settings.discard_dead_letters && reason != DeadReason::DeliveriesMax;
-        match self.dead_letter_route(queue, position, reason, evictions) {
+        match route {
             Ok(route) => self.send_letter(queue, position, reason, &route, evictions),
             // Removes the message before its target has accepted it.
             Err(Blocked::TargetFull | Blocked::NoTarget { for_all: true })
                 if mutant!("dead-letter-in-two-steps") =>
             {
-                let (targets, flows) = (Vec::new(), BTreeMap::new());
-                self.send_letter(
-                    queue,
-                    position,
-                    reason,
-                    &DeadLetterRoute { targets, flows },
-                    evictions,
-                );
+                self.send_letter(queue, position, reason, &DeadLetterRoute::default(), evictions);
+            }
+            Err(Blocked::Unread) => {
+                self.die(queue, position, reason, true);
+                self.read_letter(queue, position);
             }
             Err(Blocked::NoTarget { .. }) if lacks_key => self.die(queue, position, reason, true),
             Err(Blocked::NoTarget { .. } | Blocked::ForGood) if discards => {
@@ -106,8 +135,15 @@ impl Broker {
         }
     }
 
-    /// A message enters the dead set.
+    /// A message enters the dead set, or stays in it.
     fn die(&mut self, queue: QueueId, position: u64, reason: DeadReason, backlog: bool) {
+        if let State::Dead { at, .. } = self.record(queue, position).state {
+            if !backlog {
+                let state = State::Dead { reason, at, backlog };
+                self.change(queue, position, |record| record.state = state);
+            }
+            return;
+        }
         let at = self.now;
         self.change(queue, position, |record| {
             record.state = State::Dead { reason, at, backlog };
@@ -123,10 +159,11 @@ impl Broker {
         queue: QueueId,
         position: u64,
         reason: DeadReason,
+        fields: Option<Arc<Fields>>,
         evictions: &Evictions,
     ) -> Result<DeadLetterRoute, Blocked> {
-        let mut routed = Routed::default();
-        let found = self.route_letter(queue, self.record(queue, position), reason, &mut routed);
+        let (mut routed, letter) = (Routed::default(), self.record(queue, position));
+        let found = self.route_letter(queue, letter, fields.as_deref(), reason, &mut routed);
         if self.version > MachineVersion::V1 {
             self.copies += routed.steps / STEPS_PER_COPY;
         }
@@ -140,6 +177,9 @@ impl Broker {
             !may_cycle && (target == queue || letter.died_in(target)) || evictions.queues.contains(&target)
         };
         queues.retain(|target| !circular(*target));
+        if self.held(queue).head.settings.is_delay_queue() {
+            queues.retain(|target| !self.is_duplicate_in(*target, letter));
+        }
         let weary =
             !may_cycle && letter.deaths() >= DEATHS_MAX || evictions.queues.len() >= DISPLACEMENTS_MAX;
         if queues.is_empty() || weary {
@@ -157,11 +197,18 @@ impl Broker {
             let target = self.held(*target);
             target.head.settings.placement.is_some() || target.limit_against(more, Tally::default()).is_some()
         };
-        if queues.iter().any(full) {
+        if queues.iter().any(full)
+            || self.version >= MachineVersion::V4
+                && self.exceeds_copy_limits(queue, &queues, letter.content_bytes)
+        {
             return Err(Blocked::TargetFull);
         }
         let targets = queues.into_iter().collect();
-        Ok(DeadLetterRoute { targets, flows })
+        Ok(DeadLetterRoute {
+            targets,
+            flows,
+            fields,
+        })
     }
 
     /// The queues to which dead letters of a queue go, whether or not they can take
@@ -170,13 +217,16 @@ impl Broker {
         &self,
         queue: QueueId,
         letter: &Record,
+        fields: Option<&Fields>,
         reason: DeadReason,
         routed: &mut Routed,
     ) -> Result<(), Blocked> {
         let queue = self.held(queue);
         if let Some(name) = &queue.head.settings.dead_letter_queue {
-            let target = self.names.get(name).ok_or(Blocked::NoTarget { for_all: true })?;
-            routed.queues.insert(*target);
+            let target = self
+                .addressable_queue(name)
+                .ok_or(Blocked::NoTarget { for_all: true })?;
+            routed.queues.insert(target);
         } else if let Some(name) = &queue.head.settings.dead_letter_exchange {
             if self.copies >= COPIES_PER_ENTRY {
                 return Err(Blocked::TargetFull);
@@ -187,11 +237,25 @@ impl Broker {
                 .get(name)
                 .ok_or(Blocked::NoTarget { for_all: true })?;
 
+            let published = self.published(letter, fields);
             let headers = Headers {
-                values: &self.letter_headers(letter, &queue.head.name, reason),
+                values: &self.letter_headers(letter, &published, &queue.head, reason),
                 shortened: self.version > MachineVersion::V1,
             };
-            self.route(*exchange, queue.letter_keys(letter), headers, routed);
+            let changed_key = queue.changed_key(letter);
+            let keys = match changed_key {
+                Some(own) => Keys { own, extra: &[] },
+                None => Keys {
+                    own: published.routing_key.unwrap_or(queue.head.name.as_str()),
+                    extra: published.extra_keys,
+                },
+            };
+            self.route(*exchange, keys, headers, routed);
+            let lacks_key = routed.has_read_key && changed_key.is_none() && fields.is_none();
+            let lacks_headers = routed.has_read_headers && !self.exchanges.has_all_headers(fields);
+            if self.version >= MachineVersion::V4 && (lacks_key || lacks_headers) {
+                return Err(Blocked::Unread);
+            }
             if routed.queues.is_empty() {
                 return Err(Blocked::NoTarget { for_all: false });
             }
@@ -199,35 +263,79 @@ impl Broker {
         Ok(())
     }
 
+    /// What is known of how a message was published. Machine version 4 ignores the incomplete headers of earlier ones.
+    fn published<'a>(&self, letter: &'a Record, fields: Option<&'a Fields>) -> AsPublished<'a> {
+        // Those versions kept the keys of `BCC` only here.
+        let extra_keys = letter.history().map_or(&[][..], |history| &history.extra_keys);
+        match fields {
+            Some(fields) => AsPublished {
+                exchange: fields.exchange.as_ref(),
+                routing_key: fields.routing_key.as_deref(),
+                extra_keys: if extra_keys.is_empty() {
+                    &fields.extra_keys
+                } else {
+                    extra_keys
+                },
+                headers: &fields.headers,
+            },
+            None => {
+                let info = letter
+                    .routing_info()
+                    .filter(|_| self.version < MachineVersion::V4);
+                AsPublished {
+                    exchange: letter.extra.as_ref().and_then(|extra| extra.exchange.as_ref()),
+                    routing_key: info.and_then(|info| info.routing_key.as_deref()),
+                    extra_keys,
+                    headers: info.map_or(&NO_HEADERS, |info| &info.headers),
+                }
+            }
+        }
+    }
+
     fn send_letter(
         &mut self,
         queue: QueueId,
         position: u64,
         reason: DeadReason,
-        DeadLetterRoute { targets, flows }: &DeadLetterRoute,
+        DeadLetterRoute {
+            targets,
+            flows,
+            fields,
+        }: &DeadLetterRoute,
         evictions: &mut Evictions,
     ) {
         self.count_flows(flows);
         let names = targets.iter().map(|target| self.held(*target).head.name.clone());
+        let is_delayed = self.held(queue).head.settings.is_delay_queue();
+        let removal = match is_delayed {
+            true => RemovalReason::Moved,
+            false => RemovalReason::DeadLettered,
+        };
         let left = Change::Left {
-            removal: RemovalReason::DeadLettered,
-            reason: Some(reason),
+            removal,
+            reason: (!is_delayed).then_some(reason),
             error: self.record(queue, position).last_error().to_owned(),
             to: names.collect(),
             held: None,
         };
         let group = self.group_name(queue, position);
-        let mut letter = self.leave(queue, position, RemovalReason::DeadLettered, left);
-        let from = self.held(queue).head.name.clone();
-        letter.seal(queue, from.clone(), reason, self.index, self.now);
-        let settings = &self.held(queue).head.settings;
-        if settings.dead_letter_history {
-            letter
-                .history_mut()
-                .add_death(&from, settings, reason, self.now, self.version);
-        }
-        if settings.allows_cycle(reason) {
-            letter.extra_mut().deaths.clear();
+        let mut letter = self.leave(queue, position, removal, left);
+        let Head {
+            name: from, settings, ..
+        } = &self.held(queue).head;
+        let from = from.clone();
+        letter.state = State::Ready;
+        letter.extra_mut().arrived = Some(self.index);
+        if !is_delayed {
+            letter.seal(queue, from.clone(), reason, self.now);
+            if settings.dead_letter_history {
+                letter
+                    .history_mut()
+                    .add_death(&from, settings, reason, self.now, self.version);
+            }
+            if settings.allows_cycle(reason) {
+                letter.extra_mut().deaths.clear();
+            }
         }
         self.share(&mut letter, targets.len());
         let tally = Tally::of(&letter);
@@ -238,10 +346,16 @@ impl Broker {
             self.evict_to_fit(*target, tally, evictions);
             evictions.release(*target, tally);
             let mut letter = letter.clone();
-            letter.expires_at = self.life_end(*target, self.now, Millis(0));
-            let (from, removal) = (from.clone(), RemovalReason::DeadLettered);
+            letter.expires_at = (letter.expires_at).min(self.life_end(*target, self.now, Millis(0)));
+            if is_delayed {
+                self.remember_arrival(*target, &letter);
+            }
+            let from = from.clone();
             self.tell(*target, letter.id, Change::Arrived { from, removal });
-            self.insert(*target, letter, &group);
+            let position = self.insert(*target, letter, &group);
+            if let Some(fields) = fields {
+                self.keep_fields(*target, position, fields);
+            }
         }
     }
 
@@ -261,29 +375,38 @@ impl Broker {
     /// Retries the next dead letter of a queue's backlog.
     pub(crate) fn retry_backlog(&mut self, queue: QueueId) {
         let held = self.held(queue);
-        let Some(retry) = held.head.retry else {
-            return;
-        };
-        let Some(position) = held.backlog.range(retry.from..).next().copied() else {
+        let Some(position) = held.next_retry() else {
             self.retry_later(queue, 0);
             return;
         };
-        let State::Dead { reason, at, .. } = self.record(queue, position).state else {
+        let State::Dead { reason, .. } = self.record(queue, position).state else {
             unreachable!("a backlog is of dead messages");
         };
-        let mut evictions = Evictions::default();
-        let Retry { passed_over, .. } = retry;
-        match self.dead_letter_route(queue, position, reason, &evictions) {
+        let fields = held.fields.get(position);
+        let route = self.dead_letter_route(queue, position, reason, fields, &Evictions::default());
+        self.finish_retry(queue, position, reason, route);
+    }
+
+    fn finish_retry(
+        &mut self,
+        queue: QueueId,
+        position: u64,
+        reason: DeadReason,
+        route: Result<DeadLetterRoute, Blocked>,
+    ) {
+        let passed_over = self.held(queue).head.retry.map_or(0, |retry| retry.passed_over);
+        match route {
             Ok(route) => {
-                self.send_letter(queue, position, reason, &route, &mut evictions);
+                self.send_letter(queue, position, reason, &route, &mut Evictions::default());
                 self.retry_now(queue, position + 1, passed_over);
             }
             Err(Blocked::ForGood) => {
-                self.change(queue, position, |record| {
-                    let backlog = false;
-                    record.state = State::Dead { reason, at, backlog };
-                });
+                self.die(queue, position, reason, false);
                 self.retry_now(queue, position + 1, passed_over);
+            }
+            Err(Blocked::Unread) => {
+                self.read_backlog(queue, position);
+                self.retry_later(queue, position);
             }
             Err(Blocked::TargetFull | Blocked::NoTarget { for_all: true }) => self.retry_later(queue, 0),
             Err(Blocked::Alone | Blocked::NoTarget { .. }) if passed_over < PASSED_OVER_MAX => {
@@ -343,7 +466,16 @@ impl Broker {
     }
 }
 
-/// A message's routing key and headers. Kept only for messages that a dead-letter exchange may route.
+/// How a dead letter was published, as far as that is known.
+pub(crate) struct AsPublished<'a> {
+    pub(crate) exchange: Option<&'a ExchangeName>,
+    /// None = the name of its queue.
+    routing_key: Option<&'a str>,
+    extra_keys: &'a [String],
+    pub(crate) headers: &'a BTreeMap<String, String>,
+}
+
+/// Before machine version 4: the routing key and headers of a message whose queue had a dead-letter exchange at its publish.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RoutingInfo {
     /// None = the name of its queue.
@@ -352,20 +484,15 @@ pub(crate) struct RoutingInfo {
 }
 
 impl Queue {
-    /// The keys under which a dead letter of this queue is routed.
-    fn letter_keys<'a>(&'a self, letter: &'a Record) -> Keys<'a> {
+    /// The dead-letter routing key of this queue or of an earlier one, which replaces all keys of a message.
+    fn changed_key<'a>(&'a self, letter: &'a Record) -> Option<&'a str> {
         let set = self.head.settings.dead_letter_routing_key.as_deref();
-        let history = letter.history();
-        if let Some(own) = set.or_else(|| history?.route.routing_key.as_deref()) {
-            return Keys { own, extra: &[] };
-        }
-        let published = letter
-            .routing_info()
-            .and_then(|routing_info| routing_info.routing_key.as_deref());
-        Keys {
-            own: published.unwrap_or(self.head.name.as_str()),
-            extra: history.map_or(&[], |history| &history.extra_keys),
-        }
+        set.or_else(|| letter.history()?.route.routing_key.as_deref())
+    }
+
+    /// The position at which the retry of the backlog continues.
+    fn next_retry(&self) -> Option<u64> {
+        self.backlog.range(self.head.retry?.from..).next().copied()
     }
 }
 
@@ -377,12 +504,11 @@ impl Settings {
 }
 
 impl Record {
-    /// Turns the record into a dead letter from `origin`, with its attempts reset.
-    fn seal(&mut self, origin_id: QueueId, origin: QueueName, reason: DeadReason, index: u64, at: Timestamp) {
+    /// Turns the record into a dead letter from `origin`, with its attempts and its TTL reset.
+    fn seal(&mut self, origin_id: QueueId, origin: QueueName, reason: DeadReason, at: Timestamp) {
         let attempts = u32::from(self.failures);
         let last_error = self.last_error().to_owned();
         let extra = self.extra_mut();
-        extra.arrived = Some(index);
         extra.dead_letter = Some(DeadLetter {
             origin,
             origin_id,
@@ -396,6 +522,6 @@ impl Record {
         extra.redrive = None;
         self.failures = 0;
         self.grants = 0;
-        self.state = State::Ready;
+        self.expires_at = Timestamp::NEVER;
     }
 }

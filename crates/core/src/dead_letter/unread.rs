@@ -1,0 +1,161 @@
+//! Dead letters whose route needs [fields](super::fields) that are not in memory.
+//!
+//! They wait as backlog, in the order in which they died, and later dead letters of their queue wait behind them. The leader
+//! reads their contents and proposes [`RouteLetters`](crate::command::Command::RouteLetters).
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::broker::Broker;
+use crate::capacity::Evictions;
+use crate::ids::{ExchangeName, MessageId, QueueId};
+use crate::limits::{LETTER_BYTES_PER_READ, LETTERS_PER_READ};
+use crate::outcome::{Outcome, Reply};
+use crate::queue::{Queue, State};
+
+use super::Blocked;
+
+/// A dead letter that waits for its fields. Persisted in snapshots.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Unread {
+    position: u64,
+    /// It waits for a retry of the backlog, and not for its first attempt, which alone may discard it.
+    is_retry: bool,
+}
+
+/// A dead letter whose content the leader should read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct UnreadLetter {
+    /// In its queue.
+    pub position: u64,
+    /// Of its content.
+    pub id: MessageId,
+    /// The length of its content.
+    pub content_bytes: u32,
+}
+
+/// What the content of a dead letter says. Persisted.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredFields {
+    /// The exchange that it was published to.
+    pub exchange: Option<ExchangeName>,
+    /// As it was published.
+    pub routing_key: String,
+    /// The keys beside that one.
+    pub extra_keys: Vec<String>,
+    /// All of them. None if the leader saw no binding that names one.
+    pub headers: Option<BTreeMap<String, String>>,
+}
+
+impl Broker {
+    /// The next queue after `after` that has dead letters to read, and the first of those. The list is empty if they have
+    /// left the queue, and the command is needed all the same.
+    #[must_use]
+    pub fn unread_letters(&self, after: Option<QueueId>) -> Option<(QueueId, Vec<UnreadLetter>)> {
+        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let id = *self.queues_with_unread.range((from, Bound::Unbounded)).next()?;
+        let (queue, mut bytes) = (self.held(id), 0);
+        let first = queue
+            .unread
+            .iter()
+            .take(LETTERS_PER_READ)
+            .map(|(_, it)| it.position);
+        let letters = first
+            .filter(|it| queue.backlog.contains(it))
+            .map_while(|position| {
+                let record = self.record(id, position);
+                let is_within = bytes < LETTER_BYTES_PER_READ;
+                bytes += u64::from(record.content_bytes);
+                is_within.then_some(UnreadLetter {
+                    position,
+                    id: record.id,
+                    content_bytes: record.content_bytes,
+                })
+            });
+        Some((id, letters.collect()))
+    }
+
+    /// Routes the waiting dead letters of a queue in order, up to the first whose fields are still unknown.
+    pub(crate) fn route_letters(&mut self, queue: QueueId, letters: &BTreeMap<u64, StoredFields>) -> Outcome {
+        for _ in 0..LETTERS_PER_READ {
+            let first = self.queues.get(&queue).and_then(|it| it.unread.iter().next());
+            let Some((number, &letter)) = first else { break };
+            if !self.route_unread(queue, letter, letters.get(&letter.position)) {
+                break;
+            }
+            let unread = &mut self.held_mut(queue).unread;
+            unread.remove(number);
+            if unread.is_empty() {
+                self.queues_with_unread.remove(&queue);
+            }
+        }
+        Ok(Reply::Done)
+    }
+
+    /// Returns false if the dead letter must go on waiting.
+    fn route_unread(&mut self, queue: QueueId, letter: Unread, stored: Option<&StoredFields>) -> bool {
+        let (held, position) = (self.held(queue), letter.position);
+        let state = held.records.get(position).map(|record| &record.state);
+        let Some(&State::Dead {
+            reason,
+            backlog: true,
+            ..
+        }) = state
+        else {
+            return true;
+        };
+        let is_next_retry = held.next_retry() == Some(position);
+        let Some(stored) = stored else { return false };
+        let fields = Arc::new(self.exchanges.fields(
+            stored.exchange.as_ref(),
+            &stored.routing_key,
+            &stored.extra_keys,
+            stored.headers.as_ref(),
+        ));
+        // Beyond the usual number, so that a dead letter that stays in the backlog is not read at every retry.
+        let kept = &mut self.held_mut(queue).fields;
+        kept.remove(position);
+        kept.insert(position, &fields, usize::MAX);
+        if letter.is_retry && !is_next_retry {
+            return true;
+        }
+        let evictions = &mut Evictions::default();
+        match self.dead_letter_route(queue, position, reason, Some(fields), evictions) {
+            Err(Blocked::Unread) => return false,
+            route if letter.is_retry => self.finish_retry(queue, position, reason, route),
+            route => self.finish_dead_letter(queue, position, reason, route, evictions),
+        }
+        true
+    }
+
+    /// A message has entered the backlog before its first attempt.
+    pub(super) fn read_letter(&mut self, queue: QueueId, position: u64) {
+        self.held_mut(queue).push_unread(position, false);
+        self.queues_with_unread.insert(queue);
+    }
+
+    /// A retry has stopped at this position. The dead letters behind it are likely to lack their fields too.
+    pub(super) fn read_backlog(&mut self, id: QueueId, from: u64) {
+        let queue = self.held_mut(id);
+        let last = queue
+            .unread
+            .last_position()
+            .and_then(|last| queue.unread.get(last));
+        if last.is_none_or(|last| !last.is_retry) {
+            for position in Vec::from_iter(queue.backlog.range(from..).take(LETTERS_PER_READ).copied()) {
+                queue.push_unread(position, true);
+            }
+            self.queues_with_unread.insert(id);
+        }
+    }
+}
+
+impl Queue {
+    fn push_unread(&mut self, position: u64, is_retry: bool) {
+        let number = self.unread.last_position().map_or(0, |last| last + 1);
+        self.unread.insert(number, Unread { position, is_retry });
+    }
+}

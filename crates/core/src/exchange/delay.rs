@@ -1,0 +1,125 @@
+//! Exchanges of type `x-delayed-message`, which route a message when its delay ends, from machine version 4 on.
+//!
+//! Until then the message is in the exchange's *delay queue*, whose dead-letter exchange is that exchange. It leaves as a
+//! dead letter would, and arrives like a message that was moved. The delay queue outlives its exchange while it may hold
+//! messages, so that they reach an exchange that is declared again.
+
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::ExchangeId;
+use crate::broker::Broker;
+use crate::capacity::Evictions;
+use crate::command::{DELAY_QUEUE_PREFIX, ExchangeSettings, Settings};
+use crate::effect::DeadReason;
+use crate::ids::{ExchangeName, Millis, QueueId, QueueName};
+use crate::outcome::Rejection;
+use crate::queue::invalid;
+use crate::version::MachineVersion;
+
+impl ExchangeSettings {
+    /// Whether it was declared with the type `x-delayed-message`.
+    #[must_use]
+    pub fn is_delaying(&self) -> bool {
+        names_delayed_type(self.declared_arguments.as_deref())
+    }
+}
+
+/// Whether the arguments of an exchange's declare are those of the type `x-delayed-message`.
+#[must_use]
+pub fn names_delayed_type(declared_arguments: Option<&str>) -> bool {
+    declared_arguments.is_some_and(|json| json.contains(r#""x-delayed-type":"#))
+}
+
+impl Broker {
+    /// Gives a new exchange its delay queue, if its type has one. It takes over the one that a predecessor has left.
+    pub(super) fn add_delay_queue(
+        &mut self,
+        id: ExchangeId,
+        exchange: &ExchangeName,
+        settings: &mut ExchangeSettings,
+    ) -> Result<(), Rejection> {
+        if self.version < MachineVersion::V4 || !settings.is_delaying() {
+            return Ok(());
+        }
+        let name = delay_queue_name(exchange);
+        if let Some(&left) = self.names.get(&name) {
+            let of = &self.held(left).head.settings;
+            if !of.is_delay_queue() || of.placement != settings.placement {
+                let problem =
+                    format!("its delayed messages need the name of queue {name}; delete that queue");
+                return Err(invalid("name", problem));
+            }
+            self.set_expiry(left, None);
+        } else {
+            self.check_queue_count()?;
+            let settings = Settings {
+                holds_delayed: Some(()),
+                dead_letter_exchange: Some(exchange.clone()),
+                discard_dead_letters: true,
+                dedup_window: Millis(0),
+                declared_by: settings.declared_by.clone(),
+                placement: settings.placement.clone(),
+                ..Settings::default()
+            };
+            // The exchange's own id names its unroutable messages in events. No entry has enough requests to reach this one.
+            self.insert_queue(QueueId(id.0 ^ u64::from(u16::MAX)), &name, settings);
+        }
+        settings.delay_queue = Some(name);
+        Ok(())
+    }
+
+    /// At the upgrade to machine version 4. An exchange that cannot have one goes on routing at the publish.
+    pub(crate) fn add_delay_queues(&mut self) {
+        let delaying = self.exchanges.by_id.values().map(|exchange| &exchange.head);
+        for mut head in Vec::from_iter(delaying.filter(|head| head.settings.is_delaying()).cloned()) {
+            if self
+                .add_delay_queue(head.id, &head.name, &mut head.settings)
+                .is_ok()
+            {
+                self.configure_exchange(head.id, head.settings.declared().into_owned());
+            }
+        }
+    }
+
+    /// Sends a message whose delay has ended through the exchange.
+    pub(crate) fn release_delayed(&mut self, queue: QueueId, position: u64) {
+        self.dead_letter(queue, position, DeadReason::Expired, &mut Evictions::default());
+        // So that it is deleted if this was its last message.
+        self.dirty_queues.insert(queue);
+    }
+
+    /// In place of assignment: releases the messages that an operator has made ready, and deletes a delay queue that is no
+    /// longer needed. The root cannot tell whether a placed one is empty.
+    pub(crate) fn serve_delay_queue(&mut self, id: QueueId) {
+        while let Some(position) = self.held(id).first_droppable() {
+            self.dead_letter(id, position, DeadReason::Expired, &mut Evictions::default());
+        }
+        let (queue, is_shard) = (self.held(id), self.shard_role.is_some());
+        let is_empty = queue.tallies.all().count == 0 && queue.head.settings.placement.is_none() && !is_shard;
+        if is_empty && !self.delays_for_an_exchange(&queue.head.name) {
+            self.set_expiry(id, Some(self.now));
+        }
+    }
+
+    /// Whether this is the delay queue of an exchange that exists.
+    #[must_use]
+    pub fn delays_for_an_exchange(&self, queue: &QueueName) -> bool {
+        let exchange = || self.exchange_settings(self.settings(queue)?.dead_letter_exchange.as_ref()?);
+        exchange().is_some_and(|(_, settings)| settings.delay_queue.as_ref() == Some(queue))
+    }
+}
+
+impl Settings {
+    /// Whether the queue holds the delayed messages of an exchange of type `x-delayed-message`.
+    #[must_use]
+    pub fn is_delay_queue(&self) -> bool {
+        self.holds_delayed.is_some()
+    }
+}
+
+fn delay_queue_name(exchange: &ExchangeName) -> QueueName {
+    let named = |suffix: &str| QueueName::join(exchange.vhost(), &format!("{DELAY_QUEUE_PREFIX}{suffix}"));
+    named(exchange.as_str())
+        .or_else(|_| named(&format!("{:032x}", xxh3_128(exchange.as_str().as_bytes()))))
+        .expect("a digest is short enough")
+}

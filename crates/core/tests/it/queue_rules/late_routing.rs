@@ -1,0 +1,372 @@
+//! A message is routed when it leaves its queue, by what the bindings are then, and its copies are bounded.
+
+use std::collections::BTreeMap;
+
+use quorate_core::MachineVersion;
+use quorate_core::access::AccessChange;
+use quorate_core::command::{
+    Binding, Command, CopyLimits, ExchangeKind, ExchangeSettingsPatch, HeaderMatch, NewMessage, Publish,
+    SettingsPatch, StoredFields, Target, Verdict,
+};
+use quorate_core::ids::{MessageId, Millis, VhostName};
+use quorate_core::limits::DISTINCT_FIELDS_MAX;
+use quorate_core::quota::{Quota, QuotaOwner};
+
+use crate::log::{Log, binding, declare_exchange, exchange, message, patch, queue};
+
+const DELAY_QUEUE: &str = "amq.delayed.later";
+
+/// A log, and the contents that its leader would read.
+struct Stored {
+    log: Log,
+    contents: BTreeMap<MessageId, StoredFields>,
+}
+
+impl Stored {
+    /// Queue `work` gets all of exchange `in`. Exchange `out` has this kind.
+    fn new(version: MachineVersion, out: ExchangeKind, work: &SettingsPatch) -> Self {
+        let mut log = Log::at(version);
+        for (name, kind) in [("in", ExchangeKind::Fanout), ("out", out)] {
+            let (name, settings) = (exchange(name), ExchangeSettingsPatch::default());
+            log.run(Command::DeclareExchange { name, kind, settings });
+        }
+        for name in ["work", "a", "b"] {
+            log.declare(name, SettingsPatch::amqp_defaults());
+        }
+        log.update("work", work.clone());
+        log.run(Command::Bind(binding("in", "work", "")));
+        let contents = BTreeMap::new();
+        Self { log, contents }
+    }
+
+    fn publish(&mut self, keys: &[&str], headers: &[(&str, &str)]) -> Vec<MessageId> {
+        let headers = BTreeMap::from_iter(
+            headers
+                .iter()
+                .map(|(name, value)| ((*name).into(), (*value).into())),
+        );
+        let new = |key: &&str| {
+            let mut message = message(key, 0);
+            (message.routing_fields.as_mut().unwrap().headers).clone_from(&headers);
+            message
+        };
+        self.log.send_to("in", keys.iter().map(new).collect());
+        let index = self.log.broker.index();
+        let ids = Vec::from_iter((0..).zip(keys).map(|(number, _)| MessageId { index, number }));
+        for (id, key) in ids.iter().zip(keys) {
+            let fields = StoredFields {
+                exchange: Some(exchange("in")),
+                routing_key: (*key).to_owned(),
+                extra_keys: Vec::new(),
+                headers: Some(headers.clone()),
+            };
+            self.contents.insert(*id, fields);
+        }
+        ids
+    }
+
+    /// Does what the leader does, and returns the number of contents that it has read.
+    fn read(&mut self) -> usize {
+        let mut count = 0;
+        while let Some((queue, unread)) = self.log.broker.unread_letters(None) {
+            count += unread.len();
+            let letters = unread
+                .iter()
+                .map(|it| (it.position, self.contents[&it.id].clone()));
+            let letters = letters.collect();
+            self.log.run(Command::RouteLetters { queue, letters });
+        }
+        count
+    }
+}
+
+impl Log {
+    fn update(&mut self, name: &str, settings: SettingsPatch) {
+        let name = queue(name);
+        self.run(Command::UpdateQueue { name, settings });
+    }
+
+    fn send_to(&mut self, name: &str, messages: Vec<NewMessage>) {
+        let (name, mandatory) = (exchange(name), false);
+        let target = Target::Exchange { name, mandatory };
+        self.run(Command::Publish(Publish { target, messages }));
+    }
+
+    fn reject_all(&mut self, name: &str, is_reversed: bool) {
+        let mut leases = Vec::from_iter(std::iter::from_fn(|| self.get(name)));
+        if is_reversed {
+            leases.reverse();
+        }
+        self.settle(
+            &leases,
+            &Verdict::DeadLetter {
+                reason: String::new(),
+            },
+        );
+    }
+
+    fn ids_in(&mut self, name: &str) -> Vec<MessageId> {
+        std::iter::from_fn(|| self.get(name))
+            .map(|it| it.message)
+            .collect()
+    }
+
+    fn pass(&mut self, ms: u64) {
+        self.now += ms;
+        self.run(Command::Tick);
+    }
+
+    fn declare_delaying(&mut self) {
+        let settings = ExchangeSettingsPatch {
+            declared_arguments: Some(r#"{"x-delayed-type":"direct"}"#.to_owned()),
+            ..ExchangeSettingsPatch::default()
+        };
+        self.run(declare_exchange("later", settings));
+    }
+}
+
+fn to_out() -> SettingsPatch {
+    patch!(dead_letter_exchange: Some(exchange("out")))
+}
+
+fn by_header(to: &str, name: &str, value: &str) -> Command {
+    let headers = BTreeMap::from([(name.to_owned(), Some(value.to_owned()))]);
+    Command::Bind(Binding {
+        headers: Some(HeaderMatch { any: false, headers }),
+        ..binding("out", to, "")
+    })
+}
+
+fn delayed(key: &str, ms: u64) -> NewMessage {
+    NewMessage {
+        delay: Millis(ms),
+        ..message(key, 0)
+    }
+}
+
+#[test]
+fn messages_from_before_the_exchange_or_the_upgrade_are_routed_by_their_keys_in_the_order_of_their_deaths() {
+    for (version, first) in [
+        (MachineVersion::V4, patch!()),
+        (MachineVersion::V3, patch!()),
+        (MachineVersion::V3, to_out()),
+    ] {
+        let mut stored = Stored::new(version, ExchangeKind::Direct, &first);
+        stored.log.run(Command::Bind(binding("out", "a", "paid")));
+        let mut ids = stored.publish(&["paid", "paid", "other"], &[]);
+        stored.log.run(Command::Upgrade {
+            to: MachineVersion::V4,
+        });
+        stored.log.update("work", to_out());
+        ids.pop();
+        ids.extend(stored.publish(&["paid"], &[]));
+
+        // The newest has its key and dies first. The others wait.
+        stored.log.reject_all("work", true);
+        assert_eq!((stored.log.counts("a").ready, stored.read()), (1, 3));
+        ids.reverse();
+        assert_eq!(stored.log.ids_in("a"), ids);
+        let work = stored.log.counts("work");
+        assert_eq!((work.dead, work.dropped), (0, 1));
+    }
+}
+
+#[test]
+fn a_dead_letter_with_its_fields_waits_behind_one_without() {
+    let mut stored = Stored::new(MachineVersion::V4, ExchangeKind::Direct, &patch!());
+    stored.log.run(Command::Bind(binding("out", "a", "key")));
+    let old = stored.publish(&["key"], &[]);
+    stored.log.update("work", to_out());
+    let new = stored.publish(&["key"], &[]);
+    stored.log.reject_all("work", false);
+    stored.read();
+    assert_eq!(stored.log.ids_in("a"), [old, new].concat());
+}
+
+#[test]
+fn a_header_is_read_only_if_its_binding_came_after_the_message() {
+    let (mut stored, long) = (
+        Stored::new(MachineVersion::V4, ExchangeKind::Headers, &to_out()),
+        "x".repeat(9_000),
+    );
+    stored.log.run(by_header("a", "zone", "eu"));
+    let headers = [("zone", "eu"), ("text", &long)];
+    stored.publish(&[""], &headers);
+    stored.log.reject_all("work", false);
+    assert_eq!((stored.read(), stored.log.counts("a").ready), (0, 1));
+
+    stored.publish(&[""], &headers);
+    stored.log.run(by_header("b", "text", &long));
+    stored.log.reject_all("work", false);
+    assert_eq!(stored.read(), 1);
+    assert_eq!(
+        [stored.log.counts("a").ready, stored.log.counts("b").ready],
+        [2, 1]
+    );
+}
+
+#[test]
+fn a_queue_keeps_a_limited_number_of_different_keys() {
+    let work = SettingsPatch {
+        message_ttl: Some(Millis(10)),
+        ..to_out()
+    };
+    let mut stored = Stored::new(MachineVersion::V4, ExchangeKind::Topic, &work);
+    stored.log.run(Command::Bind(binding("out", "a", "order.*")));
+    let keys = Vec::from_iter((0..2 * DISTINCT_FIELDS_MAX + 7).map(|number| format!("order.{number}")));
+    stored.publish(&Vec::from_iter(keys.iter().map(String::as_str)), &[]);
+    stored.log.pass(10);
+    assert_eq!(
+        (stored.read(), stored.log.counts("a").ready),
+        (7, keys.len() as u64)
+    );
+}
+
+#[test]
+fn a_backlog_without_keys_is_read_once_and_kept_until_it_has_a_route() {
+    let mut stored = Stored::new(MachineVersion::V3, ExchangeKind::Direct, &patch!());
+    stored.publish(&["key"; 3], &[]);
+    stored.log.update("work", to_out());
+    stored.log.run(Command::Bind(binding("out", "b", "other")));
+    stored.log.reject_all("work", false);
+    stored.log.run(Command::Upgrade {
+        to: MachineVersion::V4,
+    });
+    for read in [3, 0, 0] {
+        stored.log.pass(1_000);
+        assert_eq!((stored.read(), stored.log.counts("work").dead), (read, 3));
+    }
+    stored.log.run(Command::Bind(binding("out", "a", "key")));
+    stored.log.pass(1_000);
+    assert_eq!(stored.log.counts("a").ready, 3);
+}
+
+#[test]
+fn a_queue_does_not_expire_while_its_dead_letters_are_read() {
+    let mut stored = Stored::new(
+        MachineVersion::V4,
+        ExchangeKind::Direct,
+        &patch!(message_ttl: Millis(10)),
+    );
+    stored.log.run(Command::Bind(binding("out", "a", "key")));
+    stored.publish(&["key"], &[]);
+    let idle_ttl = Some(Millis(20));
+    stored.log.update("work", SettingsPatch { idle_ttl, ..to_out() });
+    stored.log.pass(100);
+    assert_eq!((stored.read(), stored.log.counts("a").ready), (1, 1));
+    stored.log.pass(1_000);
+    assert_eq!(stored.log.broker.counts(&queue("work")), None);
+}
+
+#[test]
+fn copies_wait_at_a_quota_or_an_alarm_and_a_single_dead_letter_does_not() {
+    let owner = QuotaOwner::Vhost(VhostName::default());
+    let quota = |bytes| {
+        let quota = Quota {
+            bytes,
+            ..Quota::default()
+        };
+        Command::ChangeAccess(Box::new(AccessChange::SetQuota(owner.clone(), quota)))
+    };
+    let limits = |is_alarm, bytes: &[u64]| {
+        let bytes = bytes.iter().map(|max| (owner.clone(), *max)).collect();
+        Command::SetCopyLimits(CopyLimits { is_alarm, bytes })
+    };
+    for (hold, lift) in [
+        (quota(Some(2)), quota(None)),
+        (limits(true, &[]), limits(false, &[])),
+        (limits(false, &[0]), limits(false, &[3])),
+    ] {
+        let mut stored = Stored::new(MachineVersion::V4, ExchangeKind::Direct, &to_out());
+        for (to, key) in [("a", "one"), ("a", "two"), ("b", "two")] {
+            stored.log.run(Command::Bind(binding("out", to, key)));
+        }
+        stored.publish(&["one", "two"], &[]);
+        let log = &mut stored.log;
+        log.run(hold);
+        log.reject_all("work", false);
+        log.pass(1_000);
+        assert_eq!([log.counts("work").dead, log.counts("a").ready], [1, 1]);
+        log.run(lift);
+        log.pass(1_000);
+        assert_eq!([log.counts("a").ready, log.counts("b").ready], [2, 1]);
+    }
+}
+
+#[test]
+fn a_delayed_message_is_routed_when_its_delay_ends() {
+    for version in [MachineVersion::V3, MachineVersion::V4] {
+        let mut log = Log::at(version);
+        log.declare_delaying();
+        log.run(Command::Upgrade {
+            to: MachineVersion::V4,
+        });
+        let mortal = NewMessage {
+            ttl: Millis(50),
+            ..delayed("job", 200)
+        };
+        log.send_to("later", vec![mortal, delayed("job", 100), delayed("none", 100)]);
+        let index = log.broker.index();
+        log.declare("jobs", patch!());
+        log.run(Command::Bind(binding("later", "jobs", "job")));
+        log.pass(99);
+        assert_eq!(
+            [log.counts(DELAY_QUEUE).delayed, log.counts("jobs").published],
+            [3, 0]
+        );
+
+        log.pass(101);
+        let first = log.get("jobs").unwrap();
+        assert_eq!(
+            (first.message, first.dead_letter),
+            (MessageId { index, number: 1 }, None)
+        );
+        assert_eq!(
+            [log.counts("jobs").ready, log.counts(DELAY_QUEUE).dropped],
+            [1, 1]
+        );
+        log.pass(50);
+        assert_eq!(log.counts("jobs").expired, 1);
+    }
+}
+
+#[test]
+fn delayed_messages_outlive_their_exchange_and_its_queue_does_not_outlive_them() {
+    let mut log = Log::new();
+    let delete = || Command::DeleteExchange {
+        name: exchange("later"),
+        if_unused: false,
+    };
+    log.declare("jobs", patch!());
+    log.declare_delaying();
+    log.send_to("later", vec![delayed("job", 100), delayed("job", 200)]);
+    log.run(delete());
+    log.pass(50);
+    log.declare_delaying();
+    log.run(Command::Bind(binding("later", "jobs", "job")));
+    log.pass(50);
+    assert_eq!(log.counts("jobs").ready, 1);
+
+    log.run(delete());
+    log.pass(100);
+    log.pass(1);
+    assert_eq!(log.broker.counts(&queue(DELAY_QUEUE)), None);
+}
+
+#[test]
+fn a_queue_drops_the_duplicates_among_delayed_messages() {
+    let mut log = Log::new();
+    log.declare_delaying();
+    for name in ["a", "b"] {
+        log.declare(name, patch!());
+        log.run(Command::Bind(binding("later", name, name)));
+    }
+    let with_id = |key| {
+        let mut message = delayed(key, 10);
+        "same".clone_into(&mut message.routing_fields.as_mut().unwrap().dedup_id);
+        message
+    };
+    log.send_to("later", ["a", "a", "b"].map(with_id).into());
+    log.pass(10);
+    assert_eq!([log.counts("a").ready, log.counts("b").ready], [1, 1]);
+}

@@ -1,0 +1,118 @@
+//! The leader's part in dead-lettering, in the root and in each shard.
+//!
+//! It reads the contents of dead letters whose route needs a key or headers that the state does not keep, and proposes
+//! those fields. It also replicates the alarm and the quotas of all groups, at which dead letters make no copies.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use quorate_core::command::{Command, CopyLimits, StoredFields, UnreadLetter};
+use quorate_core::ids::{ExchangeName, QueueId, VhostName};
+use quorate_core::{Broker as State, MachineVersion};
+use tokio::time::Instant;
+
+use crate::broker::Broker;
+use crate::content::{AmqpRouting, Content};
+
+/// Under load the state is read at most this often.
+const RESOLUTION: Duration = Duration::from_millis(4);
+/// The limits are compared at most this often, which is also how often the watermarks are measured.
+const LIMITS_EVERY: Duration = Duration::from_millis(100);
+/// Queues that are served at the same time, each with about 1 MiB of contents.
+const QUEUES_AT_ONCE: usize = 8;
+const PROPOSE_WITHIN: Duration = Duration::from_secs(10);
+
+/// Dead letters arise and are retried only in entries, so this sleeps while none is applied.
+pub(crate) async fn run(broker: Broker, amqp_routing: fn(&Content) -> AmqpRouting) {
+    let mut leadership = broker.leadership();
+    let (mut after, mut compared) = (None, None::<Instant>);
+    while leadership.wait_for(|now| now.leading).await.is_ok() {
+        let (index, version) =
+            (broker.consensus()).with_state(|state| (state.index(), state.machine_version()));
+        if version >= MachineVersion::V4 && compared.is_none_or(|at| at.elapsed() >= LIMITS_EVERY) {
+            compared = Some(Instant::now());
+            broker.replicate_copy_limits().await;
+        }
+        let queues = broker
+            .consensus()
+            .with_state(|state| next_queues(state, &mut after));
+        let routed = queues
+            .into_iter()
+            .map(|(queue, letters)| broker.route_letters(queue, letters, amqp_routing));
+        if !join_all(routed).await.contains(&true) {
+            if broker
+                .consensus()
+                .with_state(|state| state.unread_letters(None).is_none())
+            {
+                broker.dispatch().wait_applied(index + 1).await;
+            }
+            tokio::time::sleep(RESOLUTION).await;
+        }
+    }
+}
+
+/// The queues take turns.
+fn next_queues(state: &State, after: &mut Option<QueueId>) -> Vec<(QueueId, Vec<UnreadLetter>)> {
+    let first = state
+        .unread_letters(*after)
+        .or_else(|| state.unread_letters(None));
+    let next = std::iter::successors(first, |(last, _)| state.unread_letters(Some(*last)));
+    let queues = Vec::from_iter(next.take(QUEUES_AT_ONCE));
+    *after = queues.last().map(|(last, _)| *last);
+    queues
+}
+
+impl Broker {
+    /// Returns whether the command was applied.
+    async fn route_letters(
+        &self,
+        queue: QueueId,
+        unread: Vec<UnreadLetter>,
+        amqp_routing: fn(&Content) -> AmqpRouting,
+    ) -> bool {
+        let (vhost, with_headers) = self.consensus().with_state(|state| {
+            let vhost = state
+                .name_of_queue(queue)
+                .and_then(|name| VhostName::new(name.vhost()).ok());
+            (vhost.unwrap_or_default(), state.routes_by_header(""))
+        });
+        let mut letters = std::collections::BTreeMap::new();
+        for letter in unread {
+            // The message has left meanwhile, or the node is failing.
+            let Ok(stored) = self.consensus().content(letter.id, letter.content_bytes).await else {
+                continue;
+            };
+            // A content that cannot be decoded must not hold up the dead letters behind it.
+            let mut content = Content::decode(&stored).unwrap_or_default();
+            let AmqpRouting { headers, extra_keys } = amqp_routing(&content);
+            content.headers.extend(headers);
+            let fields = StoredFields {
+                exchange: ExchangeName::in_vhost(&vhost, &content.exchange).ok(),
+                routing_key: content.routing_key,
+                extra_keys: if content.extra_keys.is_empty() {
+                    extra_keys
+                } else {
+                    content.extra_keys
+                },
+                headers: with_headers.then_some(content.headers),
+            };
+            letters.insert(letter.position, fields);
+        }
+        let command = Command::RouteLetters { queue, letters };
+        self.shard().propose_as_leader(command, PROPOSE_WITHIN).await
+    }
+
+    async fn replicate_copy_limits(&self) {
+        let limits = CopyLimits {
+            is_alarm: self.consensus().alarm().is_some(),
+            bytes: self.quotas_for_copies(),
+        };
+        if self
+            .consensus()
+            .with_state(|state| *state.copy_limits() != limits)
+        {
+            let command = Command::SetCopyLimits(limits);
+            self.shard().propose_as_leader(command, PROPOSE_WITHIN).await;
+        }
+    }
+}

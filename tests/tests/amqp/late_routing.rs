@@ -1,0 +1,154 @@
+//! Dead letters and delayed messages are routed when they leave, in the root and in a shard.
+
+use anyhow::{Context, Result};
+use lapin::options::BasicRejectOptions;
+use lapin::types::{AMQPValue, FieldTable};
+use lapin::{BasicProperties, Channel, Connection, ExchangeKind};
+use quorate_client::{Message, Policy, Reason};
+use quorate_tests::{harm, program};
+
+use super::{AmqpCluster, consume, declare, next, table, text};
+use crate::placements::settled;
+
+/// Three nodes. With `is_placed`, every new queue and exchange is in a placement.
+async fn start(is_placed: bool) -> Result<(AmqpCluster, Connection, Channel)> {
+    let cluster = AmqpCluster::start(3).await?;
+    if is_placed {
+        program::run(
+            &cluster.nodes,
+            &["placement", "create", "all", "--partitions", "1"],
+        )?
+        .exits(0)?;
+        settled(&cluster.nodes).await?;
+        program::run(&cluster.nodes, &["placement", "default", "all"])?.exits(0)?;
+    }
+    let (connection, channel) = cluster.channel(cluster.follower().await?).await?;
+    Ok((cluster, connection, channel))
+}
+
+async fn bound(
+    channel: &Channel,
+    queue: &str,
+    exchange: &str,
+    key: &str,
+    arguments: FieldTable,
+) -> Result<()> {
+    declare(channel, queue, table([])).await?;
+    let bind = channel.queue_bind(
+        queue.into(),
+        exchange.into(),
+        key.into(),
+        Default::default(),
+        arguments,
+    );
+    Ok(bind.await?)
+}
+
+async fn send(channel: &Channel, exchange: &str, key: &str, headers: FieldTable) -> Result<()> {
+    let properties = BasicProperties::default().with_headers(headers);
+    let confirm = channel.basic_publish(exchange.into(), key.into(), Default::default(), b"x", properties);
+    anyhow::ensure!(confirm.await?.await?.is_ack());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backlog_is_routed_by_the_keys_and_headers_that_a_later_policy_needs() -> Result<()> {
+    for is_placed in [false, true] {
+        let (mut cluster, _connection, channel) = start(is_placed).await?;
+        bound(&channel, "work", "amq.fanout", "", table([])).await?;
+        let tier = || ("tier", AMQPValue::LongInt(7));
+        let hidden = ("BCC", AMQPValue::FieldArray(vec![text("audit")].into()));
+        send(&channel, "amq.fanout", "order.paid", table([tier(), hidden])).await?;
+        harm::restart_all(&mut cluster.nodes).await?;
+
+        let (_connection, channel) = cluster.channel(0).await?;
+        bound(&channel, "by-key", "amq.topic", "order.#", table([])).await?;
+        bound(&channel, "by-hidden-key", "amq.topic", "audit", table([])).await?;
+        bound(&channel, "by-header", "amq.headers", "", table([tier()])).await?;
+        let (to, from, all) = ("amq.headers".into(), "amq.topic".into(), "#".into());
+        (channel.exchange_bind(to, from, all, Default::default(), table([]))).await?;
+        let policy = Policy::new("retry", "^work$", r#"{"dead-letter-exchange": "amq.topic"}"#);
+        cluster.nodes.client().await?.set_policy(policy).await?;
+
+        let delivery = next(&mut consume(&channel, "work").await?).await?;
+        delivery.reject(BasicRejectOptions { requeue: false }).await?;
+        for queue in ["by-key", "by-hidden-key", "by-header"] {
+            let letter = next(&mut consume(&channel, queue).await?).await;
+            assert_eq!(letter.context(queue)?.routing_key.as_str(), "order.paid");
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_delayed_message_reaches_a_queue_that_is_bound_after_its_publish() -> Result<()> {
+    const DELAY_QUEUE: &str = "amq.delayed.later";
+    for is_placed in [false, true] {
+        let (cluster, _connection, channel) = start(is_placed).await?;
+        let kind = ExchangeKind::Custom("x-delayed-message".to_owned());
+        let routed_as = table([("x-delayed-type", text("direct"))]);
+        (channel.exchange_declare("later".into(), kind, Default::default(), routed_as)).await?;
+        send(
+            &channel,
+            "later",
+            "job",
+            table([("x-delay", AMQPValue::LongInt(3_600_000))]),
+        )
+        .await?;
+        bound(&channel, "jobs", "later", "job", table([])).await?;
+
+        let client = cluster.nodes.client().await?;
+        let refused = client.publish(DELAY_QUEUE, Message::new("forged")).await;
+        assert_eq!(
+            refused.err().and_then(|it| it.reason()),
+            Some(Reason::AccessRefused)
+        );
+        program::run(&cluster.nodes, &["queue", "delete", DELAY_QUEUE])?.exits(1)?;
+        let exported = program::run(&cluster.nodes, &["definitions", "export"])?.exits(0)?;
+        assert!(!exported.output.contains(DELAY_QUEUE), "{exported:?}");
+
+        let waiting = program::run(&cluster.nodes, &["browse", DELAY_QUEUE, "--json"])?.json()?;
+        let id = waiting[0]["message_id"]
+            .as_str()
+            .with_context(|| format!("{waiting:?}"))?;
+        program::run(
+            &cluster.nodes,
+            &["message", "reschedule", DELAY_QUEUE, id, "--delay", "1ms"],
+        )?
+        .exits(0)?;
+        let delivery = next(&mut consume(&channel, "jobs").await?).await?;
+        assert_eq!(
+            (delivery.exchange.as_str(), delivery.routing_key.as_str()),
+            ("later", "job")
+        );
+        let headers = delivery.properties.headers().as_ref().context("no headers")?;
+        assert!(!headers.contains_key("x-death"), "{headers:?}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_standard_exchanges_exist_without_an_amqp_client_and_keep_their_kinds() -> Result<()> {
+    let cluster = AmqpCluster::start(1).await?;
+    let run = |line: &str| program::run(&cluster.nodes, &Vec::from_iter(line.split(' ')));
+    run("exchange declare amq.match --kind direct")?.exits(1)?;
+    run("cron add tick --exchange amq.topic --every 1h --body x")?.exits(0)?;
+    run("exchange show amq.headers")?.exits(0)?;
+    run("publish --exchange amq.fanout --body x")?;
+    let listed = run("exchange list --json")?.json()?;
+    let kinds = Vec::from_iter(
+        listed
+            .iter()
+            .map(|it| format!("{} {}", it["name"], it["kind"]).replace('"', "")),
+    );
+    assert_eq!(
+        kinds,
+        [
+            "amq.fanout fanout",
+            "amq.headers headers",
+            "amq.match headers",
+            "amq.topic topic"
+        ]
+    );
+    Ok(())
+}
