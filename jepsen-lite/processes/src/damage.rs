@@ -95,12 +95,14 @@ pub fn copy(from: &Path, to: &Path) -> Result<u64> {
     }
     let mut bytes = 0;
     fs::create_dir_all(to).with_context(|| format!("make {}", to.display()))?;
-    for path in files_below(from)? {
-        let place = to.join(path.strip_prefix(from).context("a file below the folder")?);
-        if let Some(parent) = place.parent() {
-            fs::create_dir_all(parent).with_context(|| format!("make {}", parent.display()))?;
-        }
-        bytes += fs::copy(&path, &place).with_context(|| format!("copy {}", path.display()))?;
+    // A node refuses a directory that lacks a folder, even an empty one.
+    for entry in fs::read_dir(from).with_context(|| format!("list {}", from.display()))? {
+        let name = entry.context("list a folder")?.file_name();
+        let (path, place) = (from.join(&name), to.join(&name));
+        bytes += match path.is_dir() {
+            true => copy(&path, &place)?,
+            false => fs::copy(&path, &place).with_context(|| format!("copy {}", path.display()))?,
+        };
     }
     Ok(bytes)
 }
@@ -131,7 +133,7 @@ mod tests {
     fn bits_flip_where_the_seed_says_and_copies_bring_them_back() -> Result<()> {
         let folder = tempfile::tempdir()?;
         let data = folder.path().join("data");
-        fs::create_dir_all(data.join("log"))?;
+        fs::create_dir_all(data.join("log/blobs"))?;
         fs::write(data.join("identity"), [7; 100])?;
         fs::write(data.join("log/db"), [[9; 300], [0; 300]].concat())?;
         let kept = folder.path().join("kept");
@@ -148,6 +150,7 @@ mod tests {
         assert_eq!(once[400..], before[400..], "padding was harmed");
         copy(&kept, &data)?;
         assert_eq!(read()?, before);
+        assert!(data.join("log/blobs").is_dir(), "an empty folder is lost");
         flip_bits(&data, 3, 1)?;
         assert_eq!(read()?, once, "the same seed flips other bits");
         Ok(())
