@@ -32,6 +32,7 @@ pub(crate) enum Slot {
     SyncLies = 3,
     SyncDelayMs = 4,
     QuotaBytes = 5,
+    SizeBytes = 6,
     Writes = 16,
     WrittenBytes = 17,
     Syncs = 18,
@@ -149,10 +150,16 @@ impl Control {
         self.store(Slot::QuotaBytes, bytes.map_or(0, |bytes| bytes.max(1)))
     }
 
+    /// `statvfs` reports a file system of this size that holds only the data
+    /// folder. Writes do not fail because of it. `None`: the real file system.
+    pub fn set_size(&self, bytes: Option<u64>) -> io::Result<()> {
+        self.store(Slot::SizeBytes, bytes.unwrap_or(0))
+    }
+
     /// Switches everything off.
     pub fn heal(&self) -> io::Result<()> {
         self.file
-            .write_all_at(&[0; (Slot::QuotaBytes as usize + 1) * 8], 0)
+            .write_all_at(&[0; (Slot::SizeBytes as usize + 1) * 8], 0)
     }
 
     /// The counters now.

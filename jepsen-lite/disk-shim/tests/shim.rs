@@ -199,6 +199,20 @@ fn role() {
             file.set_len(0).unwrap();
             file.write_all_at(&page(2), 0).unwrap();
         }
+        "size" => {
+            let free_bytes = || {
+                let space = nix::sys::statvfs::statvfs(".").unwrap();
+                assert_eq!(space.blocks() * space.fragment_size(), 100 * PAGE as u64);
+                space.blocks_available() * space.fragment_size()
+            };
+            create("f").write_all_at(&page(2), 0).unwrap();
+            let with_file = free_bytes();
+            fs::hard_link("f", "g").unwrap();
+            assert_eq!(free_bytes(), with_file);
+            fs::remove_file("f").unwrap();
+            fs::remove_file("g").unwrap();
+            assert!(free_bytes() > with_file);
+        }
         "sync error, then success" => {
             let file = create("f");
             file.write_all_at(&page(2), 0).unwrap();
@@ -471,6 +485,14 @@ fn files_grow_up_to_the_quota() {
         bench.disk.control().unwrap().counters().unwrap().grown_bytes,
         PAGE as i64
     );
+}
+
+#[test]
+fn a_small_file_system_counts_each_file_once() {
+    let bench = Bench::new();
+    let control = bench.disk.control().unwrap();
+    control.set_size(Some(100 * PAGE as u64)).unwrap();
+    bench.run("size");
 }
 
 #[test]

@@ -27,7 +27,7 @@ const SLICE_BYTES: u64 = 1 << 20;
 const REWIND_BYTES: u64 = 8 << 20;
 
 pub(super) struct Disk {
-    root: Vec<u8>,
+    pub(super) root: Vec<u8>,
     device: (u32, u32),
     journal: RawFd,
     graveyard: RawFd,

@@ -17,6 +17,7 @@
 #![allow(unsafe_code)] // see above: symbols, pointers and system calls
 
 mod disk;
+mod space;
 mod sys;
 mod world;
 
@@ -553,6 +554,10 @@ symbols! {
         copy_through(to, || sys::call6(libc::SYS_sendfile, [
             to as usize, from as usize, from_at as usize, length, 0, 0,
         ]))
+    }
+
+    fn statvfs(path: *const c_char, space: *mut libc::statvfs) -> c_int {
+        space::measure(path, space)
     }
 
     fn getrandom(buffer: *mut c_void, length: size_t, flags: c_uint) -> ssize_t {
