@@ -4,7 +4,10 @@ use std::path::PathBuf;
 
 use anyhow::{Result, bail};
 
-/// What an operator does on a node's machine.
+/// The queue whose declare [`Action::CorruptEntry`] changes.
+pub const CORRUPTED_QUEUE: &str = "corrupted-in-transit";
+
+/// What an operator does on a node's machine, or the fault that a runbook begins with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Sends SIGTERM, and waits for the exit.
@@ -23,6 +26,27 @@ pub enum Action {
     InstallNew,
     /// Installs the old build.
     InstallOld,
+    /// Removes `--machine-version-max` from its settings.
+    LiftVersionLimit,
+    /// Starts it, and waits until it exits because of its data.
+    StartAndFail,
+    /// Flips so many bits of its data that it cannot start.
+    Damage,
+    /// Flips a bit in the next entry that it receives with the name [`CORRUPTED_QUEUE`], so that its root diverges.
+    CorruptEntry,
+    /// Makes its file system as small as a node supports.
+    ShrinkDisk,
+    /// Copies `shards/N-*` from another node into its data directory.
+    CopyShard {
+        /// `N`.
+        shard: u32,
+        /// The other node.
+        from: usize,
+    },
+    /// Copies its data directory, as a snapshot of its volume does.
+    CopyFiles,
+    /// Replaces its data directory with that copy.
+    PutBackFiles,
 }
 
 /// An operator's access to the machines of the nodes, which are numbered from 0. Each method fails on a layer that lacks it.
@@ -42,6 +66,9 @@ pub trait NodeControl {
     async fn readiness(&self, node: usize) -> Result<()> {
         bail!("this layer cannot ask node {node}")
     }
+
+    /// Tells the layer's own checks that no replica of a shard is left, so that its log begins again.
+    async fn forget_shard(&mut self, _shard: u32) {}
 
     /// Does this on the node's machine.
     async fn act(&mut self, node: usize, action: Action) -> Result<()> {

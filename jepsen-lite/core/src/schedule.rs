@@ -196,6 +196,8 @@ pub enum Runbook {
     Upgrade,
     /// The targets are restarted in turn, with the old build.
     RollBack,
+    /// The targets, which must be all nodes, are restarted in turn without the schedule's `machine-version-max`.
+    FinishUpgrade,
     /// The targets are restarted in turn, each with another peer address.
     ChangeAddress,
     /// The targets are all stopped, and started with other peer addresses.
@@ -206,6 +208,10 @@ pub enum Runbook {
     ReplaceAutoJoin,
     /// The targets are stopped and removed in turn, and an empty node at another address is added for each.
     ReplaceAtNewAddress,
+    /// The data of the targets is damaged in turn. Each exits, and is replaced.
+    ReplaceDamaged,
+    /// The targets, which must follow, diverge in turn. Each is replaced when it reports that.
+    ReplaceDiverged,
     /// A backup is written.
     Backup,
     /// The targets, which must be all nodes, are erased and restored from the backup. That undoes the history since, so
@@ -215,6 +221,21 @@ pub enum Runbook {
     LostMajority,
     /// Two targets with replicas of one shard lose their disks, and the shard is recovered. For five nodes or more.
     LostShard,
+    /// Three of five targets lose their disks. One survivor lags, and the other lacks a shard and becomes a new cluster.
+    LostMajorityOfFive,
+    /// All replicas of one shard are lost, and it is recovered empty. For seven nodes with a backlog, and no placed load.
+    EmptyShard,
+    /// The data directories of the targets are copied.
+    CopyFiles,
+    /// All targets but the first start from their copies. The first exits, and becomes a new cluster. Taken when the run
+    /// has otherwise ended.
+    KeepIntactHistory,
+    /// The same, but the first is replaced.
+    KeepOlderHistory,
+    /// Messages fill the small disks of the targets, which must be all nodes, up to the watermark, and are purged.
+    Watermark,
+    /// A consumer holds messages without acks, and its connection is closed.
+    HungConsumer,
 }
 
 impl Fault {

@@ -27,6 +27,7 @@ fn set(node: &mut quorate_node::Config, name: &str, value: &str) -> Result<()> {
         "log-keep-bytes" => node.log_keep_bytes = bytes(value)?,
         "node-down-after" => node.node_down_after = duration(value)?,
         "leader-return-after" => node.leader_return_after = duration(value)?,
+        "machine-version-max" => node.machine_version_max.0 = value.parse()?,
         "auto-join" => node.auto_join = value.parse()?,
         // A simulated disk keeps no journal, and has an engine of its own.
         "journal-bytes" | "journal-age" | "log-engine" => {}

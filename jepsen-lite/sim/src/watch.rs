@@ -61,6 +61,8 @@ struct Shared {
     shards: BTreeMap<u16, ShardLog>,
     /// The replicas that a fault has erased.
     lost: BTreeSet<u64>,
+    /// The places whose root a fault has made diverge. Its audit records are dropped until the disk is emptied.
+    diverged: BTreeSet<usize>,
     /// The places that took a step of a create, a move or a change of definitions in this tick.
     steps: Vec<usize>,
     shards_checked: u64,
@@ -103,6 +105,7 @@ impl Watch {
                 audit: BTreeMap::new(),
                 shards: BTreeMap::new(),
                 lost: BTreeSet::new(),
+                diverged: BTreeSet::new(),
                 steps: Vec::new(),
                 shards_checked: 0,
                 entries: 0,
@@ -201,6 +204,7 @@ impl Watch {
 
     /// The disk of this node is empty now. Its log reached up to there.
     pub(crate) fn emptied(&mut self, place: usize, id: u64, had: u64) {
+        self.shared.lock().diverged.remove(&place);
         let tick = self.shared.lock().tick;
         let emptied = Emptied {
             place,
@@ -215,6 +219,19 @@ impl Watch {
     /// A fault has erased these replicas.
     pub(crate) fn lost(&mut self, ids: impl Iterator<Item = u64>) {
         self.shared.lock().lost.extend(ids);
+    }
+
+    /// A fault makes the root of this place diverge.
+    pub(crate) fn diverges(&mut self, place: usize) {
+        self.shared.lock().diverged.insert(place);
+    }
+
+    /// A fault has erased all replicas of this shard, so its log begins again.
+    pub(crate) fn forget_shard(&mut self, shard: u32) {
+        let (mut shared, is_other) = (self.shared.lock(), |of: &u16| u32::from(*of) != shard);
+        shared.applied.retain(|(of, _), _| is_other(of));
+        shared.audit.retain(|(_, of), _| is_other(of));
+        shared.shards.retain(|of, _| is_other(of));
     }
 
     pub(crate) fn take_steps(&mut self) -> Vec<usize> {
@@ -449,6 +466,9 @@ impl Shared {
 impl AuditSink for Sink {
     fn record(&self, record: &Record) {
         let mut shared = self.shared.lock();
+        if self.shard == 0 && shared.diverged.contains(&self.place) {
+            return;
+        }
         let mut last = self.last.lock();
         match record {
             Record::Opened(_) => *last = None,

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_node::Broker;
+use quorate_node::types::MachineVersion;
 use quorate_raft::Recovery;
 use quorate_raft::simulation::{Disk, Unflushed, run_disk};
 use tokio::sync::oneshot;
@@ -75,6 +76,8 @@ pub struct Place {
     pub peer_address: SocketAddr,
     /// For its next start only.
     pub recovery: Option<Recovery>,
+    /// Its `--machine-version-max`.
+    pub machine_version_max: MachineVersion,
     /// What outlives the program.
     pub disk: Disk,
     /// So do the disks of its replicas of shards.
@@ -211,6 +214,7 @@ impl World {
             host,
             peer_address: host.address(Plane::Peers),
             recovery: None,
+            machine_version_max: self.settings.node.machine_version_max,
             disk: Disk::new(),
             replicas: Replicas::default(),
             clock,
@@ -272,6 +276,7 @@ impl World {
             name: format!("n{}", number + 1),
             peer_listen: place.peer_address,
             recovery: place.recovery.take(),
+            machine_version_max: place.machine_version_max,
             client_advertise: place.host.address(Plane::Clients).to_string(),
             peers: if place.first { first } else { Vec::new() },
             audit: self.watch.audit(number),

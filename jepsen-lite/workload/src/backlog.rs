@@ -12,6 +12,7 @@ use futures_util::future::join_all;
 use jepsen_lite_core::history::SettleKind;
 use jepsen_lite_core::verdict::Finding;
 use jepsen_lite_core::view::Settings;
+use quorate_client::Client;
 use tokio::time::{Instant, sleep};
 
 use crate::access::Access;
@@ -59,10 +60,7 @@ pub async fn publish(access: &Access, keys: Range<u64>) -> Result<()> {
             ..Settings::default()
         };
         operator.declare(queue, settings).await?;
-        // The dedup ids spread the messages over the partitions.
-        let letters = keys
-            .clone()
-            .map(|key| [Letter::new(key).dedup_id(key.to_string()).ttl(TTL)]);
+        let letters = keys.clone().map(|key| [letter(key)]);
         for batch in Vec::from_iter(letters).chunks(BATCH as usize) {
             for answer in join_all(batch.iter().map(|letter| native.publish(queue, letter))).await {
                 ensure!(
@@ -73,6 +71,20 @@ pub async fn publish(access: &Access, keys: Range<u64>) -> Result<()> {
             }
         }
     }
+    Ok(())
+}
+
+/// Publishes the placed backlog again after a shard was recovered empty. That shard must take all its messages, and the
+/// others must know theirs as duplicates. [`check`] then finds any message that another shard has lost.
+pub(crate) async fn refill(client: &Client, shard: u32) -> Result<()> {
+    let mut taken = 0;
+    for key in 0..client.describe_queue(UNPLACED).await?.counts.published {
+        let published = client.publish(PLACED, letter(key).message()).await?;
+        let is_of_shard = published.message_id().starts_with(&format!("s{shard}:"));
+        ensure!(is_of_shard == published.duplicate().is_none(), "{published:?}");
+        taken += u64::from(is_of_shard);
+    }
+    ensure!(taken > 0, "shard {shard} has no message of the backlog");
     Ok(())
 }
 
@@ -87,6 +99,11 @@ pub async fn check(access: &Access, keys: Range<u64>, name: &str) -> Finding {
         violations.extend(difference(&expected, &delivered).map(|why| format!("{queue}: {why}")));
     }
     Finding::of_one("I1", name, violations)
+}
+
+/// The dedup ids spread the messages over the partitions.
+fn letter(key: u64) -> Letter {
+    Letter::new(key).dedup_id(key.to_string()).ttl(TTL)
 }
 
 async fn empty(me: &Participant, queue: &str) -> Result<()> {

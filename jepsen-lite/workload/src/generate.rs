@@ -81,14 +81,26 @@ impl Layer {
                 fault,
                 Fault::Upgrade
                     | Fault::Runbook(
-                        Runbook::Upgrade | Runbook::RollBack | Runbook::Backup | Runbook::Restore
+                        Runbook::Upgrade
+                            | Runbook::RollBack
+                            | Runbook::Backup
+                            | Runbook::Restore
+                            | Runbook::CopyFiles
+                            | Runbook::KeepIntactHistory
+                            | Runbook::KeepOlderHistory
+                            | Runbook::Watermark
+                            | Runbook::HungConsumer
                     )
             ),
             Self::Processes => !matches!(
                 fault,
                 Fault::CrashAtSteps { .. }
                     | Fault::Runbook(
-                        Runbook::ChangeAddress | Runbook::ChangeAllAddresses | Runbook::ReplaceAtNewAddress
+                        Runbook::ChangeAddress
+                            | Runbook::ChangeAllAddresses
+                            | Runbook::ReplaceAtNewAddress
+                            | Runbook::ReplaceDiverged
+                            | Runbook::FinishUpgrade
                     )
             ),
             Self::Containers => matches!(

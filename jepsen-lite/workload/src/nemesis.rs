@@ -432,9 +432,12 @@ fn moments(schedule: &Schedule) -> Vec<(u64, Moment)> {
     moments
 }
 
-/// A restore undoes the history since its backup, so it is left to [`Nemesis::finish`].
+/// A restore from a backup or from file copies undoes the history since, so it is left to [`Nemesis::finish`].
 pub(crate) fn is_restore(step: &Step) -> bool {
-    step.fault == Fault::Runbook(Runbook::Restore)
+    matches!(
+        step.fault,
+        Fault::Runbook(Runbook::Restore | Runbook::KeepIntactHistory | Runbook::KeepOlderHistory)
+    )
 }
 
 /// Lets a step that begins late end as much later.

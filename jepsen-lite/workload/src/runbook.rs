@@ -1,27 +1,30 @@
 //! The runbooks of `docs/operations.md` and `docs/upgrading.md`, on any layer that can control its nodes.
 //!
 //! Each takes the steps of its page in order, and waits only for what the page names. A wait that does not end, or a
-//! command that keeps failing, leaves the step's outcome unknown, which violates I39.
+//! command that keeps failing, leaves the step's outcome unknown, which violates I39. So does a response that
+//! differs from what the page says.
+//!
+//! This file has the runbooks that restart or replace one node at a time. `recovery` has those for lost data, and
+//! `queues` those for queues that do not drain.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use jepsen_lite_core::cluster::Done;
-use jepsen_lite_core::control::{Action, NodeControl};
+use jepsen_lite_core::control::{Action, CORRUPTED_QUEUE, NodeControl};
 use jepsen_lite_core::schedule::Runbook;
-use quorate_client::placement::{Recovery, Shard};
-use quorate_client::{Client, Cluster, Error, Member, Message};
+use quorate_client::{Client, Cluster, Error, Member};
 use tokio::time::{Instant, sleep};
 
 use crate::access::Access;
-use crate::placed;
+
+mod queues;
+mod recovery;
 
 /// How long one wait or command may take.
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(50);
-/// A placed queue for the messages that show that every shard commits.
-const MARKERS: &str = "markers";
 
 /// Follows a runbook on these nodes, and returns the outcome and the counters of its step.
 pub async fn follow(
@@ -31,7 +34,16 @@ pub async fn follow(
     nodes: &[usize],
 ) -> (Done, BTreeMap<String, u64>) {
     let client = access.client(STEP_LIMIT);
-    match Box::pin(Steps { control, client }.follow(runbook, nodes)).await {
+    match Box::pin(
+        Steps {
+            control,
+            access,
+            client,
+        }
+        .follow(runbook, nodes),
+    )
+    .await
+    {
         Ok(()) => (Done::Yes, BTreeMap::from([("followed".to_owned(), 1)])),
         Err(error) => (Done::Unknown(format!("{error:#}")), BTreeMap::new()),
     }
@@ -39,6 +51,7 @@ pub async fn follow(
 
 struct Steps<'a, C> {
     control: &'a mut C,
+    access: &'a Access,
     client: Client,
 }
 
@@ -48,19 +61,22 @@ impl<C: NodeControl> Steps<'_, C> {
             Runbook::Restart => self.restart_in_turn(nodes, None).await,
             Runbook::Upgrade => self.restart_in_turn(nodes, Some(Action::InstallNew)).await,
             Runbook::RollBack => self.restart_in_turn(nodes, Some(Action::InstallOld)).await,
+            Runbook::FinishUpgrade => self.finish_upgrade(nodes).await,
             Runbook::ChangeAddress => {
                 self.restart_in_turn(nodes, Some(Action::ChangeAddress)).await?;
                 self.wait_for_addresses(nodes).await
             }
             Runbook::ChangeAllAddresses => {
                 for action in [Action::Stop, Action::ChangeAddress, Action::Start] {
-                    for &node in nodes {
-                        self.act(node, &[action]).await?;
-                    }
+                    self.act_on_each(nodes, &[action]).await?;
                 }
                 self.wait_for_addresses(nodes).await
             }
-            Runbook::Replace | Runbook::ReplaceAutoJoin | Runbook::ReplaceAtNewAddress => {
+            Runbook::Replace
+            | Runbook::ReplaceAutoJoin
+            | Runbook::ReplaceAtNewAddress
+            | Runbook::ReplaceDamaged
+            | Runbook::ReplaceDiverged => {
                 for &node in nodes {
                     self.replace(node, runbook).await?;
                 }
@@ -68,9 +84,7 @@ impl<C: NodeControl> Steps<'_, C> {
             }
             Runbook::Backup => self.back_up().await,
             Runbook::Restore => {
-                for &node in nodes {
-                    self.act(node, &[Action::Stop, Action::Erase]).await?;
-                }
+                self.act_on_each(nodes, &[Action::Stop, Action::Erase]).await?;
                 self.rebuild(nodes, Action::StartRestoring).await
             }
             Runbook::LostMajority => {
@@ -79,6 +93,21 @@ impl<C: NodeControl> Steps<'_, C> {
                 self.rebuild(nodes, Action::StartForced).await
             }
             Runbook::LostShard => self.lose_and_recover_shard(nodes).await,
+            Runbook::LostMajorityOfFive => self.lose_three_of_five(nodes).await,
+            Runbook::EmptyShard => self.lose_whole_shard(nodes).await,
+            Runbook::CopyFiles => self.act_on_each(nodes, &[Action::CopyFiles]).await,
+            Runbook::KeepIntactHistory => {
+                self.start_majority_from_copies(nodes).await?;
+                self.act_on_each(&nodes[1..], &[Action::Stop, Action::Erase])
+                    .await?;
+                self.rebuild(nodes, Action::StartForced).await
+            }
+            Runbook::KeepOlderHistory => {
+                self.start_majority_from_copies(nodes).await?;
+                self.replace(nodes[0], Runbook::Replace).await
+            }
+            Runbook::Watermark => self.fill_and_purge(nodes).await,
+            Runbook::HungConsumer => self.close_hung_consumers().await,
         }
     }
 
@@ -93,7 +122,39 @@ impl<C: NodeControl> Steps<'_, C> {
         Ok(())
     }
 
+    /// One node with `--machine-version-max` must hold the version back, and its restart without the flag must raise it.
+    async fn finish_upgrade(&mut self, nodes: &[usize]) -> Result<()> {
+        let (held, lift) = (self.machine_versions().await?, Some(Action::LiftVersionLimit));
+        self.restart_in_turn(&nodes[1..], lift).await?;
+        let versions = self.machine_versions().await?;
+        ensure!(
+            versions == held,
+            "the machine versions went from {held:?} to {versions:?}"
+        );
+        self.restart_in_turn(&nodes[..1], lift).await?;
+        self.retry("wait until the machine version is raised", async |_| {
+            let versions = self.machine_versions().await?;
+            ensure!(versions.iter().min() > held.iter().max(), "{versions:?}");
+            Ok(())
+        })
+        .await
+    }
+
+    async fn machine_versions(&self) -> Result<Vec<u32>> {
+        let answers = self.client.cluster().details_all().await.into_iter();
+        answers.map(|(_, details)| Ok(details?.machine_version)).collect()
+    }
+
     async fn replace(&mut self, node: usize, runbook: Runbook) -> Result<()> {
+        if runbook == Runbook::ReplaceDamaged {
+            self.act(node, &[Action::Stop, Action::Damage, Action::StartAndFail])
+                .await?;
+        }
+        if runbook == Runbook::ReplaceDiverged {
+            self.diverge(node).await?;
+            self.wait_until_safe_to_stop(node).await?;
+            self.act(node, &[Action::Stop]).await?;
+        }
         if runbook == Runbook::ReplaceAtNewAddress {
             self.wait_until_safe_to_stop(node).await?;
             let id = self
@@ -117,100 +178,26 @@ impl<C: NodeControl> Steps<'_, C> {
         self.wait_until_ready(node).await
     }
 
-    async fn back_up(&self) -> Result<()> {
-        let file = self.control.backup_file()?;
-        self.retry("cluster backup", async |cluster| {
-            let (mut backup, mut bytes) = (cluster.backup().await?, Vec::new());
-            while let Some(part) = backup.next().await? {
-                bytes.extend_from_slice(&part.data);
-            }
-            Ok(std::fs::write(&file, bytes)?)
-        })
-        .await
-    }
-
-    /// Makes the first node a cluster of one, and adds the others, which are empty.
-    async fn rebuild(&mut self, nodes: &[usize], start: Action) -> Result<()> {
-        self.act(nodes[0], &[start, Action::Stop, Action::Start]).await?;
-        if start == Action::StartForced {
-            self.retry("wait until no shard is unavailable", async |cluster| {
-                let listed = cluster.placements().await?;
-                ensure!(!listed.shards().any(is_unavailable), "{listed:?}");
-                Ok(())
-            })
-            .await?;
-        }
-        self.start_and_add(&nodes[1..]).await
-    }
-
-    async fn lose_and_recover_shard(&mut self, nodes: &[usize]) -> Result<()> {
-        let listed = self.client.cluster().placements().await?;
-        let shard = &listed.get(placed::NAME).context("there is no placement")?.shards[0];
-        let (mut lost, mut ids) = (Vec::new(), Vec::new());
-        for &node in nodes {
-            let id = self.node_id(node).await?;
-            if lost.len() < 2 && shard.replicas.iter().any(|replica| replica.node_id == id) {
-                lost.push(node);
-                ids.push(id);
-            }
-        }
-        self.lose(&lost).await?;
-        let has_lost_both =
-            |it: &&Shard| it.replicas.iter().filter(|it| ids.contains(&it.node_id)).count() == 2;
-        let dead = self.retry("wait until the shard is named", async |cluster| {
-            let listed = cluster.placements().await?;
-            let dead = Vec::from_iter(listed.shards().filter(has_lost_both).cloned());
-            ensure!(!dead.is_empty() && dead.iter().all(is_unavailable), "{listed:?}");
-            Ok(dead)
-        });
-        for shard in dead.await? {
-            self.retry("placement recover", async |cluster| {
-                Ok(cluster.recover_shard(shard.id, Recovery::FromBestReplica).await?)
-            })
-            .await?;
-        }
-        self.start_and_add(&lost).await
-    }
-
-    /// Erases nodes, and before the last one waits until the root and each shard have committed without the others. The
-    /// page gives up only writes that the survivor lacks. Now there are none, so every invariant must hold.
-    async fn lose(&mut self, nodes: &[usize]) -> Result<()> {
-        let (last, others) = nodes.split_last().context("no node is to be lost")?;
-        for &node in others {
-            self.act(node, &[Action::Erase]).await?;
-        }
-        self.retry("commit in every Raft group", async |cluster| {
-            let client = &self.client;
-            client
-                .declare_queue(MARKERS)
-                .placement(placed::NAME)
-                .send()
-                .await?;
-            let listed = cluster.placements().await?;
-            let shards = &listed.get(placed::NAME).context("there is no placement")?.shards;
-            let mut left = Vec::from_iter(shards.iter().map(|shard| format!("s{}:", shard.id)));
-            for key in 0..1_000 {
-                let published = client
-                    .publish(MARKERS, Message::new("").group(key.to_string()))
-                    .await?;
-                left.retain(|prefix| !published.message_ids[0].starts_with(prefix));
-                if left.is_empty() {
-                    return Ok(());
-                }
-            }
-            anyhow::bail!("no message went to {left:?}")
+    /// Makes a follower diverge. It must report that and not be ready, and no other node may report it.
+    async fn diverge(&mut self, node: usize) -> Result<()> {
+        let id = self.node_id(node).await?;
+        self.act(node, &[Action::CorruptEntry]).await?;
+        self.retry("wait until the node is named as diverged", async |cluster| {
+            self.client.declare_queue(CORRUPTED_QUEUE).send().await?;
+            let answers = cluster
+                .details_all()
+                .await
+                .into_iter()
+                .flat_map(|(_, details)| details);
+            let named = Vec::from_iter(answers.filter(|it| it.diverged.is_some()).map(|it| it.node_id));
+            ensure!(named == [id], "{named:?} are named, and {id} has diverged");
+            Ok(())
         })
         .await?;
-        self.act(*last, &[Action::Erase]).await
-    }
-
-    async fn start_and_add(&mut self, nodes: &[usize]) -> Result<()> {
-        for &node in nodes {
-            self.act(node, &[Action::Start]).await?;
-        }
-        for &node in nodes {
-            self.add(node).await?;
-        }
+        ensure!(
+            self.control.readiness(node).await.is_err(),
+            "the diverged node is ready"
+        );
         Ok(())
     }
 
@@ -277,6 +264,13 @@ impl<C: NodeControl> Steps<'_, C> {
             .members)
     }
 
+    async fn act_on_each(&mut self, nodes: &[usize], actions: &[Action]) -> Result<()> {
+        for &node in nodes {
+            self.act(node, actions).await?;
+        }
+        Ok(())
+    }
+
     async fn act(&mut self, node: usize, actions: &[Action]) -> Result<()> {
         for &action in actions {
             let done = Box::pin(self.control.act(node, action)).await;
@@ -294,8 +288,4 @@ impl<C: NodeControl> Steps<'_, C> {
             }
         }
     }
-}
-
-fn is_unavailable(shard: &Shard) -> bool {
-    shard.state == "unavailable"
 }

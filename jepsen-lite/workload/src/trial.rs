@@ -8,7 +8,7 @@
 //!    [gateway] has accepted, if the load used it.
 //! 5. The queues are drained, and so is the schedule's [backlog], which was published before the first fault.
 //! 6. A barrier is committed; any request applied after it is late. All members converge to the same state.
-//! 7. If the schedule restores a backup, the restored cluster must have the [backlog], and nothing published since.
+//! 7. If the schedule restores a backup or file copies, the cluster must have the [backlog] of the chosen history.
 //!
 //! Every wait has a timeout. If the cluster misses one, that is a finding, and the run continues so that the rest
 //! can still be checked. If the harness itself fails, it starts no new fault, heals the cluster anyway and reports
@@ -21,7 +21,7 @@ use jepsen_lite_core::audit::Audit;
 use jepsen_lite_core::cluster::Cluster;
 use jepsen_lite_core::history::Mark;
 use jepsen_lite_core::run::{Facts, Run};
-use jepsen_lite_core::schedule::{Fault, Schedule};
+use jepsen_lite_core::schedule::{Fault, Runbook, Schedule};
 use jepsen_lite_core::verdict::Finding;
 use quorate_client::{Client, NodeStatus};
 use tokio::time::{Instant, sleep, timeout};
@@ -102,7 +102,8 @@ pub async fn conduct_before<C: Cluster>(
     };
     end.carry_out(&load, &mut facts).await;
     facts.observed.extend(workload.check_end(access, end.limit).await);
-    let sights = watch.stop().await;
+    let mut sights = watch.stop().await;
+    watch::forget_diverged_states(&mut sights, nemesis.effects(), access.endpoints());
     let seen = Seen::of(&sights);
     facts.leader_changes = seen.leader_changes;
     facts.snapshots_installed = seen.snapshots_installed;
@@ -130,7 +131,8 @@ pub async fn conduct_before<C: Cluster>(
     })
 }
 
-/// The backlog was acked after the backup, and must be delivered again. Messages published since must be gone.
+/// The backlog was acked after the backup, and must be delivered again. Messages published since must be gone. If the
+/// history of an intact node is kept, the opposite holds.
 async fn restore<C: Cluster>(
     schedule: &Schedule,
     nemesis: &mut Nemesis<'_, C>,
@@ -139,7 +141,12 @@ async fn restore<C: Cluster>(
     let count = schedule.backlog.context("the schedule has no backlog")?;
     backlog::publish(access, count..2 * count).await?;
     nemesis.finish(schedule).await?;
-    Ok(backlog::check(access, 0..count, "backlog after a restore").await)
+    let intact = Fault::Runbook(Runbook::KeepIntactHistory);
+    let keys = match schedule.steps.iter().any(|step| step.fault == intact) {
+        true => count..2 * count,
+        false => 0..count,
+    };
+    Ok(backlog::check(access, keys, "backlog after a restore").await)
 }
 
 /// What comes after the faults.

@@ -8,7 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use jepsen_lite_core::cluster::Effect;
 use jepsen_lite_core::run as core;
+use jepsen_lite_core::schedule::{Fault, Runbook};
 use jepsen_lite_core::verdict::{Finding, WITNESSES_MAX, Witness};
 use quorate_client::{Client, NodeStatus};
 use tokio::task::JoinHandle;
@@ -128,6 +130,24 @@ pub(crate) fn in_short(sights: &[StatusSample]) -> Vec<core::StatusSample> {
         )
     });
     short.collect()
+}
+
+/// Drops the state hashes of the nodes that a runbook has made diverge, for the time of that runbook only.
+pub(crate) fn forget_diverged_states(sights: &mut [StatusSample], effects: &[Effect], endpoints: &[String]) {
+    let diverged = Fault::Runbook(Runbook::ReplaceDiverged);
+    for effect in effects.iter().filter(|effect| effect.fault == diverged) {
+        let times = [effect.from_ms, effect.until_ms.unwrap_or(u64::MAX)].map(Duration::from_millis);
+        for sight in sights
+            .iter_mut()
+            .filter(|it| (times[0]..times[1]).contains(&it.at))
+        {
+            if effect.nodes.iter().any(|&node| endpoints[node] == sight.endpoint)
+                && let Some(status) = &mut sight.status
+            {
+                status.state_hash.clear();
+            }
+        }
+    }
 }
 
 /// I38: no node ever names a member with other addresses than before.

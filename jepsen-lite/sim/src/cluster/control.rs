@@ -1,11 +1,18 @@
 //! An operator's actions on simulated nodes, for the runbooks.
 
-use anyhow::{Error, Result, bail};
-use jepsen_lite_core::control::{Action, NodeControl};
+use anyhow::{Error, Result, bail, ensure};
+use jepsen_lite_core::control::{Action, CORRUPTED_QUEUE, NodeControl};
+use quorate_node::types::MachineVersion;
 use quorate_raft::Recovery;
+use tokio::time::{Instant, sleep};
 
-use super::SimCluster;
+use super::{PAUSE, READY_LIMIT, SimCluster};
+use crate::net::Plane;
+use crate::net::rule::What;
 use crate::world::World;
+
+/// So many that some are in data that a start reads.
+const DAMAGED_BITS: u64 = 100;
 
 impl NodeControl for SimCluster {
     async fn peer_address(&self, node: usize) -> Result<String> {
@@ -15,6 +22,11 @@ impl NodeControl for SimCluster {
 
     async fn readiness(&self, node: usize) -> Result<()> {
         self.is_ready(node).await.map_err(Error::msg)
+    }
+
+    async fn forget_shard(&mut self, shard: u32) {
+        let forgotten = self.orders.order(move |world| world.watch().forget_shard(shard));
+        forgotten.await;
     }
 
     async fn act(&mut self, node: usize, action: Action) -> Result<()> {
@@ -33,9 +45,42 @@ impl NodeControl for SimCluster {
                 .await;
             }
             Action::ChangeAddress => self.each(&[node], World::change_peer_address).await,
-            Action::StartRestoring | Action::InstallNew | Action::InstallOld => {
-                bail!("the simulator has no files, and one build")
+            Action::LiftVersionLimit => {
+                self.each(&[node], |world, node| {
+                    world.place(node).machine_version_max = MachineVersion::NEWEST;
+                })
+                .await;
             }
+            Action::StartAndFail => {
+                self.start(&[node]).await;
+                let give_up = Instant::now() + READY_LIMIT;
+                while self.orders.running()[node] {
+                    ensure!(Instant::now() < give_up, "it still runs");
+                    sleep(PAUSE).await;
+                }
+            }
+            Action::Damage => {
+                self.flip(&[node], DAMAGED_BITS, node as u64).await;
+            }
+            Action::CorruptEntry => {
+                self.each(&[node], |world, node| world.watch().diverges(node))
+                    .await;
+                let (inward, text) = (self.directions(&[node], false, true).await, CORRUPTED_QUEUE);
+                self.impose(inward, Some(Plane::Peers), What::Corrupt { text });
+            }
+            Action::CopyShard { shard, from } => {
+                self.each(&[node], move |world, node| {
+                    let source = world.place(from).replicas.clone();
+                    world.place(node).replicas.copy_from(&source, shard);
+                })
+                .await;
+            }
+            Action::StartRestoring
+            | Action::InstallNew
+            | Action::InstallOld
+            | Action::ShrinkDisk
+            | Action::CopyFiles
+            | Action::PutBackFiles => bail!("the simulator has one build, and no files or watermarks"),
         }
         Ok(())
     }

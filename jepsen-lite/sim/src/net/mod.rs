@@ -299,7 +299,7 @@ impl Inner {
         named
     }
 
-    fn send(&mut self, line: Line, piece: Piece) {
+    fn send(&mut self, line: Line, mut piece: Piece) {
         let Some(stream) = self.lines.get(&line) else {
             return;
         };
@@ -319,6 +319,17 @@ impl Inner {
             }
             match rule.what {
                 What::Cut | What::Misdirect { .. } => {}
+                What::Corrupt { text } => {
+                    if counters.corrupted == 0
+                        && let Piece::Bytes(bytes) = &mut piece
+                        && let Some(at) = bytes.windows(text.len()).position(|it| it == text.as_bytes())
+                    {
+                        let mut changed = bytes.to_vec();
+                        changed[at] ^= 1;
+                        *bytes = changed.into();
+                        counters.corrupted += 1;
+                    }
+                }
                 What::Delay { us } => {
                     due += us + self.rng.below(us);
                     counters.delayed += 1;

@@ -47,6 +47,11 @@ pub enum What {
         /// That host.
         to: Host,
     },
+    /// A bit flips in the first occurrence of a text.
+    Corrupt {
+        /// That text.
+        text: &'static str,
+    },
 }
 
 /// What a rule did while it lasted.
@@ -62,4 +67,6 @@ pub struct Counters {
     pub broken: u64,
     /// Connections that went to another host.
     pub misdirected: u64,
+    /// Chunks in which a bit was flipped.
+    pub corrupted: u64,
 }
