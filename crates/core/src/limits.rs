@@ -99,6 +99,9 @@ pub const PERMISSIONS_MAX: usize = 10_000;
 pub const PATTERN_BYTES_MAX: usize = 1_024;
 /// A pattern with look-around does not match a name on which it backtracks more often than this.
 pub const PATTERN_BACKTRACKS_MAX: usize = 5_000;
+/// Nor does it match a name that takes more steps than this, each of a few nanoseconds. From machine version 4 on, a
+/// vhost's policies of one kind share them for each name.
+pub const PATTERN_STEPS_MAX: u64 = 100_000_000;
 /// Most policies and operator policies of all vhosts. Some frameworks set one for each of their queues.
 pub const POLICIES_MAX: usize = 10_000;
 /// The work that one entry spends on applying changed policies, in matches of a short pattern.
@@ -109,6 +112,8 @@ pub const SCHEDULES_MAX: usize = 100_000;
 pub const SCHEDULE_CONTENT_BYTES_MAX: usize = 1024 * 1024 + 4 * 1024;
 /// Most bytes of the definitions of all schedules, which every node keeps in memory.
 pub const ALL_SCHEDULES_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// The bytes that a schedule counts toward a quota in addition to its definition: about the rest of its memory.
+pub const SCHEDULE_OVERHEAD_BYTES: usize = 1024;
 /// Shortest interval of a schedule.
 pub const SCHEDULE_INTERVAL_MIN: Millis = Millis(100);
 /// Most global parameters.
@@ -154,6 +159,11 @@ pub const SESSION_GRACE: Millis = Millis(10_000);
 /// Most deadlines processed in one entry. The rest stay due, so [`next_deadline`](crate::Broker::next_deadline)
 /// requests another entry. The same limit applies separately to the expired messages that assignment removes.
 pub const DUE_PER_ENTRY_MAX: usize = 4_096;
+/// Most messages that assignment delivers or drops in one entry, from machine version 4 on. The rest follow in the next
+/// entries.
+pub const ASSIGNED_PER_ENTRY_MAX: usize = 65_536;
+/// Beyond that limit, each queue may still deliver this many, so that one deep queue does not hold up the others.
+pub const ASSIGNED_PER_QUEUE_MIN: usize = 64;
 /// Most messages that a queue over its lowered limits evicts at a time, beyond the number that enter it.
 pub const EXCESS_DROPPED_MAX: u64 = 16_384;
 /// Most contents of purged messages and deleted queues that are dropped in one entry. While more remain,

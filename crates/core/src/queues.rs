@@ -71,7 +71,7 @@ impl Broker {
             return Err(Rejection::LimitExceeded(format!("{} queues", limits::QUEUES_MAX)));
         }
         self.check_queue_quotas(name, &settings)?;
-        let mut settings = self.policies.effective(name.vhost(), name.as_str(), settings);
+        let mut settings = self.under_policies(name.vhost(), name.as_str(), settings);
         self.place_queue(name, &mut settings)?;
         let id = QueueId(self.index << 16 | ordinal as u64);
         if let Some(owner) = settings.owner {
@@ -134,7 +134,7 @@ impl Broker {
             next_position,
             ..
         } = &self.held(id).head;
-        let mut settings = self.policies.effective(name.vhost(), name.as_str(), declared);
+        let mut settings = self.under_policies(name.vhost(), name.as_str(), declared);
         let gains_exchange = before.dead_letter_exchange.is_none() && settings.dead_letter_exchange.is_some();
         if gains_exchange && settings.discard_dead_letters && self.version >= MachineVersion::V3 {
             settings.keys_kept_from = Some(*next_position);

@@ -4,18 +4,24 @@
 //! map.
 
 use crate::broker::Broker;
-use crate::command::{Command, Publish};
+use crate::command::{Command, ExchangeSettings, Publish, Settings, SettingsPatch};
 use crate::exchange::Routed;
+use crate::ids::QueueName;
 use crate::limits::ROUTES_PER_PUBLISH_MAX;
+use crate::policy::Subject;
 
 /// Steps for a message that enters a queue or is leased.
 pub(crate) const STEPS_PER_COPY: usize = 32;
 /// Steps for each exchange that a message passes, and for each binding that it follows.
 pub(crate) const STEPS_PER_BINDING: usize = 4;
+/// The steps of a [pattern](crate::pattern) that take as long as one step here.
+const PATTERN_STEPS_PER_STEP: u64 = 32;
+/// Most steps of a command that cannot be split. They fill an entry, and are too few to get the command refused.
+const INDIVISIBLE_STEPS_MAX: u64 = 256 * 1024;
 
 impl Broker {
-    /// The steps of a command, as far as they depend on bindings and on how many messages it may lease. Counting stops
-    /// above `steps_max`.
+    /// The steps of a command, as far as they depend on bindings, on policies and on the stored messages that it may
+    /// touch. Counting stops above `steps_max`.
     #[must_use]
     pub fn work(&self, command: &Command, steps_max: usize) -> usize {
         let leases = |count: u32, ready: u64| u64::from(count).min(ready) as usize * STEPS_PER_COPY;
@@ -32,10 +38,57 @@ impl Broker {
             | Command::Subscribe {
                 queue, credit: count, ..
             } => leases(*count, self.names.get(queue).copied().map_or(0, ready)),
+            _ if command.publishes().is_empty() => {
+                self.indivisible_work(command).min(INDIVISIBLE_STEPS_MAX) as usize
+            }
             _ => command.publishes().iter().fold(0, |steps, publish| {
                 steps + self.publish_work(publish, steps_max.saturating_sub(steps))
             }),
         }
+    }
+
+    fn indivisible_work(&self, command: &Command) -> u64 {
+        let messages = |name: &QueueName| {
+            self.names
+                .get(name)
+                .map_or(0, |id| self.held(*id).tallies.all().count)
+        };
+        match command {
+            Command::DeclareQueue { name, settings } if !self.names.contains_key(name) => self.policy_work(
+                name.vhost(),
+                name.as_str(),
+                &Settings::default().patched(settings),
+            ),
+            Command::UpdateQueue {
+                name,
+                settings: patch,
+            } => self.settings(name).map_or(0, |settings| {
+                let reordered = if *patch == SettingsPatch::default() {
+                    0
+                } else {
+                    messages(name)
+                };
+                reordered + self.policy_work(name.vhost(), name.as_str(), &settings.declared().patched(patch))
+            }),
+            Command::DeclareExchange { name, .. } if self.exchanges.names.contains_key(name) => 0,
+            Command::DeclareExchange { name, .. } | Command::UpdateExchange { name, .. } => {
+                self.policy_work(name.vhost(), name.as_str(), &ExchangeSettings::default())
+            }
+            Command::PurgeQueue { name, .. } => messages(name),
+            // A session that resumes gets its deliveries again.
+            Command::AttachSession { session, .. } | Command::AttachConnection { session, .. } => {
+                let leases = self
+                    .sessions
+                    .get(*session)
+                    .map_or(0, |session| session.leases.count());
+                (leases * STEPS_PER_COPY) as u64
+            }
+            _ => 0,
+        }
+    }
+
+    fn policy_work(&self, vhost: &str, name: &str, settings: &impl Subject) -> u64 {
+        self.matching_policies(vhost, name, settings).1 / PATTERN_STEPS_PER_STEP
     }
 
     fn publish_work(&self, publish: &Publish, steps_max: usize) -> usize {

@@ -79,10 +79,10 @@ fn directive(text: &str) -> String {
 
 /// Exits the process on a panic in any task: a panic is a broken invariant, and the node must not run on without that
 /// task. No confirmed data depends on a clean shutdown. Panics of the storage engine are exempt: they are caught and
-/// reported as damaged data or a disk failure.
+/// reported as damaged data or a disk failure. So are those of the library that matches patterns.
 fn stop_on_panic() {
     panic::set_hook(Box::new(|panic| {
-        if quorate_node::panic_is_caught() {
+        if quorate_node::panic_is_caught() || quorate_node::types::Pattern::catches_panic() {
             return;
         }
         let backtrace = std::backtrace::Backtrace::capture();

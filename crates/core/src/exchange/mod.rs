@@ -206,7 +206,7 @@ impl Broker {
                 limits::EXCHANGES_MAX
             )));
         }
-        let mut settings = self.policies.effective(name.vhost(), name.as_str(), settings);
+        let mut settings = self.under_policies(name.vhost(), name.as_str(), settings);
         self.place_exchange(name, &mut settings)?;
         self.insert_exchange(
             ExchangeId(self.index << 16 | ordinal as u64),
@@ -261,7 +261,7 @@ impl Broker {
     /// Gives an exchange these declared settings, under the current policies.
     pub(crate) fn configure_exchange(&mut self, id: ExchangeId, declared: ExchangeSettings) {
         let name = self.exchanges.held(id).head.name.clone();
-        let settings = self.policies.effective(name.vhost(), name.as_str(), declared);
+        let settings = self.under_policies(name.vhost(), name.as_str(), declared);
         self.revise_for_exchange(id, &name, settings.placement.as_ref());
         self.change_exchange_window(id, |exchange| {
             if settings.dedup_window == Millis(0) {

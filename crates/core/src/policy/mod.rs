@@ -21,10 +21,11 @@ use crate::access::{check_count, check_metadata};
 use crate::broker::Broker;
 use crate::command::{ExchangeSettings, ExchangeSettingsPatch, Settings, SettingsPatch};
 use crate::ids::{ExchangeName, PolicyName, QueueName, VhostName};
-use crate::limits::POLICIES_MAX;
+use crate::limits::{PATTERN_STEPS_MAX, POLICIES_MAX};
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::pattern::Pattern;
 use crate::queue::invalid;
+use crate::version::MachineVersion;
 
 /// Persisted in entries and snapshots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -109,6 +110,12 @@ struct Compiled {
     pattern: Pattern,
 }
 
+/// Counts the steps of several matches. From machine version 4 on, they share the limit of one.
+struct Steps {
+    used: u64,
+    is_shared: bool,
+}
+
 impl Broker {
     /// All policies, by vhost, kind and name.
     pub fn policies(&self) -> impl Iterator<Item = &Arc<Policy>> {
@@ -122,7 +129,36 @@ impl Broker {
             Some(settings) => settings.declared().patched(patch),
             None => Settings::default().patched(patch),
         };
-        self.policies.effective(name.vhost(), name.as_str(), declared)
+        self.under_policies(name.vhost(), name.as_str(), declared)
+    }
+
+    /// The settings of a queue or an exchange under the policies that match it now.
+    pub(crate) fn under_policies<S: Subject>(&self, vhost: &str, name: &str, declared: S) -> S {
+        match self.matching_policies(vhost, name, &declared).0 {
+            [None, None] => declared,
+            policies => declared.under(policies),
+        }
+    }
+
+    /// The policy of each kind for a name, and the steps that it took to find them. Each kind has its own limit, so that
+    /// regular policies cannot keep an operator policy from matching.
+    pub(crate) fn matching_policies(
+        &self,
+        vhost: &str,
+        name: &str,
+        settings: &impl Subject,
+    ) -> ([Option<&Policy>; 2], u64) {
+        let mut used = 0;
+        let best = [PolicyKind::Regular, PolicyKind::Operator].map(|kind| {
+            let mut steps = Steps::under(self.version);
+            let best = (self.policies.in_vhost(vhost))
+                .filter(|it| it.policy.id.kind == kind && it.matches(name, settings, &mut steps))
+                .map(|it| &*it.policy)
+                .min_by_key(|policy| Reverse(policy.priority));
+            used += steps.used;
+            best
+        });
+        (best, used)
     }
 
     pub(crate) fn set_policy(&mut self, policy: &Policy) -> Outcome {
@@ -171,13 +207,22 @@ impl Broker {
         let compiled = Compiled::new(policy.clone())?;
         let policies = [PolicyKind::Regular, PolicyKind::Operator]
             .map(|kind| (policy.id.kind == kind).then_some(policy));
-        self.queue_names_in(&policy.id.vhost, None).try_for_each(|name| {
+        let mut steps = Steps::under(self.version);
+        for name in self.queue_names_in(&policy.id.vhost, None) {
             let settings = &*self.held(self.names[name]).head.settings;
-            match settings.placement.is_some() && compiled.matches(name.as_str(), settings) {
-                true => self.check_partitions(name, &settings.declared().under(policies)),
-                false => Ok(()),
+            if settings.placement.is_some()
+                && let Err(rejection) = self.check_partitions(name, &settings.declared().under(policies))
+                && compiled.matches(name.as_str(), settings, &mut steps)
+            {
+                return Err(rejection);
             }
-        })
+            if steps.are_used_up() {
+                let problem =
+                    "takes too many steps on the partitioned queues; simplify it, or anchor it with `^`";
+                return Err(invalid("pattern", problem.to_owned()));
+            }
+        }
+        Ok(())
     }
 
     pub(crate) fn clear_policy(&mut self, id: &PolicyId) -> Outcome {
@@ -218,22 +263,6 @@ impl PolicyTable {
         self.sweeps.remove(vhost);
     }
 
-    /// The settings of a queue or an exchange under the policies that match it now.
-    pub(crate) fn effective<S: Subject>(&self, vhost: &str, name: &str, declared: S) -> S {
-        let best = |kind| {
-            let matching = self
-                .in_vhost(vhost)
-                .filter(|it| it.policy.id.kind == kind && it.matches(name, &declared));
-            matching
-                .map(|it| &*it.policy)
-                .min_by_key(|policy| Reverse(policy.priority))
-        };
-        match [PolicyKind::Regular, PolicyKind::Operator].map(best) {
-            [None, None] => declared,
-            policies => declared.under(policies),
-        }
-    }
-
     /// The policies that were applied to these settings, unless they have been cleared since.
     pub(crate) fn applied(&self, vhost: &str, settings: &impl Subject) -> Policies {
         let of = |kind| Some(self.get(vhost, kind, settings.policy(kind)?)?.policy.clone());
@@ -260,8 +289,23 @@ impl Compiled {
         })
     }
 
-    fn matches(&self, name: &str, settings: &impl Subject) -> bool {
-        settings.accepts(name, &self.policy) && self.pattern.is_match(name)
+    fn matches(&self, name: &str, settings: &impl Subject, steps: &mut Steps) -> bool {
+        let allowed = PATTERN_STEPS_MAX - if steps.is_shared { steps.used } else { 0 };
+        let mut left = allowed;
+        let matches = settings.accepts(name, &self.policy) && self.pattern.is_match_within(name, &mut left);
+        steps.used += allowed - left;
+        matches
+    }
+}
+
+impl Steps {
+    fn under(version: MachineVersion) -> Self {
+        let is_shared = version >= MachineVersion::V4;
+        Self { used: 0, is_shared }
+    }
+
+    fn are_used_up(&self) -> bool {
+        self.is_shared && self.used >= PATTERN_STEPS_MAX
     }
 }
 

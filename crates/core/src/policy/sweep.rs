@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::{PolicyId, PolicyKind, PolicyTable, Subject};
+use super::{PolicyId, PolicyKind, PolicyTable, Steps, Subject};
 use crate::broker::Broker;
 use crate::ids::{ExchangeName, PolicyName, QueueName, VhostName};
 use crate::limits::POLICY_WORK_PER_ENTRY;
@@ -15,6 +15,8 @@ use crate::limits::POLICY_WORK_PER_ENTRY;
 /// The work of looking at one name, and of replacing its settings, besides the matches.
 const VISIT_WORK: usize = 4;
 const REPLACE_WORK: usize = 16;
+/// The steps of a match of a short pattern, which is one unit of work.
+const STEPS_PER_WORK: u64 = 1_024;
 
 /// The progress in one vhost. Persisted in snapshots.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -80,10 +82,7 @@ impl Broker {
             if let Some(name) = exchange {
                 let id = self.exchanges.names[&name];
                 let settings = &self.exchanges.held(id).head.settings;
-                if self
-                    .policies
-                    .affects(sweep, vhost.as_str(), name.as_str(), settings, work)
-                {
+                if self.affects(sweep, vhost.as_str(), name.as_str(), settings, work) {
                     self.configure_exchange(id, settings.declared().into_owned());
                 }
                 sweep.last_exchange = Some(name);
@@ -98,10 +97,7 @@ impl Broker {
             };
             let id = self.names[&name];
             let settings = self.held(id).head.settings.clone();
-            if self
-                .policies
-                .affects(sweep, vhost.as_str(), name.as_str(), &*settings, work)
-            {
+            if self.affects(sweep, vhost.as_str(), name.as_str(), &*settings, work) {
                 self.configure_queue(id, settings.declared().into_owned());
                 let queue = self.held(id);
                 // A new order or a lower limit touches every ready message.
@@ -117,16 +113,6 @@ impl Broker {
         }
         false
     }
-}
-
-impl PolicyTable {
-    pub(super) fn start_sweep(&mut self, id: &PolicyId) {
-        self.sweeps
-            .entry(id.vhost.clone())
-            .or_default()
-            .waiting
-            .insert((id.kind, id.name.clone()));
-    }
 
     /// Whether a changed policy applied to a name, or may apply now. Adds the work of this check and of the update.
     fn affects(
@@ -138,14 +124,32 @@ impl PolicyTable {
         work: &mut usize,
     ) -> bool {
         *work += VISIT_WORK;
+        let mut steps = Steps::under(self.version);
         let is_affected = sweep.changed.iter().any(|(kind, changed)| {
-            let now = self.get(vhost, *kind, changed);
+            let now = self.policies.get(vhost, *kind, changed);
             *work += now.map_or(1, |it| it.pattern.work());
-            settings.policy(*kind) == Some(changed) || now.is_some_and(|it| it.matches(name, settings))
+            settings.policy(*kind) == Some(changed)
+                || now.is_some_and(|it| it.matches(name, settings, &mut steps))
+                || steps.are_used_up()
         });
         if is_affected {
-            *work += REPLACE_WORK + self.in_vhost(vhost).map(|it| it.pattern.work()).sum::<usize>();
+            let patterns = self.policies.in_vhost(vhost).map(|it| it.pattern.work());
+            *work += REPLACE_WORK + patterns.sum::<usize>();
+        }
+        if steps.is_shared {
+            let of_update = is_affected.then(|| self.matching_policies(vhost, name, settings).1);
+            *work += ((steps.used + of_update.unwrap_or(0)) / STEPS_PER_WORK) as usize;
         }
         is_affected
+    }
+}
+
+impl PolicyTable {
+    pub(super) fn start_sweep(&mut self, id: &PolicyId) {
+        self.sweeps
+            .entry(id.vhost.clone())
+            .or_default()
+            .waiting
+            .insert((id.kind, id.name.clone()));
     }
 }

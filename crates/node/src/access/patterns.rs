@@ -27,7 +27,7 @@ impl Patterns {
             }
             compiled
                 .entry(pattern.to_owned())
-                .or_insert(Pattern::new(pattern).ok())
+                .or_insert(Pattern::stored(pattern).ok())
                 .clone()
         });
         drop(compiled);
