@@ -5,6 +5,9 @@
 //! until either runs out. Recipients with the highest priority are served first, round-robin. A consumer takes one
 //! message, or its [quantum](crate::quantum), and moves to the back. A waiting lease request has priority 0 and takes
 //! part in the same rounds; if it received any message, it is answered at the end of the command.
+//!
+//! A queue that reaches [`ASSIGNED_PER_ENTRY_MAX`](limits::ASSIGNED_PER_ENTRY_MAX) is *unfinished*, and continues in the next
+//! entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,6 +26,9 @@ use crate::placement::PARTITION_BITS;
 use crate::poison::Allowed;
 use crate::queue::{Holder, Lease, Queue, Recipient, Record, State, Turn, check_lease, invalid};
 use crate::version::MachineVersion;
+
+/// Passing over this many recipients or suspects takes about as long as one delivery.
+const PASSED_OVER_PER_DELIVERY: usize = 16;
 
 /// Waiting lease requests.
 #[derive(Debug, Default)]
@@ -200,12 +206,19 @@ impl Broker {
     /// Assigns a queue's ready messages to its recipients.
     pub(crate) fn assign(&mut self, id: QueueId) {
         self.elect(id);
+        if self.unfinished.contains(&id) {
+            return;
+        }
+        let began = self.assigned;
         let mut served = Vec::new();
         let mut shares: BTreeMap<(ClientId, u64), Answer> = BTreeMap::new();
-        while let Some(recipient) = self.next_recipient(id) {
+        while let Some(recipient) = self.next_recipient(id)
+            && self.may_assign(id, began)
+        {
             let queue = self.held(id);
             let position = if queue.may_isolate() {
                 let allowed = self.allowed(queue, recipient);
+                self.assigned += queue.passed_over(recipient) / PASSED_OVER_PER_DELIVERY;
                 let position = self.first_ready(id, allowed);
                 // Messages that expired just now may have left another suspect first, or only suspects.
                 if self.next_recipient(id) != Some(recipient)
@@ -220,6 +233,7 @@ impl Broker {
             let Some(position) = position else {
                 break;
             };
+            self.assigned += 1;
             match recipient {
                 Recipient::Consumer(session, consumer) => self.deliver(id, position, session, consumer),
                 Recipient::Waiter(client, sequence) => {
@@ -235,7 +249,39 @@ impl Broker {
             let leased = shares.remove(&(client, sequence)).unwrap_or_default().leased;
             self.answer(client, sequence, leased);
         }
-        self.trim(id);
+        // Messages that a consumer is about to take do not count against the queue's limit.
+        while self.may_assign(id, began) && self.trim_one(id) {
+            self.assigned += 1;
+        }
+    }
+
+    /// Whether the entry's limit lets a queue go on, which began when the entry had assigned so many. If not, the queue is
+    /// unfinished.
+    fn may_assign(&mut self, id: QueueId, began: usize) -> bool {
+        let may = self.assigned < limits::ASSIGNED_PER_ENTRY_MAX
+            || self.assigned - began < limits::ASSIGNED_PER_QUEUE_MIN
+            || self.version < MachineVersion::V4;
+        if !may {
+            self.unfinished.insert(id);
+        }
+        may
+    }
+
+    /// Makes those of the queues unfinished that have something to deliver or to drop. It depends only on persisted state, so a
+    /// restore finds the same queues.
+    pub(crate) fn keep_unfinished(&mut self, mut queues: BTreeSet<QueueId>) {
+        queues.retain(|id| self.has_unassigned(*id) || self.first_excess(*id).is_some());
+        self.unfinished = queues;
+    }
+
+    /// Whether a recipient could take a message now. An expired message is left to its deadline.
+    pub(crate) fn has_unassigned(&self, id: QueueId) -> bool {
+        self.next_recipient(id).is_some_and(|recipient| {
+            let queue = self.held(id);
+            let next = queue.next_within(self.allowed(queue, recipient));
+            let next = next.and_then(|position| queue.records.get(position));
+            next.is_some_and(|record| !record.is_expired(self.now))
+        })
     }
 
     /// The next recipient, if any can take a message.
@@ -430,6 +476,15 @@ impl Broker {
 }
 
 impl Queue {
+    /// The work of finding a recipient and its message. Each recipient before it may have searched the throttled suspects.
+    fn passed_over(&self, recipient: Recipient) -> usize {
+        let recipients = self.recipients.values().take_while(|it| **it != recipient);
+        let throttled = self
+            .suspects()
+            .take_while(|it| self.empty_group_bucket(*it).is_some());
+        (1 + recipients.count()) * (1 + throttled.count())
+    }
+
     /// The next message for a recipient.
     pub(crate) fn next_within(&self, allowed: Allowed) -> Option<u64> {
         match allowed {

@@ -1,6 +1,6 @@
 //! [`Broker`], the state of the state machine, and [`apply`](Broker::apply), which changes it.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use quorate_mutants::{elsewhere_ms, mutant, shuffle};
 use serde::{Deserialize, Serialize};
@@ -108,6 +108,8 @@ pub struct Broker {
     pub(crate) deadlines: Deadlines,
     /// Index.
     pub(crate) usage: Usage,
+    /// Index: the queues whose [assignment](crate::assign) continues in the next entry.
+    pub(crate) unfinished: BTreeSet<QueueId>,
 
     /// The version that the current entry requests; in force after that entry.
     pub(crate) upgrade: Option<MachineVersion>,
@@ -122,9 +124,12 @@ pub struct Broker {
     /// Copies that dead-letter exchanges have fanned out in the current entry.
     pub(crate) copies: usize,
     /// Changes of `usage.bytes`, other than by publishes, since the current entry [measured](Self::measure_quotas) them.
+    /// None between entries.
     pub(crate) ignored_by_quotas: Option<Sums>,
     /// Expired messages that assignment removed in the current entry before their deadline was processed.
     pub(crate) ended_early: usize,
+    /// The work of assignment in the current entry, in deliveries.
+    pub(crate) assigned: usize,
     /// Dirty queues, on which assignment must run; empty between commands.
     pub(crate) dirty_queues: DirtyQueues,
     /// The dirty queues that are assigned first, in this order.
@@ -164,8 +169,11 @@ impl Broker {
         }
         self.now = now;
         self.copies = 0;
-        self.ignored_by_quotas = None;
         self.ended_early = 0;
+        self.assigned = 0;
+        while let Some(queue) = self.unfinished.pop_first() {
+            self.dirty_queues.insert(queue);
+        }
         self.events.reserve(self.events_before);
         self.effects.reserve(contents.len());
         self.process_due();
@@ -190,6 +198,11 @@ impl Broker {
             self.upgrade_to(to);
         }
         self.drop_pending_deletes();
+        self.ignored_by_quotas = None;
+        if !self.unfinished.is_empty() {
+            let queues = std::mem::take(&mut self.unfinished);
+            self.keep_unfinished(queues);
+        }
         self.events_before = self.events.len();
 
         let applied = Applied {
@@ -214,7 +227,9 @@ impl Broker {
     /// Any entry with a later timestamp processes it, even an empty one.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Timestamp> {
-        let has_work = !self.pending_deletes.queue.is_empty() || !self.policies.sweeps.is_empty();
+        let has_work = !self.pending_deletes.queue.is_empty()
+            || !self.policies.sweeps.is_empty()
+            || !self.unfinished.is_empty();
         [
             self.deadlines.next(),
             self.requests.next_deadline(),

@@ -10,6 +10,7 @@ use crate::ids::QueueId;
 use crate::limits::EXCESS_DROPPED_MAX;
 use crate::outcome::{Rejection, RemovalReason};
 use crate::queue::Tally;
+use crate::usage::Sums;
 
 /// The reservations of plans that are not executed yet.
 #[derive(Debug, Default)]
@@ -20,6 +21,8 @@ pub(crate) struct Reservations {
     pub(crate) freed: BTreeMap<QueueId, Tally>,
     /// Pending dedup ids. Planning a publish adds its own.
     pub(crate) pending_ids: PendingIds,
+    /// The bytes of `more` less those of `freed`, by owner. Empty while there is no byte quota.
+    pub(crate) quota_bytes: Sums,
 }
 
 impl Reservations {
@@ -99,16 +102,19 @@ impl Broker {
         evictions.queues.pop();
     }
 
-    /// Drops messages from the head while more are ready than the queue allows. It runs after assignment, so what a
-    /// consumer takes at once does not count.
-    pub(crate) fn trim(&mut self, id: QueueId) {
-        while let Some(queue) = self.queues.get(&id)
-            && queue.head.settings.overflow == Overflow::DropHead
-            && queue.ready_limit_passed_by(Tally::default()).is_some()
-            && let Some(position) = queue.first_droppable()
-        {
-            self.drop_for_limit(id, position, &mut Evictions::default());
-        }
+    /// Drops the message at the head if more are ready than the queue allows, and returns whether it did.
+    pub(crate) fn trim_one(&mut self, id: QueueId) -> bool {
+        let excess = self.first_excess(id);
+        excess
+            .inspect(|position| self.drop_for_limit(id, *position, &mut Evictions::default()))
+            .is_some()
+    }
+
+    pub(crate) fn first_excess(&self, id: QueueId) -> Option<u64> {
+        let queue = self.queues.get(&id)?;
+        let has_excess = queue.head.settings.overflow == Overflow::DropHead
+            && queue.ready_limit_passed_by(Tally::default()).is_some();
+        has_excess.then(|| queue.first_droppable())?
     }
 
     fn drop_for_limit(&mut self, queue: QueueId, position: u64, evictions: &mut Evictions) {

@@ -271,10 +271,7 @@ impl Checker<'_> {
 
     /// Invariant 5.
     fn check_assigned(&mut self, id: QueueId, queue: &Queue) {
-        let recipient = self.broker.next_recipient(id);
-        let next = recipient.and_then(|recipient| queue.next_within(self.broker.allowed(queue, recipient)));
-        let next = next.and_then(|position| queue.records.get(position));
-        let assigned = next.is_none_or(|record| record.is_expired(self.broker.now));
+        let assigned = !self.broker.has_unassigned(id) || self.broker.unfinished.contains(&id);
         self.ensure(assigned, || {
             let name = &queue.head.name;
             format!("queue {name}: a ready message and a recipient were not brought together")

@@ -66,7 +66,8 @@
 //! 4. A lease belongs to an existing session or to none. A consumer's in-flight count is the number of leases that it
 //!    holds in its queue. A grant never raises that count above its credit.
 //! 5. No ready message waits while a recipient could take it, unless its group is busy, the queue is paused, isolation
-//!    or a [limit](rate_limit) withholds it, or more messages ahead of it have expired than one entry may remove.
+//!    or a [limit](rate_limit) withholds it, or more messages ahead of it have expired than one entry may remove,
+//!    or its queue continues its assignment in the next entry.
 //! 6. A session that is not orphaned belongs to the current incarnation of its node.
 //! 7. The requests recorded as waiting are exactly the waiting lease requests. No recorded request refers to a future
 //!    entry.

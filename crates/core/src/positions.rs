@@ -75,7 +75,12 @@ impl<K: Copy + Ord> Positions<K> {
 
     /// How many there are under one key.
     pub(crate) fn count_of(&self, key: K) -> usize {
-        let words = self.words.range((key, 0)..=(key, u64::MAX));
+        self.count_between(key, key)
+    }
+
+    /// Both keys are included.
+    pub(crate) fn count_between(&self, first: K, last: K) -> usize {
+        let words = self.words.range((first, 0)..=(last, u64::MAX));
         words.map(|(_, word)| word.count_ones() as usize).sum()
     }
 }

@@ -1,7 +1,7 @@
 //! Resource quotas of vhosts and users.
 //!
 //! Queue and byte quotas are checked here, so they are exact. A queue counts toward its vhost and toward the user who
-//! declared it. Connections and channels are not replicated: each node checks its own.
+//! declared it, and a schedule toward its vhost and its owner. Connections and channels are not replicated: each node checks its own.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,8 +12,11 @@ use crate::broker::Broker;
 use crate::capacity::Reservations;
 use crate::command::Settings;
 use crate::ids::{QueueId, QueueName, UserName, VhostName};
+use crate::limits::ALL_SCHEDULES_BYTES_MAX;
 use crate::outcome::Rejection;
 use crate::queue::Tally;
+use crate::schedule::Schedule;
+use crate::version::MachineVersion;
 
 /// None = no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,7 +27,7 @@ pub struct Quota {
     pub channels: Option<u64>,
     /// In the cluster.
     pub queues: Option<u64>,
-    /// Of the messages in those queues, dead ones included.
+    /// Of the messages in those queues, dead ones included, and of schedules.
     pub bytes: Option<u64>,
 }
 
@@ -90,17 +93,59 @@ impl Broker {
         self.usage.bytes.is_some() && QuotaOwner::of_queue(name, settings).any(limits_bytes)
     }
 
-    /// The bytes of the messages of an owner. Walks through the queues, unless this broker has a byte quota.
+    /// The bytes of the messages and schedules of an owner. Walks through the queues, unless this broker has a byte quota.
     #[must_use]
     pub fn bytes_held_by(&self, owner: &QuotaOwner) -> u64 {
         if let Some(bytes) = &self.usage.bytes {
-            return bytes.of(owner).cast_unsigned();
+            return bytes.of(owner).cast_unsigned() + self.schedule_bytes(owner);
         }
         let owned = self
             .queues
             .values()
             .filter(|queue| owner.owns(&queue.head.name, &queue.head.settings));
-        owned.map(|queue| queue.tallies.all().bytes).sum()
+        owned.map(|queue| queue.tallies.all().bytes).sum::<u64>() + self.schedule_bytes(owner)
+    }
+
+    fn schedule_bytes(&self, owner: &QuotaOwner) -> u64 {
+        match self.version >= MachineVersion::V4 {
+            true => self.schedules.quota_bytes.of(owner).cast_unsigned(),
+            false => 0,
+        }
+    }
+
+    /// The byte quotas allow this schedule in place of any of its name. However large a quota is, its owner's schedules
+    /// may not take more of the space of all schedules than they leave free.
+    pub(crate) fn check_schedule_quotas(&self, schedule: &Schedule) -> Result<(), Rejection> {
+        if self.version < MachineVersion::V4 {
+            return Ok(());
+        }
+        let before = self.schedules.by_name.get(&schedule.name);
+        let all = self.schedules.all_quota_bytes() + schedule.quota_bytes()
+            - before.map_or(0, |it| it.quota_bytes());
+        for owner in schedule.quota_owners() {
+            let replaced = before.filter(|it| it.quota_owners().any(|of| of == owner));
+            let more = schedule
+                .quota_bytes()
+                .saturating_sub(replaced.map_or(0, |it| it.quota_bytes()));
+            let Some(max) = self
+                .quotas()
+                .get(&owner)
+                .and_then(|quota| quota.bytes)
+                .filter(|_| more > 0)
+            else {
+                continue;
+            };
+            if self.bytes_held_by(&owner) + more > max {
+                return Err(owner.exceeded(max, "bytes of messages and schedules"));
+            }
+            let free = (ALL_SCHEDULES_BYTES_MAX as u64).saturating_sub(all);
+            if self.schedule_bytes(&owner) + more > free {
+                return Err(Rejection::LimitExceeded(format!(
+                    "{free} bytes of schedules for {owner}, which has a quota and must leave as much to others"
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// One more queue is allowed.
@@ -129,7 +174,7 @@ impl Broker {
         needs: impl Iterator<Item = (QueueId, Tally)>,
         reservations: &Reservations,
     ) -> Result<(), Rejection> {
-        let (Some(held), Some(ignored)) = (&self.usage.bytes, &self.ignored_by_quotas) else {
+        let Some(held) = &self.usage.bytes else {
             return Ok(());
         };
         let mut totals = BTreeMap::new();
@@ -140,9 +185,9 @@ impl Broker {
                     continue;
                 };
                 let total = totals.entry(owner.clone()).or_insert_with(|| {
-                    let used = (held.of(&owner) - ignored.of(&owner)).cast_unsigned();
-                    (used + self.bytes_of(&owner, &reservations.more))
-                        .saturating_sub(self.bytes_of(&owner, &reservations.freed))
+                    let ignored = self.ignored_by_quotas.as_ref().map_or(0, |sums| sums.of(&owner));
+                    let used = held.of(&owner) - ignored + reservations.quota_bytes.of(&owner);
+                    used.max(0).cast_unsigned() + self.schedule_bytes(&owner)
                 });
                 *total += more.bytes;
                 if *total > max {
@@ -164,11 +209,10 @@ impl Broker {
         }
     }
 
-    fn bytes_of(&self, owner: &QuotaOwner, tallies: &BTreeMap<QueueId, Tally>) -> u64 {
-        let owned = tallies.iter().filter(|(queue, _)| {
-            let head = &self.held(**queue).head;
-            owner.owns(&head.name, &head.settings)
-        });
-        owned.map(|(_, tally)| tally.bytes).sum()
+    /// A transaction will put bytes into a queue, or take them out if negative.
+    pub(crate) fn reserve_for_quotas(&self, reservations: &mut Reservations, queue: QueueId, bytes: i64) {
+        if self.usage.bytes.is_some() {
+            reservations.quota_bytes.add(&self.held(queue).head, bytes);
+        }
     }
 }

@@ -5,12 +5,14 @@ use quorate_mutants::mutant;
 use crate::broker::Broker;
 use crate::capacity::Evictions;
 use crate::command::{Settlement, Verdict};
+use crate::deadlines::Due;
 use crate::effect::DeadReason;
 use crate::event::{Change, Returned};
 use crate::ids::{Millis, QueueId, Timestamp, Token};
 use crate::limits::{REASON_BYTES_MAX, SETTLEMENTS_MAX};
 use crate::outcome::{Outcome, Rejection, RemovalReason, Reply, Settled};
-use crate::queue::{State, check_lease, check_span, invalid};
+use crate::queue::{Record, State, check_lease, check_span, invalid};
+use crate::version::MachineVersion;
 
 impl Broker {
     /// Each settlement succeeds or is rejected independently.
@@ -79,13 +81,28 @@ impl Broker {
     }
 
     pub(crate) fn extend_until(&mut self, queue: QueueId, position: u64, until: Timestamp) {
-        self.change(queue, position, |record| {
+        let extend = |record: &mut Record| {
             if let State::Leased(lease) = &mut record.state
                 && !mutant!("extension-not-kept")
             {
                 lease.until = until;
             }
-        });
+        };
+        if self.version < MachineVersion::V4 {
+            self.change(queue, position, extend);
+        } else {
+            // Only the deadline changes. `change` would free a shared credit and take it again, and each visits the whole group.
+            let record = self
+                .held_mut(queue)
+                .records
+                .get_mut(position)
+                .expect("the caller saw it");
+            let before = record.due();
+            extend(record);
+            let after = record.due();
+            self.deadlines
+                .change(Due::Message { queue, position }, before, after);
+        }
         let message = self.record(queue, position).id;
         self.tell(queue, message, Change::Extended { until });
     }

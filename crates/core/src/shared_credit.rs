@@ -6,7 +6,7 @@
 use std::ops::RangeInclusive;
 
 use crate::broker::Broker;
-use crate::ids::{ConsumerId, SessionId};
+use crate::ids::{ConsumerId, QueueId, SessionId};
 use crate::outcome::{Outcome, Reply};
 use crate::session::{Consumer, Session, check_credit};
 
@@ -26,8 +26,10 @@ impl Session {
     }
 
     pub(crate) fn leases_of_group(&self, group: u16) -> u32 {
-        let leases = self.leases.iter();
-        let count = leases.filter(|((id, _), _)| id.group() == group).count();
+        let (first, last) = ids_of(group).into_inner();
+        let count = self
+            .leases
+            .count_between((first, QueueId(0)), (last, QueueId(u64::MAX)));
         u32::try_from(count).unwrap_or(u32::MAX)
     }
 }

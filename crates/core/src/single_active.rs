@@ -28,14 +28,15 @@ impl Broker {
     /// Whether the active consumer waits for leases of another holder to end.
     pub(crate) fn awaits_foreign_leases(&self, id: QueueId) -> bool {
         let queue = self.held(id);
-        let blocks = |holder| match holder {
-            Holder::Consumer { session, consumer } => {
-                consumer != ConsumerId::GET && queue.head.active != Some((session, consumer))
-            }
-            Holder::Puller => true,
-        };
-        self.foreign_leases(id) > 0
-            && (!self.allows_gets(id) || queue.leases().any(|lease| blocks(lease.holder)))
+        let foreign = self.foreign_leases(id);
+        if foreign == 0 || !self.allows_gets(id) {
+            return foreign > 0;
+        }
+        match queue.head.active {
+            // The leases of a consumer with this id are among the gets.
+            Some((_, ConsumerId::GET)) => queue.tallies.leased.count > queue.order.gets,
+            _ => foreign > queue.order.gets,
+        }
     }
 
     /// Leases of a queue that are not its active consumer's.

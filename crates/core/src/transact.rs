@@ -58,7 +58,9 @@ impl Broker {
             }
             if let Verdict::Ack = verdict {
                 let freed = planned.reservations.freed.entry(queue).or_default();
-                *freed = freed.plus(Tally::of(self.record(queue, position)));
+                let tally = Tally::of(self.record(queue, position));
+                *freed = freed.plus(tally);
+                self.reserve_for_quotas(&mut planned.reservations, queue, -tally.bytes.cast_signed());
             }
             if matches!(verdict, Verdict::Ack | Verdict::DeadLetter { .. })
                 && self.held(queue).head.settings.dedup_header.is_some()
@@ -85,6 +87,7 @@ impl Broker {
             for (queue, more) in plan.needs() {
                 records += more.count;
                 planned.reservations.claim(queue, more);
+                self.reserve_for_quotas(&mut planned.reservations, queue, more.bytes.cast_signed());
             }
             if records > ROUTES_PER_PUBLISH_MAX as u64 {
                 let problem = format!("{ROUTES_PER_PUBLISH_MAX} messages by one transaction");

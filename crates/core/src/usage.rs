@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::broker::Broker;
-use crate::ids::QueueId;
+use crate::ids::{QueueId, UserName};
 use crate::queue::Head;
 use crate::quota::QuotaOwner;
 
@@ -33,8 +33,12 @@ impl Sums {
 
     /// Adds to the sums of a queue's vhost and of the user who declared it.
     pub(crate) fn add(&mut self, queue: &Head, change: i64) {
-        add(&mut self.vhosts, queue.name.vhost(), change);
-        if let Some(user) = &queue.settings.declared_by {
+        self.add_to(queue.name.vhost(), queue.settings.declared_by.as_ref(), change);
+    }
+
+    pub(crate) fn add_to(&mut self, vhost: &str, user: Option<&UserName>, change: i64) {
+        add(&mut self.vhosts, vhost, change);
+        if let Some(user) = user {
             add(&mut self.users, user.as_str(), change);
         }
     }

@@ -22,6 +22,10 @@
 //! | 3 | an unroutable dead letter is not dropped if it came before its dead-letter exchange was set | `queues` |
 //! | 3 | a queue keeps the times at which its messages became due | `due_times` |
 //! | 4 | a queue keeps the delivery times of its delayed messages, which follow the wall offset | `wall_time` |
+//! | 4 | policies share a limit of steps for each name, and a sweep counts those steps | `policy` |
+//! | 4 | an entry delivers or drops a limited number of ready messages | `assign` |
+//! | 4 | extending a lease does not change the order in which queues are served | `settle` |
+//! | 4 | schedules count toward byte quotas | `quota` |
 //!
 //! Each branch compares with [`MachineVersion::V1`] or a later constant and has a row here. Versions 1 to 3 are
 //! released, so a new command, rule or shape needs a later one.

@@ -206,7 +206,7 @@ impl Broker {
     /// The current state of the original message with an id.
     fn state_of(&self, remembered: &DedupEntry) -> MessageState {
         let record = self.queues.get(&remembered.queue).and_then(|queue| {
-            let position = queue.with_id(remembered.first).last()?;
+            let position = queue.with_id(remembered.first).next_back()?;
             queue.records.get(position)
         });
         match record {

@@ -66,7 +66,7 @@ impl Queue {
     /// Where the message is that a selector names.
     pub(crate) fn find(&self, selector: &Selector) -> Option<u64> {
         match selector {
-            Selector::Message(id) => self.with_id(*id).last(),
+            Selector::Message(id) => self.with_id(*id).next_back(),
             Selector::DedupId(dedup_id) => self.with_dedup_id(dedup_id).next_back(),
             Selector::Copy(copy) => {
                 (self.records.get(copy.position)?.id == copy.message).then_some(copy.position)
@@ -75,7 +75,7 @@ impl Queue {
     }
 
     /// Where the copies of a message are, by position.
-    pub(crate) fn with_id(&self, id: MessageId) -> impl Iterator<Item = u64> {
+    pub(crate) fn with_id(&self, id: MessageId) -> impl DoubleEndedIterator<Item = u64> {
         // A message that returned to the queue it was published to is always behind its original position.
         let published = published_as(&self.records, self.head.next_position, id);
         published.into_iter().chain(self.lookup.arrived(id))
@@ -102,6 +102,7 @@ fn published_as(records: &Pages<Record>, end: u64, id: MessageId) -> Option<u64>
     records
         .iter_from(low)
         .take_while(|(_, record)| record.entered() == id.index)
+        .take_while(|(_, record)| record.id <= id || record.arrived().is_some())
         .find(|(_, record)| record.id == id && record.arrived().is_none())
         .map(|(position, _)| position)
 }

@@ -22,7 +22,7 @@ use quorate_mutants::mutant;
 
 use super::{Head, Queue, Record, State, Tally};
 use crate::command::Settings;
-use crate::ids::{Millis, Timestamp};
+use crate::ids::{ConsumerId, Millis, Timestamp};
 use crate::limits::{HIGH_PRIORITY_MIN, OLDEST_EVERY};
 use crate::positions::Positions;
 
@@ -42,6 +42,8 @@ pub(crate) struct Order {
     pub(crate) delayed: BTreeSet<(Timestamp, u64)>,
     /// Positions of the leased messages, by the number of the grant.
     pub(crate) leased: BTreeMap<u64, u64>,
+    /// How many of those leases a get has taken.
+    pub(crate) gets: u64,
 }
 
 /// The sort key of a ready message; lower comes first.
@@ -101,6 +103,7 @@ impl Order {
             }
             State::Leased(ref lease) => {
                 self.leased.insert(lease.grant, position);
+                self.gets += u64::from(is_get(record));
             }
             State::Ready | State::Dead { .. } => {}
         }
@@ -122,6 +125,7 @@ impl Order {
             }
             State::Leased(ref lease) => {
                 self.leased.remove(&lease.grant);
+                self.gets -= u64::from(is_get(record));
             }
             State::Ready | State::Dead { .. } => {}
         }
@@ -223,4 +227,8 @@ impl Queue {
         let (_, position) = self.order.leased.first_key_value()?;
         Some((*position, self.records.get(*position)?))
     }
+}
+
+fn is_get(record: &Record) -> bool {
+    record.consumer().is_some_and(|(_, id)| id == ConsumerId::GET)
 }

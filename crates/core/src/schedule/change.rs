@@ -44,13 +44,14 @@ pub enum ScheduleChange {
     },
     /// The leader's step when it is due.
     Advance(Advance),
-    /// An occurrence whose message the leader has already published to a shard.
+    /// An occurrence without its message: the leader has already published that to a shard, or has
+    /// [found](Broker::preview_occurrence) that no queue takes it.
     Placed {
         /// As in [`Attempt`].
         planned: Timestamp,
         /// As in [`Attempt`].
         missed: u64,
-        /// What the shard did with it.
+        /// What became of it.
         result: OccurrenceResult,
         /// Without an attempt. None for an additional occurrence.
         advance: Option<Advance>,
@@ -106,15 +107,13 @@ impl Broker {
             } => {
                 let reply = Reply::Created(existing.is_err());
                 let schedule = self.defined(name, existing.ok(), definition, *replace)?;
-                let (owner, revision) = (owner.clone(), self.index);
-                (
-                    Schedule {
-                        owner,
-                        revision,
-                        ..schedule
-                    },
-                    reply,
-                )
+                let schedule = Schedule {
+                    owner: owner.clone(),
+                    revision: self.index,
+                    ..schedule
+                };
+                self.check_schedule_quotas(&schedule)?;
+                (schedule, reply)
             }
             ScheduleChange::Delete => {
                 self.schedules.remove(&existing?.name);

@@ -21,7 +21,10 @@ use crate::access::Secret;
 use crate::broker::Broker;
 use crate::command::Publish;
 use crate::ids::{MessageId, Millis, ScheduleName, Timestamp, UserName, VhostName};
+use crate::limits::SCHEDULE_OVERHEAD_BYTES;
 use crate::outcome::Rejection;
+use crate::quota::QuotaOwner;
+use crate::usage::Sums;
 use crate::wall_time::shifted;
 
 /// If the clock is set back by no more than this, the occurrence that was just published is not repeated.
@@ -105,6 +108,8 @@ pub(crate) struct Schedules {
     by_time: BTreeSet<(Timestamp, ScheduleName)>,
     /// Index: the sum of [`Definition::bytes`].
     pub(crate) bytes: usize,
+    /// Index: the sums of [`Schedule::quota_bytes`].
+    pub(crate) quota_bytes: Sums,
 }
 
 impl Broker {
@@ -168,6 +173,7 @@ impl Schedules {
         let is_new = self.remove(&schedule.name).is_none();
         self.by_time.extend(schedule.time_key());
         self.bytes += schedule.definition.bytes();
+        self.count(&schedule, 1);
         self.by_name.insert(schedule.name.clone(), Arc::new(schedule));
         is_new
     }
@@ -178,7 +184,18 @@ impl Schedules {
             self.by_time.remove(&key);
         }
         self.bytes -= schedule.definition.bytes();
+        self.count(&schedule, -1);
         Some(schedule)
+    }
+
+    fn count(&mut self, schedule: &Schedule, sign: i64) {
+        let owner = schedule.owner.as_ref().map(|owner| &owner.name);
+        let change = sign * schedule.quota_bytes().cast_signed();
+        self.quota_bytes.add_to(schedule.name.vhost(), owner, change);
+    }
+
+    pub(crate) fn all_quota_bytes(&self) -> u64 {
+        (self.bytes + self.by_name.len() * SCHEDULE_OVERHEAD_BYTES) as u64
     }
 
     /// Wall time has changed by a step. An interval keeps the rest of its duration. An expression keeps its next time,
@@ -214,6 +231,20 @@ impl Schedules {
 }
 
 impl Schedule {
+    /// The bytes that it counts toward quotas.
+    pub(crate) fn quota_bytes(&self) -> u64 {
+        (self.definition.bytes() + SCHEDULE_OVERHEAD_BYTES) as u64
+    }
+
+    pub(crate) fn quota_owners(&self) -> impl Iterator<Item = QuotaOwner> {
+        let vhost = VhostName::new(self.name.vhost()).expect("it was checked with its name");
+        let user = self
+            .owner
+            .iter()
+            .map(|owner| QuotaOwner::User(owner.name.clone()));
+        user.chain([QuotaOwner::Vhost(vhost)])
+    }
+
     fn time_key(&self) -> Option<(Timestamp, ScheduleName)> {
         match self.next {
             Next::After(at) | Next::At(at) => Some((at, self.name.clone())),
@@ -224,7 +255,8 @@ impl Schedule {
 
 impl Definition {
     /// Its size in an entry or a snapshot.
-    fn bytes(&self) -> usize {
+    #[must_use]
+    pub fn bytes(&self) -> usize {
         crate::hash::encoded_len(self)
     }
 }

@@ -4,7 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use super::Schedule;
 use crate::broker::{Broker, Contents};
-use crate::command::Publish;
+use crate::capacity::Reservations;
+use crate::command::{PUBSUB_EXCHANGE, Publish};
 use crate::ids::{MessageId, QueueId, Timestamp};
 use crate::outcome::{Published, Rejection};
 use crate::queue::State;
@@ -72,15 +73,51 @@ impl Broker {
         mut contents: Contents<'_>,
     ) -> Result<OccurrenceResult, Rejection> {
         let (first, contents) = contents.next(publish.messages.len());
-        if let Some(previous) = schedule
-            .last_message
-            .filter(|_| schedule.definition.skip_if_pending)
-            && (self.destinations(publish, first, contents)?.into_iter())
-                .any(|queue| self.is_pending(queue, previous))
-        {
+        if self.is_previous_pending(schedule, publish, contents)? {
             return Ok(OccurrenceResult::Pending);
         }
         Ok(OccurrenceResult::of(&self.publish(publish, first, contents)?))
+    }
+
+    /// The result of an occurrence in the current state, if nobody would get its message.
+    ///
+    /// # Errors
+    ///
+    /// If it would be refused.
+    pub fn preview_occurrence(
+        &self,
+        schedule: &Schedule,
+        publish: &Publish,
+        content_bytes: u32,
+    ) -> Result<Option<OccurrenceResult>, Rejection> {
+        let contents = &[content_bytes];
+        if self.is_previous_pending(schedule, publish, contents)? {
+            return Ok(Some(OccurrenceResult::Pending));
+        }
+        let plan = self.plan_publish(publish, 0, contents, &mut Reservations::default())?;
+        // The subscribers of a channel are no route.
+        let is_channel = plan.exchange.is_some_and(|name| name.as_str() == PUBSUB_EXCHANGE);
+        let is_taken = is_channel || plan.needs().next().is_some();
+        Ok((!is_taken).then_some(match plan.duplicates.is_empty() {
+            true => OccurrenceResult::Unroutable,
+            false => OccurrenceResult::Duplicate,
+        }))
+    }
+
+    fn is_previous_pending(
+        &self,
+        schedule: &Schedule,
+        publish: &Publish,
+        contents: &[u32],
+    ) -> Result<bool, Rejection> {
+        let Some(previous) = schedule
+            .last_message
+            .filter(|_| schedule.definition.skip_if_pending)
+        else {
+            return Ok(false);
+        };
+        let mut queues = self.destinations(publish, 0, contents)?.into_iter();
+        Ok(queues.any(|queue| self.is_pending(queue, previous)))
     }
 
     /// Whether a message is ready, delayed or leased in any queue. Walks through the queues.

@@ -543,7 +543,10 @@ fn build_indexes(broker: &mut Broker) {
             .for_each(|(_, record)| broker.shared.count(record));
     }
     broker.usage = broker.recount_usage();
-    // Assignment had finished before the snapshot was taken.
+    if broker.version >= MachineVersion::V4 {
+        broker.keep_unfinished(broker.queues.keys().copied().collect());
+    }
+    // In all other queues, assignment had finished before the snapshot was taken.
     broker.dirty_queues = DirtyQueues::default();
     broker.served_first.clear();
 }

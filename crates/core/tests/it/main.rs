@@ -14,3 +14,4 @@ mod quantum;
 mod queue_rules;
 mod routing;
 mod support;
+mod work;

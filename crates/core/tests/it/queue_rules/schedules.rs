@@ -1,14 +1,17 @@
 //! The limits of schedules, their vhosts, and extreme values. `tests/scripts/schedules` has the basic rules.
 
 use bytes::Bytes;
+use quorate_core::MachineVersion;
+use quorate_core::access::{AccessChange, GUEST, Secret};
 use quorate_core::command::{Command, NewMessage, Publish, SettingsPatch, Target};
-use quorate_core::ids::{Millis, QueueName, ScheduleName, Timestamp, VhostName};
+use quorate_core::ids::{Millis, QueueName, ScheduleName, Timestamp, UserName, VhostName};
 use quorate_core::limits::{
     ALL_SCHEDULES_BYTES_MAX, LABEL_BYTES_MAX, SCHEDULE_CONTENT_BYTES_MAX, SCHEDULE_INTERVAL_MIN,
     SCHEDULES_MAX, SPAN_MAX,
 };
 use quorate_core::outcome::{Outcome, Rejection, Reply};
-use quorate_core::schedule::{Advance, Attempt, Definition, ScheduleChange, Timing};
+use quorate_core::quota::{Quota, QuotaOwner};
+use quorate_core::schedule::{Advance, Attempt, Definition, Owner, ScheduleChange, Timing};
 
 use crate::log::{Log, patch, queue};
 use crate::support;
@@ -188,4 +191,76 @@ fn a_schedule_advances_to_the_end_of_time() {
     let counts = log.broker.schedule(&name("s")).unwrap().counts;
     assert_eq!((counts.published, counts.missed), (2, u64::MAX));
     assert_eq!(log.broker.due_schedules(end).count(), 0);
+}
+
+fn with_quota(version: MachineVersion, owner: QuotaOwner, bytes: u64) -> Log {
+    let mut log = Log::at(version);
+    log.declare("jobs", patch!(declared_by: UserName::new(GUEST).ok()));
+    let quota = Quota {
+        bytes: Some(bytes),
+        ..Quota::default()
+    };
+    log.run(Command::ChangeAccess(AccessChange::SetQuota(owner, quota).into()));
+    log
+}
+
+fn set_as_guest(number: usize, bytes: usize) -> Command {
+    let set = ScheduleChange::Set {
+        definition: definition(|it| it.content = vec![7; bytes].into()),
+        owner: Some(Owner {
+            name: UserName::new(GUEST).unwrap(),
+            key: Secret::default(),
+        }),
+        replace: true,
+    };
+    change(name(number), set)
+}
+
+#[test]
+fn schedules_and_messages_share_a_byte_quota() {
+    let publish = |count| {
+        Command::Publish(Publish::to_queue(
+            queue("jobs"),
+            vec![NewMessage::default(); count],
+        ))
+    };
+    for owner in [
+        QuotaOwner::Vhost(VhostName::default()),
+        QuotaOwner::User(UserName::new(GUEST).unwrap()),
+    ] {
+        let mut log = with_quota(MachineVersion::V3, owner.clone(), 4_000);
+        log.run(set_as_guest(0, 9_000));
+        log.run(publish(1));
+        log.run(Command::Upgrade {
+            to: MachineVersion::V4,
+        });
+        assert!(matches!(
+            log.outcome(publish(1)),
+            Err(Rejection::QueueFull { .. })
+        ));
+        // One that is over the quota can shrink, and no other can be added.
+        log.run(set_as_guest(0, 8_000));
+        assert!(matches!(
+            log.outcome(set_as_guest(1, 0)),
+            Err(Rejection::LimitExceeded(_))
+        ));
+        log.run(change(name(0), ScheduleChange::Delete));
+        log.run(set_as_guest(1, 0));
+        log.run(publish(2_000));
+        assert!(matches!(
+            log.outcome(set_as_guest(2, 0)),
+            Err(Rejection::LimitExceeded(_))
+        ));
+    }
+}
+
+#[test]
+fn a_large_quota_leaves_half_the_space_of_schedules_to_others() {
+    let mut log = with_quota(
+        MachineVersion::V4,
+        QuotaOwner::Vhost(VhostName::default()),
+        u64::MAX,
+    );
+    let added = (0..).take_while(|number| outcome(&mut log, set_as_guest(*number, 1 << 20)).is_ok());
+    assert_eq!(added.count(), (ALL_SCHEDULES_BYTES_MAX >> 21) - 1);
 }
