@@ -7,13 +7,16 @@ mod permissions;
 mod proxy;
 mod quotas;
 mod renewal;
+mod replies;
 mod schedules;
 mod table;
 mod tls;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use quorate_client::{Builder, Client, Permissions, Reason, Role};
 use quorate_test_cluster::Cluster;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 
 use crate::amqp::AmqpCluster;
 
@@ -57,6 +60,22 @@ fn reason<T>(result: quorate_client::Result<T>) -> Result<Reason> {
     error
         .reason()
         .with_context(|| format!("it was not refused: {error}"))
+}
+
+/// Of node 0, as the administrator sees them.
+async fn metrics(cluster: &Cluster) -> Result<String> {
+    let token = cluster
+        .client()
+        .await?
+        .create_token("root", "metrics", None)
+        .await?;
+    let mut socket = TcpStream::connect(("127.0.0.1", cluster.ports(0).http)).await?;
+    let request = format!("GET /metrics HTTP/1.0\r\nauthorization: Bearer {token}\r\n\r\n");
+    socket.write_all(request.as_bytes()).await?;
+    let mut response = String::new();
+    socket.read_to_string(&mut response).await?;
+    ensure!(response.contains("quorate_queues"), "{response}");
+    Ok(response)
 }
 
 fn log(cluster: &Cluster, node: usize) -> String {

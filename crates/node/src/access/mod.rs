@@ -16,6 +16,7 @@
 //! | `rights` | the permissions that each command and each read requires |
 //! | `topics` | the routing keys that a user may use on a topic exchange |
 //! | `patterns` | a cache of compiled patterns |
+//! | `replies` | keeps the names of direct-reply queues secret |
 //! | `reserved` | exclusive queues, the default exchange and internal exchanges |
 //! | `schedules` | who may see and change a schedule, and the permissions of its owner |
 //! | `scope` | binds lease tokens, request ids and sessions to their user |
@@ -26,6 +27,7 @@ mod login;
 mod logins;
 mod passwords;
 mod patterns;
+mod replies;
 mod reserved;
 mod rights;
 mod schedules;
@@ -42,6 +44,7 @@ pub use self::foreign_hash::{exported_password_hash, imported_password_hash};
 pub(crate) use self::login::{Caller, Login, Principal, new_api_token};
 pub use self::login::{Credentials, Origin};
 pub use self::logins::{LoggedIn, Logins};
+pub(crate) use self::replies::{is_secret, without_secrets};
 pub(crate) use self::rights::{Action, Rights};
 pub use self::rights::{DEFAULT_EXCHANGE, REPLY_TO};
 pub use self::topics::check_topic_permissions;

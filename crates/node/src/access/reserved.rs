@@ -5,7 +5,8 @@ use quorate_core::command::{Binding, Command, Destination, Publish};
 use quorate_core::ids::{ExchangeName, QueueName};
 use quorate_core::outcome::Rejection;
 
-use super::rights::{Action, Checked, DEFAULT_EXCHANGE, Rights, is_for_replies};
+use super::replies::is_for_replies;
+use super::rights::{Action, Checked, DEFAULT_EXCHANGE, Rights};
 use super::schedules::authorized_publishes;
 use crate::error::BrokerError;
 

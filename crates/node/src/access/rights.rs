@@ -17,6 +17,7 @@ use quorate_core::ids::{ExchangeName, QueueName, RequestId, VhostName};
 use quorate_core::policy::{PolicyId, PolicyKind};
 
 use super::Caller;
+use super::replies::{is_for_replies, is_secret, may_reply};
 use super::schedules::authorized_publishes;
 use crate::broker::Broker;
 use crate::error::BrokerError;
@@ -153,9 +154,10 @@ impl Rights<'_> {
         self.check_name(action, R::KIND, vhost, name)
     }
 
+    /// Whether a response may include a name that the caller has not given.
     pub(crate) fn allows(&self, action: Action, resource: &impl Resource) -> bool {
         let (vhost, name) = resource.vhost_and_name();
-        self.allows_name(action, vhost, name)
+        !is_secret(name) && self.allows_name(action, vhost, name)
     }
 
     /// Checks that the caller may read the messages of a queue. Locks the state.
@@ -302,7 +304,10 @@ impl Rights<'_> {
     }
 
     pub(crate) fn write_to_queue(&self, vhost: &str, queue: &str) -> Checked {
-        if is_for_replies(queue) || self.allows_name(Action::Write, vhost, DEFAULT_EXCHANGE) {
+        let replies = |user: &Arc<User>| user.permissions.get(vhost).is_some_and(may_reply);
+        if is_for_replies(queue) && self.limited.as_ref().is_none_or(replies)
+            || self.allows_name(Action::Write, vhost, DEFAULT_EXCHANGE)
+        {
             return Ok(());
         }
         self.check_name(Action::Write, QueueName::KIND, vhost, queue)
@@ -406,7 +411,6 @@ impl Rights<'_> {
             Action::Write => matches(&granted.write),
             Action::Read => matches(&granted.read),
             Action::Inspect => {
-                // The name of a reply queue is all that is needed to publish to it.
                 user.role >= Role::Monitor
                     || !is_for_replies(name) && granted.patterns().iter().any(|(_, pattern)| matches(pattern))
             }
@@ -423,12 +427,6 @@ impl Rights<'_> {
     pub(super) fn look<T>(&self, look: impl FnOnce(&State) -> T) -> T {
         self.broker.look_at_root(look)
     }
-}
-
-pub(super) fn is_for_replies(queue: &str) -> bool {
-    queue
-        .strip_prefix(REPLY_TO)
-        .is_some_and(|suffix| suffix.starts_with('.'))
 }
 
 impl Resource for QueueName {

@@ -7,6 +7,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_core::ids::{ConsumerId, QueueName};
 
+use crate::access::without_secrets;
+
 /// What a client and its gateway have negotiated.
 #[derive(Clone, Debug, Default)]
 pub struct Handshake {
@@ -118,6 +120,12 @@ impl ChannelStatus {
     }
 
     pub(super) fn info(&self, number: u16) -> ChannelInfo {
+        let mut setup = self.setup.lock().clone();
+        for ChannelConsumer { queue, .. } in setup.consumers.values_mut() {
+            if let Ok(public) = QueueName::from_stored(&without_secrets(queue.stored())) {
+                *queue = public;
+            }
+        }
         ChannelInfo {
             number,
             unacked: self.unacked.load(Relaxed),
@@ -125,7 +133,7 @@ impl ChannelStatus {
                 .published
                 .load(Relaxed)
                 .saturating_sub(self.confirmed.load(Relaxed)),
-            setup: self.setup.lock().clone(),
+            setup,
         }
     }
 }

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::codec::{Malformed, Reader, Recorded};
 use super::{Journal, View};
-use crate::access::Action;
+use crate::access::{Action, without_secrets};
 use crate::broker::Broker;
 use crate::content::Content;
 use crate::error::BrokerError;
@@ -142,8 +142,10 @@ impl Broker {
             .events
             .retain(|traced| rights.allows(Action::Read, &traced.event.queue_name));
         for traced in &mut trace.events {
-            if let Change::Left { to, .. } = &mut traced.event.change {
-                to.retain(|queue| rights.allows(Action::Inspect, queue));
+            match &mut traced.event.change {
+                Change::Left { to, .. } => to.retain(|queue| rights.allows(Action::Inspect, queue)),
+                Change::Unroutable { routing_key, .. } => *routing_key = without_secrets(routing_key),
+                _ => {}
             }
         }
         if self.is_bound_to_replica() {

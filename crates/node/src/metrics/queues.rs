@@ -9,6 +9,7 @@ use quorate_core::{Demand, QueueCounts, QueueProbe, QueueView};
 use super::flow::{Copied, Counts, ENTRIES, RETURNS};
 use super::node::seconds;
 use super::{Families, table as metric};
+use crate::access::is_secret;
 use crate::broker::Broker;
 
 /// Queues or schedules read per lock of the state.
@@ -94,7 +95,9 @@ fn listed(broker: &Broker) -> impl Iterator<Item = (QueueView, Demand, Vec<Obsta
         after = Some(page.last()?.0.name.clone());
         Some(page)
     });
-    pages.flatten()
+    pages
+        .flatten()
+        .filter(|(queue, ..)| !is_secret(queue.name.as_str()))
 }
 
 /// Those of `queues` that were deleted.

@@ -12,6 +12,7 @@ use quorate_core::ids::{NodeId, Timestamp, UserName};
 use quorate_raft::Status;
 use tokio::time::Instant;
 
+use crate::access::without_secrets;
 use crate::broker::Broker;
 use crate::error::BrokerError;
 
@@ -90,7 +91,7 @@ impl Broker {
         self.reports().events.push(ClusterEvent {
             at,
             kind,
-            message,
+            message: without_secrets(&message),
             user,
         });
     }

@@ -10,7 +10,7 @@ use quorate_core::{QueueCounts, QueueProbe};
 
 use serde::{Deserialize, Serialize};
 
-use crate::access::Action;
+use crate::access::{Action, is_secret};
 use crate::broker::Broker;
 use crate::error::BrokerError;
 use crate::rates::PERIOD_MS;
@@ -242,6 +242,7 @@ impl<'a> Survey<'a> {
             }
             self.findings.extend(placed.into_values());
         }
+        self.findings.retain(|finding| !is_secret(finding.queue.as_str()));
         self.findings
             .sort_by_key(|finding| (finding.kind, Reverse(finding.messages)));
         self.findings
