@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use futures_util::TryStreamExt as _;
 use quorate_client::schedule::{Schedule, ScheduleInfo};
-use quorate_client::{Client, Reason};
+use quorate_client::{Client, ExchangeKind, Message, Reason, Target, TopicPermissions};
 use quorate_test_cluster::Cluster;
 
 use super::{permissions, reason, secured, user};
@@ -108,5 +108,102 @@ async fn another_user_neither_sees_the_message_nor_changes_the_schedule() -> Res
     }
     assert_eq!(ann.get_schedule("poll").await?, before);
     ann.delete_schedule("poll").await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn topic_permissions_protect_a_schedule() -> Result<()> {
+    let (cluster, root) = secured(Cluster::builder(1), 1).await?;
+    let cluster = &cluster.nodes;
+    let ann = user(cluster, &root, "ann", [".*"; 3]).await?;
+    let bob = user(cluster, &root, "bob", [".*"; 3]).await?;
+    let permit = async |user, write: &str, read: &str| {
+        let [write, read] = [write, read].map(str::to_owned);
+        root.set_topic_permissions(user, "/", "events", Some(TopicPermissions { write, read }))
+            .await
+    };
+    root.declare_exchange("events", ExchangeKind::Topic)
+        .send()
+        .await?;
+    let keyed = |key| {
+        Schedule::new(
+            "poll",
+            Target::exchange("events"),
+            Message::new("secret").routing_key(key),
+        )
+        .cron("@daily")
+    };
+    ann.set_schedule(keyed("ann.payroll")).await?;
+
+    permit("bob", "^bob", "^bob").await?;
+    let error = bob.get_schedule("poll").await.err().context("it was shown")?;
+    assert!(error.reason() == Some(Reason::AccessRefused) && !error.to_string().contains("payroll"));
+    assert_eq!(bob.list_schedules().try_next().await?, None);
+    for (name, other) in [("bob", &bob), ("root", &root)] {
+        permit(name, "^bob", "^ann").await?;
+        assert!(other.get_schedule("poll").await?.message.is_some());
+        let refusals = [
+            reason(other.set_schedule(keyed("bob.own").replace(true)).await)?,
+            reason(other.pause_schedule("poll").await)?,
+            reason(other.run_schedule("poll").await)?,
+            reason(other.delete_schedule("poll").await)?,
+        ];
+        assert_eq!(refusals, [Reason::AccessRefused; 4]);
+        permit(name, "^ann", "^bob").await?;
+        assert_eq!(other.get_schedule("poll").await?.message, None);
+        other.pause_schedule("poll").await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_that_no_queue_takes_stays_out_of_the_log() -> Result<()> {
+    const BYTES: usize = 100_000;
+    let (cluster, root) = secured(Cluster::builder(1), 1).await?;
+    let cluster = &cluster.nodes;
+    for queue in ["pending", "duplicate"] {
+        root.declare_queue(queue).send().await?;
+    }
+    root.declare_queue("full").max_length(1).send().await?;
+    root.declare_exchange("unbound", ExchangeKind::Fanout)
+        .send()
+        .await?;
+    let message = || Message::new(vec![b'x'; BYTES]);
+    let schedules = [
+        Schedule::new("pending", "pending", message()).skip_if_pending(true),
+        Schedule::new("duplicate", "duplicate", message().dedup_id("once")),
+        Schedule::new("full", "full", message()),
+        Schedule::new("unbound", Target::exchange("unbound"), message()),
+    ];
+    for schedule in schedules {
+        root.set_schedule(schedule.every(Duration::from_millis(100)))
+            .await?;
+    }
+    let untaken = async || {
+        let counts = |it: ScheduleInfo| {
+            [
+                it.counts.published,
+                it.counts.skipped,
+                it.counts.refused,
+                it.counts.unroutable,
+            ]
+        };
+        let all: Vec<_> = root.list_schedules().map_ok(counts).try_collect().await.ok()?;
+        let all = all.into_iter().map(|counts| counts.map(|count| count.min(5)));
+        all.eq([[1, 5, 0, 0], [1, 0, 5, 0], [1, 5, 0, 0], [0, 0, 0, 5]])
+            .then_some(())
+    };
+    cluster
+        .wait_until("five occurrences of each that are not taken", untaken)
+        .await?;
+    let metrics = super::metrics(cluster).await?;
+    let logged = metrics
+        .lines()
+        .find_map(|line| line.strip_prefix("quorate_log_entry_bytes_total "));
+    // Four definitions and three messages.
+    assert!(
+        logged.context("the metric")?.parse::<usize>()? < 8 * BYTES,
+        "{logged:?}"
+    );
     Ok(())
 }

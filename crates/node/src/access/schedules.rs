@@ -1,13 +1,17 @@
 //! Who may see and change a schedule, and whose permissions apply to its occurrences.
 //!
-//! A schedule's name needs no permission. Its owner may do everything with it, and others need a permission for its target.
+//! A schedule's name needs no permission. Its owner may do everything with it, and others need a permission for its target,
+//! and on a topic exchange for its routing keys.
 
+use quorate_core::Broker as State;
 use quorate_core::access::{GUEST, Role};
 use quorate_core::command::{Command, Publish, Target};
 use quorate_core::ids::{ScheduleName, VhostName};
 use quorate_core::schedule::{Owner, Schedule, ScheduleChange};
 
+use super::replies::is_secret;
 use super::rights::{Action, Checked, Rights};
+use super::topics::has_topics;
 use super::{Caller, Principal};
 use crate::broker::Broker;
 use crate::error::BrokerError;
@@ -61,14 +65,33 @@ impl Caller {
 }
 
 impl Rights<'_> {
-    /// Ok for the owner, and for a caller who has this permission for the target.
-    pub(crate) fn schedule(&self, action: Action, schedule: &Schedule) -> Checked {
+    /// Ok for the owner, and for a caller who has this permission for the target and the routing keys.
+    pub(crate) fn schedule(&self, state: &State, action: Action, schedule: &Schedule) -> Checked {
         if schedule.owner.is_some() && schedule.owner == self.caller.as_owner() {
             return Ok(());
         }
-        let checked = match &schedule.definition.publish.target {
+        let publish = &schedule.definition.publish;
+        let checked = match &publish.target {
+            Target::Queue(queue) if is_secret(queue.as_str()) => self.role(Role::Admin),
             Target::Queue(queue) => self.check(action, queue),
-            Target::Exchange { name, .. } | Target::ExchangeWithKeys { name, .. } => self.check(action, name),
+            Target::Exchange { name, .. } | Target::ExchangeWithKeys { name, .. } => {
+                let may = |action| self.topic(action, name, publish.routing_keys()).is_ok();
+                let has_keys = || match action {
+                    Action::Read => may(Action::Read),
+                    Action::Configure | Action::Write => may(Action::Write),
+                    Action::Inspect => {
+                        self.role(Role::Monitor).is_ok() || may(Action::Read) || may(Action::Write)
+                    }
+                };
+                // The error must not reveal the key.
+                self.check(action, name)
+                    .and_then(|()| match !has_topics(state, name) || has_keys() {
+                        true => Ok(()),
+                        false => Err(self.refused(format_args!(
+                            "has no topic permission for the schedule's routing key on exchange '{name}'"
+                        ))),
+                    })
+            }
         };
         checked.map_err(|error| {
             BrokerError::AccessRefused(format!("{error}, and does not own schedule '{}'", schedule.name))
@@ -81,7 +104,7 @@ impl Rights<'_> {
             (ScheduleChange::Advance(_) | ScheduleChange::Placed { advance: Some(_), .. }, _) => {
                 self.role(Role::Admin)
             }
-            (_, Ok(schedule)) => self.schedule(Action::Configure, &schedule),
+            (_, Ok(schedule)) => self.look(|state| self.schedule(state, Action::Configure, &schedule)),
             (_, Err(_)) => self.vhost(&VhostName::new(name.vhost()).expect("it was checked with the name")),
         }
     }

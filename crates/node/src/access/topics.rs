@@ -1,5 +1,6 @@
 //! Topic permissions: the routing keys that a user may publish and bind with on a topic exchange.
 
+use quorate_core::Broker as State;
 use quorate_core::access::TopicPermissions;
 use quorate_core::command::{Command, ExchangeKind};
 use quorate_core::ids::{ExchangeName, UserName};
@@ -33,17 +34,35 @@ impl Rights<'_> {
         if self.limited_by_topic.is_none() {
             return Ok(());
         }
-        if let Command::Bind(binding) | Command::Unbind(binding) = command {
-            return self.topic(Action::Read, &binding.source, [binding.routing_key.as_str()]);
+        let topic = |action, exchange: &ExchangeName, keys: &mut dyn Iterator<Item = &str>| match self
+            .look(|state| has_topics(state, exchange))
+        {
+            true => self.topic(action, exchange, keys),
+            false => Ok(()),
+        };
+        match command {
+            Command::Bind(binding) | Command::Unbind(binding) => {
+                return topic(
+                    Action::Read,
+                    &binding.source,
+                    &mut [binding.routing_key.as_str()].into_iter(),
+                );
+            }
+            // For other users this is a part of their permissions.
+            Command::ChangeSchedule { name, change } if !self.is_limited() => {
+                self.schedule_change(name, change)?;
+            }
+            _ => {}
         }
         authorized_publishes(command).iter().try_for_each(|publish| {
             publish.target.exchange().map_or(Ok(()), |exchange| {
-                self.topic(Action::Write, exchange, publish.routing_keys())
+                topic(Action::Write, exchange, &mut publish.routing_keys())
             })
         })
     }
 
-    fn topic<'k>(
+    /// For an exchange that [has topics](has_topics).
+    pub(super) fn topic<'k>(
         &self,
         action: Action,
         exchange: &ExchangeName,
@@ -56,14 +75,6 @@ impl Rights<'_> {
         let Some((granted, user)) = granted.zip(self.caller.user.as_ref()) else {
             return Ok(());
         };
-        // A missing exchange may be declared before the command is applied.
-        if self.look(|state| {
-            state
-                .exchange_settings(exchange)
-                .is_some_and(|(kind, _)| kind != ExchangeKind::Topic)
-        }) {
-            return Ok(());
-        }
         let (permission, pattern) = match action {
             Action::Write => ("write", &granted.write),
             _ => ("read", &granted.read),
@@ -80,6 +91,13 @@ impl Rights<'_> {
             ))),
         }
     }
+}
+
+/// Whether topic permissions apply to an exchange. A missing one may be declared before a command is applied.
+pub(super) fn has_topics(state: &State, exchange: &ExchangeName) -> bool {
+    state
+        .exchange_settings(exchange)
+        .is_none_or(|(kind, _)| kind == ExchangeKind::Topic)
 }
 
 /// Replaces RabbitMQ's variables. Their values match literally.

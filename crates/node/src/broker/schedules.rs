@@ -108,7 +108,9 @@ impl Broker {
         let planned = self.wall_time();
         let (publish, content) = message::occurrence(name, &schedule.definition, planned, self.limits())?;
         let (change, content) = if self.is_schedule_placed(&schedule) {
-            self.rights_on_leader()?.schedule(Action::Configure, &schedule)?;
+            let rights = self.rights_on_leader()?;
+            self.consensus()
+                .with_state(|state| rights.schedule(state, Action::Configure, &schedule))?;
             let result = Box::pin(self.publish_placed_occurrence(id, &schedule, (publish, content))).await?;
             (
                 ScheduleChange::Placed {
@@ -155,7 +157,7 @@ impl Broker {
         let page = self.look(false, |state, rights| {
             let visible = state
                 .schedules_in(vhost, after)
-                .filter(|schedule| rights.schedule(Action::Inspect, schedule).is_ok());
+                .filter(|schedule| rights.schedule(state, Action::Inspect, schedule).is_ok());
             Ok(Vec::from_iter(visible.take(count_max).cloned()))
         });
         let (index, page) = page.await?;
@@ -178,19 +180,23 @@ impl Broker {
     async fn find_schedule(&self, name: &ScheduleName) -> Result<(u64, Arc<Schedule>, bool), BrokerError> {
         let found = self.look(false, |state, rights| {
             let schedule = state.schedule(name)?;
-            rights.schedule(Action::Inspect, schedule)?;
-            Ok((schedule.clone(), rights.schedule(Action::Read, schedule).is_ok()))
+            rights.schedule(state, Action::Inspect, schedule)?;
+            Ok((
+                schedule.clone(),
+                rights.schedule(state, Action::Read, schedule).is_ok(),
+            ))
         });
         let (index, (schedule, may_read)) = found.await?;
         Ok((index, schedule, may_read))
     }
 
     fn view_after_change(&self, name: &ScheduleName) -> Option<ScheduleView> {
-        let schedule = self
-            .consensus()
-            .with_state(|state| state.schedule(name).cloned())
-            .ok()?;
-        self.rights().ok()?.schedule(Action::Inspect, &schedule).ok()?;
+        let rights = self.rights().ok()?;
+        let schedule = self.consensus().with_state(|state| {
+            let schedule = state.schedule(name).ok()?;
+            rights.schedule(state, Action::Inspect, schedule).ok()?;
+            Some(schedule.clone())
+        })?;
         Some(ScheduleView::of(schedule, UPCOMING))
     }
 

@@ -5,6 +5,9 @@
 //!
 //! A schedule whose target is in a shard is advanced by a future of its own, so that a shard without a leader delays no
 //! other schedule.
+//!
+//! A large message enters the log only if a queue takes it. The leader decides that on its own state, after an entry that
+//! is later than the planned time.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,6 +30,8 @@ use crate::{ticker, work};
 
 /// Most schedules that one entry advances. It keeps the entry, and the time spent on building it, short.
 const ADVANCES_PER_ENTRY_MAX: usize = 128;
+/// A definition up to this size is not previewed, because the entry for that would cost about as much as its message.
+const SMALL_BYTES_MAX: usize = 512;
 /// The pause after a proposal that failed.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// The pause after an occurrence that its shard has not decided on.
@@ -97,17 +102,50 @@ async fn advance_due<'a>(broker: &'a Broker, in_flight: &mut InFlight<'a>) -> Re
             .advances
             .push(Box::pin(advance_placed(broker, schedule, now)));
     }
+    let is_large = |schedule: &Schedule| schedule.definition.bytes() > SMALL_BYTES_MAX;
+    let is_behind = || {
+        shard
+            .consensus
+            .with_state(|state| state.wall_offset().to_wall(state.now()) < now)
+    };
+    if due
+        .iter()
+        .any(|it| matches!(it.next, Next::At(_)) && is_large(it))
+        && is_behind()
+    {
+        // Messages and dedup ids expire only with an entry.
+        let (id, command) = (None, Command::Tick);
+        let (requests, contents) = (vec![Request { id, command }], Vec::new());
+        propose(broker, Proposal { requests, contents }).await?;
+    }
     let (mut proposal, mut weight) = (Proposal::default(), 0);
     for schedule in due {
-        let advance = advance(&schedule, now, |planned| {
+        let mut untaken = None;
+        let mut step = advance(&schedule, now, |planned| {
             let (publish, content, work) = admit(broker, &schedule, planned, alarm.as_deref())?;
             weight += content.len() + work;
-            proposal.contents.push(content);
+            broker.check_byte_quotas(None, &Command::Publish(publish.clone()))?;
+            if is_large(&schedule) {
+                let bytes = u32::try_from(content.len()).unwrap_or(u32::MAX);
+                untaken = shard
+                    .consensus
+                    .with_state(|state| state.preview_occurrence(&schedule, &publish, bytes))?;
+            }
+            proposal.contents.extend(untaken.is_none().then_some(content));
             Ok(publish)
         });
+        let change = match (untaken, step.attempt.take_if(|_| untaken.is_some())) {
+            (Some(result), Some(Attempt { planned, missed, .. })) => ScheduleChange::Placed {
+                planned,
+                missed,
+                result,
+                advance: Some(step),
+            },
+            _ => ScheduleChange::Advance(step),
+        };
         let command = Command::ChangeSchedule {
             name: schedule.name.clone(),
-            change: Box::new(ScheduleChange::Advance(advance)),
+            change: Box::new(change),
         };
         proposal.requests.push(Request { id: None, command });
         if weight >= broker.limits().entry_bytes {
