@@ -25,6 +25,10 @@
 //! | 4 | messages share the fields that their dead-letter exchange needs, and the leader reads those that are missing | `publish`, `dead_letter` |
 //! | 4 | the copies of a dead letter wait at a quota or an alarm | `dead_letter` |
 //! | 4 | an exchange of type `x-delayed-message` routes when the delay ends | `exchange::delay` |
+//! | 4 | policies share a limit of steps for each name, and a sweep counts those steps | `policy` |
+//! | 4 | an entry delivers or drops a limited number of ready messages | `assign` |
+//! | 4 | extending a lease does not change the order in which queues are served | `settle` |
+//! | 4 | schedules count toward byte quotas | `quota` |
 //!
 //! Each branch compares with [`MachineVersion::V1`] or a later constant and has a row here. Versions 1 to 3 are
 //! released, so a new command, rule or shape needs a later one.
