@@ -167,8 +167,11 @@ impl Client {
     ///
     /// [`Refused`](Error::Refused) with `QUEUE_NOT_FOUND`. [`Unreachable`](Error::Unreachable) if there is no leader.
     pub async fn queue_activity(&self, queue: Option<&str>) -> Result<BTreeMap<String, QueueActivity>> {
-        let queue = queue.map(str::to_owned);
-        let answer = self.call(v1::ListQueueActivityRequest { queue }).await?;
+        let mut request = v1::ListQueueActivityRequest {
+            queue: queue.map(str::to_owned),
+            page_size: 1_000,
+            after: String::new(),
+        };
         let activity = |wire: v1::QueueActivity| QueueActivity {
             in_per_second: wire.in_per_second,
             out_per_second: wire.out_per_second,
@@ -176,11 +179,15 @@ impl Client {
             oldest_ready_due_at_ms: nonzero(wire.oldest_ready_due_at_ms),
             oldest_leased_due_at_ms: nonzero(wire.oldest_leased_due_at_ms),
         };
-        Ok(answer
-            .queues
-            .into_iter()
-            .map(|(name, wire)| (name, activity(wire)))
-            .collect())
+        let mut all = BTreeMap::new();
+        loop {
+            let page = self.call(request.clone()).await?;
+            all.extend(page.queues.into_iter().map(|(name, wire)| (name, activity(wire))));
+            if page.next.is_empty() {
+                return Ok(all);
+            }
+            request.after = page.next;
+        }
     }
 
     /// Returns the history of a queue, or the sum over the queues of all vhosts that the caller may see. It comes from the

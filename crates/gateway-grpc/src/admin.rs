@@ -2,16 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use quorate_node::types::{Role, TokenName, TopicPermissions};
-use quorate_node::{Broker, BrokerError};
+use quorate_node::types::{TokenName, TopicPermissions};
 use quorate_proto::v1;
 use quorate_rabbitmq::definitions::{self, Exported, Report};
-use tonic::{Code, Request};
+use tonic::Request;
 
-use crate::addresses::Addresses;
-use crate::caller::Caller;
-use crate::error::invalid;
-use crate::service::{Answer, Service, respond};
+use crate::service::{Answer, Service};
 use crate::{answer_size, convert, monitoring, queues, schedules};
 
 /// Maximum bytes of connections with their details in one response: about 100,000 with one channel each.
@@ -23,7 +19,7 @@ impl v1::admin_server::Admin for Service {
         &self,
         request: Request<v1::DeclareVhostRequest>,
     ) -> Answer<v1::DeclareVhostResponse> {
-        self.change("add a vhost", request, |broker, request| async move {
+        self.answer_without_vhost(request, |broker, request| async move {
             let id = convert::request_id(request.request_id)?;
             let name = convert::vhost_name(&request.name)?;
             let (position, created) = broker.declare_vhost(id, name).await?;
@@ -37,7 +33,7 @@ impl v1::admin_server::Admin for Service {
         &self,
         request: Request<v1::DeleteVhostRequest>,
     ) -> Answer<v1::DeleteVhostResponse> {
-        self.change("delete a vhost", request, |broker, request| async move {
+        self.answer_without_vhost(request, |broker, request| async move {
             let id = convert::request_id(request.request_id)?;
             let name = convert::vhost_name(&request.name)?;
             let (position, deleted) = broker.delete_vhost(id, name, !request.force).await?;
@@ -57,8 +53,7 @@ impl v1::admin_server::Admin for Service {
     }
 
     async fn set_policy(&self, request: Request<v1::SetPolicyRequest>) -> Answer<v1::SetPolicyResponse> {
-        let (_, vhost) = Caller::in_vhost(&request).await?;
-        self.change("set a policy", request, |broker, request| async move {
+        self.answer(request, |broker, vhost, request| async move {
             let id = convert::request_id(request.request_id)?;
             let policy = convert::policy(vhost, &request.policy.unwrap_or_default())?;
             let (position, created) = broker.set_policy(id, policy).await?;
@@ -72,8 +67,7 @@ impl v1::admin_server::Admin for Service {
         &self,
         request: Request<v1::ClearPolicyRequest>,
     ) -> Answer<v1::ClearPolicyResponse> {
-        let (_, vhost) = Caller::in_vhost(&request).await?;
-        self.change("clear a policy", request, |broker, request| async move {
+        self.answer(request, |broker, vhost, request| async move {
             let id = convert::request_id(request.request_id)?;
             let policy = convert::policy_id(vhost, &request.name, request.operator)?;
             let (position, existed) = broker.clear_policy(id, policy).await?;
@@ -139,7 +133,7 @@ impl v1::admin_server::Admin for Service {
     }
 
     async fn put_user(&self, request: Request<v1::PutUserRequest>) -> Answer<v1::PutUserResponse> {
-        self.change("add or change a user", request, |broker, request| async move {
+        self.answer_without_vhost(request, |broker, request| async move {
             let id = convert::request_id(request.request_id)?;
             let (name, role) = (convert::user_name(&request.name)?, convert::role(request.role)?);
             let password = Some(&request.password[..]).filter(|password| !password.is_empty());
@@ -157,7 +151,7 @@ impl v1::admin_server::Admin for Service {
     }
 
     async fn delete_user(&self, request: Request<v1::DeleteUserRequest>) -> Answer<v1::DeleteUserResponse> {
-        self.change("delete a user", request, |broker, request| async move {
+        self.answer_without_vhost(request, |broker, request| async move {
             let id = convert::request_id(request.request_id)?;
             let (position, ()) = broker.delete_user(id, convert::user_name(&request.name)?).await?;
             let commit = Some(convert::commit(position, broker.wall_offset()));
@@ -170,7 +164,7 @@ impl v1::admin_server::Admin for Service {
         &self,
         request: Request<v1::SetPermissionsRequest>,
     ) -> Answer<v1::SetPermissionsResponse> {
-        self.change("set permissions", request, |broker, request| async move {
+        self.answer_without_vhost(request, |broker, request| async move {
             let id = convert::request_id(request.request_id)?;
             let (user, vhost) = (
                 convert::user_name(&request.user)?,
@@ -188,7 +182,7 @@ impl v1::admin_server::Admin for Service {
         &self,
         request: Request<v1::SetTopicPermissionsRequest>,
     ) -> Answer<v1::SetTopicPermissionsResponse> {
-        self.change("set topic permissions", request, |broker, request| async move {
+        self.answer_without_vhost(request, |broker, request| async move {
             let id = convert::request_id(request.request_id)?;
             let user = convert::user_name(&request.user)?;
             let exchange = convert::exchange_name(&convert::vhost_name(&request.vhost)?, &request.exchange)?;
@@ -208,7 +202,7 @@ impl v1::admin_server::Admin for Service {
         &self,
         request: Request<v1::CreateTokenRequest>,
     ) -> Answer<v1::CreateTokenResponse> {
-        self.change("add a token", request, |broker, request| async move {
+        self.answer_without_vhost(request, |broker, request| async move {
             let (user, name) = (
                 convert::user_name(&request.user)?,
                 convert::named("name", &request.name, TokenName::new)?,
@@ -228,7 +222,7 @@ impl v1::admin_server::Admin for Service {
         &self,
         request: Request<v1::RevokeTokenRequest>,
     ) -> Answer<v1::RevokeTokenResponse> {
-        self.change("revoke a token", request, |broker, request| async move {
+        self.answer_without_vhost(request, |broker, request| async move {
             let id = convert::request_id(request.request_id)?;
             let (user, name) = (
                 convert::user_name(&request.user)?,
@@ -242,7 +236,7 @@ impl v1::admin_server::Admin for Service {
     }
 
     async fn set_quota(&self, request: Request<v1::SetQuotaRequest>) -> Answer<v1::SetQuotaResponse> {
-        self.change("set a quota", request, |broker, request| async move {
+        self.answer_without_vhost(request, |broker, request| async move {
             let id = convert::request_id(request.request_id)?;
             let (owner, quota) = convert::quota(request.quota)?;
             let (position, ()) = broker.set_quota(id, owner, quota).await?;
@@ -253,16 +247,12 @@ impl v1::admin_server::Admin for Service {
     }
 
     async fn set_auth(&self, request: Request<v1::SetAuthRequest>) -> Answer<v1::SetAuthResponse> {
-        self.change(
-            "enable or disable authentication",
-            request,
-            |broker, request| async move {
-                let id = convert::request_id(request.request_id)?;
-                let (position, ()) = broker.set_auth_enabled(id, request.enabled).await?;
-                let commit = Some(convert::commit(position, broker.wall_offset()));
-                Ok(v1::SetAuthResponse { commit })
-            },
-        )
+        self.answer_without_vhost(request, |broker, request| async move {
+            let id = convert::request_id(request.request_id)?;
+            let (position, ()) = broker.set_auth_enabled(id, request.enabled).await?;
+            let commit = Some(convert::commit(position, broker.wall_offset()));
+            Ok(v1::SetAuthResponse { commit })
+        })
         .await
     }
 
@@ -304,7 +294,7 @@ impl v1::admin_server::Admin for Service {
         &self,
         request: Request<v1::CloseConnectionsRequest>,
     ) -> Answer<v1::CloseConnectionsResponse> {
-        self.change("close connections", request, |broker, request| async move {
+        self.answer_without_vhost(request, |broker, request| async move {
             let closed = broker.close_connections(&request.ids, &request.reason).await?;
             Ok(v1::CloseConnectionsResponse { closed })
         })
@@ -371,43 +361,22 @@ impl v1::admin_server::Admin for Service {
         &self,
         request: Request<v1::ImportDefinitionsRequest>,
     ) -> Answer<v1::ImportDefinitionsResponse> {
-        let (addresses, broker) = (Addresses::of(&request), Caller::broker(&request)?);
-        let change = match request.get_ref().dry_run {
-            true => "import definitions (dry run)",
-            false => "import definitions",
-        };
-        // Before the vhost is checked, so that this refusal is logged whichever vhost the call names.
-        if let Err(refused) = broker.require_role(Role::Admin) {
-            return respond(broker.audited(change, async { Err(refused) }).await, &addresses);
-        }
-        let vhost = match Caller::in_vhost(&request).await {
-            Ok((_, vhost)) => vhost,
-            Err(status) if status.code() == Code::Unavailable => return Err(status),
-            Err(status) => {
-                let refused = async { Err::<(), _>(invalid("vhost", status.message())) };
-                let _ = broker.audited(change, refused).await;
-                return Err(status);
-            }
-        };
-        let request = request.into_inner();
-        let import = Box::pin(definitions::import(&broker, vhost, request.json, request.dry_run));
-        let response = broker
-            .audited(change, import)
-            .await
-            .map(|Report { counts, notes }| {
-                let counts = counts.into_iter().map(|it| v1::DefinitionCounts {
-                    kind: it.kind.to_owned(),
-                    created: it.created,
-                    updated: it.updated,
-                    unchanged: it.unchanged,
-                    skipped: it.skipped,
-                });
-                v1::ImportDefinitionsResponse {
-                    counts: counts.collect(),
-                    notes,
-                }
+        self.answer(request, |broker, vhost, request| async move {
+            let Report { counts, notes } =
+                definitions::import(&broker, vhost, request.json, request.dry_run).await?;
+            let counts = counts.into_iter().map(|it| v1::DefinitionCounts {
+                kind: it.kind.to_owned(),
+                created: it.created,
+                updated: it.updated,
+                unchanged: it.unchanged,
+                skipped: it.skipped,
             });
-        respond(response, &addresses)
+            Ok(v1::ImportDefinitionsResponse {
+                counts: counts.collect(),
+                notes,
+            })
+        })
+        .await
     }
 
     async fn export_definitions(
@@ -417,30 +386,6 @@ impl v1::admin_server::Admin for Service {
         self.answer_without_vhost(request, |broker, _| async move {
             let Exported { json, notes } = Box::pin(definitions::export(&broker)).await?;
             Ok(v1::ExportDefinitionsResponse { json, notes })
-        })
-        .await
-    }
-}
-
-impl Service {
-    /// Runs an administrative change. The handle writes the audit line of a well-formed change, and this writes that of a
-    /// malformed one.
-    async fn change<R, T, F>(
-        &self,
-        what: &str,
-        request: Request<R>,
-        call: impl FnOnce(Broker, R) -> F,
-    ) -> Answer<T>
-    where
-        F: Future<Output = Result<T, BrokerError>>,
-    {
-        self.answer_without_vhost(request, |broker, request| async move {
-            match call(broker.clone(), request).await {
-                Err(malformed @ BrokerError::Invalid { .. }) => {
-                    broker.audited(what, async { Err(malformed) }).await
-                }
-                result => result,
-            }
         })
         .await
     }

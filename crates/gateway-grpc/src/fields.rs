@@ -29,6 +29,20 @@ pub(crate) fn count(message: &[u8], nested: Option<&Nested>) -> usize {
     count_within(message, nested, DEPTH_MAX)
 }
 
+/// The name that an administrative change is about: the first text in the fields 1 and 2. Only in an import
+/// do those hold secrets.
+pub(crate) fn subject(mut message: &[u8]) -> Option<&str> {
+    while let Ok((1 | 2, WireType::LengthDelimited)) = decode_key(&mut message) {
+        let length = usize::try_from(decode_varint(&mut message).ok()?).ok()?;
+        // A nested message, such as the request id, has control characters.
+        match str::from_utf8(message.split_off(..length)?) {
+            Ok(name) if !name.is_empty() && !name.contains(char::is_control) => return Some(name),
+            _ => {}
+        }
+    }
+    None
+}
+
 fn count_within(mut message: &[u8], nested: Option<&Nested>, depth: usize) -> usize {
     let mut fields = 0;
     while let Ok((number, kind)) = decode_key(&mut message) {

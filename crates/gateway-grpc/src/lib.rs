@@ -19,7 +19,8 @@
 //! | `caller` | the login and the vhost of a call, from its metadata |
 //! | `cluster` | status, membership and backup |
 //! | `placements` | placements, their shards, and rebalancing |
-//! | `receive` | reads requests within the node's memory budget |
+//! | `receive` | reads requests within the node's memory budget, and takes their first step |
+//! | `kinds` | the kind of each RPC, for that step |
 //! | `fields` | counts the fields of a request before it is decoded |
 //! | `answer_size` | keeps responses within the size that gRPC libraries accept |
 //! | `addresses` | selects the client addresses that a caller sees |
@@ -37,6 +38,7 @@ mod convert;
 mod error;
 mod exchanges;
 mod fields;
+mod kinds;
 mod messages;
 mod monitoring;
 mod operate;

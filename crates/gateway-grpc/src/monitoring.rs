@@ -47,7 +47,15 @@ pub(crate) async fn queue_activity(
         Some(name) => add(broker
             .queue_on_any_node(&convert::queue_name(&vhost, &name)?)
             .await?),
-        None => broker.visit_queues(add).await?,
+        None if request.page_size == 0 => broker.visit_queues(add).await?,
+        None => {
+            let size = convert::page_size(request.page_size)?;
+            let after = convert::optional(&request.after, |name| convert::queue_name(&vhost, name))?;
+            let (_, page) = broker.queues(&vhost, after.as_ref(), size).await?;
+            let next = page.get(size - 1).map(|last| last.name.as_str().to_owned());
+            page.into_iter().for_each(add);
+            response.next = next.unwrap_or_default();
+        }
     }
     Ok(response)
 }

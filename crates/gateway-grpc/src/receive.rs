@@ -3,6 +3,8 @@
 //! tonic would read each message whole before the node can refuse it, and keep a buffer of that size for
 //! every stream. So this module reads the requests: it reads the length prefix, reserves memory, and then reads
 //! the message. If there is no memory, a publish is refused as overloaded, and any other request waits.
+//!
+//! An administrative call takes its [first step](quorate_node::admin) here.
 
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
@@ -13,8 +15,9 @@ use futures_util::StreamExt as _;
 use futures_util::future::{BoxFuture, Either};
 use futures_util::stream::BoxStream;
 use http_body_util::{BodyExt as _, Full};
-use quorate_node::BrokerError;
+use quorate_node::admin::Kind;
 use quorate_node::memory::{Account, Charge, Use};
+use quorate_node::{Broker, BrokerError};
 use tonic::body::Body;
 use tonic::codegen::http;
 use tonic::{Code, Request, Status};
@@ -23,7 +26,7 @@ use tower::Service;
 use crate::addresses::Addresses;
 use crate::caller::Caller;
 use crate::fields::{self, Nested};
-use crate::{REQUEST_BYTES_MAX, error};
+use crate::{REQUEST_BYTES_MAX, error, kinds};
 
 /// A flag for compression, and the length of the message (gRPC's Length-Prefixed-Message).
 const PREFIX_BYTES: usize = 5;
@@ -58,6 +61,7 @@ pub(crate) struct Messages {
     body: Body,
     account: Arc<Account>,
     nested: Option<&'static Nested>,
+    kind: Kind,
     is_publish: bool,
     /// Read from the body, and not taken yet.
     unread: Bytes,
@@ -86,6 +90,7 @@ impl Messages {
                 "the request has {length} bytes, the limit is {REQUEST_BYTES_MAX}; send it in smaller parts"
             ))));
         }
+        self.kind.check_size(length).map_err(Failed::Refused)?;
         let reserved = match length + extra_bytes {
             bytes @ ..=SMALL_BYTES => self.account.charge(Use::Input, bytes),
             bytes if self.is_publish => self
@@ -95,8 +100,13 @@ impl Messages {
             bytes => self.account.reserve(Use::Input, bytes).await,
         };
         let message = self.take(length).await?;
-        let parsed =
-            (length > SMALL_BYTES).then(|| self.account.charge_fields(fields::count(&message, self.nested)));
+        let fields = (length > SMALL_BYTES).then(|| fields::count(&message, self.nested));
+        // The parsed form of a large request may exceed what an account is ever granted.
+        if let Some(fields) = fields.filter(|_| !self.kind.is_large()) {
+            let has_space = tokio::time::timeout(STALL, self.account.wait_for_fields(fields)).await;
+            has_space.map_err(|_| Failed::Refused(BrokerError::Overloaded))?;
+        }
+        let parsed = fields.map(|fields| self.account.charge_fields(fields));
         let parsed = parsed.transpose().map_err(Failed::Refused)?;
         Ok(Some((message, (reserved.used_for(Use::Work), parsed))))
     }
@@ -113,6 +123,30 @@ impl Messages {
                 .map(|decoded| (decoded, messages)))
         };
         futures_util::stream::try_unfold(self, next).fuse().boxed()
+    }
+
+    /// Passes the message of a unary call on to tonic, which reports a missing one.
+    async fn put_into(mut self, request: &mut http::Request<Body>) -> Result<Option<Reservation>, Failed> {
+        let Some((message, reservation)) = self.next(0).await? else {
+            return Ok(None);
+        };
+        let mut framed = BytesMut::with_capacity(PREFIX_BYTES + message.len());
+        framed.put_u8(0);
+        framed.put_u32(u32::try_from(message.len()).expect("its length was a u32"));
+        framed.put(message);
+        *request.body_mut() = Body::new(Full::new(framed.freeze()));
+        Ok(Some(reservation))
+    }
+
+    /// Adds the subject of a call to its name, if that is in the first part of the body.
+    async fn describe(&mut self, what: &str) -> Result<String, Failed> {
+        // A file may hold passwords.
+        if !self.kind.is_audited() || self.kind.is_large() {
+            return Ok(what.to_owned());
+        }
+        self.fill().await?;
+        let subject = self.unread.get(PREFIX_BYTES..).and_then(fields::subject);
+        Ok(subject.map_or_else(|| what.to_owned(), |name| format!("{what}: {name}")))
     }
 
     async fn take(&mut self, count: usize) -> Result<Bytes, Failed> {
@@ -166,6 +200,7 @@ impl<S> Service<http::Request<Body>> for Receive<S>
 where
     S: Service<http::Request<Body>, Response = http::Response<Body>> + Clone + Send + 'static,
     S::Future: Send,
+    S::Error: Send,
 {
     type Response = S::Response;
     type Error = S::Error;
@@ -181,8 +216,10 @@ where
         };
         let body = std::mem::take(request.body_mut());
         let method = request.uri().path().rsplit('/').next().unwrap_or_default();
+        let (kind, what) = kinds::of(method);
         let messages = Messages {
             body,
+            kind,
             account: caller.broker.account().clone(),
             nested: Nested::of(method),
             is_publish: matches!(method, "Publish" | "PublishStream" | "Transact"),
@@ -195,31 +232,71 @@ where
             return Either::Left(self.0.call(request));
         }
         let fresh = self.clone();
-        Either::Right(Box::pin(std::mem::replace(self, fresh).unary(request, messages)))
+        let ready = std::mem::replace(self, fresh);
+        Either::Right(match kind {
+            Kind::Messages => Box::pin(ready.unary(request, messages)),
+            _ => Box::pin(async move {
+                let answered = ready
+                    .administrative(&caller.broker, what, request, messages)
+                    .await;
+                answered.unwrap_or_else(|failed| Ok(failed.into_status().into_http()))
+            }),
+        })
     }
 }
 
-impl<S: Service<http::Request<Body>, Response = http::Response<Body>>> Receive<S> {
+impl<S> Receive<S>
+where
+    S: Service<http::Request<Body>, Response = http::Response<Body>> + Send + 'static,
+    S::Future: Send,
+{
     /// Holds the reservation until the call is answered.
     async fn unary(
         mut self,
         mut request: http::Request<Body>,
-        mut messages: Messages,
+        messages: Messages,
     ) -> Result<S::Response, S::Error> {
-        let _reservation = match messages.next(0).await {
-            Ok(Some((message, reservation))) => {
-                let mut framed = BytesMut::with_capacity(PREFIX_BYTES + message.len());
-                framed.put_u8(0);
-                framed.put_u32(u32::try_from(message.len()).expect("its length was a u32"));
-                framed.put(message);
-                *request.body_mut() = Body::new(Full::new(framed.freeze()));
-                Some(reservation)
-            }
-            // tonic reports the empty body.
-            Ok(None) => None,
+        let _reservation = match messages.put_into(&mut request).await {
+            Ok(reservation) => reservation,
             Err(failed) => return Ok(failed.into_status().into_http()),
         };
-        drop(messages);
         self.0.call(request).await
     }
+
+    async fn administrative(
+        mut self,
+        broker: &Broker,
+        what: &str,
+        mut request: http::Request<Body>,
+        mut messages: Messages,
+    ) -> Result<Result<S::Response, S::Error>, Failed> {
+        let what = messages.describe(what).await?;
+        let admitted = broker
+            .admit_request(messages.kind, &what)
+            .await
+            .map_err(Failed::Refused)?;
+        let _reservation = match messages.put_into(&mut request).await {
+            Ok(reservation) => reservation,
+            Err(failed) => {
+                let status = failed.into_status();
+                admitted.audit_failure(status.message());
+                return Err(Failed::Transport(status));
+            }
+        };
+        let handler = Box::pin(async move { self.0.call(request).await });
+        admitted
+            .run(handler, final_failure)
+            .await
+            .map_err(Failed::Refused)
+    }
+}
+
+/// A client repeats a call that was redirected or found the node overloaded.
+fn final_failure<E>(response: &Result<http::Response<Body>, E>) -> Option<String> {
+    let status = Status::from_header_map(response.as_ref().ok()?.headers())?;
+    let is_final = !matches!(
+        status.code(),
+        Code::Ok | Code::Unavailable | Code::ResourceExhausted
+    );
+    is_final.then(|| status.message().to_owned())
 }

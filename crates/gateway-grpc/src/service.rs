@@ -207,7 +207,7 @@ impl Service {
 }
 
 /// Turns an error into a status for this caller.
-pub(crate) fn respond<T>(result: Result<T, BrokerError>, addresses: &Addresses) -> Answer<T> {
+fn respond<T>(result: Result<T, BrokerError>, addresses: &Addresses) -> Answer<T> {
     result
         .map(Response::new)
         .map_err(|error| error::status(&error, addresses))

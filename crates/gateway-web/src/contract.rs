@@ -1,25 +1,30 @@
 //! Refuses a request with a query parameter or a body that the OpenAPI document does not declare for its operation.
 //!
-//! Every operation is behind this layer, so a handler cannot ignore an option by omission. A declared JSON body is read
-//! only after the login, by [`Input`](crate::input::Input), whose types refuse unknown fields at every depth.
+//! Every operation is behind this layer, so a handler cannot ignore an option by omission. A declared JSON body is parsed
+//! by [`Input`](crate::input::Input), whose types refuse unknown fields at every depth. An administrative request takes its
+//! [first step](crate::first_step) before both.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use axum::body::{Body, HttpBody as _};
-use axum::extract::{Request, State};
+use axum::extract::{FromRequestParts as _, Request, State};
 use axum::http::{Method, Uri};
 use axum::middleware::Next;
-use axum::response::Response;
+use axum::response::{IntoResponse as _, Response};
 use quorate_node::Reason;
+use quorate_node::admin::Kind;
 use serde_json::{Map, Value};
 
+use crate::api::kinds;
+use crate::caller::Visitor;
 use crate::input::{self, query_pairs};
 use crate::problem::{Problem, Result};
+use crate::{Web, first_step};
 
 /// Browser libraries add this query parameter to a `GET`, so that no cache answers it.
 pub(crate) const CACHE_BUSTER: &str = "_";
-/// An undeclared body is read before the login, and only to name its first field.
+/// An undeclared body is read only to name its first field.
 const UNDECLARED_BYTES_MAX: usize = 4096;
 
 /// The operations of one path, by their method in lower case.
@@ -27,6 +32,7 @@ pub(crate) struct Contracts(BTreeMap<String, Arc<Contract>>);
 
 /// The input of one operation.
 pub(crate) struct Contract {
+    kind: Kind,
     /// The query parameters with their schemas.
     query: BTreeMap<String, Value>,
     /// Paths such as `filter.reason`. None if it takes no body.
@@ -35,8 +41,8 @@ pub(crate) struct Contract {
 
 /// The layer.
 pub(crate) async fn enforce(
-    State(contracts): State<Arc<Contracts>>,
-    mut request: Request,
+    State((web, contracts)): State<(Arc<Web>, Arc<Contracts>)>,
+    request: Request,
     next: Next,
 ) -> Result<Response> {
     let method = match request.method() {
@@ -49,6 +55,21 @@ pub(crate) async fn enforce(
         .find(|(name, _)| name.eq_ignore_ascii_case(method));
     let (_, contract) = found
         .ok_or_else(|| Problem::new(Reason::Internal, "the operation is not in the OpenAPI document"))?;
+    let (kind, contract) = (contract.kind, contract.clone());
+    if kind == Kind::Messages {
+        return check(contract, request, next).await;
+    }
+    let (mut head, body) = request.into_parts();
+    let broker = Visitor::from_request_parts(&mut head, &web)
+        .await?
+        .broker()
+        .await?;
+    let handler: first_step::Handler<'_> =
+        Box::new(|request| Box::pin(async { check(contract, request, next).await.into_response() }));
+    first_step::run(&broker, kind, Request::from_parts(head, body), handler).await
+}
+
+async fn check(contract: Arc<Contract>, mut request: Request, next: Next) -> Result<Response> {
     contract.check_query(request.method(), request.uri())?;
     if contract.fields.is_none() && !request.body().is_end_stream() {
         let (parts, body) = request.into_parts();
@@ -57,7 +78,7 @@ pub(crate) async fn enforce(
             .await?;
         request = Request::from_parts(parts, Body::empty());
     }
-    request.extensions_mut().insert(contract.clone());
+    request.extensions_mut().insert(contract);
     Ok(next.run(request).await)
 }
 
@@ -66,16 +87,22 @@ impl Contracts {
         let operations = document["paths"][path].as_object().into_iter().flatten();
         Self(
             operations
-                .map(|(method, operation)| (method.clone(), Arc::new(Contract::of(document, operation))))
+                .map(|(method, operation)| {
+                    (
+                        method.clone(),
+                        Arc::new(Contract::of(document, method, operation)),
+                    )
+                })
                 .collect(),
         )
     }
 }
 
 impl Contract {
-    fn of(document: &Value, operation: &Value) -> Self {
+    fn of(document: &Value, method: &str, operation: &Value) -> Self {
         let parameters = operation["parameters"].as_array().into_iter().flatten();
         Self {
+            kind: kinds::of(method, operation),
             query: parameters
                 .filter(|it| it["in"] == "query")
                 .filter_map(|it| Some((it["name"].as_str()?.to_owned(), it["schema"].clone())))

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::body::{Body, HttpBody as _};
 use axum::extract::{FromRequest, FromRequestParts, Request};
 use axum::http::Uri;
 use axum::http::request::Parts;
@@ -11,6 +12,7 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use percent_encoding::percent_decode_str;
 use quorate_gateway_http::{Client as Peer, RequestMemory};
+use quorate_node::admin::{JSON_DEPTH_MAX, Kind, check_nesting};
 use quorate_node::config::BODY_BYTES_MAX;
 use quorate_node::memory::Use;
 use quorate_node::{BrokerError, Reason};
@@ -42,6 +44,10 @@ pub(crate) struct Input<T>(pub(crate) T);
 
 /// The body of a message, as it is.
 pub(crate) struct Raw(pub(crate) Bytes);
+
+/// A body that the first step has read and charged, as an extension of its request.
+#[derive(Clone)]
+struct Received(Bytes);
 
 impl<T: DeserializeOwned, S: Sync> FromRequestParts<S> for Query<T> {
     type Rejection = Problem;
@@ -135,26 +141,55 @@ pub(crate) fn parse<'de, T: Deserialize<'de>>(
     })
 }
 
-/// Reads a body within the memory budget. It counts twice until the response: once parsed, and once encoded for the log.
+/// Reads and checks the body of an administrative request, and leaves it in the request for [`read`].
+pub(crate) async fn receive(request: &mut Request, kind: Kind) -> Result<()> {
+    if request.body().is_end_stream() {
+        return Ok(());
+    }
+    // The import checks a file itself: it may have more fields and levels than other requests.
+    let body = match kind {
+        Kind::Import => read_body(request, kind, BODY_BYTES_MAX, |_| 0).await?,
+        _ => {
+            let body = read_body(request, kind, JSON_BYTES_MAX, count_fields).await?;
+            check_nesting(&body, JSON_DEPTH_MAX)?;
+            body
+        }
+    };
+    *request.body_mut() = Body::from(body.clone());
+    request.extensions_mut().insert(Received(body));
+    Ok(())
+}
+
+/// The body of a request.
 pub(crate) async fn read(
-    request: Request,
+    mut request: Request,
+    bytes_max: usize,
+    count_fields: fn(&[u8]) -> usize,
+) -> Result<Bytes> {
+    match request.extensions_mut().remove() {
+        Some(Received(body)) if body.len() > bytes_max => Err(too_large(bytes_max)),
+        Some(Received(body)) => Ok(body),
+        None => read_body(&mut request, Kind::Messages, bytes_max, count_fields).await,
+    }
+}
+
+/// Reads a body within the memory budget. It counts twice until the response: once parsed, and once encoded for the log.
+async fn read_body(
+    request: &mut Request,
+    kind: Kind,
     bytes_max: usize,
     count_fields: fn(&[u8]) -> usize,
 ) -> Result<Bytes> {
     let (peer, memory) =
-        memory_of(&request).ok_or_else(|| Problem::new(Reason::Internal, "the request has no connection"))?;
+        memory_of(request).ok_or_else(|| Problem::new(Reason::Internal, "the request has no connection"))?;
     let account = peer.socket.account();
     let mut received = account.charge(Use::Input, 0);
-    let too_large = || {
-        Problem::new(
-            Reason::MessageTooLarge,
-            format!("the body of this request has at most {bytes_max} bytes"),
-        )
+    let check_size = |bytes| match bytes > bytes_max {
+        true => Err(too_large(bytes_max)),
+        false => Ok(kind.check_size(bytes)?),
     };
-    if axum::body::HttpBody::size_hint(request.body()).lower() > bytes_max as u64 {
-        return Err(too_large());
-    }
-    let (mut parts, mut body) = (request.into_body().into_data_stream(), Vec::new());
+    check_size(usize::try_from(request.body().size_hint().lower()).unwrap_or(usize::MAX))?;
+    let (mut parts, mut body) = (std::mem::take(request.body_mut()).into_data_stream(), Vec::new());
     let paused = |_| Problem::invalid(format_args!("the body did not go on for {PAUSE_MAX:?}"));
     while let Some(part) = tokio::time::timeout(PAUSE_MAX, parts.next())
         .await
@@ -164,18 +199,29 @@ pub(crate) async fn read(
             Some(why) => why.clone().into(),
             None => Problem::invalid(error),
         })?;
-        if body.len() + part.len() > bytes_max {
-            return Err(too_large());
-        }
+        check_size(body.len() + part.len())?;
         // The connection is not read meanwhile, so its end would go unnoticed.
         let has_space = tokio::time::timeout(PAUSE_MAX, account.wait_for_space(Use::Input, part.len())).await;
         has_space.map_err(|_| BrokerError::Overloaded)?;
         body.extend_from_slice(&part);
         received.set(body.len());
     }
+    let fields = count_fields(&body);
+    // The parsed form of a large request may exceed what an account is ever granted.
+    if !kind.is_large() {
+        let has_space = tokio::time::timeout(PAUSE_MAX, account.wait_for_fields(fields)).await;
+        has_space.map_err(|_| BrokerError::Overloaded)?;
+    }
     memory.hold(account.charge(Use::Work, 2 * body.len()));
-    memory.hold(account.charge_fields(count_fields(&body))?);
+    memory.hold(account.charge_fields(fields)?);
     Ok(body.into())
+}
+
+fn too_large(bytes_max: usize) -> Problem {
+    Problem::new(
+        Reason::MessageTooLarge,
+        format!("the body of this request has at most {bytes_max} bytes"),
+    )
 }
 
 fn memory_of(request: &Request) -> Option<(Arc<Peer>, RequestMemory)> {

@@ -8,8 +8,10 @@
 //! | --- | --- |
 //! | `browsers` | which web pages may call: `Origin`, `Host`, CORS |
 //! | `caller` | the login and the vhost of a request, and the handle or client that acts for them |
+//! | `first_step` | the role, size, depth, memory and audit line of an administrative request |
 //! | `contract` | the layer that refuses input which the OpenAPI document does not declare |
 //! | `input` | queries and JSON bodies |
+//! | `page` | keeps one page of a list |
 //! | `problem` | errors as `application/problem+json`, and the table of status codes |
 //! | `api` | the operations, and their OpenAPI document |
 //! | `socket`, `frames` | the WebSocket's requests, and its frames |
@@ -25,9 +27,11 @@ mod browsers;
 mod caller;
 mod contract;
 mod dashboard;
+mod first_step;
 mod frames;
 mod input;
 mod management;
+mod page;
 mod problem;
 mod socket;
 
@@ -61,7 +65,7 @@ pub fn serve(listener: Listener, sites: Sites, broker: Broker, shutdown: Task) -
         clients: caller::Clients::default(),
         is_stopping: watch::Sender::new(false),
     });
-    let router = api::router()
+    let router = api::router(&web)
         .merge(management::router())
         .merge(dashboard::router())
         .merge(quorate_gateway_http::health(web.broker.clone()).with_state(()))

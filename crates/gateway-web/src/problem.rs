@@ -34,7 +34,14 @@ pub(crate) struct Problem {
     may_have_applied: bool,
     /// The names and values that `detail` speaks of.
     context: BTreeMap<String, String>,
+    /// A relayed call was refused, and its node has written the audit line.
+    #[serde(skip)]
+    is_relayed: bool,
 }
+
+/// Extends the response of a problem: its detail, unless it has an audit line or the client is to retry.
+#[derive(Clone)]
+pub(crate) struct Unaudited(pub(crate) Option<String>);
 
 fn status(reason: Reason) -> StatusCode {
     match (reason, reason.class()) {
@@ -99,6 +106,7 @@ impl Problem {
             retryable: matches!(status.as_u16(), 429 | 503 | 504),
             may_have_applied: reason == Reason::UnknownOutcome,
             context: BTreeMap::new(),
+            is_relayed: false,
         }
     }
 }
@@ -108,6 +116,7 @@ impl From<Error> for Problem {
         match error {
             Error::Refused(refusal) => Self {
                 context: refusal.context,
+                is_relayed: true,
                 ..Self::new(
                     Reason::named(refusal.reason.as_str()).unwrap_or(Reason::Internal),
                     refusal.message,
@@ -148,8 +157,10 @@ impl IntoResponse for Problem {
             429 | 503 => Some((header::RETRY_AFTER, HeaderValue::from_static("1"))),
             _ => None,
         };
+        let unaudited = Unaudited((!self.is_relayed && !self.retryable).then(|| self.detail.clone()));
         let mut response = (status, [(header::CONTENT_TYPE, CONTENT_TYPE)], Json(self)).into_response();
         response.headers_mut().extend(extra);
+        response.extensions_mut().insert(unaudited);
         response
     }
 }

@@ -11,6 +11,7 @@
 //! | [`pubsub`] | pub/sub channels without consensus, and their bridge to queues |
 //! | [`relay`] | connections to the native API of any node, for administration over HTTP |
 //! | [`access`] | authentication and authorization |
+//! | [`admin`] | the first step of every administrative request, and audit lines |
 //! | [`listener`], [`tls`] | accept connections, with a connection limit and TLS |
 //! | [`socket`], [`memory`] | the login deadline, liveness and memory budget of every client's socket |
 //! | `shard` | what the node keeps for a Raft group |
@@ -55,6 +56,7 @@
 //! Protocols and queue semantics are in other crates.
 
 pub mod access;
+pub mod admin;
 pub mod audit;
 pub mod broker;
 pub mod config;
@@ -138,8 +140,8 @@ pub mod types {
         VhostName,
     };
     pub use quorate_core::limits::{
-        ARGUMENT_BYTES_MAX, CREDIT_MAX, DELIVERIES_MAX, LABEL_BYTES_MAX, PRIORITY_MAX, RATE_COUNT_MAX,
-        REASON_BYTES_MAX, ROUTING_KEY_BYTES_MAX, SPAN_MAX,
+        ARGUMENT_BYTES_MAX, CREDIT_MAX, DELIVERIES_MAX, LABEL_BYTES_MAX, METADATA_BYTES_MAX, PRIORITY_MAX,
+        RATE_COUNT_MAX, REASON_BYTES_MAX, ROUTING_KEY_BYTES_MAX, SPAN_MAX,
     };
     pub use quorate_core::outcome::{Duplicate, MessageState, Rejection, RemovalReason, Reply, Settled};
     pub use quorate_core::pattern::Pattern;

@@ -240,6 +240,13 @@ impl Account {
         Ok(self.charge(Use::Work, fields * FIELD_BYTES))
     }
 
+    /// Waits until the account has space for [`charge_fields`](Self::charge_fields), unless that refuses. Cancel-safe.
+    pub async fn wait_for_fields(&self, fields: usize) {
+        if fields <= FIELDS_MAX {
+            self.wait_for_space(Use::Work, fields * FIELD_BYTES).await;
+        }
+    }
+
     /// Whether the account may hold more bytes now.
     #[must_use]
     pub fn has_space(&self, purpose: Use, bytes: usize) -> bool {

@@ -4,6 +4,7 @@
 //! or because they are too long, they are derived from its settings.
 
 use amq_protocol::types::FieldTable;
+use quorate_node::admin::JSON_DEPTH_MAX;
 use quorate_node::types::{
     ARGUMENT_BYTES_MAX, Binding, DelayedRetry, ExchangeKind, ExchangeSettings, HeaderMatch, PlacementName,
     Settings,
@@ -80,7 +81,28 @@ pub(crate) fn stored(table: &FieldTable) -> Option<String> {
 }
 
 pub(crate) fn parsed(json: Option<&str>) -> Option<Arguments> {
-    serde_json::from_str(json?).ok()
+    match stored_value(json?) {
+        Value::Object(arguments) => Some(arguments),
+        _ => None,
+    }
+}
+
+/// Parses stored JSON for a listing or an export. Stored data may be nested more deeply than [`JSON_DEPTH_MAX`], and
+/// those parts become null.
+#[must_use]
+pub fn stored_value(json: &str) -> Value {
+    let mut value = json.parse().unwrap_or_default();
+    prune(&mut value, JSON_DEPTH_MAX);
+    value
+}
+
+fn prune(value: &mut Value, depth: usize) {
+    match value {
+        Value::Array(items) if depth > 0 => items.iter_mut().for_each(|item| prune(item, depth - 1)),
+        Value::Object(fields) if depth > 0 => fields.values_mut().for_each(|field| prune(field, depth - 1)),
+        Value::Array(_) | Value::Object(_) => *value = Value::Null,
+        _ => {}
+    }
 }
 
 pub(crate) fn placement_argument(placement: Option<&PlacementName>) -> Option<(String, Value)> {
@@ -131,12 +153,13 @@ pub(crate) fn implied(settings: &Settings) -> Vec<(&'static str, Value)> {
 /// The inverse of [`header_match`](crate::arguments::header_match).
 fn header_arguments(HeaderMatch { any, headers }: &HeaderMatch, kind: ExchangeKind) -> Arguments {
     let typed = |text: &String| {
-        let literal = text
-            .strip_suffix(" (number)")
-            .or_else(|| text.strip_suffix(" (boolean)"));
-        literal
-            .and_then(|literal| literal.parse().ok())
-            .unwrap_or_else(|| Value::from(text.as_str()))
+        // A string may end like this too, after any text.
+        let literal = match text.rsplit_once(' ') {
+            Some((number, "(number)")) => number.parse().ok().map(Value::Number),
+            Some((flag, "(boolean)")) => flag.parse().ok().map(Value::Bool),
+            _ => None,
+        };
+        literal.unwrap_or_else(|| Value::from(text.as_str()))
     };
     let mut arguments: Arguments = headers
         .iter()
@@ -154,4 +177,15 @@ fn header_arguments(HeaderMatch { any, headers }: &HeaderMatch, kind: ExchangeKi
         );
     }
     arguments
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_arguments_that_are_too_deep_are_shown_in_part() {
+        let nested = |depth| format!(r#"{{"a":{}null{},"b":1}}"#, "[".repeat(depth), "]".repeat(depth));
+        assert_eq!(stored_value(&nested(125)).to_string(), nested(JSON_DEPTH_MAX - 1));
+    }
 }

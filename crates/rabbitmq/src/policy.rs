@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use quorate_node::admin::{JSON_DEPTH_MAX, check_nesting};
 use quorate_node::types::QueueType::{self, Classic, Quorum};
 use quorate_node::types::{
     ApplyTo, ExchangeSettingsPatch, Given, Pattern, Policies, Policy, PolicyId, PolicyKind, SettingsPatch,
@@ -107,6 +108,7 @@ pub fn parse(
         exchange,
     };
     policy.check()?;
+    check_nesting(policy.definition.as_bytes(), JSON_DEPTH_MAX)?;
     Ok(policy)
 }
 

@@ -79,7 +79,7 @@ fn directive(text: &str) -> String {
 
 /// Exits the process on a panic in any task: a panic is a broken invariant, and the node must not run on without that
 /// task. No confirmed data depends on a clean shutdown. Panics of the storage engine are exempt: they are caught and
-/// reported as damaged data or a disk failure.
+/// reported as damaged data or a disk failure. A panic in a read-only handler is logged, and fails only its request.
 fn stop_on_panic() {
     panic::set_hook(Box::new(|panic| {
         if quorate_node::panic_is_caught() {
@@ -87,6 +87,8 @@ fn stop_on_panic() {
         }
         let backtrace = std::backtrace::Backtrace::capture();
         tracing::error!("bug: {panic}\n{backtrace}");
-        std::process::exit(Exit::Bug as i32);
+        if !quorate_node::admin::panic_fails_only_a_read() {
+            std::process::exit(Exit::Bug as i32);
+        }
     }));
 }

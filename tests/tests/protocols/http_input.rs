@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::Nodes;
 
 /// Each operation with its request line, in which every name is `x`.
-fn operations(document: &Value) -> Vec<(String, &Value)> {
+pub(super) fn operations(document: &Value) -> Vec<(String, &Value)> {
     let mut all = Vec::new();
     for (path, methods) in document["paths"].as_object().unwrap() {
         let parts: Vec<_> = path

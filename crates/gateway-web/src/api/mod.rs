@@ -13,6 +13,7 @@
 //! | `cluster` | nodes, vhosts and connections |
 //! | `placements` | placements, rebalancing and the recovery of shards |
 //! | `access`, `permissions`, `quotas` | users and tokens, and what they may do |
+//! | `kinds` | the kind of each operation, for the first step of a request |
 //! | `document`, `typed` | the OpenAPI document, and the schemas of its answers |
 
 mod access;
@@ -20,6 +21,7 @@ mod cluster;
 pub(crate) mod consume;
 mod document;
 mod exchanges;
+pub(crate) mod kinds;
 mod messages;
 pub(crate) mod new_message;
 mod permissions;
@@ -56,7 +58,7 @@ type Group = (&'static str, &'static str, Routes);
 
 struct Routes(Vec<Route>);
 
-pub(crate) fn router() -> Router<Arc<Web>> {
+pub(crate) fn router(web: &Arc<Web>) -> Router<Arc<Web>> {
     let groups = [
         ("publish", "Publishes and transactions.", publish::routes()),
         (
@@ -90,7 +92,7 @@ pub(crate) fn router() -> Router<Arc<Web>> {
             let contracts = Arc::new(Contracts::of(&document, path));
             let handlers = handlers
                 .clone()
-                .route_layer(from_fn_with_state(contracts, contract::enforce));
+                .route_layer(from_fn_with_state((web.clone(), contracts), contract::enforce));
             if path == "/topics/{name}" {
                 // A name may have slashes that are not percent-encoded.
                 router = router.route("/topics/{name}/{*rest}", handlers.clone());

@@ -8,6 +8,7 @@ use futures_util::TryStreamExt as _;
 use quorate_client::{DeleteQueue, MessageState};
 use quorate_json::{self as json, Position};
 use serde::{Deserialize, Serialize};
+use serde_json::value::{RawValue, to_raw_value};
 use utoipa::{IntoParams, ToSchema};
 
 use super::queue_settings::QueueSettingsInput;
@@ -37,7 +38,8 @@ struct Purge {
 #[derive(Serialize, ToSchema)]
 struct QueueList {
     /// In the order of their names.
-    queues: Vec<json::QueueWithPolicies>,
+    #[schema(value_type = Vec<json::QueueWithPolicies>)]
+    queues: Vec<Box<RawValue>>,
 }
 
 /// The result of a declare.
@@ -110,7 +112,12 @@ async fn list_queues(Caller(client): Caller) -> Answer<QueueList> {
     let queues = client
         .list_queues_with_settings()
         .map_ok(|(queue, settings, policies)| {
-            json::with_policies(json::queue_with_settings(&queue, &settings), &policies)
+            // The text takes less memory than the fields.
+            to_raw_value(&json::with_policies(
+                json::queue_with_settings(&queue, &settings),
+                &policies,
+            ))
+            .expect("all keys are strings")
         });
     Ok(Json(QueueList {
         queues: queues.try_collect().await?,

@@ -18,6 +18,7 @@ use utoipa::{IntoParams, ToSchema};
 use super::{Answer, Routes, routes};
 use crate::caller::{Messenger, Visitor};
 use crate::input::{Query, VhostFilter};
+use crate::page::{Order, Page};
 use crate::problem::{Problem, Result};
 
 const PAGE_SIZE_DEFAULT: usize = 100;
@@ -203,40 +204,37 @@ async fn list_findings(visitor: Visitor, only: VhostFilter) -> Answer<Findings> 
 /// Search, sort and page the queues of a vhost.
 #[utoipa::path(get, path = "/api/v1/queue-summaries", params(ListInput))]
 async fn list_summaries(visitor: Visitor, Query(input): Query<ListInput>) -> Answer<QueueSummaries> {
-    let (broker, mut found) = (visitor.broker().await?, Vec::new());
+    let broker = visitor.broker().await?;
     let vhost = crate::caller::existing_vhost(&broker, &visitor.vhost).await?;
-    let search = input.search.trim().to_lowercase();
+    let (search, sort) = (
+        input.search.trim().to_lowercase(),
+        input.sort.as_deref().unwrap_or("name"),
+    );
+    let descending = sort.strip_prefix('-');
+    let key = sort_key(descending.unwrap_or(sort))?;
+    // Queues arrive in the order of their names, and equal ones stay in it.
+    let order = match sort {
+        "name" => Order::Arrival,
+        "-name" => Order::Reversed,
+        _ => Order::ByKey,
+    };
+    let limit = input.limit.unwrap_or(PAGE_SIZE_DEFAULT).min(PAGE_SIZE_MAX);
+    let mut page = Page::new(input.offset.unwrap_or(0), limit, order);
     let collect = |queue: QueueView| {
         if queue.name.vhost() == vhost.as_str() && queue.name.as_str().to_lowercase().contains(&search) {
-            found.push(QueueSummary::new(&broker, &queue));
+            let queue = QueueSummary::new(&broker, &queue);
+            page.add(
+                if descending.is_some() {
+                    !key(&queue)
+                } else {
+                    key(&queue)
+                },
+                || queue,
+            );
         }
     };
     broker.visit_queues(collect).await?;
-    match input.sort.as_deref().unwrap_or("name") {
-        "name" => {}
-        "-name" => found.reverse(),
-        sort => {
-            let descending = sort.strip_prefix('-');
-            let key = sort_key(descending.unwrap_or(sort))?;
-            // The sort is stable, so equal queues stay in the order of their names.
-            found.sort_by_cached_key(|queue| {
-                if descending.is_some() {
-                    !key(queue)
-                } else {
-                    key(queue)
-                }
-            });
-        }
-    }
-    let (total, limit) = (
-        found.len(),
-        input.limit.unwrap_or(PAGE_SIZE_DEFAULT).min(PAGE_SIZE_MAX),
-    );
-    let queues = found
-        .into_iter()
-        .skip(input.offset.unwrap_or(0))
-        .take(limit)
-        .collect();
+    let (total, queues) = page.finish();
     Ok(Json(QueueSummaries { total, queues }))
 }
 
@@ -257,6 +255,7 @@ async fn queue_summary(caller: Messenger, Path(queue): Path<String>) -> Answer<Q
 
 fn sort_key(name: &str) -> Result<fn(&QueueSummary) -> u64> {
     Ok(match name {
+        "name" => |_| 0,
         "ready" => |queue| queue.counts.ready,
         "delayed" => |queue| queue.counts.delayed,
         "leased" => |queue| queue.counts.leased,

@@ -2,7 +2,7 @@
 
 use axum::http::{HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
-use quorate_node::{BrokerError, Reason};
+use quorate_node::Reason;
 use quorate_rabbitmq::arguments::Invalid;
 use serde_json::{Value, json};
 
@@ -54,13 +54,6 @@ pub(super) fn merged(mut object: Value, more: Value) -> Value {
         fields.extend(more);
     }
     object
-}
-
-/// Writing 100,000 queues on the runtime would delay heartbeats.
-pub(super) async fn off_runtime(write: Box<dyn FnOnce() -> Result<String> + Send>) -> Result<String> {
-    tokio::task::spawn_blocking(write)
-        .await
-        .map_err(|_| BrokerError::ShuttingDown)?
 }
 
 /// With `has_problem_format`, the status and the fields are those of the HTTP API, and `error` is added.

@@ -12,19 +12,14 @@ use serde_json::{Value, json};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::answer::{Answer, done, not_found};
-use super::listing::Row;
 use super::{Call, exchanges};
 use crate::problem::Result;
 
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'-').remove(b'_');
 
 pub(super) async fn list(call: &Call) -> Answer {
-    let row = |(binding, kind)| Row {
-        name: String::new(),
-        json: Box::new(move || json(&binding, kind)),
-    };
-    call.list_rows(selected(call).await?.into_iter().map(row).collect())
-        .await
+    let json = |(binding, kind): &(Binding, ExchangeKind)| json(binding, *kind);
+    call.list_of(selected(call).await?, |_| String::new(), json).await
 }
 
 pub(super) async fn show(call: &Call) -> Answer {

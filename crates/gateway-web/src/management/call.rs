@@ -7,7 +7,7 @@ use axum::http::Method;
 use axum::http::request::Parts;
 use bytes::Bytes;
 use quorate_node::Broker;
-use quorate_node::types::{ExchangeName, QueueName, UserName, VhostName};
+use quorate_node::types::{ExchangeName, METADATA_BYTES_MAX, QueueName, UserName, VhostName};
 use quorate_rabbitmq::exchanges;
 use serde_json::{Map, Value};
 
@@ -153,6 +153,8 @@ impl Call {
                 names
                     .into_iter()
                     .filter(|name| !name.is_empty())
+                    // So many are refused in any case.
+                    .take(METADATA_BYTES_MAX + 1)
                     .map(str::to_owned)
                     .collect(),
             )

@@ -1,7 +1,6 @@
 //! The connections of all nodes and protocols, and their channels.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 
 use quorate_client::{ChannelInfo, ConnectionInfo};
 use serde_json::{Value, json};
@@ -9,7 +8,6 @@ use serde_json::{Value, json};
 use super::Call;
 use super::answer::{Answer, done, merged, not_found};
 use super::call::Object;
-use super::listing::Row;
 use crate::problem::Result;
 
 pub(super) async fn get(call: &Call) -> Answer {
@@ -17,11 +15,7 @@ pub(super) async fn get(call: &Call) -> Answer {
     if let Some(connection) = found.first().filter(|_| call.has("connection")) {
         return call.show(json(connection));
     }
-    let row = |connection| Row {
-        name: name(&connection),
-        json: Box::new(move || json(&connection)),
-    };
-    call.list_rows(found.into_iter().map(row).collect()).await
+    call.list_of(found, name, json).await
 }
 
 pub(super) async fn close(call: &Call) -> Answer {
@@ -45,26 +39,22 @@ pub(super) async fn close(call: &Call) -> Answer {
 }
 
 pub(super) async fn channels(call: &Call) -> Answer {
-    let mut rows = Vec::new();
-    for mut connection in selected(call).await? {
-        let (channels, connection) = (
-            std::mem::take(&mut connection.channel_details),
-            Arc::new(connection),
-        );
-        for channel in channels {
-            let (name, connection) = (channel_name(&connection, &channel), connection.clone());
-            if call.selects("channel", &name) {
-                rows.push(Row {
-                    name,
-                    json: Box::new(move || channel_json(&connection, &channel)),
-                });
+    let mut listing = call.listing()?;
+    for connection in selected(call).await? {
+        for channel in &connection.channel_details {
+            let name = channel_name(&connection, channel);
+            if !call.has("channel") {
+                listing.add(&name, &|| channel_json(&connection, channel));
+            } else if call.selects("channel", &name) {
+                return call.show(channel_json(&connection, channel));
             }
         }
+        tokio::task::consume_budget().await;
     }
-    if call.has("channel") {
-        return call.show((rows.pop().ok_or_else(not_found)?.json)());
+    match call.has("channel") {
+        true => Err(not_found()),
+        false => listing.finish().await,
     }
-    call.list_rows(rows).await
 }
 
 /// The connections with the vhost, the user and the name that the path has.

@@ -19,7 +19,7 @@ const CONCURRENCY: usize = 64;
 type Consumers = BTreeMap<(u64, u32), Value>;
 
 pub(super) async fn list(call: &Call) -> Answer {
-    let (mut details, mut queues, mut all) = (on_channels(call).await?, Vec::new(), Vec::new());
+    let (mut details, mut queues, mut listing) = (on_channels(call).await?, Vec::new(), call.listing()?);
     let collect = |queue: QueueView| {
         if queue.counts.consumers > 0 && call.selects("vhost", queue.name.vhost()) {
             queues.push(queue);
@@ -31,10 +31,11 @@ pub(super) async fn list(call: &Call) -> Answer {
     for part in queues.chunks(CONCURRENCY) {
         let found = try_join_all(part.iter().map(|queue| of_queue(call, queue))).await?;
         for (id, consumer) in found.into_iter().flatten() {
-            all.push(merged(consumer, details.remove(&id).unwrap_or_else(native)));
+            let details = details.remove(&id).unwrap_or_else(native);
+            listing.add("", &|| merged(consumer.clone(), details.clone()));
         }
     }
-    call.list(all).await
+    listing.finish().await
 }
 
 /// The fields that the replicated state has.

@@ -12,19 +12,14 @@ use serde_json::{Value, json};
 
 use super::Call;
 use super::answer::{Answer, done, stored};
-use super::listing::Row;
 use crate::problem::{Problem, Result};
 
 /// Exchanges that are copied from the state at a time.
 const PAGE_SIZE: usize = 250;
 
 pub(super) async fn list(call: &Call) -> Answer {
-    let row = |exchange: ExchangeView| Row {
-        name: shown(exchange.name.as_str()).to_owned(),
-        json: Box::new(move || json(&exchange)),
-    };
-    call.list_rows(all(call).await?.into_iter().map(row).collect())
-        .await
+    let name = |exchange: &ExchangeView| shown(exchange.name.as_str()).to_owned();
+    call.list_of(all(call).await?, name, json).await
 }
 
 pub(super) async fn show(call: &Call) -> Answer {

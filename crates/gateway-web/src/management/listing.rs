@@ -1,12 +1,12 @@
 //! The query parameters of reads: `columns`, sorting, filtering by name, and paging.
 
-use std::cmp::Ordering;
-
+use quorate_rabbitmq::definitions::off_runtime;
 use regex_lite::{Regex, RegexBuilder};
 use serde_json::{Value, json};
 
-use super::answer::{Answer, json_text, not_found, off_runtime};
+use super::answer::{Answer, json_text, not_found};
 use super::call::{Call, Object};
+use crate::page::{Order, Page};
 use crate::problem::{Problem, Result};
 
 const PAGE_SIZE_DEFAULT: usize = 100;
@@ -16,21 +16,21 @@ const REGEX_BYTES_MAX: usize = 16 * 1024;
 /// More than any object has fields. Each column is compared with every field of every row.
 const COLUMNS_MAX: usize = 200;
 
-/// An item of a list. Its JSON is built when it is written, because that takes many times the item's memory.
-pub(super) struct Row {
-    pub(super) name: String,
-    pub(super) json: Box<dyn Fn() -> Value + Send>,
-}
-
-struct Listing {
+/// A list that is being built. It keeps the text of the items on its page, because their JSON takes many times as much.
+pub(super) struct Listing {
     filter: Option<Regex>,
     /// A path of fields, with dots.
     sort: Option<String>,
-    is_reversed: bool,
     /// The page's number and size.
-    page: Option<(usize, usize)>,
+    paging: Option<(usize, usize)>,
     columns: Vec<String>,
+    /// The items before the filter.
+    total: usize,
+    page: Page<SortKey, String>,
 }
+
+/// A total order, also over values of different types: a number, a string and a boolean.
+type SortKey = (Option<i64>, Option<String>, Option<bool>);
 
 impl Call {
     pub(super) fn show(&self, object: Value) -> Answer {
@@ -46,22 +46,41 @@ impl Call {
     }
 
     pub(super) async fn list(&self, items: Vec<Value>) -> Answer {
-        let row = |item: Value| Row {
-            name: item["name"].as_str().unwrap_or_default().to_owned(),
-            json: Box::new(move || item.clone()),
-        };
-        self.list_rows(items.into_iter().map(row).collect()).await
+        let name = |item: &Value| item["name"].as_str().unwrap_or_default().to_owned();
+        self.list_of(items, name, Value::clone).await
     }
 
-    pub(super) async fn list_rows(&self, rows: Vec<Row>) -> Answer {
-        let listing = Listing {
-            filter: self.name_filter()?,
-            sort: self.query.get("sort").cloned(),
-            is_reversed: self.asks("sort_reverse"),
-            page: self.page()?,
-            columns: self.columns()?,
+    /// Builds the JSON only of the items that the page or the order needs.
+    pub(super) async fn list_of<T>(
+        &self,
+        items: Vec<T>,
+        name: fn(&T) -> String,
+        json: fn(&T) -> Value,
+    ) -> Answer {
+        let mut listing = self.listing()?;
+        for item in items {
+            listing.add(&name(&item), &|| json(&item));
+            tokio::task::consume_budget().await;
+        }
+        listing.finish().await
+    }
+
+    pub(super) fn listing(&self) -> Result<Listing> {
+        let (sort, paging) = (self.query.get("sort").cloned(), self.page()?);
+        let order = match sort {
+            _ if self.asks("sort_reverse") => Order::Reversed,
+            Some(_) => Order::ByKey,
+            None => Order::Arrival,
         };
-        json_text(off_runtime(Box::new(move || Ok(listing.write(rows)))).await?)
+        let (number, size) = paging.unwrap_or((1, usize::MAX));
+        Ok(Listing {
+            filter: self.name_filter()?,
+            sort,
+            paging,
+            columns: self.columns()?,
+            total: 0,
+            page: Page::new((number - 1).saturating_mul(size), size, order),
+        })
     }
 
     fn name_filter(&self) -> Result<Option<Regex>> {
@@ -115,61 +134,61 @@ impl Call {
 }
 
 impl Listing {
-    fn write(&self, mut rows: Vec<Row>) -> String {
-        let total = rows.len();
-        rows.retain(|row| {
-            self.filter
-                .as_ref()
-                .is_none_or(|filter| filter.is_match(&row.name))
+    pub(super) fn add(&mut self, name: &str, json: &dyn Fn() -> Value) {
+        self.total += 1;
+        if self.filter.as_ref().is_some_and(|filter| !filter.is_match(name)) {
+            return;
+        }
+        let item = self.sort.is_some().then(json);
+        let field = self.sort.as_ref().zip(item.as_ref());
+        let field = field.and_then(|(path, item)| path.split('.').try_fold(item, Value::get));
+        let key = field.map(sort_key).unwrap_or_default();
+        self.page.add(key, || {
+            selected(item.unwrap_or_else(json), &self.columns).to_string()
         });
-        if let Some(path) = &self.sort {
-            let key = |row: &Row| {
-                path.split('.')
-                    .try_fold(&(row.json)(), Value::get)
-                    .cloned()
-                    .unwrap_or_default()
-            };
-            let mut keyed: Vec<_> = rows.into_iter().map(|row| (key(&row), row)).collect();
-            keyed.sort_by(|(one, _), (other, _)| compare(one, other));
-            rows = keyed.into_iter().map(|(_, row)| row).collect();
-        }
-        if self.is_reversed {
-            rows.reverse();
-        }
-        let item = |row: &Row| selected((row.json)(), &self.columns);
-        let Some((page, size)) = self.page else {
-            let mut text = "[".to_owned();
-            for row in rows {
-                text += if text.len() > 1 { "," } else { "" };
-                text += &item(&row).to_string();
+    }
+
+    /// Sorting and joining 100,000 queues on the runtime would delay heartbeats.
+    pub(super) async fn finish(self) -> Answer {
+        json_text(off_runtime(move || self.write()).await?)
+    }
+
+    fn write(self) -> String {
+        let (count, items) = self.page.finish();
+        let (mut text, end) = match self.paging {
+            None => ("[".to_owned(), "]"),
+            Some((number, size)) => {
+                let counts = json!({
+                    "item_count": items.len(),
+                    "filtered_count": count,
+                    "total_count": self.total,
+                    "page": number,
+                    "page_size": size,
+                    "page_count": count.div_ceil(size),
+                });
+                (counts.to_string().replace('}', r#","items":["#), "]}")
             }
-            return text + "]";
         };
-        let items: Vec<_> = rows
-            .chunks(size)
-            .nth(page - 1)
-            .unwrap_or_default()
-            .iter()
-            .map(item)
-            .collect();
-        let page = json!({
-            "item_count": items.len(),
-            "items": items,
-            "filtered_count": rows.len(),
-            "total_count": total,
-            "page": page,
-            "page_size": size,
-            "page_count": rows.len().div_ceil(size),
-        });
-        page.to_string()
+        text.reserve_exact(items.iter().map(|item| item.len() + 1).sum::<usize>() + end.len());
+        for (place, item) in items.into_iter().enumerate() {
+            text += if place > 0 { "," } else { "" };
+            text += &item;
+        }
+        text + end
     }
 }
 
-/// A total order, also over values of different types.
-fn compare(one: &Value, other: &Value) -> Ordering {
-    let number = |value: &Value| value.as_f64().unwrap_or(f64::NEG_INFINITY);
-    let others = (one.as_str(), one.as_bool()).cmp(&(other.as_str(), other.as_bool()));
-    number(one).total_cmp(&number(other)).then(others)
+fn sort_key(value: &Value) -> SortKey {
+    // The bits of a negative float descend.
+    let ordered = |number: f64| match number.to_bits().cast_signed() {
+        bits @ 0.. => bits,
+        bits => bits ^ i64::MAX,
+    };
+    (
+        value.as_f64().map(ordered),
+        value.as_str().map(str::to_owned),
+        value.as_bool(),
+    )
 }
 
 /// The fields with these paths, or all fields if there is no path.

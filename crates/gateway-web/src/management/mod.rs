@@ -5,7 +5,7 @@
 //!
 //! | file | what it is |
 //! | --- | --- |
-//! | `routes` | the table of paths |
+//! | `routes` | the table of paths, with the kind of each for its first step |
 //! | `call` | a request: its caller, path parameters and fields |
 //! | `answer` | responses, and RabbitMQ's status codes and error bodies |
 //! | `listing` | `columns`, sorting, filtering and paging |
@@ -42,10 +42,11 @@ use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::any;
+use quorate_node::admin::Kind;
 
 use self::call::Call;
-use crate::Web;
 use crate::caller::Visitor;
+use crate::{Web, first_step};
 
 /// The release whose API this is. Tools choose their requests by it.
 const RABBITMQ_VERSION: &str = "4.2.0";
@@ -64,8 +65,23 @@ async fn serve(visitor: Visitor, request: Request) -> Response {
         Ok(route) => route,
         Err(problem) => return answer::error(problem, &method, false),
     };
-    let answered = async { (route.handler)(&Call::new(visitor, route.parameters, request).await?).await };
-    answered
-        .await
-        .unwrap_or_else(|problem| answer::error(problem, &method, route.has_problem_format))
+    let (kind, has_problem_format) = (route.kind, route.has_problem_format);
+    let error = |problem| answer::error(problem, &method, has_problem_format);
+    let broker = match visitor.broker().await {
+        Ok(broker) => broker,
+        Err(problem) => return error(problem),
+    };
+    let handler: first_step::Handler<'_> = Box::new(|request| {
+        Box::pin(async move {
+            let answered =
+                async { (route.handler)(&Call::new(visitor, route.parameters, request).await?).await };
+            answered.await.unwrap_or_else(error)
+        })
+    });
+    match kind {
+        Kind::Messages => handler(request).await,
+        _ => first_step::run(&broker, kind, request, handler)
+            .await
+            .unwrap_or_else(error),
+    }
 }

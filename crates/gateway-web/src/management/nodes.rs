@@ -3,7 +3,6 @@
 use std::net::SocketAddr;
 
 use quorate_client::{NodeDetails, NodeResources};
-use quorate_node::types::Role;
 use serde_json::{Value, json};
 
 use super::answer::{Answer, done, merged, not_found};
@@ -50,7 +49,6 @@ pub(super) async fn memory(call: &Call) -> Answer {
 
 /// Only shards move: one node leads all queues without a placement.
 pub(super) async fn rebalance(call: &Call) -> Answer {
-    call.broker.require_role(Role::Admin)?;
     if !call.broker.placements().await?.placements.is_empty() {
         call.visitor.login().await?.cluster().rebalance().await?;
     }

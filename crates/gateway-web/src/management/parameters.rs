@@ -1,5 +1,6 @@
 //! Global parameters. The cluster's name is one of them.
 
+use quorate_rabbitmq::declared::stored_value;
 use serde_json::{Value, json};
 
 use super::Call;
@@ -51,7 +52,7 @@ pub(super) async fn all(call: &Call) -> Result<Object> {
     let (_, parameters) = call.broker.parameters().await?;
     Ok(parameters
         .into_iter()
-        .map(|(name, json)| (name, json.parse().unwrap_or_default()))
+        .map(|(name, json)| (name, stored_value(&json)))
         .collect())
 }
 

@@ -9,7 +9,6 @@ use quorate_rabbitmq::{arguments, declared, policy};
 use serde_json::{Value, json};
 
 use super::answer::{Answer, done, merged, stored};
-use super::listing::Row;
 use super::stats::Stats;
 use super::{Call, consumers, exchanges, nodes};
 
@@ -19,23 +18,23 @@ pub(super) async fn list(call: &Call) -> Answer {
         Err(_) if call.parameter("vhost") == "detailed" => None,
         vhost => vhost?,
     };
-    let (replicas, mut rows) = (Arc::new(nodes::replicas(call)), Vec::new());
+    let (replicas, mut listing) = (nodes::replicas(call), call.listing()?);
     let collect = |queue: QueueView| {
         if vhost
             .as_ref()
             .is_none_or(|vhost| vhost.as_str() == queue.name.vhost())
         {
-            rows.push(row(call, queue, replicas.clone()));
+            listing.add(queue.name.as_str(), &|| described(call, &queue, &replicas));
         }
     };
     call.broker.visit_queues(collect).await?;
-    call.list_rows(rows).await
+    listing.finish().await
 }
 
 pub(super) async fn show(call: &Call) -> Answer {
     let (_, queue) = call.broker.queue(&call.queue(&call.vhost().await?)?).await?;
     let consumers: Vec<_> = consumers::of_queue(call, &queue).await?.into_values().collect();
-    let queue = (row(call, queue, Arc::new(nodes::replicas(call))).json)();
+    let queue = described(call, &queue, &nodes::replicas(call));
     call.show(merged(queue, json!({ "consumer_details": consumers })))
 }
 
@@ -75,13 +74,10 @@ pub(super) async fn purge(call: &Call) -> Answer {
     done()
 }
 
-fn row(call: &Call, queue: QueueView, replicas: Arc<Value>) -> Row {
+fn described(call: &Call, queue: &QueueView, replicas: &Value) -> Value {
     let mut stats = Stats::default();
-    stats.add(&call.broker, &queue);
-    Row {
-        name: queue.name.to_string(),
-        json: Box::new(move || merged(merged(json(&queue), stats.json()), Value::clone(&replicas))),
-    }
+    stats.add(&call.broker, queue);
+    merged(merged(json(queue), stats.json()), replicas.clone())
 }
 
 fn json(queue: &QueueView) -> Value {

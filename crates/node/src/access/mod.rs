@@ -33,8 +33,6 @@ mod scope;
 mod throttle;
 mod topics;
 
-use std::fmt::Display;
-
 use quorate_core::access::Permissions;
 use quorate_core::ids::UserName;
 
@@ -45,7 +43,6 @@ pub use self::logins::{LoggedIn, Logins};
 pub(crate) use self::rights::{Action, Rights};
 pub use self::rights::{DEFAULT_EXCHANGE, REPLY_TO};
 pub use self::topics::check_topic_permissions;
-use crate::broker::Broker;
 use crate::error::BrokerError;
 pub use quorate_raft::AUDIT_TARGET;
 
@@ -59,25 +56,7 @@ pub(crate) struct Checks {
     throttle: throttle::Throttle,
     currency: currency::Currency,
     patterns: patterns::Patterns,
-}
-
-impl Broker {
-    /// Logs an administrative change that this handle's caller asked for.
-    pub(crate) fn audit<T, E: Display>(&self, change: &str, result: &Result<T, E>) {
-        let origin = self.origin();
-        let outcome = result
-            .as_ref()
-            .map_or_else(ToString::to_string, |_| "done".to_owned());
-        tracing::info!(
-            target: AUDIT_TARGET,
-            user = self.user().map(quorate_core::ids::UserName::as_str),
-            protocol = origin.map(|origin| origin.protocol),
-            from = origin.map(|origin| tracing::field::display(origin.address)),
-            change,
-            outcome,
-            "administrative change"
-        );
-    }
+    pub(crate) turns: crate::admin::Turns,
 }
 
 /// Refuses a name that could not be used in a login.

@@ -394,11 +394,9 @@ impl Broker {
 
     /// Hashes a password if the caller is an administrator. Other callers are refused before any hashing.
     async fn hash_for_admin(&self, password: Option<&[u8]>) -> Result<Option<Secret<String>>, BrokerError> {
-        match (password, self.require_role(Role::Admin)) {
-            (None, _) => Ok(None),
-            (Some(password), Ok(())) => self.hash(password).await.map(Some),
-            (Some(_), Err(refused)) => self.audited("set a password", async { Err(refused) }).await,
-        }
+        let Some(password) = password else { return Ok(None) };
+        self.require_role(Role::Admin)?;
+        self.hash(password).await.map(Some)
     }
 
     async fn hash(&self, password: &[u8]) -> Result<Secret<String>, BrokerError> {

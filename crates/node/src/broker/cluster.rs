@@ -99,9 +99,7 @@ impl Broker {
         what: &str,
         change: impl Future<Output = Result<T, MembershipError>>,
     ) -> MembershipChange<T> {
-        if let Err(refused) = self.require_role(Role::Admin) {
-            return self.audited(what, async { Err(refused) }).await;
-        }
+        self.require_role(Role::Admin)?;
         let result = change.await;
         if !matches!(result, Err(MembershipError::NotLeader { .. })) {
             self.audit(what, &result);

@@ -13,6 +13,8 @@ use crate::error::BrokerError;
 
 /// Maximum examples of a group.
 const EXAMPLES_MAX: usize = 3;
+/// Dead letters that are copied from the state at a time.
+const STEP: usize = 512;
 
 /// The groups in a range of a queue.
 #[derive(Clone, Debug)]
@@ -47,27 +49,39 @@ impl Broker {
     /// `count_max` limits the groups.
     pub async fn dead_letter_groups(&self, browse: Browse) -> Result<(u64, DeadLetterGroups), BrokerError> {
         let groups_max = browse.count_max;
-        let browse = Browse {
+        let mut browse = Browse {
             filter: browse.filter.for_redrive(),
-            count_max: MESSAGES_PER_REQUEST_MAX,
+            count_max: STEP,
             with_content: false,
             ..browse
         };
         let (index, _) = self.begin_read(browse.local).await?;
-        let page = match self.placement_of(&browse.queue) {
-            Some(placement) => Box::pin(self.browse_placed(&browse, &placement)).await?,
-            None => self.scan(&browse).await?,
-        };
-        let (mut groups, mut next) = (BTreeMap::new(), page.next);
-        for view in page.messages.iter().map(|message| &message.view) {
-            let Some(cause) = view.cause() else { continue };
-            let key = (cause.origin, cause.reason.name(), ErrorPattern::of(cause.error));
-            if groups.len() == groups_max && !groups.contains_key(&key) {
-                next = Some(view.position);
-                break;
+        let (mut groups, mut next) = (BTreeMap::new(), None);
+        'steps: for _ in 0..MESSAGES_PER_REQUEST_MAX / STEP {
+            let page = match self.placement_of(&browse.queue) {
+                Some(placement) => Box::pin(self.browse_placed(&browse, &placement)).await?,
+                None => self.scan(&browse).await?,
+            };
+            next = page.next;
+            for view in page.messages.iter().map(|message| &message.view) {
+                let Some(cause) = view.cause() else { continue };
+                let key = (
+                    cause.origin.clone(),
+                    cause.reason.name(),
+                    ErrorPattern::of(cause.error),
+                );
+                if groups.len() == groups_max && !groups.contains_key(&key) {
+                    next = Some(view.position);
+                    break 'steps;
+                }
+                let group = groups.entry(key).or_insert_with(|| DeadLetterGroup::empty(cause));
+                group.add(view.copy_id(), cause);
             }
-            let group = groups.entry(key).or_insert_with(|| DeadLetterGroup::empty(cause));
-            group.add(view.copy_id(), cause);
+            // A short step has used up the work that one call may do.
+            match next {
+                Some(from) if page.messages.len() == STEP => browse.from = from,
+                _ => break,
+            }
         }
         let groups = groups.into_values().collect();
         Ok((index, DeadLetterGroups { groups, next }))

@@ -7,9 +7,10 @@ use quorate_node::types::{
     QueueType, Quota, QuotaOwner, Settings, User, UserName, VhostInfo, VhostName,
 };
 use quorate_node::{Broker, BrokerError};
+use serde::Serialize;
 use serde_json::json;
 
-use super::format::{self, Arguments, DestinationType, File, OPERATOR_POLICY, Tags};
+use super::format::{self, Arguments, DestinationType, FILE_BYTES_MAX, File, OPERATOR_POLICY, Tags};
 use super::topology::Topology;
 use crate::arguments::queue_settings;
 use crate::exchanges::{self, shown};
@@ -50,7 +51,7 @@ async fn read(broker: &Broker) -> Result<Exported, BrokerError> {
     super::off_runtime(move || write(topology, notes)).await
 }
 
-fn write(mut topology: Topology, mut notes: Vec<String>) -> Exported {
+pub(super) fn write(mut topology: Topology, mut notes: Vec<String>) -> Exported {
     topology.queues.retain(|_, settings| settings.owner.is_none());
     let is_exported = |binding: &&Binding| match &binding.destination {
         Destination::Queue(queue) => topology.queues.contains_key(queue),
@@ -61,48 +62,65 @@ fn write(mut topology: Topology, mut notes: Vec<String>) -> Exported {
         .exchanges
         .iter()
         .filter(|(name, _)| !exchanges::is_standard(name));
-    let mut file = File {
-        vhosts: topology.vhosts.iter().map(vhost).collect(),
-        users: topology.users.iter().map(|it| user(it, &topology)).collect(),
-        topic_permissions: topology.users.iter().flat_map(topic_permissions).collect(),
-        parameters: topology.quotas.iter().filter_map(vhost_limits).collect(),
-        global_parameters: topology.parameters.iter().map(global_parameter).collect(),
-        permissions: topology.users.iter().flat_map(permissions).collect(),
-        exchanges: own_exchanges
-            .map(|(name, (kind, settings))| exchange(name, *kind, &settings.declared(), &mut notes))
-            .collect(),
-        queues: topology
-            .queues
-            .iter()
-            .map(|(name, settings)| {
-                queue(
-                    name,
-                    &settings.declared(),
-                    topology.vhosts.get(name.vhost()),
-                    &mut notes,
-                )
-            })
-            .collect(),
-        bindings: topology
-            .bindings
-            .iter()
-            .filter(is_exported)
-            .map(|it| binding(it, kind_of(it)))
-            .collect(),
-        others: ["rabbit_version", "rabbitmq_version"]
-            .into_iter()
-            .map(|key| (key.to_owned(), FORMAT_VERSION.into()))
-            .collect(),
-        ..File::default()
-    };
+    let mut policies = File::default();
     for policy in topology.policies.values() {
-        add_policy(&mut file, policy, &mut notes);
+        add_policy(&mut policies, policy, &mut notes);
+    }
+    let limits = topology.quotas.iter().filter_map(vhost_limits);
+    let mut json = format!(
+        "{{\n  \"rabbit_version\": \"{FORMAT_VERSION}\",\n  \"rabbitmq_version\": \"{FORMAT_VERSION}\""
+    );
+    let out = &mut json;
+    put_list(out, "vhosts", topology.vhosts.iter().map(vhost));
+    put_list(out, "users", topology.users.iter().map(|it| user(it, &topology)));
+    put_list(out, "permissions", topology.users.iter().flat_map(permissions));
+    put_list(
+        out,
+        "topic_permissions",
+        topology.users.iter().flat_map(topic_permissions),
+    );
+    let exchanges =
+        own_exchanges.map(|(name, (kind, settings))| exchange(name, *kind, &settings.declared(), &mut notes));
+    put_list(out, "exchanges", exchanges);
+    let queues = topology.queues.iter().map(|(name, settings)| {
+        queue(
+            name,
+            &settings.declared(),
+            topology.vhosts.get(name.vhost()),
+            &mut notes,
+        )
+    });
+    put_list(out, "queues", queues);
+    let bindings = topology.bindings.iter().filter(is_exported);
+    put_list(out, "bindings", bindings.map(|it| binding(it, kind_of(it))));
+    put_list(out, "policies", policies.policies);
+    if !policies.quorate_policies.is_empty() {
+        put_list(out, "quorate_policies", policies.quorate_policies);
+    }
+    put_list(out, "parameters", limits.chain(policies.parameters));
+    put_list(
+        out,
+        "global_parameters",
+        topology.parameters.iter().map(global_parameter),
+    );
+    json += "\n}";
+    if json.len() > FILE_BYTES_MAX {
+        let note =
+            format!("an import takes at most {FILE_BYTES_MAX} bytes: split this file, for example by vhost");
+        notes.insert(0, note);
     }
     super::truncate(&mut notes);
-    Exported {
-        json: serde_json::to_string_pretty(&file).expect("all keys are strings"),
-        notes,
+    Exported { json, notes }
+}
+
+/// Writes one item at a time, each on one line. Parsed or indented arguments can take a hundred times their size.
+fn put_list<T: Serialize>(json: &mut String, key: &str, items: impl IntoIterator<Item = T>) {
+    *json += &format!(",\n  \"{key}\": [");
+    for item in items {
+        *json += if json.ends_with('[') { "\n    " } else { ",\n    " };
+        *json += &serde_json::to_string(&item).expect("all keys are strings");
     }
+    *json += if json.ends_with('[') { "]" } else { "\n  ]" };
 }
 
 fn vhost((name, info): (&VhostName, &VhostInfo)) -> format::Vhost {
@@ -146,7 +164,7 @@ fn vhost_limits((owner, quota): (&QuotaOwner, &Quota)) -> Option<format::Paramet
 fn global_parameter((name, json): (&String, &String)) -> format::Parameter {
     format::Parameter {
         name: name.clone(),
-        value: json.parse().unwrap_or_default(),
+        value: declared::stored_value(json),
         ..format::Parameter::default()
     }
 }

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use quorate_node::admin::{JSON_DEPTH_MAX, check_nesting};
+use quorate_node::types::METADATA_BYTES_MAX;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -9,13 +11,15 @@ use serde_json::{Map, Value};
 pub(super) use crate::declared::Arguments;
 
 /// The largest file, in bytes.
-const FILE_BYTES_MAX: usize = 16 << 20;
+pub(super) const FILE_BYTES_MAX: usize = 16 << 20;
+/// An export puts four levels around the definition of an operator policy.
+const FILE_DEPTH_MAX: usize = JSON_DEPTH_MAX + 4;
 
 /// The component of the runtime parameters that are operator policies.
 pub(super) const OPERATOR_POLICY: &str = "operator_policy";
 
 /// An export of a single vhost has no `vhosts`, and its items have no `vhost`.
-#[derive(Default, Deserialize, Serialize)]
+#[derive(Default, Deserialize)]
 #[serde(default, expecting = "an object with RabbitMQ's definitions")]
 pub(super) struct File {
     pub(super) vhosts: Vec<Vhost>,
@@ -28,7 +32,6 @@ pub(super) struct File {
     /// After [`parse`](Self::parse), also the operator policies, and each with all its keys.
     pub(super) policies: Vec<Policy>,
     /// The keys of policies that RabbitMQ would refuse. It ignores this list.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) quorate_policies: Vec<Policy>,
     pub(super) parameters: Vec<Parameter>,
     pub(super) global_parameters: Vec<Parameter>,
@@ -173,6 +176,7 @@ impl File {
                 json.len()
             ));
         }
+        check_nesting(json.as_bytes(), FILE_DEPTH_MAX).map_err(|error| error.to_string())?;
         let mut file: Self = serde_json::from_str(json).map_err(|error| error.to_string())?;
         let keys: BTreeMap<String, IgnoredAny> =
             serde_json::from_str(json).map_err(|error| error.to_string())?;
@@ -237,6 +241,8 @@ impl Tags {
                 .split(',')
                 .map(str::trim)
                 .filter(|tag| !tag.is_empty())
+                // So many are refused in any case.
+                .take(METADATA_BYTES_MAX + 1)
                 .map(str::to_owned)
                 .collect(),
         }

@@ -64,7 +64,12 @@ pub fn import(
     json: String,
     is_dry_run: bool,
 ) -> BoxFuture<'_, Result<Report, BrokerError>> {
-    Box::pin(run(broker, vhost, json, is_dry_run))
+    let change = match is_dry_run {
+        true => "import definitions (dry run)",
+        false => "import definitions",
+    };
+    let import = Box::pin(run(broker, vhost, json, is_dry_run));
+    Box::pin(broker.audited(change, import))
 }
 
 async fn run(

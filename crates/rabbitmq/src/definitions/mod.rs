@@ -11,18 +11,22 @@
 //! | `plan`, `plan_access` | compares one definition with the topology, and returns the change that it needs |
 //! | `import` | applies the changes and writes the report |
 //! | `export` | writes the topology as a file |
+//! | `offline` | plans an import and exports the result, without a cluster |
 
 mod export;
 mod format;
 mod import;
+mod offline;
 mod plan;
 mod plan_access;
 mod topology;
 
 use quorate_node::BrokerError;
+use quorate_node::admin::catch_panic;
 
 pub use self::export::{Exported, export};
 pub use self::import::{Counts, Report, import};
+pub use self::offline::reexport;
 
 /// Most notes in a report or an export. One more says how many were left out.
 const NOTES_MAX: usize = 10_000;
@@ -34,9 +38,14 @@ fn truncate(notes: &mut Vec<String>) {
     }
 }
 
-/// Parsing or writing a large file on the runtime would delay the leader's heartbeats.
-async fn off_runtime<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, BrokerError> {
-    tokio::task::spawn_blocking(work)
-        .await
-        .map_err(|_| BrokerError::ShuttingDown)
+/// Parsing or writing a large file on the runtime would delay the leader's heartbeats. `work` must change nothing.
+///
+/// # Errors
+///
+/// If it panics, or the node shuts down.
+pub async fn off_runtime<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, BrokerError> {
+    let done = tokio::task::spawn_blocking(|| catch_panic(work)).await;
+    Ok(done.map_err(|_| BrokerError::ShuttingDown)??)
 }

@@ -1,0 +1,186 @@
+//! The first step of every administrative request, on gRPC, the HTTP API and the management API.
+//!
+//! A gateway gives each of its routes a [`Kind`], and then calls these in order:
+//!
+//! 1. [`Broker::admit_request`] checks the role, before the body is read.
+//! 2. [`Kind::check_size`] and [`check_nesting`] check the body, before it is parsed.
+//! 3. [`Admitted::run`] runs the handler. A listing waits for its turn, a panic in a read fails only that request, and a
+//!    failed change gets an audit line.
+//!
+//! The role of a kind only refuses early. The handle still checks each call.
+//!
+//! | file | purpose |
+//! | --- | --- |
+//! | `audit` | writes audit lines |
+//! | `nesting` | the depth of JSON |
+//! | `panics` | catches panics in code that changes nothing |
+//! | `turns` | limits the listings that run at a time |
+
+mod audit;
+mod nesting;
+mod panics;
+mod turns;
+
+use futures_util::future::BoxFuture;
+use quorate_core::access::Role;
+
+pub use self::nesting::{JSON_DEPTH_MAX, check_nesting};
+pub use self::panics::{Panicked, catch_panic, panic_fails_only_a_read};
+pub(crate) use self::turns::Turns;
+use crate::broker::Broker;
+use crate::error::BrokerError;
+
+/// Most bytes of a request that carries neither messages nor a file. The largest valid one, a binding with 64 KiB of
+/// escaped headers, has less than half of it.
+const REQUEST_BYTES_MAX: usize = 1 << 20;
+
+/// What a request does, as far as its first step is concerned.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// Publishes, leases, settles or moves messages. It is not administrative, and skips the first step.
+    Messages,
+    /// Reads one object.
+    Read,
+    /// Reads a number of objects that clients choose.
+    List,
+    /// A listing for administrators.
+    AdminList,
+    /// Changes a queue, an exchange or a binding.
+    Change,
+    /// A change with an audit line, which the handle may allow to any role.
+    AuditedChange,
+    /// An audited change that carries a message.
+    SetSchedule,
+    /// An audited change for administrators.
+    AdminChange,
+    /// An audited listing for administrators.
+    Export,
+    /// An audited change for administrators that carries a file.
+    Import,
+}
+
+/// A request whose caller has the role for it.
+pub struct Admitted<'a> {
+    broker: &'a Broker,
+    kind: Kind,
+    what: &'a str,
+}
+
+impl Kind {
+    /// Whether the limits of messages or files apply, instead of that of [`check_size`](Self::check_size).
+    #[must_use]
+    pub fn is_large(self) -> bool {
+        matches!(self, Self::Messages | Self::SetSchedule | Self::Import)
+    }
+
+    /// Checks the announced or received bytes of a request.
+    ///
+    /// # Errors
+    ///
+    /// If there are too many.
+    pub fn check_size(self, bytes: usize) -> Result<(), BrokerError> {
+        if self.is_large() || bytes <= REQUEST_BYTES_MAX {
+            return Ok(());
+        }
+        Err(BrokerError::Invalid {
+            field: "request",
+            problem: format!("this operation takes at most {REQUEST_BYTES_MAX} bytes; send less"),
+        })
+    }
+
+    /// Whether it has an audit line, also if it is refused.
+    #[must_use]
+    pub fn is_audited(self) -> bool {
+        matches!(
+            self,
+            Self::AuditedChange | Self::SetSchedule | Self::AdminChange | Self::Export | Self::Import
+        )
+    }
+
+    fn needs_admin(self) -> bool {
+        matches!(
+            self,
+            Self::AdminList | Self::AdminChange | Self::Export | Self::Import
+        )
+    }
+
+    fn is_listing(self) -> bool {
+        matches!(self, Self::List | Self::AdminList | Self::Export)
+    }
+
+    fn is_read_only(self) -> bool {
+        self == Self::Read || self.is_listing()
+    }
+}
+
+impl Broker {
+    /// Checks the caller's role. `what` names the request in an audit line.
+    ///
+    /// # Errors
+    ///
+    /// If the caller lacks the role, or this node cannot catch up to confirm that.
+    #[inline(never)]
+    pub fn admit_request<'a>(
+        &'a self,
+        kind: Kind,
+        what: &'a str,
+    ) -> BoxFuture<'a, Result<Admitted<'a>, BrokerError>> {
+        Box::pin(async move {
+            let admitted = Admitted {
+                broker: self,
+                kind,
+                what,
+            };
+            if kind.needs_admin() && self.require_role(Role::Admin).is_err() {
+                self.confirm_refusal().await?;
+                self.require_role(Role::Admin)
+                    .inspect_err(|refused| admitted.audit_failure(&refused.to_string()))?;
+            }
+            Ok(admitted)
+        })
+    }
+}
+
+impl Admitted<'_> {
+    /// Writes the audit line of a request that has failed, if its kind has one.
+    pub fn audit_failure(&self, why: &str) {
+        if self.kind.is_audited() {
+            self.broker.audit(self.what, &Err::<(), _>(why));
+        }
+    }
+
+    /// Runs the handler. `failure` says why a response is a final failure, if it is one. That gets an audit line, unless
+    /// the handle has written one.
+    ///
+    /// # Errors
+    ///
+    /// If a listing gets no turn in time, or a read panics.
+    pub async fn run<T>(
+        &self,
+        handler: BoxFuture<'_, T>,
+        failure: fn(&T) -> Option<String>,
+    ) -> Result<T, BrokerError> {
+        let _turn = match self.kind.is_listing() {
+            true => Some(self.broker.listing_turn().await?),
+            false => None,
+        };
+        let handler = async {
+            match self.kind.is_read_only() {
+                true => panics::catch_panics(handler).await,
+                false => Ok(handler.await),
+            }
+        };
+        let (response, is_audited) = audit::watch_failures(handler).await;
+        let response = response?;
+        if let Some(why) = failure(&response).filter(|_| !is_audited) {
+            self.audit_failure(&why);
+        }
+        Ok(response)
+    }
+}
+
+impl From<Panicked> for BrokerError {
+    fn from(_: Panicked) -> Self {
+        Self::Internal("a bug ended this request; report it, with the node's log".to_owned())
+    }
+}
