@@ -102,6 +102,10 @@ management:
 cron-oracle SEED="1" COUNT="20000":
     tests/interop/cron-oracle {{SEED}} {{COUNT}}
 
+# Fuzzes each parser for SECONDS, or those named: amqp-tables, definitions, patterns, globs, resp, zmtp, line
+fuzz SECONDS="600" *TARGETS:
+    cargo test --workspace --test fuzz -- {{SECONDS}} {{TARGETS}}
+
 # A rolling upgrade from each release or from COMMITS, and its commands against this build
 upgrade *COMMITS:
     cargo test --workspace --no-run
@@ -114,7 +118,7 @@ install-test:
 
 # Packages the client, the server and the crates that they need
 package:
-    cargo package --workspace --exclude 'jepsen-lite*' --exclude quorate-tests --exclude quorate-disk-shim
+    cargo package --workspace --exclude 'jepsen-lite*' --exclude quorate-tests --exclude quorate-fuzz --exclude quorate-disk-shim
 
 # openraft's own suite for logs and state machines, in release mode
 storage-suite *ARGS:

@@ -67,6 +67,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("quorate-load", &["quorate-client", "quorate-values"]),
     ("quorate-test-cluster", &["quorate-client", "quorate-disk-shim"]),
     ("quorate-disk-shim", &[]),
+    ("quorate-fuzz", &["quorate-node", "quorate-rabbitmq"]),
     ("jepsen-lite-core", &[]),
     ("jepsen-lite-mutants", &["jepsen-lite-core"]),
     ("jepsen-lite-report", &["jepsen-lite-core"]),
