@@ -40,6 +40,8 @@ const CLIENT_SWEEP: u64 = 10_000;
 pub(crate) struct Model {
     index: u64,
     version: MachineVersion,
+    /// The highest version of an upgrade that was executed. It is in force after its entry.
+    upgrade: MachineVersion,
     now: u64,
     grants: u64,
     epochs: u64,
@@ -228,11 +230,7 @@ impl Model {
             outcomes.push(self.request(request, ordinal, first, &contents[first..taken]));
             self.assign();
         }
-        for request in requests {
-            if let Command::Upgrade { to } = request.command {
-                self.version = self.version.max(to);
-            }
-        }
+        self.version = self.version.max(self.upgrade);
         if self.version >= MachineVersion::V3 {
             self.convert_isolated();
             self.assign();
@@ -570,7 +568,11 @@ impl Model {
                 }
                 Ok(Reply::Done)
             }
-            Command::Tick | Command::Upgrade { .. } | Command::BeginLeadership => Ok(Reply::Done),
+            Command::Upgrade { to } => {
+                self.upgrade = self.upgrade.max(*to);
+                Ok(Reply::Done)
+            }
+            Command::Tick | Command::BeginLeadership => Ok(Reply::Done),
             Command::Subscribe { .. }
             | Command::SetSharedCredit { .. }
             | Command::DeclareVhost { .. }
