@@ -12,6 +12,8 @@ use quorate_test_cluster::Cluster;
 use quorate_tests::converge::Hashes;
 use quorate_tests::{alive, program};
 
+use crate::placements::{place, spread};
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_that_differs_says_so_and_serves_no_clients() -> Result<()> {
     let cluster = settled_cluster().await?;
@@ -59,6 +61,19 @@ async fn a_follower_that_differs_says_so_and_serves_no_clients() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_node_whose_root_differs_hands_its_shards_over() -> Result<()> {
+    let cluster = settled_cluster().await?;
+    // Each node leads one shard.
+    let client = place(&cluster, "jobs", 3).await?;
+    until_quiet(&cluster).await?;
+    let wrong = (cluster.leader().await? + 1) % 3;
+    forge_next_entry(&cluster, &[wrong], 1).await?;
+    client.declare_queue("lost-there").send().await?;
+    only_this_node_has_diverged(&cluster, wrong).await?;
+    spread(&client, "jobs", 30).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_differs_from_the_majority_steps_down() -> Result<()> {
     let cluster = settled_cluster().await?;
     let leader = cluster.leader().await?;
@@ -91,15 +106,19 @@ async fn settled_cluster() -> Result<Cluster> {
     // No election may come between a forged entry and the real one.
     let builder = Cluster::builder(3).setting("election-timeout-max", "1500ms");
     let cluster = builder.start().await?;
+    until_quiet(&cluster).await?;
+    Ok(cluster)
+}
+
+async fn until_quiet(cluster: &Cluster) -> Result<()> {
     // A node repeats its announcement at least once a second until it is applied.
     let mut last = 0;
     let quiet = async || {
-        let index = Hashes::default().converge(&cluster).await.ok()?.state_index;
+        let index = Hashes::default().converge(cluster).await.ok()?.state_index;
         tokio::time::sleep(std::time::Duration::from_millis(1_100)).await;
         (std::mem::replace(&mut last, index) == index).then_some(())
     };
-    cluster.wait_until("a log that stands still", quiet).await?;
-    Ok(cluster)
+    cluster.wait_until("a log that stands still", quiet).await
 }
 
 /// Appends an empty batch of a machine version to the logs of followers, as if the leader had sent it.

@@ -348,7 +348,10 @@ fn problems_text(answers: &Answers, shards: &[Shard]) -> String {
 
 /// Recovery advice, if there is no leader and no majority of the voters responds with its data.
 fn lost_majority_text(answers: &Answers, shards: &[Shard]) -> Option<String> {
-    let (address, best) = answering(answers).max_by_key(|(_, node)| node.last_log_index)?;
+    // As in an election: a deposed leader may have a longer log that lacks confirmed entries. Older releases report no term.
+    let has_terms = answering(answers).all(|(_, node)| node.last_log_term > 0 || node.last_log_index == 0);
+    let (address, best) = answering(answers)
+        .max_by_key(|(_, node)| (has_terms.then_some(node.last_log_term), node.last_log_index))?;
     let voters: Vec<_> = best.members.iter().filter(|member| member.voter).collect();
     let answers_as = |member: &&&Member| answering(answers).any(|(_, node)| node.node_id == member.node_id);
     let present = voters.iter().filter(answers_as).count();
@@ -510,6 +513,23 @@ mod tests {
                 && text.contains("No member answers at h:2."),
             "{text}"
         );
+    }
+
+    #[test]
+    fn the_survivor_with_the_latest_term_is_named_before_a_longer_log() {
+        let survivor = |node_id: u64, last_log_term, last_log_index| {
+            let mut node = NodeDetails::default();
+            node.last_log_term = last_log_term;
+            node.status = NodeStatus {
+                node_id,
+                last_log_index,
+                members: (1..=5).map(|id| member(id, "", "")).collect(),
+                ..NodeStatus::default()
+            };
+            (format!("h:{node_id}"), Ok(node))
+        };
+        let text = lost_majority_text(&vec![survivor(1, 3, 10), survivor(2, 2, 99)], &[]).unwrap();
+        assert!(text.contains("start h:1 once"), "{text}");
     }
 
     #[test]

@@ -86,6 +86,8 @@ pub struct NodeDetails {
     pub catching_up: Option<String>,
     /// What an operator should repair on the node.
     pub findings: Vec<NodeFinding>,
+    /// The term of the last log entry. 0 if the node's release does not report it.
+    pub last_log_term: u64,
 }
 
 impl NodeDetails {
@@ -386,6 +388,7 @@ impl From<v1::StatusResponse> for NodeDetails {
         Self {
             machine_version: wire.machine_version.max(1),
             machine_version_max: wire.machine_version_max.max(1),
+            last_log_term: wire.last_log_term,
             diverged: wire.diverged.take(),
             not_ready: wire.not_ready.take(),
             alarm: wire.alarm.take(),

@@ -52,6 +52,7 @@ impl v1::cluster_server::Cluster for Service {
             term: status.term,
             leader: leader.map(|leader| error::address(leader, &addresses)),
             last_log_index: status.last_log_index,
+            last_log_term: status.last_log_term,
             committed_index: status.committed_index,
             applied_index: status.applied_index,
             snapshot_index: status.snapshot_index,

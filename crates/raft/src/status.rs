@@ -25,6 +25,8 @@ pub struct Status {
     pub leader: Option<LeaderInfo>,
     /// Last entry of its log; 0 if it has none.
     pub last_log_index: u64,
+    /// The term of that entry.
+    pub last_log_term: u64,
     /// Last entry it knows to be committed.
     pub committed_index: u64,
     /// Last entry in its state.

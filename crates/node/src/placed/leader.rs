@@ -96,6 +96,15 @@ impl Members<'_> {
         let Some(record) = self.record() else {
             return Ok(false);
         };
+        // Such a node refuses all commands, because it checks their callers against its root.
+        if self.replica.root().check_not_diverged().is_err() {
+            return self
+                .replica
+                .consensus()
+                .transfer_leader(None)
+                .await
+                .map(|()| false);
+        }
         if record.is_settled {
             self.return_leadership(&record).await?;
             return Ok(false);

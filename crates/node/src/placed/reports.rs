@@ -47,7 +47,7 @@ pub(super) struct Reports {
 pub(super) struct NodeReport {
     /// The node's incarnation and a counter, which order its reports.
     number: (u64, u64),
-    /// The node is shutting down or past a watermark, so it should get no leadership.
+    /// The node is shutting down, has diverged or is past a watermark, so it should get no leadership.
     pub(super) is_unfit: bool,
     pub(super) replicas: BTreeMap<ShardId, ReplicaReport>,
 }
@@ -226,7 +226,10 @@ impl Broker {
         let levels = *self.reports().levels.lock();
         NodeReport {
             number: (self.root().consensus.incarnation().0, count),
-            is_unfit: self.is_draining() || levels.has_disk_alarm || levels.has_memory_alarm,
+            is_unfit: self.is_draining()
+                || self.root().check_not_diverged().is_err()
+                || levels.has_disk_alarm
+                || levels.has_memory_alarm,
             replicas,
         }
     }

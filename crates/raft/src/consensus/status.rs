@@ -14,6 +14,7 @@ use crate::status::{MemberStatus, Role, Status};
 impl Inner {
     pub(super) fn status(&self) -> Status {
         let metrics = self.raft.metrics().borrow_watched().clone();
+        let last_log = self.raft.data_metrics().borrow_watched().last_log;
         let membership = &metrics.membership_config;
         let own = self.identity.node_id;
         let voters: Vec<u64> = membership.voter_ids().collect();
@@ -59,6 +60,7 @@ impl Inner {
             term: metrics.current_term,
             leader: describe(&self.raft, metrics.current_leader),
             last_log_index: metrics.last_log_index.unwrap_or(0),
+            last_log_term: last_log.map_or(0, |id| id.leader_id.term),
             committed_index: metrics.local_committed.map_or(0, |id| id.index),
             applied_index,
             snapshot_index: self.shared.snapshot_index.load(Ordering::Acquire),
