@@ -76,6 +76,8 @@ pub const BINDINGS_MAX: usize = 100_000;
 /// Most messages that one publish may bring into queues: each counts once for
 /// each queue that gets it.
 pub const ROUTES_PER_PUBLISH_MAX: usize = 65_536;
+/// Most [steps](crate::work) of routing one message, from machine version 4 on.
+pub const ROUTE_STEPS_MAX: usize = 8_000_000;
 /// Most bytes of a routing key or a topic pattern.
 pub const ROUTING_KEY_BYTES_MAX: usize = 255;
 /// Most headers that a binding may ask for.

@@ -219,6 +219,12 @@ impl Broker {
         let mut routes = Vec::new();
         for (place, message) in (0..).zip(plan.messages) {
             self.route_new(exchange, message, plan.extra_keys, &mut routed);
+            if routed.is_cut_short {
+                let max = limits::ROUTE_STEPS_MAX;
+                return Err(Rejection::LimitExceeded(format!(
+                    "{max} steps to route one message"
+                )));
+            }
             if routed.queues.is_empty() {
                 if mandatory {
                     let key = message

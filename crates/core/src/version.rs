@@ -23,6 +23,7 @@
 //! | 3 | a queue keeps the times at which its messages became due | `due_times` |
 //! | 4 | a queue keeps the delivery times of its delayed messages, which follow the wall offset | `wall_time` |
 //! | 4 | messages share the fields that their dead-letter exchange needs, and the leader reads those that are missing | `publish`, `dead_letter` |
+//! | 4 | the route of one message is limited in steps | `exchange::route` |
 //! | 4 | the copies of a dead letter wait at a quota or an alarm | `dead_letter` |
 //! | 4 | an exchange of type `x-delayed-message` routes when the delay ends | `exchange::delay` |
 //! | 4 | policies share a limit of steps for each name, and a sweep counts those steps | `policy` |

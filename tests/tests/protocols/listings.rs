@@ -16,7 +16,9 @@ async fn pages_cover_every_queue_once_and_more_listings_than_turns_all_finish() 
     let client = nodes.cluster().client().await?;
     for (queue, count) in [("a", 2), ("b", 3), ("c", 1), ("d", 3), ("e", 1)] {
         client.declare_queue(queue).send().await?;
-        client.publish_all(queue, vec!["m"; count]).await?;
+        client
+            .publish_all(queue, vec![quorate_client::Message::new("m"); count])
+            .await?;
     }
     for (query, names) in [
         ("page=2", ["c", "d"]),

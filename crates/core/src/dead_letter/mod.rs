@@ -256,6 +256,10 @@ impl Broker {
             if self.version >= MachineVersion::V4 && (lacks_key || lacks_headers) {
                 return Err(Blocked::Unread);
             }
+            // It keeps its place until bindings are removed, and costs one search at each retry.
+            if routed.is_cut_short {
+                return Err(Blocked::TargetFull);
+            }
             if routed.queues.is_empty() {
                 return Err(Blocked::NoTarget { for_all: false });
             }

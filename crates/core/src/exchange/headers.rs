@@ -33,7 +33,9 @@ impl<'a> Headers<'a> {
         let mut fit = wanted
             .iter()
             .map(|(name, value)| match (self.values.get(name), value) {
-                (Some(is), Some(value)) => is == value || (self.shortened && *is == shorten(value)),
+                (Some(is), Some(value)) => {
+                    is == value || (self.shortened && is.starts_with('\0') && *is == shorten(value))
+                }
                 (is, None) => is.is_some(),
                 (None, Some(_)) => false,
             });

@@ -7,6 +7,7 @@ use super::{ExchangeId, Headers, Node, Router};
 use crate::broker::Broker;
 use crate::command::NewMessage;
 use crate::ids::{ExchangeName, QueueId, QueueName};
+use crate::limits::ROUTE_STEPS_MAX;
 use crate::version::MachineVersion;
 use crate::work::STEPS_PER_BINDING;
 
@@ -41,6 +42,8 @@ pub(crate) struct Routed {
     pub(crate) has_read_key: bool,
     /// The result may depend on the headers.
     pub(crate) has_read_headers: bool,
+    /// The last message took more than [`ROUTE_STEPS_MAX`], so its queues are incomplete.
+    pub(crate) is_cut_short: bool,
     /// Set by the caller: the message stops in the first [delay queue](super::delay) on each path.
     is_delayed: bool,
 }
@@ -56,8 +59,13 @@ impl Broker {
         routed: &mut Routed,
     ) {
         routed.queues.clear();
+        routed.is_cut_short = false;
         let mut seen = BTreeSet::from([exchange]);
         let mut ahead = vec![exchange];
+        let steps_max = match self.version >= MachineVersion::V4 {
+            true => routed.steps + ROUTE_STEPS_MAX,
+            false => usize::MAX,
+        };
         while let Some(id) = ahead.pop() {
             let exchange = self.exchanges.held(id);
             let settings = &exchange.head.settings;
@@ -74,7 +82,7 @@ impl Broker {
             };
             routed.has_read_key |= by_key || settings.by_queue_name;
             routed.has_read_headers |= by_headers;
-            let mut fitted = false;
+            let (mut fitted, steps_left) = (false, steps_max.saturating_sub(routed.steps));
             let mut follow = |node| {
                 fitted = true;
                 routed.steps += STEPS_PER_BINDING;
@@ -97,7 +105,12 @@ impl Broker {
             for key in
                 std::iter::once(hashed.as_deref().unwrap_or(keys.own)).chain(extra.iter().map(String::as_str))
             {
-                searched += exchange.router.visit(key, headers, &mut follow);
+                if searched > steps_left {
+                    break;
+                }
+                searched += exchange
+                    .router
+                    .visit(key, headers, steps_left - searched, &mut follow);
                 if exchange.head.settings.by_queue_name
                     && let Ok(name) = QueueName::join(exchange.head.name.vhost(), key)
                     && let Some(queue) = self.addressable_queue(&name)
@@ -106,6 +119,10 @@ impl Broker {
                 }
             }
             routed.steps += searched + STEPS_PER_BINDING;
+            routed.is_cut_short = routed.steps > steps_max;
+            if routed.is_cut_short {
+                return;
+            }
             let flow = routed.flows.entry(id).or_default();
             flow.received += 1;
             if !fitted {

@@ -88,8 +88,14 @@ impl Router {
     }
 
     /// Visits the destinations of the matching bindings, possibly more than once. Returns the [steps](crate::work)
-    /// taken.
-    pub(crate) fn visit(&self, key: &str, headers: Headers<'_>, mut visit: impl FnMut(Node)) -> usize {
+    /// taken. If those exceed `steps_max`, some may be missing.
+    pub(crate) fn visit(
+        &self,
+        key: &str,
+        headers: Headers<'_>,
+        steps_max: usize,
+        mut visit: impl FnMut(Node),
+    ) -> usize {
         match self {
             Self::Direct(by_key) => {
                 let targets = by_key.get(key).into_iter().flatten();
@@ -108,7 +114,9 @@ impl Router {
                 hash::by_modulus(targets, key).into_iter().for_each(visit);
                 targets.len()
             }
-            Self::Topic(patterns) => patterns.visit(key, &mut |(node, _): &BindingTarget| visit(*node)),
+            Self::Topic(patterns) => {
+                patterns.visit(key, steps_max, &mut |(node, _): &BindingTarget| visit(*node))
+            }
             Self::Headers(targets) => {
                 let mut steps = 0;
                 for (node, binding) in targets {

@@ -33,9 +33,14 @@ impl<T: Ord> Trie<T> {
     }
 
     /// Visits the values of all patterns that match a key. Returns how many words it compared.
-    pub(crate) fn visit(&self, key: &str, visit: &mut impl FnMut(&T)) -> usize {
+    pub(crate) fn visit(&self, key: &str, steps_max: usize, visit: &mut impl FnMut(&T)) -> usize {
         let key: Vec<&str> = words(key).collect();
-        self.root.visit(&key, &Places::only(0), visit)
+        let mut steps = Steps {
+            taken: 0,
+            max: steps_max,
+        };
+        self.root.visit(&key, &Places::only(0), &mut steps, visit);
+        steps.taken
     }
 }
 
@@ -55,8 +60,11 @@ impl<T: Ord> Node<T> {
 
     /// `places` are the offsets in the key up to which the path to this node can match. Each node is visited at most
     /// once, however many matches lead to it.
-    fn visit(&self, key: &[&str], places: &Places, visit: &mut impl FnMut(&T)) -> usize {
-        let mut compared = key.len() + 1;
+    fn visit(&self, key: &[&str], places: &Places, steps: &mut Steps, visit: &mut impl FnMut(&T)) {
+        if steps.taken > steps.max {
+            return;
+        }
+        steps.taken += key.len() + 1;
         if places.has(key.len()) {
             self.values.iter().for_each(&mut *visit);
         }
@@ -69,23 +77,35 @@ impl<T: Ord> Node<T> {
         for (word, places) in after_word {
             // A literal `*` or `#` in a key must not match a wildcard node as a plain word.
             if word != "*" && word != "#" {
-                compared += self.visit_next(word, key, &places, visit);
+                self.visit_next(word, key, &places, steps, visit);
             }
         }
         if !after_any.is_empty() {
-            compared += self.visit_next("*", key, &after_any, visit);
+            self.visit_next("*", key, &after_any, steps, visit);
         }
         if self.next.contains_key("#") {
-            compared += self.visit_next("#", key, &places.and_all_later(key.len()), visit);
+            self.visit_next("#", key, &places.and_all_later(key.len()), steps, visit);
         }
-        compared
     }
 
-    fn visit_next(&self, word: &str, key: &[&str], places: &Places, visit: &mut impl FnMut(&T)) -> usize {
-        self.next
-            .get(word)
-            .map_or(0, |node| node.visit(key, places, visit))
+    fn visit_next(
+        &self,
+        word: &str,
+        key: &[&str],
+        places: &Places,
+        steps: &mut Steps,
+        visit: &mut impl FnMut(&T),
+    ) {
+        if let Some(node) = self.next.get(word) {
+            node.visit(key, places, steps, visit);
+        }
     }
+}
+
+/// A search ends early once it has taken more than `max`.
+struct Steps {
+    taken: usize,
+    max: usize,
 }
 
 impl<T> Default for Trie<T> {
@@ -152,7 +172,7 @@ mod tests {
 
     fn found(trie: &Trie<usize>, key: &str) -> Vec<usize> {
         let mut found = Vec::new();
-        trie.visit(key, &mut |value| found.push(*value));
+        trie.visit(key, usize::MAX, &mut |value| found.push(*value));
         found.sort_unstable();
         found
     }

@@ -20,10 +20,11 @@ pub(super) async fn list(call: &Call) -> Answer {
     };
     let (replicas, mut listing) = (nodes::replicas(call), call.listing()?);
     let collect = |queue: QueueView| {
-        if vhost
+        let is_in_vhost = vhost
             .as_ref()
-            .is_none_or(|vhost| vhost.as_str() == queue.name.vhost())
-        {
+            .is_none_or(|vhost| vhost.as_str() == queue.name.vhost());
+        // RabbitMQ has no such queue, and a script that deletes all queues would fail on it.
+        if is_in_vhost && !queue.settings.is_delay_queue() {
             listing.add(queue.name.as_str(), &|| described(call, &queue, &replicas));
         }
     };

@@ -294,6 +294,28 @@ fn copies_wait_at_a_quota_or_an_alarm_and_a_single_dead_letter_does_not() {
 }
 
 #[test]
+fn a_dead_letter_whose_route_takes_too_many_steps_waits() {
+    let mut stored = Stored::new(MachineVersion::V4, ExchangeKind::Topic, &to_out());
+    stored.publish(&[&["w"; 128].join(".")], &[]);
+    // Each of these patterns has about a hundred nodes of its own, and each node compares every word.
+    let pattern = |number: u32| {
+        let first = (0..10).map(|bit| if number >> bit & 1 == 0 { "w" } else { "*" });
+        binding("out", "a", &Vec::from_iter(first.chain(["#"; 100])).join("."))
+    };
+    let log = &mut stored.log;
+    for number in 0..700 {
+        crate::support::apply(&mut log.broker, log.now, Command::Bind(pattern(number)));
+    }
+    log.reject_all("work", false);
+    assert_eq!([log.counts("work").dead, log.counts("a").ready], [1, 0]);
+    for number in 1..700 {
+        crate::support::apply(&mut log.broker, log.now, Command::Unbind(pattern(number)));
+    }
+    log.pass(1_000);
+    assert_eq!(log.counts("a").ready, 1);
+}
+
+#[test]
 fn a_delayed_message_is_routed_when_its_delay_ends() {
     for version in [MachineVersion::V3, MachineVersion::V4] {
         let mut log = Log::at(version);

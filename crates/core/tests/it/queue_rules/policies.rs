@@ -154,8 +154,8 @@ fn an_exchange_is_redeclared_without_the_alternate_of_its_policy() {
 }
 
 #[test]
-fn an_unroutable_dead_letter_from_before_the_policy_is_kept() {
-    let mut log = Log::new();
+fn under_version_3_an_unroutable_dead_letter_from_before_the_policy_is_kept() {
+    let mut log = Log::at(quorate_core::MachineVersion::V3);
     log.declare("jobs", SettingsPatch::amqp_defaults());
     log.publish("jobs", &[0]);
     log.set(policy("p", "", patch!(dead_letter_exchange: Some(exchange("x")))));
@@ -171,8 +171,8 @@ fn an_unroutable_dead_letter_from_before_the_policy_is_kept() {
 }
 
 #[test]
-fn a_dead_letter_from_before_the_policy_is_dropped_in_a_cycle() {
-    let mut log = Log::new();
+fn under_version_3_a_dead_letter_from_before_the_policy_is_dropped_in_a_cycle() {
+    let mut log = Log::at(quorate_core::MachineVersion::V3);
     log.declare("jobs", SettingsPatch::amqp_defaults());
     log.run(declare_exchange("x", ExchangeSettingsPatch::default()));
     log.run(Command::Bind(binding("x", "jobs", "jobs")));

@@ -24,7 +24,7 @@ fn quotas_refuse_exactly_what_machine_version_2_refuses() {
     for seed in 0..60 {
         eprintln!("seed {seed}");
         let mut random = Random(TestRng::from_seed(RngAlgorithm::ChaCha, &[seed; 32]));
-        let (mut broker, mut held) = (Log::new().broker, Vec::new());
+        let (mut broker, mut held) = (Log::at(quorate_core::MachineVersion::V3).broker, Vec::new());
         for entry in 0..200 {
             let commands = (0..random.pick(&[1, 4, 12])).map(|_| random.command(&mut held));
             let requests: Vec<_> = commands.map(|command| Request { id: None, command }).collect();
