@@ -87,10 +87,10 @@ ALLOWED = (
         "Dead letters",
         "As in RabbitMQ 3, a published `x-death` is continued, and `x-dead-letter-routing-key` removes `CC`."
         " A dead letter waits in its queue while one of its targets is full. Those that arrive together with "
-        "other messages may be in another order. They are routed by at most [2 KiB of headers](limits.md), "
-        "first those that a binding named when the message was published.",
+        "other messages may be in another order. A key that is also in `BCC` keeps its place in the "
+        "`routing-keys` of `x-death`.",
         [matchers.dead_letter_waits, matchers.dead_letters_in_other_order],
-        [matchers.death_headers],
+        [matchers.death_headers, matchers.death_key_that_is_also_bcc],
     ),
     Row(
         "Routing",
@@ -116,7 +116,7 @@ ALLOWED = (
     Row(
         "Native use",
         "A queue that was declared natively can be redeclared without arguments only. The CLI calls the "
-        "default exchange `amq.default`. The `amq.` exchanges appear with a vhost's first AMQP connection.",
+        "default exchange `amq.default`. The `amq.` exchanges appear when they are first used.",
     ),
     Row(
         "Permissions",

@@ -1,14 +1,15 @@
 """Makes a program from a seed.
 
 A program declares a topology and then uses it. Each program has its own few favourite arguments and
-methods, so that it takes them further than an even mix would.
+methods, so that it takes them further than an even mix would. Those of odd seeds also change policies and
+bindings while messages are queued, and then reject the messages.
 """
 
 from collections.abc import Callable
 from random import Random
 
 from . import values
-from .program import LAST_REPLY_TO, REPLY_TO, Program, Step
+from .program import LAST_REPLY_TO, REPLY_TO, RUN, Program, Step
 from .values import EXCHANGES, QUEUES, Choice
 from .wire import Fields, Value
 
@@ -16,7 +17,7 @@ STEPS = 24
 # They change the flow of messages, and are favourites more often than others.
 _INFLUENTIAL = {
     *("x-max-length", "x-overflow", "x-delivery-limit", "x-max-priority", "priority"),
-    *("alternate-exchange", "x-match", "h", "i"),
+    *("alternate-exchange", "x-match", "h", values.OWN_HEADER),
 }
 
 
@@ -33,7 +34,8 @@ class _Generator:
         self._queues = QUEUES[: self._random.randint(2 if self._dead_letter_share else 1, 3)]
         self._exchanges = EXCHANGES[: self._random.randint(1, 3)]
         self._channels = self._random.choice([[(0, 1)], [(0, 1), (1, 1)], [(0, 1), (0, 2), (1, 1)]])
-        self._favourites: dict[str, bool] = {}
+        self._has_policies = seed % 2 == 1
+        self._favourites = dict.fromkeys(("CC", "BCC") if self._has_policies else (), True)
         self._steps: Program = []
         self._channel = self._channels[0]
 
@@ -55,7 +57,10 @@ class _Generator:
         ]
         actions = [self._publish] * 10 + [self._get, self._consume, self._settle, self._get_and_settle] * 2
         actions += occasional if self._chance(0.2) else self._random.sample(occasional, 4) * 2
-        for _ in range(STEPS):
+        actions += [self._change_policy] * 2 * self._has_policies
+        for count in range(STEPS):
+            if self._has_policies and count in (0, STEPS // 2):
+                self._reject_backlog()
             self._channel = self._random.choice(self._channels)
             self._random.choice(actions)()
             if self._earlier("tx.select", on_this_channel=True) and self._chance(0.6):
@@ -121,6 +126,52 @@ class _Generator:
             fields["arguments"] |= {key: value for key, value in new.items() if key == changed}
         self._add(f"{kind}.declare", **fields)
 
+    def _reject_backlog(self) -> None:
+        """Queues messages, changes their route as dead letters, and rejects them."""
+        queue = self._random.choice(self._queues)
+        entry, dead = (f"{name}{len(self._steps)}{RUN}" for name in ("entry", "dead"))
+        # No other action uses this channel, so it has no transaction and no other deliveries.
+        self._channel = (0, 3)
+        self._add("exchange.declare", exchange=entry, type="fanout")
+        self._add("exchange.declare", exchange=dead, type=self._random.choice(["direct", "topic", "headers"]))
+        self._add("queue.bind", queue=queue, exchange=entry)
+
+        def set_policy() -> None:
+            self._set_policy(queue, dead)
+
+        def bind() -> None:
+            binding = self._binding(dead) | {"arguments": {values.OWN_HEADER: self._random.choice("12")}}
+            self._add("queue.bind", queue=self._queue(), exchange=dead, **binding)
+
+        def publish() -> None:
+            others = values.MANY_HEADERS if self._chance(0.5) else {}
+            self._publish(entry, {values.OWN_HEADER: self._random.choice("12"), **others})
+
+        for action in self._random.sample([set_policy, bind, bind, publish, publish, publish], 6):
+            action()
+        for _ in range(3):
+            self._random.choice([set_policy, bind, bind, lambda: self._unbind(dead), self._change_policy])()
+            self._add("basic.get", queue=queue)
+            self._add("basic.reject")
+
+    def _change_policy(self) -> None:
+        if self._chance(0.3):
+            exchange, alternate = self._random.choices(self._exchanges, k=2)
+            arguments = {"alternate-exchange": alternate} if self._chance(0.7) else {}
+            self._add("policy.set", exchange=exchange, arguments=arguments)
+        elif self._chance(0.5):
+            self._set_policy(self._random.choice(self._queues), self._random.choice(["", *self._exchanges]))
+        else:
+            self._add("policy.set", queue=self._random.choice(self._queues))
+
+    def _set_policy(self, queue: str, dead: str) -> None:
+        others = {
+            name: self._random.choice(usual)
+            for name, usual in values.QUEUE_POLICY.items()
+            if self._chance(0.2)
+        }
+        self._add("policy.set", queue=queue, arguments={"x-dead-letter-exchange": dead, **others})
+
     def _bind(self, queue: str | None = None) -> None:
         exchange = self._exchange(["", "amq.direct"])
         self._add(
@@ -148,20 +199,23 @@ class _Generator:
             "arguments": self._table(values.BINDING_ARGUMENTS) if has_arguments else {},
         }
 
-    def _unbind(self) -> None:
-        if self._chance(0.2):
+    def _unbind(self, exchange: str | None = None) -> None:
+        if binds := [step for step in self._earlier("queue.bind") if step.fields["exchange"] == exchange]:
+            bind = self._random.choice(binds)
+        elif self._chance(0.2):
             self._random.choice([self._bind, self._bind_exchange])()
             bind = self._steps.pop()
         else:
             bind = self._random.choice(self._earlier("queue.bind") + self._earlier("exchange.bind"))
         self._add(bind.method.replace("bind", "unbind"), **bind.fields)
 
-    def _publish(self) -> None:
-        exchange, key = (
-            ("", self._queue()) if self._chance(0.5) else (self._exchange([]), self._pick(values.KEY))
-        )
+    def _publish(self, exchange: str | None = None, more_headers: Fields | None = None) -> None:
+        if not exchange and self._chance(0.5):
+            exchange, key = "", self._queue()
+        else:
+            exchange, key = exchange or self._exchange([]), self._pick(values.KEY)
         properties = self._table(values.PROPERTIES)
-        headers = self._table(values.HEADERS)
+        headers = self._table(values.HEADERS) | (more_headers or {})
         if self._is_odd():
             name = self._random.choice(list(values.ODD_HEADERS))
             headers[name] = self._random.choice(values.ODD_HEADERS[name])

@@ -1,11 +1,12 @@
 """Recognizes the deliberate differences. A matcher needs a cause in the program, and a fitting effect."""
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from typing import Any
 
 from .difference import Difference
 from .program import LAST_REPLY_TO
 from .runner import Facts, Path
+from .values import MATCHED_HEADERS
 from .wire import Typed
 
 _NAMES = ("queue", "exchange", "source", "destination")
@@ -107,7 +108,7 @@ def routed_at_commit(case: Difference) -> bool:
     for each in case.program[:-1]:
         if (each.connection, each.channel) == (step.connection, step.channel):
             has_published = each.method == "basic.publish" or (has_published and each.method != "tx.commit")
-        changes = each.method.startswith(("queue.", "exchange.")) or each.method.endswith(
+        changes = each.method.startswith(("queue.", "exchange.", "policy.")) or each.method.endswith(
             (".close", ".break", ".cancel")
         )
         changes_topology = has_published and (changes_topology or changes)
@@ -192,6 +193,19 @@ def death_headers(case: Difference, path: Path) -> bool:
     return "-death" in header and (_has_header(case, "x-death") or _has_header(case, "x-first-death-queue"))
 
 
+def death_key_that_is_also_bcc(case: Difference, path: Path) -> bool:
+    """RabbitMQ removes the first key that equals each `BCC` key, even the `x-dead-letter-routing-key`."""
+    if path[6:7] != ("x-death",) or path[8:9] != ("routing-keys",):
+        return False
+    theirs, ours = (
+        [key for each, key in facts.items() if each[:-1] == path[:9]] for facts in (case.theirs, case.ours)
+    )
+    lists = [step.properties.get("headers", {}).get("BCC") for step in case.program]
+    is_bcc = any(key in keys for keys in lists if isinstance(keys, list) for key in ours)
+    is_replaced = not theirs and len(ours) == 1 and ours[0] in case.declared("x-dead-letter-routing-key")
+    return is_bcc and (is_replaced or Counter(theirs) == Counter(ours))
+
+
 def other_hash(case: Difference) -> bool:
     """An exchange chose another of its destinations. If all of them keep messages, the totals must agree."""
     declares = case.steps("exchange.declare")
@@ -248,7 +262,7 @@ def loosely_equal_header(case: Difference) -> bool:
 
     tables = [step.arguments for step in case.program if step.method.endswith("bind")]
     tables += [step.properties.get("headers", {}) for step in case.program]
-    has_cause = any(is_loose(table.get(name)) for table in tables for name in ("h", "i", "x-h"))
+    has_cause = any(is_loose(table.get(name)) for table in tables for name in MATCHED_HEADERS)
     has_exchange = any(step.fields["type"] == "headers" for step in case.steps("exchange.declare"))
     return has_cause and has_exchange and _only_messages_differ(case)
 

@@ -16,7 +16,10 @@ SHORT_TTL_MS = 10
 
 @dataclass(frozen=True)
 class Step:
-    """An AMQP method, or `connection.break`. Its connection and channel are opened if they are not open.
+    """An AMQP method, `connection.break` or `policy.set`. A method opens its connection and channel.
+
+    `policy.set` replaces the policy of one `queue` or `exchange`. Its keys are given as the `arguments` that
+    have the same effect. Without any, it clears the policy.
 
     An ack, nack or reject without a `delivery_tag` settles the channel's `nth` unacked delivery, if any.
     """

@@ -6,13 +6,16 @@ generated names, times, and the order of deliveries to different consumers.
 """
 
 import re
+import threading
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
+from ..management import Management
+from ..process import HarnessError
 from .connection import Connection, Received
-from .program import LAST_REPLY_TO, REPLY_TO, Step
+from .program import LAST_REPLY_TO, REPLY_TO, RUN, Step
 from .wire import Fields
 
 Path = tuple[str | int, ...]
@@ -22,6 +25,8 @@ Facts = dict[Path, Any]
 _PROBE = 9
 _SETTLEMENTS = ("basic.ack", "basic.nack", "basic.reject")
 _GENERATED = re.compile(r"^(amq\.gen-|amq\.ctag-|amq\.rabbitmq\.reply-to\.).*", re.DOTALL)
+# RabbitMQ applies a change to the whole vhost, so concurrent changes can undo each other.
+_POLICY_LOCKS: dict[int, threading.Lock] = defaultdict(threading.Lock)
 
 
 @dataclass(frozen=True, order=True)
@@ -52,6 +57,7 @@ class Runner:
         # The queues that may exist, with the connection of an exclusive one.
         self._queues: dict[str, int | None] = {}
         self._exchanges: set[str] = set()
+        self._policies: set[str] = set()
         self._reply_to = REPLY_TO
         self._steps: list[Step] = []
         self._facts: Facts = {}
@@ -60,6 +66,9 @@ class Runner:
     def perform(self, step: Step) -> None:
         self._steps.append(step)
         self._facts, self._counts, self.errors = {}, Counter(), []
+        if step.method == "policy.set":
+            self._set_policy(step.fields.get("queue") or step.fields["exchange"], step.arguments)
+            return
         connection = self._connection(step.connection)
         fields = self._prepare(step)
         if step.method == "connection.break":
@@ -98,6 +107,27 @@ class Runner:
         for exchange in self._exchanges:
             connection.call(_PROBE, "exchange.delete", {"exchange": exchange})
         connection.call(0, "connection.close", {})
+        for name in list(self._policies):
+            self._set_policy(name, {})
+
+    def _set_policy(self, name: str, arguments: Fields) -> None:
+        """The policy is named after its queue or exchange."""
+        api, own_name = Management(self._port), name.replace(RUN, self._run)
+        definition = {
+            key.removeprefix("x-"): value.replace(RUN, self._run) if isinstance(value, str) else value
+            for key, value in arguments.items()
+        }
+        try:
+            with _POLICY_LOCKS[self._port]:
+                if definition:
+                    self._policies.add(name)
+                    api.put(f"policies/%2F/{own_name}", pattern=f"^{own_name}$", definition=definition)
+                elif name in self._policies:
+                    self._policies.remove(name)
+                    api.delete(f"policies/%2F/{own_name}")
+        except HarnessError as error:
+            self.errors.append(str(error))
+            self._facts["policy", "refused"] = True
 
     def _connection(self, index: int) -> Connection:
         if index not in self._connections or not self._connections[index].is_open:

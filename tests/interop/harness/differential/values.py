@@ -13,6 +13,9 @@ class Choice(NamedTuple):
 
 QUEUES = [f"q{number}{RUN}" for number in range(3)]
 EXCHANGES = [f"x{number}{RUN}" for number in range(3)]
+# Its name is new in each run, so the bindings of concurrent programs do not name it.
+OWN_HEADER = f"i{RUN}"
+MATCHED_HEADERS = ("h", OWN_HEADER, "x-h")
 BINARY = "\udcff\0\udc80"
 VOID = Typed("V", b"")
 HOUR_MS = 3_600_000
@@ -82,7 +85,11 @@ EXCHANGE_ARGUMENTS = {
     "hash-property": Choice(["message_id", "correlation_id", "timestamp"], ["other", 1]),
     "x-unknown": QUEUE_ARGUMENTS["x-unknown"],
 }
-_MATCHED = {name: Choice(["1", "2", 1], EVERY_TYPE) for name in ("h", "i", "x-h")}
+QUEUE_POLICY = {
+    "x-dead-letter-routing-key": KEY.usual,
+    "x-max-length": [1, 2, 3],
+}
+_MATCHED = {name: Choice(["1", "2", 1], EVERY_TYPE) for name in MATCHED_HEADERS}
 BINDING_ARGUMENTS = {
     "x-match": Choice(["all", "any", "all-with-x", "any-with-x"], ["", "other", *_NOT_STRINGS]),
     "x-first-death-reason": Choice(["rejected", "expired"], ["maxlen"]),
@@ -113,6 +120,8 @@ HEADERS = {
     "BCC": _COPIES,
     "other": Choice(EVERY_TYPE, ["v" * 70_000, "v" * 120_000]),
 }
+# More than a queue keeps in memory for a message.
+MANY_HEADERS = {str(number): "" for number in range(50)}
 ODD_HEADERS: dict[str, list[Any]] = {
     **{name: [1] for name in ("", BINARY, "n" * 255)},
     "x-death": [[_DEATH], [], "a", [1]],

@@ -21,7 +21,7 @@ from .suite import Context, Suite
 SEEDS = range(100)
 UNIT_TEST_COUNT = 7
 RABBITMQ_PORT = 5772
-PLUGINS = ("rabbitmq_consistent_hash_exchange", "rabbitmq_sharding")
+PLUGINS = ("rabbitmq_consistent_hash_exchange", "rabbitmq_sharding", rabbitmq.MANAGEMENT_PLUGIN)
 # Programs spend most of their time waiting.
 CONCURRENT_PROGRAMS = 8
 
@@ -57,7 +57,7 @@ def _run(seeds: range, context: Context) -> Iterator[Result]:
 
     with (
         rabbitmq.running_rabbitmq(context.source, context.logs, RABBITMQ_PORT, PLUGINS),
-        running_quorate("follower", context.logs),
+        running_quorate("follower", context.logs, management=True),
         ThreadPoolExecutor(CONCURRENT_PROGRAMS) as pool,
     ):
         selected = [seed for seed in seeds if context.test_filter in f"seed-{seed}"]
