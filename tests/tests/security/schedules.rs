@@ -207,3 +207,23 @@ async fn a_message_that_no_queue_takes_stays_out_of_the_log() -> Result<()> {
     );
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_that_no_placed_queue_takes_stays_out_of_the_log_of_its_shard() -> Result<()> {
+    let cluster = Cluster::start(1).await?;
+    let client = crate::placements::place(&cluster, "all", 1).await?;
+    let full = client.declare_queue("full").max_length(1);
+    full.placement("all").send().await?;
+    let schedule = Schedule::new("full", "full", Message::new(vec![b'x'; 1_000]));
+    client
+        .set_schedule(schedule.every(Duration::from_millis(100)))
+        .await?;
+    let refused = async || {
+        let all: Vec<_> = client.list_schedules().try_collect().await.ok()?;
+        (all[0].counts.refused >= 20).then_some(())
+    };
+    cluster.wait_until("twenty refused occurrences", refused).await?;
+    let next = client.publish("all", Message::new("")).await?;
+    assert!(next.commit.log_index < 20, "{next:?}");
+    Ok(())
+}

@@ -11,9 +11,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_core::browse::Obstacle;
-use quorate_core::command::Selector;
+use quorate_core::command::{Publish, Selector};
 use quorate_core::effect::Leased;
 use quorate_core::ids::{ConsumerId, MessageId, Millis, QueueName, RequestId, SessionId, ShardId};
+use quorate_core::schedule::{OccurrenceResult, Schedule};
 use quorate_core::{Broker as State, ConsumerView, LeaseHolders};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -122,6 +123,16 @@ queries! {
 
     query_is_pending IsPending(replica, message: MessageId) -> bool {
         replica.read_state(|state| state.is_pending_anywhere(message)).await?
+    }
+
+    /// The result of an occurrence that is new to the shard, if no queue would take it.
+    query_untaken Untaken(replica, id: Option<RequestId>, schedule: Schedule, publish: Publish, bytes: u32) -> Option<OccurrenceResult> {
+        let preview = |state: &State| match id.is_some_and(|id| state.knows_request(id)) {
+            true => Ok(None),
+            false => state.preview_occurrence(&schedule, &publish, bytes),
+        };
+        // An idle shard's time stands still, so the dedup id may have expired.
+        replica.read_state(preview).await??.filter(|result| *result != OccurrenceResult::Duplicate)
     }
 }
 

@@ -6,10 +6,11 @@
 use bytes::Bytes;
 use quorate_core::command::{Command, Publish};
 use quorate_core::ids::{ClientId, RequestId, ShardId};
-use quorate_core::outcome::Reply;
+use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::schedule::{OccurrenceResult, Schedule};
 use ring::digest;
 
+use super::scheduler::SMALL_BYTES_MAX;
 use crate::broker::{Broker, unexpected};
 use crate::error::BrokerError;
 
@@ -43,7 +44,7 @@ impl Broker {
         schedule: &Schedule,
         (publish, content): (Publish, Bytes),
     ) -> Result<OccurrenceResult, BrokerError> {
-        let command = Command::Publish(publish);
+        let command = Command::Publish(publish.clone());
         let shard = self
             .shard_of(&command, self.occurrence_id(schedule).client.0)
             .await?;
@@ -59,6 +60,21 @@ impl Broker {
             && self.query_is_pending(of, previous).await?
         {
             return Ok(OccurrenceResult::Pending);
+        }
+        if schedule.definition.bytes() > SMALL_BYTES_MAX {
+            let mut bare = schedule.clone();
+            let definition = std::sync::Arc::make_mut(&mut bare.definition);
+            (definition.content, definition.skip_if_pending) = (Bytes::new(), false);
+            let (id, bytes) = (
+                id.map(|id| self.scoped_request(id)),
+                content.len().try_into().unwrap_or(u32::MAX),
+            );
+            match self.query_untaken(shard, id, bare, publish, bytes).await {
+                Ok(Some(result)) => return Ok(result),
+                Err(full @ BrokerError::Rejected(Rejection::QueueFull { .. })) => return Err(full),
+                // The shard's leader may run a release without that query.
+                Ok(None) | Err(_) => {}
+            }
         }
         match self.propose_in(shard, id, command, vec![content]).await? {
             (_, Reply::Published(published)) => Ok(OccurrenceResult::of(&published)),

@@ -31,7 +31,7 @@ use crate::{ticker, work};
 /// Most schedules that one entry advances. It keeps the entry, and the time spent on building it, short.
 const ADVANCES_PER_ENTRY_MAX: usize = 128;
 /// A definition up to this size is not previewed, because the entry for that would cost about as much as its message.
-const SMALL_BYTES_MAX: usize = 512;
+pub(super) const SMALL_BYTES_MAX: usize = 512;
 /// The pause after a proposal that failed.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// The pause after an occurrence that its shard has not decided on.
