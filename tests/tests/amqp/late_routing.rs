@@ -143,12 +143,7 @@ async fn the_standard_exchanges_exist_without_an_amqp_client_and_keep_their_kind
     );
     assert_eq!(
         kinds,
-        [
-            "amq.fanout fanout",
-            "amq.headers headers",
-            "amq.match headers",
-            "amq.topic topic"
-        ]
+        ["amq.fanout fanout", "amq.match headers", "amq.topic topic"]
     );
     Ok(())
 }

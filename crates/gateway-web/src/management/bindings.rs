@@ -4,7 +4,7 @@ use axum::http::{StatusCode, header};
 use axum::response::IntoResponse as _;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use quorate_node::Reason;
-use quorate_node::types::{Binding, Destination, ExchangeKind, QueueName, QueueView, VhostName};
+use quorate_node::types::{Binding, Destination, ExchangeKind, ExchangeView, QueueView, VhostName};
 use quorate_rabbitmq::exchanges::{DEFAULT_EXCHANGE, name as exchange_name, shown};
 use quorate_rabbitmq::table::field_table;
 use quorate_rabbitmq::{arguments, declared};
@@ -18,8 +18,9 @@ use crate::problem::Result;
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'-').remove(b'_');
 
 pub(super) async fn list(call: &Call) -> Answer {
-    let json = |(binding, kind): &(Binding, ExchangeKind)| json(binding, *kind);
-    call.list_of(selected(call).await?, |_| String::new(), json).await
+    let mut listing = call.listing()?;
+    visit(call, |binding, kind| listing.add("", &|| json(&binding, kind))).await?;
+    listing.finish().await
 }
 
 pub(super) async fn show(call: &Call) -> Answer {
@@ -29,7 +30,7 @@ pub(super) async fn show(call: &Call) -> Answer {
 
 pub(super) async fn add(call: &Call) -> Answer {
     let vhost = call.vhost().await?;
-    let source = exchanges::one(call, &vhost, &call.exchange(&vhost)?).await?;
+    let source = exchanges::one(call, &call.exchange(&vhost)?).await?;
     let binding = Binding {
         source: source.name,
         destination: destination(call, &vhost)?,
@@ -53,7 +54,8 @@ pub(super) async fn delete(call: &Call) -> Answer {
 }
 
 async fn with_key(call: &Call) -> Result<(Binding, ExchangeKind)> {
-    let (mut all, key) = (selected(call).await?, call.parameter("key"));
+    let (mut all, key) = (Vec::new(), call.parameter("key"));
+    visit(call, |binding, kind| all.push((binding, kind))).await?;
     let exact = all.iter().position(|(binding, _)| properties_key(binding) == key);
     // Some tools give the routing key without escaping it twice.
     let plain = || {
@@ -64,64 +66,61 @@ async fn with_key(call: &Call) -> Result<(Binding, ExchangeKind)> {
     Ok(all.swap_remove(place))
 }
 
-/// The bindings with the vhost, the source and the destination that the path names, each with its source's kind.
-async fn selected(call: &Call) -> Result<Vec<(Binding, ExchangeKind)>> {
+/// Visits the bindings with the vhost, the source and the destination that the path names, each with its source's kind.
+async fn visit(call: &Call, mut each: impl FnMut(Binding, ExchangeKind) + Send) -> Result<()> {
     let vhost = call.optional_vhost().await?.unwrap_or_default();
     let to = (call.has("queue") || call.has("to"))
         .then(|| destination(call, &vhost))
         .transpose()?;
-    let sources = match call.has("exchange") {
-        false => exchanges::all(call).await?,
-        true => match exchanges::one(call, &vhost, &call.exchange(&vhost)?).await {
-            Err(problem) if problem.status == 404 => Vec::new(),
-            source => vec![source?],
-        },
-    };
-    let mut bindings = Vec::new();
-    if sources
-        .iter()
-        .any(|source| source.name.as_str() == DEFAULT_EXCHANGE)
+    let source = call.has("exchange").then(|| call.exchange(&vhost)).transpose()?;
+    if source
+        .as_ref()
+        .is_none_or(|name| name.as_str() == DEFAULT_EXCHANGE)
     {
-        bindings = implicit(call, to.as_ref()).await?;
+        visit_implicit(call, to.as_ref(), &mut each).await?;
     }
-    for source in sources {
+    let mut of_source = |source: ExchangeView| {
         let is_selected = |binding: &Binding| to.as_ref().is_none_or(|to| *to == binding.destination);
-        bindings.extend(
-            source
-                .bindings
-                .into_iter()
-                .filter(is_selected)
-                .map(|binding| (binding, source.kind)),
-        );
+        (source.bindings.into_iter().filter(is_selected)).for_each(|binding| each(binding, source.kind));
+    };
+    match source {
+        None => exchanges::visit(call, of_source).await,
+        Some(name) => match exchanges::one(call, &name).await {
+            Err(problem) if problem.status == 404 => Ok(()),
+            source => source.map(&mut of_source),
+        },
     }
-    Ok(bindings)
 }
 
-async fn implicit(call: &Call, to: Option<&Destination>) -> Result<Vec<(Binding, ExchangeKind)>> {
-    let mut queues = Vec::new();
+async fn visit_implicit(
+    call: &Call,
+    to: Option<&Destination>,
+    each: &mut (impl FnMut(Binding, ExchangeKind) + Send),
+) -> Result<()> {
+    let mut bind = |queue: QueueView| {
+        let vhost = VhostName::new(queue.name.vhost()).unwrap_or_default();
+        if let Ok(source) = exchange_name(&vhost, "")
+            && call.selects("vhost", vhost.as_str())
+            && !queue.settings.is_delay_queue()
+        {
+            let binding = Binding {
+                source,
+                routing_key: queue.name.to_string(),
+                destination: Destination::Queue(queue.name),
+                headers: None,
+            };
+            each(binding, ExchangeKind::Direct);
+        }
+    };
     match to {
         Some(Destination::Queue(name)) => match call.broker.queue(name).await {
             Err(error) if error.reason() == Reason::QueueNotFound => {}
-            found => queues.push(found?.1.name),
+            found => bind(found?.1),
         },
         Some(Destination::Exchange(_)) => {}
-        None => {
-            call.broker
-                .visit_queues(|queue: QueueView| queues.push(queue.name))
-                .await?;
-        }
+        None => call.broker.visit_queues(bind).await?,
     }
-    queues.retain(|queue| call.selects("vhost", queue.vhost()));
-    let binding = |queue: QueueName| {
-        let binding = Binding {
-            source: exchange_name(&VhostName::new(queue.vhost()).ok()?, "").ok()?,
-            routing_key: queue.to_string(),
-            destination: Destination::Queue(queue),
-            headers: None,
-        };
-        Some((binding, ExchangeKind::Direct))
-    };
-    Ok(queues.into_iter().filter_map(binding).collect())
+    Ok(())
 }
 
 fn destination(call: &Call, vhost: &VhostName) -> Result<Destination> {

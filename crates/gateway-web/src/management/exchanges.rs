@@ -2,11 +2,14 @@
 //!
 //! A vhost gets RabbitMQ's standard exchanges with the first write that may need them. Reads show them before that too.
 
+use std::collections::BTreeMap;
+
 use quorate_node::Reason;
-use quorate_node::types::{Command, ExchangeName, ExchangeSettings, ExchangeView, Policies, VhostName};
+use quorate_node::broker::undeclared;
+use quorate_node::types::{Command, ExchangeName, ExchangeView, VhostName};
 use quorate_rabbitmq::arguments::{self, ExchangeFlags};
 use quorate_rabbitmq::declared;
-use quorate_rabbitmq::exchanges::{RESERVED_PREFIX, shown, standard};
+use quorate_rabbitmq::exchanges::{RESERVED_PREFIX, name as exchange_name, shown, standard};
 use quorate_rabbitmq::table::field_table;
 use serde_json::{Value, json};
 
@@ -18,13 +21,14 @@ use crate::problem::{Problem, Result};
 const PAGE_SIZE: usize = 250;
 
 pub(super) async fn list(call: &Call) -> Answer {
-    let name = |exchange: &ExchangeView| shown(exchange.name.as_str()).to_owned();
-    call.list_of(all(call).await?, name, json).await
+    let mut listing = call.listing()?;
+    visit(call, |it| listing.add(shown(it.name.as_str()), &|| json(&it))).await?;
+    listing.finish().await
 }
 
 pub(super) async fn show(call: &Call) -> Answer {
     let vhost = call.vhost().await?;
-    call.show(json(&one(call, &vhost, &call.exchange(&vhost)?).await?))
+    call.show(json(&one(call, &call.exchange(&vhost)?).await?))
 }
 
 pub(super) async fn put(call: &Call) -> Answer {
@@ -68,52 +72,46 @@ pub(super) fn reserved(name: &str) -> Problem {
     )
 }
 
-/// The exchanges of the path's vhost, or of all vhosts.
-pub(super) async fn all(call: &Call) -> Result<Vec<ExchangeView>> {
+/// Visits the exchanges of the path's vhost or of all, each vhost's by their shown names. It copies a page at a time.
+pub(super) async fn visit(call: &Call, mut each: impl FnMut(ExchangeView)) -> Result<()> {
     let vhosts = match call.optional_vhost().await? {
         Some(vhost) => vec![vhost],
         None => call.broker.vhosts().await?.1,
     };
-    let mut all = Vec::new();
     for vhost in vhosts {
-        let (mut found, mut after) = (Vec::new(), None);
+        let views = standard(&vhost).filter_map(|(name, ..)| Some((name.clone(), undeclared(&name)?)));
+        let mut standard = BTreeMap::from_iter(views);
+        // Its shown name is empty, so it comes first.
+        let default = exchange_name(&vhost, "")?;
+        let found = call.broker.exchange(&default).await.map(|(_, found)| found);
+        found
+            .ok()
+            .or(standard.remove(&default))
+            .into_iter()
+            .for_each(&mut each);
+        let mut after = None;
         loop {
             let (_, page) = call.broker.exchanges(&vhost, after.as_ref(), PAGE_SIZE).await?;
             after = page.get(PAGE_SIZE - 1).map(|last| last.name.clone());
-            found.extend(page);
+            for exchange in page.into_iter().filter(|it| it.name != default) {
+                standard.remove(&exchange.name);
+                let later = standard.split_off(&exchange.name);
+                std::mem::replace(&mut standard, later)
+                    .into_values()
+                    .for_each(&mut each);
+                each(exchange);
+            }
             if after.is_none() {
                 break;
             }
         }
-        found.extend(undeclared(&vhost));
-        found.sort_by(|one, other| shown(one.name.as_str()).cmp(shown(other.name.as_str())));
-        found.dedup_by(|one, other| one.name == other.name);
-        all.append(&mut found);
+        standard.into_values().for_each(&mut each);
     }
-    Ok(all)
+    Ok(())
 }
 
-pub(super) async fn one(call: &Call, vhost: &VhostName, name: &ExchangeName) -> Result<ExchangeView> {
-    match call.broker.exchange(name).await {
-        Err(error) if error.reason() == Reason::ExchangeNotFound => Ok(undeclared(vhost)
-            .find(|exchange| exchange.name == *name)
-            .ok_or(error)?),
-        found => Ok(found?.1),
-    }
-}
-
-/// The standard exchanges before their first use.
-fn undeclared(vhost: &VhostName) -> impl Iterator<Item = ExchangeView> {
-    standard(vhost).map(|(name, kind, patch)| ExchangeView {
-        name,
-        kind,
-        settings: ExchangeSettings::default().patched(&patch),
-        policies: Policies::default(),
-        received: 0,
-        unroutable: 0,
-        duplicates: 0,
-        bindings: Vec::new(),
-    })
+pub(super) async fn one(call: &Call, name: &ExchangeName) -> Result<ExchangeView> {
+    Ok(call.broker.exchange(name).await?.1)
 }
 
 fn json(exchange: &ExchangeView) -> Value {

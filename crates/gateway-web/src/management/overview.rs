@@ -17,7 +17,8 @@ pub(super) async fn show(call: &Call) -> Answer {
     call.broker
         .visit_queues(|queue: QueueView| stats.add(&call.broker, &queue))
         .await?;
-    let exchanges = exchanges::all(call).await?.len();
+    let mut exchanges = 0_usize;
+    exchanges::visit(call, |_| exchanges += 1).await?;
     let mut totals =
         json!({ "queues": stats.queues, "consumers": stats.counts.consumers, "exchanges": exchanges });
     let client = call.visitor.login().await?;

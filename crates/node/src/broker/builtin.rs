@@ -5,11 +5,14 @@
 use std::collections::BTreeSet;
 
 use futures_util::future::{BoxFuture, try_join_all};
+use quorate_core::browse::ExchangeView;
 use quorate_core::command::{
-    Command, DEFAULT_EXCHANGE, Destination, ExchangeKind, ExchangeSettingsPatch, PUBSUB_EXCHANGE,
+    Command, DEFAULT_EXCHANGE, Destination, ExchangeKind, ExchangeSettings, ExchangeSettingsPatch,
+    PUBSUB_EXCHANGE,
 };
 use quorate_core::ids::{ExchangeName, VhostName};
 use quorate_core::outcome::{Rejection, Reply};
+use quorate_core::policy::Policies;
 
 use super::{Answered, Broker};
 use crate::access::{Action, authorized_publishes};
@@ -41,6 +44,21 @@ pub fn standard_exchanges(
 pub fn standard_kind(exchange: &ExchangeName) -> Option<ExchangeKind> {
     let found = STANDARD.iter().find(|(name, _)| *name == exchange.as_str());
     found.map(|(_, kind)| *kind)
+}
+
+/// A standard exchange before its first use. None for any other.
+#[must_use]
+pub fn undeclared(name: &ExchangeName) -> Option<ExchangeView> {
+    Some(ExchangeView {
+        name: name.clone(),
+        kind: standard_kind(name)?,
+        settings: ExchangeSettings::default().patched(&standard_settings(name.as_str())),
+        policies: Policies::default(),
+        received: 0,
+        unroutable: 0,
+        duplicates: 0,
+        bindings: Vec::new(),
+    })
 }
 
 fn standard_settings(name: &str) -> ExchangeSettingsPatch {

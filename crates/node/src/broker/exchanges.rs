@@ -8,6 +8,7 @@ use quorate_core::ids::{ExchangeName, QueueName, RequestId, VhostName};
 use quorate_core::limits::ROUTING_KEY_BYTES_MAX;
 use quorate_core::outcome::{Rejection, Reply};
 
+use super::builtin::undeclared;
 use super::{Answered, Broker, unexpected};
 use crate::access::{Action, Rights};
 use crate::error::BrokerError;
@@ -57,13 +58,15 @@ impl Broker {
 
     /// Returns the read index and one exchange. Linearizable.
     pub async fn exchange(&self, name: &ExchangeName) -> Result<(u64, ExchangeView), BrokerError> {
-        self.declare_for(Action::Inspect, [name]).await?;
         let (index, mut exchange) = self
             .look(false, |state, rights| {
                 rights.check(Action::Inspect, name)?;
                 Ok(visible(
                     state
                         .exchange(name)
+                        .or_else(|| {
+                            undeclared(name).filter(|_| state.vhosts().any(|it| it.as_str() == name.vhost()))
+                        })
                         .ok_or_else(|| Rejection::ExchangeNotFound(name.clone()))?,
                     rights,
                 ))

@@ -50,7 +50,7 @@ use tokio::time::Instant;
 
 pub use self::access::AccessView;
 pub use self::browse::{Browse, BrowsedMessage, ContentFilter, Page};
-pub use self::builtin::{standard_exchanges, standard_kind};
+pub use self::builtin::{standard_exchanges, standard_kind, undeclared};
 pub use self::cluster::MembershipChange;
 pub use self::dead_letters::{DeadLetterGroup, DeadLetterGroups};
 pub use self::explain::Finding;
