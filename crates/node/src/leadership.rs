@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_core::command::{Command, Request};
-use quorate_core::ids::Timestamp;
+use quorate_core::ids::{ShardId, Timestamp};
 use quorate_core::{Broker as State, MachineVersion, WallOffset, batch};
 use quorate_raft::{Consensus, Epoch};
 
@@ -27,6 +27,12 @@ pub(crate) async fn begin(consensus: &Consensus, epoch: Epoch) -> Option<Timesta
         0 => consensus.root_wall_offset(),
         _ => consensus.with_state(State::wall_offset),
     });
+    // Without the root's time, that voter's own clock would count.
+    let is_alone = || consensus.shard() != ShardId::ROOT && consensus.status().members.len() == 1;
+    if offset.is_some() && consensus.estimated_time().is_none() && is_alone() {
+        tokio::time::sleep(RETRY_PAUSE).await;
+        return None;
+    }
     let at = consensus.sample_time(offset).await?;
     if let Some(offset) = offset.filter(|offset| index == 0 && *offset != WallOffset::default()) {
         commands.push(Command::SetWallOffset(offset));

@@ -9,7 +9,7 @@ use quorate_raft::MemberStatus;
 use super::planner::REPLICAS;
 use crate::broker::Broker;
 
-/// A shard without a leader is waited for this long, and only while most of its nodes run. It is twice the time of an
+/// A shard without a leader is waited for this long, and only while most of its voters run. It is twice the time of an
 /// election on the slowest disks that are supported.
 const ELECTION_WITHIN: Duration = Duration::from_secs(60);
 const CHECK_EVERY: Duration = Duration::from_millis(100);
@@ -75,11 +75,17 @@ impl Broker {
         found.map(|(shard, _)| *shard)
     }
 
+    /// A replica that is still opening is not reported yet, and counts. One that has lost its directory does not vote.
     fn may_elect(&self, shard: ShardId, record: &ShardRecord) -> bool {
         let members = self.root().consensus.status().members;
         let is_running = |node| members.iter().any(|it| it.node_id == node) && self.is_presumed_up(node);
-        let running = record.replicas.iter().filter(|it| is_running(it.node));
-        running.count() > record.replicas.len() / 2
+        let may_vote = |node| {
+            let report = self.report_of(node).unwrap_or_default();
+            report.replicas.get(&shard).is_none_or(|it| it.is_voter)
+        };
+        let nodes = record.replicas.iter().map(|replica| replica.node);
+        let voters = nodes.filter(|node| is_running(*node) && may_vote(*node));
+        voters.count() > REPLICAS.min(record.replicas.len()) / 2
             && self.leaderless_since(shard).elapsed() < ELECTION_WITHIN
     }
 }
