@@ -252,15 +252,15 @@ async fn data_is_harmed_and_replaced() -> Result<()> {
     trial.load(Duration::from_secs(2)).await;
     let follower = trial.follower().await?;
     trial
+        .fault(Fault::Rollback, &[follower], &["bytes_rolled_back"])
+        .await?;
+    let follower = trial.follower().await?;
+    trial
         .fault(Fault::BitFlip { bits: 4 }, &[follower], &["bits_flipped"])
         .await?;
     let follower = trial.follower().await?;
     trial
         .fault(Fault::Truncate { bytes: 2_000 }, &[follower], &["bytes_cut"])
-        .await?;
-    let follower = trial.follower().await?;
-    trial
-        .fault(Fault::Rollback, &[follower], &["bytes_rolled_back"])
         .await?;
     let follower = trial.follower().await?;
     trial

@@ -68,6 +68,8 @@ impl Machines {
         if joined {
             self.outside.remove(&node);
             self.damaged.remove(&node);
+            // That copy is of its predecessor, which the cluster would refuse. There may be none.
+            let _ = std::fs::remove_dir_all(self.copy_of(node));
         }
         Ok(joined)
     }
