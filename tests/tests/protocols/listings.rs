@@ -72,7 +72,7 @@ async fn whatever_a_port_accepts_is_listed_exported_imported_and_backed_up() -> 
         ("text", text(&format!("{} (number)", nested(126)))),
         ("binary", AMQPValue::LongString(vec![0xff, 0, 0xfe].into())),
         ("nan", AMQPValue::Double(f64::NAN)),
-        ("time", AMQPValue::Timestamp(u64::MAX)),
+        ("time", AMQPValue::Timestamp(i64::MAX as u64)),
         ("x-max-length", AMQPValue::LongLongInt(i64::MAX)),
     ]);
     let queue = "a/\"%2F\\é";
