@@ -292,6 +292,12 @@ impl Membership {
         Ok(())
     }
 
+    /// Refuses a removal unless a quorum of the other voters responds.
+    pub(crate) async fn check_quorum_without(&self, node: NodeId) -> Result<(), MembershipError> {
+        let others = self.lead()?.voter_ids().filter(|id| *id != node.0).collect();
+        self.quorum_answers(&others).await
+    }
+
     /// Refuses a set of voters unless a quorum of them responds.
     async fn quorum_answers(&self, voters: &BTreeSet<u64>) -> Result<(), MembershipError> {
         let asked = Instant::now();

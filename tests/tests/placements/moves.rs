@@ -68,3 +68,15 @@ async fn a_rebalance_and_a_removal_move_replicas_without_a_client_error() -> Res
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_removal_that_would_leave_no_quorum_is_refused_before_replicas_move() -> Result<()> {
+    let mut cluster = AmqpCluster::start(3).await?;
+    place(&cluster.nodes, "orders", 1).await?;
+    let nodes = &mut cluster.nodes;
+    let running = nodes.status(1).await?.node_id.to_string();
+    nodes.kill(2).await?;
+    let refused = program::run(nodes, &["cluster", "remove", &running])?.exits(1)?;
+    ensure!(format!("{refused:?}").contains("no quorum"), "{refused:?}");
+    Ok(())
+}

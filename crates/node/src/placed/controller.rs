@@ -176,6 +176,11 @@ impl Broker {
         if !has_replicas || members.len() == 1 || members.iter().all(|it| it.node_id != node) {
             return None;
         }
+        if !self.look_at_placements(|all| all.draining.contains(&node))
+            && let Err(refusal) = self.consensus().check_quorum_without(node).await
+        {
+            return Some(Err(refusal));
+        }
         let drain = Command::ChangePlacement(Box::new(PlacementChange::Drain(node, true)));
         if !self.root().propose_as_leader(drain, PATIENCE).await {
             return Some(Err(MembershipError::Unknown(

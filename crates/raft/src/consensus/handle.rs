@@ -407,6 +407,12 @@ impl Consensus {
         Box::pin(self.inner.membership.remove(node))
     }
 
+    /// Fails if [`remove_node`](Self::remove_node) would leave no quorum now. Leader only.
+    #[inline(never)]
+    pub fn check_quorum_without(&self, node: NodeId) -> BoxFuture<'_, Result<(), MembershipError>> {
+        Box::pin(self.inner.membership.check_quorum_without(node))
+    }
+
     /// Hands leadership to a voter, the most advanced if none is named, and
     /// waits until it has taken over. Leader only.
     #[inline(never)]
