@@ -2,6 +2,7 @@
 //!
 //! No publisher waits for such copies, so the refusal of publishes does not stop them. A dead letter that would add
 //! bytes past a quota, or messages during an alarm, waits as backlog. One that only changes its queue always goes on.
+//! So does one whose targets are all empty at a quota, because the backlog may be all that fills it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,6 +43,9 @@ impl Broker {
         let Some(held) = &self.usage.bytes else {
             return false;
         };
+        if targets.iter().all(|it| self.held(*it).tallies.all().count == 0) {
+            return false;
+        }
         let mut copies = BTreeMap::<QuotaOwner, i64>::new();
         for (queue, change) in targets.iter().map(|target| (*target, 1)).chain([(from, -1)]) {
             let head = &self.held(queue).head;

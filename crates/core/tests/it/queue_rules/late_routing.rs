@@ -294,6 +294,27 @@ fn copies_wait_at_a_quota_or_an_alarm_and_a_single_dead_letter_does_not() {
 }
 
 #[test]
+fn a_backlog_that_fills_its_quota_moves_on_when_its_targets_are_empty() {
+    let mut stored = Stored::new(MachineVersion::V4, ExchangeKind::Fanout, &to_out());
+    for to in ["a", "b"] {
+        stored.log.run(Command::Bind(binding("out", to, "")));
+    }
+    stored.publish(&["one", "two"], &[]);
+    let (log, owner) = (&mut stored.log, QuotaOwner::Vhost(VhostName::default()));
+    log.run(Command::SetCopyLimits(CopyLimits {
+        is_alarm: false,
+        bytes: [(owner, 0)].into(),
+    }));
+    log.reject_all("work", false);
+    log.pass(1_000);
+    assert_eq!([log.counts("work").dead, log.counts("b").ready], [1, 1]);
+    log.reject_all("a", false);
+    log.reject_all("b", false);
+    log.pass(1_000);
+    assert_eq!([log.counts("work").dead, log.counts("b").ready], [0, 1]);
+}
+
+#[test]
 fn a_dead_letter_whose_route_takes_too_many_steps_waits() {
     let mut stored = Stored::new(MachineVersion::V4, ExchangeKind::Topic, &to_out());
     stored.publish(&[&["w"; 128].join(".")], &[]);
