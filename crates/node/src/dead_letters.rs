@@ -2,17 +2,19 @@
 //!
 //! It reads the contents of dead letters whose route needs a key or headers that the state does not keep, and proposes
 //! those fields. It also replicates the alarm and the quotas of all groups, at which dead letters make no copies.
+//! On any node, a change that would delete such dead letters or their route waits until they are routed.
 
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_core::command::{Command, CopyLimits, StoredFields, UnreadLetter};
+use quorate_core::command::{Command, CopyLimits, LettersOf, StoredFields, UnreadLetter};
 use quorate_core::ids::{ExchangeName, QueueId, VhostName};
 use quorate_core::{Broker as State, MachineVersion};
 use tokio::time::Instant;
 
-use crate::broker::Broker;
+use crate::broker::{Broker, Route};
 use crate::content::{AmqpRouting, Content};
+use crate::error::BrokerError;
 
 /// Under load the state is read at most this often.
 const RESOLUTION: Duration = Duration::from_millis(4);
@@ -21,6 +23,8 @@ const LIMITS_EVERY: Duration = Duration::from_millis(100);
 /// Queues that are served at the same time, each with about 1 MiB of contents.
 const QUEUES_AT_ONCE: usize = 8;
 const PROPOSE_WITHIN: Duration = Duration::from_secs(10);
+/// A change waits this long for dead letters, and is then refused.
+const ROUTED_WITHIN: Duration = Duration::from_secs(30);
 
 /// Dead letters arise and are retried only in entries, so this sleeps while none is applied.
 pub(crate) async fn run(broker: Broker, amqp_routing: fn(&Content) -> AmqpRouting) {
@@ -63,6 +67,28 @@ fn next_queues(state: &State, after: &mut Option<QueueId>) -> Vec<(QueueId, Vec<
 }
 
 impl Broker {
+    /// Whether a change to these queues must call [`wait_for_letters`](Self::wait_for_letters) first.
+    pub(crate) fn routes_letters(&self, of: &LettersOf) -> bool {
+        self.consensus().with_state(|state| state.routes_letters(of))
+    }
+
+    /// Waits until the dead letters that these queues have now, after the caller's earlier commands, are read and routed.
+    pub(crate) async fn wait_for_letters(&self, of: &LettersOf) -> Result<(), BrokerError> {
+        match self.route() {
+            Route::Redirect => {}
+            Route::Forward => drop(self.catch_up_if_possible().await),
+            Route::Pipeline => {
+                let (position, _) = self.pipeline().submit(None).with_position().await?;
+                self.dispatch().wait_applied(position.index).await;
+            }
+        }
+        let now = self.consensus().with_state(State::now);
+        let is_routed = (self.shard()).wait_for(ROUTED_WITHIN, |state| !state.has_unread_letters(of, now));
+        is_routed.await.then_some(()).ok_or(BrokerError::Busy(
+            "dead letters that this change would lose are still being routed; try again in a moment",
+        ))
+    }
+
     /// Returns whether the command was applied.
     async fn route_letters(
         &self,

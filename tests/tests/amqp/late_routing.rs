@@ -81,6 +81,36 @@ async fn a_backlog_is_routed_by_the_keys_and_headers_that_a_later_policy_needs()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_change_after_a_reject_does_not_overtake_the_dead_letter() -> Result<()> {
+    for is_placed in [false, true] {
+        let (cluster, _connection, channel) = start(is_placed).await?;
+        let client = cluster.nodes.client().await?;
+        for work in ["deleted", "unbound"] {
+            let target = format!("{work}-letters");
+            bound(&channel, work, "amq.direct", work, table([])).await?;
+            bound(&channel, &target, "amq.topic", work, table([])).await?;
+            // The policy comes after the publish, so the leader must read the routing key.
+            send(&channel, "amq.direct", work, table([])).await?;
+            let to_topic = r#"{"dead-letter-exchange": "amq.topic"}"#;
+            (client.set_policy(Policy::new(work, format!("^{work}$"), to_topic))).await?;
+
+            let mut consumer = consume(&channel, work).await?;
+            let delivery = next(&mut consumer).await?;
+            delivery.reject(BasicRejectOptions { requeue: false }).await?;
+            if work == "deleted" {
+                channel.queue_delete(work.into(), Default::default()).await?;
+            } else {
+                let (queue, exchange) = (target.as_str().into(), "amq.topic".into());
+                (channel.queue_unbind(queue, exchange, work.into(), table([]))).await?;
+            }
+            let letter = next(&mut consume(&channel, &target).await?).await;
+            assert_eq!(letter.context(work)?.routing_key.as_str(), work);
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_delayed_message_reaches_a_queue_that_is_bound_after_its_publish() -> Result<()> {
     const DELAY_QUEUE: &str = "amq.delayed.later";
     for is_placed in [false, true] {

@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 pub use self::copy_limits::CopyLimits;
 pub(crate) use self::fields::{Fields, KeptFields};
 pub(crate) use self::unread::Unread;
-pub use self::unread::{StoredFields, UnreadLetter};
+pub use self::unread::{LettersOf, StoredFields, UnreadLetter};
 use crate::broker::Broker;
 use crate::capacity::Evictions;
 use crate::command::Settings;

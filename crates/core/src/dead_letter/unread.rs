@@ -11,10 +11,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::broker::Broker;
 use crate::capacity::Evictions;
-use crate::ids::{ExchangeName, MessageId, QueueId};
+use crate::command::Command;
+use crate::ids::{ExchangeName, MessageId, QueueId, QueueName, SessionId, Timestamp};
 use crate::limits::{LETTER_BYTES_PER_READ, LETTERS_PER_READ};
 use crate::outcome::{Outcome, Reply};
-use crate::queue::{Queue, State};
+use crate::queue::{Head, Queue, State};
 
 use super::Blocked;
 
@@ -50,7 +51,79 @@ pub struct StoredFields {
     pub headers: Option<BTreeMap<String, String>>,
 }
 
+/// The queues whose unread dead letters a change would delete or leave without their route. The node delays such a change.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LettersOf {
+    /// One queue.
+    Queue(QueueName),
+    /// The exclusive queues of a session.
+    Session(SessionId),
+    /// The queues of a vhost.
+    Vhost(String),
+    /// All queues of a Raft group.
+    All,
+}
+
+impl LettersOf {
+    /// The queues that a command can affect in that way, if any.
+    #[must_use]
+    pub fn affected_by(command: &Command) -> Option<Self> {
+        let vhost = match command {
+            Command::DeleteQueue { name, .. }
+            | Command::DeleteQueueIgnoringLeases { name, .. }
+            | Command::UpdateQueue { name, .. } => return Some(Self::Queue(name.clone())),
+            Command::DeleteExchange { name, .. }
+            | Command::DeleteExchangeIfNoSource { name }
+            | Command::UpdateExchange { name, .. } => name.vhost(),
+            Command::Unbind(binding) => binding.source.vhost(),
+            Command::SetPolicy(policy) => policy.id.vhost.as_str(),
+            Command::ClearPolicy(id) => id.vhost.as_str(),
+            _ => return None,
+        };
+        Some(Self::Vhost(vhost.to_owned()))
+    }
+
+    fn includes(&self, queue: &Head) -> bool {
+        match self {
+            Self::Queue(name) => queue.name == *name,
+            Self::Session(id) => queue.settings.owner == Some(*id),
+            Self::Vhost(vhost) => queue.name.vhost() == vhost,
+            Self::All => true,
+        }
+    }
+}
+
 impl Broker {
+    /// Whether one of these queues has a dead-letter exchange. Only such a queue has unread dead letters.
+    #[must_use]
+    pub fn routes_letters(&self, of: &LettersOf) -> bool {
+        let routes = |id: &QueueId| {
+            let head = &self.held(*id).head;
+            head.settings.dead_letter_exchange.is_some() && of.includes(head)
+        };
+        match of {
+            LettersOf::Queue(name) => self.names.get(name).is_some_and(routes),
+            LettersOf::Session(id) => {
+                (self.sessions.by_id.get(id)).is_some_and(|it| it.owned.iter().any(routes))
+            }
+            LettersOf::Vhost(_) | LettersOf::All => self.queues.keys().any(routes),
+        }
+    }
+
+    /// Whether a message of these queues that died at or before `died_by` still waits for its first routing.
+    #[must_use]
+    pub fn has_unread_letters(&self, of: &LettersOf, died_by: Timestamp) -> bool {
+        let queues = self.queues_with_unread.iter().map(|id| self.held(*id));
+        queues.filter(|queue| of.includes(&queue.head)).any(|queue| {
+            let mut first_attempts = queue.unread.iter().filter(|(_, it)| !it.is_retry);
+            let oldest = first_attempts.find_map(|(_, it)| match queue.records.get(it.position)?.state {
+                State::Dead { at, .. } => Some(at),
+                _ => None,
+            });
+            oldest.is_some_and(|at| at <= died_by)
+        })
+    }
+
     /// The next queue after `after` that has dead letters to read, and the first of those. The list is empty if they have
     /// left the queue, and the command is needed all the same.
     #[must_use]

@@ -264,6 +264,17 @@ impl Broker {
         keeps_destination && keeps_exchange(source) && self.exchanges.held(source).bindings.contains(binding)
     }
 
+    /// Whether these changes remove or replace a queue, an exchange or a binding.
+    #[must_use]
+    pub fn replaces_definitions(&self, define: &Define) -> bool {
+        define.changes.iter().any(|change| match change {
+            Change::RemoveQueue(_) | Change::RemoveExchange(_) | Change::Unbind(_) => true,
+            Change::Queue(id, _) => self.queues.contains_key(id),
+            Change::Exchange(id, _) => self.exchanges.by_id.contains_key(id),
+            Change::Bind(_) => false,
+        })
+    }
+
     pub(crate) fn define(&mut self, define: &Define) -> Outcome {
         if self.placements.changed_at != 0 || define.follows != self.shard_role.unwrap_or_default().defines {
             return Err(invalid(

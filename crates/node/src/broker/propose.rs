@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_core::Broker as State;
-use quorate_core::command::{Command, Request, Verdict};
+use quorate_core::command::{Command, LettersOf, Request, Verdict};
 use quorate_core::ids::RequestId;
 use quorate_core::outcome::Reply;
 use tokio::time::Instant;
@@ -66,17 +66,21 @@ impl Broker {
         contents: Vec<Bytes>,
     ) -> BoxFuture<'_, Proposed> {
         let missing = self.missing_for(&command);
+        let letters = LettersOf::affected_by(&command).filter(|of| self.routes_letters(of));
         let propose = move || -> BoxFuture<'_, Proposed> {
             match self.routes_to_shards() {
                 true => Box::pin(self.propose_placed(id, command, contents)),
                 false => self.propose_in_group(id, command, contents),
             }
         };
-        if missing.is_empty() {
+        if missing.is_empty() && letters.is_none() {
             return propose();
         }
         Box::pin(async move {
             self.declare_on_use(missing).await;
+            if let Some(of) = letters {
+                self.wait_for_letters(&of).await?;
+            }
             propose().await
         })
     }

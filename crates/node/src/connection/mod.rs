@@ -456,6 +456,11 @@ impl Connection {
         } else if self.entry.0.is_interrupted() {
             session.interrupt();
         }
+        let exclusive = command::LettersOf::Session(session.id());
+        if self.broker.routes_letters(&exclusive) {
+            // A close cannot be refused.
+            let _ = Box::pin(self.broker.wait_for_letters(&exclusive)).await;
+        }
         let queues: Vec<_> = session.queues().cloned().collect();
         if let Some((closed, in_shards)) = session.end() {
             let _ = tokio::time::timeout(SHARD_WITHIN, join_all(in_shards)).await;

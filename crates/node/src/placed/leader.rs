@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use quorate_core::command::Command;
+use quorate_core::command::{Command, LettersOf};
 use quorate_core::ids::{NodeId, SessionId};
 use quorate_core::placement::{PlacementChange, Replica, ShardRecord};
 use quorate_mutants::mutant;
@@ -35,10 +35,10 @@ pub(super) async fn define(replica: Broker) {
                 .look_at_root(|root| root.definitions(shard))
                 .unwrap_or_default();
             while let Some(define) = replica.consensus().with_state(|state| state.next_define(&wanted)) {
-                if !replica
-                    .shard()
-                    .propose_as_leader(Command::Define(Box::new(define)), PATIENCE)
-                    .await
+                let replaces = (replica.consensus()).with_state(|state| state.replaces_definitions(&define));
+                let command = Command::Define(Box::new(define));
+                if replaces && replica.wait_for_letters(&LettersOf::All).await.is_err()
+                    || !replica.shard().propose_as_leader(command, PATIENCE).await
                 {
                     tokio::time::sleep(RETRY_PAUSE).await;
                     break;
