@@ -4,12 +4,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 use quorate_client::{Client, Message};
-use quorate_test_cluster::Cluster;
+use quorate_test_cluster::{Builder, Cluster};
 use quorate_tests::converge::Hashes;
 use quorate_tests::harm;
 use quorate_tests::wrong_clock::{Clock, FILE_VARIABLE, WrongClock};
 
 use crate::placements::{place, settled};
+use crate::upgrade::HOLD;
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 const MINUTE: Duration = Duration::from_secs(60);
@@ -72,8 +73,17 @@ async fn a_leader_whose_clock_is_a_year_ahead_ends_nothing_early() -> Result<()>
 
 #[tokio::test]
 async fn a_shard_that_a_node_with_a_wrong_clock_founds_delivers_nothing_early() -> Result<()> {
+    found_shards_with_a_wrong_clock(Cluster::builder(3)).await
+}
+
+#[tokio::test]
+async fn a_shard_that_is_founded_during_an_upgrade_ignores_a_wrong_clock_too() -> Result<()> {
+    found_shards_with_a_wrong_clock(Cluster::builder(3).setting(HOLD, "3")).await
+}
+
+async fn found_shards_with_a_wrong_clock(builder: Builder) -> Result<()> {
     let clock = WrongClock::build()?;
-    let cluster = clock.ahead(Cluster::builder(3), 2, YEAR)?.start().await?;
+    let cluster = clock.ahead(builder, 2, YEAR)?.start().await?;
     let client = cluster.client().await?;
     // Each node founds one shard.
     client.cluster().create_placement("jobs", 3).await?;

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use quorate_core::command::{Command, Request};
-use quorate_core::ids::{ShardId, Timestamp};
+use quorate_core::ids::Timestamp;
 use quorate_core::{Broker as State, MachineVersion, WallOffset, batch};
 use quorate_raft::{Consensus, Epoch};
 
-/// Pause after a refused first entry, which usually means that the leadership is ending.
+/// Pause while the time is unknown, and after a refused first entry, which usually means that the leadership is ending.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
 /// Determines cluster time, and commits the entry that extends active leases by the time without a leader.
@@ -22,18 +22,15 @@ pub(crate) async fn begin(consensus: &Consensus, epoch: Epoch) -> Option<Timesta
         version = newest;
         commands.push(Command::Upgrade { to: version });
     }
-    // A new shard begins with the root's cluster time and offset. Its only voter may have a wrong clock.
+    // A new shard begins with the root's offset.
     let offset = (version >= MachineVersion::V4).then(|| match index {
         0 => consensus.root_wall_offset(),
         _ => consensus.with_state(State::wall_offset),
     });
-    // Without the root's time, that voter's own clock would count.
-    let is_alone = || consensus.shard() != ShardId::ROOT && consensus.status().members.len() == 1;
-    if offset.is_some() && consensus.estimated_time().is_none() && is_alone() {
+    let Some(at) = consensus.sample_time(offset).await else {
         tokio::time::sleep(RETRY_PAUSE).await;
         return None;
-    }
-    let at = consensus.sample_time(offset).await?;
+    };
     if let Some(offset) = offset.filter(|offset| index == 0 && *offset != WallOffset::default()) {
         commands.push(Command::SetWallOffset(offset));
     }

@@ -248,12 +248,23 @@ impl Consensus {
     ///
     /// It is the lower median of a quorum's estimates, which no wall clock affects. If all of that quorum have just started, or
     /// if the state cannot record an `offset` yet, it follows from the lower median of their wall clocks.
+    ///
+    /// The only voter of a shard may have a wrong clock, so it takes the root's time. With an `offset` it gets None until it
+    /// has an estimate. Without one the root's leader may run a release that reports no time, so a new shard begins at the
+    /// root's last entry.
     #[inline(never)]
     pub fn sample_time(&self, offset: Option<WallOffset>) -> BoxFuture<'_, Option<Timestamp>> {
         Box::pin(async move {
             let inner = &self.inner;
             let membership = inner.membership.effective();
             let voters: Vec<u64> = membership.voter_ids().collect();
+            if voters.len() == 1 && self.shard() != ShardId::ROOT {
+                return inner.groups.time.now().or_else(|| match offset {
+                    Some(_) => None,
+                    None if self.with_state(Broker::index) == 0 => inner.groups.root_time(),
+                    None => Some(Timestamp(self.clock().wall_ms())),
+                });
+            }
             let quorum = voters.len() / 2 + 1;
             let known = members(&membership);
             let own = inner.identity.node_id;

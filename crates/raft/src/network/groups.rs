@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicBool;
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
 use parking_lot::RwLock;
-use quorate_core::ids::ShardId;
+use quorate_core::ids::{ShardId, Timestamp};
 use quorate_core::{MachineVersion, WallOffset};
 use quorate_proto::internal as wire;
 use quorate_proto::internal::peer_server::Peer;
@@ -49,6 +49,11 @@ impl Groups {
         root.map_or(MachineVersion::V1, |root| {
             root.state.broker.read().machine_version()
         })
+    }
+
+    /// The cluster time of the root's last applied entry.
+    pub(crate) fn root_time(&self) -> Option<Timestamp> {
+        Some(self.of(None).ok()?.state.broker.read().now())
     }
 
     /// The root's offset of wall time.
