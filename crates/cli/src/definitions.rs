@@ -1,5 +1,7 @@
 //! `quorate definitions …`
 
+mod parts;
+
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -16,8 +18,10 @@ use crate::table::{Align, table};
 use crate::{input, json};
 
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(300);
-/// The broker's limit.
-const FILE_BYTES_MAX: usize = 16 << 20;
+const FILE_BYTES_MAX: usize = 1 << 30;
+/// The broker's limit. A larger file is sent in parts of [`PART_BYTES`].
+const REQUEST_BYTES_MAX: usize = 16 << 20;
+const PART_BYTES: usize = 4 << 20;
 
 /// Arguments of `definitions`.
 #[derive(Debug, Args)]
@@ -60,11 +64,32 @@ pub(crate) async fn run(args: DefinitionsArgs, context: &Context) -> Result<(), 
 
 async fn import(file: &Path, dry_run: bool, context: &Context) -> Result<(), Failure> {
     let text = input::read_text(file, FILE_BYTES_MAX)?;
-    check_syntax(file, &text)?;
-    let report = context
-        .patient_client(TIMEOUT_DEFAULT)
-        .import_definitions(text, dry_run)
-        .await?;
+    let invalid = |problem: String| Failure::Partly {
+        class: Class::Refused,
+        message: format!("{}: {problem}", file.display()),
+    };
+    if let Some(problem) = syntax_problem(&text) {
+        return Err(invalid(problem));
+    }
+    let parts = match text.len() > REQUEST_BYTES_MAX {
+        // Each part would miss what the parts before it define.
+        true if dry_run => {
+            return Err(invalid(format!(
+                "a dry run takes at most {REQUEST_BYTES_MAX} bytes"
+            )));
+        }
+        true => parts::split(&text, PART_BYTES).map_err(|error| invalid(error.to_string()))?,
+        false => vec![text],
+    };
+    let (client, count) = (context.patient_client(TIMEOUT_DEFAULT), parts.len());
+    let mut report = ImportReport::default();
+    for (done, part) in parts.into_iter().enumerate() {
+        let imported = client.import_definitions(part, dry_run).await;
+        if imported.is_err() && done > 0 {
+            note!("quorate: {done} of the file's {count} parts are imported; it is safe to import it again");
+        }
+        report.merge(imported?);
+    }
     context.output.show(
         || json::import_report(&report, dry_run),
         || report_text(&report, dry_run),
@@ -80,8 +105,8 @@ async fn import(file: &Path, dry_run: bool, context: &Context) -> Result<(), Fai
 }
 
 /// Explains the mistakes that come from saving or copying a file. The broker reports all others.
-fn check_syntax(file: &Path, text: &str) -> Result<(), Failure> {
-    let problem = match serde_json::from_str::<serde::de::IgnoredAny>(text) {
+fn syntax_problem(text: &str) -> Option<String> {
+    match serde_json::from_str::<serde::de::IgnoredAny>(text) {
         Ok(_) => None,
         Err(_) if text.trim().is_empty() => Some(
             "the file is empty; `rabbitmqctl export_definitions` and `quorate definitions export` write one"
@@ -95,13 +120,7 @@ fn check_syntax(file: &Path, text: &str) -> Result<(), Failure> {
             let line = text.lines().nth(error.line().saturating_sub(1));
             line.and_then(lookalike).map(|found| format!("{error}: {found}"))
         }
-    };
-    problem.map_or(Ok(()), |problem| {
-        Err(Failure::Partly {
-            class: Class::Refused,
-            message: format!("{}: {problem}", file.display()),
-        })
-    })
+    }
 }
 
 fn report_text(report: &ImportReport, dry_run: bool) -> String {

@@ -6,7 +6,7 @@ use crate::client::Client;
 use crate::error::Result;
 
 /// The result of [`Client::import_definitions`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ImportReport {
     /// For each kind of definition.
@@ -39,6 +39,24 @@ pub struct Definitions {
     pub json: String,
     /// One line for each queue or exchange with settings that the format cannot express.
     pub notes: Vec<String>,
+}
+
+impl ImportReport {
+    /// Adds the result of another import.
+    pub fn merge(&mut self, other: Self) {
+        self.notes.extend(other.notes);
+        for more in other.counts {
+            match self.counts.iter_mut().find(|counts| counts.kind == more.kind) {
+                Some(counts) => {
+                    counts.created += more.created;
+                    counts.updated += more.updated;
+                    counts.unchanged += more.unchanged;
+                    counts.skipped += more.skipped;
+                }
+                None => self.counts.push(more),
+            }
+        }
+    }
 }
 
 impl Client {

@@ -172,7 +172,7 @@ impl File {
     pub(super) fn parse(json: &str) -> Result<Self, String> {
         if json.len() > FILE_BYTES_MAX {
             return Err(format!(
-                "the file has {} bytes and the limit is {FILE_BYTES_MAX}; split it by vhost",
+                "the file has {} bytes and the limit is {FILE_BYTES_MAX}; `quorate definitions import` sends a larger one in parts",
                 json.len()
             ));
         }
