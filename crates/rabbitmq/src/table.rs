@@ -119,11 +119,17 @@ fn field_value(value: &Value) -> AMQPValue {
     match value {
         Value::Null => AMQPValue::Void,
         Value::Bool(flag) => AMQPValue::Boolean(*flag),
-        Value::Number(number) => match (number.as_i64(), number.as_f64().unwrap_or_default()) {
-            (Some(whole), _) => AMQPValue::LongLongInt(whole),
+        Value::Number(number) => match (
+            number.as_i64(),
+            number.as_u64(),
+            number.as_f64().unwrap_or_default(),
+        ) {
+            (Some(whole), ..) => AMQPValue::LongLongInt(whole),
+            // No other type holds such a number.
+            (_, Some(large), _) => AMQPValue::Timestamp(large),
             // Some tools write 5 as 5.0.
-            (None, real) if (real as i64) as f64 == real => AMQPValue::LongLongInt(real as i64),
-            (None, real) => AMQPValue::Double(real),
+            (.., real) if (real as i64) as f64 == real => AMQPValue::LongLongInt(real as i64),
+            (.., real) => AMQPValue::Double(real),
         },
         Value::String(text) => string(text),
         Value::Array(values) => {

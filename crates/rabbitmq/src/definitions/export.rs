@@ -1,7 +1,10 @@
 //! Writes the topology as a definitions file.
 
+use std::fmt;
+
 use futures_util::future::BoxFuture;
 use quorate_node::access::exported_password_hash;
+use quorate_node::admin::{JSON_DEPTH_MAX, check_nesting};
 use quorate_node::types::{
     Binding, Destination, ExchangeKind, ExchangeName, ExchangeSettings, Policy, PolicyKind, QueueName,
     QueueType, Quota, QuotaOwner, Settings, User, UserName, VhostInfo, VhostName,
@@ -55,6 +58,7 @@ pub(super) fn write(mut topology: Topology, mut notes: Vec<String>) -> Exported 
     topology
         .queues
         .retain(|_, settings| settings.owner.is_none() && !settings.is_delay_queue());
+    note_pruned(&topology, &mut notes);
     let is_exported = |binding: &&Binding| match &binding.destination {
         Destination::Queue(queue) => topology.queues.contains_key(queue),
         Destination::Exchange(_) => true,
@@ -107,12 +111,41 @@ pub(super) fn write(mut topology: Topology, mut notes: Vec<String>) -> Exported 
     );
     json += "\n}";
     if json.len() > FILE_BYTES_MAX {
-        let note =
-            format!("an import takes at most {FILE_BYTES_MAX} bytes: split this file, for example by vhost");
+        let note = format!(
+            "this file has more than {FILE_BYTES_MAX} bytes, so only `quorate definitions import` can import it"
+        );
         notes.insert(0, note);
     }
     super::truncate(&mut notes);
     Exported { json, notes }
+}
+
+/// Names the stored values that [lose their deepest parts](declared::stored_value).
+fn note_pruned(topology: &Topology, notes: &mut Vec<String>) {
+    let mut check = |json: Option<&String>, what: fmt::Arguments<'_>| {
+        if json.is_some_and(|json| check_nesting(json.as_bytes(), JSON_DEPTH_MAX).is_err()) {
+            notes.push(format!(
+                "{what}: not exported: what is nested more than {JSON_DEPTH_MAX} deep"
+            ));
+        }
+    };
+    for (name, settings) in &topology.queues {
+        let json = settings.declared_arguments.as_ref();
+        check(json, format_args!("queue '{name}' in vhost '{}'", name.vhost()));
+    }
+    for (name, (_, settings)) in &topology.exchanges {
+        let json = settings.declared_arguments.as_ref();
+        check(
+            json,
+            format_args!("exchange '{name}' in vhost '{}'", name.vhost()),
+        );
+    }
+    for policy in topology.policies.values() {
+        check(Some(&policy.definition), format_args!("{}", policy.id));
+    }
+    for (name, json) in &topology.parameters {
+        check(Some(json), format_args!("global parameter '{name}'"));
+    }
 }
 
 /// Writes one item at a time, each on one line. Parsed or indented arguments can take a hundred times their size.
@@ -326,5 +359,24 @@ fn binding(binding: &Binding, kind: Option<ExchangeKind>) -> format::Binding {
         destination_type,
         routing_key: binding.routing_key.clone(),
         arguments: declared::binding_arguments(binding, kind.unwrap_or(ExchangeKind::Direct)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stored_value_that_is_too_deep_gets_a_note() {
+        let mut topology = Topology::default();
+        for (name, depth) in [("deep", JSON_DEPTH_MAX + 1), ("fits", JSON_DEPTH_MAX)] {
+            let json = "[".repeat(depth) + &"]".repeat(depth);
+            topology.parameters.insert(name.to_owned(), json);
+        }
+        let notes = write(topology, Vec::new()).notes;
+        assert!(
+            matches!(&notes[..], [note] if note.contains("'deep'")),
+            "{notes:?}"
+        );
     }
 }
