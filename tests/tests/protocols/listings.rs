@@ -5,6 +5,7 @@ use futures_util::future::try_join_all;
 use lapin::types::AMQPValue;
 use quorate_proto::v1;
 use quorate_proto::v1::admin_client::AdminClient;
+use quorate_tests::program;
 use serde_json::{Value, json};
 
 use super::Nodes;
@@ -64,6 +65,51 @@ async fn pages_cover_every_queue_once_and_more_listings_than_turns_all_finish() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_groups_of_dead_letters_come_in_parts() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    let client = nodes.cluster().client().await?;
+    client.declare_queue("jobs").send().await?;
+    for error in ["timeout", "timeout", "refused"] {
+        client.publish("jobs", "m").await?;
+        let delivery = client.lease("jobs").send().await?.pop().context("a message")?;
+        delivery.dead_letter(error).await?;
+    }
+    let mut from = json!(0);
+    for (error, total) in [("timeout", 2), ("refused", 1)] {
+        let request = format!("GET /api/v1/queues/jobs/dead-letters?limit=1&from={from}");
+        let part = nodes.http(0, &request, "").await?.json;
+        assert!(
+            part["groups"][0]["error_pattern"] == error && part["total"] == total,
+            "{part}"
+        );
+        from = part["next"].clone();
+    }
+    assert!(from.is_null());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_export_that_exceeds_one_request_is_imported_in_parts() -> Result<()> {
+    const COUNT: usize = 300;
+    let (nodes, other) = (Nodes::start(1).await?, Nodes::start(1).await?);
+    let (_connection, channel) = nodes.amqp.channel(0).await?;
+    declare(&channel, "jobs", table([])).await?;
+    for number in 0..COUNT {
+        let (queue, exchange) = ("jobs".into(), "amq.headers".into());
+        let headers = table([("text", text(&format!("{number:>60000}")))]);
+        (channel.queue_bind(queue, exchange, "".into(), Default::default(), headers)).await?;
+    }
+    let directory = tempfile::tempdir()?;
+    let path = directory.path().join("definitions.json").display().to_string();
+    program::run(nodes.cluster(), &["definitions", "export", &path])?.exits(0)?;
+    assert!(std::fs::metadata(&path)?.len() > 16 << 20);
+    program::run(other.cluster(), &["definitions", "import", &path, "--dry-run"])?.exits(1)?;
+    let report = program::run(other.cluster(), &["definitions", "import", &path, "--json"])?.json()?;
+    assert_eq!(report[0]["bindings"]["created"], COUNT, "{report:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn whatever_a_port_accepts_is_listed_exported_imported_and_backed_up() -> Result<()> {
     let nodes = Nodes::start(1).await?;
     let nested = |depth| (0..depth).fold(Value::Null, |value, _| json!([value]));
@@ -72,7 +118,7 @@ async fn whatever_a_port_accepts_is_listed_exported_imported_and_backed_up() -> 
         ("text", text(&format!("{} (number)", nested(126)))),
         ("binary", AMQPValue::LongString(vec![0xff, 0, 0xfe].into())),
         ("nan", AMQPValue::Double(f64::NAN)),
-        ("time", AMQPValue::Timestamp(i64::MAX as u64)),
+        ("time", AMQPValue::Timestamp(u64::MAX)),
         ("x-max-length", AMQPValue::LongLongInt(i64::MAX)),
     ]);
     let queue = "a/\"%2F\\é";

@@ -24,6 +24,8 @@ pub struct DeadLetterGroups {
     pub groups: Vec<DeadLetterGroup>,
     /// The number of matching dead letters, including those of further groups.
     pub total: u64,
+    /// Where the next [page](Browse::dead_letter_group_page) begins. None at the end of the queue.
+    pub next: Option<u64>,
 }
 
 /// The dead letters with one origin, reason and error pattern.
@@ -53,15 +55,29 @@ impl Browse {
     /// # Errors
     ///
     /// Same as [`page`](Self::page).
-    pub async fn dead_letter_groups(mut self) -> Result<DeadLetterGroups> {
+    pub async fn dead_letter_groups(self) -> Result<DeadLetterGroups> {
+        self.page_size(GROUPS_PER_PAGE).add_up_groups(true).await
+    }
+
+    /// Groups the dead letters of one part of the queue, which starts at [`from`](Self::from) and has at most
+    /// [`page_size`](Self::page_size) groups. The same groups can occur in other parts.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`page`](Self::page).
+    pub async fn dead_letter_group_page(self) -> Result<DeadLetterGroups> {
+        self.add_up_groups(false).await
+    }
+
+    async fn add_up_groups(mut self, to_the_end: bool) -> Result<DeadLetterGroups> {
         // An older node refuses this state, but would ignore `group_dead_letters`.
         self.request
             .filter
             .get_or_insert_default()
             .push_states(v1::MessageState::DeadLettered);
-        (self.request.group_dead_letters, self.request.page_size) = (true, GROUPS_PER_PAGE);
+        self.request.group_dead_letters = true;
         let (mut groups, mut total) = (BTreeMap::<_, DeadLetterGroup>::new(), 0);
-        loop {
+        let next = loop {
             let page = self.client.look(&self.view, self.request.clone()).await?;
             for part in page.groups {
                 total += part.count;
@@ -79,13 +95,14 @@ impl Browse {
                 }
             }
             match page.next {
-                0 => break,
-                next => self.request.from = next,
+                0 => break None,
+                next if to_the_end => self.request.from = next,
+                next => break Some(next),
             }
-        }
+        };
         let mut groups: Vec<_> = groups.into_values().collect();
         groups.sort_by_key(|group| Reverse(group.count));
-        Ok(DeadLetterGroups { groups, total })
+        Ok(DeadLetterGroups { groups, total, next })
     }
 }
 

@@ -74,8 +74,10 @@ struct GroupsInput {
     origin_queue: Option<String>,
     /// Why they were dead-lettered, such as `max-deliveries`.
     reason: Option<String>,
-    /// Most groups. Up to 10,000 if not given.
+    /// Most groups. Up to 10,000 if not given; with `from`, 100 if not given and at most 1,000.
     limit: Option<u32>,
+    /// Group only one part of the queue: 0 for the first, and then the `next` of the part before.
+    from: Option<u64>,
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -107,8 +109,10 @@ struct MessagePage {
 struct DeadLetterGroups {
     /// Largest first.
     groups: Vec<DeadLetterGroup>,
-    /// All matching dead letters, including those of groups beyond the limit.
+    /// All matching dead letters, including those of groups beyond the limit. With `from`, those of this part.
     total: u64,
+    /// The `from` of the next part. Null at the end of the queue.
+    next: Option<u64>,
 }
 
 pub(super) fn routes() -> Routes {
@@ -195,11 +199,20 @@ async fn dead_letter_groups(
     let filter = MessageFilter::new()
         .with(input.origin_queue, MessageFilter::origin_queue)
         .with(input.reason, MessageFilter::reason);
-    let found = client.browse(queue).filter(filter).dead_letter_groups().await?;
+    let browse = client.browse(queue).filter(filter);
+    let found = match input.from {
+        Some(from) => {
+            (browse.from(from).with(input.limit, Browse::page_size))
+                .dead_letter_group_page()
+                .await?
+        }
+        None => browse.dead_letter_groups().await?,
+    };
     let limit = input.limit.map_or(usize::MAX, |limit| limit as usize);
     Ok(Json(DeadLetterGroups {
         groups: found.groups.iter().take(limit).map(Into::into).collect(),
         total: found.total,
+        next: found.next,
     }))
 }
 
