@@ -27,8 +27,12 @@ pub(crate) async fn run(
     mut request: Request,
     handler: Handler<'_>,
 ) -> Result<Response> {
-    // The query may hold a secret.
-    let what = format!("{} {}", request.method(), request.uri().path());
+    // The rest of the query may hold a secret.
+    let vhost = input::vhost_of(request.uri()).ok().flatten();
+    let vhost = vhost
+        .map(|name| format!(" in vhost '{name}'"))
+        .unwrap_or_default();
+    let what = format!("{} {}{vhost}", request.method(), request.uri().path());
     let received = async {
         let admitted = broker.admit_request(kind, &what).await?;
         let received = input::receive(&mut request, kind).await;

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use percent_encoding::percent_decode_str;
 use quorate_gateway_http::{Client as Peer, RequestMemory};
-use quorate_node::admin::{JSON_DEPTH_MAX, Kind, check_nesting};
+use quorate_node::admin::{JSON_DEPTH_MAX, Kind, check_nesting, count_fields};
 use quorate_node::config::BODY_BYTES_MAX;
 use quorate_node::memory::Use;
 use quorate_node::{BrokerError, Reason};
@@ -229,22 +229,6 @@ fn memory_of(request: &Request) -> Option<(Arc<Peer>, RequestMemory)> {
     Some((extensions.get::<Arc<Peer>>()?.clone(), extensions.get().cloned()?))
 }
 
-/// The fields that a JSON text counts for, without parsing it. An object takes as much memory as several values.
-pub(crate) fn count_fields(json: &[u8]) -> usize {
-    let (mut fields, mut is_in_string, mut is_escaped) = (0, false, false);
-    for byte in json {
-        match byte {
-            _ if is_escaped => is_escaped = false,
-            b'"' => is_in_string = !is_in_string,
-            b'\\' => is_escaped = is_in_string,
-            b',' | b'[' if !is_in_string => fields += 2,
-            b'{' if !is_in_string => fields += 16,
-            _ => {}
-        }
-    }
-    fields
-}
-
 /// A duration as JSON has it.
 pub(crate) fn duration(millis: Option<u64>) -> Option<Duration> {
     millis.map(Duration::from_millis)
@@ -287,17 +271,4 @@ pub(crate) fn header_pair(pair: &str) -> Result<(String, String)> {
         .split_once('=')
         .ok_or_else(|| Problem::invalid("header: write name=value"))?;
     Ok((name.to_owned(), value.to_owned()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_what_is_outside_strings_counts_as_fields() {
-        assert_eq!(
-            count_fields(br#"{"body":"{[,\"{[,\\","tokens":["a","b"]}"#),
-            16 + 3 * 2
-        );
-    }
 }

@@ -22,7 +22,7 @@ use crate::api::consume::{Action, Settle, Subscription, delivery};
 use crate::api::new_message::Publish;
 use crate::caller::{Messenger, Visitor};
 use crate::frames::{End, Frames, Upgrade};
-use crate::input::{self, count_fields};
+use crate::input;
 use crate::problem::{Problem, Result};
 
 const SUBSCRIPTIONS_MAX: usize = 100;
@@ -168,7 +168,7 @@ impl Connection {
         let account = self.visitor.peer.socket.account().clone();
         let _parsed = account.charge(Use::Work, 2 * request.len());
         let parse = || {
-            let charge = account.charge_fields(count_fields(request))?;
+            let charge = account.charge_fields(quorate_node::admin::count_fields(request))?;
             let not_an_object = |error| Problem::invalid(format_args!("a request is a JSON object: {error}"));
             Ok((
                 serde_json::from_slice::<Map<String, Value>>(request).map_err(not_an_object)?,

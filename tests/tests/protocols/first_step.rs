@@ -92,6 +92,8 @@ async fn every_route_checks_role_size_and_depth_and_audits_a_refusal_once() -> R
         let mut cases = Vec::new();
         if matches!(class, Class::Admin | Class::File) {
             cases.push(("nobody", &large[..], "does not have the role admin"));
+        } else if is_audited && has_any("policies Policy") {
+            cases.push(("nobody", &large[..], "the role admin"));
         } else if is_audited {
             cases.push(("nobody", "", ""));
         }

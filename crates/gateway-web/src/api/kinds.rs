@@ -20,7 +20,8 @@ pub(crate) fn of(method: &str, operation: &Value) -> Kind {
         _ if is_read => Kind::Read,
         ("messages", _) => Kind::Messages,
         ("queues" | "exchanges", _) => Kind::Change,
-        ("policies" | "schedules", _) | (_, "close_connection") => Kind::AuditedChange,
+        ("policies", _) => Kind::PolicyChange,
+        ("schedules", _) | (_, "close_connection") => Kind::AuditedChange,
         _ => Kind::AdminChange,
     }
 }

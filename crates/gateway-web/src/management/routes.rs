@@ -91,8 +91,10 @@ const ROUTES: &[(&str, &[&str], Kind, Handler)] = routes! {
 
     GET "policies" | "policies/:vhost" | "policies/:vhost/:name"
         | "operator-policies" | "operator-policies/:vhost" | "operator-policies/:vhost/:name" => policies::get as List,
-    PUT "policies/:vhost/:name" | "operator-policies/:vhost/:name" => policies::put as AuditedChange,
-    DELETE "policies/:vhost/:name" | "operator-policies/:vhost/:name" => policies::delete as AuditedChange,
+    PUT "policies/:vhost/:name" => policies::put as PolicyChange,
+    PUT "operator-policies/:vhost/:name" => policies::put as AdminChange,
+    DELETE "policies/:vhost/:name" => policies::delete as PolicyChange,
+    DELETE "operator-policies/:vhost/:name" => policies::delete as AdminChange,
 
     GET "whoami" => users::whoami as Read,
     GET "users/without-permissions" => users::without_permissions as AdminList,

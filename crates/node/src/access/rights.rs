@@ -276,19 +276,28 @@ impl Rights<'_> {
         }
     }
 
+    /// Whether the caller may change any policy at all.
+    pub(crate) fn policymaker(&self) -> Checked {
+        match &self.limited {
+            Some(user) if !user.has_tag("policymaker") => {
+                Err(self.refused(format_args!("needs the role admin, or the tag policymaker")))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// As in RabbitMQ, a policymaker may set any regular policy in a vhost in which it has permissions.
     pub(crate) fn policy(&self, id: &PolicyId) -> Checked {
+        if id.kind == PolicyKind::Operator {
+            return self.role(Role::Admin);
+        }
+        self.policymaker()?;
         match &self.limited {
-            Some(user) if id.kind == PolicyKind::Regular => {
-                match user.has_tag("policymaker") && user.permissions.contains_key(&id.vhost) {
-                    true => Ok(()),
-                    false => Err(self.refused(format_args!(
-                        "needs the role admin, or the tag policymaker and permissions in vhost '{}'",
-                        id.vhost
-                    ))),
-                }
-            }
-            _ => self.role(Role::Admin),
+            Some(user) if !user.permissions.contains_key(&id.vhost) => Err(self.refused(format_args!(
+                "needs the role admin, or permissions in vhost '{}'",
+                id.vhost
+            ))),
+            _ => Ok(()),
         }
     }
 

@@ -12,7 +12,7 @@
 //! | file | purpose |
 //! | --- | --- |
 //! | `audit` | writes audit lines |
-//! | `nesting` | the depth of JSON |
+//! | `nesting` | the depth and the fields of JSON |
 //! | `panics` | catches panics in code that changes nothing |
 //! | `turns` | limits the listings that run at a time |
 
@@ -24,7 +24,7 @@ mod turns;
 use futures_util::future::BoxFuture;
 use quorate_core::access::Role;
 
-pub use self::nesting::{JSON_DEPTH_MAX, check_nesting};
+pub use self::nesting::{JSON_DEPTH_MAX, check_nesting, count_fields};
 pub use self::panics::{Panicked, catch_panic, panic_fails_only_a_read};
 pub(crate) use self::turns::Turns;
 use crate::broker::Broker;
@@ -49,6 +49,8 @@ pub enum Kind {
     Change,
     /// A change with an audit line, which the handle may allow to any role.
     AuditedChange,
+    /// An audited change for administrators and policymakers.
+    PolicyChange,
     /// An audited change that carries a message.
     SetSchedule,
     /// An audited change for administrators.
@@ -93,15 +95,23 @@ impl Kind {
     pub fn is_audited(self) -> bool {
         matches!(
             self,
-            Self::AuditedChange | Self::SetSchedule | Self::AdminChange | Self::Export | Self::Import
+            Self::AuditedChange
+                | Self::PolicyChange
+                | Self::SetSchedule
+                | Self::AdminChange
+                | Self::Export
+                | Self::Import
         )
     }
 
-    fn needs_admin(self) -> bool {
-        matches!(
-            self,
-            Self::AdminList | Self::AdminChange | Self::Export | Self::Import
-        )
+    fn check_role(self, caller: &Broker) -> Result<(), BrokerError> {
+        match self {
+            Self::AdminList | Self::AdminChange | Self::Export | Self::Import => {
+                caller.require_role(Role::Admin)
+            }
+            Self::PolicyChange => caller.rights()?.policymaker(),
+            _ => Ok(()),
+        }
     }
 
     fn is_listing(self) -> bool {
@@ -131,9 +141,9 @@ impl Broker {
                 kind,
                 what,
             };
-            if kind.needs_admin() && self.require_role(Role::Admin).is_err() {
+            if kind.check_role(self).is_err() {
                 self.confirm_refusal().await?;
-                self.require_role(Role::Admin)
+                kind.check_role(self)
                     .inspect_err(|refused| admitted.audit_failure(&refused.to_string()))?;
             }
             Ok(admitted)

@@ -1,4 +1,4 @@
-//! The depth of JSON.
+//! The structure of a JSON text, without parsing it.
 
 use crate::error::BrokerError;
 
@@ -6,20 +6,17 @@ use crate::error::BrokerError;
 /// so a value still fits when a listing or an export wraps it.
 pub const JSON_DEPTH_MAX: usize = 64;
 
-/// Checks a JSON text without parsing it.
+/// Checks the depth of a JSON text.
 ///
 /// # Errors
 ///
 /// If it is nested more deeply than `depth_max`.
 pub fn check_nesting(json: &[u8], depth_max: usize) -> Result<(), BrokerError> {
-    let (mut depth, mut is_in_string, mut is_escaped) = (0_usize, false, false);
-    for byte in json {
+    let mut depth = 0_usize;
+    for byte in outside_strings(json) {
         match byte {
-            _ if is_escaped => is_escaped = false,
-            b'"' => is_in_string = !is_in_string,
-            b'\\' => is_escaped = is_in_string,
-            b'{' | b'[' if !is_in_string => depth += 1,
-            b'}' | b']' if !is_in_string => depth = depth.saturating_sub(1),
+            b'{' | b'[' => depth += 1,
+            b'}' | b']' => depth = depth.saturating_sub(1),
             _ => {}
         }
         if depth > depth_max {
@@ -30,4 +27,40 @@ pub fn check_nesting(json: &[u8], depth_max: usize) -> Result<(), BrokerError> {
         }
     }
     Ok(())
+}
+
+/// The fields that a JSON text counts for in the memory budget. An object takes as much memory as several values.
+#[must_use]
+pub fn count_fields(json: &[u8]) -> usize {
+    let fields = outside_strings(json).map(|byte| match byte {
+        b',' | b'[' => 2,
+        b'{' => 16,
+        _ => 0,
+    });
+    fields.sum()
+}
+
+fn outside_strings(json: &[u8]) -> impl Iterator<Item = u8> {
+    let (mut is_in_string, mut is_escaped) = (false, false);
+    json.iter().copied().filter(move |byte| {
+        match byte {
+            _ if is_escaped => is_escaped = false,
+            b'"' => is_in_string = !is_in_string,
+            b'\\' => is_escaped = is_in_string,
+            _ => {}
+        }
+        !is_in_string
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_what_is_outside_strings_counts() {
+        let json = br#"{"body":"{[,\"{[,\\","tokens":["a","b"]}"#;
+        assert_eq!(count_fields(json), 16 + 3 * 2);
+        assert!(check_nesting(json, 2).is_ok() && check_nesting(json, 1).is_err());
+    }
 }
