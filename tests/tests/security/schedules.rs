@@ -227,3 +227,22 @@ async fn a_message_that_no_placed_queue_takes_stays_out_of_the_log_of_its_shard(
     assert!(next.commit.log_index < 20, "{next:?}");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_duplicate_in_a_placed_queue_is_skipped_only_within_the_window() -> Result<()> {
+    let cluster = Cluster::start(1).await?;
+    let client = crate::placements::place(&cluster, "all", 1).await?;
+    let queue = client.declare_queue("once").dedup_window(Duration::from_secs(1));
+    queue.placement("all").send().await?;
+    let schedule = Schedule::new("once", "once", Message::new(vec![b'x'; 1_000]).dedup_id("same"));
+    client
+        .set_schedule(schedule.every(Duration::from_millis(100)))
+        .await?;
+    let has_both = async || {
+        let counts = client.get_schedule("once").await.ok()?.counts;
+        (counts.skipped > 0 && counts.published > 1).then_some(())
+    };
+    cluster
+        .wait_until("a duplicate, and an occurrence after the window", has_both)
+        .await
+}

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_core::browse::Obstacle;
-use quorate_core::command::{Publish, Selector};
+use quorate_core::command::{Command, Publish, Selector};
 use quorate_core::effect::Leased;
 use quorate_core::ids::{ConsumerId, MessageId, Millis, QueueName, RequestId, SessionId, ShardId};
 use quorate_core::schedule::{OccurrenceResult, Schedule};
@@ -131,8 +131,14 @@ queries! {
             true => Ok(None),
             false => state.preview_occurrence(&schedule, &publish, bytes),
         };
-        // An idle shard's time stands still, so the dedup id may have expired.
-        replica.read_state(preview).await??.filter(|result| *result != OccurrenceResult::Duplicate)
+        match replica.read_state(preview).await?? {
+            // Dedup ids expire only with an entry.
+            Some(OccurrenceResult::Duplicate) => match replica.shard().propose_as_leader(Command::Tick, PATIENCE).await {
+                true => replica.read_state(preview).await??,
+                false => None,
+            },
+            result => result,
+        }
     }
 }
 
