@@ -57,6 +57,7 @@ impl Broker {
         change: &str,
         command: Command,
     ) -> Answered<bool> {
+        let before = self.revisions();
         let (position, reply) = self.audited(change, self.one(id, command)).await?;
         let until = Instant::now() + APPLY_WITHIN;
         while Instant::now() < until
@@ -66,6 +67,8 @@ impl Broker {
         {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
+        let changed = Vec::from_iter(self.revisions().difference(&before).map(|(shard, _)| *shard));
+        Box::pin(self.wait_until_current(changed)).await?;
         match reply {
             Reply::Created(created) => Ok((position, created)),
             Reply::Deleted { count } => Ok((position, count > 0)),

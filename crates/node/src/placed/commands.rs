@@ -325,7 +325,21 @@ impl Broker {
         let behind = shards
             .iter()
             .filter(|shard| needed.is_some_and(|needed| !self.has_reported_revision(**shard, needed)));
-        let results = join_all(behind.map(|shard| self.query_defined(*shard))).await;
+        self.wait_until_current(behind.copied().collect()).await
+    }
+
+    /// The revision of each shard's definitions in this node's root.
+    pub(crate) fn revisions(&self) -> BTreeSet<(ShardId, u64)> {
+        let shards = self.look_at_placements(|all| Vec::from_iter(all.shards.keys().copied()));
+        shards
+            .into_iter()
+            .map(|shard| (shard, self.revision_of(shard)))
+            .collect()
+    }
+
+    /// Waits until these shards have all definitions of this node's root.
+    pub(crate) async fn wait_until_current(&self, shards: Vec<ShardId>) -> Result<(), BrokerError> {
+        let results = join_all(shards.into_iter().map(|shard| self.query_defined(shard))).await;
         results.into_iter().collect::<Result<(), _>>().map_err(|error| {
             BrokerError::Unknown(format!(
                 "the change is committed, and has not reached every partition: {error}"
