@@ -13,7 +13,7 @@ use std::cell::Cell;
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::Arc;
 
-use fancy_regex::Input;
+use fancy_regex::{CompileError, Error, Input};
 
 use self::cost::Cost;
 use crate::limits::{PATTERN_BYTES_MAX, PATTERN_STEPS_MAX};
@@ -155,10 +155,24 @@ fn backtracking(text: &str, cost: &Cost, bytes_max: usize) -> Result<Engine, Str
     });
     match built {
         Some(Ok(regex)) => Ok(Engine::Backtracking(Box::new(regex))),
-        Some(Err(error)) => Err(format!(
-            "is not a regular expression: {error}; `.*` matches every name"
-        )),
+        Some(Err(error)) => Err(problem(&error)),
         None => Ok(Engine::Unbounded),
+    }
+}
+
+fn problem(error: &Error) -> String {
+    const TOO_LARGE: &str = "is too large when compiled; shorten it, or lower the counts of its repeats";
+    let cause = match error {
+        Error::CompileError(cause) => Some(&**cause),
+        _ => None,
+    };
+    match cause {
+        Some(CompileError::PatternTooComplex) => TOO_LARGE.to_owned(),
+        Some(CompileError::InnerError(inner)) if inner.size_limit().is_some() => TOO_LARGE.to_owned(),
+        Some(CompileError::LookBehindNotConst | CompileError::VariableLookBehindRequiresFeature) => {
+            "has a look-behind of variable length; give it a fixed length".to_owned()
+        }
+        _ => format!("is not a regular expression: {error}; `.*` matches every name"),
     }
 }
 
