@@ -14,7 +14,7 @@ use std::time::Duration;
 use anyhow::Result;
 use clap::{Parser, ValueEnum};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use quorate_client::{ExchangeKind, Message};
+use quorate_client::{Binding, ExchangeKind, Message};
 use quorate_test_cluster::Cluster;
 
 #[derive(Debug, Parser)]
@@ -70,6 +70,10 @@ async fn measure(kind: Kind, arguments: &Arguments) -> Result<u64> {
     client
         .declare_exchange("failed", ExchangeKind::Direct)
         .send()
+        .await?;
+    client.declare_queue("dead").send().await?;
+    client
+        .bind(Binding::new("failed", "dead").routing_key("jobs"))
         .await?;
     match kind {
         Kind::Task => client.declare_queue("jobs").dead_letter_exchange("failed"),
