@@ -133,6 +133,8 @@ pub struct Broker {
     pub(crate) ended_early: usize,
     /// The work of assignment in the current entry, in deliveries.
     pub(crate) assigned: usize,
+    /// Leases of ended sessions that the current entry has returned.
+    pub(crate) returned: usize,
     /// Dirty queues, on which assignment must run; empty between commands.
     pub(crate) dirty_queues: DirtyQueues,
     /// The dirty queues that are assigned first, in this order.
@@ -174,6 +176,7 @@ impl Broker {
         self.copies = 0;
         self.ended_early = 0;
         self.assigned = 0;
+        self.returned = 0;
         while let Some(queue) = self.unfinished.pop_first() {
             self.dirty_queues.insert(queue);
         }

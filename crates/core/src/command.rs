@@ -372,8 +372,8 @@ pub enum Command {
     RouteLetters {
         /// The queue that holds them.
         queue: QueueId,
-        /// By position.
-        letters: BTreeMap<u64, StoredFields>,
+        /// By position. None for a content that cannot be decoded, whose message stays in the dead set.
+        letters: BTreeMap<u64, Option<StoredFields>>,
     },
     /// Tells dead-letter exchanges when to make no copies.
     SetCopyLimits(CopyLimits),

@@ -166,6 +166,10 @@ pub const DUE_PER_ENTRY_MAX: usize = 4_096;
 pub const ASSIGNED_PER_ENTRY_MAX: usize = 65_536;
 /// Beyond that limit, each queue may still deliver this many, so that one deep queue does not hold up the others.
 pub const ASSIGNED_PER_QUEUE_MIN: usize = 64;
+/// Most leases of ended sessions that one entry returns, from machine version 4 on. The rest follow in the next entries.
+pub const RETURNED_PER_ENTRY_MAX: usize = 65_536;
+/// Beyond that limit, each session still returns this many, so that a usual one always ends in one entry.
+pub const RETURNED_PER_SESSION_MIN: usize = 1_024;
 /// Most messages that a queue over its lowered limits evicts at a time, beyond the number that enter it.
 pub const EXCESS_DROPPED_MAX: u64 = 16_384;
 /// Most contents of purged messages and deleted queues that are dropped in one entry. While more remain,
@@ -185,13 +189,16 @@ pub const PASSED_OVER_MAX: u32 = 64;
 /// Once dead-letter exchanges have fanned out this many copies in one entry, further dead letters wait as backlog. From
 /// machine version 2 on, the work of routing counts as copies too.
 pub const COPIES_PER_ENTRY: usize = 65_536;
+/// During an alarm, dead letters are still copied into a queue that has a consumer and fewer messages than this.
+pub const ALARM_TARGET_MESSAGES_MAX: u64 = 1_024;
 /// Most bytes of headers that a message keeps in memory for its dead-letter exchange, each header counted with
 /// [`KEPT_HEADER_OVERHEAD`] more. Under machine versions 2 and 3.
 pub const KEPT_HEADER_BYTES_MAX: usize = 2 * 1024;
 /// Most bytes of keys and headers that a message keeps in memory for its dead-letter exchange, each counted with
 /// [`KEPT_HEADER_OVERHEAD`] more.
 pub const KEPT_FIELDS_BYTES_MAX: usize = 1024;
-/// Most different sets of those that a queue keeps. It keeps as many again without headers.
+/// Most different sets of those that a queue keeps. It keeps as many again without headers, and as many again for
+/// waiting dead letters that the leader has read.
 pub const DISTINCT_FIELDS_MAX: usize = 1024;
 /// Most dead letters of one queue whose contents the leader reads for one command.
 pub const LETTERS_PER_READ: usize = 1024;

@@ -286,10 +286,11 @@ impl Broker {
         count
     }
 
-    /// The queue of this name, unless it is a delay queue, which only its exchange may fill.
+    /// The queue of this name, unless it is abandoned or a delay queue, which only its exchange may fill.
     pub(crate) fn addressable_queue(&self, name: &QueueName) -> Option<QueueId> {
         let id = *self.names.get(name)?;
-        (!self.held(id).head.settings.is_delay_queue()).then_some(id)
+        let settings = &self.held(id).head.settings;
+        (!settings.is_delay_queue() && !settings.is_abandoned()).then_some(id)
     }
 
     pub(crate) fn queue_id(&self, name: &QueueName) -> Result<QueueId, Rejection> {

@@ -18,6 +18,10 @@ use crate::positions::Positions;
 use crate::quantum::Quantum;
 use crate::queue::{Recipient, Record, Turn, invalid};
 use crate::shared_credit::SharedCredit;
+use crate::version::MachineVersion;
+
+/// The epoch of a session that has ended and still has leases to return. Attaches count from 1.
+const ENDED_EPOCH: u64 = 0;
 
 /// All sessions.
 #[derive(Debug, Default)]
@@ -172,6 +176,9 @@ impl Broker {
             )));
         }
         self.node_up(node, incarnation)?;
+        if self.is_of_epoch(id, ENDED_EPOCH) {
+            self.end_session_within(id, Ending::Interrupted, usize::MAX);
+        }
         let resumed = self.sessions.by_id.contains_key(&id);
         self.epochs += 1;
         let head = SessionHead {
@@ -252,8 +259,18 @@ impl Broker {
         }
     }
 
-    /// Removes a session with its consumers and the queues that it owns, and ends its leases.
+    /// Removes a session with its consumers and the queues that it owns, and ends its leases. If they exceed the entry's
+    /// limit, it stays as an orphan that is due in the next entry.
     pub(crate) fn end_session(&mut self, id: SessionId, ending: Ending) {
+        let left = limits::RETURNED_PER_ENTRY_MAX.saturating_sub(self.returned);
+        let leases_max = match self.version >= MachineVersion::V4 {
+            true => left.max(limits::RETURNED_PER_SESSION_MIN),
+            false => usize::MAX,
+        };
+        self.end_session_within(id, ending, leases_max);
+    }
+
+    fn end_session_within(&mut self, id: SessionId, ending: Ending, leases_max: usize) {
         let session = self.sessions.get(id).expect("the caller saw it");
         let SessionHead {
             node,
@@ -262,7 +279,8 @@ impl Broker {
             ..
         } = session.head;
         let consumers: Vec<ConsumerId> = session.consumers.keys().copied().collect();
-        let leases: Vec<_> = session.leases.iter().collect();
+        let leases: Vec<_> = session.leases.iter().take(leases_max).collect();
+        self.returned += leases.len();
         // Remove the consumers first, so that none receives a message that another releases.
         for consumer in consumers {
             self.remove_consumer(id, consumer, ending);
@@ -277,19 +295,24 @@ impl Broker {
                     .for_each(|position| self.put_back(queue, position, Returned::SessionEnded, Millis(0)));
             }
         }
-        while let Some(queue) = self.sessions.by_id[&id].owned.first().copied() {
-            self.remove_queue(queue);
+        for queue in std::mem::take(&mut self.sessions.get_mut(id).expect("it was seen above").owned) {
+            self.owner_ended(queue);
         }
-        if let Some(at) = orphaned_until {
-            self.deadlines.remove(at, Due::Orphan { session: id });
+        let session = self.sessions.get_mut(id).expect("it was seen above");
+        let continues = session.leases.first().map(|_| self.now.after(Millis(1)));
+        (session.head.epoch, session.head.orphaned_until) = (ENDED_EPOCH, continues);
+        (self.deadlines).change(Due::Orphan { session: id }, orphaned_until, continues);
+        if continues.is_none() {
+            self.sessions.by_node.remove(&(node, id));
+            self.sessions.by_id.remove(&id);
         }
-        self.sessions.by_node.remove(&(node, id));
-        self.sessions.by_id.remove(&id);
-        self.effects.push(Effect::SessionLost {
-            node,
-            session: id,
-            epoch,
-        });
+        if epoch != ENDED_EPOCH {
+            self.effects.push(Effect::SessionLost {
+                node,
+                session: id,
+                epoch,
+            });
+        }
     }
 
     pub(crate) fn node_up(&mut self, node: NodeId, incarnation: Incarnation) -> Outcome {

@@ -28,6 +28,7 @@
 //! | 4 | an exchange of type `x-delayed-message` routes when the delay ends | `exchange::delay` |
 //! | 4 | policies share a limit of steps for each name, and a sweep counts those steps | `policy` |
 //! | 4 | an entry delivers or drops a limited number of ready messages | `assign` |
+//! | 4 | an entry returns a limited number of the leases of ended sessions | `session` |
 //! | 4 | extending a lease does not change the order in which queues are served | `settle` |
 //! | 4 | schedules count toward byte quotas | `quota` |
 //!

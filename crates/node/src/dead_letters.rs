@@ -108,20 +108,20 @@ impl Broker {
             let Ok(stored) = self.consensus().content(letter.id, letter.content_bytes).await else {
                 continue;
             };
-            // A content that cannot be decoded must not hold up the dead letters behind it.
-            let mut content = Content::decode(&stored).unwrap_or_default();
-            let AmqpRouting { headers, extra_keys } = amqp_routing(&content);
-            content.headers.extend(headers);
-            let fields = StoredFields {
-                exchange: ExchangeName::in_vhost(&vhost, &content.exchange).ok(),
-                routing_key: content.routing_key,
-                extra_keys: if content.extra_keys.is_empty() {
-                    extra_keys
-                } else {
-                    content.extra_keys
-                },
-                headers: with_headers.then_some(content.headers),
-            };
+            let fields = Content::decode(&stored).ok().map(|mut content| {
+                let AmqpRouting { headers, extra_keys } = amqp_routing(&content);
+                content.headers.extend(headers);
+                StoredFields {
+                    exchange: ExchangeName::in_vhost(&vhost, &content.exchange).ok(),
+                    routing_key: content.routing_key,
+                    extra_keys: if content.extra_keys.is_empty() {
+                        extra_keys
+                    } else {
+                        content.extra_keys
+                    },
+                    headers: with_headers.then_some(content.headers),
+                }
+            });
             letters.insert(letter.position, fields);
         }
         let command = Command::RouteLetters { queue, letters };

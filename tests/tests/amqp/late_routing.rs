@@ -1,10 +1,10 @@
 //! Dead letters and delayed messages are routed when they leave, in the root and in a shard.
 
 use anyhow::{Context, Result};
-use lapin::options::BasicRejectOptions;
+use lapin::options::{BasicRejectOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{BasicProperties, Channel, Connection, ExchangeKind};
-use quorate_client::{Message, Policy, Reason};
+use quorate_client::{Message, Policy, PolicyKind, Reason};
 use quorate_tests::{harm, program};
 
 use super::{AmqpCluster, consume, declare, next, table, text};
@@ -68,9 +68,10 @@ async fn a_backlog_is_routed_by_the_keys_and_headers_that_a_later_policy_needs()
         let (to, from, all) = ("amq.headers".into(), "amq.topic".into(), "#".into());
         (channel.exchange_bind(to, from, all, Default::default(), table([]))).await?;
         let policy = Policy::new("retry", "^work$", r#"{"dead-letter-exchange": "amq.topic"}"#);
-        cluster.nodes.client().await?.set_policy(policy).await?;
 
+        // The reject follows the policy at once.
         let delivery = next(&mut consume(&channel, "work").await?).await?;
+        cluster.nodes.client().await?.set_policy(policy).await?;
         delivery.reject(BasicRejectOptions { requeue: false }).await?;
         for queue in ["by-key", "by-hidden-key", "by-header"] {
             let letter = next(&mut consume(&channel, queue).await?).await;
@@ -105,6 +106,39 @@ async fn a_change_after_a_reject_does_not_overtake_the_dead_letter() -> Result<(
             }
             let letter = next(&mut consume(&channel, &target).await?).await;
             assert_eq!(letter.context(work)?.routing_key.as_str(), work);
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_exclusive_queue_ends_after_its_dead_letters_and_its_name_is_free_at_once() -> Result<()> {
+    for is_placed in [false, true] {
+        let (cluster, _connection, channel) = start(is_placed).await?;
+        let client = cluster.nodes.client().await?;
+        bound(&channel, "letters", "amq.topic", "key", table([])).await?;
+        let mut letters = consume(&channel, "letters").await?;
+        let exclusive = QueueDeclareOptions {
+            exclusive: true,
+            ..QueueDeclareOptions::default()
+        };
+        for node in 0..3 {
+            let (connection, channel) = cluster.channel(node).await?;
+            channel.queue_declare("own".into(), exclusive, table([])).await?;
+            let (queue, exchange, key) = ("own".into(), "amq.direct".into(), "key".into());
+            (channel.queue_bind(queue, exchange, key, Default::default(), table([]))).await?;
+            // The policy comes after the publish, so the leader must read the routing key.
+            client.clear_policy("own", PolicyKind::Regular).await?;
+            send(&channel, "amq.direct", "key", table([])).await?;
+            let to_topic = r#"{"dead-letter-exchange": "amq.topic"}"#;
+            client.set_policy(Policy::new("own", "^own$", to_topic)).await?;
+            let mut consumer = consume(&channel, "own").await?;
+            let delivery = next(&mut consumer).await?;
+            delivery.reject(BasicRejectOptions { requeue: false }).await?;
+            connection.close(200, "".into()).await?;
+        }
+        for _ in 0..3 {
+            assert_eq!(next(&mut letters).await?.routing_key.as_str(), "key");
         }
     }
     Ok(())

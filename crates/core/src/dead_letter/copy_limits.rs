@@ -2,7 +2,8 @@
 //!
 //! No publisher waits for such copies, so the refusal of publishes does not stop them. A dead letter that would add
 //! bytes past a quota, or messages during an alarm, waits as backlog. One that only changes its queue always goes on.
-//! So does one whose targets are all empty at a quota, because the backlog may be all that fills it.
+//! So does one whose targets are all empty, because the backlog may be all that fills the quota or raises the alarm.
+//! During an alarm, a target with a consumer counts as empty up to [`ALARM_TARGET_MESSAGES_MAX`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::broker::Broker;
 use crate::ids::QueueId;
+use crate::limits::ALARM_TARGET_MESSAGES_MAX;
 use crate::outcome::{Outcome, Reply};
 use crate::quota::QuotaOwner;
 
@@ -37,13 +39,18 @@ impl Broker {
 
     /// Whether a message of this size may not go from a queue to these targets.
     pub(super) fn exceeds_copy_limits(&self, from: QueueId, targets: &BTreeSet<QueueId>, bytes: u32) -> bool {
-        if self.copy_limits.is_alarm && targets.len() > 1 {
+        let count = |target: &QueueId| self.held(*target).tallies.all().count;
+        let is_draining = |target: &QueueId| match self.held(*target).consumers.is_empty() {
+            true => count(target) == 0,
+            false => count(target) < ALARM_TARGET_MESSAGES_MAX,
+        };
+        if self.copy_limits.is_alarm && targets.len() > 1 && !targets.iter().all(is_draining) {
             return true;
         }
         let Some(held) = &self.usage.bytes else {
             return false;
         };
-        if targets.iter().all(|it| self.held(*it).tallies.all().count == 0) {
+        if targets.iter().all(|target| count(target) == 0) {
             return false;
         }
         let mut copies = BTreeMap::<QuotaOwner, i64>::new();

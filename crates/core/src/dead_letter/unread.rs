@@ -12,10 +12,10 @@ use serde::{Deserialize, Serialize};
 use crate::broker::Broker;
 use crate::capacity::Evictions;
 use crate::command::Command;
-use crate::ids::{ExchangeName, MessageId, QueueId, QueueName, SessionId, Timestamp};
-use crate::limits::{LETTER_BYTES_PER_READ, LETTERS_PER_READ};
+use crate::ids::{ExchangeName, MessageId, QueueId, QueueName, Timestamp};
+use crate::limits::{DISTINCT_FIELDS_MAX, LETTER_BYTES_PER_READ, LETTERS_PER_READ};
 use crate::outcome::{Outcome, Reply};
-use crate::queue::{Head, Queue, State};
+use crate::queue::{Queue, State};
 
 use super::Blocked;
 
@@ -52,16 +52,12 @@ pub struct StoredFields {
 }
 
 /// The queues whose unread dead letters a change would delete or leave without their route. The node delays such a change.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LettersOf {
     /// One queue.
     Queue(QueueName),
-    /// The exclusive queues of a session.
-    Session(SessionId),
     /// The queues of a vhost.
     Vhost(String),
-    /// All queues of a Raft group.
-    All,
 }
 
 impl LettersOf {
@@ -83,12 +79,10 @@ impl LettersOf {
         Some(Self::Vhost(vhost.to_owned()))
     }
 
-    fn includes(&self, queue: &Head) -> bool {
+    fn includes(&self, queue: &QueueName) -> bool {
         match self {
-            Self::Queue(name) => queue.name == *name,
-            Self::Session(id) => queue.settings.owner == Some(*id),
-            Self::Vhost(vhost) => queue.name.vhost() == vhost,
-            Self::All => true,
+            Self::Queue(name) => queue == name,
+            Self::Vhost(vhost) => queue.vhost() == vhost,
         }
     }
 }
@@ -99,14 +93,11 @@ impl Broker {
     pub fn routes_letters(&self, of: &LettersOf) -> bool {
         let routes = |id: &QueueId| {
             let head = &self.held(*id).head;
-            head.settings.dead_letter_exchange.is_some() && of.includes(head)
+            head.settings.dead_letter_exchange.is_some() && of.includes(&head.name)
         };
         match of {
             LettersOf::Queue(name) => self.names.get(name).is_some_and(routes),
-            LettersOf::Session(id) => {
-                (self.sessions.by_id.get(id)).is_some_and(|it| it.owned.iter().any(routes))
-            }
-            LettersOf::Vhost(_) | LettersOf::All => self.queues.keys().any(routes),
+            LettersOf::Vhost(_) => self.queues.keys().any(routes),
         }
     }
 
@@ -114,7 +105,7 @@ impl Broker {
     #[must_use]
     pub fn has_unread_letters(&self, of: &LettersOf, died_by: Timestamp) -> bool {
         let queues = self.queues_with_unread.iter().map(|id| self.held(*id));
-        queues.filter(|queue| of.includes(&queue.head)).any(|queue| {
+        queues.filter(|queue| of.includes(&queue.head.name)).any(|queue| {
             let mut first_attempts = queue.unread.iter().filter(|(_, it)| !it.is_retry);
             let oldest = first_attempts.find_map(|(_, it)| match queue.records.get(it.position)?.state {
                 State::Dead { at, .. } => Some(at),
@@ -152,24 +143,36 @@ impl Broker {
     }
 
     /// Routes the waiting dead letters of a queue in order, up to the first whose fields are still unknown.
-    pub(crate) fn route_letters(&mut self, queue: QueueId, letters: &BTreeMap<u64, StoredFields>) -> Outcome {
+    pub(crate) fn route_letters(
+        &mut self,
+        queue: QueueId,
+        letters: &BTreeMap<u64, Option<StoredFields>>,
+    ) -> Outcome {
         for _ in 0..LETTERS_PER_READ {
             let first = self.queues.get(&queue).and_then(|it| it.unread.iter().next());
             let Some((number, &letter)) = first else { break };
-            if !self.route_unread(queue, letter, letters.get(&letter.position)) {
+            if !self.route_unread(queue, letter, letters) {
                 break;
             }
             let unread = &mut self.held_mut(queue).unread;
             unread.remove(number);
             if unread.is_empty() {
                 self.queues_with_unread.remove(&queue);
+                if self.held(queue).head.settings.is_abandoned() {
+                    self.remove_queue(queue);
+                }
             }
         }
         Ok(Reply::Done)
     }
 
     /// Returns false if the dead letter must go on waiting.
-    fn route_unread(&mut self, queue: QueueId, letter: Unread, stored: Option<&StoredFields>) -> bool {
+    fn route_unread(
+        &mut self,
+        queue: QueueId,
+        letter: Unread,
+        letters: &BTreeMap<u64, Option<StoredFields>>,
+    ) -> bool {
         let (held, position) = (self.held(queue), letter.position);
         let state = held.records.get(position).map(|record| &record.state);
         let Some(&State::Dead {
@@ -181,7 +184,13 @@ impl Broker {
             return true;
         };
         let is_next_retry = held.next_retry() == Some(position);
-        let Some(stored) = stored else { return false };
+        let Some(read) = letters.get(&position) else {
+            return false;
+        };
+        let Some(stored) = read else {
+            self.die(queue, position, reason, false);
+            return true;
+        };
         let fields = Arc::new(self.exchanges.fields(
             stored.exchange.as_ref(),
             &stored.routing_key,
@@ -191,7 +200,7 @@ impl Broker {
         // Beyond the usual number, so that a dead letter that stays in the backlog is not read at every retry.
         let kept = &mut self.held_mut(queue).fields;
         kept.remove(position);
-        kept.insert(position, &fields, usize::MAX);
+        kept.insert(position, &fields, 3 * DISTINCT_FIELDS_MAX);
         if letter.is_retry && !is_next_retry {
             return true;
         }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{PARTITION_BITS, Placement};
 use crate::broker::Broker;
-use crate::command::{Binding, DEFAULT_EXCHANGE, ExchangeKind, ExchangeSettings, Settings};
+use crate::command::{Binding, DEFAULT_EXCHANGE, ExchangeKind, ExchangeSettings, LettersOf, Settings};
 use crate::exchange::{ExchangeId, Head as ExchangeHead, Node};
 use crate::ids::{ExchangeName, Millis, QueueId, QueueName, ShardId};
 use crate::limits::{DEFINITIONS_PER_ENTRY_MAX, RATE_PERIOD_MAX};
@@ -264,15 +264,21 @@ impl Broker {
         keeps_destination && keeps_exchange(source) && self.exchanges.held(source).bindings.contains(binding)
     }
 
-    /// Whether these changes remove or replace a queue, an exchange or a binding.
+    /// The queues whose unread dead letters these changes would delete or leave without their route.
     #[must_use]
-    pub fn replaces_definitions(&self, define: &Define) -> bool {
-        define.changes.iter().any(|change| match change {
-            Change::RemoveQueue(_) | Change::RemoveExchange(_) | Change::Unbind(_) => true,
-            Change::Queue(id, _) => self.queues.contains_key(id),
-            Change::Exchange(id, _) => self.exchanges.by_id.contains_key(id),
-            Change::Bind(_) => false,
-        })
+    pub fn letters_affected_by(&self, define: &Define) -> BTreeSet<LettersOf> {
+        let of_vhost = |exchange: &ExchangeName| LettersOf::Vhost(exchange.vhost().to_owned());
+        let affected = define.changes.iter().filter_map(|change| match change {
+            Change::RemoveQueue(id) | Change::Queue(id, _) => {
+                Some(LettersOf::Queue(self.queues.get(id)?.head.name.clone()))
+            }
+            Change::RemoveExchange(id) | Change::Exchange(id, _) => {
+                Some(of_vhost(&self.exchanges.by_id.get(id)?.head.name))
+            }
+            Change::Unbind(binding) => Some(of_vhost(&binding.source)),
+            Change::Bind(_) => None,
+        });
+        affected.collect()
     }
 
     pub(crate) fn define(&mut self, define: &Define) -> Outcome {

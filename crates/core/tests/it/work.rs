@@ -7,13 +7,15 @@ use quorate_core::effect::Leased;
 use quorate_core::ids::{ConsumerId, Millis, NodeId};
 use quorate_core::limits::{
     ASSIGNED_PER_ENTRY_MAX, ASSIGNED_PER_QUEUE_MIN, CREDIT_MAX, DUE_PER_ENTRY_MAX, EXCESS_DROPPED_MAX,
-    LEASE_COUNT_MAX, PATTERN_STEPS_MAX, PUBLISH_MESSAGES_MAX, SETTLEMENTS_MAX, SPAN_MAX,
+    LEASE_COUNT_MAX, PATTERN_STEPS_MAX, PUBLISH_MESSAGES_MAX, RETURNED_PER_ENTRY_MAX, SETTLEMENTS_MAX,
+    SPAN_MAX,
 };
+use quorate_core::outcome::Reply;
 use quorate_core::pattern::Pattern;
 use quorate_core::policy::PolicyKind;
 use quorate_core::{Applied, Broker, MachineVersion, invariants};
 
-use crate::log::{Log, SESSION, patch, queue, subscribe};
+use crate::log::{Log, SESSION, attach, patch, queue, subscribe};
 use crate::queue_rules::policies::policy;
 use crate::support;
 
@@ -83,6 +85,35 @@ fn a_deep_queue_is_delivered_or_trimmed_over_several_entries_also_after_a_restor
         assert_eq!(restored.state_hash(), log.broker.state_hash());
         assert_eq!(log.counts("jobs"), released.counts("jobs"));
         assert_eq!(log.counts("other").leased, 1);
+    }
+}
+
+#[test]
+fn the_leases_of_an_ended_session_return_over_several_entries_and_it_cannot_be_resumed() {
+    for next in [Command::Tick, attach()] {
+        let mut log = deep_queue(MachineVersion::V4);
+        apply(&mut log, pause(false));
+        apply(&mut log, Command::Tick);
+        let leased = log.counts("jobs").leased;
+        log.end_session(|session, epoch| Command::CloseSession { session, epoch });
+        assert_eq!(leased - log.counts("jobs").leased, RETURNED_PER_ENTRY_MAX as u64);
+        if next == Command::Tick {
+            log.now = log.broker.next_deadline().unwrap().0;
+        }
+        let outcome = log.outcome(next);
+        assert!(matches!(
+            outcome,
+            Ok(Reply::Done | Reply::Attached { resumed: false, .. })
+        ));
+        assert_eq!(log.counts("jobs").leased, 0);
+    }
+}
+
+#[test]
+fn a_refused_pattern_is_told_what_to_change() {
+    for (pattern, advice) in [("(abc){9999}", "lower the counts"), ("(?<=a+)b", "fixed length")] {
+        let problem = Pattern::new(pattern).unwrap_err();
+        assert!(problem.contains(advice), "{problem}");
     }
 }
 

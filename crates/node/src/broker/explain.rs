@@ -164,8 +164,9 @@ fn message(obstacle: &Obstacle, counts: &QueueCounts, now: Timestamp) -> String 
             time_left(now, until)
         ),
         Obstacle::DeadLetterBacklog { messages } => format!(
-            "{} cannot go to its target, which is full, missing, or routes it nowhere: drain the target or raise \
-             its limit, declare or bind it, or set another",
+            "{} cannot go to its target, which is full, missing, or routes it nowhere, or its copies would pass a byte \
+             quota or an alarm: drain the target or raise its limit, declare or bind it, set another, or check \
+             `quorate quota list` and `quorate cluster status`",
             count(messages, "dead letter")
         ),
         Obstacle::RateLimit { limit, ready, until } => format!(

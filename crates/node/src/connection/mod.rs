@@ -45,11 +45,9 @@ use crate::broker::{Broker, Encoder, Publish, Route};
 use crate::config::MESSAGES_PER_REQUEST_MAX;
 use crate::content::Content;
 use crate::error::BrokerError;
-use crate::session::Session;
+use crate::session::{SHARD_WITHIN, Session};
 use crate::{forward, liveness};
 
-/// How long a connection waits for a shard to apply its earlier commands.
-const SHARD_WITHIN: Duration = Duration::from_secs(5);
 const ASK_OWNER_EVERY: Duration = Duration::from_millis(100);
 
 /// See the [module](self). Dropping it counts as a broken connection.
@@ -237,6 +235,9 @@ impl Connection {
             && !forward::holds_session(self.broker.shard(), owner.node, owner.id).await
         {
             tokio::time::sleep(ASK_OWNER_EVERY).await;
+        }
+        if self.look(|state| state.settings(&name).is_some_and(|it| it.is_abandoned())) {
+            Box::pin(self.broker.wait_for_letters(&command::LettersOf::Queue(name))).await?;
         }
         self.execute(declare).await
     }
@@ -456,16 +457,9 @@ impl Connection {
         } else if self.entry.0.is_interrupted() {
             session.interrupt();
         }
-        let exclusive = command::LettersOf::Session(session.id());
-        if self.broker.routes_letters(&exclusive) {
-            // A close cannot be refused.
-            let _ = Box::pin(self.broker.wait_for_letters(&exclusive)).await;
-        }
         let queues: Vec<_> = session.queues().cloned().collect();
-        if let Some((closed, in_shards)) = session.end() {
-            let _ = tokio::time::timeout(SHARD_WITHIN, join_all(in_shards)).await;
-            // If this fails, the node later ends the session as abandoned.
-            let _ = closed.await;
+        if let Some(ended) = session.end() {
+            ended.await;
             let _ = self.finish_auto_deletes(&queues).await;
         }
     }

@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use quorate_core::command::{Command, LettersOf};
+use futures_util::future::try_join_all;
+use quorate_core::command::Command;
 use quorate_core::ids::{NodeId, SessionId};
 use quorate_core::placement::{PlacementChange, Replica, ShardRecord};
 use quorate_mutants::mutant;
@@ -35,9 +36,11 @@ pub(super) async fn define(replica: Broker) {
                 .look_at_root(|root| root.definitions(shard))
                 .unwrap_or_default();
             while let Some(define) = replica.consensus().with_state(|state| state.next_define(&wanted)) {
-                let replaces = (replica.consensus()).with_state(|state| state.replaces_definitions(&define));
+                let letters = (replica.consensus()).with_state(|state| state.letters_affected_by(&define));
                 let command = Command::Define(Box::new(define));
-                if replaces && replica.wait_for_letters(&LettersOf::All).await.is_err()
+                if try_join_all(letters.iter().map(|of| replica.wait_for_letters(of)))
+                    .await
+                    .is_err()
                     || !replica.shard().propose_as_leader(command, PATIENCE).await
                 {
                     tokio::time::sleep(RETRY_PAUSE).await;

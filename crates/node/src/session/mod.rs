@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use quorate_core::command::Command;
 use quorate_core::effect::Leased;
 use quorate_core::ids::{ConsumerId, Millis, QueueName, SessionId, ShardId, Timestamp};
@@ -41,12 +41,13 @@ use crate::content::Content;
 use crate::dispatch::Registered;
 use crate::error::BrokerError;
 use crate::memory::Charge;
-use crate::pipeline::Pending;
 use crate::position::Position;
 
 /// How long the node tries to commit the end of a session. After that,
 /// `liveness::end_abandoned` ends it.
 const END_WITHIN: Duration = Duration::from_secs(10);
+/// How long a connection waits for a shard to apply its earlier commands.
+pub(crate) const SHARD_WITHIN: Duration = Duration::from_secs(5);
 
 /// An event for a session's connection.
 #[derive(Clone, Debug)]
@@ -415,9 +416,9 @@ impl Session {
         }
     }
 
-    /// Ends the session. That of a connection ends after the connection's other commands, and returns the responses
-    /// of the root and of the shards.
-    pub(crate) fn end(&mut self) -> Option<(Pending, Vec<Pending>)> {
+    /// Ends the session. That of a connection ends after the connection's other commands, and returns a future that waits for
+    /// that. If that fails, the node later ends the session as abandoned.
+    pub(crate) fn end(&mut self) -> Option<BoxFuture<'static, ()>> {
         let ending = self.ending.take()?;
         self.abandon_step();
         self.attachment.outbox.unregister();
@@ -442,13 +443,25 @@ impl Session {
             .placed
             .take()
             .map(|placed| placed.end(|epoch| ending.command(session, epoch)));
+        let runtime = tokio::runtime::Handle::try_current().ok();
         if !is_resumable {
-            return Some((
-                broker.pipeline().submit(Some(command)),
-                in_shards.unwrap_or_default(),
-            ));
+            let in_shards = in_shards.unwrap_or_default();
+            let owns_queues = || broker.consensus().with_state(|state| state.owns_queues(session));
+            let shards_first = runtime.filter(|_| !in_shards.is_empty() && owns_queues());
+            let in_shards = async { drop(tokio::time::timeout(SHARD_WITHIN, join_all(in_shards)).await) };
+            let Some(runtime) = shards_first else {
+                let in_root = broker.pipeline().submit(Some(command));
+                return Some(Box::pin(async { drop(tokio::join!(in_shards, in_root)) }));
+            };
+            // The root deletes the exclusive queues, which must not overtake a reject on its way to a shard.
+            let broker = broker.clone();
+            let ended = runtime.spawn(async move {
+                in_shards.await;
+                drop(broker.pipeline().submit(Some(command)).await);
+            });
+            return Some(Box::pin(async { drop(ended.await) }));
         }
-        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+        if let Some(runtime) = runtime {
             let shard = broker.shard().clone();
             runtime.spawn(async move { shard.propose_own(command, END_WITHIN).await });
         }

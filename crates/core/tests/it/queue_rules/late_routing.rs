@@ -5,18 +5,20 @@ use std::collections::BTreeMap;
 use quorate_core::MachineVersion;
 use quorate_core::access::AccessChange;
 use quorate_core::command::{
-    Binding, Command, CopyLimits, ExchangeKind, ExchangeSettingsPatch, HeaderMatch, NewMessage, Publish,
-    SettingsPatch, StoredFields, Target, Verdict,
+    Binding, Command, CopyLimits, ExchangeKind, ExchangeSettingsPatch, HeaderMatch, NewMessage, Overflow,
+    Publish, SettingsPatch, StoredFields, Target, Verdict,
 };
-use quorate_core::ids::{MessageId, Millis, VhostName};
-use quorate_core::limits::DISTINCT_FIELDS_MAX;
+use quorate_core::ids::{ConsumerId, MessageId, Millis, VhostName};
+use quorate_core::limits::{ALARM_TARGET_MESSAGES_MAX, DISTINCT_FIELDS_MAX};
 use quorate_core::quota::{Quota, QuotaOwner};
 
-use crate::log::{Log, binding, declare_exchange, exchange, message, patch, queue};
+use crate::log::{
+    Log, SESSION, attach, binding, declare_exchange, exchange, message, patch, queue, subscribe,
+};
 
 const DELAY_QUEUE: &str = "amq.delayed.later";
 
-/// A log, and the contents that its leader would read.
+/// A log, and the contents that its leader would read. One that is missing here cannot be decoded.
 struct Stored {
     log: Log,
     contents: BTreeMap<MessageId, StoredFields>,
@@ -72,7 +74,7 @@ impl Stored {
             count += unread.len();
             let letters = unread
                 .iter()
-                .map(|it| (it.position, self.contents[&it.id].clone()));
+                .map(|it| (it.position, self.contents.get(&it.id).cloned()));
             let letters = letters.collect();
             self.log.run(Command::RouteLetters { queue, letters });
         }
@@ -256,6 +258,90 @@ fn a_queue_does_not_expire_while_its_dead_letters_are_read() {
     assert_eq!((stored.read(), stored.log.counts("a").ready), (1, 1));
     stored.log.pass(1_000);
     assert_eq!(stored.log.broker.counts(&queue("work")), None);
+}
+
+#[test]
+fn an_exclusive_queue_outlives_its_session_until_its_dead_letters_are_read() {
+    let mut stored = Stored::new(MachineVersion::V4, ExchangeKind::Direct, &patch!());
+    stored.log.declare("own", patch!(owner: Some(SESSION)));
+    for (from, to) in [("in", "own"), ("out", "a")] {
+        stored.log.run(Command::Bind(binding(from, to, "key")));
+    }
+    let ids = stored.publish(&["key"; 2], &[]);
+    stored.log.update("own", to_out());
+    stored.log.reject_all("own", false);
+    stored.publish(&["key"], &[]);
+    (stored.log).end_session(|session, epoch| Command::AbortSession { session, epoch });
+    stored.publish(&["key"], &[]);
+    assert_eq!((stored.log.counts("own").ready, stored.read()), (0, 2));
+    assert_eq!(stored.log.broker.counts(&queue("own")), None);
+    stored.log.run(attach());
+    assert_eq!(stored.log.ids_in("a"), ids);
+}
+
+#[test]
+fn a_dead_letter_that_cannot_be_decoded_stays_and_holds_up_no_other() {
+    let mut stored = Stored::new(MachineVersion::V4, ExchangeKind::Direct, &patch!());
+    stored.log.run(Command::Bind(binding("out", "a", "key")));
+    let ids = stored.publish(&["key"; 2], &[]);
+    stored.contents.remove(&ids[0]);
+    stored.log.update("work", to_out());
+    stored.log.reject_all("work", false);
+    stored.read();
+    let work = stored.log.counts("work");
+    assert_eq!((work.dead, work.dead_letter_backlog, work.dropped), (1, 0, 0));
+    assert_eq!(stored.log.ids_in("a"), ids[1..]);
+}
+
+#[test]
+fn a_backlog_with_more_keys_than_its_queue_keeps_is_read_again() {
+    let (count, limited) = (3 * DISTINCT_FIELDS_MAX + 5, |max| patch!(length_max: max));
+    let mut stored = Stored::new(
+        MachineVersion::V4,
+        ExchangeKind::Topic,
+        &patch!(message_ttl: Millis(10)),
+    );
+    stored.log.run(Command::Bind(binding("out", "a", "order.*")));
+    (stored.log).update("a", patch!(overflow: Overflow::Reject));
+    stored.log.update("a", limited(1));
+    let keys = Vec::from_iter((0..=count).map(|number| format!("order.{number}")));
+    stored.publish(&Vec::from_iter(keys.iter().map(String::as_str)), &[]);
+    stored.log.update("work", to_out());
+    stored.log.pass(10);
+    assert_eq!(
+        (stored.read(), stored.log.counts("work").dead),
+        (count + 1, count as u64)
+    );
+    stored.log.update("a", limited(0));
+    stored.log.pass(1_000);
+    assert_eq!((stored.read(), stored.log.counts("work").dead), (5, 0));
+}
+
+#[test]
+fn a_backlog_that_raises_the_alarm_moves_on_while_its_targets_are_consumed() {
+    let mut stored = Stored::new(
+        MachineVersion::V4,
+        ExchangeKind::Fanout,
+        &patch!(message_ttl: Millis(10)),
+    );
+    stored.publish(&vec![""; 2 * ALARM_TARGET_MESSAGES_MAX as usize], &[]);
+    let log = &mut stored.log;
+    log.update("work", to_out());
+    for to in ["a", "b"] {
+        log.run(Command::Bind(binding("out", to, "")));
+    }
+    log.run(Command::SetCopyLimits(CopyLimits {
+        is_alarm: true,
+        ..CopyLimits::default()
+    }));
+    log.pass(10);
+    for (id, name) in [(1, "a"), (2, "b")] {
+        log.pass(1_000);
+        assert_eq!(log.counts("work").dead_lettered, 1);
+        log.run(subscribe(ConsumerId(id), name, 1, false));
+    }
+    log.pass(1_000);
+    assert_eq!(log.counts("work").dead, ALARM_TARGET_MESSAGES_MAX);
 }
 
 #[test]
