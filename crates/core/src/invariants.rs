@@ -471,7 +471,6 @@ impl Checker<'_> {
             .flat_map(|(id, session)| session.owned.iter().map(move |queue| (*id, *queue)));
         let queues = self.broker.queues.iter();
         let owners: BTreeSet<_> = queues
-            .filter(|(_, queue)| !queue.head.settings.is_abandoned() || queue.unread.is_empty())
             .filter_map(|(id, queue)| Some((queue.head.settings.owner?, *id)))
             .collect();
         self.ensure(owners == owned.collect(), || {

@@ -7,52 +7,16 @@
 //!
 //! From machine version 3 on, an outage deletes no durable queue: a consumer that is interrupted does not trigger
 //! `auto_delete`, and idle times start again with each leadership. A lease call is a use for as long as it waits.
-//! An expiry waits for dead letters whose contents the leader is reading. A queue whose owner ends meanwhile is *abandoned*:
-//! it loses its other messages and its bindings, and is deleted when those dead letters are routed.
-
-use std::sync::Arc;
+//! An expiry waits for dead letters whose contents the leader is reading.
 
 use crate::broker::Broker;
-use crate::command::Settings;
 use crate::deadlines::Due;
-use crate::exchange::Node;
-use crate::ids::{Millis, QueueId, SessionId, Timestamp};
+use crate::ids::{Millis, QueueId, Timestamp};
 use crate::limits::BACKLOG_RETRY;
-use crate::queue::State;
 use crate::session::Ending;
 use crate::version::MachineVersion;
 
-/// The owner of an abandoned queue. No session has this id.
-const NO_SESSION: SessionId = SessionId(0);
-
-impl Settings {
-    /// Whether the queue's owner has ended, and the queue waits for its dead letters to be routed.
-    #[must_use]
-    pub fn is_abandoned(&self) -> bool {
-        self.owner == Some(NO_SESSION)
-    }
-}
-
 impl Broker {
-    /// Whether a session has exclusive queues.
-    #[must_use]
-    pub fn owns_queues(&self, session: SessionId) -> bool {
-        self.sessions.get(session).is_ok_and(|it| !it.owned.is_empty())
-    }
-
-    /// The session that owned a queue has ended.
-    pub(crate) fn owner_ended(&mut self, id: QueueId) {
-        let queue = self.held_mut(id);
-        if queue.unread.is_empty() {
-            self.remove_queue(id);
-            return;
-        }
-        Arc::make_mut(&mut queue.head.settings).owner = Some(NO_SESSION);
-        let live = queue.tallies.live().count;
-        self.defer_delete(id, live, |state| !matches!(state, State::Dead { .. }));
-        self.exchanges.unbind_all_to(Node::Queue(id));
-    }
-
     /// A client has used a queue, so its idle time starts again.
     pub(crate) fn note_use(&mut self, id: QueueId) {
         let queue = self.held(id);

@@ -16,6 +16,7 @@ use quorate_node::admin::{JSON_DEPTH_MAX, Kind, check_nesting, count_fields};
 use quorate_node::config::BODY_BYTES_MAX;
 use quorate_node::memory::Use;
 use quorate_node::{BrokerError, Reason};
+use quorate_rabbitmq::definitions::FILE_DEPTH_MAX;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use utoipa::IntoParams;
@@ -146,15 +147,18 @@ pub(crate) async fn receive(request: &mut Request, kind: Kind) -> Result<()> {
     if request.body().is_end_stream() {
         return Ok(());
     }
-    // The import checks a file itself: it may have more fields and levels than other requests.
-    let body = match kind {
-        Kind::Import => read_body(request, kind, BODY_BYTES_MAX, |_| 0).await?,
-        _ => {
-            let body = read_body(request, kind, JSON_BYTES_MAX, count_fields).await?;
-            check_nesting(&body, JSON_DEPTH_MAX)?;
-            body
-        }
+    // A file may have more fields and levels than other requests.
+    let (body, depth_max) = match kind {
+        Kind::Import => (
+            read_body(request, kind, BODY_BYTES_MAX, |_| 0).await?,
+            FILE_DEPTH_MAX,
+        ),
+        _ => (
+            read_body(request, kind, JSON_BYTES_MAX, count_fields).await?,
+            JSON_DEPTH_MAX,
+        ),
     };
+    check_nesting(&body, depth_max)?;
     *request.body_mut() = Body::from(body.clone());
     request.extensions_mut().insert(Received(body));
     Ok(())

@@ -110,7 +110,7 @@ async fn every_route_checks_role_size_and_depth_and_audits_a_refusal_once() -> R
             let is_right = match &refusal {
                 Some(why) => why.contains(expected) && lines.len() == usize::from(is_audited),
                 // There is no such connection to close.
-                None => expected.is_empty() && has_any("connections"),
+                None => expected.is_empty() && has_any("connections") && !has_any("/username/"),
             };
             if !is_right {
                 wrong.push(format!(

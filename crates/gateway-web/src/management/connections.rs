@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use quorate_client::{ChannelInfo, ConnectionInfo};
+use quorate_node::types::Role;
 use serde_json::{Value, json};
 
 use super::Call;
@@ -19,6 +20,14 @@ pub(super) async fn get(call: &Call) -> Answer {
 }
 
 pub(super) async fn close(call: &Call) -> Answer {
+    // The caller may not see that user's connections, and would be told that all are closed.
+    if call
+        .broker
+        .user()
+        .is_some_and(|own| !call.selects("user", own.as_str()))
+    {
+        call.broker.require_role(Role::Admin)?;
+    }
     let ids: Vec<_> = selected(call)
         .await?
         .into_iter()

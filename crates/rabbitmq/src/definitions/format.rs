@@ -12,8 +12,8 @@ pub(super) use crate::declared::Arguments;
 
 /// The largest file, in bytes.
 pub(super) const FILE_BYTES_MAX: usize = 16 << 20;
-/// An export puts four levels around the definition of an operator policy.
-const FILE_DEPTH_MAX: usize = JSON_DEPTH_MAX + 4;
+/// The deepest nesting of a file. An export puts four levels around the definition of an operator policy.
+pub const FILE_DEPTH_MAX: usize = JSON_DEPTH_MAX + 4;
 
 /// The component of the runtime parameters that are operator policies.
 pub(super) const OPERATOR_POLICY: &str = "operator_policy";

@@ -25,6 +25,7 @@ use quorate_node::BrokerError;
 use quorate_node::admin::catch_panic;
 
 pub use self::export::{Exported, export};
+pub use self::format::FILE_DEPTH_MAX;
 pub use self::import::{Counts, Report, import};
 pub use self::offline::reexport;
 
