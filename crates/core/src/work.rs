@@ -8,7 +8,6 @@ use crate::command::{Command, ExchangeSettings, Publish, Settings, SettingsPatch
 use crate::exchange::Routed;
 use crate::ids::QueueName;
 use crate::limits::ROUTES_PER_PUBLISH_MAX;
-use crate::policy::Subject;
 
 /// Steps for a message that enters a queue or is leased.
 pub(crate) const STEPS_PER_COPY: usize = 32;
@@ -39,11 +38,35 @@ impl Broker {
                 queue, credit: count, ..
             } => leases(*count, self.names.get(queue).copied().map_or(0, ready)),
             _ if command.publishes().is_empty() => {
-                self.indivisible_work(command).min(INDIVISIBLE_STEPS_MAX) as usize
+                let steps =
+                    self.indivisible_work(command) + self.policy_steps(command) / PATTERN_STEPS_PER_STEP;
+                steps.min(INDIVISIBLE_STEPS_MAX) as usize
             }
             _ => command.publishes().iter().fold(0, |steps, publish| {
                 steps + self.publish_work(publish, steps_max.saturating_sub(steps))
             }),
+        }
+    }
+
+    /// The [steps](crate::pattern) of matching policies that a command takes.
+    #[must_use]
+    pub fn policy_steps(&self, command: &Command) -> u64 {
+        let of_queue = |name: &QueueName, settings: Settings| {
+            self.matching_policies(name.vhost(), name.as_str(), &settings).1
+        };
+        match command {
+            Command::DeclareQueue { name, settings } if !self.names.contains_key(name) => {
+                of_queue(name, Settings::default().patched(settings))
+            }
+            Command::UpdateQueue { name, settings } => {
+                (self.settings(name)).map_or(0, |before| of_queue(name, before.declared().patched(settings)))
+            }
+            Command::DeclareExchange { name, .. } if self.exchanges.names.contains_key(name) => 0,
+            Command::DeclareExchange { name, .. } | Command::UpdateExchange { name, .. } => {
+                self.matching_policies(name.vhost(), name.as_str(), &ExchangeSettings::default())
+                    .1
+            }
+            _ => 0,
         }
     }
 
@@ -54,25 +77,8 @@ impl Broker {
                 .map_or(0, |id| self.held(*id).tallies.all().count)
         };
         match command {
-            Command::DeclareQueue { name, settings } if !self.names.contains_key(name) => self.policy_work(
-                name.vhost(),
-                name.as_str(),
-                &Settings::default().patched(settings),
-            ),
-            Command::UpdateQueue {
-                name,
-                settings: patch,
-            } => self.settings(name).map_or(0, |settings| {
-                let reordered = if *patch == SettingsPatch::default() {
-                    0
-                } else {
-                    messages(name)
-                };
-                reordered + self.policy_work(name.vhost(), name.as_str(), &settings.declared().patched(patch))
-            }),
-            Command::DeclareExchange { name, .. } if self.exchanges.names.contains_key(name) => 0,
-            Command::DeclareExchange { name, .. } | Command::UpdateExchange { name, .. } => {
-                self.policy_work(name.vhost(), name.as_str(), &ExchangeSettings::default())
+            Command::UpdateQueue { name, settings } if *settings != SettingsPatch::default() => {
+                messages(name)
             }
             Command::PurgeQueue { name, .. } => messages(name),
             // A session that resumes gets its deliveries again.
@@ -85,10 +91,6 @@ impl Broker {
             }
             _ => 0,
         }
-    }
-
-    fn policy_work(&self, vhost: &str, name: &str, settings: &impl Subject) -> u64 {
-        self.matching_policies(vhost, name, settings).1 / PATTERN_STEPS_PER_STEP
     }
 
     fn publish_work(&self, publish: &Publish, steps_max: usize) -> usize {

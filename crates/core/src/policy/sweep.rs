@@ -11,12 +11,13 @@ use super::{PolicyId, PolicyKind, PolicyTable, Steps, Subject};
 use crate::broker::Broker;
 use crate::ids::{ExchangeName, PolicyName, QueueName, VhostName};
 use crate::limits::POLICY_WORK_PER_ENTRY;
+use crate::version::MachineVersion;
 
 /// The work of looking at one name, and of replacing its settings, besides the matches.
 const VISIT_WORK: usize = 4;
 const REPLACE_WORK: usize = 16;
-/// The steps of a match of a short pattern, which is one unit of work.
-const STEPS_PER_WORK: u64 = 1_024;
+/// The steps of one unit of work. The costly patterns of one entry then take about 10 ms, which other vhosts wait.
+const STEPS_PER_WORK: u64 = 64;
 
 /// The progress in one vhost. Persisted in snapshots.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -45,15 +46,11 @@ impl Broker {
                 .is_none_or(|sweep| sweep.applied >= index)
     }
 
-    /// Runs after the commands of an entry. The vhost whose pass began first goes first.
+    /// Runs after the commands of an entry.
     pub(crate) fn sweep_policies(&mut self) {
         let mut work = 0;
         while work < POLICY_WORK_PER_ENTRY
-            && let Some((vhost, sweep)) = self
-                .policies
-                .sweeps
-                .iter_mut()
-                .min_by_key(|(_, sweep)| sweep.began)
+            && let Some((vhost, sweep)) = self.next_sweep()
         {
             let (vhost, mut sweep) = (vhost.clone(), std::mem::take(sweep));
             if sweep.changed.is_empty() || self.continue_pass(&vhost, &mut sweep, &mut work) {
@@ -69,6 +66,16 @@ impl Broker {
             } else {
                 self.policies.sweeps.insert(vhost, sweep);
             }
+        }
+    }
+
+    /// The vhosts take turns by entry. Before machine version 4, the one whose pass began first goes first.
+    fn next_sweep(&mut self) -> Option<(&VhostName, &mut Sweep)> {
+        let turn = self.index.checked_rem(self.policies.sweeps.len() as u64)?;
+        let mut sweeps = self.policies.sweeps.iter_mut();
+        match self.version >= MachineVersion::V4 {
+            true => sweeps.nth(turn as usize),
+            false => sweeps.min_by_key(|(_, sweep)| sweep.began),
         }
     }
 

@@ -4,7 +4,7 @@ use proptest::prelude::RngExt as _;
 use proptest::test_runner::{RngAlgorithm, TestRng};
 use quorate_core::command::{Command, NewMessage, Overflow, Publish, SettingsPatch, Settlement, Verdict};
 use quorate_core::effect::Leased;
-use quorate_core::ids::{ConsumerId, Millis, NodeId};
+use quorate_core::ids::{ConsumerId, Millis, NodeId, VhostName};
 use quorate_core::limits::{
     ASSIGNED_PER_ENTRY_MAX, ASSIGNED_PER_QUEUE_MIN, CREDIT_MAX, DUE_PER_ENTRY_MAX, EXCESS_DROPPED_MAX,
     LEASE_COUNT_MAX, PATTERN_STEPS_MAX, PUBLISH_MESSAGES_MAX, RETURNED_PER_ENTRY_MAX, SETTLEMENTS_MAX,
@@ -236,6 +236,27 @@ fn the_policies_of_a_kind_share_their_steps_and_a_sweep_counts_them() {
         let settings = log.settings(&name);
         assert_eq!((settings.length_max, settings.bytes_max), (length_max, 7));
     }
+}
+
+#[test]
+fn a_costly_sweep_does_not_hold_up_the_policies_of_another_vhost() {
+    let (mut log, other) = (Log::new(), VhostName::new("other").unwrap());
+    for number in 0..8 {
+        log.declare(&format!("{}{number}", "a".repeat(250)), patch!());
+    }
+    log.run(Command::DeclareVhost { name: other.clone() });
+    log.set(policy(
+        "costly",
+        "^((?=a)){9999}x(?:a?){500}",
+        patch!(length_max: 1),
+    ));
+    let mut plain = policy("plain", "", patch!(length_max: 1));
+    plain.id.vhost = other.clone();
+    log.set(plain);
+    let index = log.broker.index();
+    log.run(Command::Tick);
+    assert!(log.broker.has_applied_policies(&other, index));
+    assert!(!log.broker.has_applied_policies(&VhostName::default(), index));
 }
 
 struct Random(TestRng);

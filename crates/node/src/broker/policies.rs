@@ -15,7 +15,29 @@ use crate::error::BrokerError;
 /// How long the response to a committed change waits until it applies everywhere. Shorter than a client's timeout.
 const APPLY_WITHIN: Duration = Duration::from_secs(4);
 
+/// The pause for each step of matching policies: about ten times what all matches of one command take.
+const PAUSE_PER_STEP: Duration = Duration::from_nanos(100);
+/// A shorter pause is skipped.
+const PAUSE_MIN: Duration = Duration::from_millis(2);
+/// Shorter than a client's timeout.
+const PAUSE_MAX: Duration = Duration::from_secs(4);
+
 impl Broker {
+    /// How long a declare or an update under costly policies waits, so that a loop of them leaves time for other vhosts.
+    pub(super) fn pause_for(&self, command: &Command) -> Option<Duration> {
+        let matches_policies = matches!(
+            command,
+            Command::DeclareQueue { .. }
+                | Command::UpdateQueue { .. }
+                | Command::DeclareExchange { .. }
+                | Command::UpdateExchange { .. }
+        );
+        let steps =
+            matches_policies.then(|| self.consensus().with_state(|state| state.policy_steps(command)))?;
+        let pause = PAUSE_PER_STEP * u32::try_from(steps).unwrap_or(u32::MAX);
+        (pause >= PAUSE_MIN).then_some(pause.min(PAUSE_MAX))
+    }
+
     /// Adds or replaces a policy. Returns true if it was created.
     pub async fn set_policy(&self, id: Option<RequestId>, policy: Policy) -> Answered<bool> {
         let change = format!(

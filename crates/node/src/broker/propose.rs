@@ -67,16 +67,20 @@ impl Broker {
     ) -> BoxFuture<'_, Proposed> {
         let missing = self.missing_for(&command);
         let letters = LettersOf::affected_by(&command).filter(|of| self.routes_letters(of));
+        let pause = self.pause_for(&command);
         let propose = move || -> BoxFuture<'_, Proposed> {
             match self.routes_to_shards() {
                 true => Box::pin(self.propose_placed(id, command, contents)),
                 false => self.propose_in_group(id, command, contents),
             }
         };
-        if missing.is_empty() && letters.is_none() {
+        if missing.is_empty() && letters.is_none() && pause.is_none() {
             return propose();
         }
         Box::pin(async move {
+            if let Some(pause) = pause {
+                tokio::time::sleep(pause).await;
+            }
             self.declare_on_use(missing).await;
             if let Some(of) = letters {
                 self.wait_for_letters(&of).await?;
