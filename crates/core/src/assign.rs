@@ -208,9 +208,9 @@ impl Broker {
         if self
             .queues
             .get(&id)
-            .is_some_and(|queue| queue.head.settings.is_delay_queue())
+            .is_some_and(|queue| queue.head.settings.is_internal())
         {
-            return self.serve_delay_queue(id);
+            return self.serve_internal_queue(id);
         }
         self.elect(id);
         if self.unfinished.contains(&id) {

@@ -10,6 +10,7 @@ use crate::assign::{Pull, Waiters};
 use crate::cached_map::CachedMap;
 use crate::command::{Command, CopyLimits, Request};
 use crate::contents::SharedContents;
+use crate::dead_letter::Ceilings;
 use crate::deadlines::{Deadlines, Due};
 use crate::dirty_queues::DirtyQueues;
 use crate::effect::Effect;
@@ -109,6 +110,7 @@ pub struct Broker {
     /// Index.
     pub(crate) usage: Usage,
     pub(crate) copy_limits: CopyLimits,
+    pub(crate) ceilings: Ceilings,
     /// Index: the queues whose dead letters wait for their fields.
     pub(crate) queues_with_unread: BTreeSet<QueueId>,
     /// Index: the queues whose [assignment](crate::assign) continues in the next entry.

@@ -32,6 +32,8 @@ pub const REPLY_TO: &str = "amq.rabbitmq.reply-to";
 
 /// The queue of an exchange of type `x-delayed-message` has this name, followed by that of the exchange.
 pub const DELAY_QUEUE_PREFIX: &str = "amq.delayed.";
+/// The name of a [backlog queue](Settings::is_backlog_queue) begins with this.
+pub const BACKLOG_QUEUE_PREFIX: &str = "amq.backlog.";
 
 /// A command, and the request id under which its outcome is remembered.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -149,7 +149,7 @@ impl Broker {
             headers.extend(values.map(|(name, value)| (format!("x-{which}-death-{name}"), value.to_owned())));
         };
         let last = (
-            &queue.name,
+            queue.origin(),
             reason,
             letter.history().map(|history| &history.route),
         );

@@ -7,16 +7,21 @@
 //!
 //! From machine version 3 on, an outage deletes no durable queue: a consumer that is interrupted does not trigger
 //! `auto_delete`, and idle times start again with each leadership. A lease call is a use for as long as it waits.
-//! An expiry waits for dead letters whose contents the leader is reading.
+//! Dead letters that wait for their targets [outlive](crate::dead_letter) their queue.
 
 use crate::broker::Broker;
 use crate::deadlines::Due;
-use crate::ids::{Millis, QueueId, Timestamp};
-use crate::limits::BACKLOG_RETRY;
+use crate::ids::{Millis, QueueId, SessionId, Timestamp};
 use crate::session::Ending;
 use crate::version::MachineVersion;
 
 impl Broker {
+    /// Whether a session has exclusive queues.
+    #[must_use]
+    pub fn owns_queues(&self, session: SessionId) -> bool {
+        self.sessions.get(session).is_ok_and(|it| !it.owned.is_empty())
+    }
+
     /// A client has used a queue, so its idle time starts again.
     pub(crate) fn note_use(&mut self, id: QueueId) {
         let queue = self.held(id);
@@ -36,10 +41,8 @@ impl Broker {
         // Without consumers, the recipients are lease calls.
         if self.counts_waits_as_use(id) && !self.held(id).recipients.is_empty() {
             self.note_use(id);
-        } else if !self.held(id).unread.is_empty() {
-            self.set_expiry(id, Some(self.now.after(BACKLOG_RETRY)));
         } else {
-            self.remove_queue(id);
+            self.end_queue(id);
         }
     }
 

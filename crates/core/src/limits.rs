@@ -189,8 +189,8 @@ pub const PASSED_OVER_MAX: u32 = 64;
 /// Once dead-letter exchanges have fanned out this many copies in one entry, further dead letters wait as backlog. From
 /// machine version 2 on, the work of routing counts as copies too.
 pub const COPIES_PER_ENTRY: usize = 65_536;
-/// During an alarm, dead letters are still copied into a queue that has a consumer and fewer messages than this.
-pub const ALARM_TARGET_MESSAGES_MAX: u64 = 1_024;
+/// Of the bytes that consumers free above a quota or during an alarm, copies of dead letters may take this many at a time.
+pub const CEILING_SLACK_BYTES: u64 = 4 * 1024 * 1024;
 /// Most bytes of headers that a message keeps in memory for its dead-letter exchange, each header counted with
 /// [`KEPT_HEADER_OVERHEAD`] more. Under machine versions 2 and 3.
 pub const KEPT_HEADER_BYTES_MAX: usize = 2 * 1024;

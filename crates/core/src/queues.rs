@@ -199,12 +199,8 @@ impl Broker {
         if if_empty {
             self.check_empty(name)?;
         }
-        let consumers = self.held(id).consumers.len() as u64;
-        if if_unused && consumers > 0 {
-            return Err(Rejection::QueueInUse {
-                queue: name.clone(),
-                consumers,
-            });
+        if if_unused {
+            self.check_unused(id)?;
         }
         let count = self.remove_queue(id);
         Ok(Reply::Deleted { count })
@@ -216,17 +212,32 @@ impl Broker {
         if_empty: bool,
         if_unused: bool,
     ) -> Outcome {
+        let id = self.queue_id(name)?;
         if if_empty {
-            self.check_unplaced(self.queue_id(name)?, NO_IF_EMPTY)?;
+            self.check_unplaced(id, NO_IF_EMPTY)?;
         }
-        let tallies = self.held(self.queue_id(name)?).tallies;
+        let tallies = self.held(id).tallies;
         let count = tallies.all().count - tallies.leased.count;
         if if_empty && count > 0 {
             let queue = name.clone();
             return Err(Rejection::QueueNotEmpty { queue, count });
         }
-        self.delete_queue(name, false, if_unused)?;
+        if if_unused {
+            self.check_unused(id)?;
+        }
+        let count = count - self.end_queue(id);
         Ok(Reply::Deleted { count })
+    }
+
+    fn check_unused(&self, id: QueueId) -> Result<(), Rejection> {
+        let queue = self.held(id);
+        match queue.consumers.len() as u64 {
+            0 => Ok(()),
+            consumers => Err(Rejection::QueueInUse {
+                queue: queue.head.name.clone(),
+                consumers,
+            }),
+        }
     }
 
     pub(crate) fn check_empty(&self, name: &QueueName) -> Result<(), Rejection> {
@@ -242,12 +253,26 @@ impl Broker {
 
     /// Removes a queue with its messages, consumers and bindings. Returns how many messages it held.
     pub(crate) fn remove_queue(&mut self, id: QueueId) -> u64 {
+        let count = self.held(id).tallies.all().count;
+        self.cancel_recipients(id);
+        self.defer_delete(id, count, |_| true);
+        self.change_queue_window(id, |queue| queue.dedup.clear());
+        self.unlink_queue(id);
+        self.end_suspects_wait(id);
+        self.drop_buckets(id);
+        let placement = self.held(id).head.settings.placement.clone();
+        self.revise(placement.as_ref(), Node::Queue(id));
+        self.revisions.remove(&Node::Queue(id));
+        self.count_queue(id, -1);
+        self.queues.remove(&id);
+        self.queues_with_unread.remove(&id);
+        count
+    }
+
+    /// Cancels a queue's consumers, and answers its waiting lease calls.
+    pub(crate) fn cancel_recipients(&mut self, id: QueueId) {
         let queue = self.held(id);
-        let (name, owner, count) = (
-            queue.head.name.clone(),
-            queue.head.settings.owner,
-            queue.tallies.all().count,
-        );
+        let name = queue.head.name.clone();
         let consumers: Vec<(SessionId, ConsumerId)> = queue.consumers.iter().copied().collect();
         let recipients: Vec<Recipient> = queue.recipients.values().copied().collect();
         for (session, consumer) in consumers {
@@ -267,30 +292,26 @@ impl Broker {
                 self.answer(client, sequence, Vec::new());
             }
         }
-        self.defer_delete(id, count, |_| true);
-        self.change_queue_window(id, |queue| queue.dedup.clear());
-        self.exchanges.unbind_all_to(Node::Queue(id));
-        self.end_suspects_wait(id);
-        self.drop_buckets(id);
-        self.set_expiry(id, None);
-        if let Some(owner) = owner.and_then(|owner| self.sessions.by_id.get_mut(&owner)) {
-            owner.owned.remove(&id);
-        }
-        let placement = self.held(id).head.settings.placement.clone();
-        self.revise(placement.as_ref(), Node::Queue(id));
-        self.revisions.remove(&Node::Queue(id));
-        self.count_queue(id, -1);
-        self.queues.remove(&id);
-        self.queues_with_unread.remove(&id);
-        self.names.remove(&name);
-        count
     }
 
-    /// The queue of this name, unless it is abandoned or a delay queue, which only its exchange may fill.
+    /// Removes a queue's bindings, expiry and name, and takes it from its owner.
+    pub(crate) fn unlink_queue(&mut self, id: QueueId) {
+        self.exchanges.unbind_all_to(Node::Queue(id));
+        self.set_expiry(id, None);
+        let Head { name, settings, .. } = &self.queues[&id].head;
+        if let Some(owner) = settings
+            .owner
+            .and_then(|owner| self.sessions.by_id.get_mut(&owner))
+        {
+            owner.owned.remove(&id);
+        }
+        self.names.remove(name);
+    }
+
+    /// The queue of this name, unless it is internal.
     pub(crate) fn addressable_queue(&self, name: &QueueName) -> Option<QueueId> {
         let id = *self.names.get(name)?;
-        let settings = &self.held(id).head.settings;
-        (!settings.is_delay_queue() && !settings.is_abandoned()).then_some(id)
+        (!self.held(id).head.settings.is_internal()).then_some(id)
     }
 
     pub(crate) fn queue_id(&self, name: &QueueName) -> Result<QueueId, Rejection> {

@@ -295,8 +295,8 @@ impl Broker {
                     .for_each(|position| self.put_back(queue, position, Returned::SessionEnded, Millis(0)));
             }
         }
-        for queue in std::mem::take(&mut self.sessions.get_mut(id).expect("it was seen above").owned) {
-            self.owner_ended(queue);
+        while let Some(queue) = self.sessions.by_id[&id].owned.first().copied() {
+            self.end_queue(queue);
         }
         let session = self.sessions.get_mut(id).expect("it was seen above");
         let continues = session.leases.first().map(|_| self.now.after(Millis(1)));

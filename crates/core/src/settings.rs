@@ -206,6 +206,8 @@ settings! {
         102 placement: PlacementName,
         /// Set on a [delay queue](Self::is_delay_queue).
         103 holds_delayed: (),
+        /// Set on a [backlog queue](Self::is_backlog_queue): the name of the deleted queue.
+        104 former_name: QueueName,
     }
 }
 

@@ -22,7 +22,7 @@ use crate::access::Access;
 use crate::assign::Waiter;
 use crate::broker::Broker;
 use crate::command::{Binding, CopyLimits};
-use crate::dead_letter::{Fields, Unread};
+use crate::dead_letter::{Ceilings, Fields, Unread};
 use crate::dedup::{DedupEntry, Window};
 use crate::exchange::Head as ExchangeHead;
 use crate::ids::{ClientId, ConsumerId, MessageId, SessionId, Timestamp};
@@ -64,6 +64,7 @@ pub struct Snapshot {
     wall_offset: WallOffset,
     header_generation: u64,
     copy_limits: CopyLimits,
+    ceilings: Ceilings,
     bytes: u64,
 }
 
@@ -178,6 +179,7 @@ impl Broker {
             wall_offset: self.wall_offset,
             header_generation: self.exchanges.header_generation,
             copy_limits: self.copy_limits.clone(),
+            ceilings: self.ceilings.clone(),
             bytes: self.approximate_bytes(),
         }
     }

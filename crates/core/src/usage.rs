@@ -78,6 +78,7 @@ impl Broker {
 
     /// Starts or stops counting bytes after the quotas have changed. Only the first byte quota scans the queues.
     pub(crate) fn follow_quotas(&mut self) {
+        self.follow_copy_limits();
         if !self.has_byte_quota() {
             self.usage.bytes = None;
         } else if self.usage.bytes.is_none() {
@@ -107,6 +108,8 @@ impl Broker {
     }
 
     fn has_byte_quota(&self) -> bool {
-        !self.copy_limits.bytes.is_empty() || self.quotas().values().any(|quota| quota.bytes.is_some())
+        self.copy_limits.is_alarm
+            || !self.copy_limits.bytes.is_empty()
+            || self.quotas().values().any(|quota| quota.bytes.is_some())
     }
 }

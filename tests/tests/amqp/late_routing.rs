@@ -112,7 +112,7 @@ async fn a_change_after_a_reject_does_not_overtake_the_dead_letter() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_exclusive_queue_ends_after_its_dead_letters_and_its_name_is_free_at_once() -> Result<()> {
+async fn dead_letters_outlive_their_exclusive_queue_whose_name_is_free_at_once() -> Result<()> {
     for is_placed in [false, true] {
         let (cluster, _connection, channel) = start(is_placed).await?;
         let client = cluster.nodes.client().await?;
@@ -139,6 +139,41 @@ async fn an_exclusive_queue_ends_after_its_dead_letters_and_its_name_is_free_at_
         }
         for _ in 0..3 {
             assert_eq!(next(&mut letters).await?.routing_key.as_str(), "key");
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_letters_that_wait_for_a_full_target_outlive_their_queue() -> Result<()> {
+    for is_placed in [false, true] {
+        let (cluster, _connection, channel) = start(is_placed).await?;
+        let one = [
+            ("x-max-length", AMQPValue::LongInt(1)),
+            ("x-overflow", text("reject-publish")),
+        ];
+        declare(&channel, "target", table(one)).await?;
+        let to_target = [
+            ("x-message-ttl", AMQPValue::LongInt(1)),
+            ("x-dead-letter-exchange", text("")),
+            ("x-dead-letter-routing-key", text("target")),
+        ];
+        declare(&channel, "delay", table(to_target)).await?;
+        for _ in 0..3 {
+            send(&channel, "", "delay", table([])).await?;
+        }
+        let client = cluster.nodes.client().await?;
+        let two_wait = async || (client.describe_queue("delay").await.ok()?.counts.dead == 2).then_some(());
+        cluster
+            .nodes
+            .wait_until("two dead letters to wait", two_wait)
+            .await?;
+        channel.queue_delete("delay".into(), Default::default()).await?;
+        declare(&channel, "delay", table([])).await?;
+
+        let mut consumer = consume(&channel, "target").await?;
+        for _ in 0..3 {
+            next(&mut consumer).await?.ack(Default::default()).await?;
         }
     }
     Ok(())

@@ -14,6 +14,7 @@
 //! `dead_letter_history`, a rejected message may return to queues that it has left, as in a retry through a queue with
 //! a TTL.
 
+mod backlog_queue;
 mod copy_limits;
 mod fields;
 mod unread;
@@ -24,6 +25,7 @@ use std::sync::Arc;
 use quorate_mutants::mutant;
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::copy_limits::Ceilings;
 pub use self::copy_limits::CopyLimits;
 pub(crate) use self::fields::{Fields, KeptFields};
 pub(crate) use self::unread::Unread;
@@ -38,7 +40,7 @@ use crate::exchange::{ExchangeId, Flow, Headers, Keys, NO_HEADERS, Routed};
 use crate::ids::{ExchangeName, Millis, QueueId, QueueName, Timestamp};
 use crate::limits::{BACKLOG_RETRY, COPIES_PER_ENTRY, DEATHS_MAX, DISPLACEMENTS_MAX, PASSED_OVER_MAX};
 use crate::outcome::RemovalReason;
-use crate::queue::{Head, Queue, Record, State, Tally};
+use crate::queue::{Queue, Record, State, Tally};
 use crate::version::MachineVersion;
 use crate::work::STEPS_PER_COPY;
 
@@ -111,7 +113,8 @@ impl Broker {
             && settings.dead_letter_exchange.is_some()
             && settings.dead_letter_routing_key.is_none()
             && Some(position) < settings.keys_kept_from;
-        let discards = settings.discard_dead_letters && reason != DeadReason::DeliveriesMax;
+        let discards = settings.discard_dead_letters && reason != DeadReason::DeliveriesMax
+            || settings.is_backlog_queue();
         match route {
             Ok(route) => self.send_letter(queue, position, reason, &route, evictions),
             // Removes the message before its target has accepted it.
@@ -197,9 +200,9 @@ impl Broker {
             let target = self.held(*target);
             target.head.settings.placement.is_some() || target.limit_against(more, Tally::default()).is_some()
         };
+        let bytes = letter.content_bytes;
         if queues.iter().any(full)
-            || self.version >= MachineVersion::V4
-                && self.exceeds_copy_limits(queue, &queues, letter.content_bytes)
+            || self.version >= MachineVersion::V4 && self.exceeds_copy_limits(queue, &queues, bytes)
         {
             return Err(Blocked::TargetFull);
         }
@@ -246,7 +249,7 @@ impl Broker {
             let keys = match changed_key {
                 Some(own) => Keys { own, extra: &[] },
                 None => Keys {
-                    own: published.routing_key.unwrap_or(queue.head.name.as_str()),
+                    own: published.routing_key.unwrap_or(queue.head.origin().as_str()),
                     extra: published.extra_keys,
                 },
             };
@@ -324,10 +327,8 @@ impl Broker {
         };
         let group = self.group_name(queue, position);
         let mut letter = self.leave(queue, position, removal, left);
-        let Head {
-            name: from, settings, ..
-        } = &self.held(queue).head;
-        let from = from.clone();
+        let head = &self.held(queue).head;
+        let (from, settings) = (head.origin().clone(), &head.settings);
         letter.state = State::Ready;
         letter.extra_mut().arrived = Some(self.index);
         if !is_delayed {
@@ -404,6 +405,12 @@ impl Broker {
                 self.send_letter(queue, position, reason, &route, &mut Evictions::default());
                 self.retry_now(queue, position + 1, passed_over);
             }
+            Err(Blocked::ForGood | Blocked::Alone | Blocked::NoTarget { .. })
+                if self.held(queue).head.settings.is_backlog_queue() =>
+            {
+                self.remove(queue, position, RemovalReason::Dropped);
+                self.retry_now(queue, position + 1, passed_over);
+            }
             Err(Blocked::ForGood) => {
                 self.die(queue, position, reason, false);
                 self.retry_now(queue, position + 1, passed_over);
@@ -463,6 +470,9 @@ impl Broker {
             }
             (true, Some(retry)) => {
                 queue.head.retry = None;
+                if queue.head.settings.is_internal() {
+                    self.dirty_queues.insert(id);
+                }
                 self.deadlines.remove(retry.at, Due::Backlog { queue: id });
             }
             _ => {}

@@ -65,9 +65,9 @@ impl LettersOf {
     #[must_use]
     pub fn affected_by(command: &Command) -> Option<Self> {
         let vhost = match command {
-            Command::DeleteQueue { name, .. }
-            | Command::DeleteQueueIgnoringLeases { name, .. }
-            | Command::UpdateQueue { name, .. } => return Some(Self::Queue(name.clone())),
+            Command::DeleteQueue { name, .. } | Command::UpdateQueue { name, .. } => {
+                return Some(Self::Queue(name.clone()));
+            }
             Command::DeleteExchange { name, .. }
             | Command::DeleteExchangeIfNoSource { name }
             | Command::UpdateExchange { name, .. } => name.vhost(),
@@ -158,9 +158,6 @@ impl Broker {
             unread.remove(number);
             if unread.is_empty() {
                 self.queues_with_unread.remove(&queue);
-                if self.held(queue).head.settings.is_abandoned() {
-                    self.remove_queue(queue);
-                }
             }
         }
         Ok(Reply::Done)

@@ -192,11 +192,15 @@ impl Broker {
         })
     }
 
-    /// After a recovery of the root, an id may have another name there.
+    /// After a recovery of the root, an id may have another name there. The root does not know a shard's backlog queues.
     fn removals<'a>(&'a self, wanted: &'a Definitions) -> impl Iterator<Item = Change> + 'a {
         let queues = self.queues.iter().filter(|(id, queue)| {
             let is_redeclared = || wanted.queues.values().any(|it| it.name == queue.head.name);
-            wanted.queues.get(id).is_none_or(|it| it.name != queue.head.name)
+            let is_own = queue.head.settings.is_backlog_queue();
+            wanted
+                .queues
+                .get(id)
+                .map_or(!is_own, |it| it.name != queue.head.name)
                 && !(mutant!("define-keeps-predecessor") && is_redeclared())
         });
         let exchanges = self.exchanges.by_id.iter().filter(|(id, exchange)| {
@@ -264,19 +268,17 @@ impl Broker {
         keeps_destination && keeps_exchange(source) && self.exchanges.held(source).bindings.contains(binding)
     }
 
-    /// The queues whose unread dead letters these changes would delete or leave without their route.
+    /// The queues whose unread dead letters these changes would leave without their route.
     #[must_use]
     pub fn letters_affected_by(&self, define: &Define) -> BTreeSet<LettersOf> {
         let of_vhost = |exchange: &ExchangeName| LettersOf::Vhost(exchange.vhost().to_owned());
         let affected = define.changes.iter().filter_map(|change| match change {
-            Change::RemoveQueue(id) | Change::Queue(id, _) => {
-                Some(LettersOf::Queue(self.queues.get(id)?.head.name.clone()))
-            }
+            Change::Queue(id, _) => Some(LettersOf::Queue(self.queues.get(id)?.head.name.clone())),
             Change::RemoveExchange(id) | Change::Exchange(id, _) => {
                 Some(of_vhost(&self.exchanges.by_id.get(id)?.head.name))
             }
             Change::Unbind(binding) => Some(of_vhost(&binding.source)),
-            Change::Bind(_) => None,
+            Change::RemoveQueue(_) | Change::Bind(_) => None,
         });
         affected.collect()
     }
@@ -313,7 +315,7 @@ impl Broker {
     /// An earlier change may have removed a binding or an exchange, so each change checks what it needs.
     fn apply_definition(&mut self, change: &Change) {
         match change {
-            Change::RemoveQueue(id) if self.queues.contains_key(id) => drop(self.remove_queue(*id)),
+            Change::RemoveQueue(id) if self.queues.contains_key(id) => drop(self.end_queue(*id)),
             Change::RemoveExchange(id) if self.exchanges.by_id.contains_key(id) => self.remove_exchange(*id),
             Change::RemoveQueue(_) | Change::RemoveExchange(_) => {}
             Change::Unbind(binding) => drop(self.unbind(binding)),

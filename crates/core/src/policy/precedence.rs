@@ -147,7 +147,7 @@ impl Settings {
             true => (QueueType::Quorum, ApplyTo::QuorumQueues),
             false => (QueueType::Classic, ApplyTo::ClassicQueues),
         };
-        let is_internal = self.is_delay_queue() || name.starts_with(REPLY_TO) && self.owner.is_some();
+        let is_internal = self.is_internal() || name.starts_with(REPLY_TO) && self.owner.is_some();
         [ApplyTo::All, ApplyTo::Queues, of_type].contains(&policy.apply_to)
             && !policy.unsupported_by.contains(&queue_type)
             && !is_internal

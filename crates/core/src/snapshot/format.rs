@@ -10,7 +10,7 @@ use crate::access::{Access, TopicPermissions};
 use crate::assign::Waiter;
 use crate::codec::v1;
 use crate::command::{Binding, CopyLimits};
-use crate::dead_letter::{Fields, Unread};
+use crate::dead_letter::{Ceilings, Fields, Unread};
 use crate::dedup::DedupEntry;
 use crate::exchange::Head as ExchangeHead;
 use crate::history::History;
@@ -138,6 +138,8 @@ pub(super) enum Frame<'a> {
     HeaderGeneration(u64),
     /// Unless there are none.
     CopyLimits(Cow<'a, CopyLimits>),
+    /// Unless there are none.
+    Ceilings(Cow<'a, Ceilings>),
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -274,6 +274,9 @@ impl Restoring {
                 self.broker.copy_limits = limits.into_owned();
                 true
             }
+            Frame::Ceilings(ceilings) => {
+                std::mem::replace(&mut self.broker.ceilings, ceilings.into_owned()).is_empty()
+            }
             Frame::WallOffset(offset) => std::mem::replace(&mut self.broker.wall_offset, offset).0 == 0,
             Frame::Buckets(number, page) => self
                 .queue()

@@ -183,6 +183,9 @@ impl Snapshot {
         if self.copy_limits != CopyLimits::default() {
             writer.frame(&Frame::CopyLimits(Cow::Borrowed(&self.copy_limits)))?;
         }
+        if !self.ceilings.is_empty() {
+            writer.frame(&Frame::Ceilings(Cow::Borrowed(&self.ceilings)))?;
+        }
         for start in &self.leaderships {
             writer.frame(&Frame::Leadership(*start))?;
         }

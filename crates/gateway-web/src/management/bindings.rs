@@ -101,7 +101,7 @@ async fn visit_implicit(
         let vhost = VhostName::new(queue.name.vhost()).unwrap_or_default();
         if let Ok(source) = exchange_name(&vhost, "")
             && call.selects("vhost", vhost.as_str())
-            && !queue.settings.is_delay_queue()
+            && !queue.settings.is_internal()
         {
             let binding = Binding {
                 source,

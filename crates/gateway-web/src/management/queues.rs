@@ -24,7 +24,7 @@ pub(super) async fn list(call: &Call) -> Answer {
             .as_ref()
             .is_none_or(|vhost| vhost.as_str() == queue.name.vhost());
         // RabbitMQ has no such queue, and a script that deletes all queues would fail on it.
-        if is_in_vhost && !queue.settings.is_delay_queue() {
+        if is_in_vhost && !queue.settings.is_internal() {
             listing.add(queue.name.as_str(), &|| described(call, &queue, &replicas));
         }
     };

@@ -1,9 +1,9 @@
 //! Rules that hold for every caller, administrators included: an exclusive queue belongs to its connection, the default
 //! exchange cannot be bound, changed or deleted, an internal exchange takes no publishes, and a delay queue belongs to its exchange.
 
-use quorate_core::Broker as State;
 use quorate_core::command::{
-    Binding, Command, DELAY_QUEUE_PREFIX, Destination, Operation, Publish, Settings, Target,
+    BACKLOG_QUEUE_PREFIX, Binding, Command, DELAY_QUEUE_PREFIX, Destination, Operation, Publish, Settings,
+    Target,
 };
 use quorate_core::ids::{ExchangeName, QueueName};
 use quorate_core::outcome::Rejection;
@@ -26,7 +26,7 @@ impl Rights<'_> {
 
     // No wildcard: a new command must say whether it uses a queue or an exchange.
     pub(super) fn reservations(&self, command: &Command) -> Checked {
-        self.spares_delay_queues(command)?;
+        self.spares_internal_queues(command)?;
         match command {
             // The name of a reply queue does not replace the read permission unless the queue has an owner.
             Command::Subscribe { queue, .. }
@@ -98,16 +98,24 @@ impl Rights<'_> {
         }
     }
 
-    /// The messages of a delay queue can be browsed, purged and operated on. The queue can be deleted after its exchange.
-    fn spares_delay_queues(&self, command: &Command) -> Checked {
+    /// The messages of an internal queue can be browsed, purged and operated on. A delay queue can be deleted after its exchange.
+    fn spares_internal_queues(&self, command: &Command) -> Checked {
         let check = |queue: &QueueName| {
-            let is_delay_queue = |state: &State| state.settings(queue).is_some_and(Settings::is_delay_queue);
-            if queue.as_str().starts_with(DELAY_QUEUE_PREFIX) && self.look(is_delay_queue) {
-                return Err(BrokerError::AccessRefused(format!(
-                    "queue '{queue}' holds the delayed messages of an exchange; publish to that exchange, or delete it"
-                )));
+            let purpose = match queue.as_str() {
+                name if name.starts_with(DELAY_QUEUE_PREFIX) => {
+                    "the delayed messages of an exchange; publish to that exchange, or delete it"
+                }
+                name if name.starts_with(BACKLOG_QUEUE_PREFIX) => {
+                    "the waiting dead letters of a deleted queue; drain their targets, or move or delete them"
+                }
+                _ => return Ok(()),
+            };
+            match self.look(|state| state.settings(queue).is_some_and(Settings::is_internal)) {
+                true => Err(BrokerError::AccessRefused(format!(
+                    "queue '{queue}' holds {purpose}"
+                ))),
+                false => Ok(()),
             }
-            Ok(())
         };
         match command {
             Command::DeleteQueue { name, .. } | Command::DeleteQueueIgnoringLeases { name, .. }

@@ -236,9 +236,6 @@ impl Connection {
         {
             tokio::time::sleep(ASK_OWNER_EVERY).await;
         }
-        if self.look(|state| state.settings(&name).is_some_and(|it| it.is_abandoned())) {
-            Box::pin(self.broker.wait_for_letters(&command::LettersOf::Queue(name))).await?;
-        }
         self.execute(declare).await
     }
 

@@ -57,7 +57,7 @@ async fn read(broker: &Broker) -> Result<Exported, BrokerError> {
 pub(super) fn write(mut topology: Topology, mut notes: Vec<String>) -> Exported {
     topology
         .queues
-        .retain(|_, settings| settings.owner.is_none() && !settings.is_delay_queue());
+        .retain(|_, settings| settings.owner.is_none() && !settings.is_internal());
     note_pruned(&topology, &mut notes);
     let is_exported = |binding: &&Binding| match &binding.destination {
         Destination::Queue(queue) => topology.queues.contains_key(queue),

@@ -9,7 +9,7 @@ use quorate_core::command::{
     Publish, SettingsPatch, StoredFields, Target, Verdict,
 };
 use quorate_core::ids::{ConsumerId, MessageId, Millis, VhostName};
-use quorate_core::limits::{ALARM_TARGET_MESSAGES_MAX, DISTINCT_FIELDS_MAX};
+use quorate_core::limits::DISTINCT_FIELDS_MAX;
 use quorate_core::quota::{Quota, QuotaOwner};
 
 use crate::log::{
@@ -244,39 +244,57 @@ fn a_backlog_without_keys_is_read_once_and_kept_until_it_has_a_route() {
 }
 
 #[test]
-fn a_queue_does_not_expire_while_its_dead_letters_are_read() {
-    let mut stored = Stored::new(
-        MachineVersion::V4,
-        ExchangeKind::Direct,
-        &patch!(message_ttl: Millis(10)),
-    );
-    stored.log.run(Command::Bind(binding("out", "a", "key")));
-    stored.publish(&["key"], &[]);
-    let idle_ttl = Some(Millis(20));
-    stored.log.update("work", SettingsPatch { idle_ttl, ..to_out() });
-    stored.log.pass(100);
-    assert_eq!((stored.read(), stored.log.counts("a").ready), (1, 1));
-    stored.log.pass(1_000);
-    assert_eq!(stored.log.broker.counts(&queue("work")), None);
-}
+fn waiting_dead_letters_outlive_their_queue_however_it_ends() {
+    let delete = Command::DeleteQueueIgnoringLeases {
+        name: queue("own"),
+        if_empty: false,
+        if_unused: false,
+    };
+    let (session, epoch) = (SESSION, 1);
+    let cancel = Command::CancelConsumer {
+        session,
+        consumer: ConsumerId(1),
+    };
+    for (lifetime, end) in [
+        (
+            patch!(owner: Some(SESSION)),
+            Command::AbortSession { session, epoch },
+        ),
+        (patch!(auto_delete: true), cancel.clone()),
+        (patch!(idle_ttl: Millis(10)), cancel),
+        (patch!(), delete),
+    ] {
+        let mut stored = Stored::new(MachineVersion::V4, ExchangeKind::Direct, &patch!());
+        stored.log.declare("own", lifetime);
+        stored
+            .log
+            .update("a", patch!(length_max: 1, overflow: Overflow::Reject));
+        for (from, to) in [("in", "own"), ("out", "a")] {
+            stored.log.run(Command::Bind(binding(from, to, "key")));
+        }
+        let ids = stored.publish(&["key", "key", "unroutable"], &[]);
+        stored.log.update("own", to_out());
+        stored.log.reject_all("own", false);
+        stored.publish(&["key"; 2], &[]);
+        stored.log.run(subscribe(ConsumerId(1), "own", 1, false));
+        stored.log.run(end);
+        stored.log.pass(10);
+        stored.log.run(attach());
+        assert_eq!(stored.log.broker.counts(&queue("own")), None);
+        stored.log.declare("own", patch!());
 
-#[test]
-fn an_exclusive_queue_outlives_its_session_until_its_dead_letters_are_read() {
-    let mut stored = Stored::new(MachineVersion::V4, ExchangeKind::Direct, &patch!());
-    stored.log.declare("own", patch!(owner: Some(SESSION)));
-    for (from, to) in [("in", "own"), ("out", "a")] {
-        stored.log.run(Command::Bind(binding(from, to, "key")));
+        assert_eq!(stored.read(), 3);
+        for id in &ids[..2] {
+            let letter = stored.log.get("a").unwrap();
+            assert_eq!(
+                (letter.message, &letter.dead_letter.as_ref().unwrap().origin),
+                (*id, &queue("own"))
+            );
+            stored.log.settle(&[letter], &Verdict::Ack);
+            stored.log.pass(1_000);
+        }
+        assert_eq!(stored.log.broker.probes(None).count(), 4, "work, a, b and own");
     }
-    let ids = stored.publish(&["key"; 2], &[]);
-    stored.log.update("own", to_out());
-    stored.log.reject_all("own", false);
-    stored.publish(&["key"], &[]);
-    (stored.log).end_session(|session, epoch| Command::AbortSession { session, epoch });
-    stored.publish(&["key"], &[]);
-    assert_eq!((stored.log.counts("own").ready, stored.read()), (0, 2));
-    assert_eq!(stored.log.broker.counts(&queue("own")), None);
-    stored.log.run(attach());
-    assert_eq!(stored.log.ids_in("a"), ids);
 }
 
 #[test]
@@ -317,35 +335,9 @@ fn a_backlog_with_more_keys_than_its_queue_keeps_is_read_again() {
     assert_eq!((stored.read(), stored.log.counts("work").dead), (5, 0));
 }
 
-#[test]
-fn a_backlog_that_raises_the_alarm_moves_on_while_its_targets_are_consumed() {
-    let mut stored = Stored::new(
-        MachineVersion::V4,
-        ExchangeKind::Fanout,
-        &patch!(message_ttl: Millis(10)),
-    );
-    stored.publish(&vec![""; 2 * ALARM_TARGET_MESSAGES_MAX as usize], &[]);
-    let log = &mut stored.log;
-    log.update("work", to_out());
-    for to in ["a", "b"] {
-        log.run(Command::Bind(binding("out", to, "")));
-    }
-    log.run(Command::SetCopyLimits(CopyLimits {
-        is_alarm: true,
-        ..CopyLimits::default()
-    }));
-    log.pass(10);
-    for (id, name) in [(1, "a"), (2, "b")] {
-        log.pass(1_000);
-        assert_eq!(log.counts("work").dead_lettered, 1);
-        log.run(subscribe(ConsumerId(id), name, 1, false));
-    }
-    log.pass(1_000);
-    assert_eq!(log.counts("work").dead, ALARM_TARGET_MESSAGES_MAX);
-}
-
-#[test]
-fn copies_wait_at_a_quota_or_an_alarm_and_a_single_dead_letter_does_not() {
+/// Commands that set and lift a limit which 100 messages fill: a quota at and below their bytes, an alarm, and a quota
+/// that all Raft groups together have reached.
+fn copy_limits() -> [(Command, Command); 4] {
     let owner = QuotaOwner::Vhost(VhostName::default());
     let quota = |bytes| {
         let quota = Quota {
@@ -358,46 +350,72 @@ fn copies_wait_at_a_quota_or_an_alarm_and_a_single_dead_letter_does_not() {
         let bytes = bytes.iter().map(|max| (owner.clone(), *max)).collect();
         Command::SetCopyLimits(CopyLimits { is_alarm, bytes })
     };
-    for (hold, lift) in [
-        (quota(Some(2)), quota(None)),
+    [
+        (quota(Some(100)), quota(None)),
+        (quota(Some(5)), quota(Some(200))),
         (limits(true, &[]), limits(false, &[])),
-        (limits(false, &[0]), limits(false, &[3])),
-    ] {
-        let mut stored = Stored::new(MachineVersion::V4, ExchangeKind::Direct, &to_out());
-        for (to, key) in [("a", "one"), ("a", "two"), ("b", "two")] {
-            stored.log.run(Command::Bind(binding("out", to, key)));
-        }
-        stored.publish(&["one", "two"], &[]);
-        let log = &mut stored.log;
+        (limits(false, &[0]), limits(false, &[200])),
+    ]
+}
+
+/// Queue `work` has 100 messages, and key `two` leads from its dead-letter exchange to these queues.
+fn fan_out(targets: [&str; 2]) -> Log {
+    let mut stored = Stored::new(MachineVersion::V4, ExchangeKind::Direct, &to_out());
+    for to in targets {
+        stored.log.run(Command::Bind(binding("out", to, "two")));
+    }
+    stored.log.run(Command::Bind(binding("out", "a", "one")));
+    stored.publish(&["two"; 99], &[]);
+    stored.publish(&["one"], &[]);
+    stored.log
+}
+
+#[test]
+fn copies_wait_at_a_quota_or_an_alarm_and_a_single_dead_letter_does_not() {
+    for (hold, lift) in copy_limits() {
+        let mut log = fan_out(["a", "b"]);
         log.run(hold);
         log.reject_all("work", false);
         log.pass(1_000);
-        assert_eq!([log.counts("work").dead, log.counts("a").ready], [1, 1]);
+        assert_eq!([log.counts("a").ready, log.counts("b").ready], [2, 1]);
         log.run(lift);
         log.pass(1_000);
-        assert_eq!([log.counts("a").ready, log.counts("b").ready], [2, 1]);
+        assert_eq!([log.counts("a").ready, log.counts("b").ready], [100, 99]);
     }
 }
 
 #[test]
-fn a_backlog_that_fills_its_quota_moves_on_when_its_targets_are_empty() {
-    let mut stored = Stored::new(MachineVersion::V4, ExchangeKind::Fanout, &to_out());
-    for to in ["a", "b"] {
-        stored.log.run(Command::Bind(binding("out", to, "")));
+fn a_backlog_that_fills_a_limit_drains_ever_faster_as_its_copies_are_consumed() {
+    for (hold, _) in copy_limits() {
+        let mut log = fan_out(["a", "b"]);
+        log.run(hold);
+        log.reject_all("work", false);
+        for _ in 0..7 {
+            for name in ["a", "b"] {
+                let leases = Vec::from_iter(std::iter::from_fn(|| log.get(name)));
+                log.settle(&leases, &Verdict::Ack);
+            }
+            log.pass(1_000);
+        }
+        assert_eq!(log.counts("work").dead, 0);
     }
-    stored.publish(&["one", "two"], &[]);
-    let (log, owner) = (&mut stored.log, QuotaOwner::Vhost(VhostName::default()));
-    log.run(Command::SetCopyLimits(CopyLimits {
-        is_alarm: false,
-        bytes: [(owner, 0)].into(),
-    }));
-    log.reject_all("work", false);
-    log.pass(1_000);
-    assert_eq!([log.counts("work").dead, log.counts("b").ready], [1, 1]);
-    log.reject_all("a", false);
-    log.reject_all("b", false);
-    log.pass(1_000);
-    assert_eq!([log.counts("work").dead, log.counts("b").ready], [0, 1]);
+}
+
+#[test]
+fn a_cycle_passes_a_limit_by_the_copies_of_one_dead_letter() {
+    for (hold, _) in copy_limits() {
+        let mut log = fan_out(["work", "b"]);
+        log.update("b", to_out());
+        log.run(hold);
+        for name in ["work", "b"].repeat(5) {
+            log.reject_all(name, false);
+            log.pass(1_000);
+        }
+        let bytes = ["work", "a", "b"]
+            .map(|name| log.counts(name))
+            .map(|it| it.ready + it.dead);
+        assert_eq!(bytes.iter().sum::<u64>(), 101);
+    }
 }
 
 #[test]
