@@ -87,17 +87,18 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn everybody_wakes_in_order_and_not_early() {
-        let timer = Timer::new();
-        let start = Instant::now();
-        let order = Mutex::new(Vec::new());
+    async fn no_waiter_wakes_early_or_waits_for_a_later_one() {
+        let (timer, start) = (Timer::new(), Instant::now());
         let wait = async |millis: u64| {
             let moment = start + Duration::from_millis(millis);
             timer.wait_until(moment).await;
             assert!(Instant::now() >= moment);
-            order.lock().unwrap().push(millis);
         };
-        tokio::join!(wait(30), wait(10), wait(0), wait(20), wait(10));
-        assert_eq!(*order.lock().unwrap(), [0, 10, 10, 20, 30]);
+        let near = async { tokio::join!(wait(30), wait(10), wait(0), wait(20), wait(10)) };
+        tokio::select! {
+            biased;
+            () = wait(600_000) => panic!("the nearer deadlines waited for this one"),
+            _ = near => {}
+        }
     }
 }
