@@ -273,18 +273,16 @@ impl v1::admin_server::Admin for Service {
     ) -> Answer<v1::ListConnectionsResponse> {
         self.answer_without_vhost(request, |broker, request| async move {
             let info = |connection| convert::connection_info(broker.node_id(), connection);
-            let wanted = BTreeSet::from_iter(request.sessions);
-            let mut connections = broker
-                .local_connections(request.details)?
-                .into_iter()
-                .filter(|it| wanted.is_empty() || it.sessions.iter().any(|id| wanted.contains(&id.0)))
-                .map(info)
-                .collect();
-            let rest = match request.details {
-                true => answer_size::split_off_beyond(&mut connections, CONNECTION_DETAILS_BYTES_MAX),
-                false => answer_size::split_off(&mut connections),
+            let wanted =
+                BTreeSet::from_iter(request.sessions.into_iter().map(quorate_node::types::SessionId));
+            let all = broker.local_connections(&wanted, request.details)?;
+            let bytes_max = match request.details {
+                true => CONNECTION_DETAILS_BYTES_MAX,
+                false => answer_size::ITEMS_BYTES_MAX,
             };
-            let omitted = rest.len() as u64;
+            let count = all.len();
+            let connections = Vec::from_iter(all.map(info).take_while(answer_size::fits_within(bytes_max)));
+            let omitted = (count - connections.len()) as u64;
             Ok(v1::ListConnectionsResponse { connections, omitted })
         })
         .await

@@ -4,23 +4,24 @@ use prost::Message;
 use quorate_proto::v1;
 
 /// Maximum bytes of items in one response. The rest of the 4 MiB is for its other fields.
-const ITEMS_BYTES_MAX: usize = 4 * 1024 * 1024 - 64 * 1024;
+pub(crate) const ITEMS_BYTES_MAX: usize = 4 * 1024 * 1024 - 64 * 1024;
 /// The tag and the length before each item, at most.
 const ITEM_OVERHEAD: usize = 8;
 
 /// Keeps as many items as fit into one response, and returns the rest. The first item is always kept.
 pub(crate) fn split_off<T: Message>(items: &mut Vec<T>) -> Vec<T> {
-    split_off_beyond(items, ITEMS_BYTES_MAX)
+    let mut fits = fits_within(ITEMS_BYTES_MAX);
+    items.split_off(items.iter().take_while(|item| fits(*item)).count())
 }
 
-/// [`split_off`] for a response with another limit.
-pub(crate) fn split_off_beyond<T: Message>(items: &mut Vec<T>, bytes_max: usize) -> Vec<T> {
+/// A predicate that holds for the first item, and for those after it that fit into `bytes_max` with the earlier ones.
+pub(crate) fn fits_within<T: Message>(bytes_max: usize) -> impl FnMut(&T) -> bool {
     let mut bytes = 0;
-    let beyond = items.iter().position(|item| {
+    move |item| {
+        let is_first = bytes == 0;
         bytes += item.encoded_len() + ITEM_OVERHEAD;
-        bytes > bytes_max
-    });
-    beyond.map_or_else(Vec::new, |beyond| items.split_off(beyond.max(1)))
+        is_first || bytes <= bytes_max
+    }
 }
 
 /// Drops items from the end until the rest fit into one response, and returns the first dropped item.

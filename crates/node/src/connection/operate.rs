@@ -46,11 +46,18 @@ pub struct ConnectionInfo {
 }
 
 impl Broker {
-    /// The registered connections of this node, oldest first. Without the role `monitor`, those of the caller's user.
-    pub fn local_connections(&self, with_details: bool) -> Result<Vec<ConnectionInfo>, BrokerError> {
+    /// The registered connections of this node, oldest first: all, or those that have one of `sessions`. Without the role
+    /// `monitor`, only those of the caller's user. Each is copied when the iterator reaches it.
+    pub fn local_connections(
+        &self,
+        sessions: &BTreeSet<SessionId>,
+        with_details: bool,
+    ) -> Result<impl ExactSizeIterator<Item = ConnectionInfo> + use<>, BrokerError> {
         let sees_all = self.rights()?.role(Role::Monitor).is_ok();
+        let is_wanted = |entry: &Entry| entry.sessions().iter().flatten().any(|id| sessions.contains(id));
         let visible = self.listed().filter(|entry| sees_all || entry.is_of(self));
-        Ok(visible.map(|entry| entry.info(with_details)).collect())
+        let wanted = Vec::from_iter(visible.filter(|entry| sessions.is_empty() || is_wanted(entry)));
+        Ok(wanted.into_iter().map(move |entry| entry.info(with_details)))
     }
 
     /// Closes those of the connections that this node has, and returns their ids. Their leases are released without
