@@ -106,6 +106,9 @@ pub const PATTERN_BACKTRACKS_MAX: usize = 5_000;
 pub const PATTERN_STEPS_MAX: u64 = 100_000_000;
 /// Most policies and operator policies of all vhosts. Some frameworks set one for each of their queues.
 pub const POLICIES_MAX: usize = 10_000;
+/// Most automaton states in the patterns of one vhost's policies, from machine version 4 on: tens of MiB. A state is about
+/// one character of a pattern with its repeats written out.
+pub const POLICY_STATES_MAX: u64 = 500_000;
 /// The work that one entry spends on applying changed policies, in matches of a short pattern.
 pub const POLICY_WORK_PER_ENTRY: usize = 20_000;
 /// Most schedules of all vhosts.

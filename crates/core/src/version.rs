@@ -27,7 +27,7 @@
 //! | 4 | the route of one message is limited in steps | `exchange::route` |
 //! | 4 | the copies of a dead letter wait at a quota or an alarm | `dead_letter` |
 //! | 4 | an exchange of type `x-delayed-message` routes when the delay ends | `exchange::delay` |
-//! | 4 | policies share a limit of steps for each name, a sweep counts those steps, and vhosts take turns in it | `policy` |
+//! | 4 | a vhost's policies share a limit of states, and of steps for each name; a sweep counts those steps, and vhosts take turns in it | `policy` |
 //! | 4 | an entry delivers or drops a limited number of ready messages | `assign` |
 //! | 4 | an entry returns a limited number of the leases of ended sessions | `session` |
 //! | 4 | extending a lease does not change the order in which queues are served | `settle` |

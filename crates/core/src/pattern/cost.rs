@@ -74,6 +74,10 @@ impl Cost {
         Some(cost)
     }
 
+    pub(super) fn states(self) -> u64 {
+        self.fixed.saturating_add(self.floating).min(STATES_MAX)
+    }
+
     /// The steps of one automaton for the whole pattern, on a name of this many bytes.
     pub(super) fn of_search(self, bytes: usize) -> u64 {
         match self.is_anchored {

@@ -110,6 +110,11 @@ impl Pattern {
         CATCHES_PANIC.get()
     }
 
+    /// An estimate of the states of its automata, which determine its memory. It is the same in every build.
+    pub(crate) fn states(&self) -> u64 {
+        self.0.cost.states()
+    }
+
     /// An estimate of the work of one match, relative to a short linear pattern.
     pub(crate) fn work(&self) -> usize {
         self.0.work

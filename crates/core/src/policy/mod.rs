@@ -21,7 +21,7 @@ use crate::access::{check_count, check_metadata};
 use crate::broker::Broker;
 use crate::command::{ExchangeSettings, ExchangeSettingsPatch, Settings, SettingsPatch};
 use crate::ids::{ExchangeName, PolicyName, QueueName, VhostName};
-use crate::limits::{PATTERN_STEPS_MAX, POLICIES_MAX};
+use crate::limits::{PATTERN_STEPS_MAX, POLICIES_MAX, POLICY_STATES_MAX};
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::pattern::Pattern;
 use crate::queue::invalid;
@@ -188,14 +188,31 @@ impl Broker {
                 "policies",
             )?,
         }
-        self.check_partitioned_queues(policy)?;
-        let is_new = self.policies.insert(policy.clone())?;
+        let compiled = Compiled::new(policy.clone())?;
+        self.check_pattern_states(&compiled)?;
+        self.check_partitioned_queues(&compiled)?;
+        let is_new = self.policies.insert_compiled(compiled);
         self.policies.start_sweep(&policy.id);
         Ok(Reply::Created(is_new))
     }
 
+    /// A policy that is no larger than the one it replaces always fits.
+    fn check_pattern_states(&self, new: &Compiled) -> Result<(), Rejection> {
+        let PolicyId { vhost, kind, name } = &new.policy.id;
+        let states = |compiled: &Compiled| compiled.pattern.states();
+        let more =
+            states(new).saturating_sub(self.policies.get(vhost.as_str(), *kind, name).map_or(0, states));
+        let used: u64 = self.policies.in_vhost(vhost.as_str()).map(states).sum();
+        if self.version >= MachineVersion::V4 && more > 0 && used + more > POLICY_STATES_MAX {
+            return Err(Rejection::LimitExceeded(format!(
+                "{POLICY_STATES_MAX} automaton states in the policies of one vhost; clear some, or lower the counts of their repeats"
+            )));
+        }
+        Ok(())
+    }
+
     /// Refuses a policy whose settings cannot be divided among the partitions of a queue that it matches.
-    fn check_partitioned_queues(&self, policy: &Policy) -> Result<(), Rejection> {
+    fn check_partitioned_queues(&self, compiled: &Compiled) -> Result<(), Rejection> {
         if self
             .placements
             .by_name
@@ -204,7 +221,7 @@ impl Broker {
         {
             return Ok(());
         }
-        let compiled = Compiled::new(policy.clone())?;
+        let policy = &*compiled.policy;
         let policies = [PolicyKind::Regular, PolicyKind::Operator]
             .map(|kind| (policy.id.kind == kind).then_some(policy));
         let mut steps = Steps::under(self.version);
@@ -248,14 +265,13 @@ impl PolicyTable {
 
     /// Returns false if it replaces one.
     pub(crate) fn insert(&mut self, policy: Policy) -> Result<bool, Rejection> {
-        let PolicyId { vhost, kind, name } = policy.id.clone();
-        let compiled = Compiled::new(policy)?;
-        Ok(self
-            .by_vhost
-            .entry(vhost)
-            .or_default()
-            .insert((kind, name), compiled)
-            .is_none())
+        Ok(self.insert_compiled(Compiled::new(policy)?))
+    }
+
+    fn insert_compiled(&mut self, compiled: Compiled) -> bool {
+        let PolicyId { vhost, kind, name } = compiled.policy.id.clone();
+        let policies = self.by_vhost.entry(vhost).or_default();
+        policies.insert((kind, name), compiled).is_none()
     }
 
     pub(crate) fn remove_vhost(&mut self, vhost: &VhostName) {
