@@ -20,7 +20,7 @@ use crate::queue::{Recipient, Record, Turn, invalid};
 use crate::shared_credit::SharedCredit;
 use crate::version::MachineVersion;
 
-/// The epoch of a session that has ended and still has leases to return. Attaches count from 1.
+/// The epoch of a session that has ended and still has leases to return. It cannot be attached. Attaches count from 1.
 const ENDED_EPOCH: u64 = 0;
 
 /// All sessions.
@@ -165,8 +165,9 @@ impl Broker {
         if id.0 == 0 {
             return Err(invalid("session", "a random number, never zero".to_owned()));
         }
-        // The attach comes from an earlier incarnation of the node, which must not take over the session.
-        if self.nodes.get(&node).is_some_and(|known| *known > incarnation) {
+        // An earlier incarnation of the node must not take over the session.
+        let is_outdated = self.nodes.get(&node).is_some_and(|known| *known > incarnation);
+        if is_outdated || self.is_of_epoch(id, ENDED_EPOCH) {
             return Err(Rejection::SessionNotFound);
         }
         if !self.sessions.by_id.contains_key(&id) && self.sessions.by_id.len() >= limits::SESSIONS_MAX {
@@ -176,9 +177,6 @@ impl Broker {
             )));
         }
         self.node_up(node, incarnation)?;
-        if self.is_of_epoch(id, ENDED_EPOCH) {
-            self.end_session_within(id, Ending::Interrupted, usize::MAX);
-        }
         let resumed = self.sessions.by_id.contains_key(&id);
         self.epochs += 1;
         let head = SessionHead {
@@ -267,10 +265,6 @@ impl Broker {
             true => left.max(limits::RETURNED_PER_SESSION_MIN),
             false => usize::MAX,
         };
-        self.end_session_within(id, ending, leases_max);
-    }
-
-    fn end_session_within(&mut self, id: SessionId, ending: Ending, leases_max: usize) {
         let session = self.sessions.get(id).expect("the caller saw it");
         let SessionHead {
             node,

@@ -48,9 +48,20 @@ impl Broker {
         }
     }
 
-    /// The [steps](crate::pattern) of matching policies that a command takes.
+    /// The [pattern steps](crate::pattern) of a declare or an update, whose work cannot be divided among entries: it matches
+    /// policies, and may rebuild the order of a queue.
     #[must_use]
-    pub fn policy_steps(&self, command: &Command) -> u64 {
+    pub fn definition_steps(&self, command: &Command) -> u64 {
+        let reordered = match command {
+            Command::UpdateQueue { name, settings } => (self.settings(name).map(Settings::declared))
+                .filter(|before| before.patched(settings).orders_unlike(before))
+                .map_or(0, |_| self.indivisible_work(command)),
+            _ => 0,
+        };
+        self.policy_steps(command) + reordered * PATTERN_STEPS_PER_STEP
+    }
+
+    fn policy_steps(&self, command: &Command) -> u64 {
         let of_queue = |name: &QueueName, settings: Settings| {
             self.matching_policies(name.vhost(), name.as_str(), &settings).1
         };

@@ -132,6 +132,18 @@ impl Order {
     }
 }
 
+impl Settings {
+    /// Whether a change from `other` to these settings rebuilds the order of the messages or of their groups.
+    pub(crate) fn orders_unlike(&self, other: &Self) -> bool {
+        self.ranks_unlike(other) || self.group_concurrency != other.group_concurrency
+    }
+
+    fn ranks_unlike(&self, other: &Self) -> bool {
+        let ranking = |of: &Self| (of.priority_ageing, of.priority_max, of.two_priorities);
+        ranking(self) != ranking(other)
+    }
+}
+
 impl Queue {
     /// The next message to deliver, if any can be delivered.
     pub(crate) fn next_ready(&self) -> Option<u64> {
@@ -189,9 +201,7 @@ impl Queue {
         let before = std::mem::replace(&mut self.head.settings, settings.into());
         let settings = &self.head.settings;
         self.is_limited = settings.limits_deliveries();
-        let ranking = |of: &Settings| (of.priority_ageing, of.priority_max, of.two_priorities);
-        let is_reranked = ranking(settings) != ranking(&before);
-        if is_reranked {
+        if settings.ranks_unlike(&before) {
             let (ready, suspects) = (
                 std::mem::take(&mut self.order.ready),
                 std::mem::take(&mut self.order.suspects),
@@ -202,7 +212,7 @@ impl Queue {
                 self.order.enlist(position, record, &self.head);
             }
         }
-        if is_reranked || settings.group_concurrency != before.group_concurrency {
+        if settings.orders_unlike(&before) {
             self.groups.reorder(&self.records, settings);
         }
     }

@@ -7,10 +7,10 @@ use quorate_core::effect::Leased;
 use quorate_core::ids::{ConsumerId, Millis, NodeId, VhostName};
 use quorate_core::limits::{
     ASSIGNED_PER_ENTRY_MAX, ASSIGNED_PER_QUEUE_MIN, CREDIT_MAX, DUE_PER_ENTRY_MAX, EXCESS_DROPPED_MAX,
-    LEASE_COUNT_MAX, PATTERN_STEPS_MAX, PUBLISH_MESSAGES_MAX, RETURNED_PER_ENTRY_MAX, SETTLEMENTS_MAX,
-    SPAN_MAX,
+    LEASE_COUNT_MAX, PATTERN_STEPS_MAX, POLICY_STATES_MAX, PUBLISH_MESSAGES_MAX, RETURNED_PER_ENTRY_MAX,
+    SETTLEMENTS_MAX, SPAN_MAX,
 };
-use quorate_core::outcome::Reply;
+use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::pattern::Pattern;
 use quorate_core::policy::PolicyKind;
 use quorate_core::{Applied, Broker, MachineVersion, invariants};
@@ -90,23 +90,41 @@ fn a_deep_queue_is_delivered_or_trimmed_over_several_entries_also_after_a_restor
 
 #[test]
 fn the_leases_of_an_ended_session_return_over_several_entries_and_it_cannot_be_resumed() {
-    for next in [Command::Tick, attach()] {
-        let mut log = deep_queue(MachineVersion::V4);
-        apply(&mut log, pause(false));
-        apply(&mut log, Command::Tick);
-        let leased = log.counts("jobs").leased;
-        log.end_session(|session, epoch| Command::CloseSession { session, epoch });
-        assert_eq!(leased - log.counts("jobs").leased, RETURNED_PER_ENTRY_MAX as u64);
-        if next == Command::Tick {
-            log.now = log.broker.next_deadline().unwrap().0;
-        }
-        let outcome = log.outcome(next);
-        assert!(matches!(
-            outcome,
-            Ok(Reply::Done | Reply::Attached { resumed: false, .. })
-        ));
-        assert_eq!(log.counts("jobs").leased, 0);
+    let mut log = deep_queue(MachineVersion::V4);
+    apply(&mut log, pause(false));
+    apply(&mut log, Command::Tick);
+    let leased = log.counts("jobs").leased;
+    log.end_session(|session, epoch| Command::CloseSession { session, epoch });
+    assert_eq!(leased - log.counts("jobs").leased, RETURNED_PER_ENTRY_MAX as u64);
+    assert_eq!(log.outcome(attach()), Err(Rejection::SessionNotFound));
+    log.now = log.broker.next_deadline().unwrap().0;
+    assert!(matches!(
+        log.outcome(attach()),
+        Ok(Reply::Attached { resumed: false, .. })
+    ));
+    assert_eq!(log.counts("jobs").leased, 0);
+}
+
+#[test]
+fn only_an_update_that_changes_the_order_is_charged_for_the_messages() {
+    let log = deep_queue(MachineVersion::V4);
+    assert_eq!(log.broker.definition_steps(&update(patch!(deliveries_max: 3))), 0);
+    let reorder = update(patch!(priority_ageing: Millis(1_000)));
+    assert!(log.broker.definition_steps(&reorder) > log.counts("jobs").ready);
+}
+
+#[test]
+fn the_patterns_of_one_vhost_have_a_total_size() {
+    let large = |number: u64| Command::SetPolicy(policy(&number.to_string(), "a{1000}", patch!()).into());
+    let (mut log, count) = (Log::new(), POLICY_STATES_MAX / 1_000);
+    for number in 0..count {
+        apply(&mut log, large(number));
     }
+    assert_eq!(log.broker.policies().count() as u64, count);
+    assert!(matches!(
+        log.outcome(large(count)),
+        Err(Rejection::LimitExceeded(_))
+    ));
 }
 
 #[test]

@@ -3,6 +3,7 @@
 //! | file | purpose |
 //! | --- | --- |
 //! | `propose` | how a handle's commands reach the leader, which authorizes them |
+//! | `pacing` | delays costly declares and updates |
 //! | `queues` | declare, update, purge, pause, delete and describe queues |
 //! | `explain` | explains why a queue does not deliver |
 //! | `exchanges` | declare, update, delete and describe exchanges; bindings |
@@ -28,6 +29,7 @@ mod exchanges;
 mod explain;
 mod leasing;
 mod operate;
+mod pacing;
 mod policies;
 mod propose;
 mod publish;
@@ -110,6 +112,7 @@ struct NodeState {
     sockets: Sockets,
     connections: Registry,
     checks: Checks,
+    pauses: pacing::Pauses,
     peers: Peers,
     relays: Relays,
     reports: Reports,
@@ -136,6 +139,7 @@ impl Broker {
                 sockets: Sockets::default(),
                 connections: Registry::default(),
                 checks: Checks::default(),
+                pauses: pacing::Pauses::default(),
                 peers: Peers::default(),
                 relays: Relays::default(),
                 reports: Reports::default(),

@@ -78,8 +78,8 @@ impl Broker {
             return propose();
         }
         Box::pin(async move {
-            if let Some(pause) = pause {
-                tokio::time::sleep(pause).await;
+            if let Some(until) = pause {
+                tokio::time::sleep_until(until?).await;
             }
             self.declare_on_use(missing).await;
             if let Some(of) = letters {
