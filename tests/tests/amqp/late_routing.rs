@@ -1,6 +1,7 @@
 //! Dead letters and delayed messages are routed when they leave, in the root and in a shard.
 
 use anyhow::{Context, Result};
+use futures_util::TryStreamExt as _;
 use lapin::options::{BasicRejectOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{BasicProperties, Channel, Connection, ExchangeKind};
@@ -170,11 +171,24 @@ async fn dead_letters_that_wait_for_a_full_target_outlive_their_queue() -> Resul
             .await?;
         channel.queue_delete("delay".into(), Default::default()).await?;
         declare(&channel, "delay", table([])).await?;
+        let backlogs = async || {
+            let queues: Vec<_> = client.list_queues().try_collect().await.ok()?;
+            let backlogs = queues
+                .iter()
+                .filter(|queue| queue.name.starts_with("amq.backlog.delay."));
+            Some(Vec::from_iter(backlogs.map(|queue| queue.counts.dead)))
+        };
+        assert_eq!(backlogs().await, Some(vec![2]));
 
         let mut consumer = consume(&channel, "target").await?;
         for _ in 0..3 {
             next(&mut consumer).await?.ack(Default::default()).await?;
         }
+        let is_gone = async || backlogs().await.filter(Vec::is_empty);
+        cluster
+            .nodes
+            .wait_until("the backlog queue to be deleted", is_gone)
+            .await?;
     }
     Ok(())
 }

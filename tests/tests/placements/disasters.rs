@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use futures_util::StreamExt as _;
+use quorate_client::Policy;
 use quorate_client::placement::Recovery;
 use quorate_client::schedule::Schedule;
 use quorate_test_cluster::Cluster;
@@ -51,6 +52,12 @@ async fn other_shards_confirm_while_one_or_the_root_has_no_majority() -> Result<
             .is_err_and(|error| !error.may_have_applied())
     );
     ensure!(client.explain_queue("sick").await?.obstacles[0].kind == "shard-unavailable");
+    for _attempt in 0..2 {
+        let unapplied = hasty
+            .set_policy(Policy::new("cap", "^sick$", r#"{"max-length":99}"#))
+            .await;
+        ensure!(unapplied.is_err_and(|error| error.may_have_applied()));
+    }
     for queue in ["late", "prompt"] {
         let schedule = Schedule::new(queue, queue, "tick").every(Duration::from_millis(100));
         client.set_schedule(schedule).await?;

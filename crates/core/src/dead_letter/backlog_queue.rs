@@ -3,9 +3,15 @@
 //! A queue that ends with a backlog becomes a *backlog queue*: it loses its other messages, consumers and bindings, and gets
 //! a new name, so that the old one is free. It drops a dead letter that no capacity would help, and is deleted when it is
 //! empty. Only a native delete and the delete of a vhost remove a backlog with its queue.
+//!
+//! The root cannot tell whether a placed queue has a backlog. So each one with a dead-letter target becomes a backlog queue,
+//! which a node deletes when all its partitions are empty.
 
 use crate::broker::Broker;
+use crate::capacity::Evictions;
 use crate::command::{BACKLOG_QUEUE_PREFIX, Settings};
+use crate::effect::DeadReason;
+use crate::exchange::Node;
 use crate::ids::{Millis, QueueId, QueueName};
 use crate::queue::{Head, State};
 use crate::version::MachineVersion;
@@ -35,12 +41,13 @@ impl Broker {
     /// Deletes a queue, except for its backlog. Returns the number of messages that stay.
     pub(crate) fn end_queue(&mut self, id: QueueId) -> u64 {
         let queue = self.held(id);
-        let (waiting, all) = (queue.backlog.len() as u64, queue.tallies.all().count);
-        if waiting == 0 || self.version < MachineVersion::V4 || queue.head.settings.is_backlog_queue() {
+        let (waiting, Head { name, settings, .. }) = (queue.backlog.len() as u64, &queue.head);
+        let has_target = settings.dead_letter_queue.is_some() || settings.dead_letter_exchange.is_some();
+        let may_have_backlog = waiting > 0 || settings.placement.is_some() && has_target;
+        if !may_have_backlog || self.version < MachineVersion::V4 || settings.is_backlog_queue() {
             self.remove_queue(id);
             return 0;
         }
-        let Head { name, settings, .. } = &queue.head;
         let new_name = self.backlog_queue_name(name, id);
         let settings = Settings {
             former_name: Some(name.clone()),
@@ -50,15 +57,44 @@ impl Broker {
             overrides: None,
             ..Settings::clone(settings)
         };
+        self.keep_only_backlog(id, new_name, settings);
+        waiting
+    }
+
+    /// Turns a queue into a backlog queue with this name and these settings.
+    pub(crate) fn keep_only_backlog(&mut self, id: QueueId, name: QueueName, settings: Settings) {
+        let queue = self.held(id);
+        let others = queue.tallies.all().count - queue.backlog.len() as u64;
         self.cancel_recipients(id);
-        self.defer_delete(id, all - waiting, |state| {
+        self.defer_delete(id, others, |state| {
             !matches!(state, State::Dead { backlog: true, .. })
         });
         self.unlink_queue(id);
-        self.names.insert(new_name.clone(), id);
+        self.revise(settings.placement.as_ref(), Node::Queue(id));
+        self.names.insert(name.clone(), id);
         let head = &mut self.held_mut(id).head;
-        (head.name, head.settings) = (new_name, settings.into());
-        waiting
+        (head.name, head.settings) = (name, settings.into());
+    }
+
+    /// In the root: the backlog queues that are in placements. Walks through all queues.
+    pub fn placed_backlog_queues(&self) -> impl Iterator<Item = &QueueName> {
+        let heads = self.queues.values().map(|queue| &queue.head);
+        heads
+            .filter(|head| head.settings.is_backlog_queue() && head.settings.placement.is_some())
+            .map(|head| &head.name)
+    }
+
+    /// In place of assignment: releases the messages that an operator has made ready, and deletes an internal queue that is no
+    /// longer needed. Neither the root nor a shard can tell that of a placed one.
+    pub(crate) fn serve_internal_queue(&mut self, id: QueueId) {
+        while let Some(position) = self.held(id).first_droppable() {
+            self.dead_letter(id, position, DeadReason::Expired, &mut Evictions::default());
+        }
+        let queue = self.held(id);
+        let is_placed = queue.head.settings.placement.is_some() || self.shard_role.is_some();
+        if queue.tallies.all().count == 0 && !is_placed && !self.delays_for_an_exchange(&queue.head.name) {
+            self.set_expiry(id, Some(self.now));
+        }
     }
 
     fn backlog_queue_name(&self, former: &QueueName, id: QueueId) -> QueueName {

@@ -88,21 +88,6 @@ impl Broker {
         self.dirty_queues.insert(queue);
     }
 
-    /// In place of assignment: releases the messages that an operator has made ready, and deletes an internal queue that is no
-    /// longer needed. The root cannot tell whether a placed delay queue is empty.
-    pub(crate) fn serve_internal_queue(&mut self, id: QueueId) {
-        while let Some(position) = self.held(id).first_droppable() {
-            self.dead_letter(id, position, DeadReason::Expired, &mut Evictions::default());
-        }
-        let queue = self.held(id);
-        let is_placed = queue.head.settings.placement.is_some() || self.shard_role.is_some();
-        let is_needed = !queue.head.settings.is_backlog_queue()
-            && (is_placed || self.delays_for_an_exchange(&queue.head.name));
-        if queue.tallies.all().count == 0 && !is_needed {
-            self.set_expiry(id, Some(self.now));
-        }
-    }
-
     /// Whether this is the delay queue of an exchange that exists.
     #[must_use]
     pub fn delays_for_an_exchange(&self, queue: &QueueName) -> bool {

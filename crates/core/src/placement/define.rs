@@ -192,15 +192,14 @@ impl Broker {
         })
     }
 
-    /// After a recovery of the root, an id may have another name there. The root does not know a shard's backlog queues.
+    /// After a recovery of the root, an id may have another name there.
     fn removals<'a>(&'a self, wanted: &'a Definitions) -> impl Iterator<Item = Change> + 'a {
         let queues = self.queues.iter().filter(|(id, queue)| {
             let is_redeclared = || wanted.queues.values().any(|it| it.name == queue.head.name);
-            let is_own = queue.head.settings.is_backlog_queue();
-            wanted
-                .queues
-                .get(id)
-                .map_or(!is_own, |it| it.name != queue.head.name)
+            let is_same = |it: &QueueDefinition| {
+                it.name == queue.head.name || it.settings.former_name.as_ref() == Some(&queue.head.name)
+            };
+            !wanted.queues.get(id).is_some_and(is_same)
                 && !(mutant!("define-keeps-predecessor") && is_redeclared())
         });
         let exchanges = self.exchanges.by_id.iter().filter(|(id, exchange)| {
@@ -315,11 +314,16 @@ impl Broker {
     /// An earlier change may have removed a binding or an exchange, so each change checks what it needs.
     fn apply_definition(&mut self, change: &Change) {
         match change {
-            Change::RemoveQueue(id) if self.queues.contains_key(id) => drop(self.end_queue(*id)),
+            Change::RemoveQueue(id) if self.queues.contains_key(id) => drop(self.remove_queue(*id)),
             Change::RemoveExchange(id) if self.exchanges.by_id.contains_key(id) => self.remove_exchange(*id),
             Change::RemoveQueue(_) | Change::RemoveExchange(_) => {}
             Change::Unbind(binding) => drop(self.unbind(binding)),
             Change::Queue(id, queue) => {
+                if let Some(ended) = self.queues.get(id).filter(|held| held.head.name != queue.name) {
+                    let mut settings = Settings::clone(&ended.head.settings);
+                    settings.former_name = Some(ended.head.name.clone());
+                    self.keep_only_backlog(*id, queue.name.clone(), settings);
+                }
                 match self.queues.get(id).map(|held| held.head.settings.keys_kept_from) {
                     Some(keys_kept_from) => {
                         let settings = queue.settings.clone();

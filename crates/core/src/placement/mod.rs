@@ -181,6 +181,31 @@ impl Broker {
         self.revisions.get(&self.node(placed).ok()?).copied()
     }
 
+    /// The revision that each shard needs to have the placed queues and exchanges of a vhost as they are now.
+    #[must_use]
+    pub fn revisions_in(&self, vhost: &VhostName) -> BTreeMap<ShardId, u64> {
+        let placement_of = |node: &Node| {
+            let (of, name) = match node {
+                Node::Queue(id) => {
+                    (self.queues.get(id)).map(|it| (it.head.name.vhost(), &it.head.settings.placement))?
+                }
+                Node::Exchange(id) => (self.exchanges.by_id.get(id))
+                    .map(|it| (it.head.name.vhost(), &it.head.settings.placement))?,
+            };
+            self.placements
+                .by_name
+                .get(name.as_ref().filter(|_| of == vhost.as_str())?)
+        };
+        let mut needed = BTreeMap::new();
+        for (node, revision) in &self.revisions {
+            for shard in placement_of(node).into_iter().flat_map(|it| &it.shards) {
+                let known = needed.entry(*shard).or_default();
+                *known = (*revision).max(*known);
+            }
+        }
+        needed
+    }
+
     /// Records that the definitions of a placement have changed, for one queue or exchange or a binding to it.
     pub(crate) fn revise(&mut self, name: Option<&PlacementName>, changed: Node) {
         if let Some(placement) = name.and_then(|name| self.placements.by_name.get_mut(name)) {

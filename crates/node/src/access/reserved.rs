@@ -1,5 +1,6 @@
 //! Rules that hold for every caller, administrators included: an exclusive queue belongs to its connection, the default
-//! exchange cannot be bound, changed or deleted, an internal exchange takes no publishes, and a delay queue belongs to its exchange.
+//! exchange cannot be bound, changed or deleted, an internal exchange takes no publishes, and clients neither fill nor
+//! consume a delay queue or a backlog queue.
 
 use quorate_core::command::{
     BACKLOG_QUEUE_PREFIX, Binding, Command, DELAY_QUEUE_PREFIX, Destination, Operation, Publish, Settings,

@@ -3,41 +3,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_core::Broker as State;
 use quorate_core::command::Command;
 use quorate_core::ids::{RequestId, VhostName};
 use quorate_core::outcome::Reply;
 use quorate_core::policy::{Policy, PolicyId};
-use tokio::time::Instant;
 
 use super::{Answered, Broker, unexpected};
 use crate::error::BrokerError;
 
-/// How long the response to a committed change waits until it applies everywhere. Shorter than a client's timeout.
+/// How long the response to a committed change waits until it applies to every queue. Shorter than a client's timeout.
 const APPLY_WITHIN: Duration = Duration::from_secs(4);
 
-/// The pause for each step of matching policies: about ten times what all matches of one command take.
-const PAUSE_PER_STEP: Duration = Duration::from_nanos(100);
-/// A shorter pause is skipped.
-const PAUSE_MIN: Duration = Duration::from_millis(2);
-/// Shorter than a client's timeout.
-const PAUSE_MAX: Duration = Duration::from_secs(4);
-
 impl Broker {
-    /// How long a declare or an update under costly policies waits, so that a loop of them leaves time for other vhosts.
-    pub(super) fn pause_for(&self, command: &Command) -> Option<Duration> {
-        let matches_policies = matches!(
-            command,
-            Command::DeclareQueue { .. }
-                | Command::UpdateQueue { .. }
-                | Command::DeclareExchange { .. }
-                | Command::UpdateExchange { .. }
-        );
-        let steps =
-            matches_policies.then(|| self.consensus().with_state(|state| state.policy_steps(command)))?;
-        let pause = PAUSE_PER_STEP * u32::try_from(steps).unwrap_or(u32::MAX);
-        (pause >= PAUSE_MIN).then_some(pause.min(PAUSE_MAX))
-    }
-
     /// Adds or replaces a policy. Returns true if it was created.
     pub async fn set_policy(&self, id: Option<RequestId>, policy: Policy) -> Answered<bool> {
         let change = format!(
@@ -79,18 +57,14 @@ impl Broker {
         change: &str,
         command: Command,
     ) -> Answered<bool> {
-        let before = self.revisions();
         let (position, reply) = self.audited(change, self.one(id, command)).await?;
-        let until = Instant::now() + APPLY_WITHIN;
-        while Instant::now() < until
-            && !self
-                .consensus()
-                .with_state(|state| state.has_applied_policies(&vhost, position.index))
-        {
-            tokio::time::sleep(Duration::from_millis(5)).await;
+        let is_applied = |state: &State| state.has_applied_policies(&vhost, position.index);
+        if !self.root().wait_for(APPLY_WITHIN, is_applied).await {
+            let problem = "the change is committed, and has not reached every queue yet";
+            return Err(BrokerError::Unknown(problem.to_owned()));
         }
-        let changed = Vec::from_iter(self.revisions().difference(&before).map(|(shard, _)| *shard));
-        Box::pin(self.wait_until_current(changed)).await?;
+        let needed = self.look_at_root(|state| state.revisions_in(&vhost));
+        Box::pin(self.wait_for_revisions(needed)).await?;
         match reply {
             Reply::Created(created) => Ok((position, created)),
             Reply::Deleted { count } => Ok((position, count > 0)),

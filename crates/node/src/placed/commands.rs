@@ -2,7 +2,7 @@
 //!
 //! A change of definitions commits in the root, and is answered once the partitions concerned have applied it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
@@ -288,6 +288,8 @@ impl Broker {
         // The retry of a delete would find nothing to wait for, and could not count the messages.
         if !is_delete {
             defined?;
+        } else if defined.is_ok() && deleted.is_some() {
+            Box::pin(self.delete_empty_backlog_queues()).await;
         }
         Ok((
             position,
@@ -322,24 +324,17 @@ impl Broker {
                 .map(|it| state.revision_of(it).unwrap_or(u64::MAX))
                 .max()
         });
-        let behind = shards
-            .iter()
-            .filter(|shard| needed.is_some_and(|needed| !self.has_reported_revision(**shard, needed)));
-        self.wait_until_current(behind.copied().collect()).await
+        let needed = shards.iter().filter_map(|shard| Some((*shard, needed?)));
+        self.wait_for_revisions(needed.collect()).await
     }
 
-    /// The revision of each shard's definitions in this node's root.
-    pub(crate) fn revisions(&self) -> BTreeSet<(ShardId, u64)> {
-        let shards = self.look_at_placements(|all| Vec::from_iter(all.shards.keys().copied()));
-        shards
-            .into_iter()
-            .map(|shard| (shard, self.revision_of(shard)))
-            .collect()
-    }
-
-    /// Waits until these shards have all definitions of this node's root.
-    pub(crate) async fn wait_until_current(&self, shards: Vec<ShardId>) -> Result<(), BrokerError> {
-        let results = join_all(shards.into_iter().map(|shard| self.query_defined(shard))).await;
+    /// Waits until these shards have at least these revisions of their definitions.
+    pub(crate) async fn wait_for_revisions(
+        &self,
+        mut needed: BTreeMap<ShardId, u64>,
+    ) -> Result<(), BrokerError> {
+        needed.retain(|shard, revision| !self.has_reported_revision(*shard, *revision));
+        let results = join_all(needed.into_keys().map(|shard| self.query_defined(shard))).await;
         results.into_iter().collect::<Result<(), _>>().map_err(|error| {
             BrokerError::Unknown(format!(
                 "the change is committed, and has not reached every partition: {error}"

@@ -20,9 +20,11 @@
 //! | `thread` | replica | keeps a long apply in one shard from delaying the others |
 //! | `leader` | replica | applies the root's definitions and its wanted members to a shard |
 //! | `planner`, `controller` | root's leader | decides where replicas go, one move at a time |
+//! | `backlog_queues` | root's leader | deletes the backlog queues that have become empty |
 //! | `readiness` | any | tells whether this node's replicas have caught up, and whether a shard is being repaired |
 //! | `status` | any | describes placements, and what a shard needs from an operator |
 
+mod backlog_queues;
 mod backup;
 mod commands;
 mod controller;
@@ -104,12 +106,13 @@ impl<T> Drop for Task<T> {
 }
 
 /// The tasks of a node for shards. Each sleeps until there is a placement.
-pub(crate) fn spawn(broker: &Broker, replicas: Replicas) -> [JoinHandle<()>; 4] {
+pub(crate) fn spawn(broker: &Broker, replicas: Replicas) -> [JoinHandle<()>; 5] {
     [
         tokio::spawn(replicas.run()),
         tokio::spawn(reports::run(broker.clone())),
         tokio::spawn(controller::run(broker.clone())),
         tokio::spawn(queues::follow(broker.clone())),
+        tokio::spawn(backlog_queues::run(broker.clone())),
     ]
 }
 

@@ -165,16 +165,8 @@ impl Broker {
     #[inline(never)]
     fn read_partitions<'a>(&'a self, queues: &'a mut [QueueView]) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            let mut wanted: BTreeMap<ShardId, Vec<QueueName>> = BTreeMap::new();
-            for queue in queues.iter().filter(|queue| queue.settings.placement.is_some()) {
-                for shard in self
-                    .placement_of(&queue.name)
-                    .into_iter()
-                    .flat_map(|it| it.shards)
-                {
-                    wanted.entry(shard).or_default().push(queue.name.clone());
-                }
-            }
+            let placed = queues.iter().filter(|queue| queue.settings.placement.is_some());
+            let wanted = self.queues_by_shard(placed.map(|queue| &queue.name));
             join_all(
                 wanted
                     .into_iter()
@@ -183,6 +175,41 @@ impl Broker {
             .await;
             queues.iter_mut().for_each(|queue| self.add_partitions(queue));
         })
+    }
+
+    fn queues_by_shard<'a>(
+        &self,
+        names: impl Iterator<Item = &'a QueueName>,
+    ) -> BTreeMap<ShardId, Vec<QueueName>> {
+        let mut by_shard: BTreeMap<ShardId, Vec<QueueName>> = BTreeMap::new();
+        for name in names {
+            for shard in self.placement_of(name).into_iter().flat_map(|it| it.shards) {
+                by_shard.entry(shard).or_default().push(name.clone());
+            }
+        }
+        by_shard
+    }
+
+    /// Those of these placed queues that every partition has, and reports as empty.
+    pub(super) async fn empty_queues(&self, mut names: Vec<QueueName>) -> Vec<QueueName> {
+        let in_use = |(shard, mut names): (ShardId, Vec<QueueName>)| async move {
+            if self.link(shard).leader().is_some()
+                && let Ok(read) = self.query_summary(shard, Scope::Queues(names.clone())).await
+            {
+                let is_empty = |state: &State, name: &QueueName| {
+                    let part = state.queue(name).and_then(|queue| read.queues.get(&queue.id));
+                    part.is_some_and(|it| {
+                        it.counts.ready + it.counts.delayed + it.counts.leased + it.counts.dead == 0
+                    })
+                };
+                self.look_at_root(|state| names.retain(|name| !is_empty(state, name)));
+            }
+            names
+        };
+        let in_use = join_all(self.queues_by_shard(names.iter()).into_iter().map(in_use)).await;
+        let in_use = BTreeSet::from_iter(in_use.into_iter().flatten());
+        names.retain(|name| !in_use.contains(name));
+        names
     }
 
     /// Adds what was last read of a queue's partitions to the root's view.
