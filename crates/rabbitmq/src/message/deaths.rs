@@ -8,7 +8,6 @@ use amq_protocol::types::{AMQPValue, FieldArray, FieldTable};
 use quorate_node::types::{DeadLetter, Death, History, LeaseDetails, Route};
 
 use super::Result;
-use super::properties::keys;
 use super::property_list::{Property, PropertyList};
 use crate::exchanges::shown;
 use crate::table::{as_integer, field, short, string, table};
@@ -59,7 +58,9 @@ pub(super) fn describe(
     published: &Published<'_>,
 ) -> Result<()> {
     let (headers, mut added) = (properties.headers()?, FieldTable::default());
-    let cc = keys(&headers, "CC").unwrap_or_default();
+    let cc = field(&headers, "CC").and_then(AMQPValue::as_array);
+    let cc = cc.into_iter().flat_map(FieldArray::as_slice);
+    let cc = cc.filter(|key| key.as_long_string().is_some());
     // A client that publishes a dead letter again sends its entries along, and expects their counts to go on.
     let brought = field(&headers, "x-death").and_then(AMQPValue::as_array);
     let brought = brought.into_iter().flat_map(FieldArray::as_slice);
@@ -67,11 +68,8 @@ pub(super) fn describe(
     let mut entries = Vec::new();
     for (number, death) in history.deaths.iter().enumerate() {
         let (exchange, routing_key) = published.after(&death.route);
-        let cc = cc
-            .iter()
-            .filter(|_| death.route.routing_key.is_none())
-            .map(String::as_str);
-        let routing_keys: Vec<_> = std::iter::once(routing_key).chain(cc).map(string).collect();
+        let cc = cc.clone().filter(|_| death.route.routing_key.is_none());
+        let routing_keys = Vec::from_iter(std::iter::once(string(routing_key)).chain(cc.cloned()));
 
         let mut entry = table([
             ("count", AMQPValue::LongLongInt(death.count.cast_signed())),

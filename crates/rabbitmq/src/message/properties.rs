@@ -185,7 +185,7 @@ fn expiration(text: &[u8]) -> Result<Millis> {
 
 /// The strings in an array of routing keys. One that is not UTF-8 can still match a wildcard, and is ignored if its
 /// replacement characters make it too long.
-pub(super) fn keys(headers: &FieldTable, name: &str) -> Result<Vec<String>> {
+fn keys(headers: &FieldTable, name: &str) -> Result<Vec<String>> {
     match field(headers, name) {
         None => Ok(Vec::new()),
         Some(AMQPValue::FieldArray(keys)) => Ok(keys
