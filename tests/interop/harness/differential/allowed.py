@@ -46,6 +46,7 @@ ALLOWED = (
             matchers.requeued_to_quorum_queue,
             matchers.channel_prefetch_of_quorum_queue,
             matchers.priorities_after_purge,
+            matchers.active_consumer_of_quorum_queue,
         ],
         [matchers.consumers_of_quorum_queue, matchers.dead_letter_in_quorum_queue],
     ),
@@ -58,6 +59,11 @@ ALLOWED = (
             matchers.requeued_at_commit,
             matchers.refused_transaction,
         ],
+    ),
+    Row(
+        "Channel prefetch",
+        "A message from `basic.get` never counts against it, even if the channel held it before `basic.qos`.",
+        [matchers.get_before_channel_prefetch],
     ),
     Row(
         "TTL",
@@ -87,9 +93,13 @@ ALLOWED = (
         "Dead letters",
         "As in RabbitMQ 3, a published `x-death` is continued, and `x-dead-letter-routing-key` removes `CC`."
         " A dead letter waits in its queue while one of its targets is full. Those that arrive together with "
-        "other messages may be in another order. A key that is also in `BCC` keeps its place in the "
-        "`routing-keys` of `x-death`.",
-        [matchers.dead_letter_waits, matchers.dead_letters_in_other_order],
+        "other messages may be in another order, so a length limit may drop another one. A key that is also "
+        "in `BCC` keeps its place in the `routing-keys` of `x-death`.",
+        [
+            matchers.dead_letter_waits,
+            matchers.dead_letters_in_other_order,
+            matchers.other_dead_letter_dropped,
+        ],
         [matchers.death_headers, matchers.death_key_that_is_also_bcc],
     ),
     Row(

@@ -91,9 +91,34 @@ def channel_prefetch_of_quorum_queue(case: Difference) -> bool:
     return is_limited and _has_quorum_queue(case) and len(_bodies(case.theirs)) > len(_bodies(case.ours))
 
 
+def get_before_channel_prefetch(case: Difference) -> bool:
+    """RabbitMQ counts the gets that a channel holds when it sets its prefetch, and no later ones."""
+    held: set[tuple[int, int]] = set()
+    has_cause = False
+    for step in case.program:
+        if step.method == "basic.get" and not step.fields.get("no_ack"):
+            held.add((step.connection, step.channel))
+        elif step.method == "basic.qos" and step.fields.get("global"):
+            has_cause |= (step.connection, step.channel) in held
+    return has_cause and _only_messages_differ(case) and len(_bodies(case.ours)) > len(_bodies(case.theirs))
+
+
 def priorities_after_purge(case: Difference) -> bool:
     has_cause = case.steps("queue.purge") and any("priority" in step.properties for step in case.program)
-    return bool(has_cause) and _has_quorum_queue(case) and _only_order_differs(case)
+    # A length limit drops the message whose turn it is.
+    has_effect = _only_order_differs(case) or (_has_length_limit(case) and _only_messages_differ(case))
+    return bool(has_cause) and _has_quorum_queue(case) and has_effect
+
+
+def active_consumer_of_quorum_queue(case: Difference) -> bool:
+    """RabbitMQ stops serving the active consumer when one with a higher priority waits."""
+    has_priority = any("x-priority" in step.arguments for step in case.steps("basic.consume"))
+    is_single = any(
+        step.arguments.get("x-single-active-consumer") is True
+        and step.arguments.get("x-queue-type") == "quorum"
+        for step in case.steps("queue.declare")
+    )
+    return has_priority and is_single and _only_messages_differ(case) and _holds_more(case.theirs, case.ours)
 
 
 def dead_letter_in_quorum_queue(case: Difference, path: Path) -> bool:
@@ -184,6 +209,20 @@ def dead_letters_in_other_order(case: Difference) -> bool:
         return theirs != ours or (ours is not None and (*message, "body") in case.paths)
 
     return _only_order_differs(case) and any(is_another(path[:4]) for path in case.paths)
+
+
+def other_dead_letter_dropped(case: Difference) -> bool:
+    """A publish and the dead letter that it displaces both reach a full queue, which drops the first."""
+    limited = [
+        step
+        for step in case.steps("queue.declare")
+        if "x-dead-letter-exchange" in step.arguments
+        and any(name in step.arguments for name in _LENGTH_LIMITS)
+    ]
+    names = {step.fields["queue"] for step in limited}
+    is_chained = any(step.arguments.get("x-dead-letter-routing-key") in names for step in limited)
+    is_published = case.step.method == "basic.publish"
+    return len(names) > 1 and is_chained and is_published and _only_messages_differ(case)
 
 
 def death_headers(case: Difference, path: Path) -> bool:
@@ -281,8 +320,11 @@ def refused_name(case: Difference) -> bool:
         isinstance(name, str) and (len(name) > 255 or not name.isprintable() or name != name.strip())
         for name in names
     )
+    keys = [step.fields.get("routing_key", "")]
+    if keys == [LAST_REPLY_TO]:
+        keys = [each.properties.get("reply_to", "") for each in case.program]
     return (case.errors[1] == 406 and is_odd) or (
-        case.errors[1] == 501 and "\udcff" in step.fields.get("routing_key", "")
+        case.errors[1] == 501 and any("\udcff" in key for key in keys)
     )
 
 
