@@ -229,6 +229,7 @@ impl Broker {
         if reaches_v4 {
             self.exchanges.header_generation = 0;
             self.add_delay_queues();
+            self.revise_partitioned();
         }
         if self.version >= MachineVersion::V3 {
             self.convert_isolated();
@@ -466,6 +467,7 @@ impl Broker {
             Command::BeginLeadership => self.record_leadership(),
             Command::SetWallOffset(offset) => self.set_wall_offset(*offset),
             Command::RouteLetters { queue, letters } => self.route_letters(*queue, letters),
+            Command::ChangeShard(change) => self.change_shard(change),
             Command::SetCopyLimits(limits) => self.set_copy_limits(limits),
             Command::Tick => Ok(Reply::Done),
             Command::Upgrade { to } => {

@@ -11,6 +11,7 @@ use crate::limits::EXCESS_DROPPED_MAX;
 use crate::outcome::{Rejection, RemovalReason};
 use crate::queue::Tally;
 use crate::usage::Sums;
+use crate::version::MachineVersion;
 
 /// The reservations of plans that are not executed yet.
 #[derive(Debug, Default)]
@@ -73,7 +74,9 @@ impl Broker {
             None => Ok(()),
             Some(limit) => Err(Rejection::QueueFull {
                 queue: queue.head.name.clone(),
-                limit: match self.shard_role.is_some_and(|role| role.is_one_of_several) {
+                limit: match self.version < MachineVersion::V4
+                    && self.shard_role.is_some_and(|role| role.is_one_of_several)
+                {
                     true => limit + " (the figures of one partition)",
                     false => limit,
                 },
@@ -117,7 +120,7 @@ impl Broker {
         has_excess.then(|| queue.first_droppable())?
     }
 
-    fn drop_for_limit(&mut self, queue: QueueId, position: u64, evictions: &mut Evictions) {
+    pub(crate) fn drop_for_limit(&mut self, queue: QueueId, position: u64, evictions: &mut Evictions) {
         if self.held(queue).head.settings.sends_dead_letters() {
             self.dead_letter(queue, position, DeadReason::DroppedByLimit, evictions);
         } else {

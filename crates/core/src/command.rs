@@ -379,6 +379,8 @@ pub enum Command {
     },
     /// Tells dead-letter exchanges when to make no copies.
     SetCopyLimits(CopyLimits),
+    /// In a shard: applies what a node has learnt from outside it.
+    ChangeShard(crate::placement::ShardChange),
 }
 
 impl Command {

@@ -38,6 +38,7 @@ impl Broker {
             self.leaderships.pop_front();
         }
         self.refill_buckets_if_mutant();
+        self.return_borrowed_shares();
         let (index, at) = (self.index, self.now);
         self.leaderships.push_back(LeadershipStart { index, at });
         Ok(Reply::Done)

@@ -156,7 +156,7 @@ pub use probe::{OldestLease, QueueProbe};
 pub use snapshot::{RestoreError, Snapshot};
 pub use version::{MachineVersion, UnsupportedVersion};
 pub use view::{
-    ConsumerView, Demand, ExchangeCounts, HeldLeases, LeaseHolders, QueueCounts, QueueView, SessionView,
-    Totals,
+    ConsumerView, Demand, ExchangeCounts, HeldLeases, LeaseHolders, Partial, QueueCounts, QueueView,
+    SessionView, Totals,
 };
 pub use wall_time::WallOffset;

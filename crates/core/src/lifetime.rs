@@ -7,11 +7,14 @@
 //!
 //! From machine version 3 on, an outage deletes no durable queue: a consumer that is interrupted does not trigger
 //! `auto_delete`, and idle times start again with each leadership. A lease call is a use for as long as it waits.
+//! From version 4 on, that includes the time in which a shard of the queue's placement has no leader.
 //! Dead letters that wait for their targets [outlive](crate::dead_letter) their queue.
+
+use std::collections::BTreeSet;
 
 use crate::broker::Broker;
 use crate::deadlines::Due;
-use crate::ids::{Millis, QueueId, SessionId, Timestamp};
+use crate::ids::{Millis, QueueId, SessionId, ShardId, Timestamp};
 use crate::session::Ending;
 use crate::version::MachineVersion;
 
@@ -39,7 +42,7 @@ impl Broker {
 
     pub(crate) fn queue_due(&mut self, id: QueueId) {
         // Without consumers, the recipients are lease calls.
-        if self.counts_waits_as_use(id) && !self.held(id).recipients.is_empty() {
+        if self.counts_waits_as_use(id) && !self.held(id).recipients.is_empty() || self.is_in_outage(id) {
             self.note_use(id);
         } else {
             self.end_queue(id);
@@ -52,7 +55,8 @@ impl Broker {
     }
 
     pub(crate) fn last_consumer_left(&mut self, id: QueueId, ending: Ending) {
-        let is_outage = ending == Ending::Interrupted && self.version >= MachineVersion::V3;
+        let is_outage =
+            ending == Ending::Interrupted && self.version >= MachineVersion::V3 || self.is_in_outage(id);
         let head = &mut self.held_mut(id).head;
         head.has_exclusive_consumer = false;
         if head.settings.auto_delete && (head.settings.transient || !is_outage) {
@@ -60,6 +64,24 @@ impl Broker {
         } else {
             self.note_use(id);
         }
+    }
+
+    /// Whether a shard of a queue is unavailable, and the queue is one that an outage must not delete.
+    fn is_in_outage(&self, id: QueueId) -> bool {
+        let settings = &self.held(id).head.settings;
+        self.placements.has_outage(settings.placement.as_ref())
+            && !(settings.auto_delete && settings.transient)
+    }
+
+    /// The idle times in a placement start again when its outage ends.
+    pub(crate) fn set_unavailable(&mut self, shards: &BTreeSet<ShardId>) {
+        let expiring = self
+            .queues
+            .iter()
+            .filter(|(_, queue)| queue.head.expires_at > Some(self.now));
+        let affected = Vec::from_iter(expiring.map(|(id, _)| *id).filter(|id| self.is_in_outage(*id)));
+        self.placements.unavailable.clone_from(shards);
+        affected.into_iter().for_each(|id| self.note_use(id));
     }
 
     /// Starts the idle time of every queue again at the end of an outage. Runs before cluster time passes the outage.

@@ -208,6 +208,8 @@ settings! {
         103 holds_delayed: (),
         /// Set on a [backlog queue](Self::is_backlog_queue): the name of the deleted queue.
         104 former_name: QueueName,
+        /// In one of several partitions: its current share of the queue's limits.
+        105 share: crate::placement::Share,
     }
 }
 

@@ -31,6 +31,7 @@
 //! | 4 | an entry delivers or drops a limited number of ready messages | `assign` |
 //! | 4 | an entry returns a limited number of the leases of ended sessions | `session` |
 //! | 4 | extending a lease does not change the order in which queues are served | `settle` |
+//! | 4 | each partition has the whole of a limit on length or bytes | `placement` |
 //! | 4 | schedules count toward byte quotas | `quota` |
 //!
 //! Each branch compares with [`MachineVersion::V1`] or a later constant and has a row here. Versions 1 to 3 are
@@ -43,6 +44,7 @@ use serde::{Deserialize, Serialize};
 use crate::access::AccessChange;
 use crate::codec::v1;
 use crate::command::{Command, ExchangeKind, Selector, SettingsPatch};
+use crate::placement::PlacementChange;
 
 /// A version of the state machine. It is also the first byte of a batch and of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -110,7 +112,13 @@ impl Command {
         };
         // No wildcard: a new command must name its version.
         match self {
-            Self::SetWallOffset(_) | Self::RouteLetters { .. } | Self::SetCopyLimits(_) => MachineVersion::V4,
+            Self::SetWallOffset(_)
+            | Self::RouteLetters { .. }
+            | Self::SetCopyLimits(_)
+            | Self::ChangeShard(_) => MachineVersion::V4,
+            Self::ChangePlacement(change) if matches!(**change, PlacementChange::SetUnavailable(_)) => {
+                MachineVersion::V4
+            }
             Self::DeclareExchange { settings, .. } if settings.declared_by.is_some() => MachineVersion::V4,
             Self::DeclareQueue { settings, .. } | Self::UpdateQueue { settings, .. }
                 if settings.needs_v3() =>

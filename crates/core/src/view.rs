@@ -45,6 +45,29 @@ pub struct QueueView {
     pub oldest_ready_due: Option<Timestamp>,
     /// The same for the message of `oldest_leased`.
     pub oldest_leased_due: Option<Timestamp>,
+    /// Set by a node that could not read all partitions of a placed queue.
+    #[serde(skip)]
+    pub partial: Option<Partial>,
+}
+
+/// Marks counts and rates that are not current, because a partition did not answer. Of two marks, the greater is the worse.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Partial {
+    /// They include an earlier read of that partition, which has this age.
+    Stale(Millis),
+    /// They leave out a partition that this node has never read.
+    Incomplete,
+}
+
+impl Partial {
+    /// None if a partition is left out.
+    #[must_use]
+    pub fn age_ms(self) -> Option<u64> {
+        match self {
+            Self::Stale(age) => Some(age.0),
+            Self::Incomplete => None,
+        }
+    }
 }
 
 /// What a queue holds, and what went through it since it was declared:
@@ -347,6 +370,7 @@ impl Broker {
             oldest_leased: leased.map(|(_, record)| record.published_at),
             oldest_ready_due: ready.map(|(position, record)| queue.due_at(position, record)),
             oldest_leased_due: leased.map(|(position, record)| queue.due_at(position, record)),
+            partial: None,
         }
     }
 

@@ -59,6 +59,8 @@ pub enum PlacementChange {
     Drain(NodeId, bool),
     /// Starts or ends a rebalance.
     Rebalance(bool),
+    /// Replaces the shards that have no leader. From machine version 4 on.
+    SetUnavailable(BTreeSet<ShardId>),
 }
 
 impl Broker {
@@ -113,6 +115,7 @@ impl Broker {
             PlacementChange::Drain(node, true) => drop(self.placements.draining.insert(*node)),
             PlacementChange::Drain(node, false) => drop(self.placements.draining.remove(node)),
             PlacementChange::Rebalance(is_rebalancing) => self.placements.is_rebalancing = *is_rebalancing,
+            PlacementChange::SetUnavailable(shards) => self.set_unavailable(shards),
         }
         self.placements.changed_at = index;
         Ok(reply)
@@ -304,6 +307,7 @@ impl fmt::Display for PlacementChange {
                 write!(f, "assign shard {shard} to the nodes {nodes:?}")
             }
             Self::Register { shard, node, .. } => write!(f, "register shard {shard} on node {}", node.0),
+            Self::SetUnavailable(shards) => write!(f, "record {} shards as unavailable", shards.len()),
             Self::Settle(shard, _) => write!(f, "settle shard {shard}"),
             Self::Recover { shard, node, since } => {
                 let how = if since.is_some() {

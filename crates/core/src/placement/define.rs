@@ -19,6 +19,7 @@ use crate::limits::{DEFINITIONS_PER_ENTRY_MAX, RATE_PERIOD_MAX};
 use crate::outcome::{Outcome, Reply};
 use crate::queue::invalid;
 use crate::rate_limit::Rate;
+use crate::version::MachineVersion;
 
 /// What a shard should have, as of one revision of its placement.
 #[derive(Clone, Debug, Default)]
@@ -138,6 +139,13 @@ impl Broker {
         let count = placement.shards.len() as u64;
         // The shares add up to the limit. None is zero, which would mean no limit.
         let share = |limit: u64| (limit / count + u64::from(partition < limit % count)).max(limit.min(1));
+        let length = |limit| {
+            if self.version < MachineVersion::V4 {
+                share(limit)
+            } else {
+                limit
+            }
+        };
         let is_here = |other: Option<&Placement>| other.is_some_and(|other| other.name == placement.name);
         // A shard cannot tell a target in another placement from one that does not exist.
         let may_discard = match (settings.fixed_dead_letter_queue(), &settings.dead_letter_exchange) {
@@ -148,10 +156,10 @@ impl Broker {
             (None, None) => true,
         };
         Settings {
-            length_max: share(settings.length_max),
-            bytes_max: share(settings.bytes_max),
-            ready_max: settings.ready_max.map(share),
-            ready_bytes_max: settings.ready_bytes_max.map(share),
+            length_max: length(settings.length_max),
+            bytes_max: length(settings.bytes_max),
+            ready_max: settings.ready_max.map(length),
+            ready_bytes_max: settings.ready_bytes_max.map(length),
             leased_max: share(settings.leased_max.into()) as u32,
             rate_limit: settings.rate_limit.map(|rate| rate_share(rate, count)),
             rate_burst: share(settings.queue_limit().map_or(0, |limit| limit.burst)) as u32,
@@ -199,8 +207,8 @@ impl Broker {
             let is_same = |it: &QueueDefinition| {
                 it.name == queue.head.name || it.settings.former_name.as_ref() == Some(&queue.head.name)
             };
-            !wanted.queues.get(id).is_some_and(is_same)
-                && !(mutant!("define-keeps-predecessor") && is_redeclared())
+            !(wanted.queues.get(id).is_some_and(is_same)
+                || mutant!("define-keeps-predecessor") && is_redeclared())
         });
         let exchanges = self.exchanges.by_id.iter().filter(|(id, exchange)| {
             let wanted = wanted.exchanges.get(id);
@@ -222,6 +230,7 @@ impl Broker {
             self.queues.get(id).is_none_or(|queue| {
                 let settings = Settings {
                     keys_kept_from: None,
+                    share: None,
                     ..Settings::clone(&queue.head.settings)
                 };
                 (&queue.head.name, queue.head.paused, &settings) != (&it.name, it.paused, &it.settings)
@@ -324,16 +333,14 @@ impl Broker {
                     settings.former_name = Some(ended.head.name.clone());
                     self.keep_only_backlog(*id, queue.name.clone(), settings);
                 }
-                match self.queues.get(id).map(|held| held.head.settings.keys_kept_from) {
-                    Some(keys_kept_from) => {
-                        let settings = queue.settings.clone();
-                        self.configure_queue(
-                            *id,
-                            Settings {
-                                keys_kept_from,
-                                ..settings
-                            },
-                        );
+                match self.queues.get(id).map(|held| &held.head.settings) {
+                    Some(before) => {
+                        let settings = Settings {
+                            keys_kept_from: before.keys_kept_from,
+                            share: before.share_under(&queue.settings),
+                            ..queue.settings.clone()
+                        };
+                        self.configure_queue(*id, settings);
                     }
                     None if self.names.contains_key(&queue.name) => return,
                     None => self.insert_queue(*id, &queue.name, queue.settings.clone()),

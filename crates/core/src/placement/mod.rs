@@ -12,7 +12,10 @@
 
 mod change;
 mod define;
+mod divide;
 mod rules;
+mod shard;
+mod share;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +25,10 @@ use xxhash_rust::xxh3::xxh3_64;
 pub use self::change::PlacementChange;
 pub(crate) use self::define::ShardRole;
 pub use self::define::{Define, Definitions};
+pub use self::divide::{Division, Excess};
 pub(crate) use self::rules::{check_unchanged, differing};
+pub use self::shard::ShardChange;
+pub use self::share::{Droppable, PartitionUse, Share};
 use crate::broker::Broker;
 use crate::command::Destination;
 use crate::exchange::Node;
@@ -95,6 +101,9 @@ pub struct Placements {
     pub changed_at: u64,
     /// Shard ids are never reused.
     last_shard: u16,
+    /// The shards without a leader, as the root's leader last saw them. Persisted by itself.
+    #[serde(skip)]
+    pub unavailable: BTreeSet<ShardId>,
 }
 
 impl Placements {
@@ -106,6 +115,12 @@ impl Placements {
     pub fn get(&self, name: &PlacementName) -> Result<&Placement, Rejection> {
         let found = self.by_name.get(name);
         found.ok_or_else(|| Rejection::PlacementNotFound(name.clone()))
+    }
+
+    /// Whether a shard of this placement is unavailable.
+    pub(crate) fn has_outage(&self, name: Option<&PlacementName>) -> bool {
+        let mut records = self.unavailable.iter().filter_map(|shard| self.shards.get(shard));
+        records.any(|record| Some(&record.placement) == name)
     }
 
     /// The placement that a shard belongs to.
@@ -211,6 +226,19 @@ impl Broker {
         if let Some(placement) = name.and_then(|name| self.placements.by_name.get_mut(name)) {
             placement.revision += 1;
             self.revisions.insert(changed, placement.revision);
+            self.placements.changed_at = self.index;
+        }
+    }
+
+    /// At the upgrade to machine version 4, which defines the limits of partitions differently.
+    pub(crate) fn revise_partitioned(&mut self) {
+        for placement in self
+            .placements
+            .by_name
+            .values_mut()
+            .filter(|it| it.shards.len() > 1)
+        {
+            placement.revision += 1;
             self.placements.changed_at = self.index;
         }
     }

@@ -13,6 +13,7 @@ use crate::ids::{ExchangeName, PlacementName, QueueId, QueueName};
 use crate::outcome::Rejection;
 use crate::policy::{Policies, Policy};
 use crate::queue::invalid;
+use crate::version::MachineVersion;
 
 impl Policy {
     /// The placements that it gives to new queues and exchanges.
@@ -127,9 +128,16 @@ impl Broker {
         else {
             return Ok(());
         };
+        let if_divided = |limit| {
+            if self.version < MachineVersion::V4 {
+                limit
+            } else {
+                0
+            }
+        };
         let limits = [
-            ("max_length", settings.length_max),
-            ("max_ready", settings.ready_max.unwrap_or(0)),
+            ("max_length", if_divided(settings.length_max)),
+            ("max_ready", if_divided(settings.ready_max.unwrap_or(0))),
             ("max_leased", settings.leased_max.into()),
             (
                 "rate_burst",

@@ -204,7 +204,8 @@ impl Queue {
             bytes_max,
             ..
         } = *self.head.settings;
-        let mut held = self.tallies.live().minus(freed);
+        let elsewhere = self.head.settings.held_elsewhere();
+        let mut held = self.tallies.live().minus(freed).plus(elsewhere.live_elsewhere);
         if self.head.settings.overflow == Overflow::DropHead {
             held = held.minus(self.tallies.ready);
         }
@@ -227,7 +228,7 @@ impl Queue {
         }
         match self.head.settings.overflow {
             Overflow::Reject => self
-                .ready_limit_passed_by(more)
+                .ready_limit_passed_by(more.plus(elsewhere.ready_elsewhere))
                 .map(|(name, max)| format!("{name} is {max}")),
             Overflow::DropHead => None,
         }

@@ -29,7 +29,7 @@ impl Settings {
     /// The limit on the rate of the whole queue, with its effective burst.
     #[must_use]
     pub fn queue_limit(&self) -> Option<RateLimit> {
-        Some(RateLimit::new(self.rate_limit?, self.rate_burst))
+        Some(RateLimit::new(self.rate_in_force()?, self.rate_burst))
     }
 
     /// The limit on the rate of each group, with its effective burst.
@@ -199,8 +199,13 @@ impl Queue {
     }
 
     fn is_at_cap(&self) -> bool {
-        let max = self.head.settings.leased_max;
-        max != 0 && self.tallies.leased.count >= u64::from(max)
+        let max = self.head.settings.leased_in_force();
+        max.is_some_and(|max| self.tallies.leased.count >= max.into())
+    }
+
+    /// Whether the queue's own bucket is not full.
+    pub(crate) fn lacks_tokens(&self) -> bool {
+        self.bucket(WHOLE_QUEUE).is_some()
     }
 
     fn empty_bucket(&self, key: u32) -> Option<Bucket> {

@@ -1,7 +1,7 @@
 //! The frames of a snapshot's stream. They are a stored format.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -15,7 +15,8 @@ use crate::dedup::DedupEntry;
 use crate::exchange::Head as ExchangeHead;
 use crate::history::History;
 use crate::ids::{
-    ClientId, ConsumerId, ExchangeName, Incarnation, NodeId, SessionId, Timestamp, UserName, VhostName,
+    ClientId, ConsumerId, ExchangeName, Incarnation, NodeId, SessionId, ShardId, Timestamp, UserName,
+    VhostName,
 };
 use crate::leadership::LeadershipStart;
 use crate::pending_deletes::PendingDeleteHead;
@@ -140,6 +141,8 @@ pub(super) enum Frame<'a> {
     CopyLimits(Cow<'a, CopyLimits>),
     /// Unless there are none.
     Ceilings(Cow<'a, Ceilings>),
+    /// After `Placements`, unless there are none.
+    UnavailableShards(Cow<'a, BTreeSet<ShardId>>),
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -274,6 +274,9 @@ impl Restoring {
                 self.broker.copy_limits = limits.into_owned();
                 true
             }
+            Frame::UnavailableShards(shards) => {
+                std::mem::replace(&mut self.broker.placements.unavailable, shards.into_owned()).is_empty()
+            }
             Frame::Ceilings(ceilings) => {
                 std::mem::replace(&mut self.broker.ceilings, ceilings.into_owned()).is_empty()
             }

@@ -183,6 +183,11 @@ impl Snapshot {
         if self.copy_limits != CopyLimits::default() {
             writer.frame(&Frame::CopyLimits(Cow::Borrowed(&self.copy_limits)))?;
         }
+        if !self.placements.unavailable.is_empty() {
+            writer.frame(&Frame::UnavailableShards(Cow::Borrowed(
+                &self.placements.unavailable,
+            )))?;
+        }
         if !self.ceilings.is_empty() {
             writer.frame(&Frame::Ceilings(Cow::Borrowed(&self.ceilings)))?;
         }

@@ -94,6 +94,7 @@ impl Rights<'_> {
             | Command::SetWallOffset(_)
             | Command::RouteLetters { .. }
             | Command::SetCopyLimits(_)
+            | Command::ChangeShard(_)
             | Command::Upgrade { .. }
             | Command::BeginLeadership => Ok(()),
         }

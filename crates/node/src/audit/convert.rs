@@ -318,6 +318,9 @@ fn command(command: &Command, outcome: &Outcome, state: &State) -> AuditCommand 
         Command::ChangePlacement(change) => AuditCommand::ChangeAccess {
             change: change.to_string(),
         },
+        Command::ChangeShard(change) => AuditCommand::ChangeAccess {
+            change: change.to_string(),
+        },
         Command::Define(_) => AuditCommand::ChangeAccess {
             change: "apply the root's definitions".to_owned(),
         },

@@ -6,6 +6,7 @@ mod random;
 mod replicas;
 mod rules;
 mod shards;
+mod shares;
 
 use quorate_core::command::{Command, ExchangeSettingsPatch, SettingsPatch};
 use quorate_core::ids::{NodeId, PlacementName, PolicyName, ShardId, VhostName};

@@ -4,15 +4,17 @@ use quorate_core::command::{
     Binding, Command, DEFAULT_EXCHANGE, Destination, ExchangeSettingsPatch, Operation, Overflow,
     PUBSUB_EXCHANGE, Publish, REPLY_TO, Selector, SettingsPatch, Target, Verdict,
 };
-use quorate_core::ids::{QueueName, VhostName};
+use quorate_core::ids::{ConsumerId, QueueName, VhostName};
 use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::placement::PlacementChange;
+use quorate_core::policy::Policy;
 
 use super::{
     change, create, declare, default_exchange, delete, name, placed, placed_exchange, policy_id, set_default,
     set_policy, update,
 };
-use crate::log::{Log, binding, declare_exchange, exchange, message, patch, queue};
+use crate::log::{Log, binding, declare_exchange, exchange, message, patch, queue, subscribe};
+use crate::queue_rules::policies::policy;
 
 impl Log {
     /// Of the queue and of the exchange with this name.
@@ -196,8 +198,6 @@ fn what_partitions_cannot_share_is_refused() {
     let rate_limit = quorate_core::rate_limit::Rate::parse("10/s").unwrap();
     for settings in [
         patch!(single_active_consumer: true),
-        patch!(length_max: 2),
-        patch!(ready_max: Some(2)),
         patch!(leased_max: 2),
         patch!(rate_limit: rate_limit, rate_burst: 2),
         patch!(rate_limit: rate_limit),
@@ -211,6 +211,20 @@ fn what_partitions_cannot_share_is_refused() {
         root.assert_crosses(policy("^split"));
         root.run(policy("^whole"));
     }
+}
+
+#[test]
+fn a_consumer_is_refused_under_a_policy_that_partitions_cannot_share() {
+    let mut root = Log::root();
+    let hidden = policy("hidden", "^split", patch!(single_active_consumer: true));
+    root.run(Command::SetPolicy(Box::new(Policy {
+        priority: -1,
+        ..hidden
+    })));
+    root.run(set_policy("^split", patch!(), ExchangeSettingsPatch::default()));
+    root.declare("split", placed("three", patch!()));
+    root.run(Command::ClearPolicy(policy_id()));
+    root.assert_crosses(subscribe(ConsumerId(1), "split", 1, false));
 }
 
 #[test]

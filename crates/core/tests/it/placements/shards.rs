@@ -1,4 +1,4 @@
-//! A shard: its definitions, its share of limits, its grants and its clients.
+//! A shard: its definitions, its grants and its clients.
 
 use std::collections::BTreeSet;
 
@@ -7,9 +7,9 @@ use quorate_core::command::{Command, Publish, Request, SettingsPatch, Settlement
 use quorate_core::ids::{ClientId, ConsumerId, Millis, NodeId, RequestId, Timestamp};
 use quorate_core::limits::{CLIENT_SWEEP, CLIENT_TTL, DEFINITIONS_PER_ENTRY_MAX, ISOLATION};
 use quorate_core::outcome::{Outcome, Rejection, Reply};
-use quorate_core::rate_limit::Rate;
+use quorate_core::placement::{PlacementChange, ShardChange};
 
-use super::{ONE, THREE, declare, delete, placed};
+use super::{ONE, THREE, change, declare, delete, placed};
 use crate::log::{Log, SESSION, attach, message, patch, queue, subscribe};
 use crate::support;
 
@@ -49,19 +49,38 @@ fn publish() -> Command {
 }
 
 #[test]
-fn the_shares_of_a_limit_add_up_to_it() {
-    let rate = |text| Rate::parse(text).unwrap();
-    let limits = patch!(length_max: 10, bytes_max: 1_001, ready_max: Some(0), leased_max: 3, rate_limit: rate("10/s"), rate_burst: 4);
-    let root = root_with_queue("three", limits);
-    let shares = THREE.map(|shard| {
-        let it = root.shard(shard).broker.settings(&queue("q")).unwrap().clone();
-        assert_eq!(
-            (it.ready_max, it.ready_bytes_max, it.rate_limit),
-            (Some(0), None, rate("10/3s"))
-        );
-        (it.length_max, it.bytes_max, it.leased_max, it.rate_burst)
-    });
-    assert_eq!(shares, [(4, 334, 1, 2), (3, 334, 1, 1), (3, 333, 1, 1)]);
+fn a_recovery_ends_the_sessions_and_skips_the_fences_that_may_be_lost() {
+    let mut shard = root_with_queue("three", patch!()).shard(THREE[1]);
+    shard.run(subscribe(ConsumerId(1), "q", 1, false));
+    let before = shard.run(publish()).remove(0).token.grant;
+    shard.run(Command::ChangeShard(ShardChange::Recovered));
+    assert!(shard.broker.session(SESSION).is_none());
+    shard.run(attach());
+    let after = shard.get("q").unwrap().token.grant;
+    assert!(
+        after > before + (1 << 32) && after % 256 == 1,
+        "{before}, {after}"
+    );
+}
+
+#[test]
+fn the_outage_of_one_partition_deletes_no_durable_queue() {
+    let mut root = root_with_queue("three", patch!(idle_ttl: Millis(1_000)));
+    root.declare("auto", placed("three", patch!(auto_delete: true)));
+    root.declare("other", placed("one", patch!(idle_ttl: Millis(1_000))));
+    root.run(subscribe(ConsumerId(1), "auto", 1, false));
+    root.run(change(PlacementChange::SetUnavailable([THREE[2]].into())));
+    root.end_session(|session, epoch| Command::CloseSession { session, epoch });
+    let left_after = |root: &mut Log, ms| {
+        root.now += ms;
+        root.run(Command::Tick);
+        ["q", "auto", "other"].map(|name| root.broker.settings(&queue(name)).is_some())
+    };
+    assert_eq!(left_after(&mut root, 1_900), [true, true, false]);
+    assert_eq!(left_after(&mut root, 900), [true, true, false]);
+    root.run(change(PlacementChange::SetUnavailable([].into())));
+    assert_eq!(left_after(&mut root, 999), [true, true, false]);
+    assert_eq!(left_after(&mut root, 1), [false, true, false]);
 }
 
 #[test]

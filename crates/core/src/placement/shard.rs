@@ -1,0 +1,54 @@
+//! The commands that only a shard applies, besides its definitions. All are from machine version 4 on.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::Share;
+use crate::broker::Broker;
+use crate::ids::QueueId;
+use crate::outcome::{Outcome, Reply};
+use crate::session::Ending;
+
+/// More grants than the entries that a recovery drops can have made. It keeps the partition's bits.
+const GRANTS_SKIPPED: u64 = 1 << 40;
+
+/// Persisted: new variants go to the end.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ShardChange {
+    /// Replaces shares. Refused as a whole unless each has the [version](Share::version) of the one that it replaces.
+    SetShares(BTreeMap<QueueId, Share>),
+    /// Drops those of the messages at these positions that are ready, because the partitions together exceed a limit.
+    Trim(QueueId, Vec<u64>),
+    /// The shard continues from one replica, which may lack entries that clients have seen. Its sessions end, and its
+    /// fences skip those that may have been granted.
+    Recovered,
+}
+
+impl Broker {
+    pub(crate) fn change_shard(&mut self, change: &ShardChange) -> Outcome {
+        match change {
+            ShardChange::SetShares(shares) => self.set_shares(shares)?,
+            ShardChange::Trim(queue, positions) => self.trim(*queue, positions),
+            ShardChange::Recovered => {
+                self.grants += GRANTS_SKIPPED;
+                for session in Vec::from_iter(self.sessions.by_id.keys().copied()) {
+                    self.end_session(session, Ending::Interrupted);
+                }
+            }
+        }
+        Ok(Reply::Done)
+    }
+}
+
+/// For logs.
+impl fmt::Display for ShardChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::SetShares(shares) => write!(f, "set the shares of {} queues", shares.len()),
+            Self::Trim(_, positions) => write!(f, "drop {} messages at a limit", positions.len()),
+            Self::Recovered => f.write_str("end the sessions from before a recovery"),
+        }
+    }
+}
