@@ -17,7 +17,12 @@ use crate::values::bytes;
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 
 /// Writes to a temporary file and renames it, so `path` holds either a complete backup or its previous content.
-pub(crate) async fn run(path: &Path, client: &Client, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn run(
+    path: &Path,
+    skip_unavailable: bool,
+    client: &Client,
+    context: &Context,
+) -> Result<(), Failure> {
     if fs::metadata(path).await.is_ok_and(|existing| !existing.is_file()) || path == Path::new("-") {
         return Err(Failure::Usage(format!(
             "{}: name a regular file for the backup",
@@ -30,21 +35,31 @@ pub(crate) async fn run(path: &Path, client: &Client, context: &Context) -> Resu
 
     let mut interrupts = Interrupts::listen()?;
     let written = tokio::select! {
-        written = write(path, &draft, client) => written,
+        written = write(path, &draft, skip_unavailable, client) => written,
         () = interrupts.next() => Err(Failure::Interrupted),
     };
     if written.is_err() {
         let _ = fs::remove_file(&draft).await;
     }
-    let (index, length) = written?;
+    let (index, length, skipped) = written?;
+    for shard in &skipped {
+        note!(
+            "the backup lacks the messages of shard {shard}; after a restore, run `quorate placement recover {shard} --empty`"
+        );
+    }
     context.output.show(
-        || json!({ "file": path.display().to_string(), "bytes": length, "index": index }),
+        || json!({ "file": path.display().to_string(), "bytes": length, "index": index, "skipped_shards": skipped }),
         || format!("{}: {}, up to log index {index}\n", path.display(), bytes(length)),
     )
 }
 
-/// Returns the log index of the backup, and its length.
-async fn write(path: &Path, draft: &Path, client: &Client) -> Result<(u64, u64), Failure> {
+/// Returns the log index of the backup, its length, and the shards that it leaves out.
+async fn write(
+    path: &Path,
+    draft: &Path,
+    skip_unavailable: bool,
+    client: &Client,
+) -> Result<(u64, u64, Vec<u32>), Failure> {
     let failed = |source| Failure::Io {
         action: format!("write {}", path.display()),
         source,
@@ -62,12 +77,15 @@ async fn write(path: &Path, draft: &Path, client: &Client) -> Result<(u64, u64),
 
     note!("waiting for the leader to write a snapshot");
     crate::placement::note_unavailable(client).await;
-    let mut backup = client.cluster().backup().await?;
-    let (mut index, mut length) = (0, 0);
+    let mut backup = match skip_unavailable {
+        true => client.cluster().backup_available().await?,
+        false => client.cluster().backup().await?,
+    };
+    let (mut index, mut length, mut skipped) = (0, 0, Vec::new());
     let mut told_at: Option<Instant> = None;
     while let Some(part) = backup.next().await? {
         file.write_all(&part.data).await.map_err(failed)?;
-        (index, length) = (part.index, length + part.data.len() as u64);
+        (index, length, skipped) = (part.index, length + part.data.len() as u64, part.skipped_shards);
         if told_at.is_none_or(|at| at.elapsed() >= PROGRESS_EVERY) {
             note!(
                 "{} of about {}",
@@ -78,7 +96,7 @@ async fn write(path: &Path, draft: &Path, client: &Client) -> Result<(u64, u64),
         }
     }
     commit(file, draft, path).await.map_err(failed)?;
-    Ok((index, length))
+    Ok((index, length, skipped))
 }
 
 async fn commit(mut file: File, draft: &Path, path: &Path) -> io::Result<()> {

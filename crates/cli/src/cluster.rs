@@ -81,6 +81,9 @@ enum ClusterCommand {
     Backup {
         /// File to write; an existing file is replaced only when the new backup is complete
         file: PathBuf,
+        /// Leave out the shards that have no leader, with their messages, rather than wait for them
+        #[arg(long)]
+        skip_unavailable: bool,
     },
     /// Write a snapshot now
     #[command(after_help = "Example:\n  quorate cluster snapshot")]
@@ -104,9 +107,10 @@ pub(crate) async fn run(args: ClusterArgs, context: &Context) -> Result<(), Fail
         ClusterCommand::SafeToStop { node, wait } => safe_to_stop::run(&node, wait, context).await,
         ClusterCommand::Rebalance { no_wait } => rebalance(no_wait, context).await,
         ClusterCommand::TransferLeader { node } => transfer_leader(node.as_deref(), context).await,
-        ClusterCommand::Backup { file } => {
-            backup::run(&file, &context.patient_client(PATIENT), context).await
-        }
+        ClusterCommand::Backup {
+            file,
+            skip_unavailable,
+        } => backup::run(&file, skip_unavailable, &context.patient_client(PATIENT), context).await,
         ClusterCommand::Snapshot { address } => snapshot(address, context).await,
     }
 }

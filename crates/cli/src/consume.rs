@@ -177,12 +177,12 @@ impl Session<'_> {
                 return Ok(None);
             }
             if self.args.until_empty {
-                let queue = self.context.client.describe_queue(&self.args.queue).await;
+                let queue = self.context.client.queue_details(&self.args.queue).await;
                 let queue = queue.map_err(Failure::of_queue(&self.args.queue))?;
-                if queue.counts.ready == 0 {
+                if queue.info.counts.ready == 0 && queue.partial.is_none() {
                     return Ok(None);
                 }
-                self.tell_paused(queue.paused);
+                self.tell_paused(queue.info.paused);
             }
         }
     }

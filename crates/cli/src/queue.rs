@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use futures_util::StreamExt as _;
 use quorate_client::monitoring::QueueActivity;
 use quorate_client::{
-    AppliedPolicies, Commit, Explanation, MessageState, QueueDetails, QueueInfo, SettingValues,
+    Commit, Explanation, ListedQueue, MessageState, Partial, QueueDetails, QueueInfo, SettingValues,
 };
 use serde_json::json;
 
@@ -169,10 +169,10 @@ async fn declare(queue: &str, settings: SettingValues, context: &Context) -> Res
 }
 
 async fn list(context: &Context) -> Result<(), Failure> {
-    let mut queues = context.client.list_queues_with_settings();
+    let mut queues = context.client.queue_listing();
     let (mut rows, activities) = (Vec::new(), tokio::sync::OnceCell::new());
     while let Some(queue) = queues.next().await {
-        let (queue, settings, policies) = queue?;
+        let queue = queue?;
         // Read once the cluster has answered. A node of release 0.2.0 reports none.
         let all = activities
             .get_or_init(|| context.client.queue_activity(None))
@@ -180,15 +180,15 @@ async fn list(context: &Context) -> Result<(), Failure> {
         let activity = all
             .as_ref()
             .ok()
-            .map(|all| all.get(&queue.name).cloned().unwrap_or_default());
+            .map(|all| all.get(&queue.info.name).cloned().unwrap_or_default());
         if context.output.is_json() {
-            let base = json::with_policies(json::queue_with_settings(&queue, &settings), &policies);
+            let base = json::listed_queue(&queue);
             context.output.line(&Extended {
                 base,
                 more: activity.as_ref().map(Activity::from),
             })?;
         } else {
-            rows.push(row(&queue, &policies, activity.as_ref()));
+            rows.push(row(&queue, activity.as_ref()));
         }
     }
     if context.output.is_json() {
@@ -204,24 +204,39 @@ async fn list(context: &Context) -> Result<(), Failure> {
     context.output.text(&list_text(&rows))
 }
 
-fn row(queue: &QueueInfo, policies: &AppliedPolicies, activity: Option<&QueueActivity>) -> [String; 11] {
-    let [rate_in, rate_out, drain] = activity_cells(queue, activity);
-    let counts = &queue.counts;
-    let mut about = policy::names(policies);
+fn row(listed: &ListedQueue, activity: Option<&QueueActivity>) -> [String; 11] {
+    let (queue, counts) = (&listed.info, &listed.info.counts);
+    let known = |cell| {
+        if listed.partial.is_some_and(|it| it.age.is_none()) {
+            "?".to_owned()
+        } else {
+            cell
+        }
+    };
+    let [rate_in, rate_out, drain] = activity_cells(queue, activity).map(known);
+    let mut about = policy::names(&listed.policies);
     about.extend(queue.paused.then(|| "paused".to_owned()));
+    about.extend(listed.partial.map(partial_text));
     [
         queue.name.clone(),
-        counts.ready.to_string(),
-        counts.delayed.to_string(),
-        counts.leased.to_string(),
-        counts.dead.to_string(),
-        bytes(counts.bytes),
+        known(counts.ready.to_string()),
+        known(counts.delayed.to_string()),
+        known(counts.leased.to_string()),
+        known(counts.dead.to_string()),
+        known(bytes(counts.bytes)),
         counts.consumers.to_string(),
         rate_in,
         rate_out,
         drain,
         about.join(", "),
     ]
+}
+
+fn partial_text(partial: Partial) -> String {
+    match partial.age {
+        Some(age) => format!("a partition does not answer; its counts are {} old", rough(age)),
+        None => "a partition does not answer, and is not counted".to_owned(),
+    }
 }
 
 /// The rates in and out, and the time to drain.
@@ -290,6 +305,7 @@ fn show_text(
             hint::with_vhost("no messages are delivered until `quorate queue resume`", vhost),
         ));
     }
+    about.extend(details.partial.map(|partial| ("partial", partial_text(partial))));
     let settings = settings_pairs(&details.settings);
     about.extend(settings.iter().map(|(name, text)| (name.as_str(), text.clone())));
     let flags = [
@@ -511,14 +527,14 @@ mod tests {
 QUEUE  READY  DELAYED  LEASED  DEAD     SIZE  CONSUMERS  IN/S  OUT/S  DRAIN  ABOUT
 jobs       7        0       0     3  2.0 KiB          2   0.0    0.0  never  paused
 ";
+        let mut listed = ListedQueue::default();
+        listed.info = jobs();
         assert_eq!(
-            list_text(&[row(
-                &jobs(),
-                &AppliedPolicies::default(),
-                Some(&QueueActivity::default())
-            )]),
+            list_text(&[row(&listed, Some(&QueueActivity::default()))]),
             expected
         );
+        listed.partial = Some(Partial::default());
+        assert_eq!(row(&listed, None)[1..6], ["?"; 5]);
     }
 
     #[test]

@@ -31,6 +31,8 @@ pub struct BackupPart {
     pub index: u64,
     /// The estimated size of the whole file.
     pub estimated_bytes: u64,
+    /// The shards that the file leaves out.
+    pub skipped_shards: Vec<u32>,
 }
 
 impl Cluster {
@@ -43,7 +45,24 @@ impl Cluster {
     /// [`Refused`](crate::Error::Refused) while another backup is being read.
     /// [`Unreachable`](crate::Error::Unreachable) if no response arrives.
     pub async fn backup(&self) -> Result<Backup> {
-        let parts = self.client.call_slow(v1::BackupRequest {}).await?;
+        self.start_backup(false).await
+    }
+
+    /// Like [`backup`](Self::backup), but leaves out the shards that have no leader, with their messages. Each
+    /// [`BackupPart`] names them.
+    ///
+    /// # Errors
+    ///
+    /// As for `backup`.
+    pub async fn backup_available(&self) -> Result<Backup> {
+        self.start_backup(true).await
+    }
+
+    async fn start_backup(&self, skip_unavailable: bool) -> Result<Backup> {
+        let parts = self
+            .client
+            .call_slow(v1::BackupRequest { skip_unavailable })
+            .await?;
         let timeout = self.client.timeout();
         Ok(Backup { parts, timeout })
     }
@@ -68,6 +87,7 @@ impl Backup {
                         data: part.data,
                         index: part.index,
                         estimated_bytes: part.estimated_bytes,
+                        skipped_shards: part.skipped_shards,
                     }));
                 }
                 Ok(Err(status)) => match Failure::from_status(&status) {

@@ -172,8 +172,8 @@ pub use operate::{OPERATE_MAX, OperateResponse, OperateResult, Schedule};
 pub use policy::{AppliedPolicies, Cleared, Policy, PolicyKind, SettingSource};
 pub use publisher::{Confirm, Publisher, PublisherBuilder};
 pub use queue::{
-    DeclareQueue, Declared, DeleteQueue, PurgeQueue, QueueCounts, QueueDetails, QueueInfo, Removed,
-    UpdateQueue,
+    DeclareQueue, Declared, DeleteQueue, ListedQueue, Partial, PurgeQueue, QueueCounts, QueueDetails,
+    QueueInfo, Removed, UpdateQueue,
 };
 pub use queue_settings::{Overflow, QUEUE_SETTINGS, QueueSettings};
 pub use reason::{Reason, ReasonClass};

@@ -64,6 +64,8 @@ pub struct QueueActivity {
     pub oldest_ready_due_at_ms: Option<u64>,
     /// When the message that has been leased the longest became due.
     pub oldest_leased_due_at_ms: Option<u64>,
+    /// `None` if the rates are current.
+    pub partial: Option<crate::Partial>,
 }
 
 /// How far a history reaches back. It parses from `10m`, `1h` and `1d` or `24h`.
@@ -173,6 +175,7 @@ impl Client {
             after: String::new(),
         };
         let activity = |wire: v1::QueueActivity| QueueActivity {
+            partial: wire.partial.map(Into::into),
             in_per_second: wire.in_per_second,
             out_per_second: wire.out_per_second,
             time_to_drain: wire.drain_ms.map(Duration::from_millis),

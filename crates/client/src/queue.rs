@@ -1,12 +1,13 @@
 //! Queue management and queue statistics.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use futures_util::{Stream, TryStreamExt as _};
 use quorate_proto::v1;
 
 use crate::client::Client;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::message::{Commit, commit, given, nonzero};
 use crate::pages::pages;
 use crate::policy::{AppliedPolicies, SettingSource};
@@ -58,6 +59,38 @@ pub struct QueueDetails {
     pub policies: AppliedPolicies,
     /// The settings that the queue would have without policies.
     pub declared_settings: SettingValues,
+    /// `None` if the counts are current.
+    pub partial: Option<Partial>,
+}
+
+/// An item of [`Client::queue_listing`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ListedQueue {
+    /// Settings and counts.
+    pub info: QueueInfo,
+    /// All effective settings.
+    pub settings: SettingValues,
+    /// The queue's policies, and the sources of its settings.
+    pub policies: AppliedPolicies,
+    /// `None` if the counts are current.
+    pub partial: Option<Partial>,
+}
+
+/// Marks counts and rates that are not current, because a partition of the queue does not answer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Partial {
+    /// The age of the read of that partition that they include. `None` if they leave it out.
+    pub age: Option<Duration>,
+}
+
+impl From<v1::Partial> for Partial {
+    fn from(wire: v1::Partial) -> Self {
+        Self {
+            age: wire.age_ms.map(Duration::from_millis),
+        }
+    }
 }
 
 impl QueueDetails {
@@ -202,14 +235,21 @@ impl Client {
     }
 
     /// Returns a queue's settings and counts. The read is linearizable: it reflects everything confirmed
-    /// before the call.
+    /// before the call, unless [`queue_details`](Self::queue_details) marks it as [`Partial`].
     ///
     /// # Errors
     ///
     /// [`Refused`](crate::Error::Refused) with `QUEUE_NOT_FOUND`. [`Unreachable`](crate::Error::Unreachable)
-    /// if no response arrives.
+    /// if no response arrives, or if the counts would leave out a partition.
     pub async fn describe_queue(&self, name: impl Into<String>) -> Result<QueueInfo> {
-        Ok(self.queue_details(name).await?.info)
+        let details = self.queue_details(name).await?;
+        match details.partial {
+            Some(Partial { age: None }) => Err(Error::no_leader(format!(
+                "a partition of queue {} does not answer",
+                details.info.name
+            ))),
+            _ => Ok(details.info),
+        }
     }
 
     /// Like [`describe_queue`](Self::describe_queue), but also returns all settings and the AMQP options.
@@ -220,7 +260,12 @@ impl Client {
     /// if no response arrives.
     pub async fn queue_details(&self, name: impl Into<String>) -> Result<QueueDetails> {
         let answer = self.call(v1::DescribeQueueRequest { name: name.into() }).await?;
-        let (info, settings, policies) = with_settings(answer.queue.unwrap_or_default(), answer.read_index);
+        let ListedQueue {
+            info,
+            settings,
+            policies,
+            partial,
+        } = listed(answer.queue.unwrap_or_default(), answer.read_index);
         Ok(QueueDetails {
             info,
             policies,
@@ -232,13 +277,14 @@ impl Client {
             auto_delete: answer.auto_delete,
             transient: answer.transient,
             arguments: answer.arguments,
+            partial,
         })
     }
 
     /// Streams all queues in name order, fetching pages on demand. Each page is a linearizable read. The
     /// stream ends after the first error.
     pub fn list_queues(&self) -> impl Stream<Item = Result<QueueInfo>> + Send + Unpin + 'static {
-        self.list_queues_with_settings().map_ok(|(queue, ..)| queue)
+        self.queue_listing().map_ok(|queue| queue.info)
     }
 
     /// Like [`list_queues`](Self::list_queues), but also returns all settings and the policies of each queue.
@@ -246,6 +292,12 @@ impl Client {
         &self,
     ) -> impl Stream<Item = Result<(QueueInfo, SettingValues, AppliedPolicies)>> + Send + Unpin + 'static
     {
+        self.queue_listing()
+            .map_ok(|queue| (queue.info, queue.settings, queue.policies))
+    }
+
+    /// Like [`list_queues_with_settings`](Self::list_queues_with_settings), but also tells whether the counts are current.
+    pub fn queue_listing(&self) -> impl Stream<Item = Result<ListedQueue>> + Send + Unpin + 'static {
         let client = self.clone();
         pages(String::new(), move |after| {
             let client = client.clone();
@@ -256,10 +308,7 @@ impl Client {
                 };
                 let page = client.call(request).await?;
                 let read_index = page.read_index;
-                let queues = page
-                    .queues
-                    .into_iter()
-                    .map(|queue| with_settings(queue, read_index));
+                let queues = page.queues.into_iter().map(|queue| listed(queue, read_index));
                 Ok((queues.collect(), given(page.next)))
             }
         })
@@ -414,17 +463,16 @@ impl DeleteQueue {
     }
 }
 
-fn with_settings(mut wire: v1::QueueInfo, read_index: u64) -> (QueueInfo, SettingValues, AppliedPolicies) {
-    let policies = wire.policies.take().unwrap_or_default().into();
-    let settings = SettingValues(wire.settings.clone().unwrap_or_default());
-    (
-        QueueInfo {
+fn listed(mut wire: v1::QueueInfo, read_index: u64) -> ListedQueue {
+    ListedQueue {
+        policies: wire.policies.take().unwrap_or_default().into(),
+        settings: SettingValues(wire.settings.clone().unwrap_or_default()),
+        partial: wire.partial.map(Into::into),
+        info: QueueInfo {
             read_index,
             ..wire.into()
         },
-        settings,
-        policies,
-    )
+    }
 }
 
 impl From<v1::QueueInfo> for QueueInfo {

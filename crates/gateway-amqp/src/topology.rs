@@ -270,11 +270,7 @@ impl Connection {
                 consumer_count: count(counts.consumers),
             });
         }
-        let counts = self
-            .wire
-            .during(self.handle.queue_counts(&name))
-            .await?
-            .ok_or(BrokerError::from(Rejection::QueueNotFound(name)))?;
+        let counts = self.wire.during(self.handle.known_queue_counts(&name)).await??;
         Ok(queue::DeclareOk {
             queue,
             message_count: count(counts.ready),

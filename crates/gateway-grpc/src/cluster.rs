@@ -201,7 +201,7 @@ impl v1::cluster_server::Cluster for Service {
 
     async fn backup(&self, request: Request<v1::BackupRequest>) -> Answer<Self::BackupStream> {
         let broker = Caller::broker(&request)?;
-        let backup = broker.backup().await;
+        let backup = broker.backup(request.get_ref().skip_unavailable).await;
         let backup = backup.map_err(|error| error::status(&error, &Addresses::of(&request)))?;
         let (answers, stream) = mpsc::channel(2);
         tokio::spawn(async move {
@@ -256,7 +256,7 @@ impl v1::cluster_server::Cluster for Service {
 
 async fn send_backup(
     broker: &Broker,
-    mut backup: Backup,
+    (mut backup, skipped): (Backup, Vec<quorate_node::types::ShardId>),
     answers: &mpsc::Sender<Result<v1::BackupResponse, Status>>,
 ) -> Result<(), Status> {
     while let Some(part) = backup.parts.next().await {
@@ -270,6 +270,7 @@ async fn send_backup(
                 data: part.split_to(part.len().min(BACKUP_PART_BYTES)),
                 index: backup.index,
                 estimated_bytes: backup.estimated_bytes,
+                skipped_shards: skipped.iter().map(|shard| shard.0.into()).collect(),
             };
             let sent = answers.send_timeout(Ok(answer), BACKUP_STALL).await;
             sent.map_err(|_| Status::aborted("the client does not read the backup"))?;

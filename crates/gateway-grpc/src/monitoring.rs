@@ -38,6 +38,7 @@ pub(crate) async fn queue_activity(
                 .map(|span| span.as_millis() as u64),
             oldest_ready_due_at_ms: broker.wall_offset().show(queue.oldest_ready_due),
             oldest_leased_due_at_ms: broker.wall_offset().show(queue.oldest_leased_due),
+            partial: convert::partial(&queue),
         };
         if queue.name.vhost() == vhost.as_str() && activity != v1::QueueActivity::default() {
             response.queues.insert(queue.name.as_str().to_owned(), activity);

@@ -9,10 +9,13 @@
  * @typedef {"declared" | "policy" | "operator_policy"} Source
  * @typedef {Record<string, string | number | boolean | Record<string, number> | null>} Settings
  *
+ * @typedef {{ age_ms: number | null }} Partial Marks counts that are not current.
+ *
  * @typedef {object} Queue
  * @property {string} name
  * @property {number} id
  * @property {boolean} paused
+ * @property {Partial} [partial]
  * @property {Counts} counts
  * @property {Settings} settings
  * @property {Settings} declared_settings

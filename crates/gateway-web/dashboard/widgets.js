@@ -78,6 +78,19 @@ export function badge(text, tone = text) {
 }
 
 /**
+ * @param {{ paused: boolean, partial?: import("./types.js").Partial }} queue
+ * @returns {HTMLElement[]}
+ */
+export function queueBadges({ paused, partial }) {
+  const texts = paused ? ["paused"] : [];
+  if (partial) {
+    const state = partial.age_ms === null ? "not counted" : `counted ${Math.round(partial.age_ms / 1000)} s ago`;
+    texts.push(`a partition is down: ${state}`);
+  }
+  return texts.map((text) => badge(text, "warning"));
+}
+
+/**
  * @param {string} tone
  * @param {...(Child | Child[])} children
  * @returns {HTMLElement}

@@ -78,6 +78,16 @@ pub struct QueueWithPolicies {
     /// Its policies.
     #[serde(flatten)]
     pub policies: AppliedPolicies,
+    /// Present if its counts are not current.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub partial: Option<Partial>,
+}
+
+/// Marks counts and rates that are not current, because a partition of a queue does not answer.
+#[derive(Clone, Copy, Serialize, ToSchema)]
+pub struct Partial {
+    /// The age of the read of that partition that they include. Null if they leave it out.
+    pub age_ms: Option<u64>,
 }
 
 /// A queue, its policies, and what AMQP has declared of it.
@@ -129,8 +139,7 @@ impl From<&QueueInfo> for Queue {
     }
 }
 
-/// A queue with all its settings.
-pub fn queue_with_settings(queue: &QueueInfo, settings: &SettingValues) -> Queue {
+fn queue_with_settings(queue: &QueueInfo, settings: &SettingValues) -> Queue {
     let counts = &queue.counts;
     Queue {
         active_consumer: queue.active_consumer.clone(),
@@ -162,11 +171,23 @@ pub fn queue_with_settings(queue: &QueueInfo, settings: &SettingValues) -> Queue
     }
 }
 
-/// Adds the policies of a queue.
-pub fn with_policies(queue: Queue, applied: &client::AppliedPolicies) -> QueueWithPolicies {
+/// Converts an item of a listing.
+pub fn listed_queue(queue: &client::ListedQueue) -> QueueWithPolicies {
+    with_policies(&queue.info, &queue.settings, &queue.policies, queue.partial)
+}
+
+fn with_policies(
+    queue: &QueueInfo,
+    settings: &SettingValues,
+    applied: &client::AppliedPolicies,
+    partial: Option<client::Partial>,
+) -> QueueWithPolicies {
     QueueWithPolicies {
-        queue,
+        queue: queue_with_settings(queue, settings),
         policies: applied.into(),
+        partial: partial.map(|it| Partial {
+            age_ms: it.age.map(crate::millis),
+        }),
     }
 }
 
@@ -174,8 +195,10 @@ pub fn with_policies(queue: Queue, applied: &client::AppliedPolicies) -> QueueWi
 pub fn queue_details(details: &client::QueueDetails) -> QueueDetails {
     QueueDetails {
         queue: with_policies(
-            queue_with_settings(&details.info, &details.settings),
+            &details.info,
+            &details.settings,
             &details.policies,
+            details.partial,
         ),
         arguments: details.arguments.clone(),
         auto_delete: details.auto_delete,

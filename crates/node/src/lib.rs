@@ -151,6 +151,8 @@ pub mod types {
     pub use quorate_core::rate_limit::{Rate, RateLimit};
     pub use quorate_core::schedule::{Next, Occurrence, OccurrenceResult, Schedule, ScheduleCounts, Timing};
     pub use quorate_core::vhost::VhostInfo;
-    pub use quorate_core::{ConsumerView, HeldLeases, MachineVersion, QueueCounts, QueueView, WallOffset};
+    pub use quorate_core::{
+        ConsumerView, HeldLeases, MachineVersion, Partial, QueueCounts, QueueView, WallOffset,
+    };
     pub use quorate_raft::{LeaderInfo, MembershipError, Status};
 }

@@ -13,6 +13,9 @@
 //! The root has one pipeline, and so has each [shard](crate::placed). A shard's also carries the calls of native clients,
 //! under their own request ids. Their publishes go last, so that a backlog of those does not delay consumers.
 //!
+//! When a shard's pipeline gives up on a batch, it keeps the node's own commands for the next one. They are idempotent, and
+//! a consumer whose ack was dropped would never get another message.
+//!
 //! A publisher that sends its next message on each confirm would find an ack or another publish in flight, and pay
 //! two rounds. So a small batch waits briefly for the publishers that were just confirmed.
 //!
@@ -29,6 +32,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quorate_core::command::{Command, Request};
 use quorate_core::ids::{ClientId, RequestId};
 use quorate_core::limits::CLIENT_TTL;
@@ -40,7 +44,7 @@ use tokio::time::Instant;
 use self::batch::{Batch, Item, Waiter, is_unlimited};
 use self::linger::LingerBackoff;
 use crate::access::Caller;
-use crate::batcher::{Committed, LINGER_FOR_PUBLISHERS, Proposal};
+use crate::batcher::{Committed, LINGER_FOR_PUBLISHERS, Proposal, Sequence};
 use crate::broker::{Answered, Broker, Position, is_refused_by_alarm};
 use crate::budget::{ByteBudget, Reservation};
 use crate::error::BrokerError;
@@ -66,6 +70,8 @@ const RENEW_AFTER: Duration = Duration::from_secs(60);
 pub(crate) struct Pipeline {
     queue: mpsc::UnboundedSender<Item>,
     buffer: ByteBudget,
+    /// When the last batch that has had its answer was formed.
+    answered_up_to: Mutex<Instant>,
 }
 
 /// The receiving end, owned by the pipeline task.
@@ -75,6 +81,15 @@ pub(crate) struct Commands {
     next: Option<Item>,
     /// Publishes of native clients, which only need to keep their order among themselves.
     deferred: VecDeque<Item>,
+}
+
+/// What a native client's command brings to a pipeline.
+#[derive(Default)]
+pub(crate) struct Numbering {
+    /// The client's own. Without one, the pipeline numbers the command.
+    pub(crate) id: Option<RequestId>,
+    /// Its stream. The command is refused if an earlier one of that has failed.
+    pub(crate) sequence: Option<Sequence>,
 }
 
 /// The position of a command's batch, and the command's reply.
@@ -96,7 +111,11 @@ impl Pipeline {
         let (queue, items) = mpsc::unbounded_channel();
         let buffer = ByteBudget::new(BUFFER_BYTES);
         (
-            Self { queue, buffer },
+            Self {
+                queue,
+                buffer,
+                answered_up_to: Mutex::new(Instant::now()),
+            },
             Commands {
                 queue: items,
                 next: None,
@@ -105,13 +124,25 @@ impl Pipeline {
         )
     }
 
+    /// Whether a command that was submitted at this time is unanswered. It may say no for one behind a full batch.
+    pub(crate) fn is_unanswered(&self, submitted_at: Instant) -> bool {
+        submitted_at > *self.answered_up_to.lock()
+    }
+
     /// Submits a command of the node itself, without contents.
     pub(crate) fn submit(&self, command: Option<Command>) -> Pending {
         let settlements = match &command {
             Some(Command::Settle { settlements }) => size_of_val(&settlements[..]),
             _ => 0,
         };
-        self.push(command, None, None, Vec::new(), COMMAND_BYTES + settlements, None)
+        self.push(
+            command,
+            None,
+            Numbering::default(),
+            Vec::new(),
+            COMMAND_BYTES + settlements,
+            None,
+        )
     }
 
     /// Submits a client's command. One that publishes waits for buffer space, and a large one for the end of an alarm.
@@ -119,12 +150,19 @@ impl Pipeline {
         &self,
         consensus: &Consensus,
         caller: Arc<Caller>,
-        id: Option<RequestId>,
+        numbering: Numbering,
         command: Command,
         contents: Vec<Bytes>,
     ) -> Result<Pending, BrokerError> {
         if contents.is_empty() {
-            return Ok(self.push(Some(command), Some(caller), id, contents, COMMAND_BYTES, None));
+            return Ok(self.push(
+                Some(command),
+                Some(caller),
+                numbering,
+                contents,
+                COMMAND_BYTES,
+                None,
+            ));
         }
         let bytes: usize = contents.iter().map(|content| content.len() + COMMAND_BYTES).sum();
         let weight = bytes + work::weight(consensus, &command)?;
@@ -148,14 +186,21 @@ impl Pipeline {
             tokio::time::sleep(MEASURE_EVERY).await;
             buffered = self.buffer.wait_for(weight).await;
         }
-        Ok(self.push(Some(command), Some(caller), id, contents, weight, Some(buffered)))
+        Ok(self.push(
+            Some(command),
+            Some(caller),
+            numbering,
+            contents,
+            weight,
+            Some(buffered),
+        ))
     }
 
     fn push(
         &self,
         command: Option<Command>,
         caller: Option<Arc<Caller>>,
-        id: Option<RequestId>,
+        Numbering { id, sequence }: Numbering,
         contents: Vec<Bytes>,
         weight: usize,
         buffered: Option<Reservation>,
@@ -166,6 +211,7 @@ impl Pipeline {
             command,
             caller,
             id,
+            sequence,
             contents,
             weight,
             waiter: Waiter {
@@ -213,8 +259,10 @@ impl Commands {
         let mut backoff = LingerBackoff::default();
         // How many publishes were confirmed last, and when.
         let mut confirmed = (0, Instant::now());
+        let mut kept = Vec::new();
         loop {
             let mut batch = Batch::default();
+            kept.drain(..).for_each(|item| batch.add(item, |_| false));
             // Counted before any connection runs, so that no publish of those just confirmed is among them.
             self.take_queued(&mut batch, &broker);
             let waiting = batch.publishes;
@@ -236,13 +284,17 @@ impl Commands {
                 self.take_queued(&mut batch, &broker);
             }
             client.take_if(|client| client.used_at.elapsed() > RENEW_AFTER);
-            send(
+            let formed_at = Instant::now();
+            kept = send(
                 &broker,
                 link.as_deref(),
                 client.get_or_insert_with(Client::new),
                 batch.items,
             )
             .await;
+            if let Some(link) = &link {
+                *link.pipeline.answered_up_to.lock() = formed_at;
+            }
             if batch.publishes > 0 {
                 confirmed = (batch.publishes, Instant::now());
             }
@@ -289,16 +341,18 @@ impl Commands {
     }
 }
 
-/// Commits a batch and responds to each of its items.
-async fn send(broker: &Broker, link: Option<&Link>, client: &mut Client, mut batch: Vec<Item>) {
+/// Commits a batch and responds to each of its items, except for those that it returns to be sent again.
+async fn send(broker: &Broker, link: Option<&Link>, client: &mut Client, mut batch: Vec<Item>) -> Vec<Item> {
     let (mut submission, in_force) = (Submission::default(), broker.shard().machine_version());
     let mut has_command = Vec::with_capacity(batch.len());
     for item in &mut batch {
         // A leader of an older release could not decode the batch, which would then hold up all that follow.
-        let command = item
-            .command
-            .take()
-            .map(|command| upgrade::fitted(command, in_force));
+        let command = item.command.take().map(|command| {
+            match item.sequence.as_ref().is_some_and(Sequence::is_broken) {
+                true => Err(BrokerError::NoLeader),
+                false => upgrade::fitted(command, in_force),
+            }
+        });
         has_command.push(match command.transpose() {
             Ok(Some(command)) => {
                 submission
@@ -333,7 +387,19 @@ async fn send(broker: &Broker, link: Option<&Link>, client: &mut Client, mut bat
     if result.is_err() {
         *client = Client::new();
     }
-    for (item, has_command) in batch.into_iter().zip(has_command) {
+    let (mut sent, mut kept) = (
+        submission.proposal.requests.into_iter().zip(submission.callers),
+        Vec::new(),
+    );
+    for (mut item, has_command) in batch.into_iter().zip(has_command) {
+        if result.is_err() && matches!(has_command, Ok(true)) {
+            item.sequence.iter().for_each(Sequence::fail);
+            if let (Some((request, None)), Some(_)) = (sent.next(), link) {
+                item.command = Some(request.command);
+                kept.push(item);
+                continue;
+            }
+        }
         let answer = has_command.and_then(|has_command| match &mut result {
             Ok((position, answers)) if has_command => {
                 let answer = answers.next().expect("an answer for each request");
@@ -345,6 +411,7 @@ async fn send(broker: &Broker, link: Option<&Link>, client: &mut Client, mut bat
         });
         item.respond(answer);
     }
+    kept
 }
 
 impl Client {

@@ -194,7 +194,7 @@ fn rpcs(channel: &Channel, authorization: Option<String>, token: &str) -> Vec<Ro
         "a" cluster.remove_node RemoveNodeRequest { node_id: 1_u64 };
         "a" cluster.transfer_leader TransferLeaderRequest { to: 1_u64 };
         "a" cluster.snapshot SnapshotRequest {};
-        "a" cluster.backup BackupRequest {};
+        "a" cluster.backup BackupRequest { skip_unavailable: false };
         "a" cluster.create_placement CreatePlacementRequest { name: "p", partitions: 1_u32 };
         "a" cluster.delete_placement DeletePlacementRequest { name: "p" };
         "a" cluster.set_default_placement SetDefaultPlacementRequest { vhost: "/" };

@@ -170,7 +170,12 @@ pub(crate) fn queue_info(view: &QueueView, offset: WallOffset) -> v1::QueueInfo 
         oldest_ready_published_at_ms: offset.show(view.oldest_ready),
         oldest_leased_published_at_ms: offset.show(view.oldest_leased),
         active_consumer: view.active_consumer.clone().unwrap_or_default(),
+        partial: partial(view),
     }
+}
+
+pub(crate) fn partial(view: &QueueView) -> Option<v1::Partial> {
+    view.partial.map(|it| v1::Partial { age_ms: it.age_ms() })
 }
 
 fn counts(counts: &QueueCounts) -> v1::QueueCounts {

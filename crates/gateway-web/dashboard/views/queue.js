@@ -6,7 +6,7 @@ import { charts } from "../chart.js";
 import { h } from "../dom.js";
 import { age, bytes, count, number } from "../format.js";
 import { url } from "../route.js";
-import { alert, badge, button, link, tabs, tiles } from "../widgets.js";
+import { alert, badge, button, link, queueBadges, tabs, tiles } from "../widgets.js";
 import { bindingsSection } from "./bindings.js";
 import { consumersSection } from "./consumers.js";
 import { deadLettersTab } from "./dead-letters.js";
@@ -45,7 +45,7 @@ export async function queueView(name, tab = "", messageId = "") {
     h(
       "div",
       { class: "row" },
-      h("h1", {}, name, " ", queue.paused && badge("paused", "warning")),
+      h("h1", {}, name, " ", ...queueBadges(queue)),
       queue.settings.placement && badge(`placement ${queue.settings.placement}`, "info"),
       button("Publish", () => publishToQueue(name)),
       button(queue.paused ? "Resume" : "Pause", () => setPaused(name, !queue.paused)),

@@ -5,13 +5,14 @@ import { get, request } from "../api.js";
 import { h } from "../dom.js";
 import { age, bytes, count, duration, number } from "../format.js";
 import { params, withParams } from "../route.js";
-import { badge, button, filters, link, table } from "../widgets.js";
+import { button, filters, link, queueBadges, table } from "../widgets.js";
 import { PLACEMENT_FIELD } from "./placements.js";
 
 /**
  * @typedef {object} Summary
  * @property {string} name
  * @property {boolean} paused
+ * @property {import("../types.js").Partial} [partial]
  * @property {import("../types.js").Counts} counts
  * @property {number} in_per_second
  * @property {number} out_per_second
@@ -60,7 +61,7 @@ export async function queuesView() {
       table(queues, ({ name }) => name, search ? "No queue matches the search." : "This vhost has no queues.", [
         [
           sortable("Name", "name", ""),
-          ({ name, paused }) => [link(name, ["queues", name]), " ", paused && badge("paused", "warning")],
+          (queue) => [link(queue.name, ["queues", queue.name]), " ", ...queueBadges(queue)],
           "text",
         ],
         counted("Ready", "ready"),

@@ -22,6 +22,15 @@ use crate::problem::{Problem, Result};
 /// The timeout of operations that copy the whole state.
 const COPY_WITHIN: Duration = Duration::from_secs(300);
 
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct BackupInput {
+    /// Leave out the shards that have no leader, with their messages, rather than fail.
+    #[serde(default)]
+    skip_unavailable: bool,
+}
+
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct NewNode {
@@ -295,14 +304,34 @@ async fn snapshot(
 }
 
 /// Download a backup, for `quorate serve --restore`. If it fails midway, the connection breaks.
-#[utoipa::path(post, path = "/api/v1/cluster/backup", responses((status = 200, description = "The file.", content_type = "application/octet-stream")))]
-async fn backup(ClusterCaller(client): ClusterCaller) -> Result<impl IntoResponse> {
-    let backup = client.with_timeout(COPY_WITHIN).cluster().backup().await?;
-    let parts = stream::try_unfold(backup, |mut backup| async {
-        Ok::<_, Error>(backup.next().await?.map(|part| (part.data, backup)))
+/// The header `quorate-skipped-shards` lists the shards that it leaves out.
+#[utoipa::path(post, path = "/api/v1/cluster/backup", params(BackupInput), responses((status = 200, description = "The file.", content_type = "application/octet-stream")))]
+async fn backup(
+    ClusterCaller(client): ClusterCaller,
+    Query(input): Query<BackupInput>,
+) -> Result<impl IntoResponse> {
+    let cluster = client.with_timeout(COPY_WITHIN).cluster();
+    let mut backup = match input.skip_unavailable {
+        true => cluster.backup_available().await?,
+        false => cluster.backup().await?,
+    };
+    let first = backup.next().await?;
+    let skipped = first
+        .iter()
+        .flat_map(|part| &part.skipped_shards)
+        .map(u32::to_string);
+    let skipped = Some(Vec::from_iter(skipped).join(",")).filter(|list| !list.is_empty());
+    let parts = stream::try_unfold((first, backup), |(first, mut backup)| async {
+        let part = if first.is_some() {
+            first
+        } else {
+            backup.next().await?
+        };
+        Ok::<_, Error>(part.map(|part| (part.data, (None, backup))))
     });
     Ok((
         [(header::CONTENT_TYPE, "application/octet-stream")],
+        skipped.map(|list| [("quorate-skipped-shards", list)]),
         Body::from_stream(parts),
     ))
 }

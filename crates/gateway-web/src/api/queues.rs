@@ -109,16 +109,10 @@ pub(super) fn routes() -> Routes {
 /// List all queues with their settings and counts.
 #[utoipa::path(get, path = "/api/v1/queues")]
 async fn list_queues(Caller(client): Caller) -> Answer<QueueList> {
+    // The text takes less memory than the fields.
     let queues = client
-        .list_queues_with_settings()
-        .map_ok(|(queue, settings, policies)| {
-            // The text takes less memory than the fields.
-            to_raw_value(&json::with_policies(
-                json::queue_with_settings(&queue, &settings),
-                &policies,
-            ))
-            .expect("all keys are strings")
-        });
+        .queue_listing()
+        .map_ok(|queue| to_raw_value(&json::listed_queue(&queue)).expect("all keys are strings"));
     Ok(Json(QueueList {
         queues: queues.try_collect().await?,
     }))

@@ -11,7 +11,7 @@ use axum::extract::Path;
 use quorate_json::monitoring::{Activity, Finding, Findings};
 use quorate_node::Broker;
 use quorate_node::monitoring::{FindingKind, QueueFinding};
-use quorate_node::types::{QueueCounts, QueueView, Timestamp};
+use quorate_node::types::{Partial, QueueCounts, QueueView, Timestamp};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -65,6 +65,9 @@ struct Totals {
     queues: usize,
     /// The sums of their counts.
     counts: SummaryCounts,
+    /// Present if the counts of a queue are not current.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    partial: Option<quorate_json::Partial>,
 }
 
 /// The queues that have one kind of finding.
@@ -98,6 +101,9 @@ struct QueueSummary {
     counts: SummaryCounts,
     /// The publish time of the next ready message or of the longest leased one, whichever is earlier.
     oldest_published_at_ms: Option<u64>,
+    /// Present if its counts and rates are not current.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    partial: Option<quorate_json::Partial>,
     #[serde(flatten)]
     activity: Activity,
 }
@@ -152,7 +158,7 @@ async fn overview(visitor: Visitor, only: VhostFilter) -> Answer<Overview> {
     let kinds = [FindingKind::NoConsumer, FindingKind::DeadLetters];
     let named = kinds.into_iter().flat_map(|kind| of_kind(kind).take(FLAGGED_MAX));
     let mut named: BTreeMap<_, _> = named.map(|finding| (&finding.queue, None)).collect();
-    let mut all = (0, QueueCounts::default());
+    let mut all = (0, QueueCounts::default(), None);
     let names = visitor.login().await?.list_vhosts().await?.into_iter();
     let mut vhosts: BTreeMap<_, _> = names
         .filter(|name| only.matches(name))
@@ -162,8 +168,8 @@ async fn overview(visitor: Visitor, only: VhostFilter) -> Answer<Overview> {
         let Some(of_vhost) = vhosts.get_mut(queue.name.vhost()) else {
             return;
         };
-        for (queues, counts) in [of_vhost, &mut all] {
-            *queues += 1;
+        for (queues, counts, partial) in [of_vhost, &mut all] {
+            (*queues, *partial) = (*queues + 1, queue.partial.max(*partial));
             counts.add(&queue.counts);
         }
         if let Some(summary) = named.get_mut(&queue.name) {
@@ -178,8 +184,9 @@ async fn overview(visitor: Visitor, only: VhostFilter) -> Answer<Overview> {
             .filter_map(|finding| named[&finding.queue].clone())
             .collect(),
     });
-    let totals = |(queues, counts): (usize, QueueCounts)| Totals {
+    let totals = |(queues, counts, partial): (usize, QueueCounts, Option<Partial>)| Totals {
         queues,
+        partial: partial.map(marker),
         counts: (&counts).into(),
     };
     Ok(Json(Overview {
@@ -299,6 +306,12 @@ fn first_of_each_kind(all: &[QueueFinding], count_max: usize) -> Findings {
     }
 }
 
+fn marker(partial: Partial) -> quorate_json::Partial {
+    quorate_json::Partial {
+        age_ms: partial.age_ms(),
+    }
+}
+
 fn finding(finding: &QueueFinding) -> Finding {
     Finding {
         vhost: finding.queue.vhost().to_owned(),
@@ -324,6 +337,7 @@ impl QueueSummary {
             vhost: queue.name.vhost().to_owned(),
             name: queue.name.as_str().to_owned(),
             paused: queue.paused,
+            partial: queue.partial.map(marker),
             counts: (&queue.counts).into(),
             oldest_published_at_ms: earliest([queue.oldest_ready, queue.oldest_leased]),
             activity: Activity {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_node::types::{Command, Policy, PurgeStates, QueueView, SettingsPatch};
+use quorate_node::types::{Command, Partial, Policy, PurgeStates, QueueView, SettingsPatch};
 use quorate_rabbitmq::exchanges::RESERVED_PREFIX;
 use quorate_rabbitmq::table::field_table;
 use quorate_rabbitmq::{arguments, declared, policy};
@@ -97,7 +97,12 @@ fn json(queue: &QueueView) -> Value {
         "placement": settings.placement.as_ref().map(ToString::to_string),
         "effective_policy_definition": policy::effective_definition(&queue.policies),
         "delivery_limit": settings.deliveries_max.checked_sub(1).map_or_else(|| "unlimited".into(), Value::from),
-        "state": if queue.paused { "paused" } else { "running" },
+        "state": match queue.partial {
+            Some(Partial::Incomplete) => "down",
+            Some(Partial::Stale(_)) => "minority",
+            None if queue.paused => "paused",
+            None => "running",
+        },
         "consumers": queue.counts.consumers,
         "single_active_consumer_tag": queue.active_consumer,
         "message_bytes": queue.counts.bytes,

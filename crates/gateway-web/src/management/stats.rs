@@ -2,7 +2,7 @@
 
 use quorate_node::Broker;
 use quorate_node::rates::Rates;
-use quorate_node::types::{QueueCounts, QueueView};
+use quorate_node::types::{Partial, QueueCounts, QueueView};
 use serde_json::{Value, json};
 
 use super::answer::merged;
@@ -12,11 +12,13 @@ pub(super) struct Stats {
     pub(super) queues: u64,
     pub(super) counts: QueueCounts,
     rates: Rates,
+    partial: Option<Partial>,
 }
 
 impl Stats {
     pub(super) fn add(&mut self, broker: &Broker, queue: &QueueView) {
         self.queues += 1;
+        self.partial = self.partial.max(queue.partial);
         self.counts.add(&queue.counts);
         self.rates.add(&broker.rates(queue));
     }
@@ -25,13 +27,20 @@ impl Stats {
         merged(self.lengths(), json!({ "message_stats": self.message_stats() }))
     }
 
-    /// Delayed and dead messages are left out: more workers would not get them.
+    /// Delayed and dead messages are left out: more workers would not get them. An unknown length is absent, as on RabbitMQ.
     pub(super) fn lengths(&self) -> Value {
-        json!({
-            "messages": self.counts.ready + self.counts.leased,
+        let messages = self.counts.ready + self.counts.leased;
+        let lengths = json!({
+            "messages": messages,
             "messages_ready": self.counts.ready,
             "messages_unacknowledged": self.counts.leased,
-        })
+        });
+        let marker = |partial: Partial| json!({ "partial": { "age_ms": partial.age_ms() } });
+        match self.partial {
+            None => lengths,
+            Some(Partial::Incomplete) if messages == 0 => marker(Partial::Incomplete),
+            Some(partial) => merged(lengths, marker(partial)),
+        }
     }
 
     pub(super) fn message_stats(&self) -> Value {

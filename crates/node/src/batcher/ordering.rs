@@ -9,7 +9,6 @@ use quorate_raft::{Appended, Epoch};
 /// outcome, all later ones are refused. Clones share the same sequence.
 #[derive(Clone, Debug, Default)]
 pub struct Sequence {
-    // Only the batcher task reads this.
     state: Arc<SequenceState>,
 }
 
@@ -22,7 +21,7 @@ struct SequenceState {
 }
 
 impl Sequence {
-    pub(super) fn is_broken(&self) -> bool {
+    pub(crate) fn is_broken(&self) -> bool {
         self.state.broken.load(Ordering::Relaxed)
     }
 

@@ -98,46 +98,32 @@ impl BrowsedMessage {
 }
 
 impl Broker {
-    /// Returns the read index and a page of a queue's messages.
-    pub async fn browse(&self, browse: &Browse) -> Result<(u64, Page), BrokerError> {
-        let (index, ()) = self.look(browse.local, |_, _| Ok(())).await?;
-        if let Some(placement) = self.placement_of(&browse.queue) {
-            return Ok((index, Box::pin(self.browse_placed(browse, &placement)).await?));
-        }
+    /// A page of the messages that this handle's Raft group holds of a queue, from this node's state.
+    pub(crate) async fn browse_in_group(&self, browse: &Browse) -> Result<Page, BrokerError> {
         let mut page = self.scan(browse).await?;
         self.consensus().with_state(|state| {
             page.messages
                 .iter_mut()
                 .for_each(|message| message.complete(state));
         });
-        Ok((index, page))
+        Ok(page)
     }
 
-    /// Returns the read index and one message of a queue.
-    pub async fn message(
+    /// One of those messages.
+    pub(crate) async fn find_in_group(
         &self,
         queue: &QueueName,
         selector: &Selector,
         with_content: bool,
-        local: bool,
-    ) -> Result<(u64, BrowsedMessage), BrokerError> {
-        let (index, rights) = self.begin_read(local).await?;
-        rights.read(queue)?;
-        if let Some(placement) = self.placement_of(queue) {
-            return Ok((
-                index,
-                Box::pin(self.find_placed(queue, selector, with_content, &placement)).await?,
-            ));
-        }
+    ) -> Result<BrowsedMessage, BrokerError> {
+        self.rights()?.read(queue)?;
         let find = |state: &quorate_core::Broker| {
             state
                 .settings(queue)
                 .map(|_| state.find(queue, selector))
                 .ok_or_else(|| Rejection::QueueNotFound(queue.clone()))
         };
-        let (index, found) = self
-            .consensus()
-            .with_state(|state| (index.max(state.index()), find(state)));
+        let found = self.consensus().with_state(find);
         let not_found = || Rejection::MessageNotFound {
             queue: queue.clone(),
             message: selector.clone(),
@@ -149,7 +135,7 @@ impl Broker {
             message.content = Some(self.content_of(&message.view).await?.ok_or_else(not_found)?);
         }
         self.consensus().with_state(|state| message.complete(state));
-        Ok((index, message))
+        Ok(message)
     }
 
     /// The details of a message that was leased through this handle. None if the lease is not current. Those of

@@ -3,7 +3,7 @@
 use futures_util::StreamExt as _;
 
 use quorate_core::access::Role;
-use quorate_core::ids::NodeId;
+use quorate_core::ids::{NodeId, ShardId};
 use quorate_core::outcome::Rejection;
 use quorate_raft::{Backup, MembershipError, SnapshotError, Status};
 
@@ -122,18 +122,28 @@ impl Broker {
 
     /// Starts a backup that includes everything confirmed before this call. Leader only, and one at a time,
     /// because the files that it reads stay on disk until it is dropped.
-    pub async fn backup(&self) -> Result<Backup, BrokerError> {
-        self.audited("start a backup", self.start_backup()).await
+    /// Also returns the shards that it leaves out, which with `skip_unavailable` are those without a leader.
+    pub async fn backup(&self, skip_unavailable: bool) -> Result<(Backup, Vec<ShardId>), BrokerError> {
+        self.audited("start a backup", self.start_backup(skip_unavailable))
+            .await
     }
 
-    async fn start_backup(&self) -> Result<Backup, BrokerError> {
+    async fn start_backup(&self, skip_unavailable: bool) -> Result<(Backup, Vec<ShardId>), BrokerError> {
         self.require_role(Role::Admin)?;
         let turn = self.shard().backup.clone().try_lock_owned();
         let turn = turn.map_err(|_| Rejection::LimitExceeded("1 backup at a time".to_owned()))?;
         let index = self.read_barrier().await?;
-        let mut backup = match Box::pin(self.back_up_shards(index)).await? {
-            Some(backup) => backup,
-            None => self.back_up_group().await?,
+        let (mut shards, mut skipped) = (Vec::new(), Vec::new());
+        for shard in self.ready_shards() {
+            match self.wait_for_leader(shard).await {
+                Ok(_) => shards.push(shard),
+                Err(_) if skip_unavailable => skipped.push(shard),
+                Err(unavailable) => return Err(unavailable),
+            }
+        }
+        let mut backup = match shards.is_empty() {
+            true => self.back_up_group().await?,
+            false => self.back_up_shards(index, shards),
         };
         backup.parts = backup
             .parts
@@ -141,7 +151,7 @@ impl Broker {
                 let _turn = &turn;
             })
             .boxed();
-        Ok(backup)
+        Ok((backup, skipped))
     }
 
     pub(crate) async fn back_up_group(&self) -> Result<Backup, BrokerError> {

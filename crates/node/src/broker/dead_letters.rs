@@ -58,10 +58,7 @@ impl Broker {
         let (index, _) = self.begin_read(browse.local).await?;
         let (mut groups, mut next) = (BTreeMap::new(), None);
         'steps: for _ in 0..MESSAGES_PER_REQUEST_MAX / STEP {
-            let page = match self.placement_of(&browse.queue) {
-                Some(placement) => Box::pin(self.browse_placed(&browse, &placement)).await?,
-                None => self.scan(&browse).await?,
-            };
+            let page = self.next_page(&browse).await?;
             next = page.next;
             for view in page.messages.iter().map(|message| &message.view) {
                 let Some(cause) = view.cause() else { continue };

@@ -164,7 +164,7 @@ impl Broker {
 
     /// Reads the state for a caller. Also returns the log index that the read includes. `look` runs under the state's
     /// lock.
-    async fn look<T>(
+    pub(crate) async fn look<T>(
         &self,
         local: bool,
         look: impl FnOnce(&State, &Rights<'_>) -> Result<T, BrokerError>,

@@ -121,13 +121,12 @@ impl Broker {
         }
     }
 
-    /// Redrives the dead letters of a queue that match a filter. It skips those that arrive after it began, so it ends
-    /// even if its messages keep failing.
-    pub async fn redrive(&self, id: Option<RequestId>, redrive: Redrive) -> Result<Redriven, BrokerError> {
-        check_count("max_messages", redrive.count_max)?;
-        if let Some(placement) = self.find_placement(&redrive.queue).await {
-            return Box::pin(self.redrive_placed(id, redrive, &placement)).await;
-        }
+    /// [`redrive`](Self::redrive) in this handle's Raft group.
+    pub(crate) async fn redrive_in_group(
+        &self,
+        id: Option<RequestId>,
+        redrive: Redrive,
+    ) -> Result<Redriven, BrokerError> {
         let choice = Browse {
             queue: redrive.queue.clone(),
             filter: Filter {
@@ -177,18 +176,14 @@ impl Broker {
         Err(Rejection::QueueNotFound(queue.clone()))
     }
 
-    /// Puts redriven messages that still wait in this queue back where the redrive found them. Starts at
-    /// position `from`, and handles as many as fit into one command.
-    pub async fn undo_redrive(
+    /// [`undo_redrive`](Self::undo_redrive) in this handle's Raft group.
+    pub(crate) async fn undo_in_group(
         &self,
         id: Option<RequestId>,
         queue: QueueName,
         redrive: u64,
         from: u64,
     ) -> Result<Undone, BrokerError> {
-        if let Some(placement) = self.find_placement(&queue).await {
-            return Box::pin(self.undo_placed(id, queue, (redrive, from), &placement)).await;
-        }
         let (chosen, next) = self.set_free_by(&queue, redrive, from).await?;
         let operation = Operation::UndoRedrive { redrive };
         let Some(operated) = self.operate_chosen(id, queue, &chosen, operation).await? else {

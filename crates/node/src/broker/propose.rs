@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_core::Broker as State;
 use quorate_core::command::{Command, LettersOf, Request, Verdict};
-use quorate_core::ids::RequestId;
+use quorate_core::ids::{RequestId, ShardId};
 use quorate_core::outcome::Reply;
 use tokio::time::Instant;
 
@@ -16,6 +16,7 @@ use crate::access::{Caller, Rights};
 use crate::batcher::{Committed, Proposal, Sequence, Submitted};
 use crate::error::BrokerError;
 use crate::forward::{self, Decided, Submission};
+use crate::pipeline::{Numbering, Pending};
 use crate::work;
 
 /// How long a call that is served on any node waits for a leader.
@@ -105,7 +106,7 @@ impl Broker {
                 Ok((position, false, reply))
             }),
             Route::Pipeline => Box::pin(async move {
-                let pending = self.enqueue(command, contents).await?;
+                let pending = self.enqueue(ShardId::ROOT, command, contents).await?;
                 let (position, reply) = pending.with_position().await?;
                 self.dispatch().wait_applied(position.index).await;
                 Ok((position, false, reply))
@@ -177,15 +178,15 @@ impl Broker {
         answered
     }
 
-    /// Submits a command to the pipeline. One with contents waits for buffer space.
+    /// Authorizes a command, and submits it to the pipeline of a shard or of the root.
     pub(crate) async fn enqueue(
         &self,
+        shard: ShardId,
         command: Command,
         contents: Vec<Bytes>,
-    ) -> Result<crate::pipeline::Pending, BrokerError> {
-        let (command, caller) = (self.authorize(command).await?, self.caller().clone());
-        self.pipeline()
-            .submit_for(self.consensus(), caller, None, command, contents)
+    ) -> Result<Pending, BrokerError> {
+        let command = self.authorize(command).await?;
+        self.enqueue_authorized(shard, Numbering::default(), command, contents)
             .await
     }
 

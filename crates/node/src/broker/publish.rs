@@ -9,13 +9,13 @@ use quorate_core::ids::{MessageId, Millis, QueueName, RequestId, ShardId, Timest
 use quorate_core::limits::PRIORITY_MAX;
 use quorate_core::outcome::{self, Duplicate, Reply};
 
-use super::{Answered, Broker, check_count, unexpected};
+use super::{Answered, Broker, Position, check_count, unexpected};
 use crate::access::Action;
 use crate::batcher::{Committed, Proposal, Sequence, Submitted};
 use crate::config::{BODY_BYTES_MAX, HEADERS_BYTES_MAX, Limits};
 use crate::content::Content;
 use crate::error::BrokerError;
-use crate::pipeline::Pending;
+use crate::pipeline::{Numbering, Pending};
 use crate::work;
 
 /// Maximum bytes of bodies and headers in a command with several messages.
@@ -66,10 +66,8 @@ impl Broker {
         let routed = self.queues_that_route(std::slice::from_ref(&publish));
         let mut encoder = Encoder::new(&routed, self.limits());
         let command = Command::Publish(encoder.publish(publish)?);
-        match self.propose(id, command, encoder.contents).await? {
-            (position, _, Reply::Published(published)) => Ok((position, published.into())),
-            (_, _, other) => Err(unexpected(&other)),
-        }
+        let (position, _, reply) = self.propose(id, command, encoder.contents).await?;
+        published((position, reply))
     }
 
     /// Submits publishes for one entry. If routing them all is too much work for one entry, the rest stay in
@@ -83,21 +81,22 @@ impl Broker {
         let exchanges = publishes.as_slice().iter().filter_map(|it| it.target.exchange());
         self.declare_for(Action::Write, exchanges).await?;
         // Each submission goes either to the root or to shards.
-        let mut count = publishes.len();
-        if self.routes_to_shards() {
-            let mut kinds = publishes.as_slice().iter().map(|publish| {
-                let key = publish
-                    .messages
-                    .first()
-                    .map_or("", |message| &message.content.routing_key);
-                self.is_placed(&publish.target, key)
-            });
-            let is_placed = kinds.next() == Some(true);
-            count = count.min(1 + kinds.take_while(|kind| *kind == is_placed).count());
-            if is_placed {
-                return Box::pin(self.submit_placed(Vec::from_iter(publishes.take(count)), sequence)).await;
+        if publishes
+            .as_slice()
+            .first()
+            .is_some_and(|it| self.goes_to_shard(it))
+        {
+            let pending = Box::pin(self.submit_to_shards(publishes, sequence)).await?;
+            if !pending.is_empty() {
+                return Ok(SubmittedPublishes(InFlight::InShards(pending)));
             }
         }
+        let count = 1 + publishes
+            .as_slice()
+            .iter()
+            .skip(1)
+            .take_while(|it| !self.goes_to_shard(it))
+            .count();
         let alarm = self.alarm().await?;
         let rights = self.rights_on_leader()?;
         let routed = self.queues_that_route(publishes.as_slice());
@@ -146,46 +145,45 @@ impl Broker {
                     .await?,
             )
         };
-        Ok(SubmittedPublishes {
-            submitted,
-            refused,
-            placed: Vec::new(),
-        })
+        Ok(SubmittedPublishes(InFlight::InRoot { submitted, refused }))
     }
 
-    /// The pipelines keep each shard's publishes in order, and retry them for as long as the shard has no leader. So none
-    /// fails in a way that a later one could overtake.
-    async fn submit_placed(
+    /// Takes the publishes up to the first that goes to the root. The pipelines keep each shard's publishes in order.
+    async fn submit_to_shards(
         &self,
-        publishes: Vec<Publish>,
+        publishes: &mut std::vec::IntoIter<Publish>,
         sequence: &Sequence,
-    ) -> Result<SubmittedPublishes, BrokerError> {
+    ) -> Result<Vec<Result<Pending, BrokerError>>, BrokerError> {
         self.check_serving()?;
-        let (routed, mut placed) = (
-            self.queues_that_route(&publishes),
-            Vec::with_capacity(publishes.len()),
-        );
-        for publish in publishes {
+        let (routed, mut pending) = (self.queues_that_route(publishes.as_slice()), Vec::new());
+        while let Some(publish) = publishes.as_slice().first().filter(|it| self.goes_to_shard(it)) {
             let (id, mut encoder) = (publish.id, Encoder::new(&routed, self.limits()));
-            let submit = async {
-                let command = Command::Publish(encoder.publish(publish)?);
+            let routed = async {
+                let command = Command::Publish(encoder.publish(publish.clone())?);
                 self.check_before_forwarding(&command).await?;
-                match self.shard_of(&command, self.publisher_of(id)).await? {
-                    // Its target was deleted just now. The client's retry goes to the root, under the same request id.
-                    ShardId::ROOT => {
-                        sequence.fail();
-                        Err(BrokerError::NoLeader)
-                    }
-                    shard => self.enqueue_in(shard, id, command, encoder.contents).await,
-                }
+                Ok((self.shard_of(&command, self.publisher_of(id)).await?, command))
             };
-            placed.push(submit.await);
+            pending.push(match routed.await {
+                // Its target was deleted just now.
+                Ok((ShardId::ROOT, _)) => break,
+                Ok((shard, command)) => {
+                    let sequence = Some(sequence.clone());
+                    self.enqueue_authorized(shard, Numbering { id, sequence }, command, encoder.contents)
+                        .await
+                }
+                Err(refused) => Err(refused),
+            });
+            publishes.next();
         }
-        Ok(SubmittedPublishes {
-            submitted: None,
-            refused: Vec::new(),
-            placed,
-        })
+        Ok(pending)
+    }
+
+    fn goes_to_shard(&self, publish: &Publish) -> bool {
+        let key = publish
+            .messages
+            .first()
+            .map_or("", |message| &message.content.routing_key);
+        self.routes_to_shards() && self.is_placed(&publish.target, key)
     }
 
     /// The target queues that look at headers, for their dead-letter exchange or to deduplicate. Reads the state only
@@ -215,31 +213,45 @@ impl Broker {
 }
 
 /// Publishes that are in flight.
-pub struct SubmittedPublishes {
-    /// None if every one was refused.
-    submitted: Option<Submitted>,
-    /// One item per publish: the error if it was refused before submission.
-    refused: Vec<Option<BrokerError>>,
-    /// In place of both, if they go to shards.
-    placed: Vec<Result<Pending, BrokerError>>,
+pub struct SubmittedPublishes(InFlight);
+
+enum InFlight {
+    InRoot {
+        /// None if every one was refused.
+        submitted: Option<Submitted>,
+        /// One item per publish: the error if it was refused before submission.
+        refused: Vec<Option<BrokerError>>,
+    },
+    InShards(Vec<Result<Pending, BrokerError>>),
 }
 
 impl SubmittedPublishes {
     /// Waits until the publishes are applied. Results are in request order.
     pub async fn answer(self) -> Result<Vec<Answered<Published>>, BrokerError> {
-        let committed = match self.submitted {
-            Some(submitted) => Some(submitted.answer().await?),
-            None => None,
-        };
-        let mut answers = answers(committed, self.refused);
-        for pending in self.placed {
-            answers.push(match async { pending?.with_position().await }.await {
-                Ok((position, Reply::Published(published))) => Ok((position, published.into())),
-                Ok((_, other)) => Err(unexpected(&other)),
-                Err(error) => Err(error),
-            });
+        match self.0 {
+            InFlight::InRoot {
+                submitted: None,
+                refused,
+            } => Ok(answers(None, refused)),
+            InFlight::InRoot {
+                submitted: Some(submitted),
+                refused,
+            } => Ok(answers(Some(submitted.answer().await?), refused)),
+            InFlight::InShards(pending) => {
+                let mut answers = Vec::with_capacity(pending.len());
+                for pending in pending {
+                    answers.push(async { published(pending?.with_position().await?) }.await);
+                }
+                Ok(answers)
+            }
         }
-        Ok(answers)
+    }
+}
+
+fn published((position, reply): (Position, Reply)) -> Answered<Published> {
+    match reply {
+        Reply::Published(published) => Ok((position, published.into())),
+        other => Err(unexpected(&other)),
     }
 }
 
@@ -251,10 +263,7 @@ fn answers(committed: Option<Committed>, refused: Vec<Option<BrokerError>>) -> V
             return Err(error);
         }
         let (position, outcome) = answers.next().expect("an outcome for each request");
-        match outcome? {
-            Reply::Published(published) => Ok((position, published.into())),
-            other => Err(unexpected(&other)),
-        }
+        published((position, outcome?))
     };
     refused.into_iter().map(answer).collect()
 }

@@ -33,10 +33,7 @@ impl Connection {
     pub async fn subscribe(&mut self, asked: Subscription) -> Result<(), BrokerError> {
         let queue = asked.queue.clone();
         self.session().await?.subscribe(asked).await?;
-        let shards = self
-            .broker
-            .placement_of(&queue)
-            .map_or(vec![ShardId::ROOT], |placement| placement.shards);
+        let shards = self.broker.groups_of(&queue).await;
         shards.into_iter().for_each(|shard| self.entry.0.note_use(shard));
         Ok(())
     }
@@ -137,7 +134,10 @@ impl Connection {
                 self.session().await?.attach_in(shard).await?;
                 (
                     shard,
-                    self.broker.propose_in(shard, None, get, Vec::new()).await?.1,
+                    self.broker
+                        .propose_authorized(shard, None, get, Vec::new())
+                        .await?
+                        .1,
                 )
             }
         };

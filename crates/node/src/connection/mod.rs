@@ -319,19 +319,21 @@ impl Connection {
         self.broker
             .declare_on_use(self.broker.missing_for(&command))
             .await;
+        let mut shard = ShardId::ROOT;
         if self.broker.routes_to_shards() {
             let publisher = *self.publisher.get_or_init(|| self.broker.next_publisher());
-            let shard = self
+            shard = self
                 .broker
-                .shard_of(&command, publisher + u64::from(channel))
+                .shard_of(&command, publisher.wrapping_add(channel.into()))
                 .await?;
-            self.entry.0.note_use(shard);
-            if shard != ShardId::ROOT {
-                self.broker.check_before_forwarding(&command).await?;
-                return self.broker.enqueue_in(shard, None, command, contents).await;
-            }
+            self.entry.0.note_publish(shard);
         }
-        self.broker.enqueue(command, contents).await
+        self.broker.enqueue(shard, command, contents).await
+    }
+
+    /// Sends its keyless messages to the partition that single calls from its client's host use, so that they stay in order.
+    pub fn publish_like_a_call(&self) {
+        self.publisher.get_or_init(|| self.broker.publisher_of(None));
     }
 
     /// Settles leases without waiting for the result. Stale leases are ignored.
@@ -394,7 +396,10 @@ impl Connection {
             settlements,
             publishes: publishes.collect::<Result<_, _>>()?,
         };
-        self.enqueue(0, command, encoder.contents).await?.await
+        match encoder.contents.is_empty() {
+            true => Ok(self.broker.one(None, command).await?.1),
+            false => self.enqueue(0, command, encoder.contents).await?.await,
+        }
     }
 
     /// Reads a queue's settings from this node's state.
@@ -415,7 +420,19 @@ impl Connection {
 
     /// A queue's message counts in this node's state, or in its partitions.
     pub async fn queue_counts(&self, name: &QueueName) -> Option<QueueCounts> {
-        self.broker.counts(name).await
+        Some(self.broker.counts(name).await?.0)
+    }
+
+    /// [`queue_counts`](Self::queue_counts) for a protocol that cannot mark them as partial. It fails rather than report no
+    /// ready message while a partition does not answer.
+    pub async fn known_queue_counts(&self, name: &QueueName) -> Result<QueueCounts, BrokerError> {
+        match self.broker.counts(name).await {
+            None => Err(Rejection::QueueNotFound(name.clone()).into()),
+            Some((QueueCounts { ready: 0, .. }, Some(_))) => Err(BrokerError::Busy(
+                "the queue's messages cannot be counted, because a partition does not answer; try again, and see `quorate cluster status`",
+            )),
+            Some((counts, _)) => Ok(counts),
+        }
     }
 
     /// An exchange's kind and settings in this node's state.

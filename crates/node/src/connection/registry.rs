@@ -71,8 +71,9 @@ pub(super) struct Entry {
     pub(super) channels: Mutex<BTreeMap<u16, Arc<ChannelStatus>>>,
     pub(super) session: Mutex<Option<SessionId>>,
     pub(super) availability: watch::Sender<Availability>,
-    /// The Raft groups that it has consumed from or, in a cluster with placements, published to.
-    used_shards: Mutex<BTreeSet<ShardId>>,
+    /// The Raft groups that it has consumed from or, in a cluster with placements, published to, with the time of its last
+    /// publish.
+    used_shards: Mutex<BTreeMap<ShardId, Option<Instant>>>,
 }
 
 impl Broker {
@@ -191,11 +192,28 @@ impl Entry {
     }
 
     pub(super) fn note_use(&self, shard: ShardId) {
-        self.used_shards.lock().insert(shard);
+        self.used_shards.lock().entry(shard).or_default();
+    }
+
+    pub(super) fn note_publish(&self, shard: ShardId) {
+        self.used_shards.lock().insert(shard, Some(Instant::now()));
     }
 
     pub(super) fn used_shards(&self) -> BTreeSet<ShardId> {
-        self.used_shards.lock().clone()
+        self.used_shards.lock().keys().copied().collect()
+    }
+
+    /// Why it is blocked, if a publish of it waits for a shard that has had no leader for longer than an election.
+    fn shard_outage(&self) -> Option<String> {
+        let used = self.used_shards.lock().clone();
+        let waits = |(shard, published_at): &(ShardId, Option<Instant>)| {
+            *shard != ShardId::ROOT
+                && self.broker.leaderless_since(*shard).elapsed() > BLOCK_WITHOUT_LEADER_AFTER
+                && published_at.is_some_and(|at| self.broker.link(*shard).pipeline.is_unanswered(at))
+        };
+        used.into_iter()
+            .find(waits)
+            .map(|(shard, _)| format!("shard {shard} has no leader"))
     }
 
     pub(super) fn shard_alarm(&self) -> Option<String> {
@@ -217,6 +235,7 @@ impl Entry {
             Availability::Blocked(_) if uses_root => (of_root.clone(), is_cut_off),
             _ => (
                 self.shard_alarm()
+                    .or_else(|| self.shard_outage())
                     .map_or(Availability::Open, Availability::Blocked),
                 is_cut_off && uses_root,
             ),

@@ -129,6 +129,9 @@ fn totals(broker: &Broker, families: &mut Families) {
     families.count(metric::BINDINGS, &[], totals.bindings);
     families.count(metric::SESSIONS, &[], totals.sessions);
     families.count(metric::WAITING_LEASES, &[], totals.waiters);
+    if !broker.has_read_all_shards() {
+        return;
+    }
     families.count(metric::MESSAGE_BYTES, &[], totals.counts.bytes);
     for (state, count) in by_state(&totals.counts) {
         families.count(metric::MESSAGES, &[("state", state)], count);
@@ -180,14 +183,25 @@ fn by_state(counts: &QueueCounts) -> [(&'static str, u64); 4] {
 /// A queue's metrics from the replicated state.
 fn state(queue: &QueueView, demand: Demand, now: Timestamp, families: &mut Families) {
     let (counts, labels) = (&queue.counts, queue_labels(&queue.name));
+    families.count(metric::QUEUE_PAUSED, &labels, u64::from(queue.paused));
+    families.count(metric::QUEUE_CONSUMERS, &labels, counts.consumers);
+    if let Some(partial) = queue.partial {
+        let age = partial.age_ms();
+        families.number(
+            metric::QUEUE_PARTIAL_AGE,
+            &labels,
+            age.map_or(f64::INFINITY, seconds),
+        );
+        if age.is_none() {
+            return;
+        }
+    }
     for (state, count) in by_state(counts) {
         families.count(metric::QUEUE_MESSAGES, &with(&labels, ("state", state)), count);
     }
     families.count(metric::QUEUE_BYTES, &labels, counts.bytes);
     families.count(metric::QUEUE_BACKLOG, &labels, counts.dead_letter_backlog);
     families.count(metric::QUEUE_GROUPS, &labels, counts.groups);
-    families.count(metric::QUEUE_PAUSED, &labels, u64::from(queue.paused));
-    families.count(metric::QUEUE_CONSUMERS, &labels, counts.consumers);
     families.count(metric::QUEUE_CONSUMERS_FREE, &labels, demand.consumers);
     families.count(metric::QUEUE_WAITING, &labels, demand.leases);
     if let Some(at) = queue.oldest_ready_due {

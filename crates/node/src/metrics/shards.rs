@@ -13,7 +13,9 @@ pub(super) fn collect(broker: &Broker, families: &mut Families) {
         for shard in &placement.shards {
             let id = shard.shard.to_string();
             let labels = [("placement", placement.name.as_str()), ("shard", &id)];
-            families.count(metric::SHARD_MESSAGES, &labels, shard.messages);
+            if shard.replicas.iter().any(|replica| replica.applied_index > 0) {
+                families.count(metric::SHARD_MESSAGES, &labels, shard.messages);
+            }
             for state in ShardState::ALL {
                 let labels = [labels[0], labels[1], ("state", state.name())];
                 families.count(metric::SHARD_STATE, &labels, (shard.state == state).into());

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_core::access::Role;
-use quorate_core::ids::{NodeId, Timestamp, UserName};
+use quorate_core::ids::{NodeId, ShardId, Timestamp, UserName};
 use quorate_raft::Status;
 use tokio::time::Instant;
 
@@ -25,7 +25,7 @@ const SILENT_AFTER: Duration = Duration::from_secs(3);
 /// What an event is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum EventKind {
-    /// A leader was elected or lost.
+    /// The root or a shard has elected or lost a leader.
     Election,
     /// An alarm began or ended.
     Alarm,
@@ -61,6 +61,15 @@ struct Observed {
     alarm: Option<String>,
     /// The name of each, and whether it votes.
     members: BTreeMap<NodeId, (String, bool)>,
+}
+
+/// The same for a shard.
+#[derive(Default)]
+struct ObservedShard {
+    leader: Option<(u64, String)>,
+    alarm: Option<String>,
+    /// It has had no leader for [`SILENT_AFTER`].
+    is_unavailable: bool,
 }
 
 impl EventKind {
@@ -121,6 +130,7 @@ pub(crate) async fn watch_cluster(broker: Broker, name: String) {
     let (mut leadership, mut before) = (broker.leadership(), Observed::default());
     let (mut elected_at, mut silent) = (Instant::now(), BTreeSet::new());
     let (mut led_at, mut was_leaderless) = (Instant::now(), false);
+    let mut shards = BTreeMap::new();
     loop {
         // A node names its last leader until there is a new one, so a lost majority does not change its status.
         if broker.consensus().hears_leader() {
@@ -140,6 +150,7 @@ pub(crate) async fn watch_cluster(broker: Broker, name: String) {
             (elected_at, silent) = (Instant::now(), BTreeSet::new());
         }
         now.report_changes(&before, &name, record);
+        shards = report_shards(&broker, &now, shards, record);
         before = now;
         let is_leader = status.role == quorate_raft::Role::Leader;
         for member in status
@@ -164,6 +175,57 @@ pub(crate) async fn watch_cluster(broker: Broker, name: String) {
             return;
         }
     }
+}
+
+/// Reports how the shards have changed since `before`, and returns what they are now.
+fn report_shards(
+    broker: &Broker,
+    root: &Observed,
+    mut before: BTreeMap<ShardId, ObservedShard>,
+    report: impl Fn(EventKind, String),
+) -> BTreeMap<ShardId, ObservedShard> {
+    let observe = |shard: ShardId| {
+        let placement = broker.look_at_placements(|all| Some(all.of_shard(shard)?.name.clone()))?;
+        let subject = format!("shard {shard} of placement {placement}");
+        let (before, leadership) = (
+            before.remove(&shard).unwrap_or_default(),
+            broker.leadership_of(shard),
+        );
+        let leader = leadership
+            .leader
+            .and_then(|it| Some((leadership.term, root.members.get(&it.node_id)?.0.clone())));
+        let now = ObservedShard {
+            is_unavailable: leader.is_none() && broker.leaderless_since(shard).elapsed() > SILENT_AFTER,
+            alarm: if leader.is_some() {
+                broker.alarm_of(shard)
+            } else {
+                before.alarm.clone()
+            },
+            leader,
+        };
+        match &now.leader {
+            Some((term, node)) if now.leader != before.leader => {
+                report(
+                    EventKind::Election,
+                    format!("node {node} was elected leader of {subject} in term {term}"),
+                );
+            }
+            None if now.is_unavailable && !before.is_unavailable => {
+                report(
+                    EventKind::Election,
+                    format!("{subject} has no leader with a majority"),
+                );
+            }
+            _ => {}
+        }
+        match (&before.alarm, &now.alarm) {
+            (None, Some(alarm)) => report(EventKind::Alarm, format!("an alarm began in {subject}: {alarm}")),
+            (Some(_), None) => report(EventKind::Alarm, format!("the alarm in {subject} ended")),
+            _ => {}
+        }
+        Some((shard, now))
+    };
+    broker.ready_shards().into_iter().filter_map(observe).collect()
 }
 
 impl Observed {

@@ -39,7 +39,8 @@ const PAGE_SIZE: usize = 500;
 /// How long after its end a period is sampled, so that a follower has applied its last entries.
 pub(crate) const SAMPLE_DELAY: Duration = Duration::from_millis(300);
 
-/// Samples all queues after each period of the meter. A node that cannot serve takes no sample, because its state is stale.
+/// Samples all queues after each period of the meter. A node that cannot serve takes no sample, because its state is stale, and
+/// neither does one that has never read some shard.
 pub(crate) async fn sample(broker: Broker, memory_max: usize) {
     let observers = &broker.shard().observers;
     observers.history.lock().fit(memory_max);
@@ -50,7 +51,7 @@ pub(crate) async fn sample(broker: Broker, memory_max: usize) {
         if broker.routes_to_shards() {
             broker.add_partition_traffic(period, &mut traffic);
         }
-        if period <= last || broker.can_serve().is_err() {
+        if period <= last || broker.can_serve().is_err() || !broker.has_read_all_shards() {
             continue;
         }
         last = period;

@@ -12,6 +12,7 @@ use tokio::sync::oneshot;
 
 use super::Answer;
 use crate::access::Caller;
+use crate::batcher::Sequence;
 use crate::budget::Reservation;
 use crate::config::MESSAGES_PER_REQUEST_MAX;
 
@@ -27,8 +28,9 @@ pub(super) struct Item {
     pub(super) command: Option<Command>,
     /// None is the node itself.
     pub(super) caller: Option<Arc<Caller>>,
-    /// The caller's own. Without one, the pipeline numbers the command.
+    /// These two are its [`Numbering`](super::Numbering).
     pub(super) id: Option<RequestId>,
+    pub(super) sequence: Option<Sequence>,
     pub(super) contents: Vec<Bytes>,
     pub(super) weight: usize,
     pub(super) waiter: Waiter,
@@ -182,6 +184,7 @@ mod tests {
         let (reply, answer) = oneshot::channel();
         let item = Item {
             id: None,
+            sequence: None,
             command: Some(Command::Offer(Publish::to_queue(
                 QueueName::new(queue).unwrap(),
                 vec![message],

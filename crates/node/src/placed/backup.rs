@@ -16,20 +16,12 @@ use crate::error::BrokerError;
 type Parts = BoxStream<'static, io::Result<Bytes>>;
 
 impl Broker {
-    /// None if there are no shards. `index` is the root's read index.
-    pub(crate) async fn back_up_shards(&self, index: u64) -> Result<Option<Backup>, BrokerError> {
-        let shards = self.look_at_placements(|all| {
-            let ready = all.shards.iter().filter(|(_, record)| record.is_ready);
-            Vec::from_iter(ready.map(|(shard, _)| *shard))
-        });
-        let mut estimated_bytes = self.look_at_root(quorate_core::Broker::content_bytes);
-        for shard in &shards {
-            self.wait_for_leader(*shard).await?;
-            estimated_bytes += self.leader_of(*shard).map_or(0, |(_, report)| report.bytes);
-        }
-        if shards.is_empty() {
-            return Ok(None);
-        }
+    /// `index` is the root's read index.
+    pub(crate) fn back_up_shards(&self, index: u64, shards: Vec<ShardId>) -> Backup {
+        let in_shards = shards
+            .iter()
+            .filter_map(|shard| Some(self.leader_of(*shard)?.1.bytes));
+        let estimated_bytes = self.look_at_root(quorate_core::Broker::content_bytes) + in_shards.sum::<u64>();
         let broker = self.of_node();
         let backups = stream::iter(shards)
             .chain(stream::iter([ShardId::ROOT]))
@@ -42,11 +34,11 @@ impl Broker {
                         .map_err(|error| io::Error::other(format!("back up shard {shard}: {error}")))
                 }
             });
-        Ok(Some(Backup {
+        Backup {
             index,
             estimated_bytes,
             parts: Backup::join(backups.boxed()),
-        }))
+        }
     }
 
     async fn fetch_backup(&self, shard: ShardId) -> Result<Parts, BrokerError> {

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use futures_util::TryFutureExt as _;
 use futures_util::future::{BoxFuture, join_all};
 use quorate_core::Broker as State;
 use quorate_core::command::{Command, Destination, Operation, Selector, Settlement};
@@ -14,8 +15,10 @@ use quorate_core::placement::{Placement, ROOT};
 use quorate_mutants::mutant;
 
 use super::ids::Partition;
+use super::router::SettlementsByShard;
 use crate::broker::{Answered, Broker, Position, Proposed, unexpected};
 use crate::error::BrokerError;
+use crate::pipeline::Numbering;
 
 impl Broker {
     /// [`propose`](Self::propose) in a cluster that has placements.
@@ -26,13 +29,12 @@ impl Broker {
         contents: Vec<Bytes>,
     ) -> Proposed {
         let answered = match &command {
+            Command::Transact {
+                settlements,
+                publishes,
+            } if publishes.is_empty() => self.transact_by_shard(id, settlements.clone()).await,
             Command::Publish(_) | Command::Offer(_) | Command::Transact { .. } => {
-                let shard = self.shard_of(&command, self.publisher_of(id)).await?;
-                if shard == ShardId::ROOT {
-                    return self.propose_in_group(id, command, contents).await;
-                }
-                self.check_for_shard(&command).await?;
-                self.propose_in(shard, id, command, contents).await
+                return self.publish_in_its_shard(id, command, contents).await;
             }
             Command::Settle { settlements } => self.submit_settlements(id, settlements.clone()).await?.await,
             Command::PurgeQueue { name, .. } if let Some(placement) = self.find_placement(name).await => {
@@ -52,12 +54,107 @@ impl Broker {
         answered.map(|(position, reply)| (position, false, reply))
     }
 
+    /// A refusal may be due to this node's root, which can lack a delete and a new declare of the target. So the publish is
+    /// sent again if it has another shard after catching up.
+    async fn publish_in_its_shard(
+        &self,
+        id: Option<RequestId>,
+        command: Command,
+        contents: Vec<Bytes>,
+    ) -> Proposed {
+        let shard = self.shard_of(&command, self.publisher_of(id)).await?;
+        let first = self
+            .propose_to(shard, id, command.clone(), contents.clone())
+            .await;
+        let may_be_misrouted = matches!(
+            first,
+            Err(BrokerError::Rejected(
+                Rejection::QueueNotFound(_) | Rejection::ExchangeNotFound(_) | Rejection::CrossPlacement(_)
+            ))
+        );
+        if may_be_misrouted && self.catch_up_if_possible().await {
+            let current = self.shard_of(&command, self.publisher_of(id)).await?;
+            if current != shard {
+                return self.propose_to(current, id, command, contents).await;
+            }
+        }
+        first
+    }
+
+    /// Authorizes a command, and runs it in a shard or in the root.
+    async fn propose_to(
+        &self,
+        shard: ShardId,
+        id: Option<RequestId>,
+        command: Command,
+        contents: Vec<Bytes>,
+    ) -> Proposed {
+        if shard == ShardId::ROOT {
+            return self.propose_in_group(id, command, contents).await;
+        }
+        self.check_for_shard(&command).await?;
+        let (position, reply) = self.propose_authorized(shard, id, command, contents).await?;
+        Ok((position, false, reply))
+    }
+
+    /// A transaction of settlements alone is atomic in each shard.
+    async fn transact_by_shard(
+        &self,
+        id: Option<RequestId>,
+        settlements: Vec<Settlement>,
+    ) -> Answered<Reply> {
+        let parts = self.settlements_of_known_queues(settlements).await?.into_iter();
+        let (places, calls): (Vec<_>, Vec<_>) = parts
+            .map(|(shard, places, settlements)| {
+                let command = Command::Transact {
+                    settlements,
+                    publishes: Vec::new(),
+                };
+                let call = self.propose_to(shard, id, command, Vec::new());
+                (places, call.map_ok(|(position, _, reply)| (position, reply)))
+            })
+            .unzip();
+        let (position, replies) = all_or_unknown(join_all(calls).await)?;
+        let settled = in_request_order(places, replies, |reply| match reply {
+            Reply::Transacted { settled, .. } => Ok(settled),
+            other => Err(unexpected(&other)),
+        })?;
+        Ok((
+            position,
+            Reply::Transacted {
+                settled,
+                published: Vec::new(),
+            },
+        ))
+    }
+
+    /// [`settlements_by_shard`](Self::settlements_by_shard), after catching up if a lease is of a queue that is new to this node.
+    async fn settlements_of_known_queues(
+        &self,
+        settlements: Vec<Settlement>,
+    ) -> Result<SettlementsByShard, BrokerError> {
+        let known = self.look_at_root(State::index);
+        if settlements
+            .iter()
+            .any(|settlement| settlement.token.queue.declared_at() > known)
+        {
+            self.confirm_refusal().await?;
+        }
+        Ok(self.settlements_by_shard(settlements))
+    }
+
     /// The placement of a queue. If this node does not know the queue, it catches up with the root first.
     pub(crate) async fn find_placement(&self, queue: &QueueName) -> Option<Placement> {
         if self.routes_to_shards() && self.look_at_root(|state| state.queue_named(queue).is_none()) {
             self.catch_up_if_possible().await;
         }
         self.placement_of(queue)
+    }
+
+    /// The Raft groups that hold a queue's messages, by partition.
+    pub(crate) async fn groups_of(&self, queue: &QueueName) -> Vec<ShardId> {
+        let placement = self.find_placement(queue).await;
+        placement.map_or(vec![ShardId::ROOT], |placement| placement.shards)
     }
 
     /// Checks a command for a shard. Any node serves it, so a client is redirected only by one that stops.
@@ -76,14 +173,7 @@ impl Broker {
         id: Option<RequestId>,
         settlements: Vec<Settlement>,
     ) -> Result<BoxFuture<'static, Answered<Reply>>, BrokerError> {
-        let known = self.look_at_root(State::index);
-        if settlements
-            .iter()
-            .any(|settlement| settlement.token.queue.declared_at() > known)
-        {
-            self.confirm_refusal().await?;
-        }
-        let (count, parts) = (settlements.len(), self.settlements_by_shard(settlements));
+        let parts = self.settlements_of_known_queues(settlements).await?;
         let mut commands = Vec::with_capacity(parts.len());
         for (shard, places, settlements) in parts {
             let command = Command::Settle { settlements };
@@ -113,25 +203,19 @@ impl Broker {
                     Ok((position, reply))
                 }),
                 _ => {
-                    let pending = self.enqueue_in(shard, id, command, Vec::new()).await?;
+                    let pending = self
+                        .enqueue_authorized(shard, Numbering { id, sequence: None }, command, Vec::new())
+                        .await?;
                     Box::pin(async move { broker.answer_in_time(shard, pending).await })
                 }
             });
         }
         Ok(Box::pin(async move {
             let (position, replies) = all_or_unknown(join_all(answers).await)?;
-            let mut results = vec![Err(Rejection::StaleLease); count];
-            for (places, reply) in places_by_part.into_iter().zip(replies) {
-                match reply {
-                    Reply::Settled(part) if part.len() == places.len() => {
-                        places
-                            .into_iter()
-                            .zip(part)
-                            .for_each(|(place, result)| results[place] = result);
-                    }
-                    other => return Err(unexpected(&other)),
-                }
-            }
+            let results = in_request_order(places_by_part, replies, |reply| match reply {
+                Reply::Settled(results) => Ok(results),
+                other => Err(unexpected(&other)),
+            })?;
             Ok((position, Reply::Settled(results)))
         }))
     }
@@ -148,7 +232,7 @@ impl Broker {
         let purges = placement
             .shards
             .iter()
-            .map(|shard| self.propose_in(*shard, id, command.clone(), Vec::new()));
+            .map(|shard| self.propose_authorized(*shard, id, command.clone(), Vec::new()));
         let (position, replies) = all_or_unknown(join_all(purges).await)?;
         let count = replies.iter().map(|reply| match reply {
             Reply::Purged { count } => Ok(*count),
@@ -167,9 +251,9 @@ impl Broker {
         operation: &Operation,
     ) -> Answered<Reply> {
         if let Operation::Move { to } | Operation::Redrive { to: Some(to), .. } = operation {
-            self.check_same_placement(queue, placement, to)?;
+            self.check_same_placement(queue, to)?;
         }
-        let parts = Partition::all(placement).map(|partition| {
+        let parts = Partition::all(&placement.shards).map(|partition| {
             let local = selectors.iter().enumerate();
             let local =
                 local.filter_map(|(place, selector)| Some((place, partition.local_selector(selector)?)));
@@ -189,7 +273,7 @@ impl Broker {
                     operation: operation.clone(),
                 },
             };
-            self.propose_in(partition.shard, id, command, Vec::new())
+            self.propose_authorized(partition.shard, id, command, Vec::new())
         });
         let (position, replies) = all_or_unknown(join_all(calls).await)?;
         let not_found = |message: &Selector| Rejection::MessageNotFound {
@@ -222,13 +306,11 @@ impl Broker {
         Ok((position, Reply::Operated { results, queues }))
     }
 
-    /// A target that does not exist is left to the shard to refuse.
-    pub(super) fn check_same_placement(
-        &self,
-        from: &QueueName,
-        placement: &Placement,
-        to: &QueueName,
-    ) -> Result<(), Rejection> {
+    /// The state machine itself refuses a target that does not exist, and a placed one for an unplaced queue.
+    pub(super) fn check_same_placement(&self, from: &QueueName, to: &QueueName) -> Result<(), Rejection> {
+        let Some(placement) = self.placement_of(from) else {
+            return Ok(());
+        };
         let other = self.look_at_root(|state| Some(state.settings(to)?.placement.clone()));
         match other.filter(|other| other.as_ref() != Some(&placement.name)) {
             None => Ok(()),
@@ -275,21 +357,22 @@ impl Broker {
             Command::DeleteQueue { name, .. } if before.is_some() => self
                 .counts(name)
                 .await
-                .map(|it| it.ready + it.delayed + it.dead + it.leased),
-            Command::DeleteQueueIgnoringLeases { name, .. } if before.is_some() => {
-                self.counts(name).await.map(|it| it.ready + it.delayed + it.dead)
-            }
+                .map(|(it, _)| it.ready + it.delayed + it.dead + it.leased),
+            Command::DeleteQueueIgnoringLeases { name, .. } if before.is_some() => self
+                .counts(name)
+                .await
+                .map(|(it, _)| it.ready + it.delayed + it.dead),
             _ => None,
         };
         let (position, is_repeated, reply) = self.propose_in_group(id, command, contents).await?;
         self.root().dispatch().wait_applied(position.index).await;
         let shards = self.shards_of(&subjects[0]).or(before).unwrap_or_default();
         let defined = self.wait_until_defined(&shards, &subjects).await;
-        // The retry of a delete would find nothing to wait for, and could not count the messages.
-        if !is_delete {
-            defined?;
-        } else if defined.is_ok() && deleted.is_some() {
-            Box::pin(self.delete_empty_backlog_queues()).await;
+        // A delete succeeds despite a shard without a leader, because its retry would find nothing to wait for.
+        match defined {
+            Ok(()) if deleted.is_some() => Box::pin(self.delete_empty_backlog_queues()).await,
+            Err(_) if is_delete && shards.iter().any(|shard| self.link(*shard).leader().is_none()) => {}
+            defined => defined?,
         }
         Ok((
             position,
@@ -359,4 +442,22 @@ fn all_or_unknown(answers: Vec<Answered<Reply>>) -> Result<(Position, Vec<Reply>
         })?;
     let position = answers.last().expect("a request has at least one part").0;
     Ok((position, answers.into_iter().map(|(_, reply)| reply).collect()))
+}
+
+/// Joins the results of the parts of one request, given the places in the request that each part had.
+fn in_request_order<T>(
+    places: Vec<Vec<usize>>,
+    replies: Vec<Reply>,
+    results_of: impl Fn(Reply) -> Result<Vec<T>, BrokerError>,
+) -> Result<Vec<T>, BrokerError> {
+    let mut all = Vec::new();
+    for (places, reply) in places.into_iter().zip(replies) {
+        let results = results_of(reply)?;
+        if results.len() != places.len() {
+            return Err(unexpected(&Reply::Done));
+        }
+        all.extend(places.into_iter().zip(results));
+    }
+    all.sort_unstable_by_key(|(place, _)| *place);
+    Ok(all.into_iter().map(|(_, result)| result).collect())
 }

@@ -5,9 +5,8 @@ use quorate_core::command::{CopyId, Selector};
 use quorate_core::ids::{MessageId, ShardId};
 use quorate_core::limits::PARTITIONS_MAX;
 use quorate_core::outcome::{Published, Rejection, Reply};
-use quorate_core::placement::Placement;
 
-/// One shard of a placement.
+/// One shard of a placement, or the root, which is the only partition of an unplaced queue.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Partition {
     pub(super) number: u64,
@@ -15,9 +14,8 @@ pub(super) struct Partition {
 }
 
 impl Partition {
-    pub(super) fn all(placement: &Placement) -> impl Iterator<Item = Self> {
-        let shards = (0..).zip(&placement.shards);
-        shards.map(|(number, shard)| Self {
+    pub(super) fn all(shards: &[ShardId]) -> impl Iterator<Item = Self> {
+        (0..).zip(shards).map(|(number, shard)| Self {
             number,
             shard: *shard,
         })
@@ -25,20 +23,25 @@ impl Partition {
 
     /// A position or a redrive id as clients see it.
     pub(super) fn qualify(self, local: u64) -> u64 {
-        local * PARTITIONS_MAX as u64 + self.number
+        local * self.stride() + self.number
     }
 
-    /// The number of the partition in a qualified position, and the position there.
-    pub(super) fn split(qualified: u64) -> (u64, u64) {
-        (
-            qualified % PARTITIONS_MAX as u64,
-            qualified / PARTITIONS_MAX as u64,
-        )
+    /// The number of the partition in a qualified position of this queue, and the position there.
+    pub(super) fn split(self, qualified: u64) -> (u64, u64) {
+        (qualified % self.stride(), qualified / self.stride())
+    }
+
+    /// Clients see the root's positions as they are.
+    fn stride(self) -> u64 {
+        match self.shard {
+            ShardId::ROOT => 1,
+            _ => PARTITIONS_MAX as u64,
+        }
     }
 
     /// None if it is of another partition.
     pub(super) fn local(self, qualified: u64) -> Option<u64> {
-        let (number, local) = Self::split(qualified);
+        let (number, local) = self.split(qualified);
         (number == self.number).then_some(local)
     }
 

@@ -54,7 +54,9 @@ impl Broker {
         let mut shard = self.choose_partition(queue, placement, id).await?;
         loop {
             self.renew_idle_time(queue);
-            let (granted, reply) = self.propose_in(shard, id, command.clone(), Vec::new()).await?;
+            let (granted, reply) = self
+                .propose_authorized(shard, id, command.clone(), Vec::new())
+                .await?;
             let Reply::Leased(leased) = reply else {
                 return Err(unexpected(&reply));
             };

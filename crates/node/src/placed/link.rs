@@ -21,7 +21,7 @@ use crate::batcher::Committed;
 use crate::broker::{Answered, Broker};
 use crate::error::BrokerError;
 use crate::forward::{self, Decided, IdleStream, Submission};
-use crate::pipeline::{Pending, Pipeline};
+use crate::pipeline::{Numbering, Pending, Pipeline};
 
 /// How long a call waits for a shard to have a leader, and a leader for its definitions. Longer than an election.
 pub(super) const PATIENCE: Duration = Duration::from_secs(2);
@@ -115,33 +115,41 @@ impl Broker {
         }
     }
 
-    /// Submits the caller's command, which this node has authorized, to a shard. One with contents waits for buffer space.
-    pub(crate) async fn enqueue_in(
+    /// Submits the caller's command to the pipeline of a shard or of the root. One with contents waits for buffer space.
+    pub(crate) async fn enqueue_authorized(
         &self,
         shard: ShardId,
-        id: Option<RequestId>,
+        mut numbering: Numbering,
         command: Command,
         contents: Vec<Bytes>,
     ) -> Result<Pending, BrokerError> {
-        let id = id
+        numbering.id = numbering
+            .id
             .filter(|_| self.uses_callers_ids())
             .map(|id| self.scoped_request(id));
-        let (link, root) = (self.link(shard), &self.root().consensus);
-        link.pipeline
-            .submit_for(root, self.caller().clone(), id, command, contents)
+        let link = (shard != ShardId::ROOT).then(|| self.link(shard));
+        let pipeline = link.as_ref().map_or(self.pipeline(), |link| &link.pipeline);
+        pipeline
+            .submit_for(
+                self.consensus(),
+                self.caller().clone(),
+                numbering,
+                command,
+                contents,
+            )
             .await
     }
 
-    /// Runs the caller's command, which this node has authorized, in a shard. A connection waits for as long as the
+    /// Runs the caller's command in a shard. A connection waits for as long as the
     /// pipeline retries. A call is refused while the shard has no leader, and ends at its deadline.
-    pub(crate) async fn propose_in(
+    pub(crate) async fn propose_authorized(
         &self,
         shard: ShardId,
         id: Option<RequestId>,
         command: Command,
         contents: Vec<Bytes>,
     ) -> Answered<Reply> {
-        let enqueued = self.enqueue_in(shard, id, command, contents);
+        let enqueued = self.enqueue_authorized(shard, Numbering { id, sequence: None }, command, contents);
         if !self.caller().is_call() {
             return enqueued.await?.with_position().await;
         }

@@ -1,42 +1,46 @@
-//! Browses, redrives and traces the messages of placed queues.
+//! Browses, redrives and traces the messages of a queue, through its partitions.
 //!
 //! A page comes from one partition, and its cursor leads on to the next partition.
 
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::join_all;
 use quorate_core::browse::Filter;
 use quorate_core::command::Selector;
 use quorate_core::event::{Change, LeasedBy};
-use quorate_core::ids::{QueueName, RequestId};
+use quorate_core::ids::{QueueName, RequestId, ShardId};
 use quorate_core::outcome::Rejection;
-use quorate_core::placement::Placement;
 
 use super::ids::Partition;
-use crate::broker::{Broker, Browse, BrowsedMessage, Page, Redrive, Redriven, Undone};
+use crate::broker::{Broker, Browse, BrowsedMessage, Page, Redrive, Redriven, Undone, check_count};
 use crate::error::BrokerError;
 use crate::journal::Trace;
 
 impl Broker {
-    /// The first page from the cursor on that is not empty, or that ends at the scan limit. A local browse reads the partitions
-    /// of which this node has a replica there.
-    pub(crate) async fn browse_placed(
-        &self,
-        browse: &Browse,
-        placement: &Placement,
-    ) -> Result<Page, BrokerError> {
+    /// Returns the read index and a page of a queue's messages.
+    pub async fn browse(&self, browse: &Browse) -> Result<(u64, Page), BrokerError> {
+        let (index, ()) = self.look(browse.local, |_, _| Ok(())).await?;
+        Ok((index, self.next_page(browse).await?))
+    }
+
+    /// The first page from the cursor on that is not empty, or that ends at the scan limit. The root's state must be current.
+    pub(crate) async fn next_page(&self, browse: &Browse) -> Result<Page, BrokerError> {
         self.rights()?.read(&browse.queue)?;
-        for (partition, from) in from_cursor(placement, browse.from) {
+        let shards = self.groups_of(&browse.queue).await;
+        for (partition, from) in from_cursor(&shards, browse.from) {
             let Some(filter) = local_filter(partition, &browse.filter) else {
                 continue;
             };
-            let replica = self.in_replica(partition.shard).filter(|_| browse.local);
             let part = Browse {
                 filter,
                 from,
-                local: replica.is_some(),
+                local: false,
                 ..browse.clone()
             };
-            let mut page = match replica {
-                Some(replica) => replica.browse_on_own_thread(part).await?,
+            let mut page = match self.in_replica(partition.shard).filter(|_| browse.local) {
+                Some(replica) => {
+                    replica
+                        .on_own_thread(|it| async move { it.browse_in_group(&part).await })
+                        .await?
+                }
                 None => self.query_page(partition.shard, part).await?,
             };
             if page.messages.is_empty() && page.next.is_none() {
@@ -45,29 +49,38 @@ impl Broker {
             page.messages
                 .iter_mut()
                 .for_each(|message| self.qualify_message(partition, message));
-            page.next = next_cursor(placement, partition, page.next);
+            page.next = next_cursor(&shards, partition, page.next);
             return Ok(page);
         }
         Ok(Page::default())
     }
 
-    fn browse_on_own_thread(&self, browse: Browse) -> BoxFuture<'_, Result<Page, BrokerError>> {
-        Box::pin(self.on_own_thread(|replica| async move { Ok(replica.browse(&browse).await?.1) }))
-    }
-
-    pub(crate) async fn find_placed(
+    /// Returns the read index and one message of a queue. With `local`, it reads this node's replicas where it has them.
+    pub async fn message(
         &self,
         queue: &QueueName,
         selector: &Selector,
         with_content: bool,
-        placement: &Placement,
-    ) -> Result<BrowsedMessage, BrokerError> {
-        let asked = Partition::all(placement).filter_map(|partition| {
-            let found = self.query_message(
+        local: bool,
+    ) -> Result<(u64, BrowsedMessage), BrokerError> {
+        let (index, ()) = self.look(local, |_, _| Ok(())).await?;
+        self.rights()?.read(queue)?;
+        let find = async |shard, queue: QueueName, selector: Selector| match self
+            .in_replica(shard)
+            .filter(|_| local)
+        {
+            Some(replica) => {
+                let find = |it: Self| async move { it.find_in_group(&queue, &selector, with_content).await };
+                replica.on_own_thread(find).await
+            }
+            None => self.query_message(shard, queue, selector, with_content).await,
+        };
+        let shards = self.groups_of(queue).await;
+        let asked = Partition::all(&shards).filter_map(|partition| {
+            let found = find(
                 partition.shard,
                 queue.clone(),
                 partition.local_selector(selector)?,
-                with_content,
             );
             Some(async move { (partition, found.await) })
         });
@@ -80,7 +93,7 @@ impl Broker {
             match found {
                 Ok(mut message) => {
                     self.qualify_message(partition, &mut message);
-                    return Ok(message);
+                    return Ok((index, message));
                 }
                 Err(BrokerError::Rejected(Rejection::MessageNotFound { .. })) => {}
                 Err(other) => error = other,
@@ -89,17 +102,17 @@ impl Broker {
         Err(error)
     }
 
+    /// Redrives the dead letters of a queue that match a filter. It skips those that arrive after it began, so it ends even
+    /// if its messages keep failing.
+    ///
     /// One call redrives in one partition, so that its retry goes to the same. Each partition has its own redrive id.
-    pub(crate) async fn redrive_placed(
-        &self,
-        id: Option<RequestId>,
-        redrive: Redrive,
-        placement: &Placement,
-    ) -> Result<Redriven, BrokerError> {
+    pub async fn redrive(&self, id: Option<RequestId>, redrive: Redrive) -> Result<Redriven, BrokerError> {
+        check_count("max_messages", redrive.count_max)?;
+        let shards = self.groups_of(&redrive.queue).await;
         if let Some(to) = &redrive.to {
-            self.check_same_placement(&redrive.queue, placement, to)?;
+            self.check_same_placement(&redrive.queue, to)?;
         }
-        let mut parts = from_cursor(placement, redrive.from);
+        let mut parts = from_cursor(&shards, redrive.from);
         let part = parts
             .find_map(|(partition, from)| Some((partition, from, local_filter(partition, &redrive.filter)?)));
         let Some((partition, from, filter)) = part else {
@@ -118,28 +131,30 @@ impl Broker {
         };
         let mut redriven = self.query_redrive(partition.shard, id, local).await?;
         redriven.redrive = redriven.redrive.map(|id| partition.qualify(id)).or(earlier);
-        redriven.next = next_cursor(placement, partition, redriven.next);
+        redriven.next = next_cursor(&shards, partition, redriven.next);
         qualify_refused(partition, &mut redriven.refused);
         Ok(redriven)
     }
 
-    pub(crate) async fn undo_placed(
+    /// Puts redriven messages that still wait in this queue back where the redrive found them. Starts at position `from`, and
+    /// handles as many as fit into one command.
+    pub async fn undo_redrive(
         &self,
         id: Option<RequestId>,
         queue: QueueName,
-        (redrive, from): (u64, u64),
-        placement: &Placement,
+        redrive: u64,
+        from: u64,
     ) -> Result<Undone, BrokerError> {
-        let [shard] = placement.shards[..] else {
+        let [shard] = self.groups_of(&queue).await[..] else {
             return Err(Rejection::CrossPlacement(format!(
                 "queue {queue} has several partitions, and a redrive cannot be undone across them; move its messages instead"
             ))
             .into());
         };
         let partition = Partition { number: 0, shard };
-        let [redrive, from] = [redrive, from].map(|qualified| Partition::split(qualified).1);
+        let [redrive, from] = [redrive, from].map(|qualified| partition.split(qualified).1);
         let mut undone = self.query_undo(shard, id, queue, redrive, from).await?;
-        undone.next = next_cursor(placement, partition, undone.next);
+        undone.next = next_cursor(&[shard], partition, undone.next);
         qualify_refused(partition, &mut undone.refused);
         Ok(undone)
     }
@@ -188,13 +203,14 @@ impl Broker {
 }
 
 /// The partitions that a cursor has not passed, each with the position to start at.
-fn from_cursor(placement: &Placement, cursor: u64) -> impl Iterator<Item = (Partition, u64)> {
-    let left = Partition::all(placement).skip(Partition::split(cursor).0 as usize);
+fn from_cursor(shards: &[ShardId], cursor: u64) -> impl Iterator<Item = (Partition, u64)> {
+    let left =
+        Partition::all(shards).skip_while(move |partition| partition.number < partition.split(cursor).0);
     left.map(move |partition| (partition, partition.local(cursor).unwrap_or(0)))
 }
 
-fn next_cursor(placement: &Placement, partition: Partition, next: Option<u64>) -> Option<u64> {
-    let following = Partition::all(placement).nth(partition.number as usize + 1);
+fn next_cursor(shards: &[ShardId], partition: Partition, next: Option<u64>) -> Option<u64> {
+    let following = Partition::all(shards).nth(partition.number as usize + 1);
     next.map(|next| partition.qualify(next))
         .or(following.map(|following| following.qualify(0)))
 }

@@ -11,7 +11,7 @@
 //! | `link` | origin | the leader and the pipeline of one shard |
 //! | `commands` | origin | sends a command to the root, to one shard, or to all partitions |
 //! | `leasing` | origin | pull leases over several partitions |
-//! | `queues`, `messages` | origin | merges the partitions' counts, and pages through their messages |
+//! | `queues`, `messages` | origin | merges the partitions' counts; browses and redrives the messages of any queue |
 //! | `ids` | both | makes message ids and positions unique across shards |
 //! | `queries`, `wire` | both | the reads that a replica serves, and their encoding |
 //! | `reports` | both | tells every node the leaders and the health of all shards |
@@ -19,18 +19,19 @@
 //! | `replicas` | replica | opens, stops and deletes the replicas that the root assigns to this node |
 //! | `thread` | replica | keeps a long apply in one shard from delaying the others |
 //! | `leader` | replica | applies the root's definitions and its wanted members to a shard |
+//! | `shares` | replica | divides the limits of a queue among its partitions |
 //! | `planner`, `controller` | root's leader | decides where replicas go, one move at a time |
-//! | `backlog_queues` | root's leader | deletes the backlog queues that have become empty |
+//! | `lifetimes` | root's leader | tells the root of outages, and deletes the backlog queues that have become empty |
 //! | `readiness` | any | tells whether this node's replicas have caught up, and whether a shard is being repaired |
 //! | `status` | any | describes placements, and what a shard needs from an operator |
 
-mod backlog_queues;
 mod backup;
 mod commands;
 mod controller;
 mod ids;
 mod leader;
 mod leasing;
+mod lifetimes;
 mod link;
 mod messages;
 mod planner;
@@ -40,6 +41,7 @@ mod readiness;
 mod replicas;
 mod reports;
 mod router;
+mod shares;
 mod status;
 mod thread;
 pub(crate) mod wire;
@@ -112,7 +114,7 @@ pub(crate) fn spawn(broker: &Broker, replicas: Replicas) -> [JoinHandle<()>; 5] 
         tokio::spawn(reports::run(broker.clone())),
         tokio::spawn(controller::run(broker.clone())),
         tokio::spawn(queues::follow(broker.clone())),
-        tokio::spawn(backlog_queues::run(broker.clone())),
+        tokio::spawn(lifetimes::run(broker.clone())),
     ]
 }
 
@@ -140,6 +142,14 @@ impl Broker {
 
     pub(crate) fn look_at_placements<T>(&self, look: impl FnOnce(&Placements) -> T) -> T {
         self.look_at_root(|state| look(state.placements()))
+    }
+
+    /// The shards that may hold messages.
+    pub(crate) fn ready_shards(&self) -> Vec<ShardId> {
+        self.look_at_placements(|all| {
+            let ready = all.shards.iter().filter(|(_, record)| record.is_ready);
+            ready.map(|(shard, _)| *shard).collect()
+        })
     }
 
     /// Signals each change of the placements or of their definitions.

@@ -1,11 +1,12 @@
 //! The reads that a replica serves for any node. Each is declared once, for both ends.
 //!
 //! A query goes to the shard's leader. It runs for the origin's caller, after the replica has the definitions that the
-//! origin knows, and is linearizable within its shard.
+//! origin knows, and is linearizable within its shard. One for the root runs on the caller's own handle, and encodes nothing.
 
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,9 +14,10 @@ use futures_util::future::BoxFuture;
 use quorate_core::browse::Obstacle;
 use quorate_core::command::{Command, Publish, Selector};
 use quorate_core::effect::Leased;
-use quorate_core::ids::{ConsumerId, MessageId, Millis, QueueName, RequestId, SessionId, ShardId};
+use quorate_core::ids::{ConsumerId, MessageId, Millis, QueueId, QueueName, RequestId, SessionId, ShardId};
+use quorate_core::placement::{Droppable, Excess, PartitionUse};
 use quorate_core::schedule::{OccurrenceResult, Schedule};
-use quorate_core::{Broker as State, ConsumerView, LeaseHolders};
+use quorate_core::{Broker as State, ConsumerView, LeaseHolders, MachineVersion};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -50,17 +52,25 @@ macro_rules! queries {
         impl Broker {
             $($(#[$doc])*
             pub(crate) async fn $method(&self, shard: ShardId $(, $argument: $type)*) -> Result<$answer, BrokerError> {
-                self.ask(shard, Query::$variant($($argument),*)).await
+                match shard {
+                    ShardId::ROOT => in_group::$method(self $(, $argument)*).await,
+                    _ => self.ask(shard, Query::$variant($($argument),*)).await,
+                }
+            })*
+        }
+
+        /// The end that has the state.
+        mod in_group {
+            use super::*;
+
+            $(pub(super) fn $method($replica: &Broker $(, $argument: $type)*) -> BoxFuture<'_, Result<$answer, BrokerError>> {
+                Box::pin(async move { Ok($body) })
             })*
         }
 
         async fn answer(replica: &Broker, query: Query) -> Result<Bytes, BrokerError> {
             match query {
-                $(Query::$variant($($argument),*) => {
-                    let $replica = replica;
-                    let answer: $answer = $body;
-                    Ok(wire::encode(&answer))
-                })*
+                $(Query::$variant($($argument),*) => Ok(wire::encode(&in_group::$method(replica $(, $argument)*).await?)),)*
             }
         }
     };
@@ -86,19 +96,21 @@ queries! {
     }
 
     query_page Page(replica, browse: Browse) -> Page {
-        Box::pin(replica.browse(&browse)).await?.1
+        replica.linearize_in_shard().await?;
+        replica.browse_in_group(&browse).await?
     }
 
     query_message Message(replica, queue: QueueName, selector: Selector, with_content: bool) -> BrowsedMessage {
-        Box::pin(replica.message(&queue, &selector, with_content, false)).await?.1
+        replica.linearize_in_shard().await?;
+        replica.find_in_group(&queue, &selector, with_content).await?
     }
 
     query_redrive Redrive(replica, id: Option<RequestId>, redrive: Redrive) -> Redriven {
-        Box::pin(replica.redrive(id, redrive)).await?
+        replica.redrive_in_group(id, redrive).await?
     }
 
     query_undo Undo(replica, id: Option<RequestId>, queue: QueueName, redrive: u64, from: u64) -> Undone {
-        Box::pin(replica.undo_redrive(id, queue, redrive, from)).await?
+        replica.undo_in_group(id, queue, redrive, from).await?
     }
 
     /// Whether the shard has executed a request, and whether the queue can deliver now or within `wait`.
@@ -139,6 +151,16 @@ queries! {
             },
             result => result,
         }
+    }
+
+    /// Empty until the shard can apply a change of its shares.
+    query_uses Uses(replica) -> BTreeMap<QueueId, PartitionUse> {
+        let uses = |state: &State| (state.machine_version() >= MachineVersion::V4).then(|| state.partition_uses());
+        replica.read_state(uses).await?.unwrap_or_default()
+    }
+
+    query_droppable Droppable(replica, queue: QueueId, excess: Excess) -> Vec<Droppable> {
+        replica.read_state(|state| state.droppable(queue, excess)).await?
     }
 }
 
@@ -230,6 +252,14 @@ impl Broker {
             }
             wire::encode(&answer.map_err(Refusal::from))
         })
+    }
+
+    /// Makes the next read of a shard linearizable. The origin has done that for the root, to find the queue.
+    async fn linearize_in_shard(&self) -> Result<(), BrokerError> {
+        match self.is_bound_to_replica() {
+            true => self.read_state(|_| ()).await,
+            false => Ok(()),
+        }
     }
 
     /// A linearizable read on a leader, for which the origin has checked the permissions.

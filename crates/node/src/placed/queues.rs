@@ -1,17 +1,19 @@
 //! The counts of placed queues and exchanges: sums of separate reads of their partitions.
 //!
 //! A call reads the partitions that it concerns. Besides, every node reads all of them once in each period of the
-//! [meter](crate::rates), for its metrics, history and findings. A partition without a leader counts as it was last read.
+//! [meter](crate::rates), for its metrics, history and findings. A partition that does not answer counts as it was last read, and
+//! the counts are then marked as [`Partial`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
 
 use futures_util::future::{BoxFuture, join_all};
 use quorate_core::browse::{ExchangeView, Obstacle};
-use quorate_core::ids::{ExchangeName, NodeId, QueueId, QueueName, SessionId, ShardId, Timestamp};
+use quorate_core::ids::{ExchangeName, Millis, NodeId, QueueId, QueueName, SessionId, ShardId, Timestamp};
 use quorate_core::placement::Placement;
-use quorate_core::{Broker as State, ConsumerView, LeaseHolders, QueueCounts, QueueView};
+use quorate_core::{Broker as State, ConsumerView, LeaseHolders, Partial, QueueCounts, QueueView};
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 use crate::broker::Broker;
 use crate::error::BrokerError;
@@ -42,6 +44,12 @@ pub(crate) struct ShardSummary {
     /// The last period of the meter that has ended, and its traffic.
     period: u64,
     traffic: BTreeMap<QueueId, Traffic>,
+    /// It includes a read of all queues.
+    #[serde(skip)]
+    is_complete: bool,
+    /// The last read has failed.
+    #[serde(skip)]
+    is_outdated: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -55,6 +63,9 @@ struct QueueSummary {
     free_consumers: u64,
     reached_limits: Vec<Obstacle>,
     rates: Rates,
+    /// On the node that asked.
+    #[serde(skip, default = "Instant::now")]
+    read_at: Instant,
 }
 
 /// The last reads of all shards.
@@ -98,6 +109,7 @@ impl Broker {
                             .flat_map(quorate_core::QueueProbe::reached_limits)
                             .collect(),
                         rates: meter.rates(queue.id),
+                        read_at: Instant::now(),
                     };
                     summary.queues.insert(queue.id, read);
                 }
@@ -132,14 +144,12 @@ impl Broker {
     }
 
     async fn read_shard(&self, shard: ShardId, scope: Scope) {
-        if self.link(shard).leader().is_none() {
-            return;
-        }
-        let Ok(mut read) = self.query_summary(shard, scope.clone()).await else {
-            return;
-        };
+        let began = Instant::now();
+        let read = self.query_summary(shard, scope.clone()).await;
         let mut summaries = self.shards().summaries.lock();
         let known = summaries.entry(shard).or_default();
+        known.is_outdated = read.is_err();
+        let Ok(mut read) = read else { return };
         for (id, queue) in &mut read.queues {
             // A shard that was recovered may be at a lower index, which the next complete read accepts.
             if let Some(other) = known.queues.get_mut(id).filter(|other| other.index > queue.index)
@@ -151,7 +161,16 @@ impl Broker {
         match scope {
             Scope::Queues(_) => known.queues.extend(read.queues),
             Scope::Exchanges => known.exchanges = read.exchanges,
-            Scope::All => *known = read,
+            Scope::All => {
+                // These may have been declared since.
+                for (id, queue) in known.queues.extract_if(.., |_, queue| queue.read_at >= began) {
+                    read.queues.entry(id).or_insert(queue);
+                }
+                *known = ShardSummary {
+                    is_complete: true,
+                    ..read
+                };
+            }
         }
     }
 
@@ -218,6 +237,11 @@ impl Broker {
             return;
         }
         self.add_partition_counts(queue.id, &mut queue.counts);
+        let shards = self
+            .placement_of(&queue.name)
+            .into_iter()
+            .flat_map(|it| it.shards);
+        queue.partial = shards.filter_map(|shard| self.partial_in(shard, queue.id)).max();
         self.visit_partitions(queue.id, |part| {
             let own = [
                 &mut queue.oldest_ready,
@@ -230,6 +254,33 @@ impl Broker {
             }
             queue.active_consumer.clone_from(&part.active_consumer);
         });
+    }
+
+    /// None if the last read of a queue in a shard is current.
+    fn partial_in(&self, shard: ShardId, queue: QueueId) -> Option<Partial> {
+        let is_led = self.link(shard).leader().is_some();
+        let summaries = self.shards().summaries.lock();
+        match summaries
+            .get(&shard)
+            .and_then(|known| Some((known, known.queues.get(&queue)?)))
+        {
+            None => Some(Partial::Incomplete),
+            Some((known, _)) if is_led && !known.is_outdated => None,
+            Some((_, part)) => Some(Partial::Stale(Millis(part.read_at.elapsed().as_millis() as u64))),
+        }
+    }
+
+    /// Whether this node has read every shard at least once, so that no total leaves one out.
+    pub(crate) fn has_read_all_shards(&self) -> bool {
+        let shards = if self.routes_to_shards() {
+            self.ready_shards()
+        } else {
+            Vec::new()
+        };
+        let summaries = self.shards().summaries.lock();
+        shards
+            .iter()
+            .all(|shard| summaries.get(shard).is_some_and(|known| known.is_complete))
     }
 
     /// The root knows the consumers.
@@ -252,13 +303,13 @@ impl Broker {
     }
 
     /// The current counts of a queue, placed or not.
-    pub(crate) async fn counts(&self, name: &QueueName) -> Option<QueueCounts> {
+    pub(crate) async fn counts(&self, name: &QueueName) -> Option<(QueueCounts, Option<Partial>)> {
         if self.placement_of(name).is_none() {
-            return self.look_at_root(|state| state.counts(name));
+            return Some((self.look_at_root(|state| state.counts(name))?, None));
         }
         let mut queue = [self.look_at_root(|state| state.queue(name))?];
         self.read_partitions(&mut queue).await;
-        Some(queue[0].counts)
+        Some((queue[0].counts, queue[0].partial))
     }
 
     pub(crate) fn add_partition_rates(&self, queue: QueueId, rates: &mut Rates) {

@@ -13,7 +13,7 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use quorate_core::Broker as State;
 use quorate_core::command::Command;
 use quorate_core::ids::ShardId;
-use quorate_core::placement::{PlacementChange, ShardRecord};
+use quorate_core::placement::{PlacementChange, ShardChange, ShardRecord};
 use quorate_mutants::mutant;
 use quorate_raft::{Consensus, Failure, OpenError, Recovery, ShardDirs, StartError};
 use tracing::Instrument as _;
@@ -252,6 +252,9 @@ impl Replicas {
                     assigned.since,
                     replica.consensus().with_state(State::defined_revision),
                 );
+                if record.is_recovering && revision > 0 && !end_lost_sessions(&replica).await {
+                    return None;
+                }
                 self.propose(PlacementChange::Register {
                     shard,
                     node,
@@ -369,6 +372,7 @@ impl Replicas {
             Task::spawn(dead_letters::run(bound.clone(), self.amqp_routing)),
             Task::spawn(leader::define(bound.clone())),
             Task::spawn(leader::supervise(bound.clone(), self.leader_return_after)),
+            Task::spawn(super::shares::run(bound.clone())),
             Task::spawn(watch(bound.clone())),
             Task::spawn(reports::describe(bound.clone())),
         ];
@@ -454,4 +458,11 @@ impl Dir {
             since: since.parse().ok()?,
         })
     }
+}
+
+/// Applies [`ShardChange::Recovered`] in a replica that has become its shard's only one. Returns false if it does not lead yet.
+async fn end_lost_sessions(replica: &Broker) -> bool {
+    let (shard, command) = (replica.shard(), Command::ChangeShard(ShardChange::Recovered));
+    shard.machine_version() < command.machine_version()
+        || shard.propose_as_leader(command, PROPOSE_WITHIN).await
 }

@@ -276,7 +276,7 @@ impl Broker {
     }
 
     /// Now, if the shard had a leader at the last report.
-    pub(super) fn leaderless_since(&self, shard: ShardId) -> Instant {
+    pub(crate) fn leaderless_since(&self, shard: ShardId) -> Instant {
         let since = self.shards().reports.leaderless_since.lock().get(&shard).copied();
         since.unwrap_or_else(Instant::now)
     }
@@ -313,7 +313,7 @@ impl Broker {
             .map(|(node, replica)| (node, replica.clone()))
     }
 
-    pub(super) fn leadership_of(&self, shard: ShardId) -> Leadership {
+    pub(crate) fn leadership_of(&self, shard: ShardId) -> Leadership {
         self.leader_of(shard)
             .map_or_else(Leadership::default, |(node_id, replica)| Leadership {
                 term: replica.term,

@@ -3,6 +3,8 @@
 //! A message goes to the partition of its group, or else of its dedup id. One with neither follows the rest of its
 //! request, or else its publisher. None of these changes with a retry.
 
+use std::net::IpAddr;
+
 use quorate_core::Broker as State;
 use quorate_core::command::{Command, DEFAULT_EXCHANGE, NewMessage, Settlement, Target};
 use quorate_core::ids::{QueueName, RequestId, ShardId, Token, VhostName};
@@ -12,6 +14,9 @@ use quorate_mutants::mutant;
 
 use crate::broker::Broker;
 use crate::error::BrokerError;
+
+/// Each shard with its settlements, and their places in the request.
+pub(crate) type SettlementsByShard = Vec<(ShardId, Vec<usize>, Vec<Settlement>)>;
 
 /// What the parts of an atomic request have required so far.
 #[derive(Default)]
@@ -33,11 +38,17 @@ impl Broker {
         }
     }
 
-    /// The number by which the keyless messages of a call choose their partition.
+    /// The number by which the keyless messages of a call choose their partition. Without a client id it is the caller's
+    /// host, because each of its calls may come from another port.
     pub(crate) fn publisher_of(&self, id: Option<RequestId>) -> u64 {
         match id.filter(|_| self.uses_callers_ids()) {
             Some(id) => id.client.0,
-            None => self.origin().map_or(0, |origin| origin.address.port().into()),
+            None => self
+                .origin()
+                .map_or(0, |origin| match origin.address.ip().to_canonical() {
+                    IpAddr::V4(host) => host.to_bits().into(),
+                    IpAddr::V6(host) => host.to_bits() as u64,
+                }),
         }
     }
 
@@ -73,12 +84,9 @@ impl Broker {
         Some(member.map(|member| member.client_address))
     }
 
-    /// Groups settlements by shard, each with its place in the request.
-    pub(crate) fn settlements_by_shard(
-        &self,
-        settlements: Vec<Settlement>,
-    ) -> Vec<(ShardId, Vec<usize>, Vec<Settlement>)> {
-        let mut parts: Vec<(ShardId, Vec<usize>, Vec<Settlement>)> = Vec::new();
+    /// Groups settlements by the shard of their lease.
+    pub(crate) fn settlements_by_shard(&self, settlements: Vec<Settlement>) -> SettlementsByShard {
+        let mut parts = SettlementsByShard::new();
         self.look_at_root(|state| {
             for (place, settlement) in settlements.into_iter().enumerate() {
                 let shard = shard_of_token(state, settlement.token);

@@ -76,7 +76,7 @@ impl Broker {
                 Ok(None) | Err(_) => {}
             }
         }
-        match self.propose_in(shard, id, command, vec![content]).await? {
+        match self.propose_authorized(shard, id, command, vec![content]).await? {
             (_, Reply::Published(published)) => Ok(OccurrenceResult::of(&published)),
             (_, other) => Err(unexpected(&other)),
         }

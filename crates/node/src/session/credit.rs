@@ -5,6 +5,9 @@
 //! it is free. Credit moves to the partitions that have a backlog: half of it at first, and all if the backlog lasts. If it
 //! does not suffice for all of them, they take turns. Only this consumer's credit moves, so no other consumer is affected when one comes or goes.
 //!
+//! A partition that has had no leader for [`LEND_AFTER`] occupies nothing, because its deliveries may long be settled. So
+//! the consumer goes on with the others, and may hold that partition's deliveries in addition to its prefetch.
+//!
 //! The consumer is added again after each attach, because a node that the session has left may have changed or closed it.
 //!
 //! While a partition has suspects of poison, only one partition at a time is occupied, so that a break is blamed on the
@@ -31,6 +34,8 @@ pub(super) const CANCELLED: u32 = u32::MAX;
 const TURN: Duration = Duration::from_millis(100);
 /// A prefetch that suffices for every partition is divided anew this often, and sooner only if a backlog waits for credit.
 const DIVIDE_EVERY: Duration = Duration::from_millis(500);
+/// Longer than an election.
+const LEND_AFTER: Duration = Duration::from_secs(2);
 /// How long a new consumer waits for all partitions, before it starts with those that have answered.
 const WAIT_FOR_ALL: Duration = Duration::from_secs(2);
 
@@ -55,6 +60,8 @@ struct Share {
     backlog_since: Option<Instant>,
     /// Its shard has a leader. Otherwise it reports nothing, and must neither get credit nor stop the others.
     is_led: bool,
+    /// Since when it has had none.
+    leaderless_since: Option<Instant>,
     /// When its credit last rose from zero.
     turn_began: Option<Instant>,
 }
@@ -87,6 +94,7 @@ pub(super) async fn run(
         had_backlog: false,
         backlog_since: None,
         is_led: true,
+        leaderless_since: None,
         turn_began: None,
     };
     let (mut shares, mut done) = (vec![absent; consumer.shards.len()], Some(done));
@@ -113,6 +121,7 @@ pub(super) async fn run(
             };
             for (place, (share, shard)) in shares.iter_mut().zip(&consumer.shards).enumerate() {
                 share.is_led = shared.broker.link(*shard).leader().is_some();
+                share.leaderless_since = share.leaderless_since.or(Some(now)).filter(|_| !share.is_led);
                 let Some(attachment) = attached.get(shard) else {
                     continue;
                 };
@@ -158,7 +167,7 @@ pub(super) async fn run(
                 divided = is_ample.then_some((now, *total));
             }
             // After a resume or a lower prefetch, it can be above the prefetch.
-            let mut all_occupied: u32 = shares.iter().map(Share::occupied).sum();
+            let mut all_occupied: u32 = shares.iter().map(|share| share.counted(now)).sum();
             for (place, (share, target)) in shares.iter_mut().zip(&targets).enumerate() {
                 let Usage {
                     credit: before,
@@ -172,7 +181,7 @@ pub(super) async fn run(
                 } else if occupied_places.iter().any(|other| *other != place) {
                     0
                 } else {
-                    (*target).min(total.saturating_sub(all_occupied - share.occupied()))
+                    (*target).min(total.saturating_sub(all_occupied - share.counted(now)))
                 };
                 if done.is_none() && share.step == Step::Known && credit != before {
                     all_occupied += credit.saturating_sub(occupied);
@@ -236,6 +245,14 @@ impl Share {
         match self.step {
             Step::Setting(credit) | Step::Set(credit, _) => credit.max(self.usage.occupied),
             Step::Absent | Step::Known | Step::Refused => self.usage.occupied,
+        }
+    }
+
+    /// What it occupies of the prefetch, as far as that is unavailable to the others.
+    fn counted(&self, now: Instant) -> u32 {
+        match self.leaderless_since {
+            Some(since) if now >= since + LEND_AFTER => 0,
+            _ => self.occupied(),
         }
     }
 
@@ -311,6 +328,7 @@ mod tests {
             had_backlog: has_backlog,
             backlog_since: has_backlog.then_some(now),
             is_led: true,
+            leaderless_since: None,
             turn_began: Some(now - Duration::from_millis(age)),
         };
         (partitions.iter().map(share).collect(), now)

@@ -254,19 +254,24 @@ impl Session {
         self.attachment.is_resumed
     }
 
-    /// Adds a consumer, or sets the credit of one that is there. That of a placed queue is in the root too, which decides on
-    /// exclusive use and on the queue's lifetime.
-    pub async fn subscribe(&mut self, asked: Subscription) -> Result<Position, BrokerError> {
+    /// Adds a consumer, or sets the credit of one that is there. The consumer of a placed queue is also added in the
+    /// root, which decides on exclusive use and on the queue's lifetime.
+    pub async fn subscribe(&mut self, mut asked: Subscription) -> Result<Position, BrokerError> {
         let (consumer, session, credit) = (asked.consumer, self.id, asked.credit);
         if let Some(placement) = self.broker.find_placement(&asked.queue).await {
             self.check_shared_credit(consumer.group(), Some(&placement.shards))?;
-            self.broker.wait_for_any_leader(&placement).await?;
+            let led = self.broker.wait_for_any_leader(&placement).await;
+            led.inspect_err(|_| self.broker.renew_idle_time(&asked.queue))?;
         } else if self.placed.is_some() {
             self.check_shared_credit(consumer.group(), Some(&[ShardId::ROOT]))?;
         }
         let (position, ()) = self.broker.done(None, asked.command(session, credit)).await?;
         self.consumers.insert(consumer, asked.queue.clone());
         if let Some(placement) = self.broker.placement_of(&asked.queue) {
+            // A shard may still have the consumer of a session that the root has ended.
+            if let Leases::Held { is_exclusive, .. } = &mut asked.leases {
+                *is_exclusive = false;
+            }
             let group = consumer.group();
             let shared = self
                 .shared_credits
@@ -432,6 +437,9 @@ impl Session {
         let was_evicted = || broker.socket().is_some_and(|socket| socket.is_evicted());
         let ending = match ending {
             _ if is_resumable && broker.is_draining() => Ending::Detach,
+            Ending::Close | Ending::Abort if self.placed.as_ref().is_some_and(|it| it.is_lost()) => {
+                Ending::Interrupt
+            }
             Ending::Abort if is_resumable && has_stalled() => Ending::Detach,
             Ending::Abort if !can_abort() || has_stalled() || was_evicted() || is_in_outage() => {
                 Ending::Interrupt

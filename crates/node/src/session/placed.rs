@@ -197,6 +197,11 @@ impl Placed {
         attachments.iter().map(end).collect()
     }
 
+    /// Whether a shard has ended the session.
+    pub(super) fn is_lost(&self) -> bool {
+        *self.shared.is_lost.lock()
+    }
+
     pub(super) fn ready_events(&self) -> usize {
         self.current.as_ref().map_or(0, |chunk| chunk.deliveries.len())
     }
@@ -207,7 +212,7 @@ impl Placed {
         can_deliver: bool,
     ) -> Poll<Result<(), BrokerError>> {
         self.shared.changed.register(context.waker());
-        if *self.shared.is_lost.lock() {
+        if self.is_lost() {
             return Poll::Ready(Err(BrokerError::SessionLost));
         }
         if can_deliver && self.current.is_none() {

@@ -169,12 +169,13 @@ async fn every_metric_is_there_and_says_what_happened() {
         .map(|metric| metric.name)
         // Only a cluster with placements has those of shards.
         .filter(|name| !said.contains(name) && !name.starts_with("quorate_shard_"))
-        // The tests of wrong clocks and of renewals check these, which need a finding, a survey of the peers or TLS.
+        // Other tests check these, which need a finding, a survey of the peers, TLS or a shard's outage.
         .filter(|name| {
             let conditional = [
                 "node_finding",
                 "clock_offset_seconds",
                 "certificate_expiry_seconds",
+                "partial_age_seconds",
             ];
             !conditional.iter().any(|end| name.ends_with(end))
         })
