@@ -93,6 +93,10 @@ differential SEEDS="0..2000":
     cargo build --release
     tests/interop/run --suite differential --seeds {{SEEDS}}
 
+# The tests of AMQP and the rules of all protocols, with every queue in a placement
+placed:
+    cargo test --workspace same_behaviour:: -- --include-ignored
+
 # The suites of amqpstorm, rabbitmq_http_client and rabbitmqadmin, then Ansible and policies, through a follower
 management:
     cargo build --release

@@ -25,6 +25,7 @@
 //!
 //! | variable | what it does |
 //! | --- | --- |
+//! | `QUORATE_PARTITIONS` | the tests of AMQP and of the protocols put all queues into a placement with this many partitions |
 //! | `QUORATE_ROUNDS` | rounds of each fault; the default is small |
 //! | `QUORATE_SEED` | the seed of all random choices; printed by every trial |
 //! | `QUORATE_BIN` | the binary under test |

@@ -9,19 +9,13 @@ use quorate_client::{Message, Policy, PolicyKind, Reason};
 use quorate_tests::{harm, program};
 
 use super::{AmqpCluster, consume, declare, next, table, text};
-use crate::placements::settled;
+use crate::placements::{place_all, same_behaviour};
 
 /// Three nodes. With `is_placed`, every new queue and exchange is in a placement.
 async fn start(is_placed: bool) -> Result<(AmqpCluster, Connection, Channel)> {
     let cluster = AmqpCluster::start(3).await?;
-    if is_placed {
-        program::run(
-            &cluster.nodes,
-            &["placement", "create", "all", "--partitions", "1"],
-        )?
-        .exits(0)?;
-        settled(&cluster.nodes).await?;
-        program::run(&cluster.nodes, &["placement", "default", "all"])?.exits(0)?;
+    if is_placed && same_behaviour::partitions().is_none() {
+        place_all(&cluster.nodes, 1).await?;
     }
     let (connection, channel) = cluster.channel(cluster.follower().await?).await?;
     Ok((cluster, connection, channel))

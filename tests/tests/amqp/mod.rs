@@ -19,6 +19,8 @@ use lapin::types::{AMQPValue, FieldTable};
 use lapin::{BasicProperties, Channel, Connection, ConnectionProperties, Consumer};
 use quorate_test_cluster::{Builder, Cluster, free_port};
 
+use crate::placements::{place_all, same_behaviour};
+
 /// Nothing waits that long when all is well.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -37,10 +39,11 @@ impl AmqpCluster {
         for (node, port) in ports.iter().enumerate() {
             builder = builder.setting_of(node, "amqp-port", port.to_string());
         }
-        Ok(Self {
-            nodes: builder.start().await?,
-            ports,
-        })
+        let nodes = builder.start().await?;
+        if let Some(partitions) = same_behaviour::partitions() {
+            place_all(&nodes, partitions).await?;
+        }
+        Ok(Self { nodes, ports })
     }
 
     /// `login` is `user:password`.

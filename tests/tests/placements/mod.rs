@@ -3,14 +3,17 @@
 mod disasters;
 pub(crate) mod load;
 mod moves;
+mod outages;
 mod partitions;
 mod poison;
 mod replacements;
+pub(crate) mod same_behaviour;
 
 use anyhow::{Context, Result};
 use quorate_client::placement::Shard;
 use quorate_client::{Client, Message, Reason};
 use quorate_test_cluster::Cluster;
+use quorate_tests::program;
 
 /// Creates a placement with a queue of the same name.
 pub(crate) async fn place(cluster: &Cluster, name: &str, partitions: u32) -> Result<Client> {
@@ -19,6 +22,20 @@ pub(crate) async fn place(cluster: &Cluster, name: &str, partitions: u32) -> Res
     settled(cluster).await?;
     client.declare_queue(name).placement(name).send().await?;
     Ok(client)
+}
+
+/// Puts every new queue and exchange of the vhost `/` into a placement.
+pub(crate) async fn place_all(cluster: &Cluster, partitions: u32) -> Result<()> {
+    let partitions = partitions.to_string();
+    program::run(
+        cluster,
+        &["placement", "create", "all", "--partitions", &partitions],
+    )?
+    .exits(0)?;
+    settled(cluster).await?;
+    program::run(cluster, &["placement", "default", "all"])?
+        .exits(0)
+        .map(drop)
 }
 
 /// Waits until every shard has all its replicas and no move is left.

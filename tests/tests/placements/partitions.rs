@@ -9,7 +9,7 @@ use lapin::options::{BasicGetOptions, BasicNackOptions, BasicQosOptions, QueueDe
 use lapin::types::AMQPValue;
 use quorate_client::schedule::Schedule;
 use quorate_client::{
-    Binding, Client, Destination, ExchangeKind, Message, Quota, QuotaOwner, Reason, Role, Target,
+    Binding, Client, Destination, ExchangeKind, Message, Overflow, Quota, QuotaOwner, Reason, Role, Target,
 };
 use quorate_test_cluster::Cluster;
 use quorate_tests::program;
@@ -28,6 +28,8 @@ async fn the_native_api_covers_every_partition() -> Result<()> {
     routing_and_transactions_stay_in_one_partition(&client).await?;
     a_schedule_publishes_to_a_placed_queue(&cluster, &client).await?;
     the_partitions_share_a_rate_limit(&client).await?;
+    a_length_limit_is_that_of_the_whole_queue(&cluster, &client).await?;
+    one_partition_gets_all_of_max_leased(&client).await?;
     a_byte_quota_counts_all_shards(&cluster, &client).await?;
     a_deleted_user_loses_its_consumer(&cluster, &client).await
 }
@@ -191,6 +193,47 @@ async fn the_partitions_share_a_rate_limit(client: &Client) -> Result<()> {
         "{obstacles:?}"
     );
     client.delete_queue("slow").send().await?;
+    Ok(())
+}
+
+async fn a_length_limit_is_that_of_the_whole_queue(cluster: &Cluster, client: &Client) -> Result<()> {
+    let ring = client.declare_queue("ring").placement("orders");
+    ring.max_length(10).overflow(Overflow::DropHead).send().await?;
+    client.publish_all("ring", ["x"; 10].map(Message::new)).await?;
+    ensure!(client.describe_queue("ring").await?.counts.ready == 10);
+    spread(client, "ring", 12).await?;
+    let is_trimmed = async || {
+        let counts = client.describe_queue("ring").await.ok()?.counts;
+        ((counts.ready, counts.dropped) == (10, 12)).then_some(())
+    };
+    cluster.wait_until("the excess to be dropped", is_trimmed).await?;
+
+    let mut acks = client.transaction();
+    let mut leased = 0;
+    while leased < 10 {
+        for delivery in client.lease("ring").max(10).send().await? {
+            (acks, leased) = (acks.ack(delivery.token()), leased + 1);
+        }
+    }
+    acks.commit().await?;
+    ensure!(client.describe_queue("ring").await?.counts.acked == 10);
+    client.delete_queue("ring").send().await?;
+    Ok(())
+}
+
+async fn one_partition_gets_all_of_max_leased(client: &Client) -> Result<()> {
+    client
+        .declare_queue("capped")
+        .placement("orders")
+        .max_leased(9)
+        .send()
+        .await?;
+    client.publish_all("capped", ["x"; 20].map(Message::new)).await?;
+    let mut consumer = client.consume("capped").prefetch(30).open().await?;
+    let _held =
+        tokio::time::timeout(amqp::PATIENCE, consumer.by_ref().take(9).try_collect::<Vec<_>>()).await??;
+    ensure!(client.describe_queue("capped").await?.counts.leased == 9);
+    client.delete_queue("capped").send().await?;
     Ok(())
 }
 

@@ -100,3 +100,27 @@ async fn a_placement_is_a_setting_an_argument_and_a_policy_key() -> Result<()> {
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_posts_of_one_host_stay_in_order() -> Result<()> {
+    let nodes = Nodes::start(3).await?;
+    let client = crate::placements::place(nodes.cluster(), "jobs", 3).await?;
+    for number in 0..12 {
+        let managed = json!({ "properties": {}, "routing_key": "jobs", "payload": number.to_string(), "payload_encoding": "string" });
+        let (request, body) = match number % 2 {
+            0 => ("POST /topics/jobs", number.to_string()),
+            _ => ("POST /api/exchanges/%2F/amq.default/publish", managed.to_string()),
+        };
+        let status = nodes.http(number % 3, request, &body).await?.status;
+        assert!((200..300).contains(&status), "{request}: {status}");
+    }
+    let leased = client.lease("jobs").max(12).send().await?;
+    let bodies = leased
+        .iter()
+        .map(|it| String::from_utf8_lossy(it.body()).into_owned());
+    assert_eq!(
+        Vec::from_iter(bodies),
+        Vec::from_iter((0..12).map(|number| number.to_string()))
+    );
+    Ok(())
+}

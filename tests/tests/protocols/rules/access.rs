@@ -32,7 +32,7 @@ async fn on_a_current_node() -> Result<()> {
     // The first AMQP connection creates the standard exchanges.
     Amqp::open(&cluster.user().await?, "amqp").await?;
     let hidden = cluster.root.declare_exchange("hidden", ExchangeKind::Fanout);
-    hidden.send().await?;
+    hidden.placement("root").send().await?;
     let outcomes = [
         check!(publishes_and_receives(cluster)).await,
         check!(revocation_ends_a_consumer(cluster)).await,

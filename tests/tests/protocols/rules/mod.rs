@@ -36,6 +36,7 @@ use tokio::time::timeout;
 use self::drivers::Caller;
 use super::{Nodes, PORTS};
 use crate::amqp::PATIENCE;
+use crate::placements::same_behaviour::partitions;
 
 /// Rules, the protocols to which they do not apply, and why.
 #[rustfmt::skip]
@@ -124,14 +125,20 @@ impl Secured {
     async fn declare(&self, caller: &Caller) -> Result<()> {
         let queue = self.root.declare_queue(&caller.queue);
         queue.lease(Duration::from_secs(3_600)).send().await?;
-        let binding = Binding::new("amq.pubsub", Destination::queue(&caller.queue));
+        let source = partitions().map_or("amq.pubsub", |_| "amq.direct");
+        let binding = Binding::new(source, Destination::queue(&caller.queue));
         self.root.bind(binding.routing_key(&caller.user)).await?;
         Ok(())
     }
 
-    /// Publishes to the caller's channel, and so to its queue.
+    /// Publishes to the caller's channel and to its queues. A placed queue cannot be bound to a channel.
     async fn send(&self, caller: &Caller, bytes: usize) -> Result<()> {
         let message = Message::new(vec![b'x'; bytes]).routing_key(&caller.user);
+        if partitions().is_some() {
+            self.root
+                .publish(Target::exchange("amq.direct"), message.clone())
+                .await?;
+        }
         self.root.publish(Target::exchange("amq.pubsub"), message).await?;
         Ok(())
     }

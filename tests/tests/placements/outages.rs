@@ -1,0 +1,165 @@
+//! What clients and operators see while a shard has no majority, and after it.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use lapin::options::{BasicQosOptions, QueueDeclareOptions};
+use lapin::types::AMQPValue;
+use quorate_client::placement::Recovery;
+use quorate_client::{Client, Message};
+use quorate_tests::program;
+
+use super::{nodes_of, place, settled, shard_of};
+use crate::amqp::{self, AmqpCluster, table, text};
+
+/// A group whose messages go to this shard. It leaves the queue empty.
+async fn group_in(client: &Client, queue: &str, shard: u32) -> Result<String> {
+    for group in (0..).map(|number: u32| number.to_string()) {
+        let published = client.publish(queue, Message::new("").group(&group)).await?;
+        if shard_of(published.message_id()) == format!("s{shard}") {
+            client.purge_queue(queue).send().await?;
+            return Ok(group);
+        }
+    }
+    unreachable!("every shard has groups")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_outage_is_reported_and_deletes_nothing() -> Result<()> {
+    let mut cluster = AmqpCluster::start(5).await?;
+    let client = place(&cluster.nodes, "jobs", 1).await?;
+    let replicas = nodes_of(&settled(&cluster.nodes).await?[0])?;
+    let (down, last) = (&replicas[..2], replicas[2]);
+    let (connection, channel) = cluster.channel(last).await?;
+    let expiring = [
+        ("x-placement", text("jobs")),
+        ("x-expires", AMQPValue::LongInt(15_000)),
+    ];
+    amqp::declare(&channel, "expiring", table(expiring)).await?;
+    amqp::publish(&channel, "jobs", "kept", table([])).await?;
+    client.describe_queue("jobs").await?;
+    cluster.nodes.kill_together(down).await?;
+    let nodes = &mut cluster.nodes;
+
+    let _waiting = channel
+        .basic_publish(
+            "".into(),
+            "jobs".into(),
+            Default::default(),
+            b"",
+            Default::default(),
+        )
+        .await?;
+    nodes
+        .wait_until("connection.blocked", async || {
+            connection.status().blocked().then_some(())
+        })
+        .await?;
+    let has_event = async || {
+        let events = program::run(nodes, &["cluster", "events"]).ok()?.output;
+        events
+            .contains("shard 1 of placement jobs has no leader")
+            .then_some(())
+    };
+    nodes.wait_until("the event", has_event).await?;
+    ensure!(client.queue_details("jobs").await?.partial.is_some());
+
+    nodes.restart(last).await?;
+    let is_unknown = async || {
+        let (_, metrics) = nodes.http(last, "/metrics").await.ok()?;
+        metrics
+            .contains("quorate_queue_partial_age_seconds{queue=\"jobs\"} inf")
+            .then_some(metrics)
+    };
+    let metrics = nodes
+        .wait_until("the mark of a node that never read the queue", is_unknown)
+        .await?;
+    ensure!(
+        !metrics.contains("quorate_queue_messages{queue=\"jobs\""),
+        "{metrics}"
+    );
+
+    // An unplaced queue with the same idle time, declared later, shows that the time has passed.
+    client
+        .declare_queue("clock")
+        .idle_ttl(Duration::from_secs(15))
+        .send()
+        .await?;
+    nodes
+        .wait_until("the idle time", async || {
+            client.queue_details("clock").await.err()
+        })
+        .await?;
+    client.queue_details("expiring").await?;
+
+    let file = nodes.node_dir(last).with_extension("backup");
+    let path = file.to_str().context("a path that is no text")?;
+    let backup = program::run(
+        nodes,
+        &["cluster", "backup", path, "--skip-unavailable", "--json"],
+    )?
+    .json()?;
+    ensure!(
+        backup[0]["skipped_shards"] == serde_json::json!([1]),
+        "{backup:?}"
+    );
+
+    let passive = QueueDeclareOptions {
+        passive: true,
+        ..Default::default()
+    };
+    let (_connection, channel) = cluster.channel(last).await?;
+    ensure!(
+        channel
+            .queue_declare("jobs".into(), passive, table([]))
+            .await
+            .is_err()
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_worker_goes_on_without_a_partition_and_is_closed_by_its_recovery() -> Result<()> {
+    let mut cluster = AmqpCluster::start(5).await?;
+    let client = place(&cluster.nodes, "jobs", 2).await?;
+    let shards = settled(&cluster.nodes).await?;
+    let (mut down, well) = (nodes_of(&shards[0])?, nodes_of(&shards[1])?);
+    down.sort_by_key(|node| well.contains(node));
+    let in_sick = group_in(&client, "jobs", shards[0].id).await?;
+    let in_well = group_in(&client, "jobs", shards[1].id).await?;
+    let (connection, channel) = cluster.channel(down[2]).await?;
+    channel.basic_qos(1, BasicQosOptions::default()).await?;
+    let mut consumer = amqp::consume(&channel, "jobs").await?;
+    client
+        .publish("jobs", Message::new("first").group(in_sick))
+        .await?;
+    let first = amqp::next(&mut consumer).await?;
+
+    cluster.nodes.kill_together(&down[..2]).await?;
+    first.ack(Default::default()).await?;
+    let publish = async || {
+        client
+            .publish("jobs", Message::new("second").group(&in_well))
+            .await
+            .ok()
+    };
+    cluster
+        .nodes
+        .wait_until("a confirm of the other partition", publish)
+        .await?;
+    ensure!(amqp::next(&mut consumer).await?.data == b"second");
+
+    let recover = async || {
+        client
+            .cluster()
+            .recover_shard(shards[0].id, Recovery::FromBestReplica)
+            .await
+            .ok()
+    };
+    cluster.nodes.wait_until("the recovery", recover).await?;
+    let is_closed = async || (!connection.status().connected()).then_some(());
+    cluster
+        .nodes
+        .wait_until("the end of the connection", is_closed)
+        .await
+}
