@@ -27,7 +27,12 @@ pub fn delivery_times_follow_the_offset(replay: &Replay<'_>, _: &History) -> Loo
             let before = waiting.remove(&step.stay);
             let times = match step.change.change.as_str() {
                 "published" => asked.get(&message).copied(),
-                "rescheduled" if new_offset.is_some() && !entry.does("operate") => {
+                // Either request may have moved it, and only the time tells which.
+                "rescheduled" if new_offset.is_some() && entry.does("operate") => {
+                    let times = before.map(|before| before.times);
+                    times.filter(|times| times.due_ms(offset_ms).max(entry.at_ms) == until_ms)
+                }
+                "rescheduled" if new_offset.is_some() => {
                     if before.is_none() {
                         looked.add(Some(message), || {
                             format!(
@@ -48,8 +53,7 @@ pub fn delivery_times_follow_the_offset(replay: &Replay<'_>, _: &History) -> Loo
         }
         waiting.retain(|&stay, Waiting { times, until_ms }| {
             let stay = &replay.stays[stay];
-            let due_ms = times.wall_ms.saturating_add_signed(-offset_ms);
-            let due_ms = due_ms.max(times.delayed_until_ms).max(entry.at_ms);
+            let due_ms = times.due_ms(offset_ms).max(entry.at_ms);
             let is_due = *until_ms <= entry.at_ms;
             // One that was ready before the offset of its own entry stays ready.
             let is_decided =
@@ -74,6 +78,14 @@ pub fn delivery_times_follow_the_offset(replay: &Replay<'_>, _: &History) -> Loo
 struct Times {
     wall_ms: u64,
     delayed_until_ms: u64,
+}
+
+impl Times {
+    fn due_ms(self, offset_ms: i64) -> u64 {
+        self.wall_ms
+            .saturating_add_signed(-offset_ms)
+            .max(self.delayed_until_ms)
+    }
 }
 
 struct Waiting {
