@@ -146,7 +146,7 @@ impl Broker {
                 .any(|queue| queue.head.settings.has_shared_limit())
     }
 
-    /// In a shard: ready messages of a queue from its head on, until they have this many messages and bytes.
+    /// In a shard: the oldest ready messages of a queue, until they have this many messages and bytes.
     #[must_use]
     pub fn droppable(&self, queue: QueueId, excess: super::Excess) -> Vec<Droppable> {
         let Some((queue, head)) = self
@@ -156,7 +156,13 @@ impl Broker {
         else {
             return Vec::new();
         };
-        let scanned = queue.records.iter_from(head).take(TRIMMED_MAX);
+        // With groups or priorities, the head is not the oldest. Many dead messages may come before both.
+        let mut first = queue.records.iter().take(TRIMMED_MAX);
+        let oldest = first.find(|(_, record)| record.state == State::Ready);
+        let scanned = queue
+            .records
+            .iter_from(oldest.map_or(head, |(position, _)| position))
+            .take(TRIMMED_MAX);
         let ready = scanned.filter(|(_, record)| record.state == State::Ready);
         let ready = ready.map(|(position, record)| Droppable {
             published_at: record.published_at,

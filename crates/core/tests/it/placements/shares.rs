@@ -111,6 +111,17 @@ fn a_queue_that_drops_keeps_its_newest_messages_up_to_the_whole_limit() {
 }
 
 #[test]
+fn a_trim_drops_the_oldest_message_even_if_another_is_delivered_first() {
+    let mut queue = Partitions::new(patch!(length_max: 2, overflow: Overflow::DropHead));
+    queue.shards[0].publish("q", &[0]);
+    queue.publish(1, 1);
+    queue.advance(1);
+    queue.shards[0].publish("q", &[9]);
+    queue.divide();
+    assert_eq!(queue.ready(), [1, 1, 0]);
+}
+
+#[test]
 fn a_queue_that_rejects_counts_the_other_partitions() {
     for limit in [patch!(length_max: 10), patch!(ready_max: Some(10))] {
         let mut queue = Partitions::new(limit);
