@@ -44,7 +44,7 @@ pub(crate) async fn run(
     let (index, length, skipped) = written?;
     for shard in &skipped {
         note!(
-            "the backup lacks the messages of shard {shard}; after a restore, run `quorate placement recover {shard} --empty`"
+            "the backup lacks the messages of shard {shard}; after a restore, run `quorate placement recover {shard} --empty --force`"
         );
     }
     context.output.show(
@@ -76,7 +76,9 @@ async fn write(
         .map_err(failed)?;
 
     note!("waiting for the leader to write a snapshot");
-    crate::placement::note_unavailable(client).await;
+    if crate::placement::note_unavailable(client).await && !skip_unavailable {
+        note!("the backup waits for those shards; --skip-unavailable leaves them out");
+    }
     let mut backup = match skip_unavailable {
         true => client.cluster().backup_available().await?,
         false => client.cluster().backup().await?,

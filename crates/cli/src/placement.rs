@@ -322,15 +322,16 @@ pub(crate) fn node_text(replica: &Replica) -> String {
         .unwrap_or_else(|| replica.node_id.to_string())
 }
 
-/// Prints the shards that a command is about to wait for.
-pub(crate) async fn note_unavailable(client: &Client) {
+/// Prints the shards that a command is about to wait for. Returns whether there are any.
+pub(crate) async fn note_unavailable(client: &Client) -> bool {
     let Ok(all) = client.cluster().placements().await else {
-        return;
+        return false;
     };
     let text = problems_text(all.shards().filter(|shard| shard.state == "unavailable"));
     if !text.is_empty() {
         note!("{}", wrapped(&text).trim());
     }
+    !text.is_empty()
 }
 
 fn not_found(name: &str) -> Failure {

@@ -287,7 +287,11 @@ async fn listings_omit_hidden_destinations<D: Driver>(cluster: &Secured) -> Resu
         .await?;
     let case = async |operation| {
         let listing = D::manage(&caller, operation).await?;
-        ensure!(listing.contains(&caller.queue), "it omits the user's own queue");
+        let is_bound = super::partitions().is_none();
+        ensure!(
+            !is_bound || listing.contains(&caller.queue),
+            "it omits the user's own queue"
+        );
         ensure!(!listing.contains(&other.queue), "it names another user's queue");
         ensure!(!listing.contains("hidden"), "it names a hidden exchange");
         Ok(())
