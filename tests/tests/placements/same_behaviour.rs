@@ -14,6 +14,7 @@ const DIFFERENCES: &[(u32, u32, &str)] = &[
         1,
         "overflows_large_headers_plugin_keys_hashed_properties_and_drops_are_handled",
     ),
+    (9, 2, "delays_dedup_ids_groups_and_backoff_are_honoured"),
     (
         11,
         2,
