@@ -13,6 +13,7 @@ use quorate_core::ids::{NodeId, PlacementName, PolicyName, ShardId, VhostName};
 use quorate_core::outcome::Rejection;
 use quorate_core::placement::{PlacementChange, ShardRecord};
 use quorate_core::policy::{Policy, PolicyId, PolicyKind};
+use quorate_core::version::MachineVersion;
 
 use crate::log::{self, Log};
 use crate::queue_rules::policies::policy;
@@ -25,7 +26,11 @@ const THREE: [ShardId; 3] = [ShardId(2), ShardId(3), ShardId(4)];
 impl Log {
     /// A root with the placements `one` and `three`, both ready.
     fn root() -> Self {
-        let mut root = Self::new();
+        Self::root_at(MachineVersion::NEWEST)
+    }
+
+    fn root_at(version: MachineVersion) -> Self {
+        let mut root = Self::at(version);
         root.run(create("one", 1));
         root.run(create("three", 3));
         for shard in [ONE].into_iter().chain(THREE) {

@@ -8,6 +8,7 @@ use quorate_core::ids::{ConsumerId, QueueName, VhostName};
 use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::placement::PlacementChange;
 use quorate_core::policy::Policy;
+use quorate_core::version::MachineVersion;
 
 use super::{
     change, create, declare, default_exchange, delete, name, placed, placed_exchange, policy_id, set_default,
@@ -196,13 +197,16 @@ fn links_stay_within_one_placement() {
 #[test]
 fn what_partitions_cannot_share_is_refused() {
     let rate_limit = quorate_core::rate_limit::Rate::parse("10/s").unwrap();
-    for settings in [
+    let always = [
         patch!(single_active_consumer: true),
         patch!(leased_max: 2),
         patch!(rate_limit: rate_limit, rate_burst: 2),
         patch!(rate_limit: rate_limit),
-    ] {
-        let mut root = Log::root();
+    ];
+    let lengths = [patch!(length_max: 2), patch!(ready_max: Some(2))];
+    let version_3 = always.iter().chain(&lengths).map(|it| (MachineVersion::V3, it));
+    for (version, settings) in version_3.chain(always.iter().map(|it| (MachineVersion::NEWEST, it))) {
+        let mut root = Log::root_at(version);
         root.declare("whole", placed("one", settings.clone()));
         root.assert_crosses(declare("split", placed("three", settings.clone())));
         root.declare("split", placed("three", patch!()));

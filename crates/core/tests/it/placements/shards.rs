@@ -8,6 +8,8 @@ use quorate_core::ids::{ClientId, ConsumerId, Millis, NodeId, RequestId, Timesta
 use quorate_core::limits::{CLIENT_SWEEP, CLIENT_TTL, DEFINITIONS_PER_ENTRY_MAX, ISOLATION};
 use quorate_core::outcome::{Outcome, Rejection, Reply};
 use quorate_core::placement::{PlacementChange, ShardChange};
+use quorate_core::rate_limit::Rate;
+use quorate_core::version::MachineVersion;
 
 use super::{ONE, THREE, change, declare, delete, placed};
 use crate::log::{Log, SESSION, attach, message, patch, queue, subscribe};
@@ -46,6 +48,25 @@ fn root_with_queue(placement: &str, settings: SettingsPatch) -> Log {
 
 fn publish() -> Command {
     Command::Publish(Publish::to_queue(queue("q"), vec![message("", 0)]))
+}
+
+#[test]
+fn in_version_3_the_shares_of_a_limit_add_up_to_it() {
+    let rate = |text| Rate::parse(text).unwrap();
+    let limits = patch!(length_max: 10, bytes_max: 1_001, ready_max: Some(0), leased_max: 3, rate_limit: rate("10/s"), rate_burst: 4);
+    let mut root = Log::root_at(MachineVersion::V3);
+    root.declare("q", placed("three", limits));
+    let shares = THREE.map(|id| {
+        let mut shard = Log::at(MachineVersion::V3);
+        shard.follow(&root, id);
+        let it = shard.broker.settings(&queue("q")).unwrap().clone();
+        assert_eq!(
+            (it.ready_max, it.ready_bytes_max, it.rate_limit),
+            (Some(0), None, rate("10/3s"))
+        );
+        (it.length_max, it.bytes_max, it.leased_max, it.rate_burst)
+    });
+    assert_eq!(shares, [(4, 334, 1, 2), (3, 334, 1, 1), (3, 333, 1, 1)]);
 }
 
 #[test]
