@@ -147,7 +147,7 @@ metrics! {
     QUEUE_OLDEST_READY = Gauge "quorate_queue_oldest_ready_age_seconds":
         "Time since the next message to be leased became due.";
     QUEUE_PARTIAL_AGE = Gauge "quorate_queue_partial_age_seconds":
-        "Only while a partition of a queue does not answer: the age of its counts. Infinite if it was never read.";
+        "Only while a partition of a queue does not answer: the age of its counts.";
     QUEUE_PAUSED = Gauge "quorate_queue_paused":
         "1 while a queue is paused.";
     QUEUE_PUBLISHED = Counter "quorate_queue_published_total":
