@@ -19,6 +19,7 @@ pub use crate::setting_value::Given;
 pub use crate::settings::{
     DelayedRetry, DelayedReturns, ExchangeSettings, ExchangeSettingsPatch, Settings, SettingsPatch,
 };
+pub use crate::subject::Subject;
 use crate::version::MachineVersion;
 
 /// The name of a vhost's exchange that routes by queue name.
@@ -384,6 +385,17 @@ pub enum Command {
 }
 
 impl Command {
+    /// Releases leases without using an attempt.
+    pub fn release(tokens: impl IntoIterator<Item = Token>) -> Self {
+        let settlements = tokens.into_iter().map(|token| Settlement {
+            token,
+            verdict: Verdict::Release,
+        });
+        Self::Settle {
+            settlements: settlements.collect(),
+        }
+    }
+
     /// How many contents of the batch belong to it.
     #[must_use]
     pub fn contents(&self) -> usize {

@@ -142,6 +142,7 @@ mod settle;
 mod shared_credit;
 mod single_active;
 pub mod snapshot;
+mod subject;
 mod transact;
 mod usage;
 pub mod version;

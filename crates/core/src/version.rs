@@ -32,6 +32,8 @@
 //! | 4 | an entry returns a limited number of the leases of ended sessions | `session` |
 //! | 4 | extending a lease does not change the order in which queues are served | `settle` |
 //! | 4 | each partition has the whole of a limit on length or bytes | `placement` |
+//! | 4 | no lifetime rule deletes a placed queue while one of its shards is unavailable | `lifetime` |
+//! | 4 | a deleted placed queue with a dead-letter target becomes a backlog queue | `dead_letter` |
 //! | 4 | schedules count toward byte quotas | `quota` |
 //!
 //! Each branch compares with [`MachineVersion::V1`] or a later constant and has a row here. Versions 1 to 3 are

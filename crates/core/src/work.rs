@@ -6,7 +6,7 @@
 use crate::broker::Broker;
 use crate::command::{Command, ExchangeSettings, Publish, Settings, SettingsPatch};
 use crate::exchange::Routed;
-use crate::ids::QueueName;
+use crate::ids::{QueueId, QueueName};
 use crate::limits::ROUTES_PER_PUBLISH_MAX;
 
 /// Steps for a message that enters a queue or is leased.
@@ -49,13 +49,14 @@ impl Broker {
     }
 
     /// The [pattern steps](crate::pattern) of a declare or an update, whose work cannot be divided among entries: it matches
-    /// policies, and may rebuild the order of a queue.
+    /// policies, and may rebuild the order of a queue. `placed` gives the messages that a queue has in its partitions.
     #[must_use]
-    pub fn definition_steps(&self, command: &Command) -> u64 {
+    pub fn definition_steps(&self, command: &Command, placed: impl FnOnce(QueueId) -> u64) -> u64 {
         let reordered = match command {
             Command::UpdateQueue { name, settings } => (self.settings(name).map(Settings::declared))
-                .filter(|before| before.patched(settings).orders_unlike(before))
-                .map_or(0, |_| self.indivisible_work(command)),
+                .filter(|before| before.patched(settings).has_other_order_than(before))
+                .and(self.queue_named(name))
+                .map_or(0, |id| self.indivisible_work(command) + placed(id)),
             _ => 0,
         };
         self.policy_steps(command) + reordered * PATTERN_STEPS_PER_STEP

@@ -68,7 +68,7 @@ pub(crate) async fn follow_wall_clock(shard: Arc<Shard>, root: Consensus) {
         if version >= MachineVersion::V4
             && offset.0.abs_diff(before.0) > OFFSET_ERROR_MAX_MS
             && shard
-                .propose_as_leader(Command::SetWallOffset(offset), PROPOSE_WITHIN)
+                .propose_own_as_leader(Command::SetWallOffset(offset), PROPOSE_WITHIN)
                 .await
         {
             tracing::info!(

@@ -78,7 +78,7 @@ impl Broker {
             Route::Redirect => {}
             Route::Forward => drop(self.catch_up_if_possible().await),
             Route::Pipeline => {
-                let (position, _) = self.pipeline().submit(None).with_position().await?;
+                let (position, _) = self.root_pipeline().submit_own(None).with_position().await?;
                 self.dispatch().wait_applied(position.index).await;
             }
         }
@@ -125,7 +125,7 @@ impl Broker {
             letters.insert(letter.position, fields);
         }
         let command = Command::RouteLetters { queue, letters };
-        self.shard().propose_as_leader(command, PROPOSE_WITHIN).await
+        self.shard().propose_own_as_leader(command, PROPOSE_WITHIN).await
     }
 
     async fn replicate_copy_limits(&self) {
@@ -138,7 +138,7 @@ impl Broker {
             .with_state(|state| *state.copy_limits() != limits)
         {
             let command = Command::SetCopyLimits(limits);
-            self.shard().propose_as_leader(command, PROPOSE_WITHIN).await;
+            self.shard().propose_own_as_leader(command, PROPOSE_WITHIN).await;
         }
     }
 }

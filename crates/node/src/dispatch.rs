@@ -210,19 +210,6 @@ pub(crate) struct Registered {
     outbox: Arc<Outbox>,
 }
 
-impl Registered {
-    /// Does nothing if another connection has taken over the session.
-    pub(crate) fn unregister(&self) {
-        let mut sessions = self.dispatch.sessions.lock();
-        if sessions
-            .get(&self.session)
-            .is_some_and(|current| Arc::ptr_eq(current, &self.outbox))
-        {
-            sessions.remove(&self.session);
-        }
-    }
-}
-
 impl std::ops::Deref for Registered {
     type Target = Outbox;
 
@@ -233,7 +220,14 @@ impl std::ops::Deref for Registered {
 
 impl Drop for Registered {
     fn drop(&mut self) {
-        self.unregister();
+        // Another connection may have taken over the session.
+        let mut sessions = self.dispatch.sessions.lock();
+        if sessions
+            .get(&self.session)
+            .is_some_and(|current| Arc::ptr_eq(current, &self.outbox))
+        {
+            sessions.remove(&self.session);
+        }
     }
 }
 

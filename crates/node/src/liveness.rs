@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_core::command::{Command, Settlement, Verdict};
+use quorate_core::command::Command;
 use quorate_core::ids::{ShardId, Token};
 use tokio::sync::mpsc;
 
@@ -105,7 +105,7 @@ pub(crate) async fn watch(shard: Arc<Shard>, down_after: Duration) {
                 continue;
             };
             // A later leader may hear that node.
-            if !shard.propose_as_leader(command, PROPOSE_WITHIN).await {
+            if !shard.propose_own_as_leader(command, PROPOSE_WITHIN).await {
                 reported_silent.remove(&life);
             }
             // A slow proposal is no freeze, but time beyond its timeout is.
@@ -217,17 +217,12 @@ pub(crate) async fn release_unclaimed(
     mut unclaimed: mpsc::UnboundedReceiver<(Route, Vec<Token>)>,
 ) {
     while let Some((route, tokens)) = unclaimed.recv().await {
-        let release = |token| Settlement {
-            token,
-            verdict: Verdict::Release,
-        };
-        let settlements = tokens.into_iter().map(release).collect();
-        let command = Command::Settle { settlements };
+        let command = Command::release(tokens);
         if route != Route::Redirect {
             shard.propose_own(command, RELEASE_WITHIN).await;
             continue;
         }
         // The caller may have got these leases by a retry at a later leader, so only this node's leadership releases them.
-        shard.propose_as_leader(command, RELEASE_WITHIN).await;
+        shard.propose_own_as_leader(command, RELEASE_WITHIN).await;
     }
 }

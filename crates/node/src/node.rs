@@ -85,8 +85,8 @@ impl Node {
         let mut limits = config.limits;
         let machine = memory_limit().and_then(|bytes| bytes.try_into().ok());
         limits.fit(watermarks.memory_max(), machine.unwrap_or(usize::MAX));
-        let root = Shard::start(consensus, observers, pipeline, &limits);
-        let broker = Broker::new(root.clone(), limits);
+        let root = Shard::start(consensus, observers, &limits);
+        let broker = Broker::new(root.clone(), pipeline, limits);
         let replicas = match placed::Replicas::new(broker.clone(), &settings, has_resources).await {
             Ok(replicas) => replicas,
             Err(error) => {

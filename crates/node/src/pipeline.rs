@@ -13,8 +13,10 @@
 //! The root has one pipeline, and so has each [shard](crate::placed). A shard's also carries the calls of native clients,
 //! under their own request ids. Their publishes go last, so that a backlog of those does not delay consumers.
 //!
-//! When a shard's pipeline gives up on a batch, it keeps the node's own commands for the next one. They are idempotent, and
-//! a consumer whose ack was dropped would never get another message.
+//! When a pipeline gives up on a batch, it keeps those of the node's own commands that nobody waits for. They are idempotent,
+//! and a consumer whose ack was dropped would never get another message.
+//!
+//! A publish that was routed by an outdated copy of the root is passed on to the pipeline of its target's current group.
 //!
 //! A publisher that sends its next message on each confirm would find an ack or another publish in flight, and pay
 //! two rounds. So a small batch waits briefly for the publishers that were just confirmed.
@@ -34,7 +36,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_core::command::{Command, Request};
-use quorate_core::ids::{ClientId, RequestId};
+use quorate_core::ids::{ClientId, RequestId, ShardId};
 use quorate_core::limits::CLIENT_TTL;
 use quorate_core::outcome::Reply;
 use quorate_raft::Consensus;
@@ -83,13 +85,15 @@ pub(crate) struct Commands {
     deferred: VecDeque<Item>,
 }
 
-/// What a native client's command brings to a pipeline.
+/// What a pipeline needs to know of the sender of a command.
 #[derive(Default)]
-pub(crate) struct Numbering {
-    /// The client's own. Without one, the pipeline numbers the command.
+pub(crate) struct Sender {
+    /// A native client's own. Without one, the pipeline numbers the command.
     pub(crate) id: Option<RequestId>,
     /// Its stream. The command is refused if an earlier one of that has failed.
     pub(crate) sequence: Option<Sequence>,
+    /// The number by which a publish was routed, if the pipeline may route it again.
+    pub(crate) publisher: Option<u64>,
 }
 
 /// The position of a command's batch, and the command's reply.
@@ -106,16 +110,26 @@ struct Client {
     used_at: Instant,
 }
 
+impl Sender {
+    /// Of a single call.
+    pub(crate) fn call(id: Option<RequestId>) -> Self {
+        Self {
+            id,
+            ..Self::default()
+        }
+    }
+}
+
 impl Pipeline {
-    pub(crate) fn new() -> (Self, Commands) {
+    pub(crate) fn new() -> (Arc<Self>, Commands) {
         let (queue, items) = mpsc::unbounded_channel();
         let buffer = ByteBudget::new(BUFFER_BYTES);
         (
-            Self {
+            Arc::new(Self {
                 queue,
                 buffer,
                 answered_up_to: Mutex::new(Instant::now()),
-            },
+            }),
             Commands {
                 queue: items,
                 next: None,
@@ -130,7 +144,7 @@ impl Pipeline {
     }
 
     /// Submits a command of the node itself, without contents.
-    pub(crate) fn submit(&self, command: Option<Command>) -> Pending {
+    pub(crate) fn submit_own(&self, command: Option<Command>) -> Pending {
         let settlements = match &command {
             Some(Command::Settle { settlements }) => size_of_val(&settlements[..]),
             _ => 0,
@@ -138,7 +152,7 @@ impl Pipeline {
         self.push(
             command,
             None,
-            Numbering::default(),
+            Sender::default(),
             Vec::new(),
             COMMAND_BYTES + settlements,
             None,
@@ -146,23 +160,16 @@ impl Pipeline {
     }
 
     /// Submits a client's command. One that publishes waits for buffer space, and a large one for the end of an alarm.
-    pub(crate) async fn submit_for(
+    pub(crate) async fn submit(
         &self,
         consensus: &Consensus,
         caller: Arc<Caller>,
-        numbering: Numbering,
+        sender: Sender,
         command: Command,
         contents: Vec<Bytes>,
     ) -> Result<Pending, BrokerError> {
         if contents.is_empty() {
-            return Ok(self.push(
-                Some(command),
-                Some(caller),
-                numbering,
-                contents,
-                COMMAND_BYTES,
-                None,
-            ));
+            return Ok(self.push(Some(command), Some(caller), sender, contents, COMMAND_BYTES, None));
         }
         let bytes: usize = contents.iter().map(|content| content.len() + COMMAND_BYTES).sum();
         let weight = bytes + work::weight(consensus, &command)?;
@@ -189,7 +196,7 @@ impl Pipeline {
         Ok(self.push(
             Some(command),
             Some(caller),
-            numbering,
+            sender,
             contents,
             weight,
             Some(buffered),
@@ -200,7 +207,7 @@ impl Pipeline {
         &self,
         command: Option<Command>,
         caller: Option<Arc<Caller>>,
-        Numbering { id, sequence }: Numbering,
+        sender: Sender,
         contents: Vec<Bytes>,
         weight: usize,
         buffered: Option<Reservation>,
@@ -210,8 +217,7 @@ impl Pipeline {
         let _ = self.queue.send(Item {
             command,
             caller,
-            id,
-            sequence,
+            sender,
             contents,
             weight,
             waiter: Waiter {
@@ -259,7 +265,7 @@ impl Commands {
         let mut backoff = LingerBackoff::default();
         // How many publishes were confirmed last, and when.
         let mut confirmed = (0, Instant::now());
-        let mut kept = Vec::new();
+        let (mut kept, shard) = (Vec::new(), link.as_ref().map_or(ShardId::ROOT, |link| link.shard));
         loop {
             let mut batch = Batch::default();
             kept.drain(..).for_each(|item| batch.add(item, |_| false));
@@ -287,14 +293,13 @@ impl Commands {
             let formed_at = Instant::now();
             kept = send(
                 &broker,
+                shard,
                 link.as_deref(),
                 client.get_or_insert_with(Client::new),
                 batch.items,
             )
             .await;
-            if let Some(link) = &link {
-                *link.pipeline.answered_up_to.lock() = formed_at;
-            }
+            *broker.pipeline(shard).answered_up_to.lock() = formed_at;
             if batch.publishes > 0 {
                 confirmed = (batch.publishes, Instant::now());
             }
@@ -323,7 +328,7 @@ impl Commands {
         let weight_max = broker.limits().entry_bytes;
         let is_unlimited = |queue: &_| broker.consensus().with_state(|state| is_unlimited(state, queue));
         while let Some(item) = self.next.take().or_else(|| self.queue.try_recv().ok()) {
-            if item.id.is_some() && item.is_publish() {
+            if item.sender.id.is_some() && item.is_publish() {
                 self.deferred.push_back(item);
             } else if batch.has_space_for(&item, weight_max) {
                 batch.add(item, is_unlimited);
@@ -342,23 +347,29 @@ impl Commands {
 }
 
 /// Commits a batch and responds to each of its items, except for those that it returns to be sent again.
-async fn send(broker: &Broker, link: Option<&Link>, client: &mut Client, mut batch: Vec<Item>) -> Vec<Item> {
+async fn send(
+    broker: &Broker,
+    shard: ShardId,
+    link: Option<&Link>,
+    client: &mut Client,
+    mut batch: Vec<Item>,
+) -> Vec<Item> {
     let (mut submission, in_force) = (Submission::default(), broker.shard().machine_version());
     let mut has_command = Vec::with_capacity(batch.len());
     for item in &mut batch {
         // A leader of an older release could not decode the batch, which would then hold up all that follow.
         let command = item.command.take().map(|command| {
-            match item.sequence.as_ref().is_some_and(Sequence::is_broken) {
+            match item.sender.sequence.as_ref().is_some_and(Sequence::is_broken) {
                 true => Err(BrokerError::NoLeader),
                 false => upgrade::fitted(command, in_force),
             }
         });
         has_command.push(match command.transpose() {
             Ok(Some(command)) => {
-                submission
-                    .proposal
-                    .requests
-                    .push(Request { id: item.id, command });
+                submission.proposal.requests.push(Request {
+                    id: item.sender.id,
+                    command,
+                });
                 submission.proposal.contents.append(&mut item.contents);
                 submission.callers.push(item.caller.take());
                 Ok(true)
@@ -372,14 +383,8 @@ async fn send(broker: &Broker, link: Option<&Link>, client: &mut Client, mut bat
         requests.iter_mut().for_each(|request| request.id = None);
         client.number(requests);
     };
-    let decided = forward::until_applied(
-        broker,
-        link,
-        &mut submission,
-        &mut renew,
-        Instant::now() + GIVE_UP_AFTER,
-    )
-    .await;
+    let give_up_at = Instant::now() + GIVE_UP_AFTER;
+    let decided = forward::until_applied(broker, link, &mut submission, &mut renew, give_up_at).await;
     let mut result = decided.map(|decided| {
         let Committed { index, term, at, .. } = decided.committed;
         (Position { index, term, at }, decided.into_answers())
@@ -387,29 +392,55 @@ async fn send(broker: &Broker, link: Option<&Link>, client: &mut Client, mut bat
     if result.is_err() {
         *client = Client::new();
     }
-    let (mut sent, mut kept) = (
-        submission.proposal.requests.into_iter().zip(submission.callers),
-        Vec::new(),
-    );
+    let Submission { proposal, callers } = submission;
+    let (mut sent, mut contents) = (proposal.requests.into_iter().zip(callers), &proposal.contents[..]);
+    let (mut kept, mut has_caught_up) = (Vec::new(), false);
     for (mut item, has_command) in batch.into_iter().zip(has_command) {
-        if result.is_err() && matches!(has_command, Ok(true)) {
-            item.sequence.iter().for_each(Sequence::fail);
-            if let (Some((request, None)), Some(_)) = (sent.next(), link) {
-                item.command = Some(request.command);
-                kept.push(item);
-                continue;
-            }
-        }
-        let answer = has_command.and_then(|has_command| match &mut result {
+        let answer = has_command.clone().and_then(|has_command| match &mut result {
             Ok((position, answers)) if has_command => {
                 let answer = answers.next().expect("an answer for each request");
                 // A client's own retry gets the position of its first attempt.
-                answer.map(|(own, reply)| (if item.id.is_some() { own } else { *position }, reply))
+                answer.map(|(own, reply)| (item.sender.id.map_or(*position, |_| own), reply))
             }
             Ok((position, _)) => Ok((*position, Reply::Done)),
             Err(error) => Err(error.clone()),
         });
-        item.respond(answer);
+        let Some((Request { command, .. }, caller)) =
+            matches!(has_command, Ok(true)).then(|| sent.next()).flatten()
+        else {
+            item.respond(answer);
+            continue;
+        };
+        let own_contents = contents.split_off(..command.contents()).unwrap_or_default();
+        if result.is_err() {
+            item.sender.sequence.iter().for_each(Sequence::fail);
+            // Before the time is up, the node has stopped.
+            if caller.is_none() && item.waiter.reply.is_closed() && Instant::now() >= give_up_at {
+                item.command = Some(command);
+                kept.push(item);
+                continue;
+            }
+        }
+        let rerouted = match item.sender.publisher {
+            Some(publisher) => {
+                broker
+                    .rerouted(shard, &command, publisher, &answer, &mut has_caught_up)
+                    .await
+            }
+            None => None,
+        };
+        match rerouted {
+            // Only the root's leader takes a native client's request id, so that client repeats the publish there.
+            Some(ShardId::ROOT) if item.sender.id.is_some() => {
+                item.sender.sequence.iter().for_each(Sequence::fail);
+                item.respond(Err(BrokerError::NoLeader));
+            }
+            Some(current) => {
+                (item.command, item.caller, item.contents) = (Some(command), caller, own_contents.to_vec());
+                drop(broker.pipeline(current).queue.send(item));
+            }
+            None => item.respond(answer),
+        }
     }
     kept
 }

@@ -20,7 +20,6 @@ use crate::dispatch::Dispatch;
 use crate::error::BrokerError;
 use crate::forward::{self, IdleStream, Submission};
 use crate::observers::Observers;
-use crate::pipeline::Pipeline;
 use crate::request_ids::RequestIds;
 
 pub(crate) struct Shard {
@@ -29,7 +28,6 @@ pub(crate) struct Shard {
     pub(crate) clock: Arc<ClusterClock>,
     pub(crate) observers: Arc<Observers>,
     pub(crate) counters: Arc<Counters>,
-    pub(crate) pipeline: Pipeline,
     pub(crate) forward_stream: IdleStream,
     pub(crate) request_ids: RequestIds,
     /// Set once this node has applied the entry that records its current incarnation.
@@ -42,12 +40,7 @@ pub(crate) struct Shard {
 }
 
 impl Shard {
-    pub(crate) fn start(
-        consensus: Consensus,
-        observers: Arc<Observers>,
-        pipeline: Pipeline,
-        limits: &Limits,
-    ) -> Arc<Self> {
+    pub(crate) fn start(consensus: Consensus, observers: Arc<Observers>, limits: &Limits) -> Arc<Self> {
         let clock = Arc::new(ClusterClock::new(consensus.clock().clone()));
         let counters = Arc::new(Counters::default());
         Arc::new(Self {
@@ -56,7 +49,6 @@ impl Shard {
             clock,
             observers,
             counters,
-            pipeline,
             forward_stream: IdleStream::default(),
             request_ids: RequestIds::new(),
             announced: watch::Sender::new(false),
@@ -124,7 +116,7 @@ impl Shard {
     }
 
     /// Proposes a command of the node itself once, and only if this node leads. Returns whether it was applied.
-    pub(crate) async fn propose_as_leader(&self, command: Command, within: Duration) -> bool {
+    pub(crate) async fn propose_own_as_leader(&self, command: Command, within: Duration) -> bool {
         let (proposal, deadline) = (self.own(command).proposal, Instant::now() + within);
         self.batcher.propose(proposal, deadline).await.is_ok()
     }

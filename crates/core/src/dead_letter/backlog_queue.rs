@@ -23,6 +23,12 @@ impl Settings {
         self.former_name.is_some()
     }
 
+    /// Whether its dead letters go to a queue or an exchange.
+    #[must_use]
+    pub fn has_dead_letter_target(&self) -> bool {
+        self.dead_letter_queue.is_some() || self.dead_letter_exchange.is_some()
+    }
+
     /// Whether the broker has made the queue, and clients can neither fill nor consume it.
     #[must_use]
     pub fn is_internal(&self) -> bool {
@@ -42,8 +48,8 @@ impl Broker {
     pub(crate) fn end_queue(&mut self, id: QueueId) -> u64 {
         let queue = self.held(id);
         let (waiting, Head { name, settings, .. }) = (queue.backlog.len() as u64, &queue.head);
-        let has_target = settings.dead_letter_queue.is_some() || settings.dead_letter_exchange.is_some();
-        let may_have_backlog = waiting > 0 || settings.placement.is_some() && has_target;
+        let may_have_backlog =
+            waiting > 0 || settings.placement.is_some() && settings.has_dead_letter_target();
         if !may_have_backlog || self.version < MachineVersion::V4 || settings.is_backlog_queue() {
             self.remove_queue(id);
             return 0;
@@ -76,12 +82,17 @@ impl Broker {
         (head.name, head.settings) = (name, settings.into());
     }
 
-    /// In the root: the backlog queues that are in placements. Walks through all queues.
+    /// In the root: the backlog queues that are in placements.
     pub fn placed_backlog_queues(&self) -> impl Iterator<Item = &QueueName> {
-        let heads = self.queues.values().map(|queue| &queue.head);
-        heads
-            .filter(|head| head.settings.is_backlog_queue() && head.settings.placement.is_some())
-            .map(|head| &head.name)
+        let named = self.vhosts().flat_map(|vhost| {
+            let prefix = QueueName::in_vhost(vhost, BACKLOG_QUEUE_PREFIX).ok();
+            let names = self.queue_names_in(vhost, prefix.as_ref());
+            names.take_while(|name| name.as_str().starts_with(BACKLOG_QUEUE_PREFIX))
+        });
+        named.filter(|name| {
+            self.settings(name)
+                .is_some_and(|it| it.is_backlog_queue() && it.placement.is_some())
+        })
     }
 
     /// In place of assignment: releases the messages that an operator has made ready, and deletes an internal queue that is no

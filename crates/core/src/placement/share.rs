@@ -64,7 +64,9 @@ impl Settings {
         self.limits_length() || self.rate_limit.is_some() || self.leased_max != 0
     }
 
-    pub(super) fn limits_length(&self) -> bool {
+    /// Whether it limits the number or the bytes of messages.
+    #[must_use]
+    pub fn limits_length(&self) -> bool {
         (
             self.length_max,
             self.bytes_max,
@@ -99,7 +101,7 @@ impl Settings {
     }
 
     /// What the other partitions hold, if that counts against the limits here.
-    pub(crate) fn held_elsewhere(&self) -> Share {
+    pub(crate) fn use_of_other_partitions(&self) -> Share {
         self.share
             .filter(|_| self.overflow == Overflow::Reject)
             .unwrap_or_default()

@@ -204,7 +204,7 @@ impl Queue {
             bytes_max,
             ..
         } = *self.head.settings;
-        let elsewhere = self.head.settings.held_elsewhere();
+        let elsewhere = self.head.settings.use_of_other_partitions();
         let mut held = self.tallies.live().minus(freed).plus(elsewhere.live_elsewhere);
         if self.head.settings.overflow == Overflow::DropHead {
             held = held.minus(self.tallies.ready);

@@ -134,7 +134,7 @@ impl Order {
 
 impl Settings {
     /// Whether a change from `other` to these settings rebuilds the order of the messages or of their groups.
-    pub(crate) fn orders_unlike(&self, other: &Self) -> bool {
+    pub(crate) fn has_other_order_than(&self, other: &Self) -> bool {
         self.ranks_unlike(other) || self.group_concurrency != other.group_concurrency
     }
 
@@ -212,7 +212,7 @@ impl Queue {
                 self.order.enlist(position, record, &self.head);
             }
         }
-        if settings.orders_unlike(&before) {
+        if settings.has_other_order_than(&before) {
             self.groups.reorder(&self.records, settings);
         }
     }

@@ -108,9 +108,15 @@ fn the_leases_of_an_ended_session_return_over_several_entries_and_it_cannot_be_r
 #[test]
 fn only_an_update_that_changes_the_order_is_charged_for_the_messages() {
     let log = deep_queue(MachineVersion::V4);
-    assert_eq!(log.broker.definition_steps(&update(patch!(deliveries_max: 3))), 0);
+    assert_eq!(
+        log.broker
+            .definition_steps(&update(patch!(deliveries_max: 3)), |_| 9),
+        0
+    );
     let reorder = update(patch!(priority_ageing: Millis(1_000)));
-    assert!(log.broker.definition_steps(&reorder) > log.counts("jobs").ready);
+    let steps = |placed| log.broker.definition_steps(&reorder, |_| placed);
+    assert!(steps(0) > log.counts("jobs").ready);
+    assert!(steps(1_000) > steps(0) + 1_000);
 }
 
 #[test]

@@ -67,7 +67,7 @@ pub(super) async fn publish(call: &Call) -> Answer {
         target: Target::ExchangeWithKeys { name, extra_keys },
         messages: vec![publication],
     };
-    connection.publish_like_a_call();
+    connection.share_partition_with_host();
     let offered = timeout(CALL_WITHIN, async { connection.offer(publish).await?.await });
     match offered.await.map_err(|_| no_answer())? {
         Ok(Reply::Published(published)) if !published.duplicates.is_empty() => {

@@ -4,7 +4,7 @@
 
 use quorate_core::command::{
     BACKLOG_QUEUE_PREFIX, Binding, Command, DELAY_QUEUE_PREFIX, Destination, Operation, Publish, Settings,
-    Target,
+    Subject, Target,
 };
 use quorate_core::ids::{ExchangeName, QueueName};
 use quorate_core::outcome::Rejection;
@@ -25,7 +25,6 @@ impl Rights<'_> {
         }
     }
 
-    // No wildcard: a new command must say whether it uses a queue or an exchange.
     pub(super) fn reservations(&self, command: &Command) -> Checked {
         self.spares_internal_queues(command)?;
         match command {
@@ -36,67 +35,26 @@ impl Rights<'_> {
             {
                 self.check(Action::Read, queue)
             }
-            Command::DeclareQueue { name: queue, .. }
-            | Command::UpdateQueue { name: queue, .. }
-            | Command::DeleteQueue { name: queue, .. }
-            | Command::DeleteQueueIgnoringLeases { name: queue, .. }
-            | Command::PauseQueue { name: queue, .. }
-            | Command::PurgeQueue { name: queue, .. }
-            | Command::Lease { queue, .. }
-            | Command::Consume { queue, .. }
-            | Command::Subscribe { queue, .. }
-            | Command::Get { queue, .. }
-            | Command::Operate { queue, .. } => self.owner(queue),
             // This is how an import declares it.
             Command::DeclareExchange { settings, .. } if settings.by_queue_name == Some(true) => Ok(()),
-            Command::DeclareExchange { name, .. }
-            | Command::UpdateExchange { name, .. }
-            | Command::DeleteExchange { name, .. }
-            | Command::DeleteExchangeIfNoSource { name } => not_default(name),
             // Stored data may hold a binding of the default exchange, which must be removable.
             Command::Unbind(binding) if ends_not_default(binding).is_err() && self.exists(binding) => Ok(()),
-            Command::Bind(binding) | Command::Unbind(binding) => {
-                ends_not_default(binding)?;
-                match &binding.destination {
-                    Destination::Queue(queue) => self.owner(queue),
-                    Destination::Exchange(_) => Ok(()),
+            _ => match command.subject() {
+                Subject::Queue(queue) | Subject::Deliveries(queue) | Subject::Messages(queue) => {
+                    self.owner(queue)
                 }
-            }
-            Command::Publish(_)
-            | Command::Offer(_)
-            | Command::Transact { .. }
-            | Command::ChangeSchedule { .. } => authorized_publishes(command)
-                .iter()
-                .try_for_each(|publish| self.not_internal(publish)),
-            Command::Settle { .. }
-            | Command::AttachSession { .. }
-            | Command::AttachConnection { .. }
-            | Command::InterruptSession { .. }
-            | Command::CloseSession { .. }
-            | Command::DetachSession { .. }
-            | Command::AbortSession { .. }
-            | Command::CancelConsumer { .. }
-            | Command::SetCredit { .. }
-            | Command::SetCreditInEpoch { .. }
-            | Command::SetSharedCredit { .. }
-            | Command::Tick
-            | Command::DeclareVhost { .. }
-            | Command::DeleteVhost { .. }
-            | Command::ChangeAccess(_)
-            | Command::ChangePlacement(_)
-            | Command::Define(_)
-            | Command::SetPolicy(_)
-            | Command::ClearPolicy(_)
-            | Command::NodeUp { .. }
-            | Command::NodeDown { .. }
-            | Command::NodeSilent { .. }
-            | Command::NodeGone { .. }
-            | Command::SetWallOffset(_)
-            | Command::RouteLetters { .. }
-            | Command::SetCopyLimits(_)
-            | Command::ChangeShard(_)
-            | Command::Upgrade { .. }
-            | Command::BeginLeadership => Ok(()),
+                Subject::Exchange(name) => not_default(name),
+                Subject::Binding(binding) => {
+                    ends_not_default(binding)?;
+                    match &binding.destination {
+                        Destination::Queue(queue) => self.owner(queue),
+                        Destination::Exchange(_) => Ok(()),
+                    }
+                }
+                Subject::Session | Subject::Other => {
+                    (authorized_publishes(command).iter()).try_for_each(|publish| self.not_internal(publish))
+                }
+            },
         }
     }
 
@@ -125,16 +83,8 @@ impl Rights<'_> {
             {
                 Ok(())
             }
-            Command::DeclareQueue { name: queue, .. }
-            | Command::UpdateQueue { name: queue, .. }
-            | Command::DeleteQueue { name: queue, .. }
-            | Command::DeleteQueueIgnoringLeases { name: queue, .. }
-            | Command::PauseQueue { name: queue, .. }
-            | Command::Lease { queue, .. }
-            | Command::Consume { queue, .. }
-            | Command::Subscribe { queue, .. }
-            | Command::Get { queue, .. }
-            | Command::Bind(Binding {
+            _ if let Subject::Queue(queue) | Subject::Deliveries(queue) = command.subject() => check(queue),
+            Command::Bind(Binding {
                 destination: Destination::Queue(queue),
                 ..
             })

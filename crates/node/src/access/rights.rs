@@ -11,7 +11,8 @@ pub use quorate_core::command::DEFAULT_EXCHANGE;
 /// They need no permission.
 pub use quorate_core::command::REPLY_TO;
 use quorate_core::command::{
-    Binding, Command, Destination, Operation, Publish, Request, Selector, SettingsPatch, Settlement, Target,
+    Binding, Command, Destination, Operation, Publish, Request, Selector, SettingsPatch, Settlement, Subject,
+    Target,
 };
 use quorate_core::ids::{ExchangeName, QueueName, RequestId, VhostName};
 use quorate_core::policy::{PolicyId, PolicyKind};
@@ -186,7 +187,6 @@ impl Rights<'_> {
         self.reservations(command)
     }
 
-    // No wildcard: a new command must say what it needs.
     fn permissions(&self, command: &Command) -> Checked {
         use Action::{Configure, Inspect, Read, Write};
         if !self.is_limited() {
@@ -206,9 +206,6 @@ impl Rights<'_> {
                 self.check(Configure, name)?;
                 self.dead_letter_targets(name, settings)
             }
-            Command::DeleteQueue { name, .. }
-            | Command::DeleteQueueIgnoringLeases { name, .. }
-            | Command::PauseQueue { name, .. } => self.check(Configure, name),
             Command::DeclareExchange { name, settings, .. } | Command::UpdateExchange { name, settings } => {
                 self.check(Configure, name)?;
                 settings.alternate.iter().flatten().try_for_each(|alternate| {
@@ -216,15 +213,7 @@ impl Rights<'_> {
                     self.check(Write, alternate)
                 })
             }
-            Command::DeleteExchange { name, .. } | Command::DeleteExchangeIfNoSource { name } => {
-                self.check(Configure, name)
-            }
-            Command::Bind(binding) | Command::Unbind(binding) => self.binding(binding),
             Command::Publish(publish) | Command::Offer(publish) => self.publish(publish),
-            Command::PurgeQueue { name: queue, .. }
-            | Command::Lease { queue, .. }
-            | Command::Consume { queue, .. }
-            | Command::Get { queue, .. } => self.check(Read, queue),
             Command::Subscribe { queue, .. } => self.subscriber(queue),
             Command::Settle { settlements } => self.settlements(settlements),
             Command::Transact {
@@ -239,18 +228,6 @@ impl Rights<'_> {
                 messages,
                 operation,
             } => self.operation(queue, messages, operation),
-            // A caller can name no session but its own.
-            Command::AttachSession { .. }
-            | Command::AttachConnection { .. }
-            | Command::InterruptSession { .. }
-            | Command::CloseSession { .. }
-            | Command::DetachSession { .. }
-            | Command::AbortSession { .. }
-            | Command::CancelConsumer { .. }
-            | Command::SetCredit { .. }
-            | Command::SetCreditInEpoch { .. }
-            | Command::SetSharedCredit { .. }
-            | Command::Tick => Ok(()),
             Command::ChangeSchedule { name, change } => {
                 self.schedule_change(name, change)?;
                 authorized_publishes(command)
@@ -259,21 +236,15 @@ impl Rights<'_> {
             }
             Command::SetPolicy(policy) => self.policy(&policy.id),
             Command::ClearPolicy(id) => self.policy(id),
-            Command::DeclareVhost { .. }
-            | Command::DeleteVhost { .. }
-            | Command::ChangeAccess(_)
-            | Command::ChangePlacement(_)
-            | Command::Define(_)
-            | Command::NodeUp { .. }
-            | Command::NodeDown { .. }
-            | Command::NodeSilent { .. }
-            | Command::NodeGone { .. }
-            | Command::SetWallOffset(_)
-            | Command::RouteLetters { .. }
-            | Command::SetCopyLimits(_)
-            | Command::ChangeShard(_)
-            | Command::Upgrade { .. }
-            | Command::BeginLeadership => self.role(Role::Admin),
+            _ => match command.subject() {
+                Subject::Queue(name) => self.check(Configure, name),
+                Subject::Exchange(name) => self.check(Configure, name),
+                Subject::Deliveries(queue) | Subject::Messages(queue) => self.check(Read, queue),
+                Subject::Binding(binding) => self.binding(binding),
+                // A caller can name no session but its own.
+                Subject::Session => Ok(()),
+                Subject::Other => self.role(Role::Admin),
+            },
         }
     }
 

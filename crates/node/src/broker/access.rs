@@ -50,7 +50,7 @@ impl Broker {
     ) -> Answered<u64> {
         let change = format!("delete vhost {name}");
         match self
-            .audited(&change, self.one(id, Command::DeleteVhost { name, if_empty }))
+            .audited(&change, self.propose(id, Command::DeleteVhost { name, if_empty }))
             .await?
         {
             (position, Reply::Deleted { count }) => Ok((position, count)),
@@ -361,8 +361,8 @@ impl Broker {
         self.shard().check_version()?;
         let text = format!("{change}, by --reset-admin");
         let done = self
-            .pipeline()
-            .submit(Some(Command::ChangeAccess(Box::new(change))))
+            .root_pipeline()
+            .submit_own(Some(Command::ChangeAccess(Box::new(change))))
             .await;
         self.audit(&text, &done);
         done.map(drop)
@@ -371,7 +371,7 @@ impl Broker {
     async fn change_access(&self, id: Option<RequestId>, change: AccessChange) -> Answered<()> {
         self.audited(
             &change.to_string(),
-            self.done(id, Command::ChangeAccess(Box::new(change))),
+            self.propose_change(id, Command::ChangeAccess(Box::new(change))),
         )
         .await
     }

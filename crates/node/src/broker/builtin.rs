@@ -71,7 +71,7 @@ fn standard_settings(name: &str) -> ExchangeSettingsPatch {
 impl Broker {
     /// Runs a command that publishes nothing, with the caller's permissions.
     pub async fn execute(&self, command: Command) -> Answered<Reply> {
-        self.one(None, command).await
+        self.propose(None, command).await
     }
 
     /// Declares all standard exchanges that a vhost lacks. It needs no permission.
@@ -163,7 +163,7 @@ impl Broker {
                 let kind = standard_kind(&name).expect("only standard exchanges are missing");
                 let settings = standard_settings(name.as_str());
                 let declare = Command::DeclareExchange { name, kind, settings };
-                match self.pipeline().submit(Some(declare)).await {
+                match self.root_pipeline().submit_own(Some(declare)).await {
                     Err(BrokerError::Rejected(Rejection::ExchangeConflict { .. })) => Ok(()),
                     declared => declared.map(drop),
                 }

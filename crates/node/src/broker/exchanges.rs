@@ -33,7 +33,8 @@ impl Broker {
         name: ExchangeName,
         settings: ExchangeSettingsPatch,
     ) -> Answered<()> {
-        self.done(id, Command::UpdateExchange { name, settings }).await
+        self.propose_change(id, Command::UpdateExchange { name, settings })
+            .await
     }
 
     /// Deletes an exchange, with the bindings from and to it.
@@ -43,7 +44,8 @@ impl Broker {
         name: ExchangeName,
         if_unused: bool,
     ) -> Answered<()> {
-        self.done(id, Command::DeleteExchange { name, if_unused }).await
+        self.propose_change(id, Command::DeleteExchange { name, if_unused })
+            .await
     }
 
     /// Adds a binding unless it exists. Returns true if it was created.
@@ -53,7 +55,7 @@ impl Broker {
 
     /// Removes a binding, if it is there.
     pub async fn unbind(&self, id: Option<RequestId>, binding: Binding) -> Answered<()> {
-        self.done(id, Command::Unbind(binding)).await
+        self.propose_change(id, Command::Unbind(binding)).await
     }
 
     /// Returns the read index and one exchange. Linearizable.
@@ -129,7 +131,7 @@ impl Broker {
     }
 
     pub(super) async fn created(&self, id: Option<RequestId>, command: Command) -> Answered<bool> {
-        match self.one(id, command).await? {
+        match self.propose(id, command).await? {
             (position, Reply::Created(created)) => Ok((position, created)),
             (_, other) => Err(unexpected(&other)),
         }

@@ -2,18 +2,17 @@
 
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, Either};
+use futures_util::future::BoxFuture;
 use quorate_core::command::{Command, Settlement};
 use quorate_core::effect::Leased;
-use quorate_core::ids::{Millis, QueueName, RequestId, ShardId};
+use quorate_core::ids::{Millis, NodeId, QueueName, RequestId, ShardId};
 use quorate_core::outcome::{Rejection, Reply, Settled};
 
 use super::{Answered, Broker, Position, Route, check_count, unexpected};
-use crate::batcher::Submitted;
 use crate::content::Content;
 use crate::dispatch::LeaseWait;
 use crate::error::BrokerError;
-use crate::memory::{Charge, Use};
+use crate::memory::Use;
 
 /// The parameters of a Lease call.
 #[derive(Clone, Debug)]
@@ -37,41 +36,42 @@ pub struct Leases {
     pub granted: Position,
 }
 
+impl LeaseOptions {
+    pub(super) fn command(&self, wait: Millis, node: NodeId) -> Command {
+        Command::Lease {
+            queue: self.queue.clone(),
+            count_max: self.count_max,
+            lease: self.lease,
+            wait,
+            node,
+        }
+    }
+}
+
 impl Broker {
     /// Leases messages, waiting for a first one if asked to. A wait ends when its caller loses the right to read.
     #[inline(never)]
     pub fn lease(&self, id: Option<RequestId>, options: LeaseOptions) -> BoxFuture<'_, Answered<Leases>> {
         Box::pin(async move {
-            let placement = self.find_placement(&options.queue).await;
-            let (position, leases) = match &placement {
-                Some(placement) => Box::pin(self.lease_placed(id, &options, placement)).await?,
-                None => self.grant(id, &options).await?,
+            let shards = self.groups_of(&options.queue).await;
+            // A call can wait in the state of only one group, and only on a member of that.
+            let (position, leases) = match shards[..] {
+                [ShardId::ROOT] if options.wait > Millis(0) => self.wait_in_state(id, &options).await?,
+                _ => self.poll_partitions(id, &options, &shards).await?,
             };
-            if !leases.leased.is_empty() {
-                let allowed = self.rights().and_then(|rights| rights.read(&options.queue));
-                allowed.inspect_err(|_| match placement {
-                    Some(_) => self.release_in_shard(&leases.leased),
-                    None => self.dispatch().release(self.route(), &leases.leased),
-                })?;
+            if let Some(first) = leases.leased.first()
+                && let Err(refused) = self.rights().and_then(|rights| rights.read(&options.queue))
+            {
+                let release = Command::release(leases.leased.iter().map(|leased| leased.token));
+                drop(self.pipeline(first.message.split().0).submit_own(Some(release)));
+                return Err(refused);
             }
             Ok((position, leases))
         })
     }
 
-    async fn grant(&self, id: Option<RequestId>, options: &LeaseOptions) -> Answered<Leases> {
-        let command = Command::Lease {
-            queue: options.queue.clone(),
-            count_max: options.count_max,
-            lease: options.lease,
-            wait: options.wait,
-            node: self.consensus().node_id(),
-        };
-        if options.wait == Millis(0) {
-            return match self.one(id, command).await? {
-                (granted, Reply::Leased(leased)) => Ok((granted, Leases { leased, granted })),
-                (_, other) => Err(unexpected(&other)),
-            };
-        }
+    async fn wait_in_state(&self, id: Option<RequestId>, options: &LeaseOptions) -> Answered<Leases> {
+        let command = options.command(options.wait, self.node_id());
         self.shard()
             .wait_announced(self.node.limits.request_timeout)
             .await?;
@@ -83,7 +83,7 @@ impl Broker {
         let answered = match id.filter(|_| self.route() == Route::Redirect) {
             Some(id) => {
                 register(self.scoped_request(id));
-                self.one(Some(id), command).await
+                self.propose(Some(id), command).await
             }
             None => {
                 if self.route() == Route::Redirect {
@@ -143,7 +143,7 @@ impl Broker {
         settlements: Vec<Settlement>,
     ) -> Answered<Vec<Result<Settled, Rejection>>> {
         check_count("settlements", settlements.len())?;
-        let (position, reply) = self.one(id, Command::Settle { settlements }).await?;
+        let (position, reply) = self.propose(id, Command::Settle { settlements }).await?;
         settled(position, reply)
     }
 
@@ -155,10 +155,7 @@ impl Broker {
         settlements: Vec<Settlement>,
     ) -> Result<SubmittedSettle, BrokerError> {
         check_count("settlements", settlements.len())?;
-        Ok(SubmittedSettle(match self.routes_to_shards() {
-            true => Either::Right(Box::pin(self.submit_settlements(id, settlements)).await?),
-            false => Either::Left(self.submit_here(id, Command::Settle { settlements }).await?),
-        }))
+        Ok(SubmittedSettle(self.submit_in_each(id, settlements).await?))
     }
 
     /// The properties and body of a leased message. If they cannot be read, logs a warning and returns None,
@@ -171,23 +168,19 @@ impl Broker {
                 .account()
                 .reserve(Use::Output, leased.content_bytes as usize)
                 .await;
-            match leased.message.split().0 {
-                ShardId::ROOT => self.read_leased(leased, Some(charge)).await,
-                shard => {
-                    let read = self.query_content(shard, leased.clone()).await;
-                    let content = read.inspect_err(|error| warn_unreadable(leased, error)).ok()??;
-                    Some(Content {
-                        body: charge.attached_to(content.body),
-                        ..content
-                    })
-                }
-            }
+            let read = self.query_content(leased.message.split().0, leased.clone()).await;
+            let content = read.inspect_err(|error| warn_unreadable(leased, error)).ok()??;
+            Some(Content {
+                body: charge.attached_to(content.body),
+                ..content
+            })
         })
     }
 
-    pub(crate) async fn read_leased(&self, leased: &Leased, charge: Option<Charge>) -> Option<Content> {
+    /// Reads in this handle's Raft group. The origin of a request has no state of a shard, so a replica adds the lease's details.
+    pub(crate) async fn read_leased(&self, leased: &Leased) -> Option<Content> {
         match self
-            .find_content(leased.message, leased.content_bytes, charge)
+            .find_content(leased.message, leased.content_bytes, None)
             .await
         {
             Ok(mut content)
@@ -206,21 +199,13 @@ impl Broker {
 }
 
 /// Settlements that are in flight.
-pub struct SubmittedSettle(Either<Submitted, BoxFuture<'static, Answered<Reply>>>);
+pub struct SubmittedSettle(BoxFuture<'static, Answered<Reply>>);
 
 impl SubmittedSettle {
     /// Waits until the settlements are applied. Results are in request order.
     pub async fn answer(self) -> Answered<Vec<Result<Settled, Rejection>>> {
-        match self.0 {
-            Either::Left(in_root) => {
-                let (position, outcome) = in_root.answer().await?.into_answer();
-                settled(position, outcome?)
-            }
-            Either::Right(in_parts) => {
-                let (position, reply) = in_parts.await?;
-                settled(position, reply)
-            }
-        }
+        let (position, reply) = self.0.await?;
+        settled(position, reply)
     }
 }
 

@@ -2,7 +2,9 @@
 //!
 //! | file | purpose |
 //! | --- | --- |
-//! | `propose` | how a handle's commands reach the leader, which authorizes them |
+//! | `router` | finds the Raft groups of a queue, a publish or a settlement |
+//! | `partitions` | splits a command among those groups, and joins their replies |
+//! | `propose` | how a command reaches one group's leader, which authorizes it |
 //! | `pacing` | delays costly declares and updates |
 //! | `queues` | declare, update, purge, pause, delete and describe queues |
 //! | `explain` | explains why a queue does not deliver |
@@ -10,6 +12,7 @@
 //! | `builtin` | commands as a gateway builds them, and the exchanges that every vhost has |
 //! | `publish` | publishes to queues and exchanges |
 //! | `leasing` | pull leases and settlements |
+//! | `polling` | pull leases that choose a partition |
 //! | `transact` | transactions of settlements and publishes |
 //! | `retries` | the check that a repeated request id has the same request |
 //! | `browse` | read-only access to messages and their contents |
@@ -30,12 +33,15 @@ mod explain;
 mod leasing;
 mod operate;
 mod pacing;
+mod partitions;
 mod policies;
+mod polling;
 mod propose;
 mod publish;
 mod queues;
 mod readiness;
 mod retries;
+mod router;
 mod schedules;
 mod transact;
 
@@ -58,7 +64,7 @@ pub use self::dead_letters::{DeadLetterGroup, DeadLetterGroups};
 pub use self::explain::Finding;
 pub use self::leasing::{LeaseOptions, Leases, SubmittedSettle};
 pub use self::operate::{Redrive, Redriven, Undone};
-pub(crate) use self::propose::{Proposed, Route, is_refused_by_alarm};
+pub(crate) use self::propose::{Route, is_refused_by_alarm};
 pub(crate) use self::publish::Encoder;
 pub use self::publish::{Publication, Publish, Published, SubmittedPublishes};
 pub use self::queues::Explanation;
@@ -98,6 +104,8 @@ pub struct Broker {
 struct NodeState {
     /// The group that holds all definitions, and the messages of unplaced queues.
     root: Arc<Shard>,
+    /// To the root's leader.
+    pipeline: Arc<Pipeline>,
     shards: Shards,
     /// Counts the connections that have published to placements.
     publishers: AtomicU64,
@@ -122,12 +130,13 @@ struct NodeState {
 pub type Answered<T> = Result<(Position, T), BrokerError>;
 
 impl Broker {
-    pub(crate) fn new(root: Arc<Shard>, limits: Limits) -> Self {
+    pub(crate) fn new(root: Arc<Shard>, pipeline: Arc<Pipeline>, limits: Limits) -> Self {
         let memory = Budget::new(limits.connection_bytes);
         Self {
             login: Arc::new(Login::of_node(memory.open_account())),
             node: Arc::new(NodeState {
                 root,
+                pipeline,
                 shards: Shards::default(),
                 publishers: AtomicU64::new(0),
                 limits,
@@ -249,7 +258,7 @@ impl Broker {
 
     /// Publishers take the partitions in turn. Each node starts at another one.
     pub(crate) fn next_publisher(&self) -> u64 {
-        let members = self.status().members;
+        let members = self.consensus().status().members;
         let rank = members.iter().position(|member| member.node_id == self.node_id());
         rank.unwrap_or(0) as u64 + self.node.publishers.fetch_add(1, Ordering::Relaxed)
     }
@@ -326,8 +335,8 @@ impl Broker {
         self.shard().deadline()
     }
 
-    pub(crate) fn pipeline(&self) -> &Pipeline {
-        &self.shard().pipeline
+    pub(crate) fn root_pipeline(&self) -> &Arc<Pipeline> {
+        &self.node.pipeline
     }
 
     pub(crate) fn dispatch(&self) -> &Arc<Dispatch> {

@@ -79,7 +79,7 @@ impl Broker {
     ) -> Answered<Vec<Result<MessageId, Rejection>>> {
         check_count("messages", messages.len())?;
         let command = self.operate_command(queue, messages, operation);
-        match self.one(id, command).await? {
+        match self.propose(id, command).await? {
             (position, Reply::Operated { results, .. }) => Ok((position, results)),
             (_, other) => Err(unexpected(&other)),
         }
@@ -260,7 +260,7 @@ impl Broker {
                 operation,
             ),
         };
-        let (position, repeated, reply) = self.propose(id, command, Vec::new()).await?;
+        let (position, repeated, reply) = self.propose_as_member(id, command, Vec::new()).await?;
         match reply {
             Reply::Done => Ok(None),
             Reply::Operated { results, queues } => Ok(Some(Operated {

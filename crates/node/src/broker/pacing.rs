@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quorate_core::QueueCounts;
 use quorate_core::command::Command;
 use tokio::time::Instant;
 
@@ -31,7 +32,12 @@ impl Broker {
         };
         // A caller without the permission must neither cause a match nor delay the vhost.
         self.rights().ok()?.command(command).ok()?;
-        let steps = self.look_at_root(|state| state.definition_steps(command));
+        let placed = |queue| {
+            let mut counts = QueueCounts::default();
+            self.add_partition_counts(queue, &mut counts);
+            counts.ready + counts.delayed + counts.leased + counts.dead
+        };
+        let steps = self.look_at_root(|state| state.definition_steps(command, placed));
         let pause = PAUSE_PER_STEP * u32::try_from(steps).unwrap_or(u32::MAX);
         (pause >= PAUSE_MIN).then(|| self.node.pauses.add(vhost, pause, Instant::now()))
     }

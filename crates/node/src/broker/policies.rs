@@ -57,7 +57,7 @@ impl Broker {
         change: &str,
         command: Command,
     ) -> Answered<bool> {
-        let (position, reply) = self.audited(change, self.one(id, command)).await?;
+        let (position, reply) = self.audited(change, self.propose(id, command)).await?;
         let is_applied = |state: &State| state.has_applied_policies(&vhost, position.index);
         if !self.root().wait_for(APPLY_WITHIN, is_applied).await {
             let problem = "the change is committed, and has not reached every queue yet";

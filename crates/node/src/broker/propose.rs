@@ -1,9 +1,13 @@
-//! The three ways in which a handle's commands reach the log. On each, the leader authorizes them.
+//! How a handle's commands reach a Raft group's leader.
+//!
+//! Every function here acts for the handle's caller, and the leader authorizes the command. A function that proposes a command
+//! of the node itself, which nobody authorizes, has `own` in its name.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::TryFutureExt as _;
 use futures_util::future::BoxFuture;
 use quorate_core::Broker as State;
 use quorate_core::command::{Command, LettersOf, Request, Verdict};
@@ -13,10 +17,11 @@ use tokio::time::Instant;
 
 use super::{Answered, Broker, Position};
 use crate::access::{Caller, Rights};
-use crate::batcher::{Committed, Proposal, Sequence, Submitted};
+use crate::batcher::{Committed, Proposal, Sequence};
 use crate::error::BrokerError;
 use crate::forward::{self, Decided, Submission};
-use crate::pipeline::{Numbering, Pending};
+use crate::pipeline::{Pending, Sender};
+use crate::placed::PATIENCE;
 use crate::work;
 
 /// How long a call that is served on any node waits for a leader.
@@ -47,66 +52,126 @@ impl Broker {
         }
     }
 
-    pub(crate) async fn one(&self, id: Option<RequestId>, command: Command) -> Answered<Reply> {
-        let (position, _, reply) = self.propose(id, command, Vec::new()).await?;
-        Ok((position, reply))
+    /// Proposes a command in the groups that it concerns, and waits until it is applied.
+    pub(crate) fn propose(&self, id: Option<RequestId>, command: Command) -> BoxFuture<'_, Answered<Reply>> {
+        self.propose_with_contents(id, command, Vec::new())
     }
 
-    /// Proposes a command whose reply has no data.
-    pub(crate) async fn done(&self, id: Option<RequestId>, command: Command) -> Answered<()> {
-        let (position, _) = self.one(id, command).await?;
+    /// [`propose`](Self::propose) for a command whose reply has no data.
+    pub(crate) async fn propose_change(&self, id: Option<RequestId>, command: Command) -> Answered<()> {
+        let (position, _) = self.propose(id, command).await?;
         Ok((position, ()))
     }
 
-    /// Proposes one command with its contents, and waits until it is applied.
     #[inline(never)]
-    pub(super) fn propose(
+    pub(super) fn propose_with_contents(
         &self,
         id: Option<RequestId>,
         command: Command,
         contents: Vec<Bytes>,
-    ) -> BoxFuture<'_, Proposed> {
-        let missing = self.missing_for(&command);
-        let letters = LettersOf::affected_by(&command).filter(|of| self.routes_letters(of));
-        let pause = self.pause_for(&command);
-        let propose = move || -> BoxFuture<'_, Proposed> {
-            match self.routes_to_shards() {
-                true => Box::pin(self.propose_placed(id, command, contents)),
-                false => self.propose_in_group(id, command, contents),
-            }
-        };
-        if missing.is_empty() && letters.is_none() && pause.is_none() {
-            return propose();
-        }
+    ) -> BoxFuture<'_, Answered<Reply>> {
         Box::pin(async move {
-            if let Some(until) = pause {
+            if let Some(until) = self.pause_for(&command) {
                 tokio::time::sleep_until(until?).await;
             }
-            self.declare_on_use(missing).await;
-            if let Some(of) = letters {
+            self.declare_on_use(self.missing_for(&command)).await;
+            if let Some(of) = LettersOf::affected_by(&command).filter(|of| self.routes_letters(of)) {
                 self.wait_for_letters(&of).await?;
             }
-            propose().await
+            self.propose_in_its_groups(id, command, contents).await
         })
     }
 
-    /// [`propose`](Self::propose) in this handle's own Raft group.
+    /// Proposes a command in one group. In a shard, a connection waits for as long as the pipeline retries. A call is refused
+    /// while the shard has no leader, and ends at its deadline.
     #[inline(never)]
-    pub(crate) fn propose_in_group(
+    pub(crate) fn propose_in(
+        &self,
+        shard: ShardId,
+        id: Option<RequestId>,
+        command: Command,
+        contents: Vec<Bytes>,
+    ) -> BoxFuture<'_, Answered<Reply>> {
+        if shard == ShardId::ROOT {
+            let proposed = self.propose_as_member(id, command, contents);
+            return Box::pin(proposed.map_ok(|(position, _, reply)| (position, reply)));
+        }
+        Box::pin(async move {
+            if !self.caller().is_call() {
+                let pending = self.enqueue(shard, Sender::default(), command, contents).await?;
+                return pending.with_position().await;
+            }
+            self.check_in(shard, &command, !self.uses_callers_ids()).await?;
+            let enqueued = self.enqueue(shard, Sender::call(id), command, contents);
+            let enqueued = tokio::time::timeout(PATIENCE, enqueued).await;
+            let pending = enqueued.map_err(|_| BrokerError::Overloaded)??;
+            answer_in_time(shard, pending, self.deadline()).await
+        })
+    }
+
+    /// Submits a native client's command that has no contents, in call order. Returns the future of its answer.
+    pub(super) async fn submit_in(
+        &self,
+        shard: ShardId,
+        id: Option<RequestId>,
+        command: Command,
+    ) -> Result<BoxFuture<'static, Answered<Reply>>, BrokerError> {
+        if shard != ShardId::ROOT {
+            let pending = self.enqueue(shard, Sender::call(id), command, Vec::new()).await?;
+            return Ok(Box::pin(answer_in_time(shard, pending, self.deadline())));
+        }
+        let (requests, contents) = (vec![self.rights_on_leader()?.request(id, command)?], Vec::new());
+        let (batcher, sequence) = (&self.shard().batcher, Sequence::default());
+        let submitted = batcher.submit(Proposal { requests, contents }, 0, &sequence, self.deadline());
+        let submitted = submitted.await?;
+        Ok(Box::pin(async move {
+            let (position, outcome) = submitted.answer().await?.into_answer();
+            Ok((position, outcome?))
+        }))
+    }
+
+    /// Refuses a command that a shard is known not to take, so that its caller knows that nothing was applied. The root's
+    /// [`Route`] has checks of its own.
+    pub(crate) async fn check_in(
+        &self,
+        shard: ShardId,
+        command: &Command,
+        waits_for_election: bool,
+    ) -> Result<(), BrokerError> {
+        if shard == ShardId::ROOT {
+            return Ok(());
+        }
+        match self.uses_callers_ids() {
+            true => self.check_serving()?,
+            false => self.check_open()?,
+        }
+        self.check_before_forwarding(command).await?;
+        let leader = match waits_for_election {
+            true => self.wait_for_leader(shard).await.ok(),
+            false => self.link(shard).leader(),
+        };
+        leader.map(drop).ok_or(BrokerError::ShardUnavailable(shard))
+    }
+
+    /// Proposes a command in the Raft group that this handle is bound to, by the handle's [`Route`].
+    #[inline(never)]
+    pub(crate) fn propose_as_member(
         &self,
         id: Option<RequestId>,
         command: Command,
         contents: Vec<Bytes>,
     ) -> BoxFuture<'_, Proposed> {
         match self.route {
-            Route::Redirect => Box::pin(self.propose_here(id, command, contents)),
+            Route::Redirect => Box::pin(self.propose_as_leader(id, command, contents)),
             Route::Forward => Box::pin(async move {
                 let mut own = self.shard().request_ids.borrow();
                 let (position, reply) = self.forward(&mut own.id, command, contents, &mut |_| ()).await?;
                 Ok((position, false, reply))
             }),
             Route::Pipeline => Box::pin(async move {
-                let pending = self.enqueue(ShardId::ROOT, command, contents).await?;
+                let pending = self
+                    .enqueue(ShardId::ROOT, Sender::default(), command, contents)
+                    .await?;
                 let (position, reply) = pending.with_position().await?;
                 self.dispatch().wait_applied(position.index).await;
                 Ok((position, false, reply))
@@ -114,7 +179,12 @@ impl Broker {
         }
     }
 
-    async fn propose_here(&self, id: Option<RequestId>, command: Command, contents: Vec<Bytes>) -> Proposed {
+    async fn propose_as_leader(
+        &self,
+        id: Option<RequestId>,
+        command: Command,
+        contents: Vec<Bytes>,
+    ) -> Proposed {
         if is_refused_by_alarm(&command) {
             let scoped = id.map(|id| self.scoped_request(id));
             self.check_alarm(self.alarm().await?.as_deref(), scoped)?;
@@ -178,16 +248,26 @@ impl Broker {
         answered
     }
 
-    /// Authorizes a command, and submits it to the pipeline of a shard or of the root.
+    /// Submits a command to the pipeline of a group. One with contents waits for buffer space.
     pub(crate) async fn enqueue(
         &self,
         shard: ShardId,
+        mut sender: Sender,
         command: Command,
         contents: Vec<Bytes>,
     ) -> Result<Pending, BrokerError> {
         let command = self.authorize(command).await?;
-        self.enqueue_authorized(shard, Numbering::default(), command, contents)
+        sender.id = self.callers_id(sender.id);
+        let (pipeline, caller) = (self.pipeline(shard), self.caller().clone());
+        pipeline
+            .submit(self.consensus(), caller, sender, command, contents)
             .await
+    }
+
+    /// A request id as the log has it, if this handle uses those of its caller.
+    pub(crate) fn callers_id(&self, id: Option<RequestId>) -> Option<RequestId> {
+        id.filter(|_| self.uses_callers_ids())
+            .map(|id| self.scoped_request(id))
     }
 
     /// Checks a command before it is forwarded, so that a refusal comes in order and costs the leader nothing.
@@ -204,26 +284,6 @@ impl Broker {
     async fn authorize(&self, command: Command) -> Result<Command, BrokerError> {
         self.check_before_forwarding(&command).await?;
         Ok(self.complete_declare(command))
-    }
-
-    /// On the leader: submits a command without contents, in call order.
-    pub(crate) async fn submit_here(
-        &self,
-        id: Option<RequestId>,
-        command: Command,
-    ) -> Result<Submitted, BrokerError> {
-        let requests = vec![self.rights_on_leader()?.request(id, command)?];
-        let (proposal, sequence) = (
-            Proposal {
-                requests,
-                contents: Vec::new(),
-            },
-            Sequence::default(),
-        );
-        self.shard()
-            .batcher
-            .submit(proposal, 0, &sequence, self.deadline())
-            .await
     }
 
     /// The caller's rights, for a command that is proposed on this node. Only a leader's state is current.
@@ -332,6 +392,12 @@ impl Broker {
             _ => Ok(()),
         }
     }
+}
+
+async fn answer_in_time(shard: ShardId, pending: Pending, deadline: Instant) -> Answered<Reply> {
+    let answer = tokio::time::timeout_at(deadline, pending.with_position()).await;
+    let late = |_| BrokerError::Unknown(format!("shard {shard} has not answered in time"));
+    answer.map_err(late)?
 }
 
 /// A transaction that acks at least as many messages as it publishes passes an alarm. It is a consumer in a

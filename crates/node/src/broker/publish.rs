@@ -15,7 +15,7 @@ use crate::batcher::{Committed, Proposal, Sequence, Submitted};
 use crate::config::{BODY_BYTES_MAX, HEADERS_BYTES_MAX, Limits};
 use crate::content::Content;
 use crate::error::BrokerError;
-use crate::pipeline::{Numbering, Pending};
+use crate::pipeline::{Pending, Sender};
 use crate::work;
 
 /// Maximum bytes of bodies and headers in a command with several messages.
@@ -66,8 +66,7 @@ impl Broker {
         let routed = self.queues_that_route(std::slice::from_ref(&publish));
         let mut encoder = Encoder::new(&routed, self.limits());
         let command = Command::Publish(encoder.publish(publish)?);
-        let (position, _, reply) = self.propose(id, command, encoder.contents).await?;
-        published((position, reply))
+        published(self.propose_with_contents(id, command, encoder.contents).await?)
     }
 
     /// Submits publishes for one entry. If routing them all is too much work for one entry, the rest stay in
@@ -158,19 +157,20 @@ impl Broker {
         let (routed, mut pending) = (self.queues_that_route(publishes.as_slice()), Vec::new());
         while let Some(publish) = publishes.as_slice().first().filter(|it| self.goes_to_shard(it)) {
             let (id, mut encoder) = (publish.id, Encoder::new(&routed, self.limits()));
+            let (publisher, command) = (self.publisher_of(id), encoder.publish(publish.clone()));
             let routed = async {
-                let command = Command::Publish(encoder.publish(publish.clone())?);
-                self.check_before_forwarding(&command).await?;
-                Ok((self.shard_of(&command, self.publisher_of(id)).await?, command))
+                let command = Command::Publish(command?);
+                Ok((self.group_of(&command, publisher).await?, command))
+            };
+            let sender = Sender {
+                id,
+                sequence: Some(sequence.clone()),
+                publisher: Some(publisher),
             };
             pending.push(match routed.await {
                 // Its target was deleted just now.
                 Ok((ShardId::ROOT, _)) => break,
-                Ok((shard, command)) => {
-                    let sequence = Some(sequence.clone());
-                    self.enqueue_authorized(shard, Numbering { id, sequence }, command, encoder.contents)
-                        .await
-                }
+                Ok((shard, command)) => self.enqueue(shard, sender, command, encoder.contents).await,
                 Err(refused) => Err(refused),
             });
             publishes.next();
@@ -183,7 +183,7 @@ impl Broker {
             .messages
             .first()
             .map_or("", |message| &message.content.routing_key);
-        self.routes_to_shards() && self.is_placed(&publish.target, key)
+        self.is_placed(&publish.target, key)
     }
 
     /// The target queues that look at headers, for their dead-letter exchange or to deduplicate. Reads the state only

@@ -41,7 +41,7 @@ impl Broker {
         name: QueueName,
         settings: SettingsPatch,
     ) -> Answered<bool> {
-        match self.one(id, Command::DeclareQueue { name, settings }).await? {
+        match self.propose(id, Command::DeclareQueue { name, settings }).await? {
             (position, Reply::Declared { created }) => Ok((position, created)),
             (_, other) => Err(unexpected(&other)),
         }
@@ -54,12 +54,14 @@ impl Broker {
         name: QueueName,
         settings: SettingsPatch,
     ) -> Answered<()> {
-        self.done(id, Command::UpdateQueue { name, settings }).await
+        self.propose_change(id, Command::UpdateQueue { name, settings })
+            .await
     }
 
     /// Pauses or resumes delivery from a queue.
     pub async fn pause_queue(&self, id: Option<RequestId>, name: QueueName, paused: bool) -> Answered<()> {
-        self.done(id, Command::PauseQueue { name, paused }).await
+        self.propose_change(id, Command::PauseQueue { name, paused })
+            .await
     }
 
     /// Removes the messages in these states and returns their number.
@@ -69,7 +71,7 @@ impl Broker {
         name: QueueName,
         states: PurgeStates,
     ) -> Answered<u64> {
-        match self.one(id, Command::PurgeQueue { name, states }).await? {
+        match self.propose(id, Command::PurgeQueue { name, states }).await? {
             (position, Reply::Purged { count }) => Ok((position, count)),
             (_, other) => Err(unexpected(&other)),
         }
@@ -88,7 +90,7 @@ impl Broker {
             if_empty,
             if_unused,
         };
-        match self.one(id, command).await? {
+        match self.propose(id, command).await? {
             (position, Reply::Deleted { count }) => Ok((position, count)),
             (_, other) => Err(unexpected(&other)),
         }
@@ -127,15 +129,11 @@ impl Broker {
         let no_leader = matches!(read, Err(BrokerError::NoLeader | BrokerError::NotLeader(_)))
             && !self.consensus().hears_leader();
         let read_index = if no_leader { 0 } else { read? };
-        let (applied, found) = self.consensus().with_state(|state| {
-            let found = state.queue(name).zip(state.explain(name));
-            (state.index(), found)
-        });
-        let (queue, obstacles) = inspect(name, &self.rights()?, found)?;
-        let (obstacles, unavailable) = match self.placement_of(name) {
-            Some(placement) => Box::pin(self.explain_partitions(name, &placement)).await,
-            None => (obstacles, Vec::new()),
-        };
+        let (applied, found) = self
+            .consensus()
+            .with_state(|state| (state.index(), state.queue(name)));
+        let queue = inspect(name, &self.rights()?, found)?;
+        let (obstacles, unavailable) = Box::pin(self.explain_partitions(name)).await;
         let explanation = Explanation {
             no_leader: no_leader && queue.settings.placement.is_none(),
             queue: self.completed(queue).await,

@@ -213,9 +213,8 @@ impl Broker {
             name: name.clone(),
             change: Box::new(change),
         };
-        let proposed = self.propose(id, command, content.into_iter().collect());
-        let (position, _, reply) = self.audited(&audit, proposed).await?;
-        Ok((position, reply))
+        let proposed = self.propose_with_contents(id, command, content.into_iter().collect());
+        self.audited(&audit, proposed).await
     }
 }
 

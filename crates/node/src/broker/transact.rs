@@ -51,7 +51,7 @@ impl Broker {
             settlements,
             publishes,
         };
-        let (position, _, reply) = self.propose(id, command, encoder.contents).await?;
+        let (position, reply) = self.propose_with_contents(id, command, encoder.contents).await?;
         match reply {
             Reply::Transacted { settled, published } => {
                 let settled = [settled_before, settled].concat();
@@ -72,7 +72,7 @@ impl Broker {
             settlements,
             publishes,
         };
-        match self.one(None, command).await? {
+        match self.propose(None, command).await? {
             (_, Reply::Transacted { settled, .. }) => Ok(settled),
             (_, other) => Err(unexpected(&other)),
         }

@@ -33,8 +33,9 @@ impl Connection {
     pub async fn subscribe(&mut self, asked: Subscription) -> Result<(), BrokerError> {
         let queue = asked.queue.clone();
         self.session().await?.subscribe(asked).await?;
-        let shards = self.broker.groups_of(&queue).await;
-        shards.into_iter().for_each(|shard| self.entry.0.note_use(shard));
+        for shard in self.broker.known_groups_of(&queue) {
+            self.entry.0.note_use(shard, false);
+        }
         Ok(())
     }
 
@@ -71,22 +72,18 @@ impl Connection {
         let (Some(attached), false) = (&mut self.session, consumers.is_empty()) else {
             return Ok(Vec::new());
         };
-        let (session, mut queues, mut shards) = (attached.id(), Vec::new(), BTreeSet::new());
-        for &consumer in consumers {
-            let (queue, its_shards) = attached.cancel(consumer);
-            queues.extend(queue);
-            shards.extend(its_shards);
+        let (session, mut queues, mut shards) = (attached.id(), Vec::new(), BTreeSet::from([ShardId::ROOT]));
+        for (queue, groups) in consumers.iter().filter_map(|consumer| attached.cancel(*consumer)) {
+            queues.push(queue);
+            shards.extend(groups);
         }
         self.catch_up().await?;
         self.finish_auto_deletes(&queues).await?;
-        let mut leases = self.look(|state| state.outstanding(session));
         // The leases in a shard that does not answer stay with the session.
-        let in_shards = join_all(
-            shards
-                .into_iter()
-                .map(|shard| self.broker.query_outstanding(shard, session)),
-        );
-        leases.extend(in_shards.await.into_iter().flatten().flatten());
+        let reads = shards
+            .into_iter()
+            .map(|shard| self.broker.query_outstanding(shard, session));
+        let mut leases = Vec::from_iter(join_all(reads).await.into_iter().flatten().flatten());
         leases.retain(|(consumer, _)| consumers.contains(consumer));
         Ok(leases)
     }
@@ -117,32 +114,20 @@ impl Connection {
     /// Leases the next message of a queue until it is settled or the connection ends.
     pub async fn get(&mut self, queue: QueueName) -> Result<Option<Leased>, BrokerError> {
         let (session, consumer) = (self.open_session().await?, ConsumerId::GET);
-        let placement = self.broker.find_placement(&queue).await;
+        let shards = self.broker.groups_of(&queue).await;
         let get = Command::Get {
             session,
             consumer,
             queue: queue.clone(),
         };
-        let (shard, reply) = match placement {
-            None => (ShardId::ROOT, self.execute(get).await?),
-            Some(placement) => {
-                self.broker.check_before_forwarding(&get).await?;
-                self.broker.renew_idle_time(&queue);
-                // Its own requeues may still be on their way to a partition.
-                self.wait_for_shards().await;
-                let shard = self.broker.choose_partition(&queue, &placement, None).await?;
-                self.session().await?.attach_in(shard).await?;
-                (
-                    shard,
-                    self.broker
-                        .propose_authorized(shard, None, get, Vec::new())
-                        .await?
-                        .1,
-                )
-            }
-        };
-        self.entry.0.note_use(shard);
-        match reply {
+        self.broker.check_before_forwarding(&get).await?;
+        self.broker.renew_idle_time(&queue);
+        // Its own requeues may still be on their way to a partition.
+        self.wait_for_shards().await;
+        let shard = self.broker.choose_partition(&queue, &shards, None).await?;
+        self.session().await?.attach_in(shard).await?;
+        self.entry.0.note_use(shard, false);
+        match self.broker.propose_in(shard, None, get, Vec::new()).await?.1 {
             Reply::Leased(mut leased) => Ok(leased.pop()),
             other => Err(unexpected(&other)),
         }

@@ -24,11 +24,11 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
 use quorate_core::access::User;
 use quorate_core::command::{
-    self, Command, ExchangeKind, ExchangeSettings, Settings, SettingsPatch, Settlement,
+    self, Command, Destination, ExchangeKind, ExchangeSettings, Settings, SettingsPatch, Settlement,
 };
 use quorate_core::effect::Leased;
 use quorate_core::history::LeaseDetails;
-use quorate_core::ids::{ExchangeName, QueueName, SessionId, ShardId, Token, VhostName};
+use quorate_core::ids::{ExchangeName, QueueName, SessionId, Token, VhostName};
 use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::{Broker as State, QueueCounts};
 use tokio::sync::{OnceCell, watch};
@@ -45,6 +45,7 @@ use crate::broker::{Broker, Encoder, Publish, Route};
 use crate::config::MESSAGES_PER_REQUEST_MAX;
 use crate::content::Content;
 use crate::error::BrokerError;
+use crate::pipeline::Sender;
 use crate::session::{SHARD_WITHIN, Session};
 use crate::{forward, liveness};
 
@@ -178,7 +179,7 @@ impl Connection {
     pub async fn execute(&self, command: Command) -> Result<Reply, BrokerError> {
         self.end_sessions_of_gone_nodes().await;
         self.wait_for_shards().await;
-        Ok(self.broker.one(None, command).await?.1)
+        Ok(self.broker.propose(None, command).await?.1)
     }
 
     /// Once, before the first command that an earlier connection of the same client could refuse or undo: ends the
@@ -219,10 +220,8 @@ impl Connection {
             self.catch_up().await?;
             if self.look(is_declared) && self.authorize(&declare).is_ok() {
                 // Its first declare may still be on its way to the partitions.
-                if let Some(placement) = self.broker.placement_of(&name) {
-                    let queue = [quorate_core::command::Destination::Queue(name)];
-                    let _ = self.broker.wait_until_defined(&placement.shards, &queue).await;
-                }
+                let (shards, queue) = (self.broker.shards_of_queue(&name), [Destination::Queue(name)]);
+                let _ = self.broker.wait_until_defined(&shards, &queue).await;
                 return Ok(Reply::Declared { created: false });
             }
         }
@@ -262,22 +261,27 @@ impl Connection {
 
     /// Waits until the shards that it has used have applied its commands, except for those that are unavailable.
     async fn wait_for_shards(&self) {
-        if self.broker.routes_to_shards() {
-            let shards = self
-                .entry
+        let led = Vec::from_iter(
+            self.entry
                 .0
                 .used_shards()
-                .into_iter()
-                .filter(|shard| *shard != ShardId::ROOT);
-            let led = shards.filter(|shard| self.broker.link(*shard).leader().is_some());
-            let applied = join_all(led.map(|shard| self.broker.submit_to(shard, None)));
-            let _ = tokio::time::timeout(SHARD_WITHIN, applied).await;
-        }
+                .filter(|it| self.broker.link(*it).leader().is_some()),
+        );
+        let applied = join_all(
+            led.into_iter()
+                .map(|it| self.broker.pipeline(it).submit_own(None)),
+        );
+        let _ = tokio::time::timeout(SHARD_WITHIN, applied).await;
     }
 
     /// Runs a command of the node itself, and waits until this node has applied it.
     async fn execute_own(&self, command: Option<Command>) -> Result<Reply, BrokerError> {
-        let (position, reply) = self.broker.pipeline().submit(command).with_position().await?;
+        let (position, reply) = self
+            .broker
+            .root_pipeline()
+            .submit_own(command)
+            .with_position()
+            .await?;
         self.broker.dispatch().wait_applied(position.index).await;
         Ok(reply)
     }
@@ -319,39 +323,31 @@ impl Connection {
         self.broker
             .declare_on_use(self.broker.missing_for(&command))
             .await;
-        let mut shard = ShardId::ROOT;
-        if self.broker.routes_to_shards() {
-            let publisher = *self.publisher.get_or_init(|| self.broker.next_publisher());
-            shard = self
-                .broker
-                .shard_of(&command, publisher.wrapping_add(channel.into()))
-                .await?;
-            self.entry.0.note_publish(shard);
-        }
-        self.broker.enqueue(shard, command, contents).await
+        let first = *self.publisher.get_or_init(|| self.broker.next_publisher());
+        let publisher = first.wrapping_add(channel.into());
+        let shard = self.broker.group_of(&command, publisher).await?;
+        self.entry.0.note_use(shard, true);
+        let sender = Sender {
+            publisher: Some(publisher),
+            ..Sender::default()
+        };
+        self.broker.enqueue(shard, sender, command, contents).await
     }
 
     /// Sends its keyless messages to the partition that single calls from its client's host use, so that they stay in order.
-    pub fn publish_like_a_call(&self) {
+    pub fn share_partition_with_host(&self) {
         self.publisher.get_or_init(|| self.broker.publisher_of(None));
     }
 
     /// Settles leases without waiting for the result. Stale leases are ignored.
     pub fn settle(&self, settlements: &[Settlement]) {
         for part in settlements.chunks(MESSAGES_PER_REQUEST_MAX) {
-            let submit = |shard, settlements| {
+            for (shard, _, settlements) in self.broker.split_settlements(part.to_vec()) {
                 drop(
                     self.broker
-                        .submit_to(shard, Some(Command::Settle { settlements })),
+                        .pipeline(shard)
+                        .submit_own(Some(Command::Settle { settlements })),
                 );
-            };
-            match self.broker.routes_to_shards() {
-                true => self
-                    .broker
-                    .settlements_by_shard(part.to_vec())
-                    .into_iter()
-                    .for_each(|(shard, _, part)| submit(shard, part)),
-                false => submit(ShardId::ROOT, part.to_vec()),
             }
         }
     }
@@ -359,9 +355,10 @@ impl Connection {
     /// Settles one lease. The reply is [`Reply::Settled`], with its result first.
     #[must_use]
     pub fn settle_one(&self, settlement: Settlement) -> Pending {
-        let (shard, settlements) = (self.broker.shard_of_token(settlement.token), vec![settlement]);
+        let (shard, settlements) = (self.broker.group_of_token(settlement.token), vec![settlement]);
         self.broker
-            .submit_to(shard, Some(Command::Settle { settlements }))
+            .pipeline(shard)
+            .submit_own(Some(Command::Settle { settlements }))
     }
 
     /// Settles and publishes atomically. Leases that have already ended are skipped.
@@ -373,13 +370,11 @@ impl Connection {
         if !settlements.is_empty() {
             self.catch_up().await?;
             let mut current = BTreeSet::new();
-            for shard in
-                BTreeSet::from_iter(settlements.iter().map(|it| self.broker.shard_of_token(it.token)))
-            {
-                if shard != ShardId::ROOT {
-                    let leases = self.broker.query_outstanding(shard, self.session_id).await?;
-                    current.extend(leases.into_iter().map(|(_, leased)| leased.token));
-                }
+            let groups =
+                BTreeSet::from_iter(settlements.iter().map(|it| self.broker.group_of_token(it.token)));
+            for shard in self.entry.0.used_shards().filter(|it| groups.contains(it)) {
+                let leases = self.broker.query_outstanding(shard, self.session_id).await?;
+                current.extend(leases.into_iter().map(|(_, leased)| leased.token));
             }
             self.look(|state| {
                 settlements
@@ -397,7 +392,7 @@ impl Connection {
             publishes: publishes.collect::<Result<_, _>>()?,
         };
         match encoder.contents.is_empty() {
-            true => Ok(self.broker.one(None, command).await?.1),
+            true => Ok(self.broker.propose(None, command).await?.1),
             false => self.enqueue(0, command, encoder.contents).await?.await,
         }
     }

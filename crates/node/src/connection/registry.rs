@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -71,8 +71,9 @@ pub(super) struct Entry {
     pub(super) channels: Mutex<BTreeMap<u16, Arc<ChannelStatus>>>,
     pub(super) session: Mutex<Option<SessionId>>,
     pub(super) availability: watch::Sender<Availability>,
-    /// The Raft groups that it has consumed from or, in a cluster with placements, published to, with the time of its last
-    /// publish.
+    /// Whether it has consumed from the root or published to it. Otherwise it can go on while the root has no leader.
+    uses_root: AtomicBool,
+    /// The shards that it has consumed from or published to, with the time of its last publish.
     used_shards: Mutex<BTreeMap<ShardId, Option<Instant>>>,
 }
 
@@ -102,6 +103,7 @@ impl Broker {
             handshake: OnceLock::new(),
             channels: Mutex::default(),
             session: Mutex::new(None),
+            uses_root: AtomicBool::new(false),
             used_shards: Mutex::default(),
             availability: watch::Sender::new(alarm.map_or(Availability::Open, Availability::Blocked)),
         });
@@ -191,25 +193,27 @@ impl Entry {
         *self.session.lock() = session;
     }
 
-    pub(super) fn note_use(&self, shard: ShardId) {
-        self.used_shards.lock().entry(shard).or_default();
+    pub(super) fn note_use(&self, shard: ShardId, is_publish: bool) {
+        match shard {
+            ShardId::ROOT => self.uses_root.store(true, Ordering::Relaxed),
+            _ => {
+                let mut used = self.used_shards.lock();
+                let published_at = used.entry(shard).or_default();
+                *published_at = is_publish.then(Instant::now).or(*published_at);
+            }
+        }
     }
 
-    pub(super) fn note_publish(&self, shard: ShardId) {
-        self.used_shards.lock().insert(shard, Some(Instant::now()));
-    }
-
-    pub(super) fn used_shards(&self) -> BTreeSet<ShardId> {
-        self.used_shards.lock().keys().copied().collect()
+    pub(super) fn used_shards(&self) -> impl Iterator<Item = ShardId> + use<> {
+        self.used_shards.lock().clone().into_keys()
     }
 
     /// Why it is blocked, if a publish of it waits for a shard that has had no leader for longer than an election.
     fn shard_outage(&self) -> Option<String> {
         let used = self.used_shards.lock().clone();
         let waits = |(shard, published_at): &(ShardId, Option<Instant>)| {
-            *shard != ShardId::ROOT
-                && self.broker.leaderless_since(*shard).elapsed() > BLOCK_WITHOUT_LEADER_AFTER
-                && published_at.is_some_and(|at| self.broker.link(*shard).pipeline.is_unanswered(at))
+            self.broker.leaderless_since(*shard).elapsed() > BLOCK_WITHOUT_LEADER_AFTER
+                && published_at.is_some_and(|at| self.broker.pipeline(*shard).is_unanswered(at))
         };
         used.into_iter()
             .find(waits)
@@ -217,19 +221,16 @@ impl Entry {
     }
 
     pub(super) fn shard_alarm(&self) -> Option<String> {
-        self.used_shards()
-            .into_iter()
-            .find_map(|shard| self.broker.alarm_of(shard))
+        self.used_shards().find_map(|shard| self.broker.alarm_of(shard))
     }
 
     /// What the connection may do, and whether it is cut off, given the same for the root. Only the Raft groups that it
     /// uses count.
     fn in_its_shards(&self, of_root: &Availability, is_cut_off: bool) -> (Availability, bool) {
-        let used = self.used_shards();
-        let uses_root = used.contains(&ShardId::ROOT)
-            || used
-                .iter()
-                .all(|shard| self.broker.link(*shard).leader().is_none());
+        let uses_root = self.uses_root.load(Ordering::Relaxed)
+            || self
+                .used_shards()
+                .all(|shard| self.broker.link(shard).leader().is_none());
         match of_root {
             Availability::Closed(..) => (of_root.clone(), is_cut_off),
             Availability::Blocked(_) if uses_root => (of_root.clone(), is_cut_off),

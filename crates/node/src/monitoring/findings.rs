@@ -182,7 +182,7 @@ impl<'a> Survey<'a> {
             self.report(name, FindingKind::Paused, counts.ready);
         }
         let has_letters = queue.starts_with_dead_letter();
-        let has_target = settings.dead_letter_queue.is_some() || settings.dead_letter_exchange.is_some();
+        let has_target = settings.has_dead_letter_target();
         // Such messages leave by themselves.
         let awaits_retry = has_letters && has_target && settings.message_ttl > Millis(0);
         if awaits_retry || !self.is_unattended(queue, &counts) {
@@ -234,7 +234,7 @@ impl<'a> Survey<'a> {
         for (name, counts) in std::mem::take(&mut self.unattended) {
             self.report_backlog(&name, &counts, self.dead_letter_queues.contains(&name));
         }
-        if self.broker.routes_to_shards() {
+        if !self.broker.is_bound_to_replica() {
             let mut placed: BTreeMap<_, QueueFinding> = BTreeMap::new();
             for finding in self.broker.findings_of_partitions() {
                 let merged = placed

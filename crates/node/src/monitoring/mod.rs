@@ -48,7 +48,7 @@ pub(crate) async fn sample(broker: Broker, memory_max: usize) {
     loop {
         tokio::time::sleep(observers.meter.rest_of_period() + SAMPLE_DELAY).await;
         let (period, mut traffic) = observers.meter.last_period();
-        if broker.routes_to_shards() {
+        if !broker.is_bound_to_replica() {
             broker.add_partition_traffic(period, &mut traffic);
         }
         if period <= last || broker.can_serve().is_err() || !broker.has_read_all_shards() {

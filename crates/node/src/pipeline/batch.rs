@@ -5,14 +5,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_core::command::{Command, NewMessage, Publish, Target, Verdict};
-use quorate_core::ids::{MessageId, QueueName, RequestId};
+use quorate_core::ids::{MessageId, QueueName};
 use quorate_core::limits::{PUBLISH_MESSAGES_MAX, ROUTING_KEY_BYTES_MAX};
 use quorate_core::outcome::{Published, Reply};
 use tokio::sync::oneshot;
 
-use super::Answer;
+use super::{Answer, Sender};
 use crate::access::Caller;
-use crate::batcher::Sequence;
 use crate::budget::Reservation;
 use crate::config::MESSAGES_PER_REQUEST_MAX;
 
@@ -28,9 +27,7 @@ pub(super) struct Item {
     pub(super) command: Option<Command>,
     /// None is the node itself.
     pub(super) caller: Option<Arc<Caller>>,
-    /// These two are its [`Numbering`](super::Numbering).
-    pub(super) id: Option<RequestId>,
-    pub(super) sequence: Option<Sequence>,
+    pub(super) sender: Sender,
     pub(super) contents: Vec<Bytes>,
     pub(super) weight: usize,
     pub(super) waiter: Waiter,
@@ -127,15 +124,8 @@ impl Item {
 
 /// A queue with a length limit or a byte quota may take some messages of a merged publish and not the others.
 pub(super) fn is_unlimited(state: &quorate_core::Broker, queue: &QueueName) -> bool {
-    state.settings(queue).is_some_and(|settings| {
-        let limits = (
-            settings.length_max,
-            settings.bytes_max,
-            settings.ready_max,
-            settings.ready_bytes_max,
-        );
-        limits == (0, 0, None, None) && !state.counts_toward_byte_quota(queue, settings)
-    })
+    let settings = state.settings(queue);
+    settings.is_some_and(|it| !it.limits_length() && !state.counts_toward_byte_quota(queue, it))
 }
 
 /// Whether it is one message with no field for which it alone could be refused or dropped.
@@ -183,8 +173,7 @@ mod tests {
         };
         let (reply, answer) = oneshot::channel();
         let item = Item {
-            id: None,
-            sequence: None,
+            sender: Sender::default(),
             command: Some(Command::Offer(Publish::to_queue(
                 QueueName::new(queue).unwrap(),
                 vec![message],

@@ -36,7 +36,7 @@ pub(super) async fn run(broker: Broker) {
             tracing::info!("{change}");
             broker
                 .root()
-                .propose_as_leader(Command::ChangePlacement(Box::new(change)), PATIENCE)
+                .propose_own_as_leader(Command::ChangePlacement(Box::new(change)), PATIENCE)
                 .await;
         }
         tokio::time::sleep(CHECK_EVERY / 10).await;
@@ -182,7 +182,7 @@ impl Broker {
             return Some(Err(refusal));
         }
         let drain = Command::ChangePlacement(Box::new(PlacementChange::Drain(node, true)));
-        if !self.root().propose_as_leader(drain, PATIENCE).await {
+        if !self.root().propose_own_as_leader(drain, PATIENCE).await {
             return Some(Err(MembershipError::Unknown(
                 "the leadership has changed".to_owned(),
             )));
@@ -200,8 +200,11 @@ impl Broker {
 
     async fn change_placement(&self, id: Option<RequestId>, change: PlacementChange) -> Answered<Reply> {
         let text = change.to_string();
-        self.audited(&text, self.one(id, Command::ChangePlacement(Box::new(change))))
-            .await
+        self.audited(
+            &text,
+            self.propose(id, Command::ChangePlacement(Box::new(change))),
+        )
+        .await
     }
 
     fn planner(&self, placements: &Placements) -> Planner {

@@ -8,13 +8,13 @@ use quorate_core::outcome::{Published, Rejection, Reply};
 
 /// One shard of a placement, or the root, which is the only partition of an unplaced queue.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Partition {
-    pub(super) number: u64,
-    pub(super) shard: ShardId,
+pub(crate) struct Partition {
+    pub(crate) number: u64,
+    pub(crate) shard: ShardId,
 }
 
 impl Partition {
-    pub(super) fn all(shards: &[ShardId]) -> impl Iterator<Item = Self> {
+    pub(crate) fn all(shards: &[ShardId]) -> impl Iterator<Item = Self> {
         (0..).zip(shards).map(|(number, shard)| Self {
             number,
             shard: *shard,
@@ -22,12 +22,12 @@ impl Partition {
     }
 
     /// A position or a redrive id as clients see it.
-    pub(super) fn qualify(self, local: u64) -> u64 {
+    pub(crate) fn qualify(self, local: u64) -> u64 {
         local * self.stride() + self.number
     }
 
     /// The number of the partition in a qualified position of this queue, and the position there.
-    pub(super) fn split(self, qualified: u64) -> (u64, u64) {
+    pub(crate) fn split(self, qualified: u64) -> (u64, u64) {
         (qualified % self.stride(), qualified / self.stride())
     }
 
@@ -40,17 +40,17 @@ impl Partition {
     }
 
     /// None if it is of another partition.
-    pub(super) fn local(self, qualified: u64) -> Option<u64> {
+    pub(crate) fn local(self, qualified: u64) -> Option<u64> {
         let (number, local) = self.split(qualified);
         (number == self.number).then_some(local)
     }
 
-    pub(super) fn local_id(self, id: MessageId) -> Option<MessageId> {
+    pub(crate) fn local_id(self, id: MessageId) -> Option<MessageId> {
         let (shard, id) = id.split();
         (shard == self.shard).then_some(id)
     }
 
-    pub(super) fn local_copy(self, copy: CopyId) -> Option<CopyId> {
+    pub(crate) fn local_copy(self, copy: CopyId) -> Option<CopyId> {
         Some(CopyId {
             message: self.local_id(copy.message)?,
             position: self.local(copy.position)?,
@@ -58,7 +58,7 @@ impl Partition {
     }
 
     /// A dedup id may be in any partition, because the group of its message goes first.
-    pub(super) fn local_selector(self, selector: &Selector) -> Option<Selector> {
+    pub(crate) fn local_selector(self, selector: &Selector) -> Option<Selector> {
         match selector {
             Selector::Message(id) => self.local_id(*id).map(Selector::Message),
             Selector::Copy(copy) => self.local_copy(*copy).map(Selector::Copy),
@@ -66,7 +66,7 @@ impl Partition {
         }
     }
 
-    pub(super) fn qualify_rejection(self, rejection: &mut Rejection) {
+    pub(crate) fn qualify_rejection(self, rejection: &mut Rejection) {
         match rejection {
             Rejection::WrongState { message, .. }
             | Rejection::MessageNotFound {

@@ -41,7 +41,7 @@ pub(super) async fn define(replica: Broker) {
                 if try_join_all(letters.iter().map(|of| replica.wait_for_letters(of)))
                     .await
                     .is_err()
-                    || !replica.shard().propose_as_leader(command, PATIENCE).await
+                    || !replica.shard().propose_own_as_leader(command, PATIENCE).await
                 {
                     tokio::time::sleep(RETRY_PAUSE).await;
                     break;
@@ -241,7 +241,7 @@ async fn end_orphans(replica: &Broker) {
         for (session, epoch) in detached.into_iter().filter(is_gone) {
             replica
                 .shard()
-                .propose_as_leader(Command::InterruptSession { session, epoch }, PATIENCE)
+                .propose_own_as_leader(Command::InterruptSession { session, epoch }, PATIENCE)
                 .await;
         }
     }

@@ -48,13 +48,13 @@ impl Broker {
         if self.look_at_placements(|all| all.unavailable != unavailable) {
             let change = Box::new(PlacementChange::SetUnavailable(unavailable));
             self.root()
-                .propose_as_leader(Command::ChangePlacement(change), PATIENCE)
+                .propose_own_as_leader(Command::ChangePlacement(change), PATIENCE)
                 .await;
         }
     }
 
     /// No message can enter a backlog queue, so one that was read as empty stays so.
-    pub(super) async fn delete_empty_backlog_queues(&self) {
+    pub(crate) async fn delete_empty_backlog_queues(&self) {
         let names = self.look_at_root(|state| Vec::from_iter(state.placed_backlog_queues().cloned()));
         let delete = |name: QueueName| {
             let command = Command::DeleteQueue {

@@ -6,31 +6,27 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use quorate_core::Broker as State;
-use quorate_core::command::Command;
-use quorate_core::ids::{NodeId, RequestId, ShardId};
-use quorate_core::outcome::Reply;
-use quorate_core::placement::Placement;
+use quorate_core::ids::{NodeId, ShardId};
 use quorate_mutants::mutant;
 use quorate_raft::Leadership;
 use tokio::sync::watch;
 
 use super::{Task, ids};
 use crate::batcher::Committed;
-use crate::broker::{Answered, Broker};
+use crate::broker::Broker;
 use crate::error::BrokerError;
 use crate::forward::{self, Decided, IdleStream, Submission};
-use crate::pipeline::{Numbering, Pending, Pipeline};
+use crate::pipeline::Pipeline;
 
 /// How long a call waits for a shard to have a leader, and a leader for its definitions. Longer than an election.
-pub(super) const PATIENCE: Duration = Duration::from_secs(2);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(2);
 
 pub(crate) struct Link {
     pub(crate) shard: ShardId,
     /// As the [reports](super::reports) have it. The leader is named by its node's id in the root.
     pub(crate) leadership: watch::Sender<Leadership>,
-    pub(crate) pipeline: Pipeline,
+    pipeline: Arc<Pipeline>,
     stream: IdleStream,
 }
 
@@ -107,76 +103,12 @@ impl Broker {
         connected.link.clone()
     }
 
-    /// Submits a command of the node itself to the pipeline of a shard or of the root.
-    pub(crate) fn submit_to(&self, shard: ShardId, command: Option<Command>) -> Pending {
+    /// The pipeline to a group's leader.
+    pub(crate) fn pipeline(&self, shard: ShardId) -> Arc<Pipeline> {
         match shard {
-            ShardId::ROOT => self.root().pipeline.submit(command),
-            _ => self.link(shard).pipeline.submit(command),
+            ShardId::ROOT => self.root_pipeline().clone(),
+            _ => self.link(shard).pipeline.clone(),
         }
-    }
-
-    /// Submits the caller's command to the pipeline of a shard or of the root. One with contents waits for buffer space.
-    pub(crate) async fn enqueue_authorized(
-        &self,
-        shard: ShardId,
-        mut numbering: Numbering,
-        command: Command,
-        contents: Vec<Bytes>,
-    ) -> Result<Pending, BrokerError> {
-        numbering.id = numbering
-            .id
-            .filter(|_| self.uses_callers_ids())
-            .map(|id| self.scoped_request(id));
-        let link = (shard != ShardId::ROOT).then(|| self.link(shard));
-        let pipeline = link.as_ref().map_or(self.pipeline(), |link| &link.pipeline);
-        pipeline
-            .submit_for(
-                self.consensus(),
-                self.caller().clone(),
-                numbering,
-                command,
-                contents,
-            )
-            .await
-    }
-
-    /// Runs the caller's command in a shard. A connection waits for as long as the
-    /// pipeline retries. A call is refused while the shard has no leader, and ends at its deadline.
-    pub(crate) async fn propose_authorized(
-        &self,
-        shard: ShardId,
-        id: Option<RequestId>,
-        command: Command,
-        contents: Vec<Bytes>,
-    ) -> Answered<Reply> {
-        let enqueued = self.enqueue_authorized(shard, Numbering { id, sequence: None }, command, contents);
-        if !self.caller().is_call() {
-            return enqueued.await?.with_position().await;
-        }
-        self.require_leader(shard).await?;
-        let enqueued = tokio::time::timeout(PATIENCE, enqueued).await;
-        self.answer_in_time(shard, enqueued.map_err(|_| BrokerError::Overloaded)??)
-            .await
-    }
-
-    /// A client that retries by itself is refused at once, so that it knows that nothing was applied.
-    pub(super) async fn require_leader(&self, shard: ShardId) -> Result<NodeId, BrokerError> {
-        match self.uses_callers_ids() {
-            true => self
-                .link(shard)
-                .leader()
-                .ok_or(BrokerError::ShardUnavailable(shard)),
-            false => self.wait_for_leader(shard).await,
-        }
-    }
-
-    pub(crate) async fn answer_in_time(&self, shard: ShardId, pending: Pending) -> Answered<Reply> {
-        let answer = tokio::time::timeout_at(self.deadline(), pending.with_position()).await;
-        answer.unwrap_or_else(|_| {
-            Err(BrokerError::Unknown(format!(
-                "shard {shard} has not answered in time"
-            )))
-        })
     }
 
     /// Waits out an election. A shard that has had no leader for longer delays no caller.
@@ -188,10 +120,12 @@ impl Broker {
         link.leader().ok_or(BrokerError::ShardUnavailable(shard))
     }
 
-    /// Fails if no partition has a leader.
-    pub(crate) async fn wait_for_any_leader(&self, placement: &Placement) -> Result<(), BrokerError> {
-        let leaders = placement
-            .shards
+    /// Fails if there are shards, and none has a leader.
+    pub(crate) async fn wait_for_any_leader(&self, shards: &[ShardId]) -> Result<(), BrokerError> {
+        if shards.is_empty() {
+            return Ok(());
+        }
+        let leaders = shards
             .iter()
             .map(|shard| Box::pin(async { self.wait_for_leader(*shard).await }));
         futures_util::future::select_ok(leaders).await.map(drop)

@@ -7,10 +7,7 @@
 //!
 //! | file | part | purpose |
 //! | --- | --- | --- |
-//! | `router` | origin | finds the shard of a publish or a settlement |
 //! | `link` | origin | the leader and the pipeline of one shard |
-//! | `commands` | origin | sends a command to the root, to one shard, or to all partitions |
-//! | `leasing` | origin | pull leases over several partitions |
 //! | `queues`, `messages` | origin | merges the partitions' counts; browses and redrives the messages of any queue |
 //! | `ids` | both | makes message ids and positions unique across shards |
 //! | `queries`, `wire` | both | the reads that a replica serves, and their encoding |
@@ -26,11 +23,9 @@
 //! | `status` | any | describes placements, and what a shard needs from an operator |
 
 mod backup;
-mod commands;
 mod controller;
 mod ids;
 mod leader;
-mod leasing;
 mod lifetimes;
 mod link;
 mod messages;
@@ -40,7 +35,6 @@ mod queues;
 mod readiness;
 mod replicas;
 mod reports;
-mod router;
 mod shares;
 mod status;
 mod thread;
@@ -52,13 +46,14 @@ use std::sync::atomic::Ordering;
 
 use parking_lot::{Mutex, RwLock};
 use quorate_core::Broker as State;
-use quorate_core::ids::{QueueName, ShardId};
-use quorate_core::placement::{Placement, Placements};
+use quorate_core::ids::ShardId;
+use quorate_core::placement::Placements;
 use quorate_raft::Failure;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-pub(crate) use self::link::Link;
+pub(crate) use self::ids::Partition;
+pub(crate) use self::link::{Link, PATIENCE};
 pub(crate) use self::replicas::Replicas;
 #[cfg(feature = "simulation")]
 pub use self::replicas::ShardDisks;
@@ -80,7 +75,7 @@ pub(crate) struct Shards {
 }
 
 /// Aborts its task when it is dropped.
-pub(crate) struct Task<T = ()>(JoinHandle<T>);
+pub(crate) struct Task<T = ()>(pub(crate) JoinHandle<T>);
 
 impl Default for Shards {
     fn default() -> Self {
@@ -119,21 +114,10 @@ pub(crate) fn spawn(broker: &Broker, replicas: Replicas) -> [JoinHandle<()>; 5] 
 }
 
 impl Broker {
-    /// Whether this handle must look for placements. It takes no lock, so a cluster without any pays nothing more.
+    /// Whether there has been a placement. It takes no lock.
     #[inline]
-    pub(crate) fn routes_to_shards(&self) -> bool {
-        self.has_placements() && !self.is_bound_to_replica()
-    }
-
-    #[inline]
-    fn has_placements(&self) -> bool {
+    pub(crate) fn has_placements(&self) -> bool {
         self.root().observers.has_placements.load(Ordering::Relaxed)
-    }
-
-    /// The placement of a queue, if this handle routes to it.
-    pub(crate) fn placement_of(&self, queue: &QueueName) -> Option<Placement> {
-        let look = |state: &State| state.placement_of_queue(queue).cloned();
-        self.routes_to_shards().then(|| self.look_at_root(look))?
     }
 
     pub(crate) fn look_at_root<T>(&self, look: impl FnOnce(&State) -> T) -> T {

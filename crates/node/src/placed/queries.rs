@@ -96,12 +96,12 @@ queries! {
     }
 
     query_page Page(replica, browse: Browse) -> Page {
-        replica.linearize_in_shard().await?;
+        replica.read_state(|_| ()).await?;
         replica.browse_in_group(&browse).await?
     }
 
     query_message Message(replica, queue: QueueName, selector: Selector, with_content: bool) -> BrowsedMessage {
-        replica.linearize_in_shard().await?;
+        replica.read_state(|_| ()).await?;
         replica.find_in_group(&queue, &selector, with_content).await?
     }
 
@@ -122,7 +122,7 @@ queries! {
 
     /// None if the message is gone.
     query_content Content(replica, leased: Leased) -> Option<Content> {
-        replica.read_leased(&leased, None).await
+        replica.read_leased(&leased).await
     }
 
     query_outstanding Outstanding(replica, session: SessionId) -> Vec<(ConsumerId, Leased)> {
@@ -145,7 +145,7 @@ queries! {
         };
         match replica.read_state(preview).await?? {
             // Dedup ids expire only with an entry.
-            Some(OccurrenceResult::Duplicate) => match replica.shard().propose_as_leader(Command::Tick, PATIENCE).await {
+            Some(OccurrenceResult::Duplicate) => match replica.shard().propose_own_as_leader(Command::Tick, PATIENCE).await {
                 true => replica.read_state(preview).await??,
                 false => None,
             },
@@ -254,17 +254,12 @@ impl Broker {
         })
     }
 
-    /// Makes the next read of a shard linearizable. The origin has done that for the root, to find the queue.
-    async fn linearize_in_shard(&self) -> Result<(), BrokerError> {
-        match self.is_bound_to_replica() {
-            true => self.read_state(|_| ()).await,
-            false => Ok(()),
-        }
-    }
-
-    /// A linearizable read on a leader, for which the origin has checked the permissions.
+    /// A linearizable read, for which the origin has checked the permissions. The origin's read of the root, in which it found
+    /// the queue, was one already.
     pub(super) async fn read_state<T>(&self, look: impl FnOnce(&State) -> T) -> Result<T, BrokerError> {
-        self.shard().read_barrier(PATIENCE).await?;
+        if self.is_bound_to_replica() {
+            self.shard().read_barrier(PATIENCE).await?;
+        }
         Ok(self.consensus().with_state(look))
     }
 }

@@ -10,7 +10,6 @@ use std::mem::discriminant;
 use futures_util::future::{BoxFuture, join_all};
 use quorate_core::browse::{ExchangeView, Obstacle};
 use quorate_core::ids::{ExchangeName, Millis, NodeId, QueueId, QueueName, SessionId, ShardId, Timestamp};
-use quorate_core::placement::Placement;
 use quorate_core::{Broker as State, ConsumerView, LeaseHolders, Partial, QueueCounts, QueueView};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -133,14 +132,12 @@ impl Broker {
     }
 
     pub(crate) async fn read_all_shards(&self) {
-        if self.routes_to_shards() {
-            let shards = self.look_at_placements(|all| Vec::from_iter(all.shards.keys().copied()));
-            self.shards()
-                .summaries
-                .lock()
-                .retain(|shard, _| shards.contains(shard));
-            join_all(shards.into_iter().map(|shard| self.read_shard(shard, Scope::All))).await;
-        }
+        let shards = self.look_at_placements(|all| Vec::from_iter(all.shards.keys().copied()));
+        self.shards()
+            .summaries
+            .lock()
+            .retain(|shard, _| shards.contains(shard));
+        join_all(shards.into_iter().map(|shard| self.read_shard(shard, Scope::All))).await;
     }
 
     async fn read_shard(&self, shard: ShardId, scope: Scope) {
@@ -175,14 +172,8 @@ impl Broker {
     }
 
     /// Gives the root's views of placed queues the current counts of their partitions.
-    pub(crate) async fn complete_queues(&self, queues: &mut [QueueView]) {
-        if self.routes_to_shards() {
-            self.read_partitions(queues).await;
-        }
-    }
-
     #[inline(never)]
-    fn read_partitions<'a>(&'a self, queues: &'a mut [QueueView]) -> BoxFuture<'a, ()> {
+    pub(crate) fn complete_queues<'a>(&'a self, queues: &'a mut [QueueView]) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let placed = queues.iter().filter(|queue| queue.settings.placement.is_some());
             let wanted = self.queues_by_shard(placed.map(|queue| &queue.name));
@@ -202,7 +193,7 @@ impl Broker {
     ) -> BTreeMap<ShardId, Vec<QueueName>> {
         let mut by_shard: BTreeMap<ShardId, Vec<QueueName>> = BTreeMap::new();
         for name in names {
-            for shard in self.placement_of(name).into_iter().flat_map(|it| it.shards) {
+            for shard in self.shards_of_queue(name) {
                 by_shard.entry(shard).or_default().push(name.clone());
             }
         }
@@ -233,14 +224,8 @@ impl Broker {
 
     /// Adds what was last read of a queue's partitions to the root's view.
     pub(crate) fn add_partitions(&self, queue: &mut QueueView) {
-        if queue.settings.placement.is_none() {
-            return;
-        }
+        let shards = self.shards_of_queue(&queue.name).into_iter();
         self.add_partition_counts(queue.id, &mut queue.counts);
-        let shards = self
-            .placement_of(&queue.name)
-            .into_iter()
-            .flat_map(|it| it.shards);
         queue.partial = shards.filter_map(|shard| self.partial_in(shard, queue.id)).max();
         self.visit_partitions(queue.id, |part| {
             let own = [
@@ -272,11 +257,7 @@ impl Broker {
 
     /// Whether this node has read every shard at least once, so that no total leaves one out.
     pub(crate) fn has_read_all_shards(&self) -> bool {
-        let shards = if self.routes_to_shards() {
-            self.ready_shards()
-        } else {
-            Vec::new()
-        };
+        let shards = self.ready_shards();
         let summaries = self.shards().summaries.lock();
         shards
             .iter()
@@ -304,11 +285,8 @@ impl Broker {
 
     /// The current counts of a queue, placed or not.
     pub(crate) async fn counts(&self, name: &QueueName) -> Option<(QueueCounts, Option<Partial>)> {
-        if self.placement_of(name).is_none() {
-            return Some((self.look_at_root(|state| state.counts(name))?, None));
-        }
         let mut queue = [self.look_at_root(|state| state.queue(name))?];
-        self.read_partitions(&mut queue).await;
+        self.complete_queues(&mut queue).await;
         Some((queue[0].counts, queue[0].partial))
     }
 
@@ -356,9 +334,6 @@ impl Broker {
 
     /// Gives the root's views of placed exchanges the current counts of their partitions.
     pub(crate) async fn complete_exchanges(&self, exchanges: &mut [ExchangeView]) {
-        if !self.routes_to_shards() {
-            return;
-        }
         let shards: BTreeSet<ShardId> = self.look_at_root(|state| {
             let placements = exchanges
                 .iter()
@@ -390,12 +365,8 @@ impl Broker {
     }
 
     /// The obstacles of all partitions, each kind once, and the shards that do not answer.
-    pub(crate) async fn explain_partitions(
-        &self,
-        queue: &QueueName,
-        placement: &Placement,
-    ) -> (Vec<Obstacle>, Vec<ShardId>) {
-        let shards = &placement.shards;
+    pub(crate) async fn explain_partitions(&self, queue: &QueueName) -> (Vec<Obstacle>, Vec<ShardId>) {
+        let shards = self.known_groups_of(queue);
         let answers = join_all(
             shards
                 .iter()
@@ -441,12 +412,9 @@ impl Broker {
         consumers: &mut [(SessionId, NodeId, ConsumerView)],
         holders: &mut LeaseHolders,
     ) {
-        let Some(placement) = self.placement_of(queue) else {
-            return;
-        };
+        let shards = self.shards_of_queue(queue);
         let answers = join_all(
-            placement
-                .shards
+            shards
                 .iter()
                 .map(|shard| self.query_consumers(*shard, queue.clone())),
         )
@@ -466,16 +434,11 @@ impl Broker {
             }
         }
         for (session, _, view) in consumers {
-            let (credit, in_flight) = sums.get(&(*session, view.id)).copied().unwrap_or_default();
-            // Credit that is on its way between partitions is in neither.
-            (view.credit, view.in_flight) = (
-                if placement.shards.len() == 1 {
-                    credit
-                } else {
-                    view.credit.max(credit)
-                },
-                in_flight,
-            );
+            if let Some(&(credit, in_flight)) = sums.get(&(*session, view.id)) {
+                // Credit that is on its way between partitions is in neither.
+                let least = if shards.len() == 1 { 0 } else { view.credit };
+                (view.credit, view.in_flight) = (credit.max(least), in_flight);
+            }
         }
     }
 

@@ -26,7 +26,6 @@ use crate::config::Config;
 use crate::content::{AmqpRouting, Content};
 use crate::dispatch::Dispatch;
 use crate::observers::Observers;
-use crate::pipeline::Pipeline;
 use crate::shard::Shard;
 use crate::{clock, dead_letters, liveness, monitoring, ticker, upgrade};
 
@@ -355,7 +354,7 @@ impl Replicas {
         observers.start(consensus.node_id());
         let mut limits = self.broker.limits().clone();
         limits.proposal_bytes /= BUFFER_DIVISOR;
-        let replica = Shard::start(consensus, observers, Pipeline::new().0, &limits);
+        let replica = Shard::start(consensus, observers, &limits);
         let (bound, down_after) = (self.broker.bound_to(replica.clone()), self.node_down_after);
         self.broker
             .shards()
@@ -464,5 +463,5 @@ impl Dir {
 async fn end_lost_sessions(replica: &Broker) -> bool {
     let (shard, command) = (replica.shard(), Command::ChangeShard(ShardChange::Recovered));
     shard.machine_version() < command.machine_version()
-        || shard.propose_as_leader(command, PROPOSE_WITHIN).await
+        || shard.propose_own_as_leader(command, PROPOSE_WITHIN).await
 }

@@ -153,7 +153,7 @@ impl Reports {
 
 impl Broker {
     fn replica_report(&self) -> ReplicaReport {
-        let (status, is_leading) = (self.status(), self.shard().is_leading());
+        let (status, is_leading) = (self.consensus().status(), self.shard().is_leading());
         let mut report = ReplicaReport {
             id: status.node_id,
             term: status.term,
@@ -198,21 +198,12 @@ impl Broker {
 
     /// The disk space of this node's replicas.
     pub(crate) fn disk_bytes_of_replicas(&self) -> u64 {
-        match self.routes_to_shards() {
-            true => self
-                .shards()
-                .reports
-                .own
-                .lock()
-                .values()
-                .map(|report| report.disk_bytes)
-                .sum(),
-            false => 0,
-        }
+        let own = self.shards().reports.own.lock();
+        own.values().map(|report| report.disk_bytes).sum()
     }
 
     /// Whether a running replica has this revision of the definitions, which is then committed in its shard.
-    pub(super) fn has_reported_revision(&self, shard: ShardId, revision: u64) -> bool {
+    pub(crate) fn has_reported_revision(&self, shard: ShardId, revision: u64) -> bool {
         let reports = self.shards().reports.by_node.lock();
         let mut replicas = reports
             .values()

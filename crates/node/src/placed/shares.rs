@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_core::command::Command;
+use quorate_core::command::{Command, Request};
 use quorate_core::ids::{QueueId, ShardId};
 use quorate_core::limits::DEFINITIONS_PER_ENTRY_MAX;
 use quorate_core::placement::{Division, Excess, ShardChange, Share};
@@ -16,6 +16,7 @@ use tokio::time::Instant;
 
 use super::link::PATIENCE;
 use crate::broker::Broker;
+use crate::forward::Submission;
 
 /// The least pause between two rounds. After a longer round the pause is as long as that.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -124,9 +125,17 @@ impl Broker {
         .await;
     }
 
-    /// Returns whether it was applied in time.
+    /// Returns whether it was applied in time. It is sent once, because it holds only for the reads that it follows from.
     async fn change_shard(&self, shard: ShardId, change: ShardChange) -> bool {
-        let applied = self.submit_to(shard, Some(Command::ChangeShard(change)));
-        matches!(tokio::time::timeout(PATIENCE, applied).await, Ok(Ok(_)))
+        let command = Command::ChangeShard(change);
+        if self.root().machine_version() < command.machine_version() {
+            return false;
+        }
+        let (link, own) = (
+            self.link(shard),
+            Submission::of(Request { id: None, command }, Vec::new(), None),
+        );
+        let decided = tokio::time::timeout(PATIENCE, link.attempt(self, &own)).await;
+        matches!(decided, Ok(Ok(it)) if it.committed.outcomes.iter().all(Result::is_ok))
     }
 }

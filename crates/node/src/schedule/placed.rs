@@ -18,8 +18,7 @@ impl Broker {
     /// Whether the occurrences of a schedule go to a shard.
     pub(crate) fn is_schedule_placed(&self, schedule: &Schedule) -> bool {
         let publish = &schedule.definition.publish;
-        self.routes_to_shards()
-            && self.is_placed(&publish.target, publish.routing_keys().next().unwrap_or_default())
+        self.is_placed(&publish.target, publish.routing_keys().next().unwrap_or_default())
     }
 
     /// The id of the occurrence that a schedule is due for. A restored cluster has other ones, because its revisions repeat.
@@ -46,7 +45,7 @@ impl Broker {
     ) -> Result<OccurrenceResult, BrokerError> {
         let command = Command::Publish(publish.clone());
         let shard = self
-            .shard_of(&command, self.occurrence_id(schedule).client.0)
+            .group_of(&command, self.occurrence_id(schedule).client.0)
             .await?;
         if shard == ShardId::ROOT || self.link(shard).leader().is_none() {
             return Err(BrokerError::ShardUnavailable(shard));
@@ -76,7 +75,7 @@ impl Broker {
                 Ok(None) | Err(_) => {}
             }
         }
-        match self.propose_authorized(shard, id, command, vec![content]).await? {
+        match self.propose_in(shard, id, command, vec![content]).await? {
             (_, Reply::Published(published)) => Ok(OccurrenceResult::of(&published)),
             (_, other) => Err(unexpected(&other)),
         }

@@ -26,6 +26,7 @@ use super::message;
 use crate::batcher::Proposal;
 use crate::broker::Broker;
 use crate::error::BrokerError;
+use crate::reason::Class;
 use crate::{ticker, work};
 
 /// Most schedules that one entry advances. It keeps the entry, and the time spent on building it, short.
@@ -214,9 +215,8 @@ async fn publish_placed(
             result,
             advance: Some(step),
         }),
-        Err(error @ (BrokerError::ShardUnavailable(_) | BrokerError::NoLeader | BrokerError::Overloaded)) => {
-            Err(error)
-        }
+        Err(error @ BrokerError::Overloaded) => Err(error),
+        Err(error) if error.reason().class() == Class::Unavailable => Err(error),
         Err(error) if error.may_have_applied() => Err(error),
         Err(error) => {
             let attempt = Some(Attempt {

@@ -25,7 +25,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
 use super::host::Usage;
-use super::placed::Shared;
+use super::hosted::Shared;
 use crate::error::BrokerError;
 
 /// As a prefetch, it ends the task.
@@ -58,9 +58,7 @@ struct Share {
     had_backlog: bool,
     /// When its current backlog was first reported.
     backlog_since: Option<Instant>,
-    /// Its shard has a leader. Otherwise it reports nothing, and must neither get credit nor stop the others.
-    is_led: bool,
-    /// Since when it has had none.
+    /// Since when its shard has had no leader. It then reports nothing, and must neither get credit nor stop the others.
     leaderless_since: Option<Instant>,
     /// When its credit last rose from zero.
     turn_began: Option<Instant>,
@@ -93,12 +91,11 @@ pub(super) async fn run(
         usage: Usage::default(),
         had_backlog: false,
         backlog_since: None,
-        is_led: true,
         leaderless_since: None,
         turn_began: None,
     };
     let (mut shares, mut done) = (vec![absent; consumer.shards.len()], Some(done));
-    let (mut attachments, mut in_flight) = (shared.attachments.subscribe(), FuturesUnordered::new());
+    let (mut attachments, mut in_flight) = (shared.reports.subscribe(), FuturesUnordered::new());
     let (mut targets, mut divided) = (vec![0; shares.len()], None::<(Instant, u32)>);
     loop {
         let wake_at = {
@@ -113,15 +110,20 @@ pub(super) async fn run(
             }
             let submit = |place: usize, share: &mut Share, credit, commands: Vec<Command>| {
                 share.step = Step::Setting(credit);
-                let submit = |command| shared.broker.submit_to(consumer.shards[place], Some(command));
+                let submit = |command| {
+                    shared
+                        .broker
+                        .pipeline(consumer.shards[place])
+                        .submit_own(Some(command))
+                };
                 let last = Vec::from_iter(commands.into_iter().map(submit))
                     .pop()
                     .expect("there is a command");
                 in_flight.push(async move { (place, last.with_position().await) });
             };
             for (place, (share, shard)) in shares.iter_mut().zip(&consumer.shards).enumerate() {
-                share.is_led = shared.broker.link(*shard).leader().is_some();
-                share.leaderless_since = share.leaderless_since.or(Some(now)).filter(|_| !share.is_led);
+                let is_led = shared.broker.link(*shard).leader().is_some();
+                share.leaderless_since = share.leaderless_since.or(Some(now)).filter(|_| !is_led);
                 let Some(attachment) = attached.get(shard) else {
                     continue;
                 };
@@ -144,10 +146,10 @@ pub(super) async fn run(
             {
                 let _ = done.send(Ok(()));
             }
-            let isolates = shares.iter().any(|share| share.usage.isolates && share.is_led);
+            let isolates = shares.iter().any(|share| share.usage.isolates && share.is_led());
             let occupied_places = Vec::from_iter(
                 (0..shares.len())
-                    .filter(|place| isolates && shares[*place].occupied() > 0 && shares[*place].is_led),
+                    .filter(|place| isolates && shares[*place].occupied() > 0 && shares[*place].is_led()),
             );
             let is_ample = !isolates && *total as usize >= 2 * shares.len();
             let next_division = divided
@@ -195,7 +197,8 @@ pub(super) async fn run(
                     submit(place, share, credit, vec![set]);
                 }
             }
-            let is_waiting = done.is_some() || shares.iter().any(|share| share.had_backlog || !share.is_led);
+            let is_waiting =
+                done.is_some() || shares.iter().any(|share| share.had_backlog || !share.is_led());
             is_waiting.then(|| now + if is_ample { TURN } else { TURN / 2 })
         };
         tokio::select! {
@@ -237,8 +240,12 @@ impl Share {
         self.backlog_since = self.backlog_since.or(Some(now)).filter(|_| usage.has_backlog);
     }
 
+    fn is_led(&self) -> bool {
+        self.leaderless_since.is_none()
+    }
+
     fn has_lasting_backlog(&self, now: Instant) -> bool {
-        self.is_led && self.backlog_since.is_some_and(|since| now >= since + TURN)
+        self.is_led() && self.backlog_since.is_some_and(|since| now >= since + TURN)
     }
 
     fn occupied(&self) -> u32 {
@@ -258,7 +265,7 @@ impl Share {
 
     /// Whether its shard has a leader and the consumer, so that it can use credit.
     fn is_present(&self) -> bool {
-        self.is_led && (!matches!(self.step, Step::Absent | Step::Setting(0)) || self.turn_began.is_some())
+        self.is_led() && (!matches!(self.step, Step::Absent | Step::Setting(0)) || self.turn_began.is_some())
     }
 }
 
@@ -327,7 +334,6 @@ mod tests {
             },
             had_backlog: has_backlog,
             backlog_since: has_backlog.then_some(now),
-            is_led: true,
             leaderless_since: None,
             turn_began: Some(now - Duration::from_millis(age)),
         };
@@ -345,7 +351,7 @@ mod tests {
         assert!(!waits_for_credit(&shares, &[5, 20, 5], now));
         assert!(waits_for_credit(&shares, &[5, 20, 5], now + TURN));
         assert_eq!(divide(30, &shares, now + TURN), [0, 30, 0]);
-        shares[1].is_led = false;
+        shares[1].leaderless_since = Some(now);
         assert_eq!(divide(30, &shares, now + TURN), [15, 0, 15]);
     }
 

@@ -4,18 +4,21 @@
 //! for each that the origin asks for, so a slow client never blocks the connection between two nodes. Whatever ends the
 //! hosting only detaches the session, which keeps its leases and uses no attempt.
 
+use std::future::poll_fn;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
-use quorate_core::Broker as State;
 use quorate_core::effect::Leased;
 use quorate_core::ids::{ConsumerId, SessionId, ShardId, Timestamp};
+use quorate_core::{Broker as State, MachineVersion};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{Event, Session};
+use super::attachment::Feed;
+use super::local::{self, BYTES_AT_ONCE};
+use super::{Event, Notice};
 use crate::access::Caller;
 use crate::broker::{Broker, Position};
 use crate::content::Content;
@@ -29,6 +32,7 @@ const PAUSE: Duration = Duration::from_millis(25);
 
 /// What a host sends. A format between nodes: new variants go to the end.
 #[derive(Serialize, Deserialize)]
+#[allow(clippy::large_enum_variant, reason = "a session has a few at a time")]
 pub(crate) enum Frame {
     /// The first frame.
     Attached { epoch: u64, is_resumed: bool },
@@ -36,6 +40,9 @@ pub(crate) enum Frame {
     Deliveries(Timestamp, Vec<(ConsumerId, Leased, Position, Content)>),
     /// The consumers as of a log index. Sent on a change, if the placement has several partitions.
     Consumers(u64, Vec<(ConsumerId, Usage)>),
+    /// In place of `Deliveries`, from machine version 4 on: one whose content is larger than a chunk. The origin reads the
+    /// content when it has the memory for it.
+    Large(Timestamp, ConsumerId, Leased, Position),
 }
 
 /// A consumer in one partition.
@@ -105,22 +112,25 @@ async fn serve(
     let (position, mut session) = replica.attach(id).await?;
     session.keep_for_resume();
     replica.dispatch().wait_applied(position.index).await;
+    let Feed::Local(local) = &session.attachments[0].feed else {
+        unreachable!("a session is first attached in the group of its handle")
+    };
     send(Frame::Attached {
-        epoch: session.attachment.epoch,
-        is_resumed: session.resumed(),
+        epoch: local.epoch,
+        is_resumed: local.is_resumed,
     })
     .await?;
 
     let deliver = async {
         let mut asked = 0_usize;
         loop {
+            let is_asked = asked > 0;
             tokio::select! {
                 biased;
                 request = requests.next() => asked += request.map(|()| 1).ok_or(BrokerError::ClientGone)?,
-                ready = session.wait_for_event(asked > 0) => {
-                    ready?;
+                notices = poll_fn(|context| local.poll_notices(context, is_asked)) => {
+                    send(frame(replica, notices.ok_or(BrokerError::SessionLost)?).await?).await?;
                     asked -= 1;
-                    send(chunk(replica, &mut session)?).await?;
                 }
             }
         }
@@ -154,22 +164,43 @@ async fn serve(
     }
 }
 
-/// The deliveries that have been read. The root tells the origin of a cancelled consumer.
-fn chunk(replica: &Broker, session: &mut Session) -> Result<Frame, BrokerError> {
-    let mut deliveries = Vec::with_capacity(session.ready_events());
-    for _ in 0..session.ready_events() {
-        if let Some(Event::Deliver {
-            consumer,
-            mut leased,
-            position,
-            content,
-        }) = session.next_event()?
-        {
+/// The root tells the origin of a cancelled consumer.
+async fn frame(replica: &Broker, mut notices: Vec<Notice>) -> Result<Frame, BrokerError> {
+    for notice in &mut notices {
+        if let Event::Deliver { leased, .. } = notice {
             leased.message = leased.message.in_shard(replica.consensus().shard());
-            deliveries.push((consumer, leased, position, content));
         }
     }
-    Ok(Frame::Deliveries(replica.cluster_time(), deliveries))
+    if let [
+        Event::Deliver {
+            consumer,
+            leased,
+            position,
+            ..
+        },
+    ] = &notices[..]
+        && leased.content_bytes as usize > BYTES_AT_ONCE
+        && replica.root().machine_version() >= MachineVersion::V4
+    {
+        local::authorize(replica, &notices)?;
+        return Ok(Frame::Large(
+            replica.cluster_time(),
+            *consumer,
+            leased.clone(),
+            *position,
+        ));
+    }
+    let events = local::read(replica, notices).await?.events.into_iter();
+    let deliveries = events.filter_map(|event| match event {
+        Event::Deliver {
+            consumer,
+            leased,
+            position,
+            content,
+        } => Some((consumer, leased, position, content)),
+        Event::Cancelled { .. } => None,
+    });
+    Ok(Frame::Deliveries(replica.cluster_time(), deliveries.collect()))
 }
 
 fn usages(state: &State, session: SessionId) -> Vec<(ConsumerId, Usage)> {

@@ -7,19 +7,21 @@
 //! | file | purpose |
 //! | --- | --- |
 //! | `outbox` | the events that wait for the connection |
-//! | `deliver` | the delivery loop: reattach, authorize, read contents |
-//! | `placed` | the session in the shards of placed queues |
-//! | `host` | serves such a session from a replica, for any node |
+//! | `attachment` | the session in one Raft group, and the delivery loop |
+//! | `local` | the events of a group on this thread: reattach, authorize, read contents |
+//! | `hosted` | the events of a shard |
+//! | `host` | serves those from a replica, for any node |
 //! | `credit` | divides a prefetch among partitions |
 
+mod attachment;
 mod credit;
-mod deliver;
 mod host;
+mod hosted;
+mod local;
 mod outbox;
-mod placed;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
@@ -27,20 +29,20 @@ use quorate_core::command::Command;
 use quorate_core::effect::Leased;
 use quorate_core::ids::{ConsumerId, Millis, QueueName, SessionId, ShardId, Timestamp};
 use quorate_core::limits::CREDIT_MAX;
-use quorate_core::outcome::{Rejection, Reply};
+use quorate_core::outcome::Rejection;
 use quorate_mutants::mutant;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
-use self::deliver::Step;
+use self::attachment::{Attachment, Feed};
 #[cfg(test)]
 pub(crate) use self::host::Frame;
+use self::hosted::{Hosted, Shared};
+use self::local::Local;
 pub(crate) use self::outbox::{Notice, Outbox};
-use self::placed::Placed;
-use crate::broker::{Answered, Broker, Route, unexpected};
+use crate::broker::{Answered, Broker, Route};
 use crate::content::Content;
-use crate::dispatch::Registered;
 use crate::error::BrokerError;
-use crate::memory::Charge;
+use crate::placed::Task;
 use crate::position::Position;
 
 /// How long the node tries to commit the end of a session. After that,
@@ -109,21 +111,16 @@ pub enum Leases {
 pub struct Session {
     broker: Broker,
     id: SessionId,
-    attachment: Attachment,
-    consumers: BTreeMap<ConsumerId, QueueName>,
-    /// Events with their contents, and the memory of those.
-    ready: VecDeque<Event>,
-    charge: Option<Charge>,
-    /// The step of the delivery loop that is in progress.
-    step: Option<Step>,
-    /// The highest grant that was passed on.
-    last_grant: u64,
+    is_resumed: bool,
+    /// One for each Raft group that it has used. The first is in the group of its handle.
+    attachments: Vec<Attachment>,
+    /// The attachment whose events are passed on next.
+    turn: usize,
+    consumers: BTreeMap<ConsumerId, Consumer>,
     /// None once it has ended.
     ending: Option<Ending>,
-    /// Set once it uses a placed queue.
-    placed: Option<Box<Placed>>,
-    /// The shards' deliveries go before the root's next time.
-    prefers_shards: bool,
+    /// Set once it uses a shard.
+    shared: Option<Arc<Shared>>,
     /// The limits of [groups](ConsumerId::group) of consumers.
     shared_credits: BTreeMap<u16, u32>,
 }
@@ -133,15 +130,15 @@ pub struct Prefetch {
     broker: Broker,
     session: SessionId,
     consumer: ConsumerId,
-    placed: Option<watch::Sender<u32>>,
+    divided: Option<watch::Sender<u32>>,
 }
 
-/// One attach of a session to this node.
-struct Attachment {
-    epoch: u64,
-    outbox: Registered,
-    /// The session existed before.
-    is_resumed: bool,
+struct Consumer {
+    queue: QueueName,
+    /// The Raft groups of its queue.
+    shards: Vec<ShardId>,
+    /// Its prefetch, and the task that divides that among shards. None if the root holds its credit.
+    divided: Option<(watch::Sender<u32>, Task)>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -159,7 +156,7 @@ impl Broker {
             .caller()
             .session
             .unwrap_or_else(|| self.scoped_session(session));
-        let (position, attachment) = self.attach_outbox(id).await?;
+        let (position, local) = Local::attach(self.clone(), id).await?;
         if let Some(socket) = self.socket() {
             socket
                 .sessions
@@ -170,74 +167,38 @@ impl Broker {
         let session = Session {
             broker: self.clone(),
             id,
-            attachment,
+            is_resumed: local.is_resumed,
+            attachments: vec![Attachment::new(self.consensus().shard(), Feed::Local(local))],
+            turn: 0,
             consumers: BTreeMap::new(),
-            ready: VecDeque::new(),
-            charge: None,
-            step: None,
-            last_grant: 0,
             ending: Some(Ending::Close),
-            placed: None,
-            prefers_shards: false,
+            shared: None,
             shared_credits: BTreeMap::new(),
         };
         Ok((position, session))
-    }
-
-    /// Sets a consumer's credit.
-    pub async fn set_credit(&self, session: SessionId, consumer: ConsumerId, credit: u32) -> Answered<()> {
-        let command = Command::SetCredit {
-            session,
-            consumer,
-            credit,
-        };
-        self.done(None, command).await
-    }
-
-    #[inline(never)]
-    fn attach_outbox(&self, session: SessionId) -> BoxFuture<'_, Answered<Attachment>> {
-        Box::pin(async move {
-            let outbox = self.dispatch().register(session);
-            let (node, incarnation) = (self.consensus().node_id(), self.shard().incarnation());
-            let command = match self.route() {
-                Route::Pipeline => Command::AttachConnection {
-                    session,
-                    node,
-                    incarnation,
-                },
-                Route::Redirect | Route::Forward => Command::AttachSession {
-                    session,
-                    node,
-                    incarnation,
-                },
-            };
-            match self.one(None, command).await? {
-                (position, Reply::Attached { epoch, resumed }) => {
-                    let attachment = Attachment {
-                        epoch,
-                        outbox,
-                        is_resumed: resumed,
-                    };
-                    Ok((position, attachment))
-                }
-                (_, other) => Err(unexpected(&other)),
-            }
-        })
     }
 }
 
 impl Prefetch {
     /// Sets it: 0 (paused) to 65,535.
     pub async fn set(&self, credit: u32) -> Result<(), BrokerError> {
-        match &self.placed {
-            Some(prefetch) => drop(prefetch.send_replace(credit.min(CREDIT_MAX))),
-            None => drop(
-                self.broker
-                    .set_credit(self.session, self.consumer, credit)
-                    .await?,
-            ),
+        if let Some(command) = self.command(credit) {
+            self.broker.propose_change(None, command).await?;
         }
         Ok(())
+    }
+
+    /// Returns the command for the root, unless the prefetch is divided among shards.
+    fn command(&self, credit: u32) -> Option<Command> {
+        if let Some(prefetch) = &self.divided {
+            prefetch.send_replace(credit.min(CREDIT_MAX));
+            return None;
+        }
+        Some(Command::SetCredit {
+            session: self.session,
+            consumer: self.consumer,
+            credit,
+        })
     }
 }
 
@@ -251,81 +212,92 @@ impl Session {
     /// The session existed before this attach.
     #[must_use]
     pub fn resumed(&self) -> bool {
-        self.attachment.is_resumed
+        self.is_resumed
     }
 
-    /// Adds a consumer, or sets the credit of one that is there. The consumer of a placed queue is also added in the
-    /// root, which decides on exclusive use and on the queue's lifetime.
-    pub async fn subscribe(&mut self, mut asked: Subscription) -> Result<Position, BrokerError> {
-        let (consumer, session, credit) = (asked.consumer, self.id, asked.credit);
-        if let Some(placement) = self.broker.find_placement(&asked.queue).await {
-            self.check_shared_credit(consumer.group(), Some(&placement.shards))?;
-            let led = self.broker.wait_for_any_leader(&placement).await;
-            led.inspect_err(|_| self.broker.renew_idle_time(&asked.queue))?;
-        } else if self.placed.is_some() {
-            self.check_shared_credit(consumer.group(), Some(&[ShardId::ROOT]))?;
+    /// Adds a consumer, or sets the credit of one that is there. Every consumer is added in the root, which decides on
+    /// exclusive use and on the queue's lifetime.
+    pub async fn subscribe(&mut self, asked: Subscription) -> Result<Position, BrokerError> {
+        let (id, queue, broker) = (asked.consumer, asked.queue.clone(), self.broker.clone());
+        let groups = broker.groups_of(&queue).await;
+        if self.shared_credits.contains_key(&id.group()) {
+            self.check_shared_credit(id.group(), &groups)?;
         }
-        let (position, ()) = self.broker.done(None, asked.command(session, credit)).await?;
-        self.consumers.insert(consumer, asked.queue.clone());
-        if let Some(placement) = self.broker.placement_of(&asked.queue) {
-            // A shard may still have the consumer of a session that the root has ended.
-            if let Leases::Held { is_exclusive, .. } = &mut asked.leases {
-                *is_exclusive = false;
-            }
-            let group = consumer.group();
-            let shared = self
-                .shared_credits
-                .get(&group)
-                .map(|limit| Command::SetSharedCredit {
-                    session,
-                    group,
-                    credit: Some(*limit),
-                });
-            let commands = Box::new(move |credit| {
-                shared
-                    .clone()
-                    .into_iter()
-                    .chain([asked.command(session, credit)])
-                    .collect()
-            });
-            let asked = credit::Consumer {
-                id: consumer,
-                shards: placement.shards,
-                commands,
-            };
-            if let Err(error) = Box::pin(self.placed().subscribe(asked, credit)).await {
-                self.cancel(consumer);
-                return Err(error);
-            }
+        let led = broker.wait_for_any_leader(&broker.shards_of_queue(&queue)).await;
+        led.inspect_err(|_| broker.renew_idle_time(&queue))?;
+        let (position, ()) = broker
+            .propose_change(None, asked.command(self.id, asked.credit))
+            .await?;
+        let shards = broker.known_groups_of(&queue);
+        let mut consumer = Consumer {
+            queue,
+            shards,
+            divided: None,
+        };
+        let subscribed = (consumer.shards != [ShardId::ROOT]).then(|| self.divide(&mut consumer, asked));
+        let unavailable = BrokerError::ShardUnavailable(consumer.shards[0]);
+        self.consumers.insert(id, consumer);
+        if let Some(subscribed) = subscribed {
+            let subscribed = tokio::time::timeout_at(broker.deadline(), subscribed).await;
+            let subscribed = subscribed.ok().and_then(Result::ok).unwrap_or(Err(unavailable));
+            subscribed.inspect_err(|_| drop(self.cancel(id)))?;
         }
         Ok(position)
+    }
+
+    /// Adds a consumer in its shards. The result comes when it is in all of them, or after a moment in one. The others follow
+    /// when they are available.
+    fn divide(
+        &mut self,
+        consumer: &mut Consumer,
+        mut asked: Subscription,
+    ) -> oneshot::Receiver<Result<(), BrokerError>> {
+        // A shard may still have the consumer of a session that the root has ended.
+        if let Leases::Held { is_exclusive, .. } = &mut asked.leases {
+            *is_exclusive = false;
+        }
+        let (session, group) = (self.id, asked.consumer.group());
+        let shared_credit = self
+            .shared_credits
+            .get(&group)
+            .map(|limit| Command::SetSharedCredit {
+                session,
+                group,
+                credit: Some(*limit),
+            });
+        let ((prefetch, changes), (done, subscribed)) = (watch::channel(asked.credit), oneshot::channel());
+        let divided = credit::Consumer {
+            id: asked.consumer,
+            shards: consumer.shards.clone(),
+            commands: Box::new(move |credit| {
+                let first = shared_credit.clone().into_iter();
+                first.chain([asked.command(session, credit)]).collect()
+            }),
+        };
+        consumer.shards.iter().for_each(|shard| self.enter(*shard));
+        consumer.divided = Some((
+            prefetch,
+            Task::spawn(credit::run(self.shared(), divided, changes, done)),
+        ));
+        subscribed
     }
 
     /// A handle for the prefetch of one of its consumers.
     #[must_use]
     pub fn prefetch(&self, consumer: ConsumerId) -> Prefetch {
-        let placed = self
-            .placed
-            .as_ref()
-            .and_then(|placed| placed.prefetch(consumer))
-            .cloned();
+        let divided = self.consumers.get(&consumer).and_then(|it| it.divided.as_ref());
         Prefetch {
             broker: self.broker.clone(),
             session: self.id,
             consumer,
-            placed,
+            divided: divided.map(|(prefetch, _)| prefetch.clone()),
         }
     }
 
     /// Sets a consumer's credit after the connection's earlier commands, without waiting.
     pub(crate) fn set_credit(&self, consumer: ConsumerId, credit: u32) {
-        match self.placed.as_ref().and_then(|placed| placed.prefetch(consumer)) {
-            Some(prefetch) => drop(prefetch.send_replace(credit.min(CREDIT_MAX))),
-            None => drop(self.broker.pipeline().submit(Some(Command::SetCredit {
-                session: self.id,
-                consumer,
-                credit,
-            }))),
+        if let command @ Some(_) = self.prefetch(consumer).command(credit) {
+            drop(self.broker.root_pipeline().submit_own(command));
         }
     }
 
@@ -336,16 +308,20 @@ impl Session {
         credit: Option<u32>,
     ) -> Result<(), BrokerError> {
         if credit.is_some() {
-            self.check_shared_credit(group, None)?;
+            self.check_shared_credit(group, &[])?;
         }
         let command = Command::SetSharedCredit {
             session: self.id,
             group,
             credit,
         };
-        self.broker.done(None, command.clone()).await?;
-        for shard in self.placed.iter().flat_map(|placed| placed.shards()) {
-            drop(self.broker.submit_to(shard, Some(command.clone())));
+        self.broker.propose_change(None, command.clone()).await?;
+        for attachment in &self.attachments[1..] {
+            drop(
+                self.broker
+                    .pipeline(attachment.shard)
+                    .submit_own(Some(command.clone())),
+            );
         }
         match credit {
             Some(limit) => drop(self.shared_credits.insert(group, limit)),
@@ -354,18 +330,10 @@ impl Session {
         Ok(())
     }
 
-    /// One Raft group enforces a shared credit, so it must have all consumers of that group. `joining` are the shards of a
-    /// new consumer; without them, the group is about to get a shared credit.
-    fn check_shared_credit(&self, group: u16, joining: Option<&[ShardId]>) -> Result<(), Rejection> {
-        let members = self.consumers.keys().filter(|consumer| consumer.group() == group);
-        let shards = members.map(|consumer| {
-            self.placed
-                .as_ref()
-                .and_then(|it| it.shards_of(*consumer))
-                .unwrap_or(&[ShardId::ROOT])
-        });
-        let shards = BTreeSet::from_iter(shards.chain(joining).flatten());
-        if shards.len() > 1 && (joining.is_none() || self.shared_credits.contains_key(&group)) {
+    /// One Raft group enforces a shared credit, so it must have all consumers that share it. `joining` are the groups of a new one.
+    fn check_shared_credit(&self, group: u16, joining: &[ShardId]) -> Result<(), Rejection> {
+        let members = self.consumers.iter().filter(|(id, _)| id.group() == group);
+        if BTreeSet::from_iter(members.flat_map(|(_, it)| &it.shards).chain(joining)).len() > 1 {
             let problem = "a prefetch that consumers share cannot span partitions or placements; give each consumer its own \
                            (global=false), or use one channel for each placement of one partition";
             return Err(Rejection::CrossPlacement(problem.to_owned()));
@@ -373,14 +341,34 @@ impl Session {
         Ok(())
     }
 
-    /// Waits until the session exists in a shard.
+    /// Waits until the session exists in a Raft group.
     pub(crate) async fn attach_in(&mut self, shard: ShardId) -> Result<(), BrokerError> {
-        self.placed().attach(shard).await
+        if shard == self.attachments[0].shard {
+            return Ok(());
+        }
+        self.enter(shard);
+        let mut reports = self.shared().reports.subscribe();
+        let attached = reports.wait_for(|all| all.contains_key(&shard));
+        let attached = tokio::time::timeout_at(self.broker.deadline(), attached).await;
+        attached
+            .map(drop)
+            .map_err(|_| BrokerError::ShardUnavailable(shard))
     }
 
-    fn placed(&mut self) -> &mut Placed {
-        self.placed
-            .get_or_insert_with(|| Box::new(Placed::new(self.broker.clone(), self.id)))
+    fn enter(&mut self, shard: ShardId) {
+        if self.attachments.iter().all(|it| it.shard != shard) {
+            let feed = Feed::Hosted(Hosted::start(self.shared(), shard));
+            self.attachments.push(Attachment::new(shard, feed));
+        }
+    }
+
+    fn shared(&mut self) -> Arc<Shared> {
+        let new = || Shared {
+            broker: self.broker.clone(),
+            id: self.id,
+            reports: watch::Sender::default(),
+        };
+        self.shared.get_or_insert_with(|| Arc::new(new())).clone()
     }
 
     /// Keeps the session for a grace period after the drop, so that its client can resume it on another node.
@@ -399,35 +387,49 @@ impl Session {
         self.ending = self.ending.and(Some(Ending::Interrupt));
     }
 
-    /// Removes a consumer without waiting, and passes on no more of its events. Returns its queue, and its shards if that is placed.
-    pub(crate) fn cancel(&mut self, consumer: ConsumerId) -> (Option<QueueName>, Vec<ShardId>) {
-        drop(self.broker.pipeline().submit(Some(Command::CancelConsumer {
-            session: self.id,
-            consumer,
-        })));
-        let shards = self.placed.as_mut().map(|placed| placed.cancel(consumer));
-        (self.consumers.remove(&consumer), shards.unwrap_or_default())
+    /// Removes a consumer without waiting, and passes on no more of its events. Returns its queue and the groups of that.
+    pub(crate) fn cancel(&mut self, consumer: ConsumerId) -> Option<(QueueName, Vec<ShardId>)> {
+        self.submit_cancel(ShardId::ROOT, consumer);
+        self.remove_consumer(consumer).map(|it| (it.queue, it.shards))
+    }
+
+    /// Forgets a consumer that has left the root, and cancels it in its shards.
+    fn remove_consumer(&mut self, id: ConsumerId) -> Option<Consumer> {
+        let consumer = self.consumers.remove(&id)?;
+        if let Some((prefetch, _)) = &consumer.divided {
+            // The task may be running on another thread, and must submit nothing after the cancel.
+            prefetch.send_replace(credit::CANCELLED);
+            // A session that can be resumed ends with its consumer, and a late cancel could remove that of a later resume.
+            for shard in consumer.shards.iter().filter(|_| self.reattaches()) {
+                self.submit_cancel(*shard, id);
+            }
+        }
+        Some(consumer)
+    }
+
+    fn submit_cancel(&self, shard: ShardId, consumer: ConsumerId) {
+        let session = self.id;
+        drop(
+            self.broker
+                .pipeline(shard)
+                .submit_own(Some(Command::CancelConsumer { session, consumer })),
+        );
     }
 
     pub(crate) fn queues(&self) -> impl Iterator<Item = &QueueName> {
-        self.consumers.values()
-    }
-
-    /// Whether a lease was passed on to the connection.
-    pub(crate) fn has_delivered(&self, leased: &Leased) -> bool {
-        match (leased.message.split().0, &self.placed) {
-            (ShardId::ROOT, _) | (_, None) => leased.token.grant <= self.last_grant,
-            (shard, Some(placed)) => placed.has_delivered(shard, leased),
-        }
+        self.consumers.values().map(|consumer| &consumer.queue)
     }
 
     /// Ends the session. That of a connection ends after the connection's other commands, and returns a future that waits for
     /// that. If that fails, the node later ends the session as abandoned.
     pub(crate) fn end(&mut self) -> Option<BoxFuture<'static, ()>> {
         let ending = self.ending.take()?;
-        self.abandon_step();
-        self.attachment.outbox.unregister();
-        let (broker, session, epoch) = (&self.broker, self.id, self.attachment.epoch);
+        let is_lost = self.attachments.iter().any(Attachment::is_lost);
+        self.consumers.clear();
+        let mut epochs = std::mem::take(&mut self.attachments)
+            .into_iter()
+            .filter_map(Attachment::close);
+        let (broker, session, (_, epoch)) = (&self.broker, self.id, epochs.next()?);
         let abort = Command::AbortSession { session, epoch };
         let can_abort = || abort.machine_version() <= broker.shard().machine_version();
         let is_resumable = !self.reattaches();
@@ -437,9 +439,7 @@ impl Session {
         let was_evicted = || broker.socket().is_some_and(|socket| socket.is_evicted());
         let ending = match ending {
             _ if is_resumable && broker.is_draining() => Ending::Detach,
-            Ending::Close | Ending::Abort if self.placed.as_ref().is_some_and(|it| it.is_lost()) => {
-                Ending::Interrupt
-            }
+            Ending::Close | Ending::Abort if is_lost => Ending::Interrupt,
             Ending::Abort if is_resumable && has_stalled() => Ending::Detach,
             Ending::Abort if !can_abort() || has_stalled() || was_evicted() || is_in_outage() => {
                 Ending::Interrupt
@@ -447,25 +447,26 @@ impl Session {
             ending => ending,
         };
         let command = ending.command(session, epoch);
-        let in_shards = self
-            .placed
-            .take()
-            .map(|placed| placed.end(|epoch| ending.command(session, epoch)));
+        let end = |(shard, epoch)| {
+            broker
+                .pipeline(shard)
+                .submit_own(Some(ending.command(session, epoch)))
+        };
+        let in_shards = Vec::from_iter(epochs.map(end));
         let runtime = tokio::runtime::Handle::try_current().ok();
         if !is_resumable {
-            let in_shards = in_shards.unwrap_or_default();
             let owns_queues = || broker.consensus().with_state(|state| state.owns_queues(session));
             let shards_first = runtime.filter(|_| !in_shards.is_empty() && owns_queues());
             let in_shards = async { drop(tokio::time::timeout(SHARD_WITHIN, join_all(in_shards)).await) };
             let Some(runtime) = shards_first else {
-                let in_root = broker.pipeline().submit(Some(command));
+                let in_root = broker.root_pipeline().submit_own(Some(command));
                 return Some(Box::pin(async { drop(tokio::join!(in_shards, in_root)) }));
             };
             // The root deletes the exclusive queues, which must not overtake a reject on its way to a shard.
             let broker = broker.clone();
             let ended = runtime.spawn(async move {
                 in_shards.await;
-                drop(broker.pipeline().submit(Some(command)).await);
+                drop(broker.root_pipeline().submit_own(Some(command)).await);
             });
             return Some(Box::pin(async { drop(ended.await) }));
         }

@@ -1,4 +1,5 @@
-//! Finds the shard of a publish, a transaction or a settlement, in this node's copy of the root's state.
+//! Finds the Raft groups of a queue, a publish or a settlement, in this node's copy of the root's state. The root is the only
+//! partition of an unplaced queue. In a cluster without placements, each answer costs one atomic load.
 //!
 //! A message goes to the partition of its group, or else of its dedup id. One with neither follows the rest of its
 //! request, or else its publisher. None of these changes with a retry.
@@ -8,15 +9,15 @@ use std::net::IpAddr;
 use quorate_core::Broker as State;
 use quorate_core::command::{Command, DEFAULT_EXCHANGE, NewMessage, Settlement, Target};
 use quorate_core::ids::{QueueName, RequestId, ShardId, Token, VhostName};
-use quorate_core::outcome::Rejection;
+use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::placement::Placement;
 use quorate_mutants::mutant;
 
-use crate::broker::Broker;
+use super::{Answered, Broker};
 use crate::error::BrokerError;
 
-/// Each shard with its settlements, and their places in the request.
-pub(crate) type SettlementsByShard = Vec<(ShardId, Vec<usize>, Vec<Settlement>)>;
+/// The parts of a request by shard, each with the places of its items in the request.
+pub(crate) type Parts<T> = Vec<(ShardId, Vec<usize>, Vec<T>)>;
 
 /// What the parts of an atomic request have required so far.
 #[derive(Default)]
@@ -29,13 +30,63 @@ struct Route<'a> {
 }
 
 impl Broker {
-    /// The shard of a command that publishes. If this node does not know its target, it catches up with the root first.
-    pub(crate) async fn shard_of(&self, command: &Command, publisher: u64) -> Result<ShardId, BrokerError> {
-        let (shard, has_unknown) = self.look_at_root(|state| route(state, command, publisher))?;
+    /// The Raft groups that hold a queue's messages, by partition. If this node does not know the queue, it catches up first.
+    pub(crate) async fn groups_of(&self, queue: &QueueName) -> Vec<ShardId> {
+        if self.look_for_placement(|state| state.queue_named(queue).is_none()) == Some(true) {
+            self.catch_up_if_possible().await;
+        }
+        self.known_groups_of(queue)
+    }
+
+    /// [`groups_of`](Self::groups_of) in this node's state as it is.
+    pub(crate) fn known_groups_of(&self, queue: &QueueName) -> Vec<ShardId> {
+        let mut groups = self.shards_of_queue(queue);
+        groups.extend(groups.is_empty().then_some(ShardId::ROOT));
+        groups
+    }
+
+    /// The groups that have a queue besides the root, which has the definition and the consumers of every queue.
+    pub(crate) fn shards_of_queue(&self, queue: &QueueName) -> Vec<ShardId> {
+        let placed = self.look_for_placement(|state| Some(state.placement_of_queue(queue)?.shards.clone()));
+        placed.flatten().unwrap_or_default()
+    }
+
+    /// The group of a command that publishes. If this node does not know its target, it catches up first.
+    pub(crate) async fn group_of(&self, command: &Command, publisher: u64) -> Result<ShardId, BrokerError> {
+        let find = || {
+            self.look_for_placement(|state| route(state, command, publisher))
+                .unwrap_or(Ok((ShardId::ROOT, false)))
+        };
+        let (shard, has_unknown) = find()?;
         match has_unknown && self.catch_up_if_possible().await {
-            true => Ok(self.look_at_root(|state| route(state, command, publisher))?.0),
+            true => Ok(find()?.0),
             false => Ok(shard),
         }
+    }
+
+    /// The group in which to repeat a publish that `shard` has not taken. This node's root can lack a delete and a new
+    /// declare of the target, so it catches up first, unless it has since the answer. None if the answer stands.
+    pub(crate) async fn rerouted(
+        &self,
+        shard: ShardId,
+        command: &Command,
+        publisher: u64,
+        answer: &Answered<Reply>,
+        has_caught_up: &mut bool,
+    ) -> Option<ShardId> {
+        if !may_be_misrouted(shard, command, answer) {
+            return None;
+        }
+        if !std::mem::replace(has_caught_up, true) {
+            Box::pin(self.catch_up_if_possible()).await;
+        }
+        let (current, has_unknown) = self.look_at_root(|state| route(state, command, publisher)).ok()?;
+        (current != shard && !has_unknown).then_some(current)
+    }
+
+    /// Reads the root's state, unless there has never been a placement.
+    pub(super) fn look_for_placement<T>(&self, look: impl FnOnce(&State) -> T) -> Option<T> {
+        self.has_placements().then(|| self.look_at_root(look))
     }
 
     /// The number by which the keyless messages of a call choose their partition. Without a client id it is the caller's
@@ -54,23 +105,22 @@ impl Broker {
 
     /// Whether a publish goes to a placement, as far as its first part tells.
     pub(crate) fn is_placed(&self, target: &Target, routing_key: &str) -> bool {
-        self.look_at_root(|state| {
+        let is_placed = self.look_for_placement(|state| {
             let mut route = Route::default();
             route.add_target(state, target, [routing_key].into_iter()).is_ok()
                 && route.placement.flatten().is_some()
-        })
+        });
+        is_placed == Some(true)
     }
 
     /// For a stream of a client: None if its target is not placed. Otherwise the client address of another node, if that
     /// leads the partition of the client's keyless messages. This also spreads consumers over the leaders.
     #[must_use]
     pub fn better_node(&self, target: &Target, client: u64) -> Option<Option<String>> {
-        let shard = self.routes_to_shards().then(|| {
-            self.look_at_root(|state| {
-                let mut route = Route::default();
-                route.add_target(state, target, std::iter::empty()).ok()?;
-                Some(route.placement??.shard_of_number(client))
-            })
+        let shard = self.look_for_placement(|state| {
+            let mut route = Route::default();
+            route.add_target(state, target, std::iter::empty()).ok()?;
+            Some(route.placement??.shard_of_number(client))
         })??;
         let leader = self
             .link(shard)
@@ -84,30 +134,59 @@ impl Broker {
         Some(member.map(|member| member.client_address))
     }
 
-    /// Groups settlements by the shard of their lease.
-    pub(crate) fn settlements_by_shard(&self, settlements: Vec<Settlement>) -> SettlementsByShard {
-        let mut parts = SettlementsByShard::new();
-        self.look_at_root(|state| {
-            for (place, settlement) in settlements.into_iter().enumerate() {
-                let shard = shard_of_token(state, settlement.token);
-                match parts.iter_mut().find(|(known, ..)| *known == shard) {
-                    Some((_, places, part)) => {
-                        places.push(place);
-                        part.push(settlement);
-                    }
-                    None => parts.push((shard, vec![place], vec![settlement])),
-                }
-            }
+    /// Splits settlements by the group of their lease, the root's first.
+    pub(crate) fn split_settlements(&self, settlements: Vec<Settlement>) -> Parts<Settlement> {
+        let shards = self.look_for_placement(|state| {
+            Vec::from_iter(settlements.iter().map(|it| shard_of_token(state, it.token)))
         });
+        let Some(shards) = shards else {
+            return vec![(ShardId::ROOT, (0..settlements.len()).collect(), settlements)];
+        };
+        let mut parts = Parts::new();
+        for (place, (shard, settlement)) in shards.into_iter().zip(settlements).enumerate() {
+            let at = parts.partition_point(|(known, ..)| *known < shard);
+            if parts.get(at).is_none_or(|(known, ..)| *known != shard) {
+                parts.insert(at, (shard, Vec::new(), Vec::new()));
+            }
+            parts[at].1.push(place);
+            parts[at].2.push(settlement);
+        }
         parts
     }
 
-    /// The shard that granted a lease. The root, if its queue is gone.
-    pub(crate) fn shard_of_token(&self, token: Token) -> ShardId {
-        match self.routes_to_shards() {
-            true => self.look_at_root(|state| shard_of_token(state, token)),
-            false => ShardId::ROOT,
+    /// [`split_settlements`](Self::split_settlements), after catching up if a lease is of a queue that is new to this node.
+    pub(super) async fn route_settlements(
+        &self,
+        settlements: Vec<Settlement>,
+    ) -> Result<Parts<Settlement>, BrokerError> {
+        let is_new = |known| settlements.iter().any(|it| it.token.queue.declared_at() > known);
+        if self.look_for_placement(State::index).is_some_and(is_new) {
+            self.confirm_refusal().await?;
         }
+        Ok(self.split_settlements(settlements))
+    }
+
+    /// The group that granted a lease. The root, if its queue is gone.
+    pub(crate) fn group_of_token(&self, token: Token) -> ShardId {
+        self.look_for_placement(|state| shard_of_token(state, token))
+            .unwrap_or(ShardId::ROOT)
+    }
+}
+
+/// Whether a group has taken nothing of a publish, because it does not hold the target.
+fn may_be_misrouted(shard: ShardId, command: &Command, answer: &Answered<Reply>) -> bool {
+    let names_queues = || {
+        let mut exchanges = command.publishes().iter().filter_map(|it| it.target.exchange());
+        exchanges.all(|name| name.as_str() == DEFAULT_EXCHANGE)
+    };
+    match answer {
+        Err(BrokerError::Rejected(Rejection::CrossPlacement(_))) => true,
+        // The root knows every target.
+        _ if shard == ShardId::ROOT => false,
+        Err(BrokerError::Rejected(Rejection::QueueNotFound(_) | Rejection::ExchangeNotFound(_))) => true,
+        Err(BrokerError::Rejected(Rejection::Unroutable { .. })) => names_queues(),
+        Ok((_, Reply::Published(it))) => it.unroutable.len() == it.count as usize && names_queues(),
+        _ => false,
     }
 }
 

@@ -1,24 +1,21 @@
-//! Pull leases from a placed queue.
+//! Pull leases that do not wait in a Raft group's state.
 //!
-//! A call does not wait in a shard's state, because several partitions could answer it. Its origin watches all
-//! partitions, and asks one that can deliver. A shard does not remember an empty answer, so the call keeps its request
-//! id throughout, and a retry finds the partition that has answered it.
+//! The origin of a call that waits watches all partitions, and asks one that can deliver. A shard does not remember an empty
+//! answer, so the call keeps its request id throughout, and a retry finds the partition that has answered it.
 
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
-use quorate_core::command::{Command, SettingsPatch, Settlement, Verdict};
-use quorate_core::effect::Leased;
+use quorate_core::command::{Command, SettingsPatch};
 use quorate_core::ids::{Millis, QueueName, RequestId, ShardId};
 use quorate_core::limits::WAIT_MAX;
 use quorate_core::outcome::Reply;
-use quorate_core::placement::Placement;
 use rand::seq::IteratorRandom as _;
 use tokio::time::Instant;
 
-use crate::broker::{Answered, Broker, LeaseOptions, Leases, unexpected};
+use super::{Answered, Broker, LeaseOptions, Leases, unexpected};
 use crate::error::BrokerError;
 
 /// The pause after another caller has taken the message first.
@@ -26,11 +23,11 @@ const LOST_RACE_PAUSE: Duration = Duration::from_millis(5);
 
 impl Broker {
     /// The answer comes from one partition.
-    pub(crate) async fn lease_placed(
+    pub(super) async fn poll_partitions(
         &self,
         id: Option<RequestId>,
         options: &LeaseOptions,
-        placement: &Placement,
+        shards: &[ShardId],
     ) -> Answered<Leases> {
         if options.wait > WAIT_MAX {
             let problem = format!("at most {} ms, not {}", WAIT_MAX.0, options.wait.0);
@@ -43,30 +40,27 @@ impl Broker {
             &options.queue,
             Instant::now() + Duration::from_millis(options.wait.0),
         );
-        let command = Command::Lease {
-            queue: queue.clone(),
-            count_max: options.count_max,
-            lease: options.lease,
-            wait: Millis(0),
-            node: self.node_id(),
-        };
-        self.check_for_shard(&command).await?;
-        let mut shard = self.choose_partition(queue, placement, id).await?;
+        let command = options.command(Millis(0), self.node_id());
+        let mut shard = self.choose_partition(queue, shards, id).await?;
         loop {
-            self.renew_idle_time(queue);
-            let (granted, reply) = self
-                .propose_authorized(shard, id, command.clone(), Vec::new())
-                .await?;
+            let answer = self.propose_in(shard, id, command.clone(), Vec::new()).await;
+            if !matches!(
+                answer,
+                Err(BrokerError::LoginRefused(_) | BrokerError::AccessRefused(_))
+            ) {
+                self.renew_idle_time(queue);
+            }
+            let (granted, reply) = answer?;
             let Reply::Leased(leased) = reply else {
                 return Err(unexpected(&reply));
             };
-            let next = match leased.is_empty() {
+            let next = match leased.is_empty() && Instant::now() < until {
                 true => tokio::select! {
                     biased;
                     () = tokio::time::sleep_until(until) => None,
                     refused = self.until_refused(|rights| rights.read(queue)) => return Err(refused),
                     () = self.until_closing() => return Err(BrokerError::ShuttingDown),
-                                        shard = self.wait_for_a_message(queue, placement) => shard,
+                    shard = self.wait_for_a_message(queue, shards) => shard,
                     never = self.keep_from_expiring(queue) => never,
                 },
                 false => None,
@@ -82,21 +76,15 @@ impl Broker {
     pub(crate) async fn choose_partition(
         &self,
         queue: &QueueName,
-        placement: &Placement,
+        shards: &[ShardId],
         id: Option<RequestId>,
     ) -> Result<ShardId, BrokerError> {
-        let led: Vec<_> = placement
-            .shards
-            .iter()
-            .copied()
-            .filter(|shard| self.link(*shard).leader().is_some())
-            .collect();
+        let is_led = |shard: &ShardId| shards.len() == 1 || self.link(*shard).leader().is_some();
+        let led = Vec::from_iter(shards.iter().copied().filter(is_led));
         if led.len() <= 1 {
-            return Ok(*led.first().unwrap_or(&placement.shards[0]));
+            return Ok(*led.first().unwrap_or(&shards[0]));
         }
-        let id = id
-            .filter(|_| self.uses_callers_ids())
-            .map(|id| self.scoped_request(id));
+        let id = self.callers_id(id);
         let answers = join_all(
             led.iter()
                 .map(|shard| self.query_demand(*shard, queue.clone(), id, Millis(0))),
@@ -114,14 +102,11 @@ impl Broker {
     }
 
     /// Returns a partition that can deliver, or None if the queue is deleted.
-    async fn wait_for_a_message(&self, queue: &QueueName, placement: &Placement) -> Option<ShardId> {
+    async fn wait_for_a_message(&self, queue: &QueueName, shards: &[ShardId]) -> Option<ShardId> {
         let watch = async |shard: ShardId| {
             loop {
                 tokio::time::sleep(LOST_RACE_PAUSE).await;
-                if self
-                    .placement_of(queue)
-                    .is_none_or(|now| now.name != placement.name)
-                {
+                if self.known_groups_of(queue) != shards {
                     return None;
                 }
                 if let Ok((_, true)) = self.query_demand(shard, queue.clone(), None, WAIT_MAX).await {
@@ -129,7 +114,7 @@ impl Broker {
                 }
             }
         };
-        FuturesUnordered::from_iter(placement.shards.iter().copied().map(watch))
+        FuturesUnordered::from_iter(shards.iter().copied().map(watch))
             .next()
             .await?
     }
@@ -143,29 +128,23 @@ impl Broker {
         std::future::pending().await
     }
 
+    /// None for an unplaced queue, whose leases the root sees.
     fn idle_ttl(&self, queue: &QueueName) -> Option<Millis> {
-        self.look_at_root(|state| Some(state.settings(queue)?.idle_ttl))
-            .filter(|ttl| *ttl != Millis(0))
+        let ttl = self.look_for_placement(|state| {
+            let settings = state.settings(queue).filter(|it| it.placement.is_some())?;
+            Some(settings.idle_ttl)
+        });
+        ttl.flatten().filter(|ttl| *ttl != Millis(0))
     }
 
-    /// The root decides when an unused queue expires, and does not see pull leases.
+    /// The root decides when an unused queue expires, and does not see the pull leases of shards.
     pub(crate) fn renew_idle_time(&self, queue: &QueueName) {
         if self.idle_ttl(queue).is_some() && self.root().consensus.hears_leader() {
             let update = Command::UpdateQueue {
                 name: queue.clone(),
                 settings: SettingsPatch::default(),
             };
-            drop(self.submit_to(ShardId::ROOT, Some(update)));
+            drop(self.root_pipeline().submit_own(Some(update)));
         }
-    }
-
-    /// Releases leases of one shard that their caller does not get.
-    pub(crate) fn release_in_shard(&self, leases: &[Leased]) {
-        let release = |leased: &Leased| Settlement {
-            token: leased.token,
-            verdict: Verdict::Release,
-        };
-        let settlements = leases.iter().map(release).collect();
-        drop(self.submit_to(leases[0].message.split().0, Some(Command::Settle { settlements })));
     }
 }

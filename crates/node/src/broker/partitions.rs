@@ -1,0 +1,369 @@
+//! Sends a command to where it belongs: one Raft group, several partitions of a queue, or the root.
+//!
+//! A request with parts in several groups is atomic in each. A change of definitions commits in the root, and is answered once
+//! the partitions concerned have applied it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, join_all};
+use quorate_core::command::{Command, Destination, Operation, Selector, Settlement, Subject};
+use quorate_core::ids::{MessageId, QueueName, RequestId, ShardId};
+use quorate_core::outcome::{Rejection, Reply};
+use quorate_core::placement::ROOT;
+use quorate_mutants::mutant;
+
+use super::router::Parts;
+use super::{Answered, Broker, Position, unexpected};
+use crate::error::BrokerError;
+use crate::placed::Partition;
+
+/// Selects no message, because the log has no entry 0.
+const NO_MESSAGE: Selector = Selector::Message(MessageId { index: 0, number: 0 });
+
+impl Broker {
+    pub(super) async fn propose_in_its_groups(
+        &self,
+        id: Option<RequestId>,
+        command: Command,
+        contents: Vec<Bytes>,
+    ) -> Answered<Reply> {
+        match command {
+            Command::Settle { settlements } => {
+                let parts = self.route_settlements(settlements).await?;
+                let (places, commands) = commands_of(parts, |settlements| Command::Settle { settlements });
+                join_settled(places, self.propose_in_each(id, commands).await?)
+            }
+            Command::Transact {
+                settlements,
+                publishes,
+            } if publishes.is_empty() => self.transact_in_each(id, settlements).await,
+            Command::Publish(_) | Command::Offer(_) | Command::Transact { .. } => {
+                self.publish_in_its_group(id, command, contents).await
+            }
+            Command::PurgeQueue { ref name, .. } => {
+                let commands = self
+                    .groups_of(name)
+                    .await
+                    .into_iter()
+                    .map(|it| (it, command.clone()));
+                let (position, replies) = self.propose_in_each(id, commands.collect()).await?;
+                let counts = replies.iter().map(|reply| match reply {
+                    Reply::Purged { count } => Ok(*count),
+                    other => Err(unexpected(other)),
+                });
+                let count = counts.sum::<Result<_, _>>()?;
+                Ok((position, Reply::Purged { count }))
+            }
+            Command::Operate {
+                queue,
+                messages,
+                operation,
+            } => self.operate_in_each(id, &queue, &messages, &operation).await,
+            _ => self.change_definitions(id, command, contents).await,
+        }
+    }
+
+    /// Submits each settlement to the group of its lease, in call order. Returns the future of the results.
+    pub(super) async fn submit_in_each(
+        &self,
+        id: Option<RequestId>,
+        settlements: Vec<Settlement>,
+    ) -> Result<BoxFuture<'static, Answered<Reply>>, BrokerError> {
+        let parts = self.route_settlements(settlements).await?;
+        let (places, commands) = commands_of(parts, |settlements| Command::Settle { settlements });
+        for (shard, command) in &commands {
+            self.check_in(*shard, command, true).await?;
+        }
+        let mut answers = Vec::with_capacity(commands.len());
+        // The root's part is the first, and only it can be refused now.
+        for (shard, command) in commands {
+            answers.push(self.submit_in(shard, id, command).await?);
+        }
+        Ok(Box::pin(async move {
+            join_settled(places, all_or_unknown(join_all(answers).await)?)
+        }))
+    }
+
+    /// Proposes the parts of one request under the same request id, and none if one of their shards is known to refuse.
+    async fn propose_in_each(
+        &self,
+        id: Option<RequestId>,
+        commands: Vec<(ShardId, Command)>,
+    ) -> Result<(Position, Vec<Reply>), BrokerError> {
+        for (shard, command) in &commands {
+            self.check_in(*shard, command, !self.uses_callers_ids()).await?;
+        }
+        let calls = commands
+            .into_iter()
+            .map(|(shard, command)| self.propose_in(shard, id, command, Vec::new()));
+        all_or_unknown(join_all(calls).await)
+    }
+
+    async fn publish_in_its_group(
+        &self,
+        id: Option<RequestId>,
+        command: Command,
+        contents: Vec<Bytes>,
+    ) -> Answered<Reply> {
+        let publisher = self.publisher_of(id);
+        let shard = self.group_of(&command, publisher).await?;
+        let first = self
+            .propose_in(shard, id, command.clone(), contents.clone())
+            .await;
+        match self
+            .rerouted(shard, &command, publisher, &first, &mut false)
+            .await
+        {
+            Some(current) => self.propose_in(current, id, command, contents).await,
+            None => first,
+        }
+    }
+
+    async fn transact_in_each(&self, id: Option<RequestId>, settlements: Vec<Settlement>) -> Answered<Reply> {
+        let parts = self.route_settlements(settlements).await?;
+        let (places, commands) = commands_of(parts, |settlements| Command::Transact {
+            settlements,
+            publishes: Vec::new(),
+        });
+        let (position, replies) = self.propose_in_each(id, commands).await?;
+        let settled = in_request_order(places, replies, |reply| match reply {
+            Reply::Transacted { settled, .. } => Ok(settled),
+            other => Err(unexpected(&other)),
+        })?;
+        let published = Vec::new();
+        Ok((position, Reply::Transacted { settled, published }))
+    }
+
+    async fn operate_in_each(
+        &self,
+        id: Option<RequestId>,
+        queue: &QueueName,
+        selectors: &[Selector],
+        operation: &Operation,
+    ) -> Answered<Reply> {
+        let shards = self.groups_of(queue).await;
+        let command = |messages| Command::Operate {
+            queue: queue.clone(),
+            messages,
+            operation: operation.clone(),
+        };
+        if let Operation::Move { to } | Operation::Redrive { to: Some(to), .. } = operation
+            && let Err(refused) = self.check_same_placement(queue, to)
+        {
+            self.check_before_forwarding(&command(Vec::new())).await?;
+            return Err(refused.into());
+        }
+        let (mut parts, mut commands) = (Vec::new(), Vec::new());
+        for partition in Partition::all(&shards) {
+            let local = selectors.iter().enumerate();
+            let local = local.filter_map(|(place, it)| Some((place, partition.local_selector(it)?)));
+            let (places, messages): (Vec<_>, Vec<_>) = local.unzip();
+            if !places.is_empty() {
+                parts.push((partition, places));
+                commands.push((partition.shard, command(messages)));
+            }
+        }
+        if commands.is_empty() {
+            // A partition must still check the queue and the caller, and give the response its log position.
+            commands.push((shards[0], command(vec![NO_MESSAGE])));
+        }
+        let (position, replies) = self.propose_in_each(id, commands).await?;
+        let not_found = |message: &Selector| Rejection::MessageNotFound {
+            queue: queue.clone(),
+            message: message.clone(),
+        };
+        let mut results: Vec<Result<MessageId, _>> = selectors.iter().map(not_found).map(Err).collect();
+        let mut queues = BTreeSet::new();
+        for ((partition, places), reply) in parts.into_iter().zip(replies) {
+            let Reply::Operated {
+                results: part,
+                queues: reached,
+            } = reply
+            else {
+                return Err(unexpected(&reply));
+            };
+            queues.extend(reached);
+            for (place, result) in places.into_iter().zip(part) {
+                match result {
+                    Ok(message) => results[place] = Ok(message.in_shard(partition.shard)),
+                    Err(Rejection::MessageNotFound { .. }) => {}
+                    Err(mut rejection) => {
+                        partition.qualify_rejection(&mut rejection);
+                        results[place] = Err(rejection);
+                    }
+                }
+            }
+        }
+        let queues = queues.into_iter().collect();
+        Ok((position, Reply::Operated { results, queues }))
+    }
+
+    /// A shard does not know the queues of other placements, and would call such a target missing.
+    pub(crate) fn check_same_placement(&self, from: &QueueName, to: &QueueName) -> Result<(), Rejection> {
+        let of = |queue| self.look_at_root(|state| Some(state.settings(queue)?.placement.clone()));
+        match (of(from).flatten(), of(to)) {
+            (Some(own), Some(other)) if other.as_ref() != Some(&own) => {
+                Err(Rejection::CrossPlacement(format!(
+                    "queue {from} is in placement {own}, and queue {to} in {}; a message never leaves its placement",
+                    other.as_ref().map_or(ROOT, |name| name.as_str()),
+                )))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Proposes a command in the root, and waits for the shards that have copies of what it changes.
+    async fn change_definitions(
+        &self,
+        id: Option<RequestId>,
+        command: Command,
+        contents: Vec<Bytes>,
+    ) -> Answered<Reply> {
+        let subjects = match self.has_placements() {
+            true => subjects(&command),
+            false => Vec::new(),
+        };
+        let Some(subject) = subjects.first() else {
+            return self.propose_in(ShardId::ROOT, id, command, contents).await;
+        };
+        let is_delete = matches!(
+            command,
+            Command::DeleteQueue { .. }
+                | Command::DeleteQueueIgnoringLeases { .. }
+                | Command::DeleteExchange { .. }
+                | Command::DeleteExchangeIfNoSource { .. }
+        );
+        let before = self.shards_of(subject);
+        let deleted = match &command {
+            Command::DeleteQueue { name, .. } if before.is_some() => self
+                .counts(name)
+                .await
+                .map(|(it, _)| it.ready + it.delayed + it.dead + it.leased),
+            Command::DeleteQueueIgnoringLeases { name, .. } if before.is_some() => self
+                .counts(name)
+                .await
+                .map(|(it, _)| it.ready + it.delayed + it.dead - it.dead_letter_backlog),
+            _ => None,
+        };
+        let (position, reply) = self.propose_in(ShardId::ROOT, id, command, contents).await?;
+        self.root().dispatch().wait_applied(position.index).await;
+        let shards = self.shards_of(subject).or(before).unwrap_or_default();
+        let defined = self.wait_until_defined(&shards, &subjects).await;
+        // A delete succeeds despite a shard without a leader, because its retry would find nothing to wait for.
+        match defined {
+            Ok(()) if deleted.is_some() => Box::pin(self.delete_empty_backlog_queues()).await,
+            Err(_) if is_delete && shards.iter().any(|shard| self.link(*shard).leader().is_none()) => {}
+            defined => defined?,
+        }
+        Ok((position, deleted.map_or(reply, |count| Reply::Deleted { count })))
+    }
+
+    fn shards_of(&self, subject: &Destination) -> Option<Vec<ShardId>> {
+        self.look_at_root(|state| {
+            let placement = match subject {
+                Destination::Queue(name) => state.placement_of_queue(name),
+                Destination::Exchange(name) => state.placement_of_exchange(name),
+            };
+            placement.map(|placement| placement.shards.clone())
+        })
+    }
+
+    /// Waits until shards have these queues and exchanges, and the bindings to them, as this node's root has them. After that,
+    /// a request follows them even if its origin does not know them yet. A shard that has them already needs no leader.
+    pub(crate) async fn wait_until_defined(
+        &self,
+        shards: &[ShardId],
+        subjects: &[Destination],
+    ) -> Result<(), BrokerError> {
+        if mutant!("bind-not-awaited") {
+            return Ok(());
+        }
+        let needed = self.look_at_root(|state| {
+            subjects
+                .iter()
+                .map(|it| state.revision_of(it).unwrap_or(u64::MAX))
+                .max()
+        });
+        let needed = shards.iter().filter_map(|shard| Some((*shard, needed?)));
+        self.wait_for_revisions(needed.collect()).await
+    }
+
+    /// Waits until these shards have at least these revisions of their definitions.
+    pub(crate) async fn wait_for_revisions(
+        &self,
+        mut needed: BTreeMap<ShardId, u64>,
+    ) -> Result<(), BrokerError> {
+        needed.retain(|shard, revision| !self.has_reported_revision(*shard, *revision));
+        let results = join_all(needed.into_keys().map(|shard| self.query_defined(shard))).await;
+        results.into_iter().collect::<Result<(), _>>().map_err(|error| {
+            BrokerError::Unknown(format!(
+                "the change is committed, and has not reached every partition: {error}"
+            ))
+        })
+    }
+}
+
+/// The queues and exchanges whose definitions a command changes.
+fn subjects(command: &Command) -> Vec<Destination> {
+    match command.subject() {
+        Subject::Queue(name) => vec![Destination::Queue(name.clone())],
+        Subject::Exchange(name) => vec![Destination::Exchange(name.clone())],
+        Subject::Binding(it) => vec![Destination::Exchange(it.source.clone()), it.destination.clone()],
+        _ => Vec::new(),
+    }
+}
+
+fn commands_of<T>(
+    parts: Parts<T>,
+    command: impl Fn(Vec<T>) -> Command,
+) -> (Vec<Vec<usize>>, Vec<(ShardId, Command)>) {
+    let parts = parts.into_iter();
+    parts
+        .map(|(shard, places, items)| (places, (shard, command(items))))
+        .unzip()
+}
+
+fn join_settled(places: Vec<Vec<usize>>, (position, replies): (Position, Vec<Reply>)) -> Answered<Reply> {
+    let results = in_request_order(places, replies, |reply| match reply {
+        Reply::Settled(results) => Ok(results),
+        other => Err(unexpected(&other)),
+    })?;
+    Ok((position, Reply::Settled(results)))
+}
+
+/// The replies of the parts of one request, and the log position of the last. If only some fail, the outcome is unknown.
+fn all_or_unknown(answers: Vec<Answered<Reply>>) -> Result<(Position, Vec<Reply>), BrokerError> {
+    let may_have_applied =
+        |answer: &Answered<Reply>| answer.as_ref().err().is_none_or(BrokerError::may_have_applied);
+    let is_partial = answers.iter().any(may_have_applied);
+    let answers = answers
+        .into_iter()
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(|error| match is_partial && !error.may_have_applied() {
+            true => BrokerError::Unknown(format!(
+                "one partition has applied the request, and another has not: {error}"
+            )),
+            false => error,
+        })?;
+    let position = answers.last().expect("a request has at least one part").0;
+    Ok((position, answers.into_iter().map(|(_, reply)| reply).collect()))
+}
+
+/// Joins the results of the parts of one request, given the places in the request that each part had.
+fn in_request_order<T>(
+    places: Vec<Vec<usize>>,
+    replies: Vec<Reply>,
+    results_of: impl Fn(Reply) -> Result<Vec<T>, BrokerError>,
+) -> Result<Vec<T>, BrokerError> {
+    let mut all = Vec::new();
+    for (places, reply) in places.into_iter().zip(replies) {
+        let results = results_of(reply)?;
+        if results.len() != places.len() {
+            return Err(unexpected(&Reply::Done));
+        }
+        all.extend(places.into_iter().zip(results));
+    }
+    all.sort_unstable_by_key(|(place, _)| *place);
+    Ok(all.into_iter().map(|(_, result)| result).collect())
+}

@@ -1,0 +1,150 @@
+//! A session in one Raft group, and the delivery loop of all protocols.
+//!
+//! An attachment that is renewed gets all its leases again. Leases arrive in grant order, so those up to the highest grant that
+//! was passed on are dropped as duplicates.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::task::{Context, Poll, Waker};
+
+use quorate_core::effect::Leased;
+use quorate_core::ids::{Millis, ShardId, Timestamp};
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::Instant;
+
+use super::hosted::Hosted;
+use super::local::Local;
+use super::{Event, Session};
+use crate::error::BrokerError;
+use crate::memory::Charge;
+
+pub(super) struct Attachment {
+    pub(super) shard: ShardId,
+    pub(super) feed: Feed,
+    chunk: Chunk,
+    /// The highest grant that was passed on.
+    last_grant: u64,
+}
+
+/// Where the events of an attachment come from.
+pub(super) enum Feed {
+    /// The group that the session's handle is bound to. Its state is on this thread.
+    Local(Local),
+    /// A replica on another thread or node.
+    Hosted(Hosted),
+}
+
+/// Events with their contents.
+#[derive(Default)]
+pub(super) struct Chunk {
+    pub(super) events: VecDeque<Event>,
+    /// A host's cluster time, and when the chunk arrived.
+    pub(super) time: Option<(Timestamp, Instant)>,
+    /// Their memory, and the chunk's place among those that a host may send.
+    pub(super) _held: (Option<Charge>, Option<OwnedSemaphorePermit>),
+}
+
+impl Session {
+    /// Waits until [`next_event`](Self::next_event) has one. Without `can_deliver` it only keeps the session attached.
+    /// Cancel-safe.
+    ///
+    /// # Errors
+    ///
+    /// If the session has ended or moved, or its caller may not read a delivered queue any more.
+    pub async fn wait_for_event(&mut self, can_deliver: bool) -> Result<(), BrokerError> {
+        poll_fn(|context| self.poll_event(context, can_deliver)).await
+    }
+
+    /// The next delivery or cancellation, if one is available without waiting. An expired lease is not returned.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`wait_for_event`](Self::wait_for_event).
+    pub fn next_event(&mut self) -> Result<Option<Event>, BrokerError> {
+        let context = &mut Context::from_waker(Waker::noop());
+        while self.poll_event(context, true)?.is_ready() {
+            let (place, may_repeat) = (self.turn, self.reattaches());
+            let Attachment {
+                chunk, last_grant, ..
+            } = &mut self.attachments[place];
+            let event = chunk.events.pop_front().expect("an event is ready");
+            let now = match chunk.time {
+                Some((time, arrived)) => time.after(Millis(arrived.elapsed().as_millis() as u64)),
+                None => self.broker.cluster_time(),
+            };
+            let may_repeat = may_repeat || chunk.time.is_some();
+            if chunk.events.is_empty() {
+                (*chunk, self.turn) = (Chunk::default(), place + 1);
+            }
+            match &event {
+                Event::Deliver { consumer, leased, .. } => {
+                    let is_duplicate = may_repeat && leased.token.grant <= *last_grant;
+                    if !is_duplicate && leased.leased_until > now && self.consumers.contains_key(consumer) {
+                        *last_grant = leased.token.grant;
+                        return Ok(Some(event));
+                    }
+                }
+                Event::Cancelled { consumer, .. } => {
+                    if self.remove_consumer(*consumer).is_some() {
+                        return Ok(Some(event));
+                    }
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// How many events are available without reading more.
+    #[must_use]
+    pub fn ready_events(&self) -> usize {
+        self.attachments.iter().map(|it| it.chunk.events.len()).sum()
+    }
+
+    /// Whether a lease was passed on to the connection.
+    pub(crate) fn has_delivered(&self, leased: &Leased) -> bool {
+        let mut attachments = self.attachments.iter();
+        attachments.any(|it| it.shard == leased.message.split().0 && leased.token.grant <= it.last_grant)
+    }
+
+    /// The attachments take turns, a chunk at a time. If it is ready, `turn` is at one that has an event.
+    fn poll_event(&mut self, context: &mut Context<'_>, can_deliver: bool) -> Poll<Result<(), BrokerError>> {
+        for _ in 0..self.attachments.len() {
+            self.turn %= self.attachments.len();
+            let Attachment { feed, chunk, .. } = &mut self.attachments[self.turn];
+            match feed {
+                Feed::Local(feed) => feed.fill(context, chunk, can_deliver, &self.consumers)?,
+                Feed::Hosted(feed) => feed.fill(context, chunk, can_deliver)?,
+            }
+            if can_deliver && !chunk.events.is_empty() {
+                return Poll::Ready(Ok(()));
+            }
+            self.turn += 1;
+        }
+        Poll::Pending
+    }
+}
+
+impl Attachment {
+    pub(super) fn new(shard: ShardId, feed: Feed) -> Self {
+        Self {
+            shard,
+            feed,
+            chunk: Chunk::default(),
+            last_grant: 0,
+        }
+    }
+
+    /// Whether a shard has ended the session while the root still has it.
+    pub(super) fn is_lost(&self) -> bool {
+        matches!(&self.feed, Feed::Hosted(feed) if feed.is_lost())
+    }
+
+    /// Stops its events. Returns the group and the epoch in which to end the session, if it was attached.
+    pub(super) fn close(self) -> Option<(ShardId, u64)> {
+        let epoch = match self.feed {
+            Feed::Local(feed) => feed.close(),
+            Feed::Hosted(feed) => feed.epoch()?,
+        };
+        Some((self.shard, epoch))
+    }
+}
