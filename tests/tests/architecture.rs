@@ -232,6 +232,60 @@ fn arrows_between_our_crates_are_the_drawn_ones() {
     assert_none(&faults);
 }
 
+/// The table at the top of `node` gives each module its layer, the highest first.
+#[test]
+fn the_layers_of_node_depend_one_way() {
+    let source = Path::new("crates/node/src");
+    let lib = read(&source.join("lib.rs"));
+    let rows = lib.lines().filter_map(|line| line.strip_prefix("//! | "));
+    let (mut names, mut layers) = (Vec::new(), BTreeMap::new());
+    for row in rows.skip(2) {
+        let mut cells = row.split(" | ").map(|cell| cell.trim_matches(['[', '`', ']']));
+        let (layer, module) = (cells.next().unwrap(), cells.next().unwrap());
+        names.extend((names.last() != Some(&layer)).then_some(layer));
+        layers.insert(module, names.len());
+    }
+    assert_eq!(
+        names,
+        ["wiring", "monitoring", "routing", "group", "sockets", "types"]
+    );
+
+    let mut faults = Vec::new();
+    for path in text_files() {
+        let Some(first) = path.strip_prefix(source).ok().and_then(|it| it.iter().next()) else {
+            continue;
+        };
+        let module = first.to_str().unwrap().trim_end_matches(".rs");
+        if module == "lib" || path.extension().is_none_or(|it| it != "rs") {
+            continue;
+        }
+        let Some(&own) = layers.get(module) else {
+            faults.push(format!("{module} has no layer in crates/node/src/lib.rs"));
+            continue;
+        };
+        let code = String::from_iter(read(&path).lines().map(without_comment));
+        // Its methods would be callable from every layer that has a handle.
+        if code.contains("impl Broker {") && names[own - 1] != "routing" {
+            faults.push(format!("{} adds methods to Broker", path.display()));
+        }
+        for rest in code.split("crate::").skip(1) {
+            let paths = rest.strip_prefix('{').map_or(vec![rest], |list| {
+                Vec::from_iter(list.split('}').next().unwrap().split(',').map(str::trim))
+            });
+            for used in paths
+                .iter()
+                .filter_map(|it| it.split(|c: char| !c.is_alphanumeric() && c != '_').next())
+            {
+                // A name that the crate only exports again would hide its layer.
+                if !used.is_empty() && layers.get(used).is_none_or(|layer| *layer < own) {
+                    faults.push(format!("{} uses crate::{used}", path.display()));
+                }
+            }
+        }
+    }
+    assert_none(&faults);
+}
+
 #[test]
 fn sled_and_openraft_have_one_owner_each() {
     let mut faults = Vec::new();

@@ -49,14 +49,11 @@ const OPENING: Opening = Opening {
 /// Serves clients until `shutdown` resolves and their connections are closed.
 #[inline(never)]
 pub fn serve(listener: Listener, broker: Broker, shutdown: Task) -> Task {
-    let serve = |socket| -> Task { Box::pin(serve_connection(socket)) };
-    listener
-        .with_opening(OPENING)
-        .serve(broker, "amqp", shutdown, Box::new(serve))
+    let serve = |broker, socket| -> Task { Box::pin(serve_connection(broker, socket)) };
+    broker.serve(listener.with_opening(OPENING), "amqp", shutdown, Box::new(serve))
 }
 
-async fn serve_connection(socket: Socket) {
-    let broker = socket.broker().clone();
+async fn serve_connection(broker: Broker, socket: Socket) {
     let mut wire = Wire::new(socket);
     match Box::pin(handshake::run(&mut wire, &broker)).await {
         Ok(opened) => Box::pin(Connection::new(wire, opened).run()).await,

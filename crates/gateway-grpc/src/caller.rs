@@ -52,10 +52,10 @@ pub(crate) struct Client {
 pub(crate) struct Caller(pub(crate) Arc<LoggedIn>);
 
 impl Connection {
-    pub(crate) fn new(socket: Socket) -> Self {
+    pub(crate) fn new(broker: &Broker, socket: Socket) -> Self {
         socket.control().set_multiplexed(true);
         let client = Arc::new(Client {
-            logins: Logins::new(socket.broker().clone()),
+            logins: Logins::new(broker.for_socket(&socket)),
             has_logged_in: Notify::new(),
         });
         Self {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use quorate_node::metrics::Usage;
+use quorate_node::monitoring;
 use quorate_node::types::{NodeId, Role};
 use quorate_node::{Backup, Broker, BrokerError};
 use quorate_proto::v1;
@@ -40,11 +41,13 @@ impl v1::cluster_server::Cluster for Service {
             })
             .collect();
         let not_ready = broker.can_serve().err();
-        let findings = broker.node_findings().into_iter().map(|finding| v1::NodeFinding {
-            kind: finding.kind.name().to_owned(),
-            problem: finding.problem,
-            repair: finding.kind.repair().to_owned(),
-        });
+        let findings = monitoring::node_findings(&broker)
+            .into_iter()
+            .map(|finding| v1::NodeFinding {
+                kind: finding.kind.name().to_owned(),
+                problem: finding.problem,
+                repair: finding.kind.repair().to_owned(),
+            });
         Ok(Response::new(v1::StatusResponse {
             cluster_id: status.cluster_id.map_or_else(String::new, |id| hex(&id)),
             node_id: status.node_id.0,
@@ -215,12 +218,16 @@ impl v1::cluster_server::Cluster for Service {
 
     async fn resources(&self, request: Request<v1::ResourcesRequest>) -> Answer<v1::ResourcesResponse> {
         self.answer_without_vhost(request, |broker, _| async move {
-            let resources = broker.resources().await?;
-            let listeners = broker.listeners().into_iter().map(|listener| v1::ListenerInfo {
-                protocol: listener.protocol.to_owned(),
-                address: listener.address.to_string(),
-                tls: listener.is_tls,
-            });
+            let resources = monitoring::resources(&broker).await?;
+            let listeners = broker
+                .sockets()
+                .listeners()
+                .into_iter()
+                .map(|listener| v1::ListenerInfo {
+                    protocol: listener.protocol.to_owned(),
+                    address: listener.address.to_string(),
+                    tls: listener.is_tls,
+                });
             Ok(v1::ResourcesResponse {
                 pid: resources.pid,
                 processors: u32::try_from(resources.processors).unwrap_or(u32::MAX),

@@ -156,7 +156,7 @@ async fn accept(
     let accept = async move {
         loop {
             let connection = tokio::select! {
-                socket = listener.accept_client(&relays, "grpc") => socket,
+                socket = listener.accept_client(relays.sockets(), "grpc") => socket,
                 socket = relays.accept_relay() => socket,
             };
             let server = if listener.open() <= LARGE_WINDOW_CONNECTIONS {
@@ -193,7 +193,7 @@ where
     IO: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
     let (nowhere, admitting) = (SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)), broker.clone());
-    let incoming = incoming.map_ok(move |io| admitting.admit(io, "grpc", nowhere));
+    let incoming = incoming.map_ok(move |io| admitting.sockets().admit(io, "grpc", nowhere));
     run(
         incoming.boxed(),
         broker,
@@ -265,7 +265,10 @@ async fn run_server(
                 .map_err(|error| wrap(error.into()))?
                 .max_decoding_message_size(LOGIN_BYTES_MAX),
         )
-        .serve_with_incoming_shutdown(incoming.map_ok(caller::Connection::new), shutdown)
+        .serve_with_incoming_shutdown(
+            incoming.map_ok(move |socket| caller::Connection::new(&broker, socket)),
+            shutdown,
+        )
         .await;
     reporting.abort();
     result.map_err(|error| wrap(error.into()))

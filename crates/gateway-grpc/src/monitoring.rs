@@ -1,6 +1,6 @@
 //! Findings, rates, history and cluster events.
 
-use quorate_node::monitoring::{Range, Sample};
+use quorate_node::monitoring::{self, Range, Sample};
 use quorate_node::types::{QueueName, QueueView, VhostName, WallOffset};
 use quorate_node::{Broker, BrokerError};
 use quorate_proto::v1;
@@ -9,14 +9,17 @@ use crate::error::invalid;
 use crate::{answer_size, convert};
 
 pub(crate) async fn findings(broker: Broker) -> Result<v1::ListFindingsResponse, BrokerError> {
-    let findings = broker.findings().await?.into_iter().map(|finding| v1::Finding {
-        vhost: finding.queue.vhost().to_owned(),
-        queue: finding.queue.as_str().to_owned(),
-        kind: finding.kind.name().to_owned(),
-        messages: finding.messages,
-        problem: finding.problem(),
-        repair: finding.kind.repair().to_owned(),
-    });
+    let findings = monitoring::findings(&broker)
+        .await?
+        .into_iter()
+        .map(|finding| v1::Finding {
+            vhost: finding.queue.vhost().to_owned(),
+            queue: finding.queue.as_str().to_owned(),
+            kind: finding.kind.name().to_owned(),
+            messages: finding.messages,
+            problem: finding.problem(),
+            repair: finding.kind.repair().to_owned(),
+        });
     let mut findings = findings.collect();
     let omitted = answer_size::split_off(&mut findings).len() as u64;
     Ok(v1::ListFindingsResponse { findings, omitted })
@@ -72,7 +75,7 @@ pub(crate) async fn history(
         Ok(v1::HistoryRange::Day) => Range::Day,
         Err(_) => return Err(invalid("range", "must be ten minutes, an hour or a day")),
     };
-    let samples = broker.history(queue.as_ref(), range).await?;
+    let samples = monitoring::history(&broker, queue.as_ref(), range).await?;
     Ok(v1::GetHistoryResponse {
         step_ms: range.step().as_millis() as u64,
         samples: samples

@@ -84,11 +84,15 @@ pub fn authorization(headers: &HeaderMap) -> Option<&[u8]> {
 pub fn serve_router(listener: Listener, broker: Broker, router: Router, shutdown: Task) -> Task {
     let shutdown = shutdown.shared();
     let stop = Box::pin(shutdown.clone());
-    let serve =
-        move |socket| -> Task { Box::pin(serve_socket(socket, router.clone(), Box::pin(shutdown.clone()))) };
-    listener
-        .with_opening(OPENING)
-        .serve(broker, "http", stop, Box::new(serve))
+    let serve = move |broker, socket| -> Task {
+        Box::pin(serve_socket(
+            broker,
+            socket,
+            router.clone(),
+            Box::pin(shutdown.clone()),
+        ))
+    };
+    broker.serve(listener.with_opening(OPENING), "http", stop, Box::new(serve))
 }
 
 /// The socket of a request that switches the protocol, once the response is written. None if the client has gone.
@@ -100,11 +104,11 @@ pub async fn upgraded(upgrade: OnUpgrade) -> Option<Buffered> {
     Some(socket)
 }
 
-async fn serve_socket(socket: Socket, router: Router, shutdown: Task) {
+async fn serve_socket(broker: Broker, socket: Socket, router: Router, shutdown: Task) {
     let control = socket.control().clone();
     control.set_multiplexed(true);
     let client = Arc::new(Client {
-        logins: Logins::new(socket.broker().clone()),
+        logins: Logins::new(broker),
         socket: control.clone(),
     });
     let revoked = client.clone();

@@ -90,7 +90,9 @@ async fn metrics(
             }
         }
     }
-    match tokio::task::spawn_blocking(move || exposition::render(&broker.metrics())).await {
+    match tokio::task::spawn_blocking(move || exposition::render(&quorate_node::metrics::collect(&broker)))
+        .await
+    {
         Ok(text) => ([(header::CONTENT_TYPE, exposition::CONTENT_TYPE)], text).into_response(),
         // Rendering panicked, and the panic is in the log.
         Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),

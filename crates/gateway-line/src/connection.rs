@@ -64,9 +64,9 @@ enum End {
     Refused(Reason, String),
 }
 
-pub(crate) async fn serve(socket: Socket) {
+pub(crate) async fn serve(broker: Broker, socket: Socket) {
     let mut connection = Box::new(Connection {
-        broker: socket.broker().clone(),
+        broker,
         socket: Buffered::new(socket),
         parser: request::Parser::default(),
         handle: None,

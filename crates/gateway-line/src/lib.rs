@@ -26,8 +26,6 @@ const OPENING: Opening = Opening {
 /// Serves clients until `shutdown` resolves and their connections are closed.
 #[inline(never)]
 pub fn serve(listener: Listener, broker: Broker, shutdown: Task) -> Task {
-    let serve = |socket| -> Task { Box::pin(connection::serve(socket)) };
-    listener
-        .with_opening(OPENING)
-        .serve(broker, "line", shutdown, Box::new(serve))
+    let serve = |broker, socket| -> Task { Box::pin(connection::serve(broker, socket)) };
+    broker.serve(listener.with_opening(OPENING), "line", shutdown, Box::new(serve))
 }

@@ -27,8 +27,8 @@ pub(crate) struct Connection {
     broker: Broker,
 }
 
-pub(crate) async fn serve(socket: Socket, listed: Listed) {
-    let (broker, address) = (socket.broker().clone(), socket.control().origin().address);
+pub(crate) async fn serve(broker: Broker, socket: Socket, listed: Listed) {
+    let address = socket.control().origin().address;
     let mut connection = Connection {
         socket: Buffered::new(socket),
         is_resp3: false,

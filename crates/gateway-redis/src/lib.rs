@@ -41,11 +41,9 @@ const OPENING: Opening = Opening {
 #[inline(never)]
 pub fn serve(listener: Listener, broker: Broker, shutdown: Task) -> Task {
     let clients = Arc::new(clients::Clients::default());
-    let serve = move |socket: Socket| -> Task {
+    let serve = move |broker, socket: Socket| -> Task {
         let listed = clients.add(socket.control().origin().address);
-        Box::pin(connection::serve(socket, listed))
+        Box::pin(connection::serve(broker, socket, listed))
     };
-    listener
-        .with_opening(OPENING)
-        .serve(broker, "redis", shutdown, Box::new(serve))
+    broker.serve(listener.with_opening(OPENING), "redis", shutdown, Box::new(serve))
 }

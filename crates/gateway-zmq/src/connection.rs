@@ -38,8 +38,8 @@ struct Connection {
     ttl: Option<(Duration, Instant)>,
 }
 
-pub(crate) async fn serve(socket: Socket, peers: Peers) {
-    let (broker, address) = (socket.broker().clone(), socket.control().origin().address);
+pub(crate) async fn serve(broker: Broker, socket: Socket, peers: Peers) {
+    let address = socket.control().origin().address;
     let mut socket = Buffered::new(socket);
     let opened = tokio::time::timeout(LOGIN_WITHIN, Box::pin(handshake(&mut socket, peers, &broker))).await;
     let End(why) = match opened.unwrap_or_else(|_| Err("the handshake took too long".into())) {

@@ -36,8 +36,11 @@ pub enum Peers {
 /// Serves clients until `shutdown` resolves and their connections are closed.
 #[inline(never)]
 pub fn serve(listener: Listener, peers: Peers, broker: Broker, shutdown: Task) -> Task {
-    let serve = move |socket| -> Task { Box::pin(connection::serve(socket, peers)) };
-    listener
-        .with_opening(OPENING)
-        .serve(broker, "zeromq", shutdown, Box::new(serve))
+    let serve = move |broker, socket| -> Task { Box::pin(connection::serve(broker, socket, peers)) };
+    broker.serve(
+        listener.with_opening(OPENING),
+        "zeromq",
+        shutdown,
+        Box::new(serve),
+    )
 }

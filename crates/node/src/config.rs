@@ -98,7 +98,7 @@ pub struct Config {
     pub disk: Option<quorate_raft::simulation::Disk>,
     /// With `disk`: the disks of its replicas of shards.
     #[cfg(feature = "simulation")]
-    pub shard_disks: Option<Arc<dyn crate::environment::ShardDisks>>,
+    pub shard_disks: Option<Arc<dyn ShardDisks>>,
     /// The audit log of applied entries, for fault-injection tests. Off by default.
     pub audit: Audit,
     /// Buffer and batching limits.
@@ -128,6 +128,17 @@ pub struct Limits {
     pub request_timeout: Duration,
     /// Most queues, and most exchanges, that have metric series of their own.
     pub metrics_queues_max: usize,
+}
+
+/// The disks of a simulated node's replicas, in place of their directories.
+#[cfg(feature = "simulation")]
+pub trait ShardDisks: std::fmt::Debug + Send + Sync {
+    /// The names of all.
+    fn names(&self) -> Vec<String>;
+    /// The disk of this name, which is created if there is none.
+    fn open(&self, name: &str) -> quorate_raft::simulation::Disk;
+    /// Deletes one, if it exists.
+    fn delete(&self, name: &str);
 }
 
 impl Limits {

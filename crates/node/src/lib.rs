@@ -3,44 +3,37 @@
 //! A gateway turns a protocol into calls on [`Broker`]. The broker turns calls into commands, batches
 //! commands into log entries, and turns the state machine's output into results and deliveries.
 //!
-//! | file | purpose |
-//! | --- | --- |
-//! | [`broker`] | the handle, with one method per client operation |
-//! | [`connection`] | a client connection, for the protocols that every node serves |
-//! | `pipeline` | sends the commands of those connections to the leader, in order and exactly once |
-//! | [`pubsub`] | pub/sub channels without consensus, and their bridge to queues |
-//! | [`relay`] | connections to the native API of any node, for administration over HTTP |
-//! | [`access`] | authentication and authorization |
-//! | [`admin`] | the first step of every administrative request, and audit lines |
-//! | [`listener`], [`tls`] | accept connections, with a connection limit and TLS |
-//! | [`socket`], [`memory`] | the login deadline, liveness and memory budget of every client's socket |
-//! | `shard` | what the node keeps for a Raft group |
-//! | `placed` | queues whose messages are in further Raft groups: routing, replicas and their moves |
-//! | `batcher` | merges the requests of all clients into log entries (group commit) |
-//! | `position`, `counters` | the log position of a request, and counts of proposed entries |
-//! | `work`, `budget` | the cost of a command, and byte budgets for waiting requests |
-//! | `watermarks` | raises an alarm when disk or memory run short |
-//! | [`resources`] | this node's limits, alarms and listeners, for monitoring |
-//! | `stalls` | detects pauses of this process |
-//! | `leadership` | commits the first entry of a leadership |
-//! | `request_ids` | request ids for calls that the node retries itself |
-//! | `clock` | cluster time of a leadership: quorum median, then monotonic |
-//! | `dispatch` | delivers the effects that are addressed to this node |
-//! | [`session`] | the consumers and leases of a connection, and the delivery loop |
-//! | `observers` | passes applied entries to dispatch, journal, metrics, pub/sub and audit log |
-//! | `ticker` | proposes a `Tick` when a deadline is due |
-//! | [`schedule`] | computes the times of schedules, and proposes their occurrences |
-//! | `forward` | forwards requests and their callers to the leader |
-//! | `liveness` | reports node liveness to the state machine |
-//! | [`content`] | the stored format of a message's properties and body |
-//! | [`error`] | errors, and whether a request may be retried or may have been applied |
-//! | `reason` | the reason code and context of an error, for every protocol |
-//! | [`audit`] | a record of applied entries for checkers; off by default |
-//! | [`journal`] | recent message events, for tracing |
-//! | [`rates`] | recent message rates of queues |
-//! | [`monitoring`] | queues that need attention, the history of rates and depths, cluster events |
-//! | `words` | counts and durations in messages for people |
-//! | [`metrics`] | metric names, help texts and values |
+//! A module uses only those of its own layer and of the layers below it in this table. The architecture test checks that.
+//!
+//! | layer | module | purpose |
+//! | --- | --- | --- |
+//! | wiring | `node` | starts, drains and stops a node |
+//! | wiring | `peer_service` | serves the calls of other nodes |
+//! | monitoring | [`monitoring`] | queues and nodes that need attention, history, cluster events |
+//! | monitoring | [`metrics`] | metric names, help texts and values |
+//! | routing | [`broker`] | the handle, with one method per client operation |
+//! | routing | [`access`] | authentication and authorization |
+//! | routing | [`admin`] | the first step of every administrative request, and audit lines |
+//! | routing | [`connection`] | a client connection, for the protocols that every node serves |
+//! | routing | [`session`] | the consumers and leases of a connection, and the delivery loop |
+//! | routing | `pipeline` | sends commands to a group's leader, in order and exactly once |
+//! | routing | `placed` | the shards of placed queues: links, queries, replicas and their moves |
+//! | routing | [`pubsub`] | pub/sub channels without consensus, and their bridge to queues |
+//! | routing | [`relay`] | connections to the native API of any node, for administration over HTTP |
+//! | routing | [`schedule`] | computes the times of schedules, and proposes their occurrences |
+//! | routing | `dead_letters` | reads the contents that the route of a dead letter needs |
+//! | routing | `watermarks` | raises an alarm when disk or memory run short |
+//! | routing | `events` | the cluster events that this node has seen |
+//! | group | `shard` | the runtime of one Raft group |
+//! | sockets | `net` | sockets, TLS and memory |
+//! | types | [`config`] | settings and limits |
+//! | types | [`content`] | the stored format of a message's properties and body |
+//! | types | [`error`] | errors, and whether a request may be retried or may have been applied |
+//! | types | `reason` | the reason code and context of an error, for every protocol |
+//! | types | `caller` | whom a command is for |
+//! | types | `position` | the log position of a request |
+//! | types | [`audit`] | a record of applied entries for checkers; off by default |
+//! | types | `words` | counts and durations in messages for people |
 //!
 //! Guarantees:
 //!
@@ -63,48 +56,32 @@ pub mod config;
 pub mod connection;
 pub mod content;
 pub mod error;
-pub mod journal;
-pub mod listener;
-pub mod memory;
 pub mod metrics;
 pub mod monitoring;
 pub mod pubsub;
-pub mod rates;
 pub mod relay;
-pub mod resources;
 pub mod schedule;
 pub mod session;
-pub mod socket;
-pub mod tls;
 
-mod batcher;
-mod budget;
-mod clock;
-mod consumer_bias;
-mod counters;
+mod caller;
 mod dead_letters;
-mod dispatch;
-mod forward;
-mod leadership;
-mod liveness;
-mod mutant_replies;
+mod events;
+mod net;
 mod node;
-mod observers;
+mod peer_service;
 mod pipeline;
 mod placed;
 mod position;
 mod reason;
-mod request_ids;
 mod shard;
-mod stalls;
-mod ticker;
-mod upgrade;
 mod watermarks;
 mod words;
-mod work;
 
-pub use batcher::Sequence;
 pub use broker::Broker;
+pub use net::{listener, memory, socket, tls};
+pub use shard::batcher::Sequence;
+pub use shard::journal;
+pub use shard::stats::rates;
 
 pub use config::Config;
 pub use error::BrokerError;
@@ -116,7 +93,7 @@ pub use watermarks::memory_limit;
 /// A node's replaceable transport and clock: see [`Config::transport`] and [`Config::clock`].
 pub mod environment {
     #[cfg(feature = "simulation")]
-    pub use crate::placed::ShardDisks;
+    pub use crate::config::ShardDisks;
     pub use quorate_raft::Clock;
     #[cfg(feature = "simulation")]
     pub use quorate_raft::simulation::{Disk, DiskStats, DurableLog, Region, Step, Unflushed, run_disk};

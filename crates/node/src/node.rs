@@ -11,14 +11,16 @@ use tracing::{info, warn};
 
 use crate::broker::Broker;
 use crate::config::Config;
-use crate::dispatch::Dispatch;
 use crate::error::BrokerError;
-use crate::observers::Observers;
 use crate::pipeline::Pipeline;
+use crate::pubsub::Subscriptions;
 use crate::schedule::scheduler;
 use crate::shard::Shard;
+use crate::shard::dispatch::Dispatch;
+use crate::shard::observers::Observers;
+use crate::shard::{liveness, stats};
 use crate::watermarks::{Watermarks, memory_limit};
-use crate::{clock, connection, forward, liveness, monitoring, placed, socket, ticker, upgrade};
+use crate::{connection, monitoring, peer_service, placed};
 
 pub use quorate_raft::{Failure, StartError};
 
@@ -40,7 +42,7 @@ impl Node {
         let (dispatch, unclaimed) = Dispatch::new();
         // The peer listener starts before the broker exists, and refuses forwarded calls until then.
         let forwarded = Arc::new(OnceLock::new());
-        let extra = tonic::service::Routes::new(forward::Service(forwarded.clone()).into_server());
+        let extra = tonic::service::Routes::new(peer_service::Service(forwarded.clone()).into_server());
         let watermarks = Watermarks::new(&config);
         let settings = config.clone();
         let mut raft = quorate_raft::Config {
@@ -78,7 +80,14 @@ impl Node {
         if has_resources {
             raft.fit_to_machine(watermarks.memory_max() as u64)?;
         }
-        let observers = Arc::new(Observers::new(dispatch, config.audit.clone()));
+        let subscriptions = Arc::new(Subscriptions::default());
+        let subscribed = subscriptions.clone();
+        let observers = Observers::new(
+            dispatch,
+            config.audit.clone(),
+            Box::new(move |it| subscribed.applied(it)),
+        );
+        let observers = Arc::new(observers);
         let consensus = Consensus::start(raft, observers.clone(), extra).await?;
         observers.start(consensus.node_id());
         let (pipeline, commands) = Pipeline::new();
@@ -86,7 +95,7 @@ impl Node {
         let machine = memory_limit().and_then(|bytes| bytes.try_into().ok());
         limits.fit(watermarks.memory_max(), machine.unwrap_or(usize::MAX));
         let root = Shard::start(consensus, observers, &limits);
-        let broker = Broker::new(root.clone(), pipeline, limits);
+        let broker = Broker::new(root.clone(), pipeline, subscriptions, limits);
         let replicas = match placed::Replicas::new(broker.clone(), &settings, has_resources).await {
             Ok(replicas) => replicas,
             Err(error) => {
@@ -101,34 +110,32 @@ impl Node {
         };
         let _ = forwarded.set(broker.clone());
 
-        let (watched, down_after) = (broker.clone(), config.node_down_after);
-        let mut tasks = vec![
-            tokio::spawn(ticker::run(root.clone())),
-            tokio::spawn(clock::follow_wall_clock(root.clone(), root.consensus.clone())),
+        let down_after = config.node_down_after;
+        let mut tasks = Vec::from_iter(
+            root.tasks(&root.consensus, down_after)
+                .into_iter()
+                .map(tokio::spawn),
+        );
+        tasks.extend([
             tokio::spawn(crate::dead_letters::run(broker.clone(), config.amqp_routing)),
             tokio::spawn(scheduler::run(broker.clone())),
             tokio::spawn(commands.run(broker.clone(), None)),
-            tokio::spawn(socket::supervise(broker.clone())),
+            tokio::spawn(broker.sockets().clone().supervise()),
             tokio::spawn(connection::supervise(broker.clone(), down_after)),
-            tokio::spawn(async move { watched.stalls().watch().await }),
-            tokio::spawn(upgrade::run(root.clone())),
-            tokio::spawn(liveness::announce(root.clone())),
-            tokio::spawn(liveness::watch(root.clone(), down_after)),
             tokio::spawn(liveness::watch_processes(root.clone())),
-            tokio::spawn(liveness::end_abandoned(root.clone(), down_after)),
             tokio::spawn(liveness::release_unclaimed(root.clone(), unclaimed)),
-        ];
+        ]);
         tasks.extend(placed::spawn(&broker, replicas));
         if has_resources {
-            tasks.push(tokio::spawn(monitoring::sample(
-                broker.clone(),
-                watermarks.memory_max(),
-            )));
-            tasks.push(tokio::spawn(monitoring::watch_cluster(
-                broker.clone(),
-                config.name,
-            )));
-            tasks.push(tokio::spawn(watermarks.watch(broker.clone())));
+            tasks.extend([
+                tokio::spawn(stats::follow_progress(root)),
+                tokio::spawn(monitoring::record_history(
+                    broker.clone(),
+                    watermarks.memory_max(),
+                )),
+                tokio::spawn(monitoring::watch_cluster(broker.clone(), config.name)),
+                tokio::spawn(watermarks.watch(broker.clone())),
+            ]);
         }
         Ok(Self { broker, tasks })
     }

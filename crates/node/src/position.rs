@@ -14,3 +14,6 @@ pub struct Position {
     /// Cluster time of the entry.
     pub at: Timestamp,
 }
+
+/// A result with its log position.
+pub type Answered<T> = Result<(Position, T), crate::error::BrokerError>;

@@ -19,9 +19,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio::sync::{Mutex, mpsc};
 use tonic::{Status, Streaming};
 
-use crate::access::Origin;
 use crate::broker::Broker;
-use crate::socket::Socket;
+use crate::net::socket::{Origin, Socket};
 
 /// The protocol of the clients for which connections are relayed.
 const PROTOCOL: &str = "http";
@@ -98,7 +97,8 @@ impl Broker {
             protocol: PROTOCOL,
             address: client.address,
         };
-        self.admit_from(Connection::new(stream), origin, client.certificate_name, None)
+        self.sockets()
+            .admit_from(Connection::new(stream), origin, client.certificate_name, None)
     }
 
     /// Whether this handle's socket is a relay. The node that its client is connected to counts that connection.

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use crate::broker::Broker;
 use crate::config::Config;
-use crate::metrics::Usage;
+use crate::net::Usage;
 use crate::shard::Shard;
 
 pub(crate) const MEASURE_EVERY: Duration = Duration::from_millis(100);
@@ -110,7 +110,7 @@ impl Watermarks {
             let is_memory_short = resident > Some(self.memory_max() as u64 / 100 * MEMORY_PRESSURE_PERCENT);
             let memory = resident.and_then(|resident| self.memory_alarm(resident, messages));
             let disk_alarm = disk.and_then(|disk| self.disk_alarm(disk));
-            *broker.reports().levels.lock() = Levels {
+            *broker.levels().lock() = Levels {
                 resident_bytes: resident.unwrap_or(0),
                 memory_max_bytes: self.memory_max.filter(|max| *max > 0),
                 has_memory_alarm: memory.is_some(),

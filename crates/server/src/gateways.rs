@@ -112,8 +112,8 @@ impl Listeners {
 
     /// Serves health and metrics, and returns the other listeners.
     pub(crate) fn serve_health(self, broker: &Broker) -> (Gateways, ClientListeners) {
-        self.for_clients.client.announce(broker, "grpc");
-        self.http.announce(broker, "health");
+        self.for_clients.client.announce(broker.sockets(), "grpc");
+        self.http.announce(broker.sockets(), "health");
         let (stop_pages, pages_stopped) = watch::channel(false);
         let http = quorate_gateway_http::serve(self.http, broker.clone(), Box::pin(told(pages_stopped)));
         let mut pages = JoinSet::new();
@@ -135,7 +135,7 @@ impl Gateways {
     pub(crate) fn serve_clients(&mut self, listeners: ClientListeners, broker: &Broker) {
         let (clients, clients_stopped) = (&mut self.clients, self.stop_clients.subscribe());
         for (protocol, listener) in listeners.others {
-            listener.announce(broker, protocol.describe().0);
+            listener.announce(broker.sockets(), protocol.describe().0);
             let (broker, stop) = (broker.clone(), Box::pin(told(clients_stopped.clone())));
             let served = match protocol {
                 Protocol::Amqp => quorate_gateway_amqp::serve(listener, broker, stop),

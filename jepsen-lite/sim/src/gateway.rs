@@ -34,13 +34,14 @@ type Response = BoxFuture<'static, Result<Reply, BrokerError>>;
 /// Serves each connection in a task of its own.
 pub(crate) async fn serve(mut listener: Listener, broker: Broker) {
     loop {
-        let socket = broker.admit(
+        let socket = broker.sockets().admit(
             listener.accept().await,
             "simulated",
             PEOPLE.address(Plane::Gateway),
         );
+        let broker = broker.for_socket(&socket);
         tokio::spawn(async move {
-            if let Err(error) = serve_connection(socket).await {
+            if let Err(error) = serve_connection(broker, socket).await {
                 tracing::debug!(%error, "a gateway connection ends");
             }
         });
@@ -48,8 +49,8 @@ pub(crate) async fn serve(mut listener: Listener, broker: Broker) {
 }
 
 /// An error drops the connection, which the node treats as broken.
-async fn serve_connection(socket: Socket) -> Result<()> {
-    let broker = socket.broker().login(&Credentials::None).await?;
+async fn serve_connection(broker: Broker, socket: Socket) -> Result<()> {
+    let broker = broker.login(&Credentials::None).await?;
     let mut connection = broker.connect(VhostName::default(), String::new()).await?;
     let (mut socket, mut availability) = (Buffered::new(socket), connection.availability());
     let (mut responses, mut consumer_lease) = (JoinSet::new(), SPAN_MAX);

@@ -10,7 +10,7 @@ use axum::Json;
 use axum::extract::Path;
 use quorate_json::monitoring::{Activity, Finding, Findings};
 use quorate_node::Broker;
-use quorate_node::monitoring::{FindingKind, QueueFinding};
+use quorate_node::monitoring::{self, FindingKind, QueueFinding};
 use quorate_node::types::{Partial, QueueCounts, QueueView, Timestamp};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -249,7 +249,7 @@ async fn list_summaries(visitor: Visitor, Query(input): Query<ListInput>) -> Ans
 #[utoipa::path(get, path = "/api/v1/queues/{queue}/summary")]
 async fn queue_summary(caller: Messenger, Path(queue): Path<String>) -> Answer<QueueHealth> {
     let queue = caller.broker.queue_on_any_node(&caller.queue(&queue)?).await?;
-    let all = caller.broker.findings().await?;
+    let all = monitoring::findings(&caller.broker).await?;
     Ok(Json(QueueHealth {
         summary: QueueSummary::new(&caller.broker, &queue),
         findings: all
@@ -289,7 +289,7 @@ fn sort_key(name: &str) -> Result<fn(&QueueSummary) -> u64> {
 }
 
 async fn findings_in(broker: &Broker, only: &VhostFilter) -> Result<Vec<QueueFinding>> {
-    let mut findings = broker.findings().await?;
+    let mut findings = monitoring::findings(broker).await?;
     findings.retain(|finding| only.matches(finding.queue.vhost()));
     Ok(findings)
 }

@@ -90,7 +90,7 @@ pub(super) async fn certificate_expiration(call: &Call) -> Answer {
         "years" => 12 * 730,
         _ => return Err(Problem::invalid("unit: expected days, weeks, months or years")),
     };
-    let expiries = call.broker.certificate_expiries().into_iter();
+    let expiries = call.broker.sockets().certificate_expiries().into_iter();
     let expired = expiries.filter(|expiry| expiry.seconds_left() < i64::from(within) * unit_hours * 3_600);
     let expired = Vec::from_iter(expired.map(|expiry| {
         json!({

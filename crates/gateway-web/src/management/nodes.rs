@@ -102,7 +102,7 @@ pub(super) fn replicas(call: &Call) -> Value {
 
 /// This node's listeners, by RabbitMQ's names for their protocols.
 pub(super) fn listeners(call: &Call) -> impl Iterator<Item = (&'static str, SocketAddr)> {
-    call.broker.listeners().into_iter().map(|listener| {
+    call.broker.sockets().listeners().into_iter().map(|listener| {
         let protocol = match (listener.protocol, listener.is_tls) {
             ("amqp", true) => "amqp/ssl",
             ("web", false) => "http",

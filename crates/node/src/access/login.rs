@@ -1,6 +1,5 @@
 //! Credentials, login, and the check that a login is still valid.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -12,14 +11,13 @@ use quorate_core::access::{GUEST, Secret, User};
 use quorate_core::ids::{SessionId, UserName, VhostName};
 use ring::{digest, hmac};
 
-use serde::{Deserialize, Serialize};
-
 use super::AUDIT_TARGET;
 use super::throttle::Source;
-use crate::broker::{Broker, Route};
+use crate::broker::Broker;
+use crate::caller::{Caller, Principal, Route};
 use crate::error::BrokerError;
-use crate::memory::Account;
-use crate::socket::Control;
+use crate::net::memory::Account;
+use crate::net::socket::{Control, Origin, Socket};
 
 /// Lets people and secret scanners recognize an API token.
 const TOKEN_PREFIX: &str = "qrt_";
@@ -42,15 +40,6 @@ pub enum Credentials {
     Foreign,
 }
 
-/// The protocol and address of a caller.
-#[derive(Clone, Copy, Debug)]
-pub struct Origin {
-    /// As listings and logs show it, such as `amqp`.
-    pub protocol: &'static str,
-    /// The client's end of its connection.
-    pub address: SocketAddr,
-}
-
 /// Whom a handle acts for, and on which socket.
 pub(crate) struct Login {
     pub(crate) caller: Arc<Caller>,
@@ -59,28 +48,6 @@ pub(crate) struct Login {
     account: Arc<Account>,
     /// Signs the user's lease tokens and ids. None if anonymous or `guest`.
     pub(super) mac_key: Option<hmac::Key>,
-}
-
-/// What the leader needs in order to authorize a command.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Caller {
-    /// None = anonymous.
-    pub(crate) user: Option<Principal>,
-    /// The session of a [connection](crate::connection), which owns its exclusive queues. None for a single call.
-    pub(crate) session: Option<SessionId>,
-}
-
-/// A user, and the credentials that must stay valid.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Principal {
-    pub(crate) name: UserName,
-    /// Distinguishes the user from a later one of the same name.
-    pub(crate) key: Secret<[u8; 32]>,
-    /// The digest of the API token, if the login used one.
-    pub(crate) token: Option<Secret<[u8; 32]>>,
-    /// The digest of the password's hash, if the login used the password. An open connection or stream outlives a change of
-    /// the password, and has None.
-    pub(crate) password: Option<Secret<[u8; 32]>>,
 }
 
 impl Login {
@@ -99,12 +66,6 @@ impl Drop for Login {
         if self.caller.user.is_some() {
             self.account.logins.fetch_sub(1, Ordering::Relaxed);
         }
-    }
-}
-
-impl Caller {
-    pub(crate) fn is_call(&self) -> bool {
-        self.session.is_none()
     }
 }
 
@@ -291,7 +252,10 @@ impl Broker {
         self.of_node().for_caller(caller, Route::Redirect)
     }
 
-    pub(crate) fn on_socket(&self, socket: Arc<Control>) -> Self {
+    /// The anonymous handle of a socket's client, from which it [logs in](Self::login).
+    #[must_use]
+    pub fn for_socket(&self, socket: &Socket) -> Self {
+        let socket = socket.control().clone();
         let login = Login {
             caller: Arc::default(),
             account: socket.account.clone(),

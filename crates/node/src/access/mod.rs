@@ -39,14 +39,15 @@ use quorate_core::access::Permissions;
 use quorate_core::ids::UserName;
 
 pub use self::foreign_hash::{exported_password_hash, imported_password_hash};
-pub(crate) use self::login::{Caller, Login, Principal, new_api_token};
-pub use self::login::{Credentials, Origin};
+pub use self::login::Credentials;
+pub(crate) use self::login::{Login, new_api_token};
 pub use self::logins::{LoggedIn, Logins};
 pub(crate) use self::replies::{is_secret, without_secrets};
 pub(crate) use self::rights::{Action, Rights};
 pub use self::rights::{DEFAULT_EXCHANGE, REPLY_TO};
 pub(crate) use self::schedules::authorized_publishes;
 pub use self::topics::check_topic_permissions;
+pub(crate) use crate::caller::{Caller, Principal};
 use crate::error::BrokerError;
 pub use quorate_raft::AUDIT_TARGET;
 

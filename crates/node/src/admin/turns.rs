@@ -11,7 +11,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::broker::Broker;
 use crate::error::BrokerError;
-use crate::memory::{ALLOWANCE_BYTES, Use};
+use crate::net::memory::{ALLOWANCE_BYTES, Use};
 
 /// Listings that run at a time for one user. Less than [`LISTINGS_MAX`], so that one user's cannot delay all others.
 const USER_LISTINGS_MAX: usize = 4;

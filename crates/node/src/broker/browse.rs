@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use super::Broker;
 use crate::content::Content;
 use crate::error::BrokerError;
-use crate::memory::{Charge, Use};
+use crate::net::memory::{Charge, Use};
 
 /// Messages scanned per step. No entry is applied during a step.
 const STEP: usize = 4_096;

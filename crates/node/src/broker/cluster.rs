@@ -31,6 +31,12 @@ impl Broker {
         status
     }
 
+    /// This node's id.
+    #[must_use]
+    pub fn node_id(&self) -> NodeId {
+        self.root().consensus.node_id()
+    }
+
     /// Watches the current leadership.
     #[must_use]
     pub fn leadership(&self) -> tokio::sync::watch::Receiver<quorate_raft::Leadership> {

@@ -10,9 +10,9 @@ use quorate_core::outcome::{Rejection, Reply, Settled};
 
 use super::{Answered, Broker, Position, Route, check_count, unexpected};
 use crate::content::Content;
-use crate::dispatch::LeaseWait;
 use crate::error::BrokerError;
-use crate::memory::Use;
+use crate::net::memory::Use;
+use crate::shard::dispatch::LeaseWait;
 
 /// The parameters of a Lease call.
 #[derive(Clone, Debug)]

@@ -5,6 +5,7 @@
 //! | `router` | finds the Raft groups of a queue, a publish or a settlement |
 //! | `partitions` | splits a command among those groups, and joins their replies |
 //! | `propose` | how a command reaches one group's leader, which authorizes it |
+//! | `resend` | repeats requests across changes of the leader |
 //! | `pacing` | delays costly declares and updates |
 //! | `queues` | declare, update, purge, pause, delete and describe queues |
 //! | `explain` | explains why a queue does not deliver |
@@ -21,6 +22,8 @@
 //! | `access` | vhosts, users, permissions, tokens and quotas |
 //! | `policies` | sets, clears and lists policies |
 //! | `schedules` | adds, changes, runs and lists schedules |
+//! | `trace`, `trace_contents` | the events of messages, by id or by content |
+//! | `time` | cluster time and wall time |
 //! | `cluster` | status, membership, readiness, backup |
 
 mod access;
@@ -40,14 +43,19 @@ mod propose;
 mod publish;
 mod queues;
 mod readiness;
+mod resend;
 mod retries;
 mod router;
 mod schedules;
+mod time;
+mod trace;
+mod trace_contents;
 mod transact;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use parking_lot::Mutex;
 use quorate_core::Broker as State;
 pub use quorate_core::browse::ErrorPattern;
 pub use quorate_core::command::CopyId;
@@ -64,31 +72,34 @@ pub use self::dead_letters::{DeadLetterGroup, DeadLetterGroups};
 pub use self::explain::Finding;
 pub use self::leasing::{LeaseOptions, Leases, SubmittedSettle};
 pub use self::operate::{Redrive, Redriven, Undone};
-pub(crate) use self::propose::{Route, is_refused_by_alarm};
+pub(crate) use self::propose::is_refused_by_alarm;
 pub(crate) use self::publish::Encoder;
 pub use self::publish::{Publication, Publish, Published, SubmittedPublishes};
 pub use self::queues::Explanation;
 pub use self::readiness::CriticalGroup;
+pub(crate) use self::resend::until_applied;
 pub use self::schedules::{NewSchedule, ScheduleView};
 pub use self::transact::Transacted;
 use crate::access::{Caller, Checks, Login, Rights};
+pub(crate) use crate::caller::Route;
 use crate::config::{Limits, MESSAGES_PER_REQUEST_MAX};
 use crate::connection::Registry;
-use crate::dispatch::Dispatch;
 use crate::error::BrokerError;
-use crate::journal::Journal;
-use crate::memory::Budget;
-use crate::metrics::Flow;
+use crate::events::EventLog;
+use crate::net::listener::{Listener, Task};
+use crate::net::memory::Budget;
+use crate::net::socket::{Socket, Sockets};
+use crate::net::stalls::Stalls;
 use crate::pipeline::Pipeline;
 use crate::placed::Shards;
 pub use crate::placed::{PlacementView, PlacementsView, ReplicaRole, ReplicaView, ShardState, ShardView};
-pub use crate::position::Position;
+pub use crate::position::{Answered, Position};
 use crate::pubsub::{Peers, Subscriptions};
 use crate::relay::Relays;
-use crate::resources::Reports;
 use crate::shard::Shard;
-use crate::socket::Sockets;
-use crate::stalls::Stalls;
+use crate::shard::dispatch::Dispatch;
+use crate::shard::journal::Journal;
+use crate::watermarks::Levels;
 
 /// A handle on a node's broker that acts for [one caller](crate::access). Cheap to clone.
 #[derive(Clone)]
@@ -115,25 +126,29 @@ struct NodeState {
     draining: AtomicBool,
     /// Set after the attempt to transfer leadership on shutdown. Streams then end.
     closing: watch::Sender<bool>,
-    stalls: Stalls,
-    memory: Arc<Budget>,
-    sockets: Sockets,
+    sockets: Arc<Sockets>,
+    subscriptions: Arc<Subscriptions>,
     connections: Registry,
     checks: Checks,
     pauses: pacing::Pauses,
     peers: Peers,
     relays: Relays,
-    reports: Reports,
+    levels: Mutex<Levels>,
+    events: EventLog,
 }
 
-/// A result with its log position.
-pub type Answered<T> = Result<(Position, T), BrokerError>;
-
 impl Broker {
-    pub(crate) fn new(root: Arc<Shard>, pipeline: Arc<Pipeline>, limits: Limits) -> Self {
-        let memory = Budget::new(limits.connection_bytes);
+    pub(crate) fn new(
+        root: Arc<Shard>,
+        pipeline: Arc<Pipeline>,
+        subscriptions: Arc<Subscriptions>,
+        limits: Limits,
+    ) -> Self {
+        let consensus = root.consensus.clone();
+        let requires_login = move || consensus.with_state(State::is_auth_enabled);
+        let sockets = Sockets::new(limits.connection_bytes, Box::new(requires_login));
         Self {
-            login: Arc::new(Login::of_node(memory.open_account())),
+            login: Arc::new(Login::of_node(sockets.memory.open_account())),
             node: Arc::new(NodeState {
                 root,
                 pipeline,
@@ -143,15 +158,15 @@ impl Broker {
                 has_caught_up: AtomicBool::new(false),
                 draining: AtomicBool::new(false),
                 closing: watch::Sender::new(false),
-                stalls: Stalls::new(),
-                memory,
-                sockets: Sockets::default(),
+                sockets,
+                subscriptions,
                 connections: Registry::default(),
                 checks: Checks::default(),
                 pauses: pacing::Pauses::default(),
                 peers: Peers::default(),
                 relays: Relays::default(),
-                reports: Reports::default(),
+                levels: Mutex::default(),
+                events: EventLog::default(),
             }),
             route: Route::Redirect,
             replica: None,
@@ -302,20 +317,41 @@ impl Broker {
         &self.node.relays
     }
 
-    pub(crate) fn reports(&self) -> &Reports {
-        &self.node.reports
+    /// As the watermarks last measured them.
+    pub(crate) fn levels(&self) -> &Mutex<Levels> {
+        &self.node.levels
+    }
+
+    pub(crate) fn event_log(&self) -> &EventLog {
+        &self.node.events
     }
 
     pub(crate) fn stalls(&self) -> &Stalls {
-        &self.node.stalls
+        &self.node.sockets.stalls
     }
 
     pub(crate) fn memory(&self) -> &Arc<Budget> {
-        &self.node.memory
+        &self.node.sockets.memory
     }
 
-    pub(crate) fn sockets(&self) -> &Sockets {
+    /// The node's listeners and client sockets.
+    #[must_use]
+    pub fn sockets(&self) -> &Arc<Sockets> {
         &self.node.sockets
+    }
+
+    /// Gives each client of a listener a task with its anonymous handle, until `shutdown` resolves and they have ended.
+    #[must_use]
+    pub fn serve(
+        self,
+        listener: Listener,
+        protocol: &'static str,
+        shutdown: Task,
+        serve: Box<dyn Fn(Self, Socket) -> Task + Send>,
+    ) -> Task {
+        let sockets = self.sockets().clone();
+        let serve = move |socket| serve(self.for_socket(&socket), socket);
+        listener.serve(sockets, protocol, shutdown, Box::new(serve))
     }
 
     pub(crate) fn registry(&self) -> &Registry {
@@ -344,15 +380,11 @@ impl Broker {
     }
 
     pub(crate) fn subscriptions(&self) -> &Subscriptions {
-        &self.root().observers.subscriptions
+        &self.node.subscriptions
     }
 
     pub(crate) fn journal(&self) -> &Arc<Journal> {
         &self.shard().observers.journal
-    }
-
-    pub(crate) fn flow(&self) -> &Flow {
-        &self.shard().observers.flow
     }
 }
 

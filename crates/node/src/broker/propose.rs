@@ -15,28 +15,17 @@ use quorate_core::ids::{RequestId, ShardId};
 use quorate_core::outcome::Reply;
 use tokio::time::Instant;
 
-use super::{Answered, Broker, Position};
+use super::{Answered, Broker, Position, Route};
 use crate::access::{Caller, Rights};
-use crate::batcher::{Committed, Proposal, Sequence};
 use crate::error::BrokerError;
-use crate::forward::{self, Decided, Submission};
 use crate::pipeline::{Pending, Sender};
 use crate::placed::PATIENCE;
-use crate::work;
+use crate::shard::batcher::{Committed, Proposal, Sequence};
+use crate::shard::forward::{Decided, Submission};
+use crate::shard::work;
 
 /// How long a call that is served on any node waits for a leader.
 const CALL_WITHIN: Duration = Duration::from_secs(15);
-
-/// How a handle's commands reach the leader.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Route {
-    /// Only the leader serves them. The client follows a redirect, and retries with its own request ids.
-    Redirect,
-    /// This node forwards and retries each command by itself, until a deadline.
-    Forward,
-    /// The node's [pipeline](crate::pipeline) forwards them in order.
-    Pipeline,
-}
 
 /// The log position of a command, whether it repeated an earlier request, and its reply.
 pub(crate) type Proposed = Result<(Position, bool, Reply), BrokerError>;
@@ -227,7 +216,7 @@ impl Broker {
             on_id(*id);
             requests[0].id = Some(*id);
         };
-        let decided = forward::until_applied(
+        let decided = super::until_applied(
             self,
             None,
             &mut submission,

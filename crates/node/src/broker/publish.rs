@@ -11,12 +11,12 @@ use quorate_core::outcome::{self, Duplicate, Reply};
 
 use super::{Answered, Broker, Position, check_count, unexpected};
 use crate::access::Action;
-use crate::batcher::{Committed, Proposal, Sequence, Submitted};
 use crate::config::{BODY_BYTES_MAX, HEADERS_BYTES_MAX, Limits};
 use crate::content::Content;
 use crate::error::BrokerError;
 use crate::pipeline::{Pending, Sender};
-use crate::work;
+use crate::shard::batcher::{Committed, Proposal, Sequence, Submitted};
+use crate::shard::work;
 
 /// Maximum bytes of bodies and headers in a command with several messages.
 const COMMAND_BYTES_MAX: usize = BODY_BYTES_MAX + HEADERS_BYTES_MAX;

@@ -11,6 +11,7 @@ use quorate_core::{ConsumerView, LeaseHolders, QueueView};
 use super::{Answered, Broker, unexpected};
 use crate::access::{Action, Rights};
 use crate::error::BrokerError;
+use crate::shard::stats::Rates;
 
 /// How long an explain call waits for a quorum before it reports that there is no leader. Short, so that the
 /// caller gets that report before its own timeout.
@@ -111,6 +112,14 @@ impl Broker {
             .look(true, |state, rights| inspect(name, rights, state.queue(name)))
             .await?;
         Ok(self.completed(queue).await)
+    }
+
+    /// The rates of a queue that the caller has read.
+    #[must_use]
+    pub fn rates(&self, queue: &QueueView) -> Rates {
+        let mut rates = self.shard().observers.meter.rates(queue.id);
+        self.add_partition_rates(queue.id, &mut rates);
+        rates
     }
 
     async fn completed(&self, mut queue: QueueView) -> QueueView {

@@ -32,33 +32,7 @@ impl Broker {
         if self.is_draining() {
             return Err("shutting down".to_owned());
         }
-        let status = self.status();
-        if status.cluster_id.is_none() {
-            return Err("belongs to no cluster yet".to_owned());
-        }
-        if let Some(found) = status.diverged {
-            return Err(format!("diverged: {found}"));
-        }
-        if let Some(problem) = status.second_cluster {
-            return Err(problem);
-        }
-        if self.consensus().leadership().borrow().leader.is_none() {
-            return Err("knows no leader".to_owned());
-        }
-        if !self.consensus().hears_leader() {
-            return Err(match status.role {
-                Role::Leader => "is elected, but no majority of the voters answers it",
-                _ => "does not hear from a leader that has a majority",
-            }
-            .to_owned());
-        }
-        if let Some(entries) = status.behind {
-            return Err(format!("is {entries} entries behind the leader"));
-        }
-        if status.state_index == 0 {
-            return Err("has applied no command yet".to_owned());
-        }
-        Ok(())
+        self.shard().check_current()
     }
 
     /// Ok once this node, since its start, has been a caught-up voter in the root and in all its shards, while no shard was

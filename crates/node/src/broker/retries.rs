@@ -13,11 +13,11 @@ use quorate_core::ids::RequestId;
 use quorate_core::schedule::ScheduleChange;
 
 use super::Broker;
-use crate::batcher::Committed;
 use crate::content::Content;
 use crate::error::BrokerError;
-use crate::forward::Decided;
 use crate::placed::wire::Refusal;
+use crate::shard::batcher::Committed;
+use crate::shard::forward::Decided;
 
 /// Each check reads two entries, and a stream that resumes repeats thousands of requests.
 const CHECKED_MAX: usize = 4;

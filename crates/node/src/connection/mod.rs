@@ -34,7 +34,6 @@ use quorate_core::{Broker as State, QueueCounts};
 use tokio::sync::{OnceCell, watch};
 
 pub use self::details::{ChannelConsumer, ChannelInfo, ChannelMode, ChannelSetup, ChannelStatus, Handshake};
-pub(crate) use self::operate::CLOSED_BY_OPERATOR;
 pub use self::operate::ConnectionInfo;
 pub use self::registry::{Availability, Client};
 pub(crate) use self::registry::{Registration, Registry, supervise};
@@ -47,7 +46,7 @@ use crate::content::Content;
 use crate::error::BrokerError;
 use crate::pipeline::Sender;
 use crate::session::{SHARD_WITHIN, Session};
-use crate::{forward, liveness};
+use crate::shard::{forward, liveness};
 
 const ASK_OWNER_EVERY: Duration = Duration::from_millis(100);
 

@@ -13,12 +13,9 @@ use super::invalid;
 use super::registry::{Availability, Client, Entry};
 use crate::broker::{Broker, check_count};
 use crate::error::BrokerError;
-use crate::monitoring::EventKind;
+use crate::events::EventKind;
+use crate::net::socket::{CLOSED_BY_OPERATOR, SocketInfo};
 use crate::reason::Reason;
-use crate::socket::SocketInfo;
-
-/// What a client is told if the operator gave no reason.
-pub(crate) const CLOSED_BY_OPERATOR: &str = "an operator has closed this connection";
 
 /// A connection, for listings.
 #[derive(Clone, Debug)]

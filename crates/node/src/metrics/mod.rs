@@ -9,10 +9,7 @@
 //! the first `metrics_queues_max` queues by name have their own series, and `quorate_queues_without_series` counts
 //! the rest. Exchanges and schedules have the same limit.
 
-mod flow;
-mod histogram;
 mod node;
-mod process;
 mod queues;
 mod schedules;
 mod shards;
@@ -20,11 +17,10 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use self::flow::Flow;
-pub use self::histogram::Histogram;
-pub use self::process::Usage;
 pub use self::table::METRICS;
 use crate::broker::Broker;
+pub use crate::net::Usage;
+pub use crate::shard::stats::histogram::Histogram;
 
 /// How a metric behaves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -113,18 +109,16 @@ impl Families {
     }
 }
 
-impl Broker {
-    /// All metrics that have a value, sorted by name. Iterates over all queues in pages, so do not call it
-    /// from an async task.
-    #[must_use]
-    pub fn metrics(&self) -> Vec<Family> {
-        let mut families = Families::new();
-        node::collect(self, &mut families);
-        process::collect(&mut families);
-        queues::collect(self, &mut families);
-        schedules::collect(self, &mut families);
-        shards::collect(self, &mut families);
-        families.0.retain(|family| !family.samples.is_empty());
-        families.0
-    }
+/// All metrics that have a value, sorted by name. Iterates over all queues in pages, so do not call it
+/// from an async task.
+#[must_use]
+pub fn collect(broker: &Broker) -> Vec<Family> {
+    let mut families = Families::new();
+    node::collect(broker, &mut families);
+    node::collect_process(&mut families);
+    queues::collect(broker, &mut families);
+    schedules::collect(broker, &mut families);
+    shards::collect(broker, &mut families);
+    families.0.retain(|family| !family.samples.is_empty());
+    families.0
 }

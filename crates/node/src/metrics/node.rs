@@ -5,9 +5,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use quorate_raft::{Role, Status};
 
 use super::Families;
-use super::histogram::of_powers_of_two;
 use super::table as metric;
 use crate::broker::Broker;
+use crate::monitoring::{clock_offset_ms, node_findings};
+use crate::net::Usage;
+use crate::shard::stats::histogram::of_powers_of_two;
 
 /// The smallest bound of the histogram of flushes: 2^6 microseconds.
 const FLUSH_BUCKET_FIRST: usize = 6;
@@ -35,14 +37,14 @@ fn node(broker: &Broker, status: &Status, families: &mut Families) {
     families.number(metric::UPTIME, &[], status.uptime.as_secs_f64());
     let leading = broker.shard().clock.now().is_some();
     families.count(metric::LEADING, &[], u64::from(leading));
-    for finding in broker.node_findings() {
+    for finding in node_findings(broker) {
         families.count(metric::NODE_FINDING, &[("kind", finding.kind.name())], 1);
     }
-    for expiry in broker.certificate_expiries() {
+    for expiry in broker.sockets().certificate_expiries() {
         let labels = [("certificate", expiry.certificate.name())];
         families.number(metric::CERTIFICATE_EXPIRY, &labels, expiry.at.as_second() as f64);
     }
-    if let Some(ms) = broker.clock_offset_ms() {
+    if let Some(ms) = clock_offset_ms(broker) {
         families.number(metric::CLOCK_OFFSET, &[], ms as f64 / 1e3);
     }
     let applied = broker.wall_offset().to_wall(status.cluster_time);
@@ -131,7 +133,7 @@ fn journal(broker: &Broker, status: &Status, families: &mut Families) {
 }
 
 fn watermarks(broker: &Broker, families: &mut Families) {
-    let levels = *broker.reports().levels.lock();
+    let levels = *broker.levels().lock();
     families.count(metric::DISK_FREE, &[], levels.disk_free_bytes);
     families.count(metric::DISK_FREE_MIN, &[], levels.disk_free_min_bytes);
     families.count(metric::MEMORY_MAX, &[], levels.memory_max_bytes.unwrap_or(0));
@@ -159,4 +161,13 @@ fn load(counter: &AtomicU64) -> u64 {
 /// Converts milliseconds to seconds.
 pub(super) fn seconds(ms: u64) -> f64 {
     ms as f64 / 1e3
+}
+
+pub(super) fn collect_process(families: &mut Families) {
+    if let Ok(usage) = Usage::read() {
+        families.number(metric::PROCESS_CPU, &[], usage.cpu.as_secs_f64());
+        families.count(metric::PROCESS_WRITTEN, &[], usage.written_bytes);
+        families.count(metric::PROCESS_RESIDENT, &[], usage.resident_bytes);
+        families.count(metric::PROCESS_RESIDENT_PEAK, &[], usage.resident_peak_bytes);
+    }
 }

@@ -6,11 +6,11 @@ use quorate_core::browse::Obstacle;
 use quorate_core::ids::{QueueId, QueueName, Timestamp};
 use quorate_core::{Demand, QueueCounts, QueueProbe, QueueView};
 
-use super::flow::{Copied, Counts, ENTRIES, RETURNS};
 use super::node::seconds;
 use super::{Families, table as metric};
 use crate::access::is_secret;
 use crate::broker::Broker;
+use crate::shard::stats::flow::{Copied, Counts, ENTRIES, RETURNS};
 
 /// Queues or schedules read per lock of the state.
 pub(super) const PAGE: usize = 256;
@@ -22,11 +22,15 @@ pub(super) fn collect(broker: &Broker, families: &mut Families) {
     let Copied {
         mut queues,
         mut others,
-    } = broker.flow().copy();
+    } = broker.shard().observers.flow.copy();
     let now = broker.cluster_time();
     for replica in broker.in_replicas() {
-        let copied = replica.flow().copy();
-        replica.flow().forget(&gone(broker, &copied.queues));
+        let copied = replica.shard().observers.flow.copy();
+        replica
+            .shard()
+            .observers
+            .flow
+            .forget(&gone(broker, &copied.queues));
         others.add(&copied.others);
         for (id, (name, counts)) in copied.queues {
             queues
@@ -51,7 +55,7 @@ pub(super) fn collect(broker: &Broker, families: &mut Families) {
     }
     // The remaining counts belong to queues without their own series, or to deleted queues.
     let gone = gone(broker, &queues);
-    broker.flow().forget(&gone);
+    broker.shard().observers.flow.forget(&gone);
     gone.iter().for_each(|id| drop(queues.remove(id)));
     queues.values().for_each(|(_, counts)| others.add(counts));
     if others != Counts::default() {
@@ -161,8 +165,7 @@ fn exchanges(broker: &Broker, families: &mut Families) {
 
 /// The most severe findings, also of queues that have no other series.
 fn findings(broker: &Broker, families: &mut Families) {
-    for finding in broker
-        .local_findings()
+    for finding in crate::monitoring::with_partitions(broker, broker.shard().survey_blocking())
         .iter()
         .take(broker.limits().metrics_queues_max)
     {

@@ -8,8 +8,8 @@ use quorate_core::schedule::{Next, OccurrenceResult, Refusal, Schedule};
 use super::node::seconds;
 use super::queues::{Label, PAGE, in_vhost, with};
 use super::{Families, table as metric};
-use crate::Reason;
 use crate::broker::Broker;
+use crate::reason::Reason;
 
 pub(super) fn collect(broker: &Broker, families: &mut Families) {
     let series_max = broker.limits().metrics_queues_max as u64;

@@ -62,69 +62,66 @@ impl NodeFindingKind {
     }
 }
 
-impl Broker {
-    /// The findings for this node.
-    #[must_use]
-    pub fn node_findings(&self) -> Vec<NodeFinding> {
-        let found = [
-            (NodeFindingKind::SlowDisk, self.slow_disk()),
-            (NodeFindingKind::ClockOffset, self.wrong_clock()),
-            (NodeFindingKind::CertificateExpiry, self.expiring_certificates()),
-            (NodeFindingKind::CertificateRefused, self.refused_certificates()),
-        ];
-        let findings = found.into_iter().filter_map(|(kind, problem)| {
-            Some(NodeFinding {
-                kind,
-                problem: problem?,
-            })
-        });
-        findings.collect()
-    }
+/// The findings for this node.
+#[must_use]
+pub fn node_findings(broker: &Broker) -> Vec<NodeFinding> {
+    let found = [
+        (NodeFindingKind::SlowDisk, slow_disk(broker)),
+        (NodeFindingKind::ClockOffset, wrong_clock(broker)),
+        (NodeFindingKind::CertificateExpiry, expiring_certificates(broker)),
+        (NodeFindingKind::CertificateRefused, refused_certificates(broker)),
+    ];
+    let findings = found.into_iter().filter_map(|(kind, problem)| {
+        Some(NodeFinding {
+            kind,
+            problem: problem?,
+        })
+    });
+    findings.collect()
+}
 
-    fn slow_disk(&self) -> Option<String> {
-        let groups = self.in_replicas().into_iter().chain([self.clone()]);
-        let flush = groups
-            .filter_map(|group| group.consensus().recent_flush())
-            .max()?;
-        let ms = u64::try_from(flush.as_millis()).unwrap_or(u64::MAX);
-        (flush >= SLOW_FLUSH).then(|| format!("has a slow disk: a flush takes {}", span(Millis(ms))))
-    }
+fn slow_disk(broker: &Broker) -> Option<String> {
+    let groups = broker.in_replicas().into_iter().chain([broker.clone()]);
+    let flush = groups
+        .filter_map(|group| group.consensus().recent_flush())
+        .max()?;
+    let ms = u64::try_from(flush.as_millis()).unwrap_or(u64::MAX);
+    (flush >= SLOW_FLUSH).then(|| format!("has a slow disk: a flush takes {}", span(Millis(ms))))
+}
 
-    fn wrong_clock(&self) -> Option<String> {
-        let ahead_ms = self.clock_offset_ms()?;
-        let direction = if ahead_ms > 0 { "ahead of" } else { "behind" };
-        let off = Millis(ahead_ms.unsigned_abs());
-        (off > CLOCK_TOLERANCE)
-            .then(|| format!("has a clock that is {} {direction} the other nodes'", span(off)))
-    }
+fn wrong_clock(broker: &Broker) -> Option<String> {
+    let ahead_ms = clock_offset_ms(broker)?;
+    let direction = if ahead_ms > 0 { "ahead of" } else { "behind" };
+    let off = Millis(ahead_ms.unsigned_abs());
+    (off > CLOCK_TOLERANCE).then(|| format!("has a clock that is {} {direction} the other nodes'", span(off)))
+}
 
-    fn expiring_certificates(&self) -> Option<String> {
-        let expiries = self.certificate_expiries().into_iter();
-        let soon = expiries.filter(|expiry| expiry.seconds_left() < EXPIRY_NOTICE_SECONDS);
-        let soon = Vec::from_iter(soon.map(|expiry| {
-            let verb = if expiry.seconds_left() < 0 {
-                "expired"
-            } else {
-                "expires"
-            };
-            format!(
-                "a certificate from {} that {verb} at {}",
-                expiry.file.display(),
-                expiry.at
-            )
-        }));
-        (!soon.is_empty()).then(|| format!("uses {}", soon.join(", and ")))
-    }
+fn expiring_certificates(broker: &Broker) -> Option<String> {
+    let expiries = broker.sockets().certificate_expiries().into_iter();
+    let soon = expiries.filter(|expiry| expiry.seconds_left() < EXPIRY_NOTICE_SECONDS);
+    let soon = Vec::from_iter(soon.map(|expiry| {
+        let verb = if expiry.seconds_left() < 0 {
+            "expired"
+        } else {
+            "expires"
+        };
+        format!(
+            "a certificate from {} that {verb} at {}",
+            expiry.file.display(),
+            expiry.at
+        )
+    }));
+    (!soon.is_empty()).then(|| format!("uses {}", soon.join(", and ")))
+}
 
-    fn refused_certificates(&self) -> Option<String> {
-        let refusals = self.reports().tls.get()?.refusals();
-        (!refusals.is_empty()).then(|| format!("keeps its previous certificates: {}", refusals.join("; ")))
-    }
+fn refused_certificates(broker: &Broker) -> Option<String> {
+    let refusals = broker.sockets().tls.get()?.refusals();
+    (!refusals.is_empty()).then(|| format!("keeps its previous certificates: {}", refusals.join("; ")))
+}
 
-    /// By how much this node's wall clock is ahead of the median of the voters'. None if no majority answers.
-    pub(crate) fn clock_offset_ms(&self) -> Option<i64> {
-        let consensus = &self.root().consensus;
-        let median = consensus.quorum_clock()?.time.now(consensus.clock());
-        consensus.clock().wall_ms().checked_signed_diff(median.0)
-    }
+/// By how much this node's wall clock is ahead of the median of the voters'. None if no majority answers.
+pub(crate) fn clock_offset_ms(broker: &Broker) -> Option<i64> {
+    let consensus = &broker.root().consensus;
+    let median = consensus.quorum_clock()?.time.now(consensus.clock());
+    consensus.clock().wall_ms().checked_signed_diff(median.0)
 }

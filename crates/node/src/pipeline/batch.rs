@@ -12,8 +12,8 @@ use tokio::sync::oneshot;
 
 use super::{Answer, Sender};
 use crate::access::Caller;
-use crate::budget::Reservation;
 use crate::config::MESSAGES_PER_REQUEST_MAX;
+use crate::shard::budget::Reservation;
 
 /// Maximum commands in one batch. The state keeps 4,096 outcomes per client.
 const COMMANDS_MAX: usize = 2048;

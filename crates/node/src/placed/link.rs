@@ -13,11 +13,11 @@ use quorate_raft::Leadership;
 use tokio::sync::watch;
 
 use super::{Task, ids};
-use crate::batcher::Committed;
 use crate::broker::Broker;
 use crate::error::BrokerError;
-use crate::forward::{self, Decided, IdleStream, Submission};
 use crate::pipeline::Pipeline;
+use crate::shard::batcher::Committed;
+use crate::shard::forward::{self, Decided, IdleStream, Submission};
 
 /// How long a call waits for a shard to have a leader, and a leader for its definitions. Longer than an election.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(2);

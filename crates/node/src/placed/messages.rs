@@ -12,7 +12,7 @@ use quorate_core::outcome::Rejection;
 use super::ids::Partition;
 use crate::broker::{Broker, Browse, BrowsedMessage, Page, Redrive, Redriven, Undone, check_count};
 use crate::error::BrokerError;
-use crate::journal::Trace;
+use crate::shard::journal::Trace;
 
 impl Broker {
     /// Returns the read index and a page of a queue's messages.
@@ -175,7 +175,7 @@ impl Broker {
             .for_each(|lease| self.name_origin(&mut lease.holder));
     }
 
-    /// Qualifies the trace of the replica that this handle is bound to.
+    /// Qualifies the trace of the Raft group that this handle is bound to.
     pub(crate) fn qualify_trace(&self, trace: &mut Trace) {
         let shard = self.consensus().shard();
         for event in trace.events.iter_mut().map(|traced| &mut traced.event) {

@@ -55,8 +55,6 @@ use tokio::task::JoinHandle;
 pub(crate) use self::ids::Partition;
 pub(crate) use self::link::{Link, PATIENCE};
 pub(crate) use self::replicas::Replicas;
-#[cfg(feature = "simulation")]
-pub use self::replicas::ShardDisks;
 pub use self::status::{PlacementView, PlacementsView, ReplicaRole, ReplicaView, ShardState, ShardView};
 use crate::broker::Broker;
 use crate::shard::Shard;
@@ -150,6 +148,14 @@ impl Broker {
     pub(crate) fn in_replica(&self, shard: ShardId) -> Option<Self> {
         let replica = self.shards().replicas.read().get(&shard).cloned();
         replica.map(|replica| self.bound_to(replica))
+    }
+
+    /// [`in_replica`](Self::in_replica) for any Raft group. Every node is a member of the root.
+    pub(crate) fn in_member(&self, shard: ShardId) -> Option<Self> {
+        match shard {
+            ShardId::ROOT => Some(self.clone()),
+            _ => self.in_replica(shard),
+        }
     }
 
     /// This handle, bound to each replica of this node.

@@ -29,7 +29,7 @@ use crate::access::Caller;
 use crate::broker::{Broker, Browse, BrowsedMessage, Page, Redrive, Redriven, Undone};
 use crate::content::Content;
 use crate::error::BrokerError;
-use crate::forward;
+use crate::shard::forward;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 

@@ -16,11 +16,7 @@ use tokio::time::Instant;
 
 use crate::broker::Broker;
 use crate::error::BrokerError;
-use crate::monitoring::{QueueFinding, SAMPLE_DELAY};
-use crate::rates::{Rates, Traffic};
-
-/// Queues that are read under one lock of a shard's state.
-const PAGE_SIZE: usize = 500;
+use crate::shard::stats::{PAGE_SIZE, QueueFinding, Rates, SAMPLE_DELAY, Traffic};
 
 /// What to read of a shard.
 #[derive(Clone, Serialize, Deserialize)]
@@ -125,7 +121,7 @@ impl Broker {
             summary.exchanges = counts.collect();
         }
         if matches!(scope, Scope::All) {
-            summary.findings = self.survey().await;
+            summary.findings = self.shard().survey().await;
             (summary.period, summary.traffic) = meter.last_period();
         }
         Ok(summary)

@@ -24,26 +24,16 @@ use crate::audit::Audit;
 use crate::broker::Broker;
 use crate::config::Config;
 use crate::content::{AmqpRouting, Content};
-use crate::dispatch::Dispatch;
-use crate::observers::Observers;
+use crate::dead_letters;
 use crate::shard::Shard;
-use crate::{clock, dead_letters, liveness, monitoring, ticker, upgrade};
+use crate::shard::dispatch::Dispatch;
+use crate::shard::observers::Observers;
+use crate::shard::stats;
 
 const CHECK_EVERY: Duration = Duration::from_millis(500);
 const PROPOSE_WITHIN: Duration = Duration::from_secs(2);
 /// A replica has this share of the node's buffer for proposals.
 const BUFFER_DIVISOR: usize = 8;
-
-/// The disks of a simulated node's replicas, in place of their directories.
-#[cfg(feature = "simulation")]
-pub trait ShardDisks: std::fmt::Debug + Send + Sync {
-    /// The names of all.
-    fn names(&self) -> Vec<String>;
-    /// The disk of this name, which is created if there is none.
-    fn open(&self, name: &str) -> quorate_raft::simulation::Disk;
-    /// Deletes one, if it exists.
-    fn delete(&self, name: &str);
-}
 
 /// A replica's directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,7 +47,7 @@ pub(crate) struct Replicas {
     broker: Broker,
     disk: ShardDirs,
     #[cfg(feature = "simulation")]
-    simulated: Option<Arc<dyn ShardDisks>>,
+    simulated: Option<Arc<dyn crate::config::ShardDisks>>,
     node_down_after: Duration,
     leader_return_after: Duration,
     audit: Audit,
@@ -316,7 +306,11 @@ impl Replicas {
             config.storage.disk = Some(disks.open(&dir.name()));
         }
         self.dirs.insert(dir);
-        let observers = Arc::new(Observers::new(Dispatch::new().0, self.audit.of_shard(shard)));
+        let observers = Arc::new(Observers::new(
+            Dispatch::new().0,
+            self.audit.of_shard(shard),
+            Box::new(|_| ()),
+        ));
         let thread = match self.has_resources {
             true => Thread::start(shard),
             false => Ok(Thread::current()),
@@ -361,22 +355,17 @@ impl Replicas {
             .replicas
             .write()
             .insert(shard, replica.clone());
-        let mut tasks = vec![
-            Task::spawn(ticker::run(replica.clone())),
-            Task::spawn(clock::follow_wall_clock(replica.clone(), root.clone())),
-            Task::spawn(upgrade::run(replica.clone())),
-            Task::spawn(liveness::announce(replica.clone())),
-            Task::spawn(liveness::watch(replica.clone(), down_after)),
-            Task::spawn(liveness::end_abandoned(replica.clone(), down_after)),
+        let mut tasks = Vec::from_iter(replica.tasks(root, down_after).into_iter().map(Task::spawn));
+        tasks.extend([
             Task::spawn(dead_letters::run(bound.clone(), self.amqp_routing)),
             Task::spawn(leader::define(bound.clone())),
             Task::spawn(leader::supervise(bound.clone(), self.leader_return_after)),
             Task::spawn(super::shares::run(bound.clone())),
             Task::spawn(watch(bound.clone())),
-            Task::spawn(reports::describe(bound.clone())),
-        ];
+            Task::spawn(reports::describe(bound)),
+        ]);
         if self.has_resources {
-            tasks.push(Task::spawn(monitoring::sample(bound, 0)));
+            tasks.push(Task::spawn(stats::follow_progress(replica)));
         }
         self.open.insert(
             shard,

@@ -214,7 +214,7 @@ impl Broker {
     fn own_report(&self, count: u64) -> NodeReport {
         let mut replicas = self.shards().reports.own.lock().clone();
         replicas.retain(|shard, _| self.in_replica(*shard).is_some());
-        let levels = *self.reports().levels.lock();
+        let levels = *self.levels().lock();
         NodeReport {
             number: (self.root().consensus.incarnation().0, count),
             is_unfit: self.is_draining()

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::link::PATIENCE;
 use crate::broker::Broker;
-use crate::forward::Submission;
+use crate::shard::forward::Submission;
 
 /// The least pause between two rounds. After a longer round the pause is as long as that.
 const PAUSE: Duration = Duration::from_millis(100);

@@ -11,7 +11,7 @@ use tonic::transport::Channel;
 
 use crate::broker::Broker;
 use crate::error::BrokerError;
-use crate::forward;
+use crate::shard::forward;
 
 /// A replica's error. It never names a shard's leader, because a client would take that for the root's.
 #[derive(Debug, Serialize, Deserialize)]

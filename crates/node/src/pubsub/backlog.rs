@@ -77,7 +77,7 @@ mod tests {
 
     use super::super::{Amount, Kind, Mailbox, SUBSCRIPTIONS_MAX};
     use super::*;
-    use crate::memory::Budget;
+    use crate::net::memory::Budget;
 
     /// A vhost with one subscriber.
     fn subscribed(

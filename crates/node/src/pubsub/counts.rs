@@ -188,7 +188,7 @@ mod tests {
     use prost::Message as _;
 
     use super::*;
-    use crate::memory::Budget;
+    use crate::net::memory::Budget;
     use crate::pubsub::Mailbox;
 
     #[tokio::test]

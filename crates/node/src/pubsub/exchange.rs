@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_core::Applied;
-use quorate_core::command::{Request, Target};
+use quorate_core::command::Target;
 use quorate_core::ids::VhostName;
 use quorate_core::limits::ROUTING_KEY_BYTES_MAX;
 use quorate_core::outcome::{Outcome, Reply};
 use quorate_core::schedule::OccurrenceResult;
+
+use quorate_raft::Payload;
 
 use super::{PubSub, Subscriptions, pace};
 use crate::broker::{Publication, Publish};
@@ -63,10 +64,18 @@ impl PubSub {
 impl Subscriptions {
     /// Queues an entry's publishes to [`EXCHANGE`] for delivery, except copies of pub/sub messages that subscribers
     /// already have. It runs while the log is applied, so it matches nothing.
-    pub(crate) fn applied(&self, requests: &[Request], mut contents: &[Bytes], applied: &Applied) {
-        if self.is_empty() {
+    pub(crate) fn applied(&self, payload: Payload<'_>) {
+        let (
+            Payload::Batch {
+                requests,
+                mut contents,
+                applied,
+            },
+            false,
+        ) = (payload, self.is_empty())
+        else {
             return;
-        }
+        };
         for ((ordinal, request), outcome) in (0..).zip(requests).zip(&applied.outcomes) {
             for publish in request.command.publishes() {
                 let own = contents.split_off(..publish.messages.len()).unwrap_or_default();

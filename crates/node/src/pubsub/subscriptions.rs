@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 use super::backlog::Backlogs;
 use super::pattern::Matcher;
 use super::{Message, SUBSCRIPTIONS_MAX, pace};
-use crate::memory::{ALLOWANCE_BYTES, Account, Charge, Use};
+use crate::net::memory::{ALLOWANCE_BYTES, Account, Charge, Use};
 
 /// The [steps](pace) of looking at one subscribed name, and of one delivery.
 const STEPS_PER_NAME: usize = 32;

@@ -23,11 +23,11 @@ use quorate_core::schedule::{Advance, Attempt, Next, Refusal, Schedule, Schedule
 
 use super::calendar::{Calendar, never_occurs};
 use super::message;
-use crate::batcher::Proposal;
 use crate::broker::Broker;
 use crate::error::BrokerError;
 use crate::reason::Class;
-use crate::{ticker, work};
+use crate::shard::batcher::Proposal;
+use crate::shard::{ticker, work};
 
 /// Most schedules that one entry advances. It keeps the entry, and the time spent on building it, short.
 const ADVANCES_PER_ENTRY_MAX: usize = 128;

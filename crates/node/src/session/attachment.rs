@@ -16,7 +16,7 @@ use super::hosted::Hosted;
 use super::local::Local;
 use super::{Event, Session};
 use crate::error::BrokerError;
-use crate::memory::Charge;
+use crate::net::memory::Charge;
 
 pub(super) struct Attachment {
     pub(super) shard: ShardId,

@@ -22,7 +22,7 @@ use crate::access::Caller;
 use crate::broker::Broker;
 use crate::content::Content;
 use crate::error::BrokerError;
-use crate::memory::Use;
+use crate::net::memory::Use;
 use crate::placed::{Task, wire};
 
 /// Most chunks of one shard that are on their way or wait for the connection.

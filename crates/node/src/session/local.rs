@@ -16,10 +16,10 @@ use quorate_core::outcome::Reply;
 use super::attachment::Chunk;
 use super::{Consumer, Event, Notice};
 use crate::broker::{Answered, Broker, Route, unexpected};
-use crate::dispatch::Registered;
 use crate::error::BrokerError;
-use crate::memory::{ALLOWANCE_BYTES, Use};
+use crate::net::memory::{ALLOWANCE_BYTES, Use};
 use crate::placed::Task;
+use crate::shard::dispatch::Registered;
 
 /// Maximum events, and bytes of contents, that are read at a time. A larger content is read alone.
 const EVENTS_AT_ONCE: usize = 256;

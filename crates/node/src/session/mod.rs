@@ -6,7 +6,6 @@
 //!
 //! | file | purpose |
 //! | --- | --- |
-//! | `outbox` | the events that wait for the connection |
 //! | `attachment` | the session in one Raft group, and the delivery loop |
 //! | `local` | the events of a group on this thread: reattach, authorize, read contents |
 //! | `hosted` | the events of a shard |
@@ -18,7 +17,6 @@ mod credit;
 mod host;
 mod hosted;
 mod local;
-mod outbox;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,8 +24,7 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
 use quorate_core::command::Command;
-use quorate_core::effect::Leased;
-use quorate_core::ids::{ConsumerId, Millis, QueueName, SessionId, ShardId, Timestamp};
+use quorate_core::ids::{ConsumerId, Millis, QueueName, SessionId, ShardId};
 use quorate_core::limits::CREDIT_MAX;
 use quorate_core::outcome::Rejection;
 use quorate_mutants::mutant;
@@ -38,42 +35,18 @@ use self::attachment::{Attachment, Feed};
 pub(crate) use self::host::Frame;
 use self::hosted::{Hosted, Shared};
 use self::local::Local;
-pub(crate) use self::outbox::{Notice, Outbox};
 use crate::broker::{Answered, Broker, Route};
-use crate::content::Content;
 use crate::error::BrokerError;
 use crate::placed::Task;
 use crate::position::Position;
+pub use crate::shard::outbox::Event;
+use crate::shard::outbox::Notice;
 
 /// How long the node tries to commit the end of a session. After that,
 /// `liveness::end_abandoned` ends it.
 const END_WITHIN: Duration = Duration::from_secs(10);
 /// How long a connection waits for a shard to apply its earlier commands.
 pub(crate) const SHARD_WITHIN: Duration = Duration::from_secs(5);
-
-/// An event for a session's connection.
-#[derive(Clone, Debug)]
-#[allow(clippy::large_enum_variant)] // almost all are deliveries
-pub enum Event<C = Content> {
-    /// A lease for one of its consumers.
-    Deliver {
-        /// Which consumer.
-        consumer: ConsumerId,
-        /// The lease.
-        leased: Leased,
-        /// The log position of the grant, or of the resume if the session was resumed since.
-        position: Position,
-        /// The message's properties and body.
-        content: C,
-    },
-    /// A consumer was cancelled, because its queue was deleted.
-    Cancelled {
-        /// Which consumer.
-        consumer: ConsumerId,
-        /// The queue that is gone.
-        queue: QueueName,
-    },
-}
 
 /// The settings of a consumer.
 #[derive(Clone, Debug)]
@@ -540,19 +513,6 @@ impl Ending {
             Self::Interrupt => Command::InterruptSession { session, epoch },
             Self::Detach => Command::DetachSession { session, epoch },
             Self::Abort => Command::AbortSession { session, epoch },
-        }
-    }
-}
-
-impl<C> Event<C> {
-    fn has_expired(&self, now: Timestamp) -> bool {
-        matches!(self, Self::Deliver { leased, .. } if leased.leased_until <= now)
-    }
-
-    fn content_bytes(&self) -> usize {
-        match self {
-            Self::Deliver { leased, .. } => leased.content_bytes as usize,
-            Self::Cancelled { .. } => 0,
         }
     }
 }

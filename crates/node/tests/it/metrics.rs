@@ -16,7 +16,7 @@ use crate::nodes::{Nodes, declare, message, publish, queue, wait_for};
 
 /// The value of the one sample that has all of these labels.
 fn value(broker: &Broker, name: &str, labels: &[(&str, &str)]) -> Option<Value> {
-    let families = broker.metrics();
+    let families = quorate_node::metrics::collect(broker);
     let family = families.iter().find(|family| family.metric.name == name)?;
     let fits = |known: &[(&str, String)]| {
         labels
@@ -163,7 +163,10 @@ async fn every_metric_is_there_and_says_what_happened() {
         .is_none()
     );
 
-    let said: BTreeSet<_> = broker.metrics().iter().map(|family| family.metric.name).collect();
+    let said: BTreeSet<_> = quorate_node::metrics::collect(&broker)
+        .iter()
+        .map(|family| family.metric.name)
+        .collect();
     let missing: Vec<_> = METRICS
         .iter()
         .map(|metric| metric.name)
@@ -181,7 +184,7 @@ async fn every_metric_is_there_and_says_what_happened() {
         })
         .collect();
     assert!(missing.is_empty(), "{missing:?}");
-    for family in broker.metrics() {
+    for family in quorate_node::metrics::collect(&broker) {
         for sample in family.samples {
             let is_histogram = matches!(sample.value, Value::Histogram(_));
             assert_eq!(
@@ -199,8 +202,14 @@ async fn pubsub_counts_messages_and_subscribers() {
     let nodes = Nodes::start(1).await;
     let broker = nodes.leader().await;
     let count = |name: &str| number(&broker, &format!("quorate_pubsub_{name}"), &[]);
-    let socket = broker.admit(tokio::io::empty(), "redis", ([127, 0, 0, 1], 1).into());
-    let user = socket.broker().login(&Credentials::None).await.unwrap();
+    let socket = broker
+        .sockets()
+        .admit(tokio::io::empty(), "redis", ([127, 0, 0, 1], 1).into());
+    let user = broker
+        .for_socket(&socket)
+        .login(&Credentials::None)
+        .await
+        .unwrap();
     let mut client = user.connect_pubsub(VhostName::new("/").unwrap()).await.unwrap();
     for pattern in ["n*", "n*", "*s", "other"] {
         client
@@ -304,7 +313,7 @@ async fn measure() {
     }
     for _ in 0..5 {
         let started = std::time::Instant::now();
-        let families = broker.metrics();
+        let families = quorate_node::metrics::collect(&broker);
         let samples: usize = families.iter().map(|family| family.samples.len()).sum();
         eprintln!("{samples} samples of {QUEUES} queues in {:?}", started.elapsed());
     }

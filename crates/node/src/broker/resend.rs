@@ -1,0 +1,113 @@
+//! Sends requests to a Raft group's leader until it has decided on them.
+
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use quorate_core::command::Request;
+use quorate_core::outcome::Rejection;
+use quorate_mutants::mutant;
+use tokio::time::Instant;
+
+use super::Broker;
+use crate::error::BrokerError;
+use crate::placed::Link;
+use crate::shard::forward::{Decided, Submission, may_try_again, propose};
+use crate::shard::mutant_replies;
+
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+/// Sends requests with ids to the leader, unchanged, until it has decided on them or `give_up_at` has passed. The
+/// state machine deduplicates by request id, so a copy that arrives late has no effect. `renew` gives the requests
+/// the ids of a new client, after the state has forgotten theirs. Without a link they are for the handle's own group.
+#[inline(never)]
+pub(crate) fn until_applied<'a>(
+    broker: &'a Broker,
+    link: Option<&'a Link>,
+    submission: &'a mut Submission,
+    renew: &'a mut (dyn FnMut(&mut [Request]) + Send),
+    give_up_at: Instant,
+) -> BoxFuture<'a, Result<Decided, BrokerError>> {
+    Box::pin(async move {
+        let mut leadership = link.map_or_else(
+            || broker.consensus().leadership(),
+            |link| link.leadership.subscribe(),
+        );
+        let (mut may_have_applied, mut refusal) = (false, BrokerError::NoLeader);
+        while Instant::now() < give_up_at {
+            if mutant!("forward-lost")
+                && may_have_applied
+                && let Some(decided) = mutant_replies::decided(broker.consensus(), submission)
+            {
+                return Ok(decided);
+            }
+            if mutant!("forward-doubled") && may_have_applied {
+                renew(&mut submission.proposal.requests);
+            }
+            leadership.mark_unchanged();
+            let result = tokio::select! {
+                biased;
+                result = attempt(broker, link, submission) => result,
+                // A leader that hangs would hold the requests until their deadline.
+                Ok(()) = leadership.changed() => {
+                    may_have_applied = true;
+                    continue;
+                }
+            };
+            match result {
+                // A shard accepts unknown clients, and its requests may be a client's own.
+                Ok(decided)
+                    if link.is_none()
+                        && decided.committed.outcomes.first() == Some(&Err(Rejection::RequestForgotten)) =>
+                {
+                    if may_have_applied {
+                        break;
+                    }
+                    renew(&mut submission.proposal.requests);
+                }
+                Ok(mut decided) => {
+                    for (_, error) in decided.refused.iter_mut().filter(|_| may_have_applied) {
+                        *error = BrokerError::Unknown(format!(
+                            "an attempt got no answer, and the next was refused: {error}"
+                        ));
+                    }
+                    return Ok(decided);
+                }
+                Err(error) => {
+                    tracing::debug!(%error, "requests are sent to the leader again");
+                    may_have_applied |= error.may_have_applied();
+                    refusal = if matches!(error, BrokerError::Overloaded) {
+                        error
+                    } else {
+                        BrokerError::NoLeader
+                    };
+                    if !may_try_again(&mut leadership, RETRY_PAUSE).await {
+                        break;
+                    }
+                }
+            }
+        }
+        Err(if may_have_applied {
+            BrokerError::Unknown("no leader has answered".to_owned())
+        } else {
+            refusal
+        })
+    })
+}
+
+async fn attempt(
+    broker: &Broker,
+    link: Option<&Link>,
+    submission: &Submission,
+) -> Result<Decided, BrokerError> {
+    if let Some(link) = link {
+        return Box::pin(link.attempt(broker, submission)).await;
+    }
+    if submission.proposal.requests.is_empty() {
+        return Ok(Decided::nothing(broker.shard().read_index().await?));
+    }
+    if broker.shard().is_leading() {
+        broker.decide(submission.clone(), broker.deadline()).await
+    } else {
+        propose(broker.shard(), submission, broker.deadline()).await
+    }
+}

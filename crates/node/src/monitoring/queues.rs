@@ -1,0 +1,99 @@
+//! The findings and the history of the queues of all Raft groups.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use quorate_core::QueueProbe;
+use quorate_core::access::Role;
+use quorate_core::ids::QueueName;
+use quorate_core::outcome::Rejection;
+
+use crate::access::{Action, is_secret};
+use crate::broker::Broker;
+use crate::error::BrokerError;
+use crate::shard::stats::{PAGE_SIZE, QueueFinding, Range, Sample, zeros};
+
+/// The findings for the queues of all vhosts that the caller may see: by severity, and then the most messages first.
+/// Any node serves it, after it has caught up with the leader.
+pub async fn findings(broker: &Broker) -> Result<Vec<QueueFinding>, BrokerError> {
+    broker.shard().check_not_diverged()?;
+    broker.shard().catch_up().await?;
+    let rights = broker.rights()?;
+    Box::pin(broker.read_all_shards()).await;
+    let mut findings = with_partitions(broker, broker.shard().survey().await);
+    findings.retain(|finding| rights.allows(Action::Inspect, &finding.queue));
+    Ok(findings)
+}
+
+/// Adds the findings of the shards, as last read, to those of the root, and sorts them.
+pub(crate) fn with_partitions(broker: &Broker, mut findings: Vec<QueueFinding>) -> Vec<QueueFinding> {
+    let mut placed: BTreeMap<_, QueueFinding> = BTreeMap::new();
+    for finding in broker.findings_of_partitions() {
+        let merged = placed
+            .entry((finding.queue.clone(), finding.kind))
+            .and_modify(|known| known.messages += finding.messages);
+        merged.or_insert(finding);
+    }
+    findings.extend(placed.into_values());
+    findings.retain(|finding| !is_secret(finding.queue.as_str()));
+    findings.sort_by_key(|finding| (finding.kind, Reverse(finding.messages)));
+    findings
+}
+
+/// This node's history of a queue, or the sum over the queues that the caller may see. Oldest first, and without the
+/// steps in which the node took no sample. It needs no leader.
+pub async fn history(
+    broker: &Broker,
+    queue: Option<&QueueName>,
+    range: Range,
+) -> Result<Vec<Sample>, BrokerError> {
+    broker.refresh().await;
+    let (rights, history) = (broker.rights()?, &broker.shard().observers.history);
+    if let Some(name) = queue {
+        rights.check(Action::Inspect, name)?;
+        let id = broker.consensus().with_state(|state| state.queue_named(name));
+        let id = id.ok_or_else(|| Rejection::QueueNotFound(name.clone()))?;
+        return Ok(history.lock().of_queue(id, range));
+    }
+    if rights.role(Role::Monitor).is_ok() {
+        return Ok(history.lock().of_total(range));
+    }
+    let mut queues = Vec::new();
+    broker
+        .shard()
+        .probe_queues(|queue: QueueProbe<'_>| queues.push((queue.id(), queue.name().clone())))
+        .await;
+    let period = history.lock().period;
+    let mut sums = zeros(range, period);
+    for page in queues.chunks(PAGE_SIZE) {
+        for (id, _) in page
+            .iter()
+            .filter(|(_, name)| rights.allows(Action::Inspect, name))
+        {
+            history.lock().add_queue(&mut sums, *id, range, period);
+        }
+        tokio::task::yield_now().await;
+    }
+    Ok(history.lock().samples(sums, range, 0, period))
+}
+
+/// Records the history after each period of the meter. A node that has never read some shard takes no sample.
+pub(crate) async fn record_history(broker: Broker, memory_max: usize) {
+    let (history, mut period) = (&broker.shard().observers.history, 0);
+    history.lock().fit(memory_max);
+    loop {
+        let mut traffic = broker.shard().next_period(&mut period).await;
+        if broker.is_draining() || !broker.has_read_all_shards() {
+            continue;
+        }
+        broker.add_partition_traffic(period, &mut traffic);
+        let record = |queue: QueueProbe<'_>| {
+            let mut counts = queue.counts();
+            broker.add_partition_counts(queue.id(), &mut counts);
+            let traffic = traffic.get(&queue.id()).copied().unwrap_or_default();
+            history.lock().record(period, queue.id(), &traffic, &counts);
+        };
+        broker.shard().probe_queues(record).await;
+        history.lock().end_period(period, traffic.values());
+    }
+}

@@ -1,0 +1,58 @@
+//! This node's limits and alarms.
+
+use std::fs;
+
+use quorate_core::access::Role;
+
+use crate::broker::Broker;
+use crate::error::BrokerError;
+use crate::watermarks::Levels;
+
+/// See [`resources`].
+#[derive(Clone, Debug)]
+pub struct Resources {
+    /// The process id.
+    pub pid: u32,
+    /// The processors that the process may use.
+    pub processors: usize,
+    /// Tasks in the global queue of the runtime.
+    pub run_queue: usize,
+    /// Open file descriptors; 0 without `/proc`.
+    pub open_files: usize,
+    /// Their limit, if it is known.
+    pub open_files_max: Option<u64>,
+    /// Memory and disk space.
+    pub levels: Levels,
+    /// Whether the node is shutting down.
+    pub is_draining: bool,
+}
+
+/// Measures this node's resources. Needs the role `monitor`.
+///
+/// # Errors
+///
+/// If the caller lacks that role.
+pub async fn resources(broker: &Broker) -> Result<Resources, BrokerError> {
+    broker.require_role(Role::Monitor)?;
+    let (levels, is_draining) = (*broker.levels().lock(), broker.is_draining());
+    let run_queue = tokio::runtime::Handle::current().metrics().global_queue_depth();
+    let measure = move || Resources {
+        pid: std::process::id(),
+        processors: std::thread::available_parallelism().map_or(1, usize::from),
+        run_queue,
+        open_files: fs::read_dir("/proc/broker/fd").map_or(0, Iterator::count),
+        open_files_max: open_files_max(),
+        levels,
+        is_draining,
+    };
+    let measured = tokio::task::spawn_blocking(measure).await;
+    measured.map_err(|error| BrokerError::Internal(error.to_string()))
+}
+
+fn open_files_max() -> Option<u64> {
+    let limits = fs::read_to_string("/proc/self/limits").ok()?;
+    let row = limits
+        .lines()
+        .find_map(|line| line.strip_prefix("Max open files"))?;
+    row.split_whitespace().next()?.parse().ok()
+}

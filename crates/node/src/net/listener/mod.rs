@@ -1,0 +1,332 @@
+//! The TCP listener for every port. It limits open connections, so that clients cannot exhaust the node's
+//! file descriptors, and returns a connection only after its PROXY header, its TLS handshake and its first bytes.
+
+mod peers;
+mod proxy;
+mod stream;
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use quorate_raft::transport::Connection;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+pub use self::peers::PeerTransport;
+pub use self::proxy::Proxies;
+use self::stream::Accepted;
+use crate::net::socket::{Origin, Socket, Sockets};
+use crate::net::tls::{Port, Tls};
+
+/// A listener logs the same warning at most once in this time, and at most [`WARNINGS_MAX`] different ones.
+const WARN_EVERY: Duration = Duration::from_secs(10);
+const WARNINGS_MAX: usize = 16;
+/// Pause after a failed `accept`, which may keep failing.
+const RETRY_AFTER: Duration = Duration::from_millis(50);
+/// Timeout for the PROXY header, the TLS handshake and the protocol's opening bytes together.
+const OPEN_WITHIN: Duration = Duration::from_secs(10);
+/// When the node shuts down, connections have this long to release what they hold and to tell their clients.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
+/// The content type of a TLS record with a handshake. No protocol here begins with it.
+const TLS_HANDSHAKE: u8 = 0x16;
+
+/// A boxed future. A gateway returns one, so that its code is compiled in its own crate and not in the caller's.
+pub type Task = std::pin::Pin<Box<dyn Future<Output = ()> + Send>>;
+
+/// How the connections of a protocol begin.
+#[derive(Clone, Copy, Debug)]
+pub struct Opening {
+    /// Whether these bytes are enough for the gateway to take over. Must be true after a few KiB at most.
+    /// With None the gateway takes over at once and clients may stay silent, unless their first byte is
+    /// needed to detect TLS.
+    pub is_complete: Option<fn(&[u8]) -> bool>,
+    /// Tells a client, in the protocol, that it must use TLS.
+    pub needs_tls: &'static [u8],
+}
+
+impl Opening {
+    /// The connection preface (RFC 9113 §3.4). The refusal is an empty SETTINGS and a GOAWAY with INADEQUATE_SECURITY.
+    pub const HTTP2: Self = Self {
+        is_complete: Some(|bytes| {
+            bytes.len() >= 24 || !b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".starts_with(bytes)
+        }),
+        needs_tls: b"\0\0\0\x04\0\0\0\0\0\0\0\x1b\x07\0\0\0\0\0\0\0\0\0\0\0\0\x0cthis port needs TLS",
+    };
+}
+
+/// Accepts connections up to a limit, and closes further ones at once.
+#[derive(Debug)]
+pub struct Listener {
+    tcp: TcpListener,
+    connections_max: usize,
+    free: Arc<Semaphore>,
+    tls: Option<(Tls, Port)>,
+    proxies: Proxies,
+    opening: Opening,
+    handshakes: JoinSet<(SocketAddr, Result<Option<Accepted>, String>)>,
+    warnings: Warnings,
+}
+
+/// A listener, for listings.
+#[derive(Clone, Copy, Debug)]
+pub struct ListenerInfo {
+    /// The name of its port, such as `amqp`.
+    pub protocol: &'static str,
+    /// Where it is bound.
+    pub address: SocketAddr,
+    /// Whether it accepts TLS.
+    pub is_tls: bool,
+}
+
+/// Keeps a client that retries from filling the log.
+#[derive(Debug, Default)]
+struct Warnings(Vec<(Instant, String)>);
+
+impl Listener {
+    /// Keeps at most `connections_max` connections of `tcp` open. They speak HTTP/2 in plain text.
+    #[must_use]
+    pub fn new(tcp: TcpListener, connections_max: usize) -> Self {
+        Self {
+            tcp,
+            connections_max,
+            free: Arc::new(Semaphore::new(connections_max.min(Semaphore::MAX_PERMITS))),
+            tls: None,
+            proxies: Proxies::default(),
+            opening: Opening::HTTP2,
+            handshakes: JoinSet::new(),
+            warnings: Warnings::default(),
+        }
+    }
+
+    /// A listener on another port whose connections count against the same limit, behind the same proxies.
+    #[must_use]
+    pub fn sharing_limit(&self, tcp: TcpListener) -> Self {
+        Self {
+            free: Arc::clone(&self.free),
+            proxies: self.proxies.clone(),
+            ..Self::new(tcp, self.connections_max)
+        }
+    }
+
+    /// Enables TLS with the settings for that kind of port, if the node has certificates.
+    #[must_use]
+    pub fn with_tls(self, tls: Option<&Tls>, port: Port) -> Self {
+        Self {
+            tls: tls.map(|tls| (tls.clone(), port)),
+            ..self
+        }
+    }
+
+    /// Takes the address of a client that comes through one of these proxies from its PROXY header.
+    #[must_use]
+    pub fn with_proxies(self, proxies: Proxies) -> Self {
+        Self { proxies, ..self }
+    }
+
+    /// Sets the opening of a protocol other than HTTP/2.
+    #[must_use]
+    pub fn with_opening(self, opening: Opening) -> Self {
+        Self { opening, ..self }
+    }
+
+    /// Where it is bound.
+    ///
+    /// # Errors
+    ///
+    /// If the system cannot tell.
+    pub fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.tcp.local_addr()
+    }
+
+    /// Adds it to the node's [listeners](Sockets::listeners).
+    pub fn announce(&self, sockets: &Sockets, protocol: &'static str) {
+        let is_tls = self.tls.is_some();
+        let info = self.local_addr().map(|address| ListenerInfo {
+            protocol,
+            address,
+            is_tls,
+        });
+        sockets.listeners.lock().extend(info);
+        if let Some((tls, _)) = &self.tls {
+            sockets.tls.get_or_init(|| tls.clone());
+        }
+    }
+
+    /// How many connections count against its limit, not counting its own that are still opening.
+    #[must_use]
+    pub fn open(&self) -> usize {
+        let taken = self.connections_max.min(Semaphore::MAX_PERMITS) - self.free.available_permits();
+        taken.saturating_sub(self.handshakes.len())
+    }
+
+    /// The next client of a protocol. Cancel-safe.
+    #[inline(never)]
+    pub fn accept_client<'a>(
+        &'a mut self,
+        sockets: &'a Sockets,
+        protocol: &'static str,
+    ) -> BoxFuture<'a, Socket> {
+        Box::pin(async move {
+            let (accepted, address) = self.accept().await;
+            let (certificate_name, probe) = (accepted.certificate_name.clone(), accepted.probe.clone());
+            sockets.admit_from(
+                Connection::new(accepted),
+                Origin { protocol, address },
+                certificate_name,
+                Some(probe),
+            )
+        })
+    }
+
+    /// The next connection that has opened, and where it comes from. Cancel-safe.
+    async fn accept(&mut self) -> (Accepted, SocketAddr) {
+        loop {
+            tokio::select! {
+                biased;
+                Some(Ok((from, opened))) = self.handshakes.join_next() => match opened {
+                    Ok(Some(accepted)) => {
+                        if self.tls.is_none() && accepted.unread().first() == Some(&TLS_HANDSHAKE) {
+                            // The gateway responds in its own protocol, which shows the client the mismatch.
+                            self.warn(Some(from), "received a TLS handshake on a plain-text port; give this node --tls-cert, or connect without TLS".to_owned());
+                        }
+                        return (accepted, from);
+                    }
+                    Ok(None) => {}
+                    Err(why) => self.warn(Some(from), format!("closed a connection: {why}")),
+                },
+                accepted = self.tcp.accept() => match accepted {
+                    Ok((stream, from)) => self.start_handshake(stream, from),
+                    Err(error) => {
+                        self.warn(None, format!("cannot accept a connection: {error}"));
+                        tokio::time::sleep(RETRY_AFTER).await;
+                    }
+                },
+            }
+        }
+    }
+
+    /// Gives each client a task, until `shutdown` resolves and they have ended.
+    #[inline(never)]
+    #[must_use]
+    pub(crate) fn serve(
+        mut self,
+        sockets: Arc<Sockets>,
+        protocol: &'static str,
+        mut shutdown: Task,
+        serve: Box<dyn Fn(Socket) -> Task + Send>,
+    ) -> Task {
+        Box::pin(async move {
+            let mut connections = JoinSet::new();
+            loop {
+                tokio::select! {
+                    () = &mut shutdown => break,
+                    socket = self.accept_client(&sockets, protocol) => drop(connections.spawn(serve(socket))),
+                    Some(ended) = connections.join_next() => if let Err(error) = ended {
+                        tracing::error!(%error, "a client's connection failed");
+                    },
+                }
+            }
+            drop(self);
+            let closed = async { while connections.join_next().await.is_some() {} };
+            let _ = tokio::time::timeout(SHUTDOWN_GRACE, closed).await;
+        })
+    }
+
+    fn start_handshake(&mut self, stream: TcpStream, mut from: SocketAddr) {
+        let Ok(permit) = Arc::clone(&self.free).try_acquire_owned() else {
+            let max = self.connections_max;
+            return self.warn(None, format!("closing new connections: {max} are open, which is the limit; raise the limit of open files (ulimit -n)"));
+        };
+        let mut connection = Accepted::new(stream, from, permit);
+        let (is_proxy, tls, opening) = (self.proxies.contains(from.ip()), self.tls.clone(), self.opening);
+        self.handshakes.spawn(async move {
+            let opened = async {
+                if is_proxy && !proxy::read_header(&mut connection, &mut from).await? {
+                    return Ok(None);
+                }
+                open(connection, tls, opening).await
+            };
+            let opened = tokio::time::timeout(OPEN_WITHIN, opened).await;
+            (
+                from,
+                opened.unwrap_or_else(|_| Err(format!("its handshake took more than {OPEN_WITHIN:?}"))),
+            )
+        });
+    }
+
+    fn warn(&mut self, from: Option<SocketAddr>, what: String) {
+        if self.warnings.is_new(&what) {
+            let port = self.local_addr().ok().map(|address| address.port());
+            tracing::warn!(port, from = from.map(tracing::field::display), "{what}");
+        }
+    }
+}
+
+/// Performs the handshake. None if the client closed before completing its opening, as a port probe does.
+async fn open(
+    mut connection: Accepted,
+    tls: Option<(Tls, Port)>,
+    opening: Opening,
+) -> Result<Option<Accepted>, String> {
+    if tls.is_none() && opening.is_complete.is_none() {
+        return Ok(Some(connection));
+    }
+    if connection.unread().is_empty() && !connection.read_ahead().await {
+        return Ok(None);
+    }
+    if proxy::is_header(connection.unread()) {
+        return Err(
+            "it sent a PROXY header, and its address is not in --proxy-protocol-from for this port"
+                .to_owned(),
+        );
+    }
+    let is_tls = connection.unread().first() == Some(&TLS_HANDSHAKE);
+    match tls {
+        Some((tls, port)) if is_tls => {
+            connection = connection
+                .accept_tls(&tls, port)
+                .await
+                .map_err(|why| format!("TLS failed: {why}"))?;
+        }
+        Some((tls, port)) if !tls.is_optional(port) => {
+            // Input that is left unread would reset the connection before the client has the answer.
+            let told = async {
+                connection.write_all(opening.needs_tls).await?;
+                connection.shutdown().await?;
+                tokio::io::copy(&mut (&mut connection).take(1 << 16), &mut tokio::io::sink()).await
+            };
+            let _ = tokio::time::timeout(Duration::from_secs(1), told).await;
+            return Err("it sent plain text, and this port needs TLS (see --tls-optional)".to_owned());
+        }
+        None if is_tls => return Ok(Some(connection)),
+        _ => {}
+    }
+    while opening
+        .is_complete
+        .is_some_and(|is_complete| connection.unread().is_empty() || !is_complete(connection.unread()))
+    {
+        if !connection.read_ahead().await {
+            return Ok(None);
+        }
+    }
+    Ok(Some(connection))
+}
+
+impl Warnings {
+    fn is_new(&mut self, what: &str) -> bool {
+        self.0.retain(|(at, _)| at.elapsed() < WARN_EVERY);
+        // The details in brackets may have the time in them.
+        let gist = what.split_once(" (").map_or(what, |(gist, _)| gist);
+        let is_new = self.0.len() < WARNINGS_MAX && self.0.iter().all(|(_, known)| known != gist);
+        if is_new {
+            self.0.push((Instant::now(), gist.to_owned()));
+        }
+        is_new
+    }
+}

@@ -1,0 +1,17 @@
+//! The lowest layer: sockets, TLS and memory. It knows neither Raft groups nor users.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | [`listener`], [`tls`] | accept connections, with a connection limit and TLS |
+//! | [`socket`], [`memory`] | the login deadline, liveness and memory budget of every client's socket |
+//! | `stalls` | detects pauses of this process |
+//! | `usage` | the processor time and memory of this process |
+
+pub mod listener;
+pub mod memory;
+pub mod socket;
+pub(crate) mod stalls;
+pub mod tls;
+mod usage;
+
+pub use self::usage::Usage;

@@ -1,0 +1,223 @@
+//! A socket with its buffers, for a gateway that parses bytes. It keeps the socket's memory account up to date.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
+
+use super::{Control, Socket};
+use crate::net::memory::{ALLOWANCE_BYTES, Charge, Use};
+
+/// Deliveries pause while this many bytes of output are buffered.
+const DELIVERY_BUFFER_BYTES: usize = 256 * 1024;
+/// Output up to this many bytes is always allowed, which leaves space for one more response within the allowance.
+const OUTPUT_BYTES_FREE: usize = ALLOWANCE_BYTES / 2;
+/// Reading pauses while this many bytes of output are buffered, because the client is not reading its
+/// responses. It exceeds the largest message, or a client that alternates writes and reads could deadlock.
+const OUTPUT_BYTES_MAX: usize = 32 << 20;
+/// Bytes of the read buffer of an idle and of a busy connection.
+const READ_BYTES: (usize, usize) = (4 * 1024, 64 * 1024);
+/// How long a close waits for a client to read its last responses.
+pub const CLOSE_WITHIN: Duration = Duration::from_secs(2);
+
+/// A gateway takes from `input` and appends to `output` without waiting, and [`step`](Self::step) moves the bytes.
+pub struct Buffered {
+    /// What was read and is not parsed yet. The parser bounds it.
+    pub input: BytesMut,
+    /// Only to be appended to.
+    pub output: Vec<u8>,
+    /// Bytes that the gateway has taken from `input` and keeps for requests that the client has not finished.
+    pub retained: usize,
+    control: Arc<Control>,
+    unwritten: Charge,
+    /// Requests that were read and wait for the node.
+    work: Charge,
+    reader: ReadHalf<Socket>,
+    writer: WriteHalf<Socket>,
+    /// TLS may hold back what was written.
+    needs_flush: bool,
+    /// How much of the output is written.
+    written: usize,
+    is_write_closed: bool,
+    read_bytes: usize,
+}
+
+/// What a [step](Buffered::step) did.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// There is more input.
+    Read,
+    /// There is less output, or space for more.
+    Wrote,
+    /// There will be no more input.
+    Closed,
+}
+
+impl Buffered {
+    /// With empty buffers.
+    #[must_use]
+    pub fn new(socket: Socket) -> Self {
+        let control = socket.control().clone();
+        let (reader, writer) = tokio::io::split(socket);
+        Self {
+            retained: 0,
+            unwritten: control.account.charge(Use::Output, 0),
+            work: control.account.charge(Use::Work, 0),
+            control,
+            input: BytesMut::new(),
+            output: Vec::new(),
+            reader,
+            writer,
+            needs_flush: false,
+            written: 0,
+            is_write_closed: false,
+            read_bytes: READ_BYTES.0,
+        }
+    }
+
+    /// The socket's shared state.
+    #[must_use]
+    pub fn control(&self) -> &Control {
+        &self.control
+    }
+
+    /// Whether the client keeps up with its output.
+    #[must_use]
+    pub fn can_deliver(&self) -> bool {
+        let bytes_max = if self.control.account.is_budget_tight() {
+            OUTPUT_BYTES_FREE
+        } else {
+            DELIVERY_BUFFER_BYTES
+        };
+        !self.is_write_closed && self.output.len() < bytes_max
+    }
+
+    /// Whether so much output is buffered that no further request may be read or served.
+    #[must_use]
+    pub fn is_output_full(&self) -> bool {
+        self.output.len() >= OUTPUT_BYTES_MAX
+            || (self.output.len() >= OUTPUT_BYTES_FREE
+                && !self.control.account.has_space(Use::Output, self.output_wanted()))
+    }
+
+    fn output_wanted(&self) -> usize {
+        self.output.len().saturating_sub(self.unwritten.bytes()) + OUTPUT_BYTES_FREE
+    }
+
+    /// Whether writing has failed. Output is then discarded, but input that the client already sent is still
+    /// read.
+    #[must_use]
+    pub fn is_write_closed(&self) -> bool {
+        self.is_write_closed
+    }
+
+    /// Writes or reads once, whichever is possible first. Cancel-safe.
+    pub async fn step(&mut self, may_read: bool) -> Step {
+        // A closed socket fails without touching the runtime, so a loop over its steps would never yield.
+        tokio::task::coop::consume_budget().await;
+        self.update_account(may_read);
+        let is_output_full = self.is_output_full();
+        let lacks_memory = is_output_full && self.output.len() < OUTPUT_BYTES_MAX;
+        let (may_read, wanted) = (may_read && !is_output_full, self.output_wanted());
+        if may_read && self.input.capacity() - self.input.len() < READ_BYTES.0 {
+            self.input.reserve(self.read_bytes);
+        }
+        let write = async {
+            match &self.output[self.written..] {
+                [] => self.writer.flush().await.map(|()| None),
+                unwritten => self.writer.write(unwritten).await.map(Some),
+            }
+        };
+        tokio::select! {
+            written = write, if !self.output.is_empty() || self.needs_flush => {
+                match written {
+                    Ok(None) => self.needs_flush = false,
+                    written => self.wrote(written.ok().flatten()),
+                }
+                Step::Wrote
+            }
+            read = self.reader.read_buf(&mut self.input), if may_read => match read {
+                Ok(0) | Err(_) => Step::Closed,
+                Ok(bytes) => {
+                    self.read_bytes = (bytes * 2).clamp(READ_BYTES.0, READ_BYTES.1);
+                    Step::Read
+                }
+            },
+            () = self.control.account.wait_for_space(Use::Output, wanted), if lacks_memory => Step::Wrote,
+            else => std::future::pending().await,
+        }
+    }
+
+    /// Awaits `work` while output continues to be written. Nothing is read meanwhile.
+    pub async fn during<T>(&mut self, work: impl Future<Output = T>) -> T {
+        tokio::pin!(work);
+        loop {
+            tokio::select! {
+                biased;
+                done = &mut work => return done,
+                _ = self.step(false) => {}
+            }
+        }
+    }
+
+    /// Writes the rest of the output, and tells the client that there is no more.
+    pub async fn shutdown(&mut self) {
+        let _ = self.writer.write_all(&self.output[self.written..]).await;
+        let _ = self.writer.shutdown().await;
+        (self.output, self.written, self.needs_flush) = (Vec::new(), 0, false);
+    }
+
+    /// Writes the output, and discards input until the client closes: a socket that is closed with unread input is reset,
+    /// and the client may never see its last answer.
+    pub async fn wait_for_close(&mut self) {
+        (self.input, self.retained) = (BytesMut::new(), 0);
+        while self.step(true).await != Step::Closed {
+            self.input.clear();
+        }
+    }
+
+    /// [Shuts down](Self::shutdown) and [waits for the client to close](Self::wait_for_close), within [`CLOSE_WITHIN`].
+    pub async fn close(mut self) {
+        let _ = tokio::time::timeout(CLOSE_WITHIN, async {
+            self.shutdown().await;
+            self.wait_for_close().await;
+        })
+        .await;
+    }
+
+    /// While the gateway does not read, the input that it has taken is still in use, and waits for the node.
+    fn update_account(&mut self, may_read: bool) {
+        self.unwritten.set(self.output.len());
+        let mut input = self.control.input.lock();
+        let (held, unfinished) = (
+            input.bytes() + self.work.bytes(),
+            self.input.len() + self.retained,
+        );
+        if !may_read {
+            self.work.set(held);
+            return input.set(0);
+        }
+        input.set(unfinished);
+        self.work.set(0);
+        // The rest of the input would keep the allocation of a large request alive.
+        if held > unfinished + 4 * READ_BYTES.1 {
+            self.input = BytesMut::from(&self.input[..]);
+        }
+    }
+
+    fn wrote(&mut self, bytes: Option<usize>) {
+        self.needs_flush = matches!(bytes, Some(1..));
+        match bytes {
+            Some(bytes @ 1..) => self.written += bytes,
+            _ => (self.is_write_closed, self.written) = (true, self.output.len()),
+        }
+        // Moving the rest to the front costs no more than what was written.
+        if self.written >= self.output.len() / 2 {
+            self.output.drain(..std::mem::take(&mut self.written));
+            if self.output.is_empty() && self.output.capacity() > 2 * DELIVERY_BUFFER_BYTES {
+                self.output = Vec::new();
+            }
+        }
+    }
+}

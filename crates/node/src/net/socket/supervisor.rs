@@ -1,0 +1,251 @@
+//! The task that closes sockets: without a login, slow while memory is short, with a client that has vanished, or for
+//! an operator.
+
+use std::cmp::Reverse;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use tokio::time::Instant;
+
+use super::{CLOSED_BY_OPERATOR, Control, LOGIN_WITHIN, tcp};
+use crate::error::BrokerError;
+use crate::net::listener::ListenerInfo;
+use crate::net::memory::{Budget, Holding};
+use crate::net::stalls::Stalls;
+use crate::net::tls::{Expiry, Tls};
+
+const CHECK_EVERY: Duration = Duration::from_millis(200);
+/// A socket is slow if it holds memory for this long, and moves less than that divided by [`SLOW_DIVISOR`].
+const SLOW_WINDOW: Duration = Duration::from_secs(1);
+const SLOW_DIVISOR: usize = 16;
+/// One check closes slow sockets until the budget divided by this is freed.
+const FREE_DIVISOR: usize = 4;
+/// Slow sockets stay open while they together hold less than the budget divided by this: they do not cause the shortage.
+const TOLERATED_DIVISOR: usize = 8;
+/// Slow sockets that are found within this time of each other suggest that the paused sockets will be slow too.
+const REPEATED_WITHIN: Duration = Duration::from_secs(5);
+/// How often retransmissions are read, while a socket has unanswered output.
+const RETRANSMISSIONS_EVERY: Duration = Duration::from_secs(2);
+/// Output is unanswered once the client has sent nothing for this long. The client has vanished no sooner.
+const UNANSWERED_AFTER: Duration = Duration::from_secs(10);
+/// Output that is older has been acknowledged, or its client was found to have vanished.
+const UNANSWERED_UNTIL: Duration = Duration::from_secs(600);
+
+/// What the listeners and client sockets of a node share.
+pub struct Sockets {
+    pub(crate) memory: Arc<Budget>,
+    pub(crate) stalls: Stalls,
+    /// Those that were [announced](crate::listener::Listener::announce), and their certificates.
+    pub(crate) listeners: Mutex<Vec<ListenerInfo>>,
+    pub(crate) tls: OnceLock<Tls>,
+    requires_login: Box<dyn Fn() -> bool + Send + Sync>,
+    /// The sockets that the supervisor has not seen yet.
+    added: Mutex<Vec<Watched>>,
+}
+
+struct Watched {
+    control: Weak<Control>,
+    /// When it was opened, or last needed no login.
+    logged_in_at: Instant,
+    read: Counter,
+    written: Counter,
+    /// Since when it draws on the budget for its client.
+    holds_since: Option<Instant>,
+    /// The start of the current [`SLOW_WINDOW`], and the bytes that it had moved by then.
+    window: Option<(Instant, usize)>,
+    is_slow: bool,
+}
+
+/// A socket that holds memory, and is slow or paused.
+struct Holder {
+    control: Arc<Control>,
+    holding: Holding,
+    since: Instant,
+}
+
+/// A count of bytes, and when it last changed.
+struct Counter(usize, Instant);
+
+impl Sockets {
+    pub(crate) fn new(memory_bytes: usize, requires_login: Box<dyn Fn() -> bool + Send + Sync>) -> Arc<Self> {
+        Arc::new(Self {
+            memory: Budget::new(memory_bytes),
+            stalls: Stalls::new(),
+            listeners: Mutex::default(),
+            tls: OnceLock::new(),
+            requires_login,
+            added: Mutex::default(),
+        })
+    }
+
+    /// The announced listeners.
+    #[must_use]
+    pub fn listeners(&self) -> Vec<ListenerInfo> {
+        self.listeners.lock().clone()
+    }
+
+    /// When the certificates of those listeners expire. Empty without TLS.
+    #[must_use]
+    pub fn certificate_expiries(&self) -> Vec<Expiry> {
+        self.tls.get().map(Tls::expiries).unwrap_or_default()
+    }
+
+    /// Never returns.
+    pub(crate) async fn supervise(self: Arc<Self>) {
+        tokio::join!(biased; supervise(&self), self.stalls.watch());
+    }
+
+    /// Copies it into the budget, so that a read need not lock the state.
+    pub(super) fn update_login_requirement(&self) {
+        self.memory.set_requires_login((self.requires_login)());
+    }
+
+    pub(super) fn add(&self, control: &Arc<Control>) {
+        let now = Instant::now();
+        self.added.lock().push(Watched {
+            control: Arc::downgrade(control),
+            logged_in_at: now,
+            read: Counter(0, now),
+            written: Counter(0, now),
+            holds_since: None,
+            window: None,
+            is_slow: false,
+        });
+    }
+}
+
+async fn supervise(sockets: &Sockets) {
+    let (mut watched, mut scanned_at, mut closed_at) = (Vec::new(), Instant::now(), None);
+    loop {
+        let budget = &sockets.memory;
+        sockets.update_login_requirement();
+        watched.append(&mut sockets.added.lock());
+        let (now, mut holders, mut unanswered) = (Instant::now(), Vec::new(), Vec::new());
+        watched.retain_mut(|socket: &mut Watched| {
+            let Some(control) = socket.control.upgrade() else {
+                return false;
+            };
+            socket.check_login(&control, now);
+            if control.close_at.get().is_some_and(|at| *at <= now) {
+                control.close(BrokerError::Busy(CLOSED_BY_OPERATOR));
+            }
+            holders.extend(socket.holder(&control, now));
+            if control.tcp.is_some() && socket.has_unanswered_output(now) {
+                unanswered.push(control);
+            }
+            true
+        });
+        // A stall of this node makes every socket look slow.
+        if budget.take_shortage() && !sockets.stalls.is_recent() {
+            let is_repeated = closed_at.is_some_and(|at| now - at < REPEATED_WITHIN);
+            if free_memory(&mut holders, budget.bytes(), is_repeated) {
+                closed_at = Some(now);
+            }
+        }
+        if !unanswered.is_empty() && now - scanned_at >= RETRANSMISSIONS_EVERY {
+            scanned_at = now;
+            close_vanished(&unanswered).await;
+        }
+        drop((holders, unanswered));
+        tokio::time::sleep(CHECK_EVERY).await;
+    }
+}
+
+/// Closes slow sockets, the largest first, and returns whether it closed any.
+///
+/// Only the largest of many unfinished requests is read to its end, so finding their slow clients one by one would take
+/// seconds each. If `is_repeated`, paused sockets are therefore closed with a slow largest one, the oldest first.
+fn free_memory(holders: &mut [Holder], budget: usize, is_repeated: bool) -> bool {
+    holders.sort_by_key(|holder| {
+        (
+            holder.holding.is_paused.then_some(holder.since),
+            Reverse(holder.holding.bytes),
+        )
+    });
+    let is_largest_slow = holders.first().is_some_and(|holder| holder.holding.is_largest);
+    let candidates = holders
+        .iter()
+        .filter(|holder| !holder.holding.is_paused || (is_repeated && is_largest_slow));
+    let mut held: usize = candidates.clone().map(|holder| holder.holding.bytes).sum();
+    let (mut freed, mut has_closed) = (0, false);
+    for Holder { control, holding, .. } in candidates {
+        if !holding.is_largest && (held <= budget / TOLERATED_DIVISOR || freed >= budget / FREE_DIVISOR) {
+            break;
+        }
+        control.close(BrokerError::Busy(
+            "this connection holds memory that others need, and sends or reads too slowly",
+        ));
+        held -= holding.bytes;
+        // The largest account is outside the budget.
+        freed += if holding.is_largest { 0 } else { holding.bytes };
+        has_closed = true;
+    }
+    has_closed
+}
+
+async fn close_vanished(sockets: &[Arc<Control>]) {
+    let vanished = tokio::task::spawn_blocking(tcp::vanished)
+        .await
+        .unwrap_or_default();
+    for control in sockets {
+        if control
+            .tcp
+            .as_ref()
+            .is_some_and(|tcp| vanished.contains(&tcp.ends))
+        {
+            control.close(BrokerError::ClientGone);
+        }
+    }
+}
+
+impl Watched {
+    fn check_login(&mut self, control: &Control, now: Instant) {
+        if !control.account.needs_login() {
+            self.logged_in_at = now;
+        } else if now - self.logged_in_at + CHECK_EVERY >= LOGIN_WITHIN {
+            let why = format!("no login within {LOGIN_WITHIN:?}");
+            control.close(BrokerError::LoginRefused(why.into()));
+        }
+    }
+
+    /// Measures the socket's progress, and returns it if it is slow or paused.
+    fn holder(&mut self, control: &Arc<Control>, now: Instant) -> Option<Holder> {
+        let moved = self.read.update(control.read.load(Relaxed), now)
+            + self.written.update(control.written.load(Relaxed), now);
+        let Some(holding) = control.account.holding().filter(|_| control.closed().is_none()) else {
+            (self.holds_since, self.window, self.is_slow) = (None, None, false);
+            return None;
+        };
+        match self.window {
+            _ if holding.is_paused => (self.window, self.is_slow) = (None, false),
+            Some((since, _)) if now - since < SLOW_WINDOW => {}
+            before => {
+                let enough = holding.bytes.div_ceil(SLOW_DIVISOR);
+                self.is_slow = before.is_some_and(|(_, before)| moved - before < enough);
+                self.window = Some((now, moved));
+            }
+        }
+        let since = *self.holds_since.get_or_insert(now);
+        (self.is_slow || holding.is_paused).then(|| Holder {
+            control: control.clone(),
+            holding,
+            since,
+        })
+    }
+
+    fn has_unanswered_output(&self, now: Instant) -> bool {
+        now - self.read.1 >= UNANSWERED_AFTER && now - self.written.1 < UNANSWERED_UNTIL
+    }
+}
+
+impl Counter {
+    fn update(&mut self, bytes: usize, now: Instant) -> usize {
+        if bytes != self.0 {
+            *self = Self(bytes, now);
+        }
+        bytes
+    }
+}

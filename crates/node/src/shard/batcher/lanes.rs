@@ -1,0 +1,176 @@
+//! The control and publish lanes: when the next entry is built, and which requests go into it.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_core::command::{Command, Request};
+use tokio::time::Instant;
+
+use super::ordering::Undecided;
+use super::proposal::{Caller, Waiting};
+use crate::config::Limits;
+use crate::error::BrokerError;
+use crate::shard::consumer_bias::ConsumerBias;
+
+/// Bytes added to an entry's weight per message, which approximates a message's processing cost. It keeps
+/// entries of small messages from taking longer than others.
+pub(super) const MESSAGE_BYTES: usize = 2 << 10;
+/// The weight, in bytes, of messages that cost about as much as one consensus round.
+pub(super) const ROUND_WEIGHT: usize = 160 << 10;
+/// The longest that a batch lingers after the previous entry was proposed, up to timer resolution. A longer
+/// round is bound by the disk or the network, and then several entries in flight pay off.
+pub(super) const LINGER_FOR_ENTRY: Duration = Duration::from_millis(5);
+/// How long a batch waits for the next requests of publishers that were just confirmed. If none come, the
+/// whole wait is added latency.
+pub(crate) const LINGER_FOR_PUBLISHERS: Duration = Duration::from_micros(400);
+/// The batcher waits for two thirds of a slow round instead, up to this. Publishers on followers need that long.
+const LINGER_FOR_PUBLISHERS_MAX: Duration = Duration::from_millis(2);
+/// The batcher is congested when the waiting weight exceeds this many full entries.
+pub(super) const CONGESTION_ENTRIES: usize = 16;
+
+/// The two lanes of requests that wait for an entry.
+#[derive(Default)]
+pub(super) struct Lanes {
+    /// The control lane: requests without messages. Served first.
+    control: VecDeque<Waiting>,
+    /// The publish lane: requests with messages.
+    pub(super) publish: VecDeque<Waiting>,
+    /// Total weight of both lanes, in bytes.
+    pub(super) weight: usize,
+    /// The expected length of the publish lane, and until when to wait for it.
+    expected: Option<(usize, Instant)>,
+    pub(super) consumer_bias: ConsumerBias,
+}
+
+impl Lanes {
+    pub(super) fn join(&mut self, waiting: Waiting) {
+        self.weight += waiting.weight;
+        if waiting.proposal.contents.is_empty() {
+            self.control.push_back(waiting);
+        } else {
+            self.publish.push_back(waiting);
+        }
+    }
+
+    pub(super) fn drain(&mut self) -> impl Iterator<Item = Waiting> {
+        (self.weight, self.expected) = (0, None);
+        self.control.drain(..).chain(self.publish.drain(..))
+    }
+
+    /// The maximum number of entries in flight and the maximum weight of one. Congestion reduces the number,
+    /// so that acks commit sooner. The more consumers lag, the lower the weight.
+    pub(super) fn allowance(&self, limits: &Limits) -> (usize, usize) {
+        if self.weight <= limits.entry_bytes * CONGESTION_ENTRIES {
+            return (limits.entries_in_flight, limits.entry_bytes);
+        }
+        match self.consumer_bias.throttle(limits.entry_bytes) {
+            None => (limits.entries_in_flight.div_ceil(2), limits.entry_bytes),
+            Some(weight) => (1, weight),
+        }
+    }
+
+    /// Records that `answered` publishers were just confirmed. If they are several, or other requests are waiting, the
+    /// next batch waits for those publishers; otherwise two groups would keep alternating, with one round each.
+    pub(super) fn expect_back(&mut self, answered: usize, round: Duration, now: Instant) {
+        if answered > 1 || !self.publish.is_empty() || !self.control.is_empty() {
+            let linger = (round * 2 / 3).clamp(LINGER_FOR_PUBLISHERS, LINGER_FOR_PUBLISHERS_MAX);
+            self.expected = Some((self.publish.len() + answered, now + linger));
+        }
+    }
+
+    /// Until when the next batch should wait for more requests, or None to propose it now.
+    pub(super) fn linger(&self, in_flight: usize, last_entry_at: Instant) -> Option<Instant> {
+        if self.weight + self.control.len() * MESSAGE_BYTES >= ROUND_WEIGHT {
+            None
+        } else if in_flight > 0 {
+            Some(last_entry_at + LINGER_FOR_ENTRY)
+        } else {
+            let (count, until) = self.expected?;
+            (self.publish.len() < count).then_some(until)
+        }
+    }
+
+    /// Whether the front request of either lane is not blocked by an undecided entry.
+    pub(super) fn has_next(&self, undecided: &Undecided) -> bool {
+        let fronts = [self.control.front(), self.publish.front()];
+        fronts
+            .into_iter()
+            .flatten()
+            .any(|waiting| !undecided.holds(&waiting.caller.sequence))
+    }
+}
+
+/// The requests and contents of one entry.
+pub(super) struct Merged {
+    pub(super) requests: Vec<Request>,
+    pub(super) contents: Vec<Bytes>,
+    /// Each with the number of its requests.
+    pub(super) callers: Vec<(usize, Caller)>,
+    /// How many of the callers publish messages.
+    pub(super) publishers: usize,
+}
+
+/// Takes as many waiting requests as fit into one entry. The control lane goes first, and gets at most half
+/// of the request limit if publishes are waiting too. Each lane is taken in order, up to a request that is
+/// blocked by an undecided entry. Requests that have timed out, or whose sequence has failed, are refused.
+pub(super) fn merge(lanes: &mut Lanes, undecided: &Undecided, limits: &Limits, now: Instant) -> Merged {
+    let mut merged = Merged {
+        requests: Vec::new(),
+        contents: Vec::new(),
+        callers: Vec::new(),
+        publishers: 0,
+    };
+    lanes.expected = None;
+    let mut weight = 0;
+    let (_, weight_max) = lanes.allowance(limits);
+    let control_max = if lanes.publish.is_empty() {
+        limits.entry_requests
+    } else {
+        limits.entry_requests / 2
+    };
+    for (queue, requests_max) in [
+        (&mut lanes.control, control_max),
+        (&mut lanes.publish, limits.entry_requests),
+    ] {
+        while let Some(waiting) = queue.front() {
+            // Otherwise a steady stream of acks would starve a large message or frame.
+            let is_first_publish = merged.publishers == 0
+                && !waiting.proposal.contents.is_empty()
+                && weight <= limits.entry_bytes;
+            let fits = is_first_publish
+                || weight + waiting.weight <= weight_max
+                    && merged.requests.len() + waiting.proposal.requests.len() <= requests_max;
+            if !fits && !merged.requests.is_empty() || undecided.holds(&waiting.caller.sequence) {
+                break;
+            }
+            let waiting = queue.pop_front().expect("there is a front");
+            lanes.weight -= waiting.weight;
+            if waiting.caller.sequence.is_broken() {
+                waiting.caller.fail(BrokerError::NoLeader);
+                continue;
+            }
+            if waiting.deadline <= now {
+                waiting.caller.fail(BrokerError::Overloaded);
+                continue;
+            }
+            weight += waiting.weight;
+            merged.publishers += usize::from(!waiting.proposal.contents.is_empty());
+            merged
+                .callers
+                .push((waiting.proposal.requests.len(), waiting.caller));
+            merged.requests.extend(waiting.proposal.requests);
+            merged.contents.extend(waiting.proposal.contents);
+        }
+    }
+    let settled = merged.requests.iter().map(settlement_count).sum();
+    lanes.consumer_bias.add(merged.contents.len(), settled);
+    merged
+}
+
+fn settlement_count(request: &Request) -> usize {
+    match &request.command {
+        Command::Settle { settlements } | Command::Transact { settlements, .. } => settlements.len(),
+        _ => 0,
+    }
+}

@@ -1,0 +1,331 @@
+//! The runtime of one Raft group: the root, or this node's replica of a shard of placed queues. Both run the same code. It
+//! knows nothing of other groups, and authorizes nothing.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | `batcher` | merges the requests of all clients into log entries (group commit) |
+//! | `work`, `budget`, `consumer_bias` | the cost of a command, byte budgets for waiting requests, and who goes first |
+//! | `counters` | counts of proposed entries |
+//! | `leadership` | commits the first entry of a leadership |
+//! | `clock` | cluster time of a leadership: quorum median, then monotonic |
+//! | `ticker` | proposes a `Tick` when a deadline is due |
+//! | `liveness` | reports node liveness to the state machine |
+//! | `upgrade` | raises the machine version |
+//! | `forward` | sends requests and their callers to the leader |
+//! | `request_ids` | request ids for calls that the node retries itself |
+//! | `observers` | passes applied entries to the modules below, and to the audit log |
+//! | `dispatch`, `outbox` | deliver the effects that are addressed to this node |
+//! | [`journal`] | recent message events, for tracing |
+//! | `stats` | the rates, history and findings of the group's queues |
+
+pub(crate) mod batcher;
+pub(crate) mod budget;
+pub(crate) mod clock;
+pub(crate) mod consumer_bias;
+pub(crate) mod counters;
+pub(crate) mod dispatch;
+pub(crate) mod forward;
+pub mod journal;
+pub(crate) mod leadership;
+pub(crate) mod liveness;
+pub(crate) mod mutant_replies;
+pub(crate) mod observers;
+pub(crate) mod outbox;
+pub(crate) mod request_ids;
+pub(crate) mod stats;
+pub(crate) mod ticker;
+pub(crate) mod upgrade;
+pub(crate) mod work;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use quorate_core::command::{Command, Request};
+use quorate_core::ids::{Incarnation, Timestamp};
+use quorate_core::{Broker as State, MachineVersion};
+use quorate_raft::{Consensus, ReadError, Role};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use self::batcher::{Batcher, Committed, Proposal};
+use self::clock::ClusterClock;
+use self::counters::Counters;
+use self::dispatch::Dispatch;
+use self::forward::{IdleStream, Submission};
+use self::observers::Observers;
+use self::request_ids::RequestIds;
+use crate::config::Limits;
+use crate::error::BrokerError;
+
+pub(crate) struct Shard {
+    pub(crate) consensus: Consensus,
+    pub(crate) batcher: Batcher,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) observers: Arc<Observers>,
+    pub(crate) counters: Arc<Counters>,
+    pub(crate) forward_stream: IdleStream,
+    pub(crate) request_ids: RequestIds,
+    /// Set once this node has applied the entry that records its current incarnation.
+    pub(crate) announced: watch::Sender<bool>,
+    /// When the alarm that stops publishes on this node began.
+    pub(crate) alarm_since: parking_lot::Mutex<Option<Instant>>,
+    /// Held while a backup is read.
+    pub(crate) backup: Arc<tokio::sync::Mutex<()>>,
+    request_timeout: Duration,
+}
+
+impl Shard {
+    pub(crate) fn start(consensus: Consensus, observers: Arc<Observers>, limits: &Limits) -> Arc<Self> {
+        let clock = Arc::new(ClusterClock::new(consensus.clock().clone()));
+        let counters = Arc::new(Counters::default());
+        Arc::new(Self {
+            batcher: Batcher::start(consensus.clone(), clock.clone(), counters.clone(), limits.clone()),
+            consensus,
+            clock,
+            observers,
+            counters,
+            forward_stream: IdleStream::default(),
+            request_ids: RequestIds::new(),
+            announced: watch::Sender::new(false),
+            alarm_since: parking_lot::Mutex::default(),
+            backup: Arc::default(),
+            request_timeout: limits.request_timeout,
+        })
+    }
+
+    /// The tasks of every group. `root` has the clocks that wall time follows.
+    pub(crate) fn tasks(
+        self: &Arc<Self>,
+        root: &Consensus,
+        node_down_after: Duration,
+    ) -> Vec<BoxFuture<'static, ()>> {
+        vec![
+            Box::pin(ticker::run(self.clone())),
+            Box::pin(clock::follow_wall_clock(self.clone(), root.clone())),
+            Box::pin(upgrade::run(self.clone())),
+            Box::pin(liveness::announce(self.clone())),
+            Box::pin(liveness::watch(self.clone(), node_down_after)),
+            Box::pin(liveness::end_abandoned(self.clone(), node_down_after)),
+        ]
+    }
+
+    pub(crate) fn dispatch(&self) -> &Arc<Dispatch> {
+        &self.observers.dispatch
+    }
+
+    pub(crate) fn is_leading(&self) -> bool {
+        self.consensus.leadership().borrow().leading
+    }
+
+    pub(crate) fn machine_version(&self) -> MachineVersion {
+        self.consensus.with_state(State::machine_version)
+    }
+
+    pub(crate) fn deadline(&self) -> Instant {
+        Instant::now() + self.request_timeout
+    }
+
+    /// The running clock on a leader, and the last applied timestamp on other nodes.
+    pub(crate) fn time(&self) -> Timestamp {
+        self.clock
+            .now()
+            .unwrap_or_else(|| self.consensus.with_state(State::now))
+    }
+
+    /// Proposes an idempotent command of the node itself through any leader, until it is applied, `give_up` has
+    /// passed or the node stops. Returns its index if it was applied.
+    pub(crate) async fn propose_own(&self, command: Command, give_up: Duration) -> Option<u64> {
+        let until = Instant::now() + give_up;
+        let mut pause = Duration::from_millis(20);
+        let mut leadership = self.consensus.leadership();
+        let own = self.own(command);
+        loop {
+            leadership.mark_unchanged();
+            let deadline = Instant::now() + Duration::from_secs(2);
+            let result = match self.is_leading() {
+                true => {
+                    self.batcher
+                        .propose(Proposal::clone(&own.proposal), deadline)
+                        .await
+                }
+                false => forward::propose(self, &own, deadline)
+                    .await
+                    .map(|decided| decided.committed),
+            };
+            match result {
+                Ok(Committed { index, .. }) => return Some(index),
+                Err(BrokerError::ShuttingDown) => return None,
+                Err(error) if Instant::now() >= until => {
+                    let command = &own.proposal.requests[0].command;
+                    tracing::warn!(%error, ?command, "gave up retrying an internal command");
+                    return None;
+                }
+                Err(_) if !forward::may_try_again(&mut leadership, pause).await => return None,
+                Err(_) => pause = (pause * 2).min(Duration::from_secs(1)),
+            }
+        }
+    }
+
+    /// Proposes a command of the node itself once, and only if this node leads. Returns whether it was applied.
+    pub(crate) async fn propose_own_as_leader(&self, command: Command, within: Duration) -> bool {
+        let (proposal, deadline) = (self.own(command).proposal, Instant::now() + within);
+        self.batcher.propose(proposal, deadline).await.is_ok()
+    }
+
+    fn own(&self, command: Command) -> Submission {
+        let command = command.under(self.machine_version());
+        Submission::of(Request { id: None, command }, Vec::new(), None)
+    }
+
+    /// Waits until the state includes everything committed so far, and returns that index. Leader only.
+    #[inline(never)]
+    pub(crate) fn read_barrier(&self, patience: Duration) -> BoxFuture<'_, Result<u64, BrokerError>> {
+        Box::pin(async move {
+            self.check_not_diverged()?;
+            match tokio::time::timeout(patience, self.consensus.read_barrier()).await {
+                Ok(Ok(index)) => Ok(index),
+                Ok(Err(ReadError::NotLeader { leader: Some(leader) })) => Err(BrokerError::NotLeader(leader)),
+                Ok(Err(ReadError::NotLeader { leader: None })) | Err(_) => Err(BrokerError::NoLeader),
+                Ok(Err(ReadError::Fatal(why))) => Err(BrokerError::Internal(why)),
+            }
+        })
+    }
+
+    /// Returns the index of a state that includes everything committed so far. Leader only.
+    pub(crate) async fn read_index_here(&self) -> Result<u64, BrokerError> {
+        self.read_barrier(self.request_timeout).await?;
+        Ok(self.consensus.with_state(State::index))
+    }
+
+    /// Returns the read index on any node, asking the leader if necessary, within the request timeout.
+    pub(crate) async fn read_index(&self) -> Result<u64, BrokerError> {
+        if self.is_leading() {
+            return self.read_index_here().await;
+        }
+        let asked = tokio::time::timeout(self.request_timeout, forward::read_index(&self.consensus));
+        asked.await.unwrap_or(Err(BrokerError::NoLeader))
+    }
+
+    /// Waits until this node has applied everything committed so far, retrying across leader changes.
+    #[inline(never)]
+    pub(crate) fn catch_up(&self) -> BoxFuture<'_, Result<(), BrokerError>> {
+        let mut leadership = self.consensus.leadership();
+        let caught_up = async move {
+            loop {
+                leadership.mark_unchanged();
+                let index = tokio::select! {
+                    biased;
+                    index = self.read_index() => index,
+                    // A leader that hangs would hold the call until its deadline.
+                    Ok(()) = leadership.changed() => continue,
+                };
+                if let Ok(index) = index {
+                    self.dispatch().wait_applied(index).await;
+                    return Ok(());
+                }
+                // The leader may run a release that cannot serve a read index.
+                self.check_version()?;
+                if !forward::may_try_again(&mut leadership, Duration::from_millis(50)).await {
+                    return Err(BrokerError::ShuttingDown);
+                }
+            }
+        };
+        Box::pin(async move {
+            let caught_up = tokio::time::timeout(self.request_timeout, caught_up).await;
+            caught_up.unwrap_or(Err(BrokerError::NoLeader))
+        })
+    }
+
+    /// Waits until the state meets a condition, and returns whether it does.
+    pub(crate) async fn wait_for(&self, within: Duration, is_met: impl Fn(&State) -> bool) -> bool {
+        let until = Instant::now() + within;
+        loop {
+            let (index, is_met) = self.consensus.with_state(|state| (state.index(), is_met(state)));
+            if is_met
+                || tokio::time::timeout_at(until, self.dispatch().wait_applied(index + 1))
+                    .await
+                    .is_err()
+            {
+                return is_met;
+            }
+        }
+    }
+
+    /// Refuses while the cluster is known to be at machine version 1.
+    pub(crate) fn check_version(&self) -> Result<(), BrokerError> {
+        let (index, version) = self
+            .consensus
+            .with_state(|state| (state.index(), state.machine_version()));
+        if index > 0 && version == MachineVersion::V1 {
+            return Err(BrokerError::UpgradePending(
+                "this protocol needs machine version 2".to_owned(),
+            ));
+        }
+        Ok(())
+    }
+
+    /// Waits until the state knows this node's incarnation, so that new sessions and waiting leases are not mistaken
+    /// for those of an earlier one.
+    pub(crate) async fn wait_announced(&self, patience: Duration) -> Result<(), BrokerError> {
+        let mut announced = self.announced.subscribe();
+        match tokio::time::timeout(patience, announced.wait_for(|announced| *announced)).await {
+            Ok(_) => Ok(()),
+            Err(_) => Err(BrokerError::NoLeader),
+        }
+    }
+
+    /// Ok if this member follows a leader that has a majority, and keeps up; otherwise why not.
+    pub(crate) fn check_current(&self) -> Result<(), String> {
+        let status = self.consensus.status();
+        if status.cluster_id.is_none() {
+            return Err("belongs to no cluster yet".to_owned());
+        }
+        if let Some(found) = status.diverged {
+            return Err(format!("diverged: {found}"));
+        }
+        if let Some(problem) = status.second_cluster {
+            return Err(problem);
+        }
+        if self.consensus.leadership().borrow().leader.is_none() {
+            return Err("knows no leader".to_owned());
+        }
+        if !self.consensus.hears_leader() {
+            return Err(match status.role {
+                Role::Leader => "is elected, but no majority of the voters answers it",
+                _ => "does not hear from a leader that has a majority",
+            }
+            .to_owned());
+        }
+        if let Some(entries) = status.behind {
+            return Err(format!("is {entries} entries behind the leader"));
+        }
+        if status.state_index == 0 {
+            return Err("has applied no command yet".to_owned());
+        }
+        Ok(())
+    }
+
+    pub(crate) fn check_not_diverged(&self) -> Result<(), BrokerError> {
+        let diverged = *self.consensus.divergence().borrow();
+        diverged.map_or(
+            Ok(()),
+            |found| Err(self.redirect_or(BrokerError::Diverged(found))),
+        )
+    }
+
+    /// A redirect if another node leads.
+    pub(crate) fn redirect_or(&self, error: BrokerError) -> BrokerError {
+        let leader = self.consensus.leadership().borrow().leader.clone();
+        let elsewhere = leader.filter(|leader| leader.node_id != self.consensus.node_id());
+        elsewhere.map_or(error, BrokerError::NotLeader)
+    }
+
+    /// This node's incarnation, or the state's if that is higher. A data directory restored from a copy
+    /// reuses incarnation numbers, and the state would treat their sessions as stale.
+    pub(crate) fn incarnation(&self) -> Incarnation {
+        let (consensus, own) = (&self.consensus, self.consensus.incarnation());
+        let known = consensus.with_state(|state| state.incarnation_of(consensus.node_id()));
+        known.map_or(own, |known| known.max(own))
+    }
+}

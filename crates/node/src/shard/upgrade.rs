@@ -1,0 +1,80 @@
+//! Raises the machine version once every member supports it, and holds back commands that need a newer one.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_core::command::{Command, Request};
+use quorate_core::{Broker as State, MachineVersion};
+use quorate_raft::Consensus;
+
+use crate::error::BrokerError;
+use crate::shard::Shard;
+use crate::shard::batcher::Proposal;
+
+const ASK_EVERY: Duration = Duration::from_millis(500);
+
+/// While leading, raises the version one step at a time. Ends at the newest.
+pub(crate) async fn run(shard: Arc<Shard>) {
+    let mut logged = String::new();
+    loop {
+        tokio::time::sleep(ASK_EVERY).await;
+        let in_force = shard.consensus.with_state(State::machine_version);
+        if in_force == MachineVersion::NEWEST {
+            return;
+        }
+        if !shard.consensus.leadership().borrow().leading {
+            continue;
+        }
+        let to = MachineVersion(in_force.0 + 1);
+        let proposal = Proposal {
+            requests: vec![Request {
+                id: None,
+                command: Command::Upgrade { to },
+            }],
+            contents: Vec::new(),
+        };
+
+        let outcome = match shard.batcher.propose(proposal, shard.deadline()).await {
+            Ok(_) => {
+                format!("machine version {to} is in force; older releases cannot run this cluster any more")
+            }
+            Err(error) => format!("machine version {in_force} stays in force: {error}"),
+        };
+        if outcome != logged {
+            tracing::info!("{outcome}");
+            logged = outcome;
+        }
+    }
+}
+
+/// The [form](Command::under) of a command that the version in force can apply, for a connection's command.
+pub(crate) fn fitted(command: Command, in_force: MachineVersion) -> Result<Command, BrokerError> {
+    if in_force == MachineVersion::NEWEST {
+        return Ok(command);
+    }
+    let command = command.under(in_force);
+    match command.machine_version() {
+        needed if needed > in_force => Err(BrokerError::UpgradePending(format!(
+            "this needs machine version {needed}; upgrade every node first"
+        ))),
+        _ => Ok(command),
+    }
+}
+
+/// Refuses requests that a member could not apply, with a reason that names it.
+pub(crate) async fn check(consensus: &Consensus, requests: &[Request]) -> Result<(), BrokerError> {
+    for Request { command, .. } in requests {
+        let needed = command.machine_version();
+        if needed == MachineVersion::V1 || needed <= consensus.with_state(State::machine_version) {
+            continue;
+        }
+        let allowed = Box::pin(consensus.allow_upgrade(needed)).await;
+        allowed.map_err(|blocked| BrokerError::UpgradePending(blocked.to_string()))?;
+        if !matches!(command, Command::Upgrade { .. }) {
+            return Err(BrokerError::UpgradePending(format!(
+                "the cluster is moving to machine version {needed}"
+            )));
+        }
+    }
+    Ok(())
+}
