@@ -11,7 +11,7 @@ use quorate_client::{Error, NodeStatus};
 use serde_json::json;
 
 use crate::exit::{Class, Failure};
-use crate::json::{Leader, Rebalance, member_id};
+use crate::json::{Rebalance, member_id};
 use crate::options::{Context, Options};
 use crate::placement::progress::Progress;
 use crate::values::{client_address, peer_address};
@@ -176,7 +176,7 @@ async fn transfer_leader(node: Option<&str>, context: &Context) -> Result<(), Fa
     };
     let leader = context.client.cluster().transfer_leader(to).await?;
     context.output.show(
-        || Leader::from(&leader),
+        || &leader,
         || {
             format!(
                 "node {} at {} is the leader\n",

@@ -129,7 +129,7 @@ pub(crate) async fn run(args: CronArgs, context: &Context) -> Result<(), Failure
         CronCommand::Run(Name { name }) => {
             let run = client.run_schedule(&name).await.map_err(failed(&name))?;
             output.show(
-                || json::ScheduleRun::from(&run),
+                || &run,
                 || format!("schedule {name}: {}\n", text::result(&run.occurrence)),
             )
         }

@@ -134,7 +134,7 @@ pub(crate) async fn run(args: ExchangeArgs, context: &Context) -> Result<(), Fai
                 .preview_route(&exchange, &routing_key, header.into_iter().collect());
             let route = route.await.map_err(Failure::of_exchange(&exchange))?;
             context.output.show(
-                || json::route(&route),
+                || &route,
                 || match route.queues.is_empty() {
                     true => "no queue would get the message\n".to_owned(),
                     false => route.queues.join("\n") + "\n",

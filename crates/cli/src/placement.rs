@@ -89,9 +89,7 @@ pub(crate) async fn run(args: PlacementArgs, context: &Context) -> Result<(), Fa
         PlacementCommand::Show { name } => {
             let all = context.client.cluster().placements().await?;
             let placement = all.get(&name).ok_or_else(|| not_found(&name))?;
-            context
-                .output
-                .show(|| json::Placement::from(placement), || show_text(placement))
+            context.output.show(|| placement, || show_text(placement))
         }
         PlacementCommand::Delete { name } => {
             context.client.cluster().delete_placement(&name).await?;
@@ -209,7 +207,7 @@ async fn create(name: &str, partitions: u32, context: &Context) -> Result<(), Fa
         "partitions"
     };
     context.output.show(
-        || json::PlacementCreated::from(&created),
+        || &created,
         || format!("placement {name} {done} with {partitions} {noun}\n"),
     )
 }
@@ -243,12 +241,7 @@ async fn list(context: &Context) -> Result<(), Failure> {
             placement.default_of.join(", "),
         ]
     };
-    context.output.list(
-        &all.placements,
-        |placement| json::Placement::from(placement),
-        columns,
-        row,
-    )?;
+    context.output.list(&all.placements, Clone::clone, columns, row)?;
     if all.moves_left > 0 && !context.output.is_json() {
         note!("{}", progress::moves_text(&all));
     }

@@ -11,7 +11,7 @@ use serde_json::json;
 use self::findings::findings_text;
 use crate::body::escaped_line;
 use crate::exit::{Class, Failure, quoted};
-use crate::json::monitoring::{Extended, Findings};
+use crate::json::monitoring::Extended;
 use crate::json::{self, Answers, leader, machine_version};
 use crate::options::Context;
 use crate::placement;
@@ -41,10 +41,10 @@ pub(crate) async fn run(details: bool, context: &Context) -> Result<(), Failure>
     if let Err(error @ Error::Unreachable { .. }) = &placements {
         queues += &format!("\nThe shards were not checked: {error}\n");
     }
-    let findings = findings.iter().flatten().next().map(Findings::from);
+    let findings = findings.iter().flatten().next();
     let shard_problems = placements
         .is_ok()
-        .then(|| json!({ "shard_problems": Vec::from_iter(sick.map(json::Shard::from)) }));
+        .then(|| json!({ "shard_problems": Vec::from_iter(sick) }));
     context.output.show(
         || Extended {
             base: Extended {

@@ -61,7 +61,7 @@ pub(crate) async fn run(args: TokenArgs, context: &Context) -> Result<(), Failur
         }
         TokenCommand::List => output.list(
             &client.describe_access().await?.tokens,
-            json::token,
+            Clone::clone,
             ["USER", "NAME", "EXPIRES"].map(|name| (name, Align::Left)),
             |token| {
                 [

@@ -8,7 +8,6 @@ use quorate_client::{Trace, TraceEvent, TraceQuery, TracedNode};
 
 use crate::body::escaped_line;
 use crate::exit::Failure;
-use crate::json;
 use crate::options::{Context, Options};
 use crate::status::silence_text;
 use crate::table::{Align, indented, table};
@@ -64,9 +63,7 @@ pub(crate) async fn run(args: TraceArgs, context: &Context) -> Result<(), Failur
     if trace.events.is_empty() {
         return Err(nothing(&trace, &name));
     }
-    context
-        .output
-        .show(|| json::Trace::from(&trace), || trace_text(&trace))
+    context.output.show(|| &trace, || trace_text(&trace))
 }
 
 /// The failure for a trace that found no events.
@@ -363,7 +360,7 @@ h:2 does not answer: connection refused
 
     #[test]
     fn a_trace_in_json_has_every_fact() {
-        let value = serde_json::json!(json::Trace::from(&trace()));
+        let value = serde_json::json!(trace());
         assert_eq!(
             value["events"][1]["session"], "7",
             "it has more digits than JSON keeps"

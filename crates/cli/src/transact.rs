@@ -45,7 +45,7 @@ pub(crate) async fn run(args: TransactArgs, context: &Context) -> Result<(), Fai
     };
     let done = json::messages::Transacted {
         acked: done.settled.len(),
-        position: (&done.commit).into(),
+        position: done.commit,
         published: done.published.iter().map(json::published).collect(),
     };
     let (acked, ids) = (done.acked, &done.published.message_ids);

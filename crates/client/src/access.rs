@@ -104,6 +104,7 @@ pub struct UserInfo {
 /// An API token, without its secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema), schema(as = Token))]
 pub struct TokenInfo {
     /// The user that the token authenticates.
     pub user: String,

@@ -47,6 +47,7 @@ pub enum Destination {
 
 /// The match condition of a headers binding, with up to 64 headers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct HeaderMatch {
     /// If true, one matching header is enough. If false, all must match.
     pub any: bool,

@@ -138,25 +138,29 @@ pub struct MessageInfo {
     pub routing_key: Option<String>,
 }
 
-/// The current lease on a message. A lease from [`Client::lease`] has no session.
+/// The current lease on a message. A lease from `Client::lease` has no session.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema), schema(as = MessageLease))]
 pub struct LeaseInfo {
     /// The session of the consumer that holds the lease.
+    #[cfg_attr(feature = "json", serde(serialize_with = "crate::json::optional_id"), schema(value_type = Option<String>))]
     pub session: Option<u64>,
     /// The consumer's number within its session.
     pub consumer: Option<u32>,
     /// The node that the consumer is connected to.
+    #[cfg_attr(feature = "json", serde(serialize_with = "crate::json::optional_id"), schema(value_type = Option<String>))]
     pub node_id: Option<u64>,
     /// The start of the lease, in cluster time (milliseconds since the Unix epoch).
     pub since_ms: u64,
     /// The end of the lease, in cluster time (milliseconds since the Unix epoch).
     pub until_ms: u64,
-    /// See [`Delivery::fence`](crate::Delivery::fence).
+    /// See `Delivery::fence`.
     pub fence: u64,
 }
 
 /// Why and since when a message is in the dead set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema), schema(as = Dead))]
 pub struct DeadInfo {
     /// `rejected`, `max-deliveries`, `expired` or `dropped-by-limit`.
     pub reason: String,

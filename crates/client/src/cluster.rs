@@ -8,6 +8,7 @@ use quorate_proto::v1;
 use crate::client::Client;
 use crate::config::bare;
 use crate::error::Result;
+use crate::wire::from_wire;
 
 /// How long the status of all nodes waits for a busy one. Keepalives detect a frozen one sooner.
 const SURVEY_WITHIN: Duration = Duration::from_secs(3);
@@ -20,10 +21,12 @@ pub struct Cluster {
 
 /// A node's view of itself and its cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct NodeStatus {
     /// The cluster id in hexadecimal. Empty while the node belongs to no cluster.
     pub cluster_id: String,
     /// The node id.
+    #[cfg_attr(feature = "json", serde(serialize_with = "crate::json::id"), schema(value_type = String))]
     pub node_id: u64,
     /// `leader`, `follower`, `candidate`, `learner`, `waiting` (not yet in a cluster) or `removed`.
     pub role: String,
@@ -55,20 +58,24 @@ pub struct NodeStatus {
     /// The server version.
     pub version: String,
     /// The time since the process started.
+    #[cfg_attr(feature = "json", serde(rename = "uptime_ms", serialize_with = "crate::json::millis"), schema(value_type = u64))]
     pub uptime: Duration,
     /// All members, including learners.
     pub members: Vec<Member>,
     /// The time since this leader last heard from a quorum. `None` if the node is not the leader.
+    #[cfg_attr(feature = "json", serde(rename = "quorum_ack_age_ms", serialize_with = "crate::json::optional_millis"), schema(value_type = Option<u64>))]
     pub quorum_ack_age: Option<Duration>,
     /// A breakdown of `disk_bytes`, measured every few seconds.
     pub disk: Vec<DiskUse>,
 }
 
-/// A [`NodeStatus`] plus machine versions and health.
+/// A `NodeStatus` plus machine versions and health.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct NodeDetails {
     /// The basic status, also available through `Deref`.
+    #[cfg_attr(feature = "json", serde(flatten))]
     pub status: NodeStatus,
     /// The state machine version that is active on the node.
     pub machine_version: u32,
@@ -87,6 +94,7 @@ pub struct NodeDetails {
     /// What an operator should repair on the node.
     pub findings: Vec<NodeFinding>,
     /// The term of the last log entry. 0 if the node's release does not report it.
+    #[cfg_attr(feature = "json", serde(skip))]
     pub last_log_term: u64,
 }
 
@@ -101,6 +109,7 @@ impl NodeDetails {
 /// Something that an operator should repair on a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct NodeFinding {
     /// Such as `slow-disk` or `clock-offset`. Later releases may add kinds.
     pub kind: String,
@@ -113,6 +122,7 @@ pub struct NodeFinding {
 /// A Raft group that would have no caught-up majority without a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema), schema(as = GroupWithoutMajority))]
 pub struct CriticalGroup {
     /// The id of a shard, or 0 for the root.
     pub shard: u32,
@@ -131,6 +141,7 @@ impl std::ops::Deref for NodeDetails {
 /// Disk usage of one part of a node's data directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema), schema(as = DiskPart))]
 pub struct DiskUse {
     /// `log`, `contents`, `snapshots` or `journal`. Later releases may add parts.
     pub part: String,
@@ -155,8 +166,10 @@ pub struct Usage {
 
 /// A member of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema), schema(as = ClusterMember))]
 pub struct Member {
     /// The node id, chosen at random when the node's store was created.
+    #[cfg_attr(feature = "json", serde(serialize_with = "crate::json::id"), schema(value_type = String))]
     pub node_id: u64,
     /// The configured node name.
     pub name: String,
@@ -174,8 +187,10 @@ pub struct Member {
 
 /// A node's id and client address.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema), schema(as = Leader))]
 pub struct NodeAddress {
     /// The node id.
+    #[cfg_attr(feature = "json", serde(serialize_with = "crate::json::id"), schema(value_type = String))]
     pub node_id: u64,
     /// `host:port`.
     pub client_address: String,
@@ -316,13 +331,7 @@ impl Cluster {
         let mut first_error = None;
         for (address, _) in nodes {
             match caller.call_node(&address, request, self.client.timeout()).await {
-                Ok(answer) => {
-                    let groups = answer.critical_groups.into_iter();
-                    return Ok(Vec::from_iter(groups.map(|it| CriticalGroup {
-                        shard: it.shard,
-                        problem: it.problem,
-                    })));
-                }
+                Ok(answer) => return Ok(answer.critical_groups.into_iter().map(Into::into).collect()),
                 Err(error) => drop(first_error.get_or_insert(error)),
             }
         }
@@ -374,12 +383,7 @@ impl Cluster {
         let answer = caller
             .call_node(bare(endpoint), v1::UsageRequest {}, self.client.timeout())
             .await?;
-        Ok(Usage {
-            cpu: Duration::from_millis(answer.cpu_ms),
-            written_bytes: answer.written_bytes,
-            resident_bytes: answer.resident_bytes,
-            resident_peak_bytes: answer.resident_peak_bytes,
-        })
+        Ok(answer.into())
     }
 }
 
@@ -393,72 +397,22 @@ impl From<v1::StatusResponse> for NodeDetails {
             not_ready: wire.not_ready.take(),
             alarm: wire.alarm.take(),
             catching_up: wire.catching_up.take(),
-            findings: Vec::from_iter(wire.findings.drain(..).map(|it| NodeFinding {
-                kind: it.kind,
-                problem: it.problem,
-                repair: it.repair,
-            })),
+            findings: wire.findings.drain(..).map(Into::into).collect(),
             status: wire.into(),
         }
     }
 }
 
-impl From<v1::StatusResponse> for NodeStatus {
-    fn from(wire: v1::StatusResponse) -> Self {
-        Self {
-            cluster_id: wire.cluster_id,
-            node_id: wire.node_id,
-            role: wire.role,
-            term: wire.term,
-            leader: wire.leader.map(NodeAddress::from),
-            last_log_index: wire.last_log_index,
-            committed_index: wire.committed_index,
-            applied_index: wire.applied_index,
-            snapshot_index: wire.snapshot_index,
-            purged_index: wire.purged_index,
-            state_index: wire.state_index,
-            state_hash: wire.state_hash,
-            cluster_time_ms: wire.cluster_time_ms,
-            log_bytes: wire.log_bytes,
-            disk_bytes: wire.disk_bytes,
-            version: wire.version,
-            uptime: Duration::from_millis(wire.uptime_ms),
-            members: wire.members.into_iter().map(Member::from).collect(),
-            quorum_ack_age: wire.quorum_ack_age_ms.map(Duration::from_millis),
-            disk: wire.disk.into_iter().map(DiskUse::from).collect(),
-        }
+from_wire! {
+    StatusResponse => NodeStatus {
+        cluster_id, node_id, role, term, leader, last_log_index, committed_index, applied_index, snapshot_index, purged_index,
+        state_index, state_hash, cluster_time_ms, log_bytes, disk_bytes, version, uptime = uptime_ms, members,
+        quorum_ack_age = quorum_ack_age_ms, disk
     }
-}
-
-impl From<v1::DiskUse> for DiskUse {
-    fn from(wire: v1::DiskUse) -> Self {
-        Self {
-            part: wire.part,
-            disk_bytes: wire.disk_bytes,
-            live_bytes: wire.live_bytes,
-        }
-    }
-}
-
-impl From<v1::Member> for Member {
-    fn from(wire: v1::Member) -> Self {
-        Self {
-            node_id: wire.node_id,
-            name: wire.name,
-            client_address: wire.client_address,
-            peer_address: wire.peer_address,
-            voter: wire.voter,
-            matched_index: wire.matched_index,
-            leader: wire.leader,
-        }
-    }
-}
-
-impl From<v1::NodeAddress> for NodeAddress {
-    fn from(wire: v1::NodeAddress) -> Self {
-        Self {
-            node_id: wire.node_id,
-            client_address: wire.client_address,
-        }
-    }
+    NodeFinding => NodeFinding { kind, problem, repair }
+    CriticalGroup => CriticalGroup { shard, problem }
+    DiskUse => DiskUse { part, disk_bytes, live_bytes }
+    UsageResponse => Usage { cpu = cpu_ms, written_bytes, resident_bytes, resident_peak_bytes }
+    Member => Member { node_id, name, client_address, peer_address, voter, matched_index, leader }
+    NodeAddress => NodeAddress { node_id, client_address }
 }

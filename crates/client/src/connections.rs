@@ -10,8 +10,9 @@ use crate::client::Client;
 use crate::cluster::Member;
 use crate::config::bare;
 use crate::error::{CallTarget, Error, Result};
-use crate::message::{given, nonzero};
+use crate::message::nonzero;
 use crate::method::Call;
+use crate::wire::from_wire;
 
 /// Maximum connections that one request closes.
 const CLOSE_MAX: usize = 4096;
@@ -83,6 +84,7 @@ pub struct ConnectionInfo {
 /// An AMQP channel.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema), schema(as = AmqpChannel))]
 pub struct ChannelInfo {
     /// The channel's number within its connection.
     pub number: u32,
@@ -105,8 +107,9 @@ pub struct ChannelInfo {
 /// A consumer on an AMQP channel.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema), schema(as = AmqpConsumer))]
 pub struct ChannelConsumer {
-    /// The consumer's [number](ConsumerInfo::consumer) within the connection's session.
+    /// The consumer's number within the connection's session.
     pub consumer: u32,
     /// The consumer tag. It may contain control characters.
     pub tag: String,
@@ -119,6 +122,7 @@ pub struct ChannelConsumer {
     /// The consumer's prefetch; 0 means unlimited.
     pub prefetch: u32,
     /// The arguments as a JSON object, which is empty if they exceed 256 bytes.
+    #[cfg_attr(feature = "json", serde(serialize_with = "crate::json::embedded"), schema(value_type = Value))]
     pub arguments: String,
 }
 
@@ -321,19 +325,7 @@ impl Client {
             .await?;
         let count = answer.consumers.len();
         let all = answer.consumers.into_iter().chain(answer.other_holders);
-        let consumers = all.map(|wire| ConsumerInfo {
-            session: wire.session,
-            consumer: wire.consumer,
-            name: given(wire.name),
-            node_id: wire.node_id,
-            credit: wire.credit,
-            in_flight: wire.in_flight,
-            lease: nonzero(wire.lease_ms).map(Duration::from_millis),
-            held_since_ms: nonzero(wire.held_since_ms),
-            node_name: None,
-            connection: None,
-        });
-        let mut consumers: Vec<_> = consumers.collect();
+        let mut consumers = Vec::from_iter(all.map(ConsumerInfo::from));
         if !consumers.is_empty() {
             Box::pin(self.add_connections(&mut consumers)).await;
         }
@@ -375,49 +367,20 @@ impl Client {
 
 fn connection(wire: v1::ConnectionInfo, node_name: &str) -> ConnectionInfo {
     ConnectionInfo {
-        node_id: wire.node_id,
         node_name: node_name.to_owned(),
-        protocol: wire.protocol,
-        user: wire.user,
-        vhost: wire.vhost,
-        address: wire.address,
-        name: given(wire.name),
-        channels: wire.channels,
-        connected_at_ms: wire.connected_at_ms,
-        blocked: wire.blocked,
-        session: nonzero(wire.session),
-        id: wire.id,
-        server_address: wire.server_address,
-        tls: wire.tls,
-        received_bytes: wire.received_bytes,
-        sent_bytes: wire.sent_bytes,
-        auth_mechanism: given(wire.auth_mechanism),
-        heartbeat: Duration::from_millis(wire.heartbeat_ms),
-        frame_max: wire.frame_max,
-        channel_max: wire.channel_max,
-        client_properties: given(wire.client_properties),
-        channel_details: wire.channel_details.into_iter().map(channel).collect(),
+        ..wire.into()
     }
 }
 
-fn channel(wire: v1::ChannelInfo) -> ChannelInfo {
-    let consumers = wire.consumers.into_iter().map(|wire| ChannelConsumer {
-        consumer: wire.consumer,
-        tag: wire.tag,
-        queue: wire.queue,
-        no_ack: wire.no_ack,
-        exclusive: wire.exclusive,
-        prefetch: wire.prefetch,
-        arguments: wire.arguments,
-    });
-    ChannelInfo {
-        number: wire.number,
-        prefetch: wire.prefetch,
-        global_prefetch: wire.global_prefetch,
-        confirm: wire.confirm,
-        transactional: wire.transactional,
-        unacked: wire.unacked,
-        unconfirmed: wire.unconfirmed,
-        consumers: consumers.collect(),
+from_wire! {
+    ConnectionInfo => ConnectionInfo {
+        node_id, protocol, user, vhost, address, name, channels, connected_at_ms, blocked, session, id, server_address, tls,
+        received_bytes, sent_bytes, auth_mechanism, heartbeat = heartbeat_ms, frame_max, channel_max, client_properties,
+        channel_details; node_name
+    }
+    ChannelInfo => ChannelInfo { number, prefetch, global_prefetch, confirm, transactional, unacked, unconfirmed, consumers }
+    ChannelConsumer => ChannelConsumer { consumer, tag, queue, no_ack, exclusive, prefetch, arguments }
+    ConsumerInfo => ConsumerInfo {
+        session, consumer, name, node_id, credit, in_flight, lease = lease_ms, held_since_ms; node_name, connection
     }
 }

@@ -4,6 +4,7 @@ use quorate_proto::v1;
 
 use crate::client::Client;
 use crate::error::Result;
+use crate::wire::from_wire;
 
 /// The result of [`Client::import_definitions`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -74,17 +75,7 @@ impl Client {
                 dry_run,
             })
             .await?;
-        let counts = answer.counts.into_iter().map(|it| DefinitionCounts {
-            kind: it.kind,
-            created: it.created,
-            updated: it.updated,
-            unchanged: it.unchanged,
-            skipped: it.skipped,
-        });
-        Ok(ImportReport {
-            counts: counts.collect(),
-            notes: answer.notes,
-        })
+        Ok(answer.into())
     }
 
     /// Returns all vhosts as a definitions file.
@@ -97,4 +88,9 @@ impl Client {
             self.call_slow(v1::ExportDefinitionsRequest {}).await?;
         Ok(Definitions { json, notes })
     }
+}
+
+from_wire! {
+    ImportDefinitionsResponse => ImportReport { counts, notes }
+    DefinitionCounts => DefinitionCounts { kind, created, updated, unchanged, skipped }
 }

@@ -34,6 +34,7 @@ pub struct Delivery {
 
 /// The origin of a dead-lettered message, and why it was dead-lettered.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema), schema(as = DeadLetter))]
 pub struct DeadLetterInfo {
     /// The queue that the message came from.
     pub origin_queue: String,

@@ -111,9 +111,10 @@ pub struct DeleteExchange {
     request: v1::DeleteExchangeRequest,
 }
 
-/// The result of [`Client::preview_route`]. It leaves out what the user may not see.
+/// The result of `Client::preview_route`. It leaves out what the user may not see.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct Route {
     /// The queues that would get the message, by name.
     pub queues: Vec<String>,

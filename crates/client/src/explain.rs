@@ -6,8 +6,8 @@ use quorate_proto::v1;
 
 use crate::client::Client;
 use crate::error::{Error, Result};
-use crate::message::nonzero;
 use crate::queue::QueueInfo;
+use crate::wire::from_wire;
 
 /// How long to look for a leader before asking any node.
 const LEADER_PATIENCE: Duration = Duration::from_secs(3);
@@ -25,6 +25,7 @@ pub struct Explanation {
 
 /// A condition that blocks delivery from a queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct Obstacle {
     /// `paused`, `empty`, `no-consumer`, `no-credit`, `isolation`, `groups-busy`, `delayed`,
     /// `all-leased`, `single-active-busy`, `dead-letter-backlog`, `full`, `no-leader`,
@@ -64,12 +65,7 @@ impl Client {
             Err(Error::Unreachable { .. }) => self.caller.call_any(request).await?,
             answer => answer?,
         };
-        let obstacles = answer.obstacles.into_iter().map(|obstacle| Obstacle {
-            kind: obstacle.kind,
-            message: obstacle.message,
-            messages: obstacle.messages,
-            until_ms: nonzero(obstacle.until_ms),
-        });
+        let obstacles = answer.obstacles.into_iter().map(Obstacle::from);
         Ok(Explanation {
             queue: QueueInfo {
                 read_index: answer.read_index,
@@ -79,4 +75,8 @@ impl Client {
             read_index: answer.read_index,
         })
     }
+}
+
+from_wire! {
+    Obstacle => Obstacle { kind, message, messages, until_ms }
 }

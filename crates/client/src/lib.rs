@@ -109,6 +109,8 @@ mod explain;
 mod failure;
 mod filter;
 pub mod idempotent;
+#[cfg(feature = "json")]
+pub mod json;
 mod lease;
 mod lease_timer;
 mod message;
@@ -142,6 +144,7 @@ mod trace;
 mod transaction;
 mod vhost;
 mod vhosts;
+mod wire;
 
 pub use access::{Access, Permissions, Quota, QuotaOwner, Role, TokenInfo, TopicPermissions, UserInfo};
 pub use backup::{Backup, BackupPart};

@@ -28,6 +28,7 @@ pub struct Message {
 /// The log entry in which a request was applied. For a retried request, this is the entry that first applied
 /// it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema), schema(as = Position))]
 pub struct Commit {
     /// The index of the log entry.
     pub log_index: u64,

@@ -8,7 +8,7 @@ use quorate_proto::v1;
 
 use crate::client::Client;
 use crate::error::{Error, Result};
-use crate::message::nonzero;
+use crate::wire::from_wire;
 
 /// The [kinds](Event::kind) of events. Later releases may add some.
 pub const EVENT_KINDS: &[&str] = &[
@@ -25,16 +25,19 @@ const SAME_EVENT_WITHIN_MS: u64 = 10_000;
 /// The queues that need attention.
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct Findings {
     /// By severity, and then the most messages first.
     pub findings: Vec<Finding>,
     /// The number of findings left out because the response is limited to 4 MiB.
+    #[cfg_attr(feature = "json", serde(rename = "findings_omitted"))]
     pub omitted: u64,
 }
 
 /// One reason why a queue needs attention.
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct Finding {
     /// The queue's vhost.
     pub vhost: String,
@@ -84,10 +87,12 @@ pub enum Range {
 /// Rates and depths over time.
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct History {
     /// The node that took the samples.
     pub node_name: String,
     /// The time between two samples.
+    #[cfg_attr(feature = "json", serde(rename = "step_ms", serialize_with = "crate::json::millis"), schema(value_type = u64))]
     pub step: Duration,
     /// Oldest first. The steps in which the node was down or had no leader are missing.
     pub samples: Vec<Sample>,
@@ -96,6 +101,7 @@ pub struct History {
 /// One step of a history. Rates are averages over the step, and depths are those at its end.
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema), schema(as = HistorySample))]
 pub struct Sample {
     /// The end of the step, in cluster time (milliseconds since the Unix epoch).
     pub at_ms: u64,
@@ -120,16 +126,19 @@ pub struct Sample {
 /// The events of all nodes.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema), schema(as = ClusterEvents))]
 pub struct Events {
     /// Newest first.
     pub events: Vec<Event>,
     /// The address and error of each member that did not respond.
+    #[cfg_attr(feature = "json", serde(serialize_with = "crate::json::failed"), schema(value_type = Vec<crate::json::FailedNode>))]
     pub failed: Vec<(String, Error)>,
 }
 
 /// Something that happened to the cluster or to a connection.
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema), schema(as = ClusterEvent))]
 pub struct Event {
     /// When it was seen, by the node's clock, in milliseconds since the Unix epoch.
     pub at_ms: u64,
@@ -141,6 +150,17 @@ pub struct Event {
     pub message: String,
 }
 
+impl QueueActivity {
+    /// When the next ready message or the longest leased one became due, whichever is earlier.
+    #[must_use]
+    pub fn oldest_due_at_ms(&self) -> Option<u64> {
+        self.oldest_ready_due_at_ms
+            .into_iter()
+            .chain(self.oldest_leased_due_at_ms)
+            .min()
+    }
+}
+
 impl Client {
     /// Lists the queues that need attention, in all vhosts that the caller may see.
     ///
@@ -148,19 +168,7 @@ impl Client {
     ///
     /// [`Unreachable`](Error::Unreachable) if there is no leader.
     pub async fn findings(&self) -> Result<Findings> {
-        let answer = self.call(v1::ListFindingsRequest {}).await?;
-        let findings = answer.findings.into_iter().map(|wire| Finding {
-            vhost: wire.vhost,
-            queue: wire.queue,
-            kind: wire.kind,
-            messages: wire.messages,
-            problem: wire.problem,
-            repair: wire.repair,
-        });
-        Ok(Findings {
-            findings: findings.collect(),
-            omitted: answer.omitted,
-        })
+        Ok(self.call(v1::ListFindingsRequest {}).await?.into())
     }
 
     /// Returns the activity of one queue, or of all in the vhost, by name. Queues with the default value are left out.
@@ -174,18 +182,10 @@ impl Client {
             page_size: 1_000,
             after: String::new(),
         };
-        let activity = |wire: v1::QueueActivity| QueueActivity {
-            partial: wire.partial.map(Into::into),
-            in_per_second: wire.in_per_second,
-            out_per_second: wire.out_per_second,
-            time_to_drain: wire.drain_ms.map(Duration::from_millis),
-            oldest_ready_due_at_ms: nonzero(wire.oldest_ready_due_at_ms),
-            oldest_leased_due_at_ms: nonzero(wire.oldest_leased_due_at_ms),
-        };
         let mut all = BTreeMap::new();
         loop {
             let page = self.call(request.clone()).await?;
-            all.extend(page.queues.into_iter().map(|(name, wire)| (name, activity(wire))));
+            all.extend(page.queues.into_iter().map(|(name, wire)| (name, wire.into())));
             if page.next.is_empty() {
                 return Ok(all);
             }
@@ -219,17 +219,7 @@ impl Client {
         let (node_name, answer) = current
             .max_by_key(|(_, answer)| (answer.samples.len(), end(answer)))
             .unwrap_or_default();
-        let samples = answer.samples.into_iter().map(|wire| Sample {
-            at_ms: wire.at_ms,
-            in_per_second: wire.in_per_second,
-            out_per_second: wire.out_per_second,
-            acked_per_second: wire.acked_per_second,
-            redelivered_per_second: wire.redelivered_per_second,
-            ready: wire.ready,
-            delayed: wire.delayed,
-            leased: wire.leased,
-            dead: wire.dead,
-        });
+        let samples = answer.samples.into_iter().map(Sample::from);
         Ok(History {
             node_name,
             step: Duration::from_millis(answer.step_ms),
@@ -294,5 +284,16 @@ impl FromStr for Range {
             "1d" | "24h" => Ok(Self::Day),
             _ => Err("give 10m, 1h or 1d"),
         }
+    }
+}
+
+from_wire! {
+    ListFindingsResponse => Findings { findings, omitted }
+    Finding => Finding { vhost, queue, kind, messages, problem, repair }
+    QueueActivity => QueueActivity {
+        in_per_second, out_per_second, time_to_drain = drain_ms, oldest_ready_due_at_ms, oldest_leased_due_at_ms, partial
+    }
+    HistorySample => Sample {
+        at_ms, in_per_second, out_per_second, acked_per_second, redelivered_per_second, ready, delayed, leased, dead
     }
 }

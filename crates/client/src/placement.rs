@@ -17,17 +17,19 @@ use quorate_proto::v1;
 
 use crate::cluster::Cluster;
 use crate::error::{Error, Result};
-use crate::message::given;
+use crate::wire::from_wire;
 
 /// All placements, and the moves of their replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct Placements {
     /// In name order.
     pub placements: Vec<Placement>,
-    /// Whether a [rebalance](Cluster::rebalance) is running.
+    /// Whether a rebalance is running.
     pub rebalancing: bool,
     /// The nodes that leave the cluster once their replicas have moved.
+    #[cfg_attr(feature = "json", serde(serialize_with = "crate::json::ids"), schema(value_type = Vec<String>))]
     pub draining_node_ids: Vec<u64>,
     /// The changes of replicas or leaders that are running or still to come.
     pub moves_left: u32,
@@ -36,6 +38,7 @@ pub struct Placements {
 /// A named list of shards.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct Placement {
     /// The name, unique in the cluster.
     pub name: String,
@@ -54,8 +57,10 @@ pub struct Placement {
 /// The Raft group of one partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct Shard {
     /// The id, unique in the cluster. The ids of its messages begin with it, as in `s3:17-0`.
+    #[cfg_attr(feature = "json", serde(rename = "shard"))]
     pub id: u32,
     /// The name of its placement.
     pub placement: String,
@@ -78,8 +83,10 @@ pub struct Shard {
 /// A node's copy of a shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct Replica {
     /// The node id.
+    #[cfg_attr(feature = "json", serde(serialize_with = "crate::json::id"), schema(value_type = String))]
     pub node_id: u64,
     /// The node name. `None` if the node is no longer a member.
     pub node_name: Option<String>,
@@ -91,13 +98,15 @@ pub struct Replica {
     pub disk_bytes: u64,
 }
 
-/// The result of [`Cluster::create_placement`].
+/// The result of `Cluster::create_placement`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema), schema(as = PlacementCreated))]
 pub struct Created {
     /// False if it already existed with this number of partitions.
     pub created: bool,
     /// Its state when the call returned.
+    #[cfg_attr(feature = "json", serde(flatten))]
     pub placement: Placement,
 }
 
@@ -249,15 +258,8 @@ impl From<v1::ListPlacementsResponse> for Placements {
 impl From<v1::PlacementInfo> for Placement {
     fn from(wire: v1::PlacementInfo) -> Self {
         let shards = wire.shards.into_iter().map(|shard| Shard {
-            id: shard.shard,
             placement: wire.name.clone(),
-            partition: shard.partition,
-            state: shard.state,
-            problem: given(shard.problem),
-            repair: given(shard.repair),
-            replicas: shard.replicas.into_iter().map(Replica::from).collect(),
-            messages: shard.messages,
-            bytes: shard.bytes,
+            ..shard.into()
         });
         Self {
             shards: shards.collect(),
@@ -270,14 +272,7 @@ impl From<v1::PlacementInfo> for Placement {
     }
 }
 
-impl From<v1::ReplicaInfo> for Replica {
-    fn from(wire: v1::ReplicaInfo) -> Self {
-        Self {
-            node_id: wire.node_id,
-            node_name: given(wire.node_name),
-            role: wire.role,
-            applied_index: wire.applied_index,
-            disk_bytes: wire.disk_bytes,
-        }
-    }
+from_wire! {
+    ShardInfo => Shard { id = shard, partition, state, problem, repair, replicas, messages, bytes; placement }
+    ReplicaInfo => Replica { node_id, node_name, role, applied_index, disk_bytes }
 }

@@ -14,15 +14,18 @@ use crate::policy::{AppliedPolicies, SettingSource};
 use crate::queue_settings::{QUEUE_SETTINGS, QueueSettings};
 use crate::setting::{Setting, SettingValues};
 use crate::state::MessageState;
+use crate::wire::from_wire;
 
 /// Settings and counts of a queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct QueueInfo {
     /// The queue name.
     pub name: String,
     /// The queue id. A queue that is deleted and declared again gets a new id.
     pub id: u64,
     /// The effective settings, with every field set.
+    #[cfg_attr(feature = "json", serde(skip))]
     pub settings: QueueSettings,
     /// Message and consumer counts, all from the same log index.
     pub counts: QueueCounts,
@@ -36,6 +39,7 @@ pub struct QueueInfo {
     /// The name of the active consumer, if the queue has a single active consumer.
     pub active_consumer: Option<String>,
     /// The log index at which the queue was read.
+    #[cfg_attr(feature = "json", serde(skip))]
     pub read_index: u64,
 }
 
@@ -80,17 +84,11 @@ pub struct ListedQueue {
 /// Marks counts and rates that are not current, because a partition of the queue does not answer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct Partial {
     /// The age of the read of that partition that they include. `None` if they leave it out.
+    #[cfg_attr(feature = "json", serde(rename = "age_ms", serialize_with = "crate::json::optional_millis"), schema(value_type = Option<u64>))]
     pub age: Option<Duration>,
-}
-
-impl From<v1::Partial> for Partial {
-    fn from(wire: v1::Partial) -> Self {
-        Self {
-            age: wire.age_ms.map(Duration::from_millis),
-        }
-    }
 }
 
 impl QueueDetails {
@@ -109,6 +107,7 @@ impl QueueDetails {
 /// Counts of a queue. `published` = ready + delayed + leased + dead + acked +
 /// expired + dead_lettered + dropped + deleted + moved.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct QueueCounts {
     /// Messages that can be leased now.
     pub ready: u64,
@@ -477,35 +476,24 @@ fn listed(mut wire: v1::QueueInfo, read_index: u64) -> ListedQueue {
 
 impl From<v1::QueueInfo> for QueueInfo {
     fn from(wire: v1::QueueInfo) -> Self {
-        let counts = wire.counts.unwrap_or_default();
         Self {
             name: wire.name,
             id: wire.id,
             settings: wire.settings.unwrap_or_default().into(),
-            counts: QueueCounts {
-                ready: counts.ready,
-                delayed: counts.delayed,
-                leased: counts.leased,
-                dead: counts.dead,
-                bytes: counts.bytes,
-                consumers: counts.consumers,
-                published: counts.published,
-                acked: counts.acked,
-                expired: counts.expired,
-                dead_lettered: counts.dead_lettered,
-                dropped: counts.dropped,
-                deleted: counts.deleted,
-                redelivered: counts.redelivered,
-                moved: counts.moved,
-                duplicates: counts.duplicates,
-                dead_letter_backlog: counts.dead_letter_backlog,
-                groups: counts.groups,
-            },
+            counts: wire.counts.unwrap_or_default().into(),
             paused: wire.paused,
             oldest_ready_published_at_ms: nonzero(wire.oldest_ready_published_at_ms),
             oldest_leased_published_at_ms: nonzero(wire.oldest_leased_published_at_ms),
             active_consumer: given(wire.active_consumer),
             read_index: 0,
         }
+    }
+}
+
+from_wire! {
+    Partial => Partial { age = age_ms }
+    QueueCounts => QueueCounts {
+        ready, delayed, leased, dead, bytes, consumers, published, acked, expired, dead_lettered, dropped, deleted,
+        redelivered, moved, duplicates, dead_letter_backlog, groups
     }
 }

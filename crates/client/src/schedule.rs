@@ -16,6 +16,7 @@ use crate::error::Result;
 use crate::message::{Commit, Message, commit, given, millis, nonzero};
 use crate::pages::pages;
 use crate::target::Target;
+use crate::wire::from_wire;
 
 /// The largest page that the broker returns.
 const PAGE_SIZE: u32 = 1_000;
@@ -97,9 +98,10 @@ pub struct ScheduleMessage {
     pub ttl: Option<Duration>,
 }
 
-/// The number of a schedule's occurrences by result, including those of [`Client::run_schedule`].
+/// The number of a schedule's occurrences by result, including those of `Client::run_schedule`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct ScheduleCounts {
     /// The message was published.
     pub published: u64,
@@ -116,6 +118,7 @@ pub struct ScheduleCounts {
 /// The result of a schedule at one planned time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct Occurrence {
     /// The planned time, in milliseconds since the Unix epoch.
     pub planned_ms: u64,
@@ -125,7 +128,7 @@ pub struct Occurrence {
     pub result: String,
     /// The id of the published message.
     pub message_id: Option<String>,
-    /// The [name](crate::Reason::as_str) of the reason for a refusal.
+    /// The name of the reason for a refusal.
     pub reason: Option<String>,
     /// The error message of a refusal.
     pub error: Option<String>,
@@ -143,11 +146,13 @@ pub struct ScheduleChanged {
     pub schedule: Option<ScheduleInfo>,
 }
 
-/// The result of [`Client::run_schedule`].
+/// The result of `Client::run_schedule`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct ScheduleRun {
     /// The log entry that applied the request.
+    #[cfg_attr(feature = "json", serde(flatten))]
     pub commit: Commit,
     /// Its result is never `refused`: a refusal is the error of the call.
     pub occurrence: Occurrence,
@@ -326,7 +331,6 @@ impl Client {
 impl From<v1::ScheduleInfo> for ScheduleInfo {
     fn from(wire: v1::ScheduleInfo) -> Self {
         let schedule = wire.schedule.unwrap_or_default();
-        let counts = wire.counts.unwrap_or_default();
         let duration = |ms| nonzero(ms).map(Duration::from_millis);
         Self {
             name: schedule.name,
@@ -352,28 +356,14 @@ impl From<v1::ScheduleInfo> for ScheduleInfo {
             paused: wire.paused,
             next_ms: wire.next_ms,
             next_local: wire.next_local,
-            counts: ScheduleCounts {
-                published: counts.published,
-                skipped: counts.skipped,
-                unroutable: counts.unroutable,
-                refused: counts.refused,
-                missed: counts.missed,
-            },
+            counts: wire.counts.unwrap_or_default().into(),
             last: wire.last.map(Into::into),
             last_refused: wire.last_refused.map(Into::into),
         }
     }
 }
 
-impl From<v1::Occurrence> for Occurrence {
-    fn from(wire: v1::Occurrence) -> Self {
-        Self {
-            planned_ms: wire.planned_ms,
-            at_ms: wire.at_ms,
-            result: wire.result,
-            message_id: given(wire.message_id),
-            reason: given(wire.reason),
-            error: given(wire.error),
-        }
-    }
+from_wire! {
+    ScheduleCounts => ScheduleCounts { published, skipped, unroutable, refused, missed }
+    Occurrence => Occurrence { planned_ms, at_ms, result, message_id, reason, error }
 }

@@ -28,8 +28,9 @@ pub enum TraceQuery {
     },
 }
 
-/// The merged result of [`Client::trace`].
+/// The merged result of `Client::trace`.
 #[derive(Clone, Debug, Default)]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct Trace {
     /// The events, grouped by message and in log order within each message.
     pub events: Vec<TraceEvent>,
@@ -41,15 +42,18 @@ pub struct Trace {
     /// The nodes that responded.
     pub nodes: Vec<TracedNode>,
     /// The address and error of each node for which a query failed.
+    #[cfg_attr(feature = "json", serde(serialize_with = "crate::json::failed"), schema(value_type = Vec<crate::json::FailedNode>))]
     pub failed: Vec<(String, Error)>,
 }
 
 /// The range of the log that a node's journal covers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema), schema(as = TraceNode))]
 pub struct TracedNode {
     /// The address that was queried.
     pub address: String,
     /// The node id.
+    #[cfg_attr(feature = "json", serde(serialize_with = "crate::json::id"), schema(value_type = String))]
     pub node_id: u64,
     /// The first log index in the node's journal, or 0 if it has no journal.
     pub begins_at_index: u64,
@@ -61,6 +65,7 @@ pub struct TracedNode {
 
 /// An inclusive range of log indexes that is missing from the journals.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema), schema(as = TraceGap))]
 pub struct JournalGap {
     /// The first missing index.
     pub from: u64,
@@ -70,6 +75,7 @@ pub struct JournalGap {
 
 /// One event in a message's history.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct TraceEvent {
     /// The message id.
     pub message_id: String,
@@ -88,17 +94,20 @@ pub struct TraceEvent {
     pub change: String,
     /// For a lease: the attempt number, starting at 1.
     pub attempt: Option<u32>,
-    /// For a lease: its [fence](crate::Delivery::fence).
+    /// For a lease: its fence.
     pub fence: Option<u64>,
     /// For a push consumer's lease: the session.
+    #[cfg_attr(feature = "json", serde(serialize_with = "crate::json::optional_id"), schema(value_type = Option<String>))]
     pub session: Option<u64>,
     /// For a push consumer's lease: the consumer's number within the session.
     pub consumer: Option<u32>,
     /// For a push consumer's lease: the consumer's name.
     pub consumer_name: Option<String>,
     /// For a push consumer's lease: the node that the consumer is connected to.
+    #[cfg_attr(feature = "json", serde(serialize_with = "crate::json::optional_id"), schema(value_type = Option<String>))]
     pub node_id: Option<u64>,
     /// For a pulled lease: the client id.
+    #[cfg_attr(feature = "json", serde(serialize_with = "crate::json::optional_id"), schema(value_type = Option<String>))]
     pub client: Option<u64>,
     /// For the first lease in a queue, milliseconds since it was due. For an ack, milliseconds since the
     /// lease.

@@ -157,7 +157,7 @@ pub use probe::{OldestLease, QueueProbe};
 pub use snapshot::{RestoreError, Snapshot};
 pub use version::{MachineVersion, UnsupportedVersion};
 pub use view::{
-    ConsumerView, Demand, ExchangeCounts, HeldLeases, LeaseHolders, Partial, QueueCounts, QueueView,
+    ConsumerView, Demand, ExchangeCounts, HeldLeases, LeaseHolders, Oldest, Partial, QueueCounts, QueueView,
     SessionView, Totals,
 };
 pub use wall_time::WallOffset;

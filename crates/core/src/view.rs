@@ -36,18 +36,38 @@ pub struct QueueView {
     /// With a single active consumer: the name of the active one, or if it has
     /// none its session and id as `SESSION.ID`.
     pub active_consumer: Option<String>,
-    /// When the ready message was published that is leased next; if all of them
-    /// wait for others of their groups, the one of the lowest position.
-    pub oldest_ready: Option<Timestamp>,
-    /// When the message was published that has been leased for longest.
-    pub oldest_leased: Option<Timestamp>,
-    /// When the message of `oldest_ready` became due, which is where its age starts.
-    pub oldest_ready_due: Option<Timestamp>,
-    /// The same for the message of `oldest_leased`.
-    pub oldest_leased_due: Option<Timestamp>,
+    /// The times of its oldest messages.
+    pub oldest: Oldest,
     /// Set by a node that could not read all partitions of a placed queue.
     #[serde(skip)]
     pub partial: Option<Partial>,
+}
+
+/// The times of a queue's oldest messages. A format between nodes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, serde::Deserialize)]
+pub struct Oldest {
+    /// When the ready message was published that is leased next; if all of them wait for others of their groups, the one of the
+    /// lowest position.
+    pub ready: Option<Timestamp>,
+    /// When the message was published that has been leased for longest.
+    pub leased: Option<Timestamp>,
+    /// When the message of `ready` became due, which is where its age starts.
+    pub ready_due: Option<Timestamp>,
+    /// The same for the message of `leased`.
+    pub leased_due: Option<Timestamp>,
+}
+
+impl Oldest {
+    /// Includes another partition.
+    pub fn add(&mut self, other: &Self) {
+        let earlier = |own: Option<Timestamp>, other| own.into_iter().chain(other).min();
+        *self = Self {
+            ready: earlier(self.ready, other.ready),
+            leased: earlier(self.leased, other.leased),
+            ready_due: earlier(self.ready_due, other.ready_due),
+            leased_due: earlier(self.leased_due, other.leased_due),
+        };
+    }
 }
 
 /// Marks counts and rates that are not current, because a partition did not answer. Of two marks, the greater is the worse.
@@ -366,10 +386,12 @@ impl Broker {
             counts: queue.counts(),
             paused: queue.head.paused,
             active_consumer: queue.head.active.map(|active| self.consumer_name(active)),
-            oldest_ready: ready.map(|(_, record)| record.published_at),
-            oldest_leased: leased.map(|(_, record)| record.published_at),
-            oldest_ready_due: ready.map(|(position, record)| queue.due_at(position, record)),
-            oldest_leased_due: leased.map(|(position, record)| queue.due_at(position, record)),
+            oldest: Oldest {
+                ready: ready.map(|(_, record)| record.published_at),
+                leased: leased.map(|(_, record)| record.published_at),
+                ready_due: ready.map(|(position, record)| queue.due_at(position, record)),
+                leased_due: leased.map(|(position, record)| queue.due_at(position, record)),
+            },
             partial: None,
         }
     }

@@ -39,8 +39,8 @@ pub(crate) async fn queue_activity(
             drain_ms: rates
                 .time_to_drain(&queue.counts)
                 .map(|span| span.as_millis() as u64),
-            oldest_ready_due_at_ms: broker.wall_offset().show(queue.oldest_ready_due),
-            oldest_leased_due_at_ms: broker.wall_offset().show(queue.oldest_leased_due),
+            oldest_ready_due_at_ms: broker.wall_offset().show(queue.oldest.ready_due),
+            oldest_leased_due_at_ms: broker.wall_offset().show(queue.oldest.leased_due),
             partial: convert::partial(&queue),
         };
         if queue.name.vhost() == vhost.as_str() && activity != v1::QueueActivity::default() {

@@ -1,6 +1,7 @@
 //! Users, permissions, API tokens and quotas.
 
-use quorate_client::{self as client, QuotaOwner, TokenInfo, UserInfo};
+pub use quorate_client::TokenInfo as Token;
+use quorate_client::{self as client, QuotaOwner, UserInfo};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -43,17 +44,6 @@ pub struct TopicPermissions {
     pub vhost: String,
     /// A regular expression over the keys that it may publish with.
     pub write: String,
-}
-
-/// An API token, without its secret.
-#[derive(Serialize, ToSchema)]
-pub struct Token {
-    /// `null` if it never expires.
-    pub expires_at_ms: Option<u64>,
-    /// Unique for its user.
-    pub name: String,
-    /// The user that it authenticates.
-    pub user: String,
 }
 
 /// The limits of a vhost or a user. `null` is unlimited.
@@ -114,15 +104,6 @@ pub fn topic_permissions(user: &UserInfo) -> impl Iterator<Item = TopicPermissio
             vhost: vhost.clone(),
             write: granted.write.clone(),
         })
-}
-
-/// Converts an API token.
-pub fn token(token: &TokenInfo) -> Token {
-    Token {
-        expires_at_ms: token.expires_at_ms,
-        name: token.name.clone(),
-        user: token.user.clone(),
-    }
 }
 
 /// Converts a quota.

@@ -1,18 +1,17 @@
 //! Messages in a queue, their dead-letter groups, and operations on them. Times are in milliseconds since 1970.
 
 mod properties;
-mod trace;
 
 use std::collections::BTreeMap;
 
-use quorate_client::{DeadInfo, LeaseInfo, MessageDetails, OperateResult, UndoReport};
+pub use quorate_client::{DeadInfo as Dead, DeadLetterGroup, LeaseInfo as MessageLease, Trace, TraceEvent};
+use quorate_client::{MessageDetails, OperateResult, UndoReport};
 use serde::Serialize;
 use utoipa::ToSchema;
 
 pub use self::properties::Properties;
-pub use self::trace::{Trace, TraceEvent, TraceGap, TraceNode};
 use crate::messages::{Body, DeadLetter};
-use crate::{Outcome, Position, id};
+use crate::{Outcome, Position};
 
 /// A message in a queue.
 #[derive(Serialize, ToSchema)]
@@ -75,7 +74,7 @@ impl From<&MessageDetails> for Message {
             position: info.position,
             state: info.state.as_str().to_owned(),
             ready_at_ms: info.ready_at_ms,
-            lease: info.lease.as_ref().map(Into::into),
+            lease: info.lease,
             priority: info.priority,
             group: info.group.clone(),
             dedup_id: info.dedup_id.clone(),
@@ -86,8 +85,8 @@ impl From<&MessageDetails> for Message {
             content_bytes: info.content_bytes,
             first_error: info.first_error.clone(),
             last_error: info.last_error.clone(),
-            dead: info.dead.as_ref().map(Into::into),
-            dead_letter: info.dead_letter.as_ref().map(Into::into),
+            dead: info.dead.clone(),
+            dead_letter: info.dead_letter.clone(),
             redrive: info.redrive,
             content: details.into(),
         }
@@ -131,90 +130,6 @@ impl From<&MessageDetails> for MessageContent {
             exchange: Some(info.exchange.clone()),
             routing_key: Some(info.routing_key.clone()),
             properties: Some(details.properties_json.as_deref().and_then(Properties::parse)),
-        }
-    }
-}
-
-/// The current lease on a message.
-#[derive(Serialize, ToSchema)]
-pub struct MessageLease {
-    /// The consumer's session. Null for a lease request.
-    pub session: Option<String>,
-    /// The consumer's number in its session.
-    pub consumer: Option<u32>,
-    /// The node that the consumer is connected to.
-    pub node_id: Option<String>,
-    /// When the lease began.
-    pub since_ms: u64,
-    /// When the lease ends.
-    pub until_ms: u64,
-    /// Increases with every lease.
-    pub fence: u64,
-}
-
-impl From<&LeaseInfo> for MessageLease {
-    fn from(lease: &LeaseInfo) -> Self {
-        Self {
-            session: lease.session.map(id),
-            consumer: lease.consumer,
-            node_id: lease.node_id.map(id),
-            since_ms: lease.since_ms,
-            until_ms: lease.until_ms,
-            fence: lease.fence,
-        }
-    }
-}
-
-/// Why and since when a message is in the dead set.
-#[derive(Serialize, ToSchema)]
-pub struct Dead {
-    /// `rejected`, `max-deliveries`, `expired` or `dropped-by-limit`.
-    pub reason: String,
-    /// When it entered the dead set.
-    pub since_ms: u64,
-    /// Whether it waits for capacity in the dead-letter target.
-    pub backlog: bool,
-}
-
-impl From<&DeadInfo> for Dead {
-    fn from(dead: &DeadInfo) -> Self {
-        Self {
-            reason: dead.reason.clone(),
-            since_ms: dead.since_ms,
-            backlog: dead.backlog,
-        }
-    }
-}
-
-/// The dead letters with one origin, reason and error pattern.
-#[derive(Serialize, ToSchema)]
-pub struct DeadLetterGroup {
-    /// The queue in which they failed.
-    pub origin_queue: String,
-    /// `rejected`, `max-deliveries`, `expired` or `dropped-by-limit`.
-    pub reason: String,
-    /// Their error with `#` for each number, for the filter `error`. Empty if none was reported.
-    pub error_pattern: String,
-    /// Their error, if all have the same.
-    pub common_error: Option<String>,
-    /// Their number.
-    pub count: u64,
-    /// When the last of them was dead-lettered.
-    pub latest_at_ms: u64,
-    /// The copy ids of the first three.
-    pub examples: Vec<String>,
-}
-
-impl From<&quorate_client::DeadLetterGroup> for DeadLetterGroup {
-    fn from(group: &quorate_client::DeadLetterGroup) -> Self {
-        Self {
-            origin_queue: group.origin_queue.clone(),
-            reason: group.reason.clone(),
-            error_pattern: group.error_pattern.clone(),
-            common_error: group.common_error.clone(),
-            count: group.count,
-            latest_at_ms: group.latest_at_ms,
-            examples: group.examples.clone(),
         }
     }
 }
@@ -271,7 +186,7 @@ impl Undone {
             undone: report.undone.count,
             refused: report.refused,
             refusals: Operated::all(&report.refusals, "undone"),
-            position: (&report.undone.commit).into(),
+            position: report.undone.commit,
         }
     }
 }

@@ -1,11 +1,11 @@
 //! Connections, their channels, and the consumers of a queue.
 
-use quorate_client::{ChannelConsumer, ChannelInfo, ConnectionInfo, Connections, ConsumerInfo, Consumers};
+use quorate_client::{ChannelInfo, ConnectionInfo, Connections, ConsumerInfo, Consumers};
 use serde::Serialize;
 use serde_json::Value;
 use utoipa::ToSchema;
 
-use crate::outcome::{FailedNode, failed_nodes};
+use crate::outcome::FailedNode;
 use crate::{embedded, id, millis};
 
 /// The connections of all nodes.
@@ -73,47 +73,7 @@ struct AmqpConnection {
     /// The highest channel number.
     channel_max: u32,
     /// Sorted by number.
-    channels: Vec<AmqpChannel>,
-}
-
-/// An AMQP channel.
-#[derive(Serialize, ToSchema)]
-struct AmqpChannel {
-    /// Its number within the connection.
-    number: u32,
-    /// Of each new consumer. 0 means unlimited.
-    prefetch: u32,
-    /// Of all consumers together. 0 means unlimited.
-    global_prefetch: u32,
-    /// Whether publishes are confirmed.
-    confirm: bool,
-    /// Whether publishes and acks wait for a commit.
-    transactional: bool,
-    /// Leased messages.
-    unacked: u64,
-    /// Publishes that wait for a confirm.
-    unconfirmed: u64,
-    /// Its consumers.
-    consumers: Vec<AmqpConsumer>,
-}
-
-/// A consumer on an AMQP channel.
-#[derive(Serialize, ToSchema)]
-struct AmqpConsumer {
-    /// Its number within the connection's session.
-    consumer: u32,
-    /// The consumer tag.
-    tag: String,
-    /// The consumed queue.
-    queue: String,
-    /// Whether deliveries need no ack.
-    no_ack: bool,
-    /// Whether it excludes other consumers.
-    exclusive: bool,
-    /// 0 means unlimited.
-    prefetch: u32,
-    /// Empty if they exceed 256 bytes.
-    arguments: Value,
+    channels: Vec<ChannelInfo>,
 }
 
 /// The consumers of a queue.
@@ -173,7 +133,7 @@ impl From<&Connections> for ConnectionList {
         Self {
             connections: all.connections.iter().map(Into::into).collect(),
             omitted: all.omitted,
-            failed: failed_nodes(&all.failed),
+            failed: all.failed.iter().map(Into::into).collect(),
         }
     }
 }
@@ -210,36 +170,7 @@ impl From<&ConnectionInfo> for AmqpConnection {
             heartbeat_ms: millis(connection.heartbeat),
             frame_max: connection.frame_max,
             channel_max: connection.channel_max,
-            channels: connection.channel_details.iter().map(Into::into).collect(),
-        }
-    }
-}
-
-impl From<&ChannelInfo> for AmqpChannel {
-    fn from(channel: &ChannelInfo) -> Self {
-        Self {
-            number: channel.number,
-            prefetch: channel.prefetch,
-            global_prefetch: channel.global_prefetch,
-            confirm: channel.confirm,
-            transactional: channel.transactional,
-            unacked: channel.unacked,
-            unconfirmed: channel.unconfirmed,
-            consumers: channel.consumers.iter().map(Into::into).collect(),
-        }
-    }
-}
-
-impl From<&ChannelConsumer> for AmqpConsumer {
-    fn from(consumer: &ChannelConsumer) -> Self {
-        Self {
-            consumer: consumer.consumer,
-            tag: consumer.tag.clone(),
-            queue: consumer.queue.clone(),
-            no_ack: consumer.no_ack,
-            exclusive: consumer.exclusive,
-            prefetch: consumer.prefetch,
-            arguments: embedded(&consumer.arguments),
+            channels: connection.channel_details.clone(),
         }
     }
 }

@@ -1,8 +1,7 @@
 //! Exchanges, bindings and routes.
 
-use std::collections::BTreeMap;
-
 use quorate_client::{self as client, Destination, ExchangeInfo, ExchangeKind};
+pub use quorate_client::{HeaderMatch, Route};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -67,26 +66,6 @@ pub struct Binding {
     pub source: String,
 }
 
-/// What a headers exchange compares.
-#[derive(Serialize, ToSchema)]
-pub struct HeaderMatch {
-    /// One condition is enough.
-    pub any: bool,
-    /// Headers that must have these values.
-    pub headers: BTreeMap<String, String>,
-    /// Headers that must exist.
-    pub present: Vec<String>,
-}
-
-/// Where an exchange would route a message.
-#[derive(Serialize, ToSchema)]
-pub struct Route {
-    /// The exchanges that it would pass.
-    pub exchanges: Vec<String>,
-    /// The queues that would get it.
-    pub queues: Vec<String>,
-}
-
 /// Converts an exchange.
 pub fn exchange(exchange: &ExchangeInfo) -> Exchange {
     let settings = &exchange.settings;
@@ -124,21 +103,9 @@ pub fn binding(binding: &client::Binding) -> Binding {
     };
     Binding {
         destination,
-        headers: binding.headers.clone().map(|it| HeaderMatch {
-            any: it.any,
-            headers: it.headers,
-            present: it.present,
-        }),
+        headers: binding.headers.clone(),
         name,
         routing_key: binding.routing_key.clone(),
         source: binding.source.clone(),
-    }
-}
-
-/// Converts a route.
-pub fn route(route: &client::Route) -> Route {
-    Route {
-        exchanges: route.exchanges.clone(),
-        queues: route.queues.clone(),
     }
 }

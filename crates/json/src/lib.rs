@@ -3,7 +3,8 @@
 //! Fields are added, never renamed. Durations are whole milliseconds and named `…_ms`. A node id is text, because it has
 //! more digits than many readers of JSON keep. A body is `body` if it is UTF-8, and `body_base64` if not.
 //!
-//! The types are the schemas of the OpenAPI document, and their comments are its descriptions.
+//! The types are the schemas of the OpenAPI document, and their comments are its descriptions. A view whose JSON has the
+//! fields of the client's type is declared only there, and exported again here.
 //!
 //! | file | what it is |
 //! | --- | --- |

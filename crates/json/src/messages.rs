@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use quorate_client::{DeadLetterInfo, Error, Settled};
+pub use quorate_client::DeadLetterInfo as DeadLetter;
+use quorate_client::{Error, Settled};
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 use utoipa::openapi::{RefOr, Schema};
@@ -69,23 +70,6 @@ struct BodyFields<'a> {
     /// The body in base64, if it is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     body_base64: Option<String>,
-}
-
-/// Where a dead letter came from, and why.
-#[derive(Serialize, ToSchema)]
-pub struct DeadLetter {
-    /// When it became a dead letter.
-    pub at_ms: u64,
-    /// Its attempts in the origin queue.
-    pub attempts: u32,
-    /// The reason of the first failed attempt.
-    pub first_error: Option<String>,
-    /// The reason of the last failed attempt.
-    pub last_error: Option<String>,
-    /// The queue in which it became a dead letter.
-    pub origin_queue: String,
-    /// `rejected`, `max-deliveries`, `expired` or `dropped-by-limit`.
-    pub reason: String,
 }
 
 /// What became of published messages. A place is an index into `message_ids`.
@@ -163,19 +147,6 @@ impl PartialSchema for Body {
     }
 }
 
-impl From<&DeadLetterInfo> for DeadLetter {
-    fn from(info: &DeadLetterInfo) -> Self {
-        Self {
-            at_ms: info.at_ms,
-            attempts: info.attempts,
-            first_error: info.first_error.clone(),
-            last_error: info.last_error.clone(),
-            origin_queue: info.origin_queue.clone(),
-            reason: info.reason.clone(),
-        }
-    }
-}
-
 /// Joins the publishes of a transaction, and numbers their messages consecutively.
 impl FromIterator<Self> for Published {
     fn from_iter<I: IntoIterator<Item = Self>>(parts: I) -> Self {
@@ -214,7 +185,7 @@ pub fn delivery(delivery: &quorate_client::Delivery) -> Value {
         last_error: delivery.last_error().map(str::to_owned),
         headers: delivery.headers().clone(),
         properties: delivery.properties_json().and_then(Properties::parse),
-        dead_letter: delivery.dead_letter_info().as_ref().map(DeadLetter::from),
+        dead_letter: delivery.dead_letter_info(),
         body: delivery.body().clone().into(),
     };
     json!(delivery)

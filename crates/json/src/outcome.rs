@@ -1,19 +1,10 @@
 //! What many answers have in common: the position of a change, and the parts that failed.
 
-use quorate_client::{Commit, Error, Reason};
+pub use quorate_client::Commit as Position;
+pub use quorate_client::json::FailedNode;
+use quorate_client::{Error, Reason};
 use serde::Serialize;
 use utoipa::ToSchema;
-
-/// Where a change stands in the log.
-#[derive(Clone, Copy, Serialize, ToSchema)]
-pub struct Position {
-    /// The cluster's time at the change, in milliseconds since 1970.
-    pub cluster_time_ms: u64,
-    /// The index of the log entry. A later change has a higher one.
-    pub log_index: u64,
-    /// The Raft term of the log entry.
-    pub term: u64,
-}
 
 /// The result of one part of a request.
 #[derive(Serialize, ToSchema)]
@@ -27,25 +18,6 @@ pub struct Outcome {
     /// Why it did not succeed, for people.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
-}
-
-/// A node that did not answer.
-#[derive(Serialize, ToSchema)]
-pub struct FailedNode {
-    /// The node's address.
-    pub address: String,
-    /// What went wrong.
-    pub error: String,
-}
-
-impl From<&Commit> for Position {
-    fn from(commit: &Commit) -> Self {
-        Self {
-            cluster_time_ms: commit.cluster_time_ms,
-            log_index: commit.log_index,
-            term: commit.term,
-        }
-    }
 }
 
 impl Outcome {
@@ -85,12 +57,4 @@ impl From<&Error> for Outcome {
             message: Some(error.to_string()),
         }
     }
-}
-
-pub(crate) fn failed_nodes(failed: &[(String, Error)]) -> Vec<FailedNode> {
-    let node = |(address, error): &(String, Error)| FailedNode {
-        address: address.clone(),
-        error: error.to_string(),
-    };
-    failed.iter().map(node).collect()
 }

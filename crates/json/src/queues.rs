@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate_client::{self as client, QueueInfo, SettingValues};
+pub use quorate_client::{Obstacle, Partial, QueueCounts};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -12,61 +13,11 @@ use crate::{AppliedPolicies, QueueSettings};
 /// A queue with its counts and settings.
 #[derive(Serialize, ToSchema)]
 pub struct Queue {
-    /// The name of the single active consumer, if the queue has one.
-    pub active_consumer: Option<String>,
-    /// Its messages and consumers.
-    pub counts: QueueCounts,
-    /// A queue that is deleted and declared again gets a new id.
-    pub id: u64,
-    /// The name within its vhost.
-    pub name: String,
-    /// The publish time of the message that has been leased the longest.
-    pub oldest_leased_published_at_ms: Option<u64>,
-    /// The publish time of the next message to be leased.
-    pub oldest_ready_published_at_ms: Option<u64>,
-    /// A paused queue delivers no messages.
-    pub paused: bool,
+    /// Its name and counts.
+    #[serde(flatten)]
+    pub info: QueueInfo,
     /// The settings in force.
     pub settings: QueueSettings,
-}
-
-/// The counts of a queue, all from the same log index.
-#[derive(Serialize, ToSchema)]
-pub struct QueueCounts {
-    /// Messages that were acked.
-    pub acked: u64,
-    /// Total bytes of the ready, delayed, leased and dead messages.
-    pub bytes: u64,
-    /// The number of consumers.
-    pub consumers: u64,
-    /// Messages in the queue's dead set.
-    pub dead: u64,
-    /// Dead messages waiting for capacity in the dead-letter target.
-    pub dead_letter_backlog: u64,
-    /// Messages that went to another queue as dead letters.
-    pub dead_lettered: u64,
-    /// Messages waiting for a scheduled time or a retry backoff.
-    pub delayed: u64,
-    /// Messages that a purge or an operator removed.
-    pub deleted: u64,
-    /// Messages discarded by the overflow policy, or as dead letters in a queue that discards them.
-    pub dropped: u64,
-    /// Publishes discarded as duplicates by their dedup id.
-    pub duplicates: u64,
-    /// Messages whose TTL expired.
-    pub expired: u64,
-    /// Groups that have messages.
-    pub groups: u64,
-    /// Messages that are currently leased.
-    pub leased: u64,
-    /// Messages that an operator moved or redrove to another queue.
-    pub moved: u64,
-    /// Messages enqueued since the queue was declared.
-    pub published: u64,
-    /// Messages that can be leased now.
-    pub ready: u64,
-    /// Leases of messages that had been leased before.
-    pub redelivered: u64,
 }
 
 /// A queue and its policies.
@@ -81,13 +32,6 @@ pub struct QueueWithPolicies {
     /// Present if its counts are not current.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub partial: Option<Partial>,
-}
-
-/// Marks counts and rates that are not current, because a partition of a queue does not answer.
-#[derive(Clone, Copy, Serialize, ToSchema)]
-pub struct Partial {
-    /// The age of the read of that partition that they include. Null if they leave it out.
-    pub age_ms: Option<u64>,
 }
 
 /// A queue, its policies, and what AMQP has declared of it.
@@ -119,19 +63,6 @@ pub struct Explanation {
     pub read_index: u64,
 }
 
-/// A condition that blocks deliveries.
-#[derive(Serialize, ToSchema)]
-pub struct Obstacle {
-    /// For programs, such as `paused`, `no-consumer` or `full`.
-    pub kind: String,
-    /// For people, with a suggested action.
-    pub message: String,
-    /// The number of affected messages, or 0.
-    pub messages: u64,
-    /// When the condition clears by itself, if it does.
-    pub until_ms: Option<u64>,
-}
-
 /// With the settings that [`QueueInfo`] has.
 impl From<&QueueInfo> for Queue {
     fn from(queue: &QueueInfo) -> Self {
@@ -140,33 +71,8 @@ impl From<&QueueInfo> for Queue {
 }
 
 fn queue_with_settings(queue: &QueueInfo, settings: &SettingValues) -> Queue {
-    let counts = &queue.counts;
     Queue {
-        active_consumer: queue.active_consumer.clone(),
-        counts: QueueCounts {
-            acked: counts.acked,
-            bytes: counts.bytes,
-            consumers: counts.consumers,
-            dead: counts.dead,
-            dead_letter_backlog: counts.dead_letter_backlog,
-            dead_lettered: counts.dead_lettered,
-            delayed: counts.delayed,
-            deleted: counts.deleted,
-            dropped: counts.dropped,
-            duplicates: counts.duplicates,
-            expired: counts.expired,
-            groups: counts.groups,
-            leased: counts.leased,
-            moved: counts.moved,
-            published: counts.published,
-            ready: counts.ready,
-            redelivered: counts.redelivered,
-        },
-        id: queue.id,
-        name: queue.name.clone(),
-        oldest_leased_published_at_ms: queue.oldest_leased_published_at_ms,
-        oldest_ready_published_at_ms: queue.oldest_ready_published_at_ms,
-        paused: queue.paused,
+        info: queue.clone(),
         settings: queue_settings(settings),
     }
 }
@@ -180,14 +86,12 @@ fn with_policies(
     queue: &QueueInfo,
     settings: &SettingValues,
     applied: &client::AppliedPolicies,
-    partial: Option<client::Partial>,
+    partial: Option<Partial>,
 ) -> QueueWithPolicies {
     QueueWithPolicies {
         queue: queue_with_settings(queue, settings),
         policies: applied.into(),
-        partial: partial.map(|it| Partial {
-            age_ms: it.age.map(crate::millis),
-        }),
+        partial,
     }
 }
 
@@ -210,14 +114,8 @@ pub fn queue_details(details: &client::QueueDetails) -> QueueDetails {
 
 /// Converts an explanation.
 pub fn explanation(explanation: &client::Explanation) -> Explanation {
-    let obstacle = |obstacle: &client::Obstacle| Obstacle {
-        kind: obstacle.kind.clone(),
-        message: obstacle.message.clone(),
-        messages: obstacle.messages,
-        until_ms: obstacle.until_ms,
-    };
     Explanation {
-        obstacles: explanation.obstacles.iter().map(obstacle).collect(),
+        obstacles: explanation.obstacles.clone(),
         queue: (&explanation.queue).into(),
         read_index: explanation.read_index,
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+pub use quorate_client::schedule::{Occurrence, ScheduleCounts, ScheduleRun};
 use quorate_client::{Destination, schedule as client};
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -70,38 +71,6 @@ pub struct ScheduleMessage {
     pub ttl_ms: Option<u64>,
 }
 
-/// The number of a schedule's occurrences by result, including manual runs.
-#[derive(Serialize, ToSchema)]
-pub struct ScheduleCounts {
-    /// The message was published.
-    pub published: u64,
-    /// The previous message was pending, or the dedup id was known.
-    pub skipped: u64,
-    /// The exchange had no route, and the schedule is not `mandatory`.
-    pub unroutable: u64,
-    /// The publish was refused.
-    pub refused: u64,
-    /// Passed over during outages.
-    pub missed: u64,
-}
-
-/// The result of a schedule at one planned time.
-#[derive(Serialize, ToSchema)]
-pub struct Occurrence {
-    /// The planned time.
-    pub planned_ms: u64,
-    /// The cluster time of the log entry that decided it.
-    pub at_ms: u64,
-    /// `published`, `pending`, `duplicate`, `unroutable` or `refused`.
-    pub result: String,
-    /// The id of the published message.
-    pub message_id: Option<String>,
-    /// Why it was refused, for programs.
-    pub reason: Option<String>,
-    /// Why it was refused, for people.
-    pub error: Option<String>,
-}
-
 /// The result of setting, pausing or resuming a schedule.
 #[derive(Serialize, ToSchema)]
 pub struct ScheduleChanged {
@@ -112,16 +81,6 @@ pub struct ScheduleChanged {
     pub created: bool,
     /// Null if it has been deleted since.
     pub schedule: Option<Schedule>,
-}
-
-/// The result of running a schedule manually.
-#[derive(Serialize, ToSchema)]
-pub struct ScheduleRun {
-    /// Its log entry.
-    #[serde(flatten)]
-    pub position: Position,
-    /// Its result is never `refused`: a refusal is the error of the request.
-    pub occurrence: Occurrence,
 }
 
 impl From<&client::ScheduleInfo> for Schedule {
@@ -144,15 +103,9 @@ impl From<&client::ScheduleInfo> for Schedule {
             paused: info.paused,
             next_ms: info.next_ms.clone(),
             next_local: info.next_local.clone(),
-            counts: ScheduleCounts {
-                published: info.counts.published,
-                skipped: info.counts.skipped,
-                unroutable: info.counts.unroutable,
-                refused: info.counts.refused,
-                missed: info.counts.missed,
-            },
-            last: info.last.as_ref().map(Into::into),
-            last_refused: info.last_refused.as_ref().map(Into::into),
+            counts: info.counts,
+            last: info.last.clone(),
+            last_refused: info.last_refused.clone(),
         }
     }
 }
@@ -173,34 +126,12 @@ impl From<&client::ScheduleMessage> for ScheduleMessage {
     }
 }
 
-impl From<&client::Occurrence> for Occurrence {
-    fn from(occurrence: &client::Occurrence) -> Self {
-        Self {
-            planned_ms: occurrence.planned_ms,
-            at_ms: occurrence.at_ms,
-            result: occurrence.result.clone(),
-            message_id: occurrence.message_id.clone(),
-            reason: occurrence.reason.clone(),
-            error: occurrence.error.clone(),
-        }
-    }
-}
-
 impl From<&client::ScheduleChanged> for ScheduleChanged {
     fn from(changed: &client::ScheduleChanged) -> Self {
         Self {
-            position: (&changed.commit).into(),
+            position: changed.commit,
             created: changed.created,
             schedule: changed.schedule.as_ref().map(Into::into),
-        }
-    }
-}
-
-impl From<&client::ScheduleRun> for ScheduleRun {
-    fn from(run: &client::ScheduleRun) -> Self {
-        Self {
-            position: (&run.commit).into(),
-            occurrence: (&run.occurrence).into(),
         }
     }
 }

@@ -4,7 +4,6 @@ use quorate_client::{DeadLetterGroup, DeadLetterGroups};
 
 use crate::body::escaped_line;
 use crate::exit::Failure;
-use crate::json;
 use crate::options::Context;
 use crate::table::{Align, table};
 use crate::timestamp::{ago, now_ms};
@@ -28,7 +27,7 @@ pub(super) fn show(found: &DeadLetterGroups, limit: u64, context: &Context) -> R
     };
     if context.output.is_json() {
         for group in shown() {
-            context.output.line(&json::DeadLetterGroup::from(group))?;
+            context.output.line(group)?;
         }
     } else {
         context

@@ -6,7 +6,6 @@ use quorate_client::monitoring::{EVENT_KINDS, Event, History, Range, Sample};
 
 use crate::body::escaped_line;
 use crate::exit::Failure;
-use crate::json::monitoring as json;
 use crate::options::Context;
 use crate::status::silence_text;
 use crate::table::{Align, table};
@@ -39,9 +38,7 @@ pub(crate) async fn history(
         Some(queue) => history.map_err(Failure::of_queue(queue))?,
         None => history?,
     };
-    context
-        .output
-        .show(|| json::History::from(&history), || history_text(&history))
+    context.output.show(|| &history, || history_text(&history))
 }
 
 fn history_text(history: &History) -> String {
@@ -89,7 +86,7 @@ pub(crate) async fn events(args: EventsArgs, context: &Context) -> Result<(), Fa
         ]
     };
     context.output.show(
-        || json::ClusterEvents::from(&all),
+        || &all,
         || {
             let mut text = table(columns, &all.events.iter().map(row).collect::<Vec<_>>());
             text.extend(

@@ -31,6 +31,7 @@ pub struct DeadLetterGroups {
 /// The dead letters with one origin, reason and error pattern.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct DeadLetterGroup {
     /// The queue in which they failed.
     pub origin_queue: String,
@@ -44,7 +45,7 @@ pub struct DeadLetterGroup {
     pub count: u64,
     /// When the last of them was dead-lettered, in cluster time (milliseconds since the Unix epoch).
     pub latest_at_ms: u64,
-    /// The [copy ids](crate::MessageInfo::copy_id) of the first three.
+    /// The copy ids of the first three.
     pub examples: Vec<String>,
 }
 

@@ -667,7 +667,7 @@ impl Script {
             "show" => {
                 let view = self.broker.queue(&queue(&mut args)?).ok_or("no such queue")?;
                 let or_none = |at: Option<Timestamp>| at.map_or_else(|| "none".to_owned(), time);
-                let (ready, leased) = (or_none(view.oldest_ready), or_none(view.oldest_leased));
+                let (ready, leased) = (or_none(view.oldest.ready), or_none(view.oldest.leased));
                 write!(
                     out,
                     "paused={} oldest_ready={ready} oldest_leased={leased}",
@@ -679,7 +679,7 @@ impl Script {
             }
             "due" => {
                 let view = self.broker.queue(&queue(&mut args)?).ok_or("no such queue")?;
-                let [ready, leased] = [view.oldest_ready_due, view.oldest_leased_due]
+                let [ready, leased] = [view.oldest.ready_due, view.oldest.leased_due]
                     .map(|at| at.map_or_else(|| "none".to_owned(), time));
                 write!(out, "ready={ready} leased={leased}")?;
             }

@@ -167,8 +167,8 @@ pub(crate) fn queue_info(view: &QueueView, offset: WallOffset) -> v1::QueueInfo 
         counts: Some(counts(&view.counts)),
         paused: view.paused,
         policies: Some(applied(&view.policies, view.settings.sources())),
-        oldest_ready_published_at_ms: offset.show(view.oldest_ready),
-        oldest_leased_published_at_ms: offset.show(view.oldest_leased),
+        oldest_ready_published_at_ms: offset.show(view.oldest.ready),
+        oldest_leased_published_at_ms: offset.show(view.oldest.leased),
         active_consumer: view.active_consumer.clone().unwrap_or_default(),
         partial: partial(view),
     }

@@ -133,7 +133,7 @@ async fn add_user(
         )
         .await?;
     Ok(Json(UserChanged {
-        position: (&commit).into(),
+        position: commit,
         user,
     }))
 }
@@ -151,7 +151,7 @@ async fn change_user(
         _ => return Err(Problem::invalid("give either a password or a role")),
     };
     Ok(Json(UserChanged {
-        position: (&commit).into(),
+        position: commit,
         user,
     }))
 }
@@ -161,7 +161,7 @@ async fn change_user(
 async fn delete_user(ClusterCaller(client): ClusterCaller, Path(user): Path<String>) -> Answer<UserChanged> {
     let commit = client.delete_user(&user).await?;
     Ok(Json(UserChanged {
-        position: (&commit).into(),
+        position: commit,
         user,
     }))
 }
@@ -170,7 +170,7 @@ async fn delete_user(ClusterCaller(client): ClusterCaller, Path(user): Path<Stri
 #[utoipa::path(get, path = "/api/v1/tokens")]
 async fn list_tokens(ClusterCaller(client): ClusterCaller) -> Answer<TokenList> {
     let access = client.describe_access().await?;
-    let tokens = access.tokens.iter().map(json::token).collect();
+    let tokens = access.tokens;
     Ok(Json(TokenList { tokens }))
 }
 
@@ -193,7 +193,7 @@ async fn revoke_token(
 ) -> Answer<TokenRevoked> {
     let commit = client.revoke_token(&user, &name).await?;
     Ok(Json(TokenRevoked {
-        position: (&commit).into(),
+        position: commit,
         name,
         user,
     }))
@@ -214,7 +214,7 @@ async fn set_auth(
 ) -> Answer<AuthChanged> {
     let commit = client.set_auth_enabled(enabled).await?;
     Ok(Json(AuthChanged {
-        position: (&commit).into(),
+        position: commit,
         enabled,
     }))
 }

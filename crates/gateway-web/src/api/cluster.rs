@@ -264,7 +264,7 @@ async fn transfer_leader(
         None => None,
     };
     let leader = client.cluster().transfer_leader(to).await?;
-    Ok(Json((&leader).into()))
+    Ok(Json(leader))
 }
 
 /// Write a snapshot on one member, or on all.
@@ -406,7 +406,7 @@ async fn add_vhost(ClusterCaller(client): ClusterCaller, Path(name): Path<String
     Ok(Json(VhostDeclared {
         vhost: name,
         created: declared.created,
-        position: (&declared.commit).into(),
+        position: declared.commit,
     }))
 }
 
@@ -425,7 +425,7 @@ async fn delete_vhost(
     Ok(Json(VhostDeleted {
         vhost: name,
         deleted: deleted.count,
-        position: (&deleted.commit).into(),
+        position: deleted.commit,
     }))
 }
 

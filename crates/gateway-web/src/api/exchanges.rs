@@ -166,7 +166,7 @@ async fn declare_exchange(
         .send()
         .await?;
     Ok(Json(ExchangeDeclared {
-        position: (&declared.commit).into(),
+        position: declared.commit,
         created: declared.created,
         exchange,
     }))
@@ -189,7 +189,7 @@ async fn update_exchange(
         .send()
         .await?;
     Ok(Json(ExchangeChanged {
-        position: (&commit).into(),
+        position: commit,
         exchange,
     }))
 }
@@ -206,7 +206,7 @@ async fn delete_exchange(
         .with_flag(conditions.if_unused == Some(true), DeleteExchange::if_unused);
     let commit = call.send().await?;
     Ok(Json(ExchangeChanged {
-        position: (&commit).into(),
+        position: commit,
         exchange,
     }))
 }
@@ -219,11 +219,11 @@ async fn preview_route(
     Query(input): Query<RouteInput>,
 ) -> Answer<json::Route> {
     let headers = header_pairs(&input.header)?;
-    Ok(Json(json::route(
-        &client
+    Ok(Json(
+        client
             .preview_route(&exchange, &input.routing_key, headers)
             .await?,
-    )))
+    ))
 }
 
 /// Route messages from an exchange to a queue or to another exchange.
@@ -236,7 +236,7 @@ async fn bind(
     let binding = input.of(exchange)?;
     let bound = client.bind(binding.clone()).await?;
     Ok(Json(BindingAdded {
-        position: (&bound.commit).into(),
+        position: bound.commit,
         binding: json::binding(&binding),
         created: bound.created,
     }))
@@ -252,7 +252,7 @@ async fn unbind(
     let binding = input.of(exchange)?;
     let commit = client.unbind(binding.clone()).await?;
     Ok(Json(BindingRemoved {
-        position: (&commit).into(),
+        position: commit,
         binding: json::binding(&binding),
     }))
 }

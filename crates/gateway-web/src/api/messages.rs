@@ -210,7 +210,7 @@ async fn dead_letter_groups(
     };
     let limit = input.limit.map_or(usize::MAX, |limit| limit as usize);
     Ok(Json(DeadLetterGroups {
-        groups: found.groups.iter().take(limit).map(Into::into).collect(),
+        groups: found.groups.iter().take(limit).cloned().collect(),
         total: found.total,
         next: found.next,
     }))
@@ -247,5 +247,5 @@ async fn trace(Caller(client): Caller, Query(input): Query<TraceInput>) -> Answe
             ));
         }
     };
-    Ok(Json(Trace::from(&trace)))
+    Ok(Json(trace))
 }

@@ -114,7 +114,7 @@ async fn set_permissions(
         )
         .await?;
     Ok(Json(PermissionsChanged {
-        position: (&commit).into(),
+        position: commit,
         user,
         vhost,
     }))
@@ -128,7 +128,7 @@ async fn clear_permissions(
 ) -> Answer<PermissionsChanged> {
     let commit = client.set_permissions(&user, &vhost, None).await?;
     Ok(Json(PermissionsChanged {
-        position: (&commit).into(),
+        position: commit,
         user,
         vhost,
     }))
@@ -157,7 +157,7 @@ async fn set_topic_permissions(
         .set_topic_permissions(&user, &vhost, &exchange, Some(TopicPermissions { write, read }))
         .await?;
     Ok(Json(TopicPermissionsChanged {
-        position: (&commit).into(),
+        position: commit,
         exchange,
         user,
         vhost,
@@ -174,7 +174,7 @@ async fn clear_topic_permissions(
         .set_topic_permissions(&user, &vhost, &exchange, None)
         .await?;
     Ok(Json(TopicPermissionsChanged {
-        position: (&commit).into(),
+        position: commit,
         exchange,
         user,
         vhost,

@@ -54,7 +54,7 @@ pub(super) fn routes() -> Routes {
 /// List all placements with their shards, and the progress of moves. It needs no leader.
 #[utoipa::path(get, path = "/api/v1/placements")]
 async fn list_placements(ClusterCaller(client): ClusterCaller) -> Answer<json::Placements> {
-    Ok(Json((&client.cluster().placements().await?).into()))
+    Ok(Json(client.cluster().placements().await?))
 }
 
 /// Show a placement with its shards. It needs no leader.
@@ -65,7 +65,7 @@ async fn show_placement(
 ) -> Answer<json::Placement> {
     let name = PlacementName::new(&name).map_err(|error| Problem::of_field("name", error))?;
     match client.cluster().placements().await?.get(name.as_str()) {
-        Some(placement) => Ok(Json(placement.into())),
+        Some(placement) => Ok(Json(placement.clone())),
         None => Err(BrokerError::Rejected(Rejection::PlacementNotFound(name)).into()),
     }
 }
@@ -81,7 +81,7 @@ async fn create_placement(
         .cluster()
         .create_placement(name, partitions.unwrap_or(1))
         .await?;
-    Ok(Json((&created).into()))
+    Ok(Json(created))
 }
 
 /// Delete a placement that no queue, exchange, policy or vhost uses.

@@ -96,7 +96,7 @@ async fn set_policy(
         .priority(input.priority);
     let set = client.set_policy(policy).await?;
     Ok(Json(PolicySet {
-        position: (&set.commit).into(),
+        position: set.commit,
         created: set.created,
         operator,
         policy: name,
@@ -114,7 +114,7 @@ async fn clear_policy(
         .clear_policy(&name, PolicyKind::operator_if(operator))
         .await?;
     Ok(Json(PolicyCleared {
-        position: (&cleared.commit).into(),
+        position: cleared.commit,
         existed: cleared.existed,
         operator,
         policy: name,

@@ -137,7 +137,7 @@ async fn declare_queue(
         .send()
         .await?;
     Ok(Json(QueueDeclared {
-        position: (&declared.commit).into(),
+        position: declared.commit,
         created: declared.created,
         queue,
     }))
@@ -159,7 +159,7 @@ async fn update_queue(
     let details = client.queue_details(&queue).await.unwrap_or_default();
     let overridden = json::overridden(&details.overridden(&settings.0));
     Ok(Json(QueueUpdated {
-        position: (&commit).into(),
+        position: commit,
         overridden,
         queue,
     }))
@@ -178,7 +178,7 @@ async fn delete_queue(
         .with_flag(conditions.if_unused == Some(true), DeleteQueue::if_unused);
     let deleted = call.send().await?;
     Ok(Json(QueueDeleted {
-        position: (&deleted.commit).into(),
+        position: deleted.commit,
         deleted: deleted.count,
         queue,
     }))
@@ -204,7 +204,7 @@ async fn explain_queue(Caller(client): Caller, Path(queue): Path<String>) -> Ans
 async fn pause_queue(Caller(client): Caller, Path(queue): Path<String>) -> Answer<QueueChanged> {
     let commit = client.pause_queue(&queue).await?;
     Ok(Json(QueueChanged {
-        position: (&commit).into(),
+        position: commit,
         queue,
     }))
 }
@@ -214,7 +214,7 @@ async fn pause_queue(Caller(client): Caller, Path(queue): Path<String>) -> Answe
 async fn resume_queue(Caller(client): Caller, Path(queue): Path<String>) -> Answer<QueueChanged> {
     let commit = client.resume_queue(&queue).await?;
     Ok(Json(QueueChanged {
-        position: (&commit).into(),
+        position: commit,
         queue,
     }))
 }
@@ -240,7 +240,7 @@ async fn purge_queue(
     };
     let purged = client.purge_queue(&queue).states(states).send().await?;
     Ok(Json(QueuePurged {
-        position: (&purged.commit).into(),
+        position: purged.commit,
         purged: purged.count,
         queue,
     }))

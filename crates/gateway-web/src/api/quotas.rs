@@ -84,7 +84,7 @@ impl QuotaInput {
         };
         let commit = client.set_quota(owner.clone(), quota).await?;
         Ok(Json(QuotaChanged {
-            position: (&commit).into(),
+            position: commit,
             subject: owner.into(),
         }))
     }

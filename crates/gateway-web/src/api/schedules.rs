@@ -158,7 +158,7 @@ async fn set_schedule(
 async fn delete_schedule(Caller(client): Caller, Path(name): Path<String>) -> Answer<ScheduleDeleted> {
     let commit = client.delete_schedule(&name).await?;
     Ok(Json(ScheduleDeleted {
-        position: (&commit).into(),
+        position: commit,
         schedule: name,
     }))
 }
@@ -178,5 +178,5 @@ async fn resume_schedule(Caller(client): Caller, Path(name): Path<String>) -> An
 /// Publish the message of a schedule now, even if it is paused. Its next time is unchanged.
 #[utoipa::path(post, path = "/api/v1/schedules/{name}/run")]
 async fn run_schedule(Caller(client): Caller, Path(name): Path<String>) -> Answer<json::ScheduleRun> {
-    Ok(Json((&client.run_schedule(name).await?).into()))
+    Ok(Json(client.run_schedule(name).await?))
 }

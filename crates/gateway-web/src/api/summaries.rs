@@ -296,31 +296,29 @@ async fn findings_in(broker: &Broker, only: &VhostFilter) -> Result<Vec<QueueFin
 
 fn first_of_each_kind(all: &[QueueFinding], count_max: usize) -> Findings {
     let kinds = all.chunk_by(|one, next| one.kind == next.kind);
-    let findings: Vec<_> = kinds
+    let mut first = Findings::default();
+    first.findings = kinds
         .flat_map(|kind| kind.iter().take(count_max))
         .map(finding)
         .collect();
-    Findings {
-        findings_omitted: (all.len() - findings.len()) as u64,
-        findings,
-    }
+    first.omitted = (all.len() - first.findings.len()) as u64;
+    first
 }
 
 fn marker(partial: Partial) -> quorate_json::Partial {
-    quorate_json::Partial {
-        age_ms: partial.age_ms(),
-    }
+    let mut marker = quorate_json::Partial::default();
+    marker.age = partial.age_ms().map(std::time::Duration::from_millis);
+    marker
 }
 
-fn finding(finding: &QueueFinding) -> Finding {
-    Finding {
-        vhost: finding.queue.vhost().to_owned(),
-        queue: finding.queue.as_str().to_owned(),
-        kind: finding.kind.name().to_owned(),
-        messages: finding.messages,
-        problem: finding.problem(),
-        repair: finding.kind.repair().to_owned(),
-    }
+fn finding(found: &QueueFinding) -> Finding {
+    let mut finding = Finding::default();
+    found.queue.vhost().clone_into(&mut finding.vhost);
+    found.queue.as_str().clone_into(&mut finding.queue);
+    found.kind.name().clone_into(&mut finding.kind);
+    found.kind.repair().clone_into(&mut finding.repair);
+    (finding.messages, finding.problem) = (found.messages, found.problem());
+    finding
 }
 
 impl QueueSummary {
@@ -339,12 +337,12 @@ impl QueueSummary {
             paused: queue.paused,
             partial: queue.partial.map(marker),
             counts: (&queue.counts).into(),
-            oldest_published_at_ms: earliest([queue.oldest_ready, queue.oldest_leased]),
+            oldest_published_at_ms: earliest([queue.oldest.ready, queue.oldest.leased]),
             activity: Activity {
                 in_per_second: rates.published,
                 out_per_second: rates.left,
                 drain_ms: rates.time_to_drain(&queue.counts).map(quorate_json::millis),
-                oldest_due_at_ms: earliest([queue.oldest_ready_due, queue.oldest_leased_due]),
+                oldest_due_at_ms: earliest([queue.oldest.ready_due, queue.oldest.leased_due]),
             },
         }
     }

@@ -207,10 +207,10 @@ fn state(queue: &QueueView, demand: Demand, now: Timestamp, families: &mut Famil
     families.count(metric::QUEUE_GROUPS, &labels, counts.groups);
     families.count(metric::QUEUE_CONSUMERS_FREE, &labels, demand.consumers);
     families.count(metric::QUEUE_WAITING, &labels, demand.leases);
-    if let Some(at) = queue.oldest_ready_due {
+    if let Some(at) = queue.oldest.ready_due {
         families.number(metric::QUEUE_OLDEST_READY, &labels, seconds(now.since(at).0));
     }
-    if let Some(at) = queue.oldest_leased_due {
+    if let Some(at) = queue.oldest.leased_due {
         families.number(metric::QUEUE_OLDEST_LEASED, &labels, seconds(now.since(at).0));
     }
     families.count(metric::QUEUE_PUBLISHED, &labels, counts.published);

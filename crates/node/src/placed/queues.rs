@@ -10,7 +10,7 @@ use std::mem::discriminant;
 use futures_util::future::{BoxFuture, join_all};
 use quorate_core::browse::{ExchangeView, Obstacle};
 use quorate_core::ids::{ExchangeName, Millis, NodeId, QueueId, QueueName, SessionId, ShardId, Timestamp};
-use quorate_core::{Broker as State, ConsumerView, LeaseHolders, Partial, QueueCounts, QueueView};
+use quorate_core::{Broker as State, ConsumerView, LeaseHolders, Oldest, Partial, QueueCounts, QueueView};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -52,8 +52,7 @@ struct QueueSummary {
     /// The log index of the read. Concurrent reads may arrive in any order.
     index: u64,
     counts: QueueCounts,
-    /// The four times of a [`QueueView`], in their order.
-    oldest: [Option<Timestamp>; 4],
+    oldest: Oldest,
     active_consumer: Option<String>,
     free_consumers: u64,
     reached_limits: Vec<Obstacle>,
@@ -90,12 +89,7 @@ impl Broker {
                     let read = QueueSummary {
                         index: state.index(),
                         counts: queue.counts,
-                        oldest: [
-                            queue.oldest_ready,
-                            queue.oldest_leased,
-                            queue.oldest_ready_due,
-                            queue.oldest_leased_due,
-                        ],
+                        oldest: queue.oldest,
                         active_consumer: queue.active_consumer,
                         free_consumers: state.demand(&queue.name).unwrap_or_default().consumers,
                         reached_limits: state
@@ -224,15 +218,7 @@ impl Broker {
         self.add_partition_counts(queue.id, &mut queue.counts);
         queue.partial = shards.filter_map(|shard| self.partial_in(shard, queue.id)).max();
         self.visit_partitions(queue.id, |part| {
-            let own = [
-                &mut queue.oldest_ready,
-                &mut queue.oldest_leased,
-                &mut queue.oldest_ready_due,
-                &mut queue.oldest_leased_due,
-            ];
-            for (own, other) in own.into_iter().zip(part.oldest) {
-                *own = own.iter().copied().chain(other).min();
-            }
+            queue.oldest.add(&part.oldest);
             queue.active_consumer.clone_from(&part.active_consumer);
         });
     }

@@ -107,8 +107,8 @@ fn compare_views(broker: &Broker, model: &Model) -> Result<(), TestCaseError> {
         prop_assert_eq!(view.counts, model.counts(queue), "counts of {}", queue.name);
         prop_assert_eq!(view.paused, queue.paused);
         prop_assert_eq!(view.active_consumer, model.active_consumer(queue));
-        prop_assert_eq!(view.oldest_ready, model.oldest_ready(queue));
-        prop_assert_eq!(view.oldest_leased, model.oldest_leased(queue));
+        prop_assert_eq!(view.oldest.ready, model.oldest_ready(queue));
+        prop_assert_eq!(view.oldest.leased, model.oldest_leased(queue));
         prop_assert_eq!(broker.explain(&queue.name), Some(model.explain(queue)));
         compare_messages(broker, model, queue)?;
     }

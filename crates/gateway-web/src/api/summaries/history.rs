@@ -45,7 +45,7 @@ async fn total_history(
     ClusterCaller(client): ClusterCaller,
     Query(input): Query<HistoryInput>,
 ) -> Answer<History> {
-    Ok(Json((&client.history(None, input.range()?).await?).into()))
+    Ok(Json(client.history(None, input.range()?).await?))
 }
 
 /// Show the rates and depths of a queue over time.
@@ -55,9 +55,7 @@ async fn queue_history(
     Path(queue): Path<String>,
     Query(input): Query<HistoryInput>,
 ) -> Answer<History> {
-    Ok(Json(
-        (&client.history(Some(&queue), input.range()?).await?).into(),
-    ))
+    Ok(Json(client.history(Some(&queue), input.range()?).await?))
 }
 
 /// List elections, alarms, changes of members and closed connections, newest first. It needs no leader.
@@ -81,7 +79,7 @@ async fn list_cluster_events(
     let events = client
         .events(&kinds, input.limit.unwrap_or(PAGE_SIZE_DEFAULT))
         .await?;
-    Ok(Json((&events).into()))
+    Ok(Json(events))
 }
 
 impl HistoryInput {
