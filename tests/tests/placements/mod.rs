@@ -7,6 +7,7 @@ mod outages;
 mod partitions;
 mod poison;
 mod replacements;
+mod routing;
 pub(crate) mod same_behaviour;
 
 use anyhow::{Context, Result};
