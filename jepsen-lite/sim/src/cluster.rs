@@ -879,6 +879,26 @@ impl Cluster for SimCluster {
         }
     }
 
+    async fn await_removal(&mut self, nodes: &[usize]) -> bool {
+        let addresses = futures_util::future::try_join_all(nodes.iter().map(|node| self.peer_address(*node)));
+        let Ok(addresses) = addresses.await else {
+            return false;
+        };
+        let has_left = self.insist("await a removal", READY_LIMIT, |cluster| {
+            let addresses = addresses.clone();
+            async move {
+                let is_draining = !cluster.placements().await?.draining_node_ids.is_empty();
+                let members = cluster.status().await?.members;
+                let has_left = members
+                    .iter()
+                    .all(|member| !addresses.contains(&member.peer_address));
+                anyhow::ensure!(has_left || !is_draining, "replicas are moving");
+                Ok(has_left)
+            }
+        });
+        has_left.await.unwrap_or(false)
+    }
+
     async fn heal(&mut self) -> Result<()> {
         for open in std::mem::take(&mut self.open) {
             self.end(open).await?;

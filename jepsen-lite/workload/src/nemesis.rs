@@ -134,6 +134,23 @@ impl<'a, C: Cluster> Nemesis<'a, C> {
         }
         self.crew.pause(false);
         self.crew.nack(false);
+        // A node with replicas leaves once they have moved, which other faults can delay until now.
+        for place in 0..self.effects.len() {
+            let Effect {
+                fault, state, nodes, ..
+            } = &self.effects[place];
+            if *fault == Fault::Shrink
+                && matches!(state, Done::Unknown(_))
+                && self.cluster.await_removal(nodes).await
+            {
+                let until_ms = Some(self.now_ms());
+                let effect = &mut self.effects[place];
+                (effect.state, effect.until_ms) = (Done::Yes, until_ms);
+                effect
+                    .counters
+                    .insert("removed".to_owned(), effect.nodes.len() as u64);
+            }
+        }
         outcome.and(self.cluster.heal().await)
     }
 
