@@ -34,10 +34,13 @@ class Quorate:
 
 
 @contextmanager
-def running_quorate(role: str, logs: Path, management: bool = False) -> Iterator[Quorate]:
+def running_quorate(
+    role: str, logs: Path, management: bool = False, partitions: int = 0
+) -> Iterator[Quorate]:
+    """With `partitions`, or else QUORATE_PARTITIONS, every queue of the vhost `/` is in a placement."""
     with running_cluster(logs, management) as cluster:
-        if partitions := os.environ.get("QUORATE_PARTITIONS"):
-            cluster.cli("placement", "create", "all", "--partitions", partitions)
+        if partitions := partitions or int(os.environ.get("QUORATE_PARTITIONS") or 0):
+            cluster.cli("placement", "create", "all", "--partitions", str(partitions))
             cluster.cli("placement", "default", "all")
         broker = Quorate(cluster, role)
         broker.assign_role()

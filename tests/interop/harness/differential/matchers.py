@@ -1,6 +1,7 @@
 """Recognizes the deliberate differences. A matcher needs a cause in the program, and a fitting effect."""
 
 from collections import Counter, defaultdict
+from collections.abc import Callable
 from typing import Any
 
 from .difference import Difference
@@ -184,6 +185,10 @@ def delivery_count_of_classic_queue(case: Difference, path: Path) -> bool:
     if path[-1] != "x-delivery-count" or not case.ours.get((*path[:4], "redelivered")):
         return False
     return path not in case.theirs or _has_header(case, "x-delivery-count")
+
+
+def refused_with(text: str) -> Callable[[Difference], bool]:
+    return lambda case: case.errors[1] == 406 and any(text in error for error in case.error_texts[1])
 
 
 def isolated(case: Difference) -> bool:

@@ -19,6 +19,8 @@ from .pytest_runner import run_pytest
 from .suite import Context, Suite
 
 SEEDS = range(100)
+# The seeds that run again with every queue in a placement, by its partitions.
+PLACED_SEEDS = {1: range(16), 3: range(8)}
 UNIT_TEST_COUNT = 7
 RABBITMQ_PORT = 5772
 PLUGINS = ("rabbitmq_consistent_hash_exchange", "rabbitmq_sharding", rabbitmq.MANAGEMENT_PLUGIN)
@@ -31,11 +33,17 @@ def differential(seeds: range = SEEDS, installation: Path | None = None) -> Suit
     return Suite(
         name="differential",
         title="differential",
-        test_count=UNIT_TEST_COUNT + len(seeds),
+        test_count=UNIT_TEST_COUNT + sum(map(len, _runs(seeds).values())),
         timeout_s=900 + 5 * len(seeds),
         prepare=lambda: installation or rabbitmq.install(),
         run=partial(_run, seeds),
     )
+
+
+def _runs(seeds: range) -> dict[int, list[int]]:
+    """The seeds by their number of partitions, which is 0 without a placement."""
+    placed = {count: [seed for seed in seeds if seed in share] for count, share in PLACED_SEEDS.items()}
+    return {0: list(seeds)} | placed
 
 
 def _run(seeds: range, context: Context) -> Iterator[Result]:
@@ -44,31 +52,42 @@ def _run(seeds: range, context: Context) -> Iterator[Result]:
     allowed: Counter[str] = Counter()
     shrunk: dict[str, int] = {}
 
-    def check(seed: int) -> tuple[Result, set[str]]:
+    def name_of(partitions: int, seed: int) -> str:
+        return f"seed-{seed}" + (f"-partitions-{partitions}" if partitions else "")
+
+    def check(partitions: int, seed: int) -> tuple[Result, set[str]]:
+        name = name_of(partitions, seed)
         difference, subjects = comparison.check(generate(seed))
         if not difference:
-            return Result(f"seed-{seed}", Outcome.PASSED), subjects
+            return Result(name, Outcome.PASSED), subjects
         # Shrinking takes many runs, so it is done for one failure of each kind.
         if shrunk.setdefault(difference.kind, seed) == seed:
             difference = comparison.shrunk(difference)
         message = f"tests/interop/run --suite differential --seeds {seed}..{seed + 1}\n{difference}"
-        (context.logs / f"seed-{seed}.txt").write_text(message + "\n")
-        return Result(f"seed-{seed}", Outcome.FAILED, message), subjects
+        (context.logs / f"{name}.txt").write_text(message + "\n")
+        return Result(name, Outcome.FAILED, message), subjects
 
-    with (
-        rabbitmq.running_rabbitmq(context.source, context.logs, RABBITMQ_PORT, PLUGINS),
-        running_quorate("follower", context.logs, management=True),
-        ThreadPoolExecutor(CONCURRENT_PROGRAMS) as pool,
-    ):
-        selected = [seed for seed in seeds if context.test_filter in f"seed-{seed}"]
-        try:
-            for result, subjects in pool.map(check, selected, timeout=context.remaining_s()):
-                allowed.update(subjects)
-                yield result
-        except OSError as error:
-            raise HarnessError(f"the suite timed out, or a broker does not answer: {error!r}") from error
-        finally:
-            pool.shutdown(wait=False, cancel_futures=True)
+    def run_all(partitions: int, selected: list[int]) -> Iterator[Result]:
+        logs = context.logs / f"partitions-{partitions}"
+        logs.mkdir(exist_ok=True)
+        with (
+            running_quorate("follower", logs, management=True, partitions=partitions),
+            ThreadPoolExecutor(CONCURRENT_PROGRAMS) as pool,
+        ):
+            try:
+                checked = pool.map(partial(check, partitions), selected, timeout=context.remaining_s())
+                for result, subjects in checked:
+                    allowed.update(subjects)
+                    yield result
+            except OSError as error:
+                raise HarnessError(f"the suite timed out, or a broker does not answer: {error!r}") from error
+            finally:
+                pool.shutdown(wait=False, cancel_futures=True)
+
+    with rabbitmq.running_rabbitmq(context.source, context.logs, RABBITMQ_PORT, PLUGINS):
+        for partitions, share in _runs(seeds).items():
+            if selected := [seed for seed in share if context.test_filter in name_of(partitions, seed)]:
+                yield from run_all(partitions, selected)
     for subject, count in allowed.most_common():
         print(f"  allowed in {count} programs: {subject}")
 
