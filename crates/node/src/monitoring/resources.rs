@@ -40,7 +40,7 @@ pub async fn resources(broker: &Broker) -> Result<Resources, BrokerError> {
         pid: std::process::id(),
         processors: std::thread::available_parallelism().map_or(1, usize::from),
         run_queue,
-        open_files: fs::read_dir("/proc/broker/fd").map_or(0, Iterator::count),
+        open_files: fs::read_dir("/proc/self/fd").map_or(0, Iterator::count),
         open_files_max: open_files_max(),
         levels,
         is_draining,
