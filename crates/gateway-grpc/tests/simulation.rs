@@ -11,7 +11,7 @@ use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use quorate_client::Client;
-use quorate_node::audit::{Audit, AuditSink, Record};
+use quorate_node::audit::{Audit, AuditSink};
 use quorate_node::config::Limits;
 use quorate_node::environment::{Clock, Connection, Disk, Listener, Transport, run_disk};
 use quorate_node::{Config, Node};
@@ -50,36 +50,32 @@ impl Transport for Network {
     }
 }
 
-/// A node's audit log, in memory.
+/// The entries of a node's audit log.
 #[derive(Default)]
-struct Kept(Mutex<Vec<Record>>);
+struct Kept(Mutex<Vec<serde_json::Value>>);
 
 impl AuditSink for Kept {
-    fn record(&self, record: &Record) {
-        self.0.lock().unwrap().push(record.clone());
+    fn record(&self, line: &str) {
+        let mut record: serde_json::Value = serde_json::from_str(line).unwrap();
+        let entry = record.get_mut("entry").map(serde_json::Value::take);
+        self.0.lock().unwrap().extend(entry);
     }
 }
 
 impl Kept {
-    /// `kind` of every request that was applied, by the request's id.
+    /// The ids of the requests that were applied.
     fn ids(&self) -> BTreeSet<String> {
-        let records = self.0.lock().unwrap();
-        let entries = records.iter().filter_map(|record| match record {
-            Record::Entry(entry) => Some(entry),
-            _ => None,
-        });
-        let requests = entries.flat_map(|entry| &entry.requests);
-        requests.filter_map(|request| request.id.clone()).collect()
+        let entries = self.0.lock().unwrap();
+        let requests = entries.iter().filter_map(|entry| entry["requests"].as_array());
+        let ids = requests.flatten().filter_map(|request| request["id"].as_str());
+        ids.map(str::to_owned).collect()
     }
 
     /// State hash after each entry.
     fn hashes(&self) -> BTreeMap<u64, String> {
-        let records = self.0.lock().unwrap();
-        let entries = records.iter().filter_map(|record| match record {
-            Record::Entry(entry) => Some((entry.index, entry.hash.clone())),
-            _ => None,
-        });
-        entries.collect()
+        let entries = self.0.lock().unwrap();
+        let hash = |entry: &serde_json::Value| (entry["index"].as_u64().unwrap(), entry["hash"].to_string());
+        entries.iter().map(hash).collect()
     }
 }
 

@@ -17,6 +17,7 @@
 
 #![forbid(unsafe_code)]
 
+mod audit;
 pub mod cluster;
 pub mod fleet;
 mod gateway;

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_node::audit::record::Entry;
 use quorate_node::environment::{Disk, ShardDisks, run_disk};
 use tokio::task::AbortHandle;
+
+use crate::audit::Entry;
 
 /// Draws the duration of each flush of a disk.
 pub(crate) type Latency = Box<dyn FnMut() -> Duration + Send>;

@@ -18,10 +18,10 @@ use std::sync::Arc;
 
 use jepsen_lite_core::verdict::Witness;
 use parking_lot::Mutex;
-use quorate_node::audit::record::Command;
-use quorate_node::audit::{Audit, AuditSink, Record};
+use quorate_node::audit::{Audit, AuditSink};
 use quorate_raft::{Role, Status};
 
+use crate::audit::Record;
 use crate::shards::ShardLog;
 use crate::trace::Trace;
 use crate::world::Place;
@@ -464,14 +464,14 @@ impl Shared {
 }
 
 impl AuditSink for Sink {
-    fn record(&self, record: &Record) {
+    fn record(&self, line: &str) {
         let mut shared = self.shared.lock();
         if self.shard == 0 && shared.diverged.contains(&self.place) {
             return;
         }
         let mut last = self.last.lock();
-        match record {
-            Record::Opened(_) => *last = None,
+        match serde_json::from_str(line).expect("a node writes valid records") {
+            Record::Opened {} => *last = None,
             Record::Restored(restored) => {
                 shared.installs += u64::from(last.is_some());
                 shared.state(self, restored.index, restored.term, &restored.hash);
@@ -497,14 +497,16 @@ impl AuditSink for Sink {
                 shared.entries += 1;
                 if !shared.applied.contains_key(&(self.shard, entry.index)) {
                     // The audit log records changes of placements and definitions as changes of access.
-                    let mut commands = entry.requests.iter().map(|request| &request.command);
-                    if commands.any(|command| matches!(command, Command::ChangeAccess { .. }))
+                    if entry
+                        .requests
+                        .iter()
+                        .any(|request| request.kind == "change-access")
                         || entry.members.is_some()
                     {
                         shared.steps.push(self.place);
                     }
                     if self.shard != 0
-                        && let Some(why) = shared.shards.entry(self.shard).or_default().apply(entry)
+                        && let Some(why) = shared.shards.entry(self.shard).or_default().apply(&entry)
                     {
                         shared.violated("I31", format!("shard {}: {why}", self.shard));
                     }
@@ -515,12 +517,11 @@ impl AuditSink for Sink {
                 shared.trace.note(at_us, "apply", &numbers, entry.hash.as_bytes());
             }
         }
-        let line = serde_json::to_string(record).expect("a record is plain data");
         shared
             .audit
             .entry((self.place, self.shard))
             .or_default()
-            .push(line);
+            .push(line.to_owned());
     }
 
     fn of_shard(&self, shard: u16) -> Audit {

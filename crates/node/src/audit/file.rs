@@ -7,21 +7,15 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::{Audit, AuditSink, Record};
+use super::{Audit, AuditSink};
 
 /// Appends each record as one JSON line with one system call, so that a killed process loses no record of a
 /// request that it has responded to. The file is never synced, so a power loss may truncate it.
 #[derive(Debug)]
 pub struct AuditFile {
     path: PathBuf,
-    open: Mutex<Open>,
-}
-
-#[derive(Debug)]
-struct Open {
     /// None after a write error, because later records would follow a gap.
-    file: Option<File>,
-    line: Vec<u8>,
+    file: Mutex<Option<File>>,
 }
 
 impl AuditFile {
@@ -36,26 +30,18 @@ impl AuditFile {
         if file.metadata()?.len() > 0 {
             file.write_all(b"\n")?;
         }
-        let line = Vec::new();
-        let open = Mutex::new(Open {
-            file: Some(file),
-            line,
-        });
         Ok(Self {
             path: path.to_owned(),
-            open,
+            file: Mutex::new(Some(file)),
         })
     }
 }
 
 impl AuditSink for AuditFile {
-    fn record(&self, record: &Record) {
-        let Open { file, line } = &mut *self.open.lock();
-        let Some(open) = file else { return };
-        line.clear();
-        serde_json::to_writer(&mut *line, record).expect("a record always serializes to JSON");
-        line.push(b'\n');
-        if let Err(error) = open.write_all(line) {
+    fn record(&self, line: &str) {
+        let mut file = self.file.lock();
+        let Some(open) = &mut *file else { return };
+        if let Err(error) = open.write_all([line, "\n"].concat().as_bytes()) {
             tracing::warn!(%error, "the audit log cannot be written and ends here");
             *file = None;
         }

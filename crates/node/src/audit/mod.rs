@@ -10,9 +10,10 @@
 //! ([`Config::audit`](crate::Config::audit)), and nothing is encoded while it is off. After a write error the
 //! node logs a warning and continues without it; the earlier records remain valid.
 
-mod convert;
+mod events;
 mod file;
-pub mod record;
+mod json;
+mod requests;
 #[cfg(test)]
 mod tests;
 
@@ -21,16 +22,19 @@ use std::sync::Arc;
 
 use quorate_core::Broker as State;
 use quorate_core::ids::{NodeId, ShardId};
-use quorate_raft::BeforeReply;
+use quorate_raft::{BeforeReply, Payload};
 
-pub use file::AuditFile;
-pub use record::Record;
+pub use self::file::AuditFile;
+use self::json::{Object, list, object, text, unless_empty};
+
+/// It changes only when a reader of the previous format would misread a record. New fields and kinds do not change it.
+const FORMAT: u32 = 1;
 
 /// Receives the records of a node's audit log, in order.
 pub trait AuditSink: Send + Sync + 'static {
-    /// Stores one record. The apply task calls this synchronously, before the entry's proposer gets its
+    /// Stores one record, a line of JSON without its line break. The apply task calls this synchronously, before the entry's proposer gets its
     /// response.
-    fn record(&self, record: &Record);
+    fn record(&self, line: &str);
 
     /// Where the audit log of this node's replica of a shard goes; nowhere by default.
     fn of_shard(&self, _shard: u16) -> Audit {
@@ -57,32 +61,49 @@ impl Audit {
     }
 
     pub(crate) fn opened(&self, node: NodeId) {
-        self.record(|| {
-            Record::Opened(record::Opened {
-                format: record::FORMAT,
-                node: node.0.to_string(),
-            })
-        });
+        self.record(|| object! { opened: object! { format: FORMAT, node: text(node.0) } });
     }
 
     pub(crate) fn before_reply(&self, entry: BeforeReply<'_>, state: &State) {
-        self.record(|| Record::Entry(convert::entry(entry, state)));
+        self.record(
+            || object! { entry: position(entry.index, entry.term, state).and(payload(entry.payload, state)) },
+        );
     }
 
     pub(crate) fn restored(&self, index: u64, term: u64, state: &State) {
-        self.record(|| {
-            Record::Restored(record::Restored {
-                index,
-                term,
-                at_ms: state.now().0,
-                hash: convert::hash(state),
-            })
-        });
+        self.record(|| object! { restored: position(index, term, state) });
     }
 
-    fn record(&self, record: impl FnOnce() -> Record) {
+    fn record(&self, record: impl FnOnce() -> Object) {
         if let Some(sink) = &self.0 {
-            sink.record(&record());
+            sink.record(&record().to_string());
+        }
+    }
+}
+
+fn position(index: u64, term: u64, state: &State) -> Object {
+    let hash = text(format_args!("{:032x}", state.state_hash()));
+    object! { index: index, term: term, at_ms: state.now().0, hash: hash }
+}
+
+fn payload(payload: Payload<'_>, state: &State) -> Object {
+    match payload {
+        Payload::Blank => object! {},
+        Payload::Members { voters, learners } => {
+            let voters = list(voters.iter().map(|set| list(set.iter().map(text))));
+            let learners = unless_empty(list(learners.iter().map(text)));
+            object! { members: object! { voters: voters, learners: learners } }
+        }
+        Payload::Batch {
+            requests, applied, ..
+        } => {
+            let requests = (0..).zip(requests).zip(&applied.outcomes);
+            let requests = requests.map(|((ordinal, request), outcome)| {
+                let repeated = applied.repeated.iter().find(|it| it.ordinal == ordinal);
+                requests::request(request, outcome, repeated.map(|it| it.index), state)
+            });
+            let events = applied.events.iter().map(events::event);
+            object! { requests: unless_empty(list(requests)), events: unless_empty(list(events)) }
         }
     }
 }

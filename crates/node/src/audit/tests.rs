@@ -13,18 +13,17 @@ use quorate_core::rate_limit::Rate;
 use quorate_core::schedule::{Advance, Attempt, Definition, ScheduleChange, Timing};
 use quorate_core::{Broker as State, MachineVersion, Meta};
 use quorate_raft::{BeforeReply, Payload};
-use serde_json::json;
+use serde_json::{Value, json};
 
-use super::record::{Change, FORMAT};
 use super::*;
 
 /// An audit sink that stores records in memory.
 #[derive(Default)]
-struct Kept(parking_lot::Mutex<Vec<Record>>);
+struct Kept(parking_lot::Mutex<Vec<Value>>);
 
 impl AuditSink for Kept {
-    fn record(&self, record: &Record) {
-        self.0.lock().push(record.clone());
+    fn record(&self, line: &str) {
+        self.0.lock().push(serde_json::from_str(line).unwrap());
     }
 }
 
@@ -230,19 +229,6 @@ fn the_file_is_the_kept_sample() {
 }
 
 #[test]
-fn what_is_read_back_is_what_was_told() {
-    let kept = Arc::new(Kept::default());
-    life_of_a_queue(Audit::to(kept.clone()));
-    let told = kept.0.lock().clone();
-    let file = std::fs::read_to_string(sample()).unwrap();
-    let read: Vec<Record> = file
-        .lines()
-        .map(|line| serde_json::from_str(line).unwrap())
-        .collect();
-    assert_eq!(read, told);
-}
-
-#[test]
 fn each_shard_has_a_file_of_its_own() {
     let dir = tempfile::tempdir().unwrap();
     let audit = Audit::to(Arc::new(
@@ -276,13 +262,13 @@ fn every_exit_from_a_lease_has_its_word() {
     let kept = Arc::new(Kept::default());
     life_of_a_queue(Audit::to(kept.clone()));
     let told = kept.0.lock();
-    let mut changes = told.iter().flat_map(|record| match record {
-        Record::Entry(entry) => &entry.events[..],
-        _ => &[],
-    });
-    assert!(changes.any(|event| matches!(event.change, Change::Nacked(_))));
-    assert!(changes.any(|event| matches!(event.change, Change::LeaseExpired(_))));
-    assert!(changes.any(|event| matches!(event.change, Change::SessionEnded(_))));
+    let events = told
+        .iter()
+        .filter_map(|record| record["entry"]["events"].as_array());
+    let mut changes = events.flatten().map(|event| &event["change"]);
+    for expected in ["nacked", "lease-expired", "session-ended"] {
+        assert!(changes.any(|change| change == expected), "{expected}");
+    }
 }
 
 #[test]
@@ -331,7 +317,7 @@ fn a_limit_and_an_occurrence_are_recorded_with_their_numbers() {
     });
     life.apply(2_100, &[change(advance)]);
 
-    let told = serde_json::to_value(&*kept.0.lock()).unwrap();
+    let told = kept.0.lock();
     let request = |index: usize, place: usize| &told[index]["entry"]["requests"][place];
     let settings = &request(3, 0)["settings"];
     assert_eq!(
