@@ -90,12 +90,6 @@ macro_rules! name_in_vhost {
                 split(&self.0).0
             }
 
-            /// Whether its vhost is `/`.
-            #[must_use]
-            pub fn is_in_default_vhost(&self) -> bool {
-                !self.0.starts_with(SEPARATOR)
-            }
-
             /// Vhost and name as one text, for files. Not for people.
             #[must_use]
             pub fn stored(&self) -> &str {

@@ -7,7 +7,7 @@ use quorate_proto::v1;
 use quorate_rabbitmq::definitions::{self, Exported, Report};
 use tonic::Request;
 
-use crate::service::{Answer, Service};
+use crate::service::{Answer, Service, unary};
 use crate::{answer_size, convert, monitoring, queues, schedules};
 
 /// Maximum bytes of connections with their details in one response: about 100,000 with one channel each.
@@ -15,6 +15,18 @@ const CONNECTION_DETAILS_BYTES_MAX: usize = 64 << 20;
 
 #[tonic::async_trait]
 impl v1::admin_server::Admin for Service {
+    unary! {
+        answer:
+        set_schedule(SetScheduleRequest) -> SetScheduleResponse = schedules::set;
+        delete_schedule(DeleteScheduleRequest) -> DeleteScheduleResponse = schedules::delete;
+        pause_schedule(PauseScheduleRequest) -> PauseScheduleResponse = schedules::pause;
+        run_schedule(RunScheduleRequest) -> RunScheduleResponse = schedules::run;
+        get_schedule(GetScheduleRequest) -> GetScheduleResponse = schedules::get;
+        list_schedules(ListSchedulesRequest) -> ListSchedulesResponse = schedules::list;
+        list_consumers(ListConsumersRequest) -> ListConsumersResponse = queues::list_consumers;
+        list_queue_activity(ListQueueActivityRequest) -> ListQueueActivityResponse = monitoring::queue_activity;
+    }
+
     async fn declare_vhost(
         &self,
         request: Request<v1::DeclareVhostRequest>,
@@ -88,48 +100,6 @@ impl v1::admin_server::Admin for Service {
             Ok(v1::ListPoliciesResponse { policies, read_index })
         })
         .await
-    }
-
-    async fn set_schedule(
-        &self,
-        request: Request<v1::SetScheduleRequest>,
-    ) -> Answer<v1::SetScheduleResponse> {
-        self.answer(request, schedules::set).await
-    }
-
-    async fn delete_schedule(
-        &self,
-        request: Request<v1::DeleteScheduleRequest>,
-    ) -> Answer<v1::DeleteScheduleResponse> {
-        self.answer(request, schedules::delete).await
-    }
-
-    async fn pause_schedule(
-        &self,
-        request: Request<v1::PauseScheduleRequest>,
-    ) -> Answer<v1::PauseScheduleResponse> {
-        self.answer(request, schedules::pause).await
-    }
-
-    async fn run_schedule(
-        &self,
-        request: Request<v1::RunScheduleRequest>,
-    ) -> Answer<v1::RunScheduleResponse> {
-        self.answer(request, schedules::run).await
-    }
-
-    async fn get_schedule(
-        &self,
-        request: Request<v1::GetScheduleRequest>,
-    ) -> Answer<v1::GetScheduleResponse> {
-        self.answer(request, schedules::get).await
-    }
-
-    async fn list_schedules(
-        &self,
-        request: Request<v1::ListSchedulesRequest>,
-    ) -> Answer<v1::ListSchedulesResponse> {
-        self.answer(request, schedules::list).await
     }
 
     async fn put_user(&self, request: Request<v1::PutUserRequest>) -> Answer<v1::PutUserResponse> {
@@ -299,13 +269,6 @@ impl v1::admin_server::Admin for Service {
         .await
     }
 
-    async fn list_consumers(
-        &self,
-        request: Request<v1::ListConsumersRequest>,
-    ) -> Answer<v1::ListConsumersResponse> {
-        self.answer(request, queues::list_consumers).await
-    }
-
     async fn preview_route(
         &self,
         request: Request<v1::PreviewRouteRequest>,
@@ -329,13 +292,6 @@ impl v1::admin_server::Admin for Service {
     ) -> Answer<v1::ListFindingsResponse> {
         self.answer_without_vhost(request, |broker, _| monitoring::findings(broker))
             .await
-    }
-
-    async fn list_queue_activity(
-        &self,
-        request: Request<v1::ListQueueActivityRequest>,
-    ) -> Answer<v1::ListQueueActivityResponse> {
-        self.answer(request, monitoring::queue_activity).await
     }
 
     async fn get_history(&self, request: Request<v1::GetHistoryRequest>) -> Answer<v1::GetHistoryResponse> {

@@ -14,7 +14,7 @@ use tonic::{Request, Response, Status};
 
 use crate::addresses::Addresses;
 use crate::caller::Caller;
-use crate::service::{Answer, Service};
+use crate::service::{Answer, Service, unary};
 use crate::{error, placements};
 
 const BACKUP_PART_BYTES: usize = 1024 * 1024;
@@ -23,6 +23,16 @@ const BACKUP_STALL: Duration = Duration::from_secs(30);
 
 #[tonic::async_trait]
 impl v1::cluster_server::Cluster for Service {
+    unary! {
+        answer_without_vhost:
+        create_placement(CreatePlacementRequest) -> CreatePlacementResponse = placements::create;
+        delete_placement(DeletePlacementRequest) -> DeletePlacementResponse = placements::delete;
+        set_default_placement(SetDefaultPlacementRequest) -> SetDefaultPlacementResponse = placements::set_default;
+        list_placements(ListPlacementsRequest) -> ListPlacementsResponse = placements::list;
+        rebalance(RebalanceRequest) -> RebalanceResponse = placements::rebalance;
+        recover_shard(RecoverShardRequest) -> RecoverShardResponse = placements::recover;
+    }
+
     async fn status(&self, request: Request<v1::StatusRequest>) -> Answer<v1::StatusResponse> {
         let (addresses, broker) = (Addresses::of(&request), Caller::broker(&request)?);
         let status = broker.status();
@@ -159,45 +169,6 @@ impl v1::cluster_server::Cluster for Service {
             .await
             .map_err(|error| error::status(&error, &Addresses::of(&request)))?;
         Ok(Response::new(v1::SnapshotResponse { snapshot_index }))
-    }
-
-    async fn create_placement(
-        &self,
-        request: Request<v1::CreatePlacementRequest>,
-    ) -> Answer<v1::CreatePlacementResponse> {
-        self.answer_without_vhost(request, placements::create).await
-    }
-
-    async fn delete_placement(
-        &self,
-        request: Request<v1::DeletePlacementRequest>,
-    ) -> Answer<v1::DeletePlacementResponse> {
-        self.answer_without_vhost(request, placements::delete).await
-    }
-
-    async fn set_default_placement(
-        &self,
-        request: Request<v1::SetDefaultPlacementRequest>,
-    ) -> Answer<v1::SetDefaultPlacementResponse> {
-        self.answer_without_vhost(request, placements::set_default).await
-    }
-
-    async fn list_placements(
-        &self,
-        request: Request<v1::ListPlacementsRequest>,
-    ) -> Answer<v1::ListPlacementsResponse> {
-        self.answer_without_vhost(request, placements::list).await
-    }
-
-    async fn rebalance(&self, request: Request<v1::RebalanceRequest>) -> Answer<v1::RebalanceResponse> {
-        self.answer_without_vhost(request, placements::rebalance).await
-    }
-
-    async fn recover_shard(
-        &self,
-        request: Request<v1::RecoverShardRequest>,
-    ) -> Answer<v1::RecoverShardResponse> {
-        self.answer_without_vhost(request, placements::recover).await
     }
 
     type BackupStream = ReceiverStream<Result<v1::BackupResponse, Status>>;

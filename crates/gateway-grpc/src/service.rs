@@ -20,131 +20,51 @@ pub(crate) struct Service;
 pub(crate) type Answer<T> = Result<Response<T>, Status>;
 type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
+/// A row is an RPC and the function that answers it. The methods have the form that `async_trait` gives them, because
+/// that attribute does not look into a macro call.
+macro_rules! unary {
+    ($run:ident: $($method:ident($request:ident) -> $response:ident = $handler:path;)*) => {$(
+        fn $method<'service: 'call, 'call>(
+            &'service self,
+            request: Request<v1::$request>,
+        ) -> futures_util::future::BoxFuture<'call, Answer<v1::$response>>
+        where
+            Self: 'call,
+        {
+            Box::pin(self.$run(request, $handler))
+        }
+    )*};
+}
+pub(crate) use unary;
+
 #[tonic::async_trait]
 impl v1::broker_server::Broker for Service {
-    async fn declare_queue(
-        &self,
-        request: Request<v1::DeclareQueueRequest>,
-    ) -> Answer<v1::DeclareQueueResponse> {
-        self.answer(request, queues::declare_queue).await
-    }
-
-    async fn update_queue(
-        &self,
-        request: Request<v1::UpdateQueueRequest>,
-    ) -> Answer<v1::UpdateQueueResponse> {
-        self.answer(request, queues::update_queue).await
-    }
-
-    async fn describe_queue(
-        &self,
-        request: Request<v1::DescribeQueueRequest>,
-    ) -> Answer<v1::DescribeQueueResponse> {
-        self.answer(request, queues::describe_queue).await
-    }
-
-    async fn list_queues(&self, request: Request<v1::ListQueuesRequest>) -> Answer<v1::ListQueuesResponse> {
-        self.answer(request, queues::list_queues).await
-    }
-
-    async fn purge_queue(&self, request: Request<v1::PurgeQueueRequest>) -> Answer<v1::PurgeQueueResponse> {
-        self.answer(request, queues::purge_queue).await
-    }
-
-    async fn pause_queue(&self, request: Request<v1::PauseQueueRequest>) -> Answer<v1::PauseQueueResponse> {
-        self.answer(request, queues::pause_queue).await
-    }
-
-    async fn explain_queue(
-        &self,
-        request: Request<v1::ExplainQueueRequest>,
-    ) -> Answer<v1::ExplainQueueResponse> {
-        self.answer(request, queues::explain_queue).await
-    }
-
-    async fn delete_queue(
-        &self,
-        request: Request<v1::DeleteQueueRequest>,
-    ) -> Answer<v1::DeleteQueueResponse> {
-        self.answer(request, queues::delete_queue).await
-    }
-
-    async fn declare_exchange(
-        &self,
-        request: Request<v1::DeclareExchangeRequest>,
-    ) -> Answer<v1::DeclareExchangeResponse> {
-        self.answer(request, exchanges::declare_exchange).await
-    }
-
-    async fn update_exchange(
-        &self,
-        request: Request<v1::UpdateExchangeRequest>,
-    ) -> Answer<v1::UpdateExchangeResponse> {
-        self.answer(request, exchanges::update_exchange).await
-    }
-
-    async fn delete_exchange(
-        &self,
-        request: Request<v1::DeleteExchangeRequest>,
-    ) -> Answer<v1::DeleteExchangeResponse> {
-        self.answer(request, exchanges::delete_exchange).await
-    }
-
-    async fn list_exchanges(
-        &self,
-        request: Request<v1::ListExchangesRequest>,
-    ) -> Answer<v1::ListExchangesResponse> {
-        self.answer(request, exchanges::list_exchanges).await
-    }
-
-    async fn bind(&self, request: Request<v1::BindRequest>) -> Answer<v1::BindResponse> {
-        self.answer(request, exchanges::bind).await
-    }
-
-    async fn unbind(&self, request: Request<v1::UnbindRequest>) -> Answer<v1::UnbindResponse> {
-        self.answer(request, exchanges::unbind).await
-    }
-
-    async fn publish(&self, request: Request<v1::PublishRequest>) -> Answer<v1::PublishResponse> {
-        self.answer(request, messages::publish).await
-    }
-
-    async fn lease(&self, request: Request<v1::LeaseRequest>) -> Answer<v1::LeaseResponse> {
-        self.answer(request, messages::lease).await
-    }
-
-    async fn settle(&self, request: Request<v1::SettleRequest>) -> Answer<v1::SettleResponse> {
-        self.answer(request, messages::settle).await
-    }
-
-    async fn transact(&self, request: Request<v1::TransactRequest>) -> Answer<v1::TransactResponse> {
-        self.answer(request, messages::transact).await
-    }
-
-    async fn browse(&self, request: Request<v1::BrowseRequest>) -> Answer<v1::BrowseResponse> {
-        self.answer(request, operate::browse).await
-    }
-
-    async fn get_message(&self, request: Request<v1::GetMessageRequest>) -> Answer<v1::GetMessageResponse> {
-        self.answer(request, operate::get_message).await
-    }
-
-    async fn operate_messages(
-        &self,
-        request: Request<v1::OperateMessagesRequest>,
-    ) -> Answer<v1::OperateMessagesResponse> {
-        self.answer(request, operate::operate_messages).await
-    }
-
-    async fn redrive(&self, request: Request<v1::RedriveRequest>) -> Answer<v1::RedriveResponse> {
-        self.answer(request, operate::redrive).await
-    }
-
-    async fn undo_redrive(
-        &self,
-        request: Request<v1::UndoRedriveRequest>,
-    ) -> Answer<v1::UndoRedriveResponse> {
-        self.answer(request, operate::undo_redrive).await
+    unary! {
+        answer:
+        declare_queue(DeclareQueueRequest) -> DeclareQueueResponse = queues::declare_queue;
+        update_queue(UpdateQueueRequest) -> UpdateQueueResponse = queues::update_queue;
+        describe_queue(DescribeQueueRequest) -> DescribeQueueResponse = queues::describe_queue;
+        list_queues(ListQueuesRequest) -> ListQueuesResponse = queues::list_queues;
+        purge_queue(PurgeQueueRequest) -> PurgeQueueResponse = queues::purge_queue;
+        pause_queue(PauseQueueRequest) -> PauseQueueResponse = queues::pause_queue;
+        explain_queue(ExplainQueueRequest) -> ExplainQueueResponse = queues::explain_queue;
+        delete_queue(DeleteQueueRequest) -> DeleteQueueResponse = queues::delete_queue;
+        declare_exchange(DeclareExchangeRequest) -> DeclareExchangeResponse = exchanges::declare_exchange;
+        update_exchange(UpdateExchangeRequest) -> UpdateExchangeResponse = exchanges::update_exchange;
+        delete_exchange(DeleteExchangeRequest) -> DeleteExchangeResponse = exchanges::delete_exchange;
+        list_exchanges(ListExchangesRequest) -> ListExchangesResponse = exchanges::list_exchanges;
+        bind(BindRequest) -> BindResponse = exchanges::bind;
+        unbind(UnbindRequest) -> UnbindResponse = exchanges::unbind;
+        publish(PublishRequest) -> PublishResponse = messages::publish;
+        lease(LeaseRequest) -> LeaseResponse = messages::lease;
+        settle(SettleRequest) -> SettleResponse = messages::settle;
+        transact(TransactRequest) -> TransactResponse = messages::transact;
+        browse(BrowseRequest) -> BrowseResponse = operate::browse;
+        get_message(GetMessageRequest) -> GetMessageResponse = operate::get_message;
+        operate_messages(OperateMessagesRequest) -> OperateMessagesResponse = operate::operate_messages;
+        redrive(RedriveRequest) -> RedriveResponse = operate::redrive;
+        undo_redrive(UndoRedriveRequest) -> UndoRedriveResponse = operate::undo_redrive;
+        trace(TraceRequest) -> TraceResponse = trace::trace;
     }
 
     type PublishStreamStream = Answers<v1::PublishStreamResponse>;
@@ -170,10 +90,6 @@ impl v1::broker_server::Broker for Service {
         let served_by = ServedBy::of(&request, &broker, &vhost)?;
         let stream = consume::run(broker, vhost, addresses, served_by, requests.decoded());
         Ok(Response::new(Box::pin(stream)))
-    }
-
-    async fn trace(&self, request: Request<v1::TraceRequest>) -> Answer<v1::TraceResponse> {
-        self.answer(request, trace::trace).await
     }
 }
 

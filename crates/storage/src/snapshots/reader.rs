@@ -48,11 +48,6 @@ impl SnapshotReader {
         })
     }
 
-    /// The length of the whole image.
-    pub fn bytes_total(&self) -> u64 {
-        self.header.bytes
-    }
-
     fn advance(&mut self) -> Result<Option<Bytes>, StorageError> {
         if self.next == self.header.chunk_count {
             let checksum = self.checksum.clone().finalize();
