@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures_util::{Stream, TryStreamExt as _};
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
 use quorate_proto::v1;
 
 use crate::client::Client;
@@ -242,13 +242,8 @@ impl Client {
     /// if no response arrives, or if the counts would leave out a partition.
     pub async fn describe_queue(&self, name: impl Into<String>) -> Result<QueueInfo> {
         let details = self.queue_details(name).await?;
-        match details.partial {
-            Some(Partial { age: None }) => Err(Error::no_leader(format!(
-                "a partition of queue {} does not answer",
-                details.info.name
-            ))),
-            _ => Ok(details.info),
-        }
+        check_counted(&details.info, details.partial)?;
+        Ok(details.info)
     }
 
     /// Like [`describe_queue`](Self::describe_queue), but also returns all settings and the AMQP options.
@@ -281,9 +276,10 @@ impl Client {
     }
 
     /// Streams all queues in name order, fetching pages on demand. Each page is a linearizable read. The
-    /// stream ends after the first error.
+    /// stream ends after a page that fails. A queue whose counts would leave out a partition is an error item, as in
+    /// [`describe_queue`](Self::describe_queue).
     pub fn list_queues(&self) -> impl Stream<Item = Result<QueueInfo>> + Send + Unpin + 'static {
-        self.queue_listing().map_ok(|queue| queue.info)
+        self.list_queues_with_settings().map_ok(|(info, ..)| info)
     }
 
     /// Like [`list_queues`](Self::list_queues), but also returns all settings and the policies of each queue.
@@ -291,8 +287,11 @@ impl Client {
         &self,
     ) -> impl Stream<Item = Result<(QueueInfo, SettingValues, AppliedPolicies)>> + Send + Unpin + 'static
     {
-        self.queue_listing()
-            .map_ok(|queue| (queue.info, queue.settings, queue.policies))
+        self.queue_listing().map(|queue| {
+            let queue = queue?;
+            check_counted(&queue.info, queue.partial)?;
+            Ok((queue.info, queue.settings, queue.policies))
+        })
     }
 
     /// Like [`list_queues_with_settings`](Self::list_queues_with_settings), but also tells whether the counts are current.
@@ -459,6 +458,17 @@ impl DeleteQueue {
             commit: commit(answer.commit),
             count: answer.deleted,
         })
+    }
+}
+
+/// A [`QueueInfo`] alone cannot say that it leaves out a partition.
+fn check_counted(queue: &QueueInfo, partial: Option<Partial>) -> Result<()> {
+    match partial {
+        Some(Partial { age: None }) => Err(Error::no_leader(format!(
+            "a partition of queue {} does not answer",
+            queue.name
+        ))),
+        _ => Ok(()),
     }
 }
 

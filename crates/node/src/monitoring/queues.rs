@@ -41,7 +41,7 @@ pub(crate) fn with_partitions(broker: &Broker, mut findings: Vec<QueueFinding>) 
 }
 
 /// This node's history of a queue, or the sum over the queues that the caller may see. Oldest first, and without the
-/// steps in which the node took no sample. It needs no leader.
+/// steps in which the node took no sample or, if placed queues count, could not read a shard. It needs no leader.
 pub async fn history(
     broker: &Broker,
     queue: Option<&QueueName>,
@@ -53,7 +53,8 @@ pub async fn history(
         rights.check(Action::Inspect, name)?;
         let id = broker.consensus().with_state(|state| state.queue_named(name));
         let id = id.ok_or_else(|| Rejection::QueueNotFound(name.clone()))?;
-        return Ok(history.lock().of_queue(id, range));
+        let is_placed = !broker.shards_of_queue(name).is_empty();
+        return Ok(history.lock().of_queue(id, range, is_placed));
     }
     if rights.role(Role::Monitor).is_ok() {
         return Ok(history.lock().of_total(range));
@@ -74,17 +75,20 @@ pub async fn history(
         }
         tokio::task::yield_now().await;
     }
-    Ok(history.lock().samples(sums, range, 0, period))
+    Ok(history.lock().samples(sums, range, 0..=period, true))
 }
 
-/// Records the history after each period of the meter. A node that has never read some shard takes no sample.
+/// Records the history after each period of the meter.
 pub(crate) async fn record_history(broker: Broker, memory_max: usize) {
     let (history, mut period) = (&broker.shard().observers.history, 0);
     history.lock().fit(memory_max);
     loop {
         let mut traffic = broker.shard().next_period(&mut period).await;
-        if broker.is_draining() || !broker.has_read_all_shards() {
+        if broker.is_draining() {
             continue;
+        }
+        if !broker.has_current_reads_of_all_shards() {
+            history.lock().mark_partial(period);
         }
         broker.add_partition_traffic(period, &mut traffic);
         let record = |queue: QueueProbe<'_>| {

@@ -239,11 +239,19 @@ impl Broker {
 
     /// Whether this node has read every shard at least once, so that no total leaves one out.
     pub(crate) fn has_read_all_shards(&self) -> bool {
+        self.holds_for_all_shards(|known| known.is_complete)
+    }
+
+    pub(crate) fn has_current_reads_of_all_shards(&self) -> bool {
+        let is_led = |shard| self.link(shard).leader().is_some();
+        self.ready_shards().into_iter().all(is_led)
+            && self.holds_for_all_shards(|known| known.is_complete && !known.is_outdated)
+    }
+
+    fn holds_for_all_shards(&self, holds: fn(&ShardSummary) -> bool) -> bool {
         let shards = self.ready_shards();
         let summaries = self.shards().summaries.lock();
-        shards
-            .iter()
-            .all(|shard| summaries.get(shard).is_some_and(|known| known.is_complete))
+        shards.iter().all(|shard| summaries.get(shard).is_some_and(holds))
     }
 
     /// The root knows the consumers.

@@ -1,9 +1,10 @@
 //! The rates and depths of the last 24 hours, for each queue and in total.
 //!
 //! A queue that was always empty takes no memory, an idle one about 450 bytes, and one that is busy all day about 4 KiB.
-//! Beyond the budget, the queues with the least traffic lose their history. The total is always complete.
+//! Beyond the budget, the queues with the least traffic lose their history. The total is never evicted.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use quorate_core::QueueCounts;
 use quorate_core::ids::{QueueId, Timestamp};
@@ -31,6 +32,8 @@ pub struct Sample {
 pub(crate) struct History {
     /// Includes deleted queues. It has a point in every step in which this node took a sample.
     total: Series,
+    /// Has a point in every step in which the counts of a shard were not current.
+    partial: Series,
     queues: BTreeMap<QueueId, QueueHistory>,
     /// The sum of the depths recorded in the current period.
     depths: [u64; 4],
@@ -124,6 +127,15 @@ impl History {
         }
     }
 
+    /// Makes the period a gap in every history that includes placed queues.
+    pub(crate) fn mark_partial(&mut self, period: u64) {
+        let point = Point {
+            periods: 1,
+            ..Point::default()
+        };
+        self.partial.record(period, point);
+    }
+
     /// Frees a tenth of the budget.
     fn evict(&mut self) {
         let mut by_weight: Vec<_> = self
@@ -145,19 +157,19 @@ impl History {
         self.samples(
             self.total.points(range, self.period).collect(),
             range,
-            0,
-            self.period,
+            0..=self.period,
+            true,
         )
     }
 
-    pub(crate) fn of_queue(&self, id: QueueId, range: Range) -> Vec<Sample> {
+    pub(crate) fn of_queue(&self, id: QueueId, range: Range, is_placed: bool) -> Vec<Sample> {
         let mut points = zeros(range, self.period);
         self.add_queue(&mut points, id, range, self.period);
         let first = self
             .queues
             .get(&id)
             .map_or(self.complete_from, |queue| queue.first_period);
-        self.samples(points, range, first, self.period)
+        self.samples(points, range, first..=self.period, is_placed)
     }
 
     pub(crate) fn add_queue(&self, sums: &mut [Point], id: QueueId, range: Range, period: u64) {
@@ -168,11 +180,20 @@ impl History {
         }
     }
 
-    /// Converts the points of the steps up to the period `last`. Steps that begin before `first` are left out.
-    pub(crate) fn samples(&self, points: Vec<Point>, range: Range, first: u64, last: u64) -> Vec<Sample> {
-        let per_step = range.periods_per_step();
+    /// Converts the points of the steps up to the last of the periods. Steps that begin before the first are left out.
+    pub(crate) fn samples(
+        &self,
+        points: Vec<Point>,
+        range: Range,
+        periods: RangeInclusive<u64>,
+        is_placed: bool,
+    ) -> Vec<Sample> {
+        let (per_step, (first, last)) = (range.periods_per_step(), periods.into_inner());
         let steps = range.steps(last).zip(self.total.points(range, last)).zip(points);
-        let known = steps.filter(|((step, total), _)| total.periods > 0 && step * per_step >= first);
+        let steps = steps.zip(self.partial.points(range, last));
+        let current =
+            steps.filter_map(|(step, partial)| (!is_placed || partial.periods == 0).then_some(step));
+        let known = current.filter(|((step, total), _)| total.periods > 0 && step * per_step >= first);
         let samples = known.map(|((step, total), point)| Sample {
             at: Timestamp(((step + 1) * per_step).min(last + 1) * PERIOD_MS),
             rates: point
@@ -253,7 +274,7 @@ mod tests {
             assert_eq!(values(&history.of_total(range)), vec![(20.0, 5_007); count]);
             for (id, expected) in [(0, (20.0, 5_000)), (1, (0.0, 7)), (2, (0.0, 0))] {
                 assert_eq!(
-                    values(&history.of_queue(QueueId(id), range)),
+                    values(&history.of_queue(QueueId(id), range, false)),
                     vec![expected; count]
                 );
             }
@@ -276,11 +297,27 @@ mod tests {
     }
 
     #[test]
+    fn the_outage_of_a_shard_is_a_gap_except_for_unplaced_queues() {
+        let mut history = history(usize::MAX);
+        run(&mut history, 0..6, &[(4, 1)]);
+        history.mark_partial(START + 3);
+        let count = |is_placed| history.of_queue(QueueId(0), Range::TenMinutes, is_placed).len();
+        assert_eq!(
+            (
+                count(false),
+                count(true),
+                history.of_total(Range::TenMinutes).len()
+            ),
+            (3, 2, 2)
+        );
+    }
+
+    #[test]
     fn beyond_the_budget_quiet_queues_have_a_shorter_history_and_no_false_zeros() {
         let mut history = history(WATERMARK_SHARE * 10_000);
         let queues: Vec<_> = (1..=20).map(|rate| (rate, 1)).collect();
         run(&mut history, 0..120, &queues);
-        let of = |id| values(&history.of_queue(QueueId(id), Range::TenMinutes));
+        let of = |id| values(&history.of_queue(QueueId(id), Range::TenMinutes, false));
         assert_eq!(of(19), [(20.0, 1); 60]);
         assert!(of(0).len() < 60 && of(0).iter().all(|it| *it == (1.0, 1)));
         assert_eq!(values(&history.of_total(Range::TenMinutes)), [(210.0, 20); 60]);
