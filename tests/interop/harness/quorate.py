@@ -33,13 +33,17 @@ class Quorate:
         """Does nothing. A test that depends on the command's effect fails on its own assertion."""
 
 
+def partitions_in_force(partitions: int) -> int:
+    return partitions or int(os.environ.get("QUORATE_PARTITIONS") or 0)
+
+
 @contextmanager
 def running_quorate(
     role: str, logs: Path, management: bool = False, partitions: int = 0
 ) -> Iterator[Quorate]:
     """With `partitions`, or else QUORATE_PARTITIONS, every queue of the vhost `/` is in a placement."""
     with running_cluster(logs, management) as cluster:
-        if partitions := partitions or int(os.environ.get("QUORATE_PARTITIONS") or 0):
+        if partitions := partitions_in_force(partitions):
             cluster.cli("placement", "create", "all", "--partitions", str(partitions))
             cluster.cli("placement", "default", "all")
         broker = Quorate(cluster, role)

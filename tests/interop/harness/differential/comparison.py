@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from . import allowed
 from .difference import Difference
-from .program import SHORT_TTL_MS, Program
+from .program import SHORT_TTL_MS, Program, with_one_publisher
 from .runner import Runner
 from .shrinker import shrink
 
@@ -25,10 +25,13 @@ _runs = itertools.count()
 class Comparison:
     rabbitmq_port: int
     quorate_port: int
+    # With several partitions, order and exact limits hold only among the messages of one channel.
+    has_one_publisher: bool = False
 
     def check(self, program: Program) -> tuple[Difference | None, set[str]]:
         """The first difference that is not allowed and repeats, and the subjects of the allowed ones."""
         subjects: set[str] = set()
+        program = with_one_publisher(program) if self.has_one_publisher else program
         for _ in range(OMITTED_MAX + 1):
             difference = self._repeated(program)
             if not difference or not (row := allowed.explaining(difference)):
@@ -49,7 +52,8 @@ class Comparison:
         return smaller if smaller and not allowed.explaining(smaller) else difference
 
     def run(self, program: Program, patience: int = 1) -> Difference | None:
-        runners = [Runner(port, f"~{next(_runs):05x}") for port in (self.rabbitmq_port, self.quorate_port)]
+        ports = (self.rabbitmq_port, self.quorate_port)
+        runners = [Runner(port, f"~{next(_runs):05x}", self.has_one_publisher) for port in ports]
         has_timers = False
         try:
             for count, step in enumerate(program, 1):

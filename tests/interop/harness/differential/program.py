@@ -1,7 +1,7 @@
 """A program is a list of steps. Any part of a program is a program too, so that it can be shrunk."""
 
 import re
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from .wire import Fields, Typed
 
@@ -56,6 +56,17 @@ class Step:
 
 
 Program = list[Step]
+
+
+def with_one_publisher(program: Program) -> Program:
+    """Moves every publish to the channel of the first."""
+    publishes = [step for step in program if step.method == "basic.publish"]
+    return [
+        replace(step, connection=publishes[0].connection, channel=publishes[0].channel)
+        if step.method == "basic.publish"
+        else step
+        for step in program
+    ]
 
 
 def shown(value: object) -> str:

@@ -48,10 +48,12 @@ class _Channel:
 
 
 class Runner:
-    def __init__(self, port: int, run: str) -> None:
+    def __init__(self, port: int, run: str, has_one_publisher: bool = False) -> None:
+        """With `has_one_publisher`, publishes end when the connection of the first has closed."""
         # The texts of the last step's errors.
         self.errors: list[str] = []
-        self._port, self._run = port, run
+        self._port, self._run, self._has_one_publisher = port, run, has_one_publisher
+        self._publisher: Connection | None = None
         self._connections: dict[int, Connection] = {}
         self._channels: dict[tuple[int, int], _Channel] = defaultdict(_Channel)
         # The queues that may exist, with the connection of an exclusive one.
@@ -70,6 +72,10 @@ class Runner:
             self._set_policy(step.fields.get("queue") or step.fields["exchange"], step.arguments)
             return
         connection = self._connection(step.connection)
+        if self._has_one_publisher and step.method == "basic.publish":
+            self._publisher = self._publisher or connection
+            if connection is not self._publisher:
+                return
         fields = self._prepare(step)
         if step.method == "connection.break":
             connection.drop()

@@ -13,7 +13,7 @@ from ..differential.comparison import Comparison
 from ..differential.generator import generate
 from ..paths import INTEROP
 from ..process import HarnessError
-from ..quorate import running_quorate
+from ..quorate import partitions_in_force, running_quorate
 from ..results import Outcome, Result
 from .pytest_runner import run_pytest
 from .suite import Context, Suite
@@ -48,7 +48,6 @@ def _runs(seeds: range) -> dict[int, list[int]]:
 
 def _run(seeds: range, context: Context) -> Iterator[Result]:
     yield from run_pytest(replace(context, source=INTEROP), ["project/test_differential.py"], {})
-    comparison = Comparison(RABBITMQ_PORT, PORT)
     allowed: Counter[str] = Counter()
     shrunk: dict[str, int] = {}
 
@@ -57,6 +56,7 @@ def _run(seeds: range, context: Context) -> Iterator[Result]:
 
     def check(partitions: int, seed: int) -> tuple[Result, set[str]]:
         name = name_of(partitions, seed)
+        comparison = Comparison(RABBITMQ_PORT, PORT, partitions_in_force(partitions) > 1)
         difference, subjects = comparison.check(generate(seed))
         if not difference:
             return Result(name, Outcome.PASSED), subjects
