@@ -392,7 +392,7 @@ impl Connection {
                 let (publishes, returnables): (Vec<_>, Vec<_>) = publishes.into_iter().unzip();
                 if let Reply::Transacted { published, .. } = self
                     .wire
-                    .during(self.handle.transact(settlements, publishes))
+                    .during(self.handle.transact(id, settlements, publishes))
                     .await??
                 {
                     for (published, returnable) in published.iter().zip(returnables) {

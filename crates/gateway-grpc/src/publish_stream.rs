@@ -2,7 +2,7 @@
 //!
 //! Frames are submitted in arrival order and confirmed when their entry is applied. If another node leads,
 //! the stream ends with that node's address, unless [any node](ServedBy) serves it. A failure of a whole frame
-//! also ends the stream, and all frames of a stream share one [`Sequence`], so no later frame overtakes the
+//! also ends the stream, and all frames of a stream share one [`Publisher`], so no later frame overtakes the
 //! failed one. The client then retries its unconfirmed publishes on a new stream, with the same request ids.
 //!
 //! A stream ends as overloaded only after all applied publishes are confirmed, so the client knows that the
@@ -14,9 +14,9 @@ use futures_util::future::{Fuse, FusedFuture as _};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use prost::Message as _;
-use quorate_node::broker::Publish;
+use quorate_node::broker::{Publish, Publisher};
 use quorate_node::types::VhostName;
-use quorate_node::{Broker, BrokerError, Sequence};
+use quorate_node::{Broker, BrokerError};
 use quorate_proto::v1;
 use quorate_proto::v1::confirm::Outcome;
 use tokio::sync::mpsc;
@@ -63,7 +63,7 @@ async fn serve(
     frames: Messages,
     answers: &Answers,
 ) -> Result<(), Status> {
-    let ordering = Sequence::default();
+    let publisher = Publisher::default();
     let mut in_flight = FuturesUnordered::new();
     let mut reading = std::pin::pin!(read(vhost, addresses, frames).fuse());
     // The next frame to submit.
@@ -90,7 +90,7 @@ async fn serve(
             next = None;
         }
         if let Some(frame) = next.take_if(|_| in_flight.len() < FRAMES_IN_FLIGHT) {
-            entering.set(submit(broker, addresses, frame, &ordering).fuse());
+            entering.set(submit(broker, addresses, frame, &publisher).fuse());
         }
         let reads = entering.is_terminated() && next.is_none() && !reading.is_terminated();
         tokio::select! {
@@ -204,7 +204,7 @@ async fn submit<'a>(
     broker: &'a Broker,
     addresses: &'a Addresses,
     mut frame: Frame,
-    ordering: &Sequence,
+    publisher: &Publisher,
 ) -> Result<
     (
         impl Future<Output = Result<Vec<v1::Confirm>, BrokerError>> + use<'a>,
@@ -212,7 +212,7 @@ async fn submit<'a>(
     ),
     BrokerError,
 > {
-    let submitted = broker.submit_publishes(&mut frame.publishes, ordering).await?;
+    let submitted = broker.submit_publishes(&mut frame.publishes, publisher).await?;
     let left = frame
         .sequences
         .split_off(frame.sequences.len() - frame.publishes.len());

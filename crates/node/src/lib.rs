@@ -79,7 +79,6 @@ mod words;
 
 pub use broker::Broker;
 pub use net::{listener, memory, socket, tls};
-pub use shard::batcher::Sequence;
 pub use shard::journal;
 pub use shard::stats::rates;
 

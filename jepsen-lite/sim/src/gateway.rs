@@ -104,7 +104,7 @@ async fn start(connection: &mut Connection, broker: &Broker, call: Call) -> Resu
             check_open(connection)?;
             let publishes = messages.chunks(1).map(publish).collect();
             reply = reply_of(
-                connection.transact(Vec::new(), publishes).await?,
+                connection.transact(0, Vec::new(), publishes).await?,
                 broker.wall_offset(),
             )?;
         }

@@ -1,13 +1,25 @@
-//! Requests that a node routes by an outdated copy of the root.
+//! Which Raft group a node sends a publish to, also by an outdated copy of the root.
 
 use anyhow::{Result, ensure};
+use futures_util::future::try_join_all;
+use lapin::{Channel, PublisherConfirm};
 
 use super::{place, settled};
 use crate::amqp::{self, AmqpCluster, table};
 
-/// The paused node has the publish in its socket before it has the new declare in its root.
+/// Enough that the node catches up while it reads them.
+const BURST: usize = 2_000;
+
+async fn send(channel: &Channel, queue: &str, body: &str) -> lapin::Result<PublisherConfirm> {
+    let (options, properties) = Default::default();
+    channel
+        .basic_publish("".into(), queue.into(), options, body.as_bytes(), properties)
+        .await
+}
+
+/// The paused node has the publishes in its socket before it has the new declare in its root.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_publish_follows_a_queue_that_was_declared_again_elsewhere() -> Result<()> {
+async fn publishes_follow_a_queue_that_was_declared_again_elsewhere_in_order() -> Result<()> {
     let cluster = AmqpCluster::start(3).await?;
     let (nodes, client) = (&cluster.nodes, place(&cluster.nodes, "one", 1).await?);
     place(nodes, "other", 1).await?;
@@ -19,25 +31,47 @@ async fn a_publish_follows_a_queue_that_was_declared_again_elsewhere() -> Result
         let (_connection, channel) = cluster.channel(lagging).await?;
         amqp::publish(&channel, "jobs", "before", table([])).await?;
         nodes.pause(lagging)?;
-        let publish = channel.basic_publish(
-            "".into(),
-            "jobs".into(),
-            Default::default(),
-            b"",
-            Default::default(),
-        );
-        let confirm = publish.await?;
         let client = quorate_client::Client::connect([nodes.endpoint(leader)]).await?;
         client.delete_queue("jobs").send().await?;
         client.declare_queue("jobs").placement(placement).send().await?;
-        nodes.resume(lagging)?;
+        let mut confirms = Vec::new();
+        for number in 0..BURST {
+            confirms.push(send(&channel, "jobs", &number.to_string()).await?);
+            // The socket's buffer holds this many.
+            if number == BURST / 4 {
+                nodes.resume(lagging)?;
+            }
+        }
 
-        ensure!(confirm.await?.is_ack(), "{placement}: the publish was refused");
-        let ready = client.describe_queue("jobs").await?.counts.ready;
+        let confirms = try_join_all(confirms).await?;
         ensure!(
-            ready == 1,
-            "{placement}: the confirmed message is not in the queue"
+            confirms.iter().all(|it| it.is_ack()),
+            "{placement}: a publish was refused"
         );
+        let mut consumer = amqp::consume(&channel, "jobs").await?;
+        for number in 0..BURST {
+            let body = String::from_utf8(amqp::next(&mut consumer).await?.data)?;
+            ensure!(
+                body == number.to_string(),
+                "{placement}: {body} is in place {number}"
+            );
+        }
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_transactions_of_a_channel_go_to_the_partition_of_its_other_publishes() -> Result<()> {
+    let cluster = AmqpCluster::start(3).await?;
+    let client = place(&cluster.nodes, "jobs", 3).await?;
+    let connection = cluster.connect(0, "guest:guest", "%2f").await?;
+    let channel = connection.create_channel().await?;
+    send(&channel, "jobs", "first").await?;
+    channel.tx_select().await?;
+    send(&channel, "jobs", "second").await?;
+    channel.tx_commit().await?;
+
+    let leased = client.lease("jobs").max(2).send().await?;
+    ensure!(leased.iter().map(|it| it.body()).eq(["first", "second"]));
     Ok(())
 }

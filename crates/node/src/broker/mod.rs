@@ -5,6 +5,7 @@
 //! | `router` | finds the Raft groups of a queue, a publish or a settlement |
 //! | `partitions` | splits a command among those groups, and joins their replies |
 //! | `propose` | how a command reaches one group's leader, which authorizes it |
+//! | `publisher` | keeps a publisher's order when a target changes its group |
 //! | `resend` | repeats requests across changes of the leader |
 //! | `pacing` | delays costly declares and updates |
 //! | `queues` | declare, update, purge, pause, delete and describe queues |
@@ -41,6 +42,7 @@ mod policies;
 mod polling;
 mod propose;
 mod publish;
+mod publisher;
 mod queues;
 mod readiness;
 mod resend;
@@ -75,6 +77,8 @@ pub use self::operate::{Redrive, Redriven, Undone};
 pub(crate) use self::propose::is_refused_by_alarm;
 pub(crate) use self::publish::Encoder;
 pub use self::publish::{Publication, Publish, Published, SubmittedPublishes};
+pub use self::publisher::Publisher;
+pub(crate) use self::publisher::Routed;
 pub use self::queues::Explanation;
 pub use self::readiness::CriticalGroup;
 pub(crate) use self::resend::until_applied;

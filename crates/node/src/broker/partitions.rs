@@ -60,7 +60,7 @@ impl Broker {
                 messages,
                 operation,
             } => self.operate_in_each(id, &queue, &messages, &operation).await,
-            _ => self.change_definitions(id, command, contents).await,
+            _ => self.propose_in_root(id, command, contents).await,
         }
     }
 
@@ -214,7 +214,7 @@ impl Broker {
     }
 
     /// Proposes a command in the root, and waits for the shards that have copies of what it changes.
-    async fn change_definitions(
+    async fn propose_in_root(
         &self,
         id: Option<RequestId>,
         command: Command,

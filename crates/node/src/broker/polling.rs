@@ -44,10 +44,7 @@ impl Broker {
         let mut shard = self.choose_partition(queue, shards, id).await?;
         loop {
             let answer = self.propose_in(shard, id, command.clone(), Vec::new()).await;
-            if !matches!(
-                answer,
-                Err(BrokerError::LoginRefused(_) | BrokerError::AccessRefused(_))
-            ) {
+            if self.rights().is_ok_and(|rights| rights.read(queue).is_ok()) {
                 self.renew_idle_time(queue);
             }
             let (granted, reply) = answer?;

@@ -9,13 +9,13 @@ use quorate_core::ids::{MessageId, Millis, QueueName, RequestId, ShardId, Timest
 use quorate_core::limits::PRIORITY_MAX;
 use quorate_core::outcome::{self, Duplicate, Reply};
 
-use super::{Answered, Broker, Position, check_count, unexpected};
+use super::{Answered, Broker, Position, Publisher, check_count, unexpected};
 use crate::access::Action;
 use crate::config::{BODY_BYTES_MAX, HEADERS_BYTES_MAX, Limits};
 use crate::content::Content;
 use crate::error::BrokerError;
 use crate::pipeline::{Pending, Sender};
-use crate::shard::batcher::{Committed, Proposal, Sequence, Submitted};
+use crate::shard::batcher::{Committed, Proposal, Submitted};
 use crate::shard::work;
 
 /// Maximum bytes of bodies and headers in a command with several messages.
@@ -71,11 +71,11 @@ impl Broker {
 
     /// Submits publishes for one entry. If routing them all is too much work for one entry, the rest stay in
     /// the iterator. Publishes enter the log in submission order, regardless of when their responses are
-    /// awaited. Once a submission fails, all later ones in the same sequence (`sequence`) fail too.
+    /// awaited. Once a submission fails, all later ones of that publisher fail too.
     pub async fn submit_publishes(
         &self,
         publishes: &mut std::vec::IntoIter<Publish>,
-        sequence: &Sequence,
+        publisher: &Publisher,
     ) -> Result<SubmittedPublishes, BrokerError> {
         let exchanges = publishes.as_slice().iter().filter_map(|it| it.target.exchange());
         self.declare_for(Action::Write, exchanges).await?;
@@ -85,7 +85,7 @@ impl Broker {
             .first()
             .is_some_and(|it| self.goes_to_shard(it))
         {
-            let pending = Box::pin(self.submit_to_shards(publishes, sequence)).await?;
+            let pending = Box::pin(self.submit_to_shards(publishes, publisher)).await?;
             if !pending.is_empty() {
                 return Ok(SubmittedPublishes(InFlight::InShards(pending)));
             }
@@ -96,6 +96,7 @@ impl Broker {
             .skip(1)
             .take_while(|it| !self.goes_to_shard(it))
             .count();
+        publisher.wait_for_others(self, ShardId::ROOT).await;
         let alarm = self.alarm().await?;
         let rights = self.rights_on_leader()?;
         let routed = self.queues_that_route(publishes.as_slice());
@@ -140,7 +141,12 @@ impl Broker {
             Some(
                 self.shard()
                     .batcher
-                    .submit(Proposal { requests, contents }, work, sequence, self.deadline())
+                    .submit(
+                        Proposal { requests, contents },
+                        work,
+                        &publisher.sequence,
+                        self.deadline(),
+                    )
                     .await?,
             )
         };
@@ -151,26 +157,31 @@ impl Broker {
     async fn submit_to_shards(
         &self,
         publishes: &mut std::vec::IntoIter<Publish>,
-        sequence: &Sequence,
+        publisher: &Publisher,
     ) -> Result<Vec<Result<Pending, BrokerError>>, BrokerError> {
         self.check_serving()?;
         let (routed, mut pending) = (self.queues_that_route(publishes.as_slice()), Vec::new());
         while let Some(publish) = publishes.as_slice().first().filter(|it| self.goes_to_shard(it)) {
             let (id, mut encoder) = (publish.id, Encoder::new(&routed, self.limits()));
-            let (publisher, command) = (self.publisher_of(id), encoder.publish(publish.clone()));
-            let routed = async {
+            let command = encoder.publish(publish.clone());
+            let found = async {
                 let command = Command::Publish(command?);
-                Ok((self.group_of(&command, publisher).await?, command))
+                Ok((
+                    publisher.route(self, &command, self.publisher_of(id)).await?,
+                    command,
+                ))
             };
-            let sender = Sender {
-                id,
-                sequence: Some(sequence.clone()),
-                publisher: Some(publisher),
-            };
-            pending.push(match routed.await {
+            pending.push(match found.await {
                 // Its target was deleted just now.
-                Ok((ShardId::ROOT, _)) => break,
-                Ok((shard, command)) => self.enqueue(shard, sender, command, encoder.contents).await,
+                Ok(((ShardId::ROOT, _), _)) => break,
+                Ok(((shard, routed), command)) => {
+                    let sender = Sender {
+                        id,
+                        sequence: Some(publisher.sequence.clone()),
+                        routed: Some(routed),
+                    };
+                    self.enqueue(shard, sender, command, encoder.contents).await
+                }
                 Err(refused) => Err(refused),
             });
             publishes.next();

@@ -40,7 +40,7 @@ pub(crate) use self::registry::{Registration, Registry, supervise};
 pub use crate::pipeline::Pending;
 
 use crate::access::Action;
-use crate::broker::{Broker, Encoder, Publish, Route};
+use crate::broker::{Broker, Encoder, Publish, Publisher, Route};
 use crate::config::MESSAGES_PER_REQUEST_MAX;
 use crate::content::Content;
 use crate::error::BrokerError;
@@ -60,7 +60,8 @@ pub struct Connection {
     /// Set once it has looked for nodes that are gone.
     has_checked_nodes: OnceCell<()>,
     /// Chooses the partition of its messages that have no key.
-    publisher: OnceLock<u64>,
+    number: OnceLock<u64>,
+    publisher: Publisher,
 }
 
 impl Broker {
@@ -84,7 +85,8 @@ impl Broker {
                 session: None,
                 session_id,
                 has_checked_nodes: OnceCell::new(),
-                publisher: OnceLock::new(),
+                number: OnceLock::new(),
+                publisher: Publisher::default(),
             })
         })
     }
@@ -322,12 +324,12 @@ impl Connection {
         self.broker
             .declare_on_use(self.broker.missing_for(&command))
             .await;
-        let first = *self.publisher.get_or_init(|| self.broker.next_publisher());
-        let publisher = first.wrapping_add(channel.into());
-        let shard = self.broker.group_of(&command, publisher).await?;
+        let first = *self.number.get_or_init(|| self.broker.next_publisher());
+        let number = first.wrapping_add(channel.into());
+        let (shard, routed) = self.publisher.route(&self.broker, &command, number).await?;
         self.entry.0.note_use(shard, true);
         let sender = Sender {
-            publisher: Some(publisher),
+            routed: Some(routed),
             ..Sender::default()
         };
         self.broker.enqueue(shard, sender, command, contents).await
@@ -335,7 +337,7 @@ impl Connection {
 
     /// Sends its keyless messages to the partition that single calls from its client's host use, so that they stay in order.
     pub fn share_partition_with_host(&self) {
-        self.publisher.get_or_init(|| self.broker.publisher_of(None));
+        self.number.get_or_init(|| self.broker.publisher_of(None));
     }
 
     /// Settles leases without waiting for the result. Stale leases are ignored.
@@ -360,9 +362,10 @@ impl Connection {
             .submit_own(Some(Command::Settle { settlements }))
     }
 
-    /// Settles and publishes atomically. Leases that have already ended are skipped.
+    /// Settles and publishes atomically, as a publisher of [that channel](Self::offer_on). Leases that have ended are skipped.
     pub async fn transact(
         &self,
+        channel: u16,
         mut settlements: Vec<Settlement>,
         publishes: Vec<Publish>,
     ) -> Result<Reply, BrokerError> {
@@ -392,7 +395,7 @@ impl Connection {
         };
         match encoder.contents.is_empty() {
             true => Ok(self.broker.propose(None, command).await?.1),
-            false => self.enqueue(0, command, encoder.contents).await?.await,
+            false => self.enqueue(channel, command, encoder.contents).await?.await,
         }
     }
 

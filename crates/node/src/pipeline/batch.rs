@@ -13,6 +13,8 @@ use tokio::sync::oneshot;
 use super::{Answer, Sender};
 use crate::access::Caller;
 use crate::config::MESSAGES_PER_REQUEST_MAX;
+use crate::error::BrokerError;
+use crate::shard::batcher::Sequence;
 use crate::shard::budget::Reservation;
 
 /// Maximum commands in one batch. The state keeps 4,096 outcomes per client.
@@ -104,7 +106,17 @@ impl Item {
             return false;
         };
         let are_acks = settlements.iter().all(|each| each.verdict == Verdict::Ack);
-        are_acks && self.waiter.reply.is_closed() && self.caller.is_none()
+        are_acks && self.is_own_and_unawaited()
+    }
+
+    pub(super) fn is_own_and_unawaited(&self) -> bool {
+        self.caller.is_none() && self.waiter.reply.is_closed()
+    }
+
+    /// Also refuses the later commands of its stream.
+    pub(super) fn fail(self, error: BrokerError) {
+        self.sender.sequence.iter().for_each(Sequence::fail);
+        self.respond(Err(error));
     }
 
     /// Gives each waiter its part of the answer. A send fails if the caller has stopped waiting.

@@ -26,18 +26,17 @@
 
 mod batch;
 mod linger;
+mod send;
 
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_core::command::{Command, Request};
-use quorate_core::ids::{ClientId, RequestId, ShardId};
-use quorate_core::limits::CLIENT_TTL;
+use quorate_core::ids::RequestId;
 use quorate_core::outcome::Reply;
 use quorate_raft::Consensus;
 use tokio::sync::{mpsc, oneshot};
@@ -45,28 +44,21 @@ use tokio::time::Instant;
 
 use self::batch::{Batch, Item, Waiter, is_unlimited};
 use self::linger::LingerBackoff;
+use self::send::Destination;
 use crate::access::Caller;
-use crate::broker::{Answered, Broker, Position, is_refused_by_alarm, until_applied};
+use crate::broker::{Answered, Broker, Routed, is_refused_by_alarm};
 use crate::error::BrokerError;
 use crate::net::memory::ALLOWANCE_BYTES;
 use crate::placed::Link;
-use crate::shard::batcher::{Committed, LINGER_FOR_PUBLISHERS, Proposal, Sequence};
+use crate::shard::batcher::{LINGER_FOR_PUBLISHERS, Proposal, Sequence};
 use crate::shard::budget::{ByteBudget, Reservation};
-use crate::shard::forward::Submission;
-use crate::shard::{upgrade, work};
+use crate::shard::work;
 use crate::watermarks::MEASURE_EVERY;
 
 /// Maximum bytes of buffered publishes. Acks queue behind them, so it is only a few batches.
 const BUFFER_BYTES: usize = 4 << 20;
 /// Bytes that a command counts for in addition to its contents.
 const COMMAND_BYTES: usize = 512;
-
-/// A batch is retried for this long. The state forgets a client after twice this time, and would then apply a
-/// retry again.
-const GIVE_UP_AFTER: Duration = Duration::from_millis(CLIENT_TTL.0 / 2);
-/// After being idle for this long the pipeline takes a new client id, so that it never uses one that the
-/// state has forgotten.
-const RENEW_AFTER: Duration = Duration::from_secs(60);
 
 /// Handle for submitting commands.
 pub(crate) struct Pipeline {
@@ -92,8 +84,8 @@ pub(crate) struct Sender {
     pub(crate) id: Option<RequestId>,
     /// Its stream. The command is refused if an earlier one of that has failed.
     pub(crate) sequence: Option<Sequence>,
-    /// The number by which a publish was routed, if the pipeline may route it again.
-    pub(crate) publisher: Option<u64>,
+    /// Of a publish that the pipeline may route again.
+    pub(crate) routed: Option<Routed>,
 }
 
 /// The position of a command's batch, and the command's reply.
@@ -102,13 +94,6 @@ type Answer = Answered<Reply>;
 /// The future response to an in-flight command. Dropping it does not cancel the command.
 #[derive(Debug)]
 pub struct Pending(oneshot::Receiver<Answer>);
-
-/// The client id and sequence counter for the pipeline's request ids.
-struct Client {
-    id: ClientId,
-    next_sequence: u64,
-    used_at: Instant,
-}
 
 impl Sender {
     /// Of a single call.
@@ -261,11 +246,11 @@ fn stopped() -> BrokerError {
 impl Commands {
     /// Sends to the shard of a link, or else to the root.
     pub(crate) async fn run(mut self, broker: Broker, link: Option<Arc<Link>>) {
-        let mut client: Option<Client> = None;
+        let mut destination = Destination::new(&broker, link.as_deref());
         let mut backoff = LingerBackoff::default();
         // How many publishes were confirmed last, and when.
         let mut confirmed = (0, Instant::now());
-        let (mut kept, shard) = (Vec::new(), link.as_ref().map_or(ShardId::ROOT, |link| link.shard));
+        let mut kept = Vec::new();
         loop {
             let mut batch = Batch::default();
             kept.drain(..).for_each(|item| batch.add(item, |_| false));
@@ -289,17 +274,9 @@ impl Commands {
                 backoff.record(tokio::time::timeout_at(until, linger).await.is_err());
                 self.take_queued(&mut batch, &broker);
             }
-            client.take_if(|client| client.used_at.elapsed() > RENEW_AFTER);
             let formed_at = Instant::now();
-            kept = send(
-                &broker,
-                shard,
-                link.as_deref(),
-                client.get_or_insert_with(Client::new),
-                batch.items,
-            )
-            .await;
-            *broker.pipeline(shard).answered_up_to.lock() = formed_at;
+            kept = destination.send(batch.items).await;
+            *broker.pipeline(destination.shard).answered_up_to.lock() = formed_at;
             if batch.publishes > 0 {
                 confirmed = (batch.publishes, Instant::now());
             }
@@ -342,129 +319,6 @@ impl Commands {
             .pop_front_if(|item| batch.has_space_for(item, weight_max))
         {
             batch.add(item, is_unlimited);
-        }
-    }
-}
-
-/// Commits a batch and responds to each of its items, except for those that it returns to be sent again.
-async fn send(
-    broker: &Broker,
-    shard: ShardId,
-    link: Option<&Link>,
-    client: &mut Client,
-    mut batch: Vec<Item>,
-) -> Vec<Item> {
-    let (mut submission, in_force) = (Submission::default(), broker.shard().machine_version());
-    let mut has_command = Vec::with_capacity(batch.len());
-    for item in &mut batch {
-        // A leader of an older release could not decode the batch, which would then hold up all that follow.
-        let command = item.command.take().map(|command| {
-            match item.sender.sequence.as_ref().is_some_and(Sequence::is_broken) {
-                true => Err(BrokerError::NoLeader),
-                false => upgrade::fitted(command, in_force),
-            }
-        });
-        has_command.push(match command.transpose() {
-            Ok(Some(command)) => {
-                submission.proposal.requests.push(Request {
-                    id: item.sender.id,
-                    command,
-                });
-                submission.proposal.contents.append(&mut item.contents);
-                submission.callers.push(item.caller.take());
-                Ok(true)
-            }
-            other => other.map(|_| false),
-        });
-    }
-    client.number(&mut submission.proposal.requests);
-    let mut renew = |requests: &mut [Request]| {
-        *client = Client::new();
-        requests.iter_mut().for_each(|request| request.id = None);
-        client.number(requests);
-    };
-    let give_up_at = Instant::now() + GIVE_UP_AFTER;
-    let decided = until_applied(broker, link, &mut submission, &mut renew, give_up_at).await;
-    let mut result = decided.map(|decided| {
-        let Committed { index, term, at, .. } = decided.committed;
-        (Position { index, term, at }, decided.into_answers())
-    });
-    if result.is_err() {
-        *client = Client::new();
-    }
-    let Submission { proposal, callers } = submission;
-    let (mut sent, mut contents) = (proposal.requests.into_iter().zip(callers), &proposal.contents[..]);
-    let (mut kept, mut has_caught_up) = (Vec::new(), false);
-    for (mut item, has_command) in batch.into_iter().zip(has_command) {
-        let answer = has_command.clone().and_then(|has_command| match &mut result {
-            Ok((position, answers)) if has_command => {
-                let answer = answers.next().expect("an answer for each request");
-                // A client's own retry gets the position of its first attempt.
-                answer.map(|(own, reply)| (item.sender.id.map_or(*position, |_| own), reply))
-            }
-            Ok((position, _)) => Ok((*position, Reply::Done)),
-            Err(error) => Err(error.clone()),
-        });
-        let Some((Request { command, .. }, caller)) =
-            matches!(has_command, Ok(true)).then(|| sent.next()).flatten()
-        else {
-            item.respond(answer);
-            continue;
-        };
-        let own_contents = contents.split_off(..command.contents()).unwrap_or_default();
-        if result.is_err() {
-            item.sender.sequence.iter().for_each(Sequence::fail);
-            // Before the time is up, the node has stopped.
-            if caller.is_none() && item.waiter.reply.is_closed() && Instant::now() >= give_up_at {
-                item.command = Some(command);
-                kept.push(item);
-                continue;
-            }
-        }
-        let rerouted = match item.sender.publisher {
-            Some(publisher) => {
-                broker
-                    .rerouted(shard, &command, publisher, &answer, &mut has_caught_up)
-                    .await
-            }
-            None => None,
-        };
-        match rerouted {
-            // Only the root's leader takes a native client's request id, so that client repeats the publish there.
-            Some(ShardId::ROOT) if item.sender.id.is_some() => {
-                item.sender.sequence.iter().for_each(Sequence::fail);
-                item.respond(Err(BrokerError::NoLeader));
-            }
-            Some(current) => {
-                (item.command, item.caller, item.contents) = (Some(command), caller, own_contents.to_vec());
-                drop(broker.pipeline(current).queue.send(item));
-            }
-            None => item.respond(answer),
-        }
-    }
-    kept
-}
-
-impl Client {
-    fn new() -> Self {
-        Self {
-            id: ClientId(rand::random::<u64>().max(1)),
-            next_sequence: 1,
-            used_at: Instant::now(),
-        }
-    }
-
-    /// Assigns request ids to those of a batch that have none. All earlier requests have had their responses.
-    fn number(&mut self, requests: &mut [Request]) {
-        let oldest_unanswered = self.next_sequence;
-        for request in requests.iter_mut().filter(|request| request.id.is_none()) {
-            request.id = Some(RequestId {
-                client: self.id,
-                sequence: self.next_sequence,
-                oldest_unanswered,
-            });
-            self.next_sequence += 1;
-            self.used_at = Instant::now();
         }
     }
 }

@@ -100,7 +100,7 @@ impl Broker {
                 .iter()
                 .filter_map(|(queue, it)| Some((*queue, (*step(it).get(place)?)?)));
             let shares = BTreeMap::from_iter(shares);
-            (!shares.is_empty()).then(|| self.change_shard(*shard, ShardChange::SetShares(shares)))
+            (!shares.is_empty()).then(|| self.propose_own_change(*shard, ShardChange::SetShares(shares)))
         });
         join_all(changes).await.into_iter().all(|is_set| is_set)
     }
@@ -120,13 +120,15 @@ impl Broker {
             .zip(excess.choose(&heads))
             .filter(|(_, positions)| !positions.is_empty());
         join_all(
-            chosen.map(|(shard, positions)| self.change_shard(*shard, ShardChange::Trim(queue, positions))),
+            chosen.map(|(shard, positions)| {
+                self.propose_own_change(*shard, ShardChange::Trim(queue, positions))
+            }),
         )
         .await;
     }
 
     /// Returns whether it was applied in time. It is sent once, because it holds only for the reads that it follows from.
-    async fn change_shard(&self, shard: ShardId, change: ShardChange) -> bool {
+    async fn propose_own_change(&self, shard: ShardId, change: ShardChange) -> bool {
         let command = Command::ChangeShard(change);
         if self.root().machine_version() < command.machine_version() {
             return false;

@@ -30,5 +30,5 @@ mod tests;
 
 pub(crate) use self::admission::{Batcher, Submitted};
 pub(crate) use self::lanes::LINGER_FOR_PUBLISHERS;
-pub use self::ordering::Sequence;
+pub(crate) use self::ordering::Sequence;
 pub(crate) use self::proposal::{Committed, Proposal};

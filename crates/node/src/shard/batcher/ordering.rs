@@ -8,7 +8,7 @@ use quorate_raft::{Appended, Epoch};
 /// A sequence of requests that enter the log in submission order. Once one is refused or has an unknown
 /// outcome, all later ones are refused. Clones share the same sequence.
 #[derive(Clone, Debug, Default)]
-pub struct Sequence {
+pub(crate) struct Sequence {
     state: Arc<SequenceState>,
 }
 

@@ -1,0 +1,171 @@
+//! Commits one batch, and answers, reroutes or keeps each of its commands.
+
+use std::time::Duration;
+
+use quorate_core::command::Request;
+use quorate_core::ids::{ClientId, RequestId, ShardId};
+use quorate_core::limits::CLIENT_TTL;
+use quorate_core::outcome::Reply;
+use tokio::time::Instant;
+
+use super::Answer;
+use super::batch::Item;
+use crate::broker::{Broker, Position, until_applied};
+use crate::error::BrokerError;
+use crate::placed::Link;
+use crate::shard::batcher::{Committed, Sequence};
+use crate::shard::forward::{Decided, Submission};
+use crate::shard::upgrade;
+
+/// A batch is retried for this long. The state forgets a client after twice this time, and would then apply a
+/// retry again.
+const GIVE_UP_AFTER: Duration = Duration::from_millis(CLIENT_TTL.0 / 2);
+/// After being idle for this long the pipeline takes a new client id, so that it never uses one that the
+/// state has forgotten.
+const RENEW_AFTER: Duration = Duration::from_secs(60);
+
+/// The Raft group that a pipeline sends to.
+pub(super) struct Destination<'a> {
+    pub(super) shard: ShardId,
+    broker: &'a Broker,
+    link: Option<&'a Link>,
+    client: Option<Client>,
+}
+
+/// The client id and sequence counter for the pipeline's request ids.
+struct Client {
+    id: ClientId,
+    next_sequence: u64,
+    used_at: Instant,
+}
+
+impl<'a> Destination<'a> {
+    /// The shard of a link, or else the root.
+    pub(super) fn new(broker: &'a Broker, link: Option<&'a Link>) -> Self {
+        Self {
+            shard: link.map_or(ShardId::ROOT, |link| link.shard),
+            broker,
+            link,
+            client: None,
+        }
+    }
+
+    /// Returns the items that must be sent again.
+    pub(super) async fn send(&mut self, mut batch: Vec<Item>) -> Vec<Item> {
+        let mut submission = Submission::default();
+        let added = Vec::from_iter(batch.iter_mut().map(|item| self.add(item, &mut submission)));
+        let give_up_at = Instant::now() + GIVE_UP_AFTER;
+        let mut result = self.commit(&mut submission, give_up_at).await.map(|decided| {
+            let Committed { index, term, at, .. } = decided.committed;
+            (Position { index, term, at }, decided.into_answers())
+        });
+        let Submission { proposal, callers } = submission;
+        let (mut sent, mut contents) = (
+            proposal.requests.into_iter().zip(callers),
+            proposal.contents.into_iter(),
+        );
+        let (mut kept, mut has_caught_up) = (Vec::new(), false);
+        for (mut item, added) in batch.into_iter().zip(added) {
+            if let Ok(true) = added {
+                let (Request { command, .. }, caller) = sent.next().expect("it was added");
+                item.contents.extend(contents.by_ref().take(command.contents()));
+                (item.command, item.caller) = (Some(command), caller);
+            }
+            match (added, &mut result) {
+                (Err(refused), _) => item.respond(Err(refused)),
+                (Ok(false), Ok((position, _))) => item.respond(Ok((*position, Reply::Done))),
+                (Ok(true), Ok((position, answers))) => {
+                    let answer = answers.next().expect("an answer for each request");
+                    // A client's own retry gets the position of its first attempt.
+                    let answer =
+                        answer.map(|(own, reply)| (item.sender.id.map_or(*position, |_| own), reply));
+                    self.respond_or_reroute(item, answer, &mut has_caught_up).await;
+                }
+                // Before the time is up, the node has stopped.
+                (Ok(true), Err(_)) if item.is_own_and_unawaited() && Instant::now() >= give_up_at => {
+                    kept.push(item)
+                }
+                (Ok(_), Err(error)) => item.fail(error.clone()),
+            }
+        }
+        kept
+    }
+
+    /// Moves an item's command into the submission. Returns false if it has none.
+    fn add(&self, item: &mut Item, submission: &mut Submission) -> Result<bool, BrokerError> {
+        let Some(command) = item.command.take() else {
+            return Ok(false);
+        };
+        if item.sender.sequence.as_ref().is_some_and(Sequence::is_broken) {
+            return Err(BrokerError::NoLeader);
+        }
+        // A leader of an older release could not decode the batch, which would then hold up all that follow.
+        let command = upgrade::fitted(command, self.broker.shard().machine_version())?;
+        let id = item.sender.id;
+        submission.proposal.requests.push(Request { id, command });
+        submission.proposal.contents.append(&mut item.contents);
+        submission.callers.push(item.caller.take());
+        Ok(true)
+    }
+
+    async fn commit(
+        &mut self,
+        submission: &mut Submission,
+        give_up_at: Instant,
+    ) -> Result<Decided, BrokerError> {
+        self.client
+            .take_if(|client| client.used_at.elapsed() > RENEW_AFTER);
+        let client = self.client.get_or_insert_with(Client::new);
+        client.number(&mut submission.proposal.requests);
+        let mut renew = |requests: &mut [Request]| {
+            *client = Client::new();
+            requests.iter_mut().for_each(|request| request.id = None);
+            client.number(requests);
+        };
+        let decided = until_applied(self.broker, self.link, submission, &mut renew, give_up_at).await;
+        decided.inspect_err(|_| self.client = None)
+    }
+
+    /// Catching up holds the group's next batch, whose publishes must not get ahead.
+    async fn respond_or_reroute(&self, item: Item, answer: Answer, has_caught_up: &mut bool) {
+        let current = match item.command.as_ref().zip(item.sender.routed.as_ref()) {
+            Some((command, routed)) => {
+                let current =
+                    self.broker
+                        .rerouted(self.shard, command, routed.number, &answer, has_caught_up);
+                current.await
+            }
+            None => None,
+        };
+        match current {
+            // Only the root's leader takes a native client's request id, so that client repeats the publish there.
+            Some(ShardId::ROOT) if item.sender.id.is_some() => item.fail(BrokerError::NoLeader),
+            Some(current) => drop(self.broker.pipeline(current).queue.send(item)),
+            None => item.respond(answer),
+        }
+    }
+}
+
+impl Client {
+    fn new() -> Self {
+        Self {
+            id: ClientId(rand::random::<u64>().max(1)),
+            next_sequence: 1,
+            used_at: Instant::now(),
+        }
+    }
+
+    /// Assigns request ids to those of a batch that have none. All earlier requests have had their responses.
+    fn number(&mut self, requests: &mut [Request]) {
+        let oldest_unanswered = self.next_sequence;
+        for request in requests.iter_mut().filter(|request| request.id.is_none()) {
+            request.id = Some(RequestId {
+                client: self.id,
+                sequence: self.next_sequence,
+                oldest_unanswered,
+            });
+            self.next_sequence += 1;
+            self.used_at = Instant::now();
+        }
+    }
+}
