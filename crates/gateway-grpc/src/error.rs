@@ -148,7 +148,10 @@ mod tests {
 
     #[test]
     fn the_api_has_every_reason_of_the_node() {
-        for reason in quorate_node::Reason::ALL {
+        for reason in quorate_node::Reason::ALL
+            .iter()
+            .filter(|it| **it != quorate_node::Reason::Other)
+        {
             assert_ne!(wire_reason(*reason), Reason::Unspecified, "{reason:?}");
         }
     }

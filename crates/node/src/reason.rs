@@ -48,7 +48,7 @@ impl Class {
 }
 
 macro_rules! reasons {
-    ($($reason:ident $name:literal $class:ident,)*) => {
+    ($($(#[$doc:meta])* $reason:ident $name:literal $class:ident $($advice:literal)?;)*) => {
         /// Why a call did not succeed. `docs/errors.md` explains each by its [name](Self::name).
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         pub enum Reason {
@@ -78,56 +78,16 @@ macro_rules! reasons {
     };
 }
 
-reasons! {
-    InvalidArgument "INVALID_ARGUMENT" Invalid,
-    MessageTooLarge "MESSAGE_TOO_LARGE" Invalid,
-    HeadersTooLarge "HEADERS_TOO_LARGE" Invalid,
-    NotLeader "NOT_LEADER" Unavailable,
-    NoLeader "NO_LEADER" Unavailable,
-    Overloaded "OVERLOADED" Exhausted,
-    ResourcesLow "RESOURCES_LOW" Exhausted,
-    ShuttingDown "SHUTTING_DOWN" Unavailable,
-    UpgradePending "UPGRADE_PENDING" Unavailable,
-    SessionLost "SESSION_LOST" Conflict,
-    ConsumerCancelled "CONSUMER_CANCELLED" NotFound,
-    UnknownOutcome "UNKNOWN_OUTCOME" Unknown,
-    Internal "INTERNAL" Internal,
-    QueueNotFound "QUEUE_NOT_FOUND" NotFound,
-    QueueConflict "QUEUE_CONFLICT" Exists,
-    QueueNotEmpty "QUEUE_NOT_EMPTY" Conflict,
-    QueueInUse "QUEUE_IN_USE" Conflict,
-    QueueFull "QUEUE_FULL" Exhausted,
-    StaleLease "STALE_LEASE" Conflict,
-    RequestForgotten "REQUEST_FORGOTTEN" Conflict,
-    LimitExceeded "LIMIT_EXCEEDED" Exhausted,
-    ExchangeNotFound "EXCHANGE_NOT_FOUND" NotFound,
-    ExchangeConflict "EXCHANGE_CONFLICT" Exists,
-    ExchangeInUse "EXCHANGE_IN_USE" Conflict,
-    Unroutable "UNROUTABLE" Conflict,
-    MessageNotFound "MESSAGE_NOT_FOUND" NotFound,
-    WrongState "WRONG_STATE" Conflict,
-    SingleActiveConsumer "SINGLE_ACTIVE_CONSUMER" Conflict,
-    TransactionRefused "TRANSACTION_REFUSED" Conflict,
-    VhostNotFound "VHOST_NOT_FOUND" NotFound,
-    UserNotFound "USER_NOT_FOUND" NotFound,
-    UserExists "USER_EXISTS" Exists,
-    QueueLocked "QUEUE_LOCKED" Conflict,
-    ExclusiveConsumer "EXCLUSIVE_CONSUMER" Conflict,
-    LoginRefused "LOGIN_REFUSED" Unauthenticated,
-    AccessRefused "ACCESS_REFUSED" Denied,
-    AdminRequired "ADMIN_REQUIRED" Conflict,
-    ScheduleNotFound "SCHEDULE_NOT_FOUND" NotFound,
-    ScheduleConflict "SCHEDULE_CONFLICT" Exists,
-    CrossPlacement "CROSS_PLACEMENT" Conflict,
-    PlacementNotFound "PLACEMENT_NOT_FOUND" NotFound,
-    PlacementConflict "PLACEMENT_CONFLICT" Conflict,
-}
+quorate_proto::with_reasons!(reasons);
 
 impl Reason {
-    /// The reason with this [name](Self::name).
+    /// The reason with this [name](Self::name), unless that stands for one that a client does not know.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
-        Self::ALL.iter().copied().find(|reason| reason.name() == name)
+        Self::ALL
+            .iter()
+            .copied()
+            .find(|reason| reason.name() == name && *reason != Self::Other)
     }
 
     pub(crate) fn of(rejection: &Rejection) -> Self {

@@ -5,6 +5,8 @@
 
 #![allow(missing_docs, clippy::all, clippy::pedantic, unreachable_pub)]
 
+mod reasons;
+
 /// The public API, `quorate.v1`.
 pub mod v1 {
     tonic::include_proto!("quorate.v1");
