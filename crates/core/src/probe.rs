@@ -121,6 +121,21 @@ impl<'a> QueueProbe<'a> {
         self.settings().overflow == Overflow::DropHead && (self.0.lacks_capacity(more) || passes_ready_limit)
     }
 
+    /// In the root: whether the partitions of a placed queue, with these counts together, drop a message for a new one.
+    #[must_use]
+    pub fn is_dropping_with(self, counts: &QueueCounts) -> bool {
+        let live = counts.ready + counts.delayed + counts.leased;
+        let average = counts.bytes.checked_div(live + counts.dead).unwrap_or(0);
+        let one_more = |count| Tally {
+            count: count + 1,
+            bytes: (count + 1) * average,
+        };
+        let passes_ready_limit =
+            counts.ready > 0 && self.0.ready_limit_passed_by(one_more(counts.ready)).is_some();
+        self.settings().overflow == Overflow::DropHead
+            && (self.0.lacks_capacity(one_more(live)) || passes_ready_limit)
+    }
+
     fn average_message(self) -> Option<Tally> {
         let live = self.0.tallies.live();
         let bytes = live.bytes.checked_div(live.count)?;

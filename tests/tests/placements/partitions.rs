@@ -207,6 +207,23 @@ async fn a_length_limit_is_that_of_the_whole_queue(cluster: &Cluster, client: &C
         ((counts.ready, counts.dropped) == (10, 12)).then_some(())
     };
     cluster.wait_until("the excess to be dropped", is_trimmed).await?;
+    let findings = async || -> Result<Vec<_>> {
+        let all = client.findings().await?.findings.into_iter();
+        Ok(all
+            .filter(|it| it.queue == "ring")
+            .map(|it| (it.kind, it.messages))
+            .collect())
+    };
+    let dropping = ("dropping".to_owned(), 10);
+    ensure!(findings().await? == [("no-consumer".to_owned(), 10), dropping.clone()]);
+    let held = client.lease("ring").send().await?;
+    ensure!(
+        findings().await? == [dropping],
+        "a worker in one partition is a worker of all"
+    );
+    client
+        .release(held.iter().map(quorate_client::Delivery::token))
+        .await?;
 
     let mut acks = client.transaction();
     let mut leased = 0;

@@ -27,14 +27,21 @@ pub async fn findings(broker: &Broker) -> Result<Vec<QueueFinding>, BrokerError>
 
 /// Adds the findings of the shards, as last read, to those of the root, and sorts them.
 pub(crate) fn with_partitions(broker: &Broker, mut findings: Vec<QueueFinding>) -> Vec<QueueFinding> {
-    let mut placed: BTreeMap<_, QueueFinding> = BTreeMap::new();
+    let mut parts: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for finding in broker.findings_of_partitions() {
-        let merged = placed
-            .entry((finding.queue.clone(), finding.kind))
-            .and_modify(|known| known.messages += finding.messages);
-        merged.or_insert(finding);
+        parts.entry(finding.queue.clone()).or_default().push(finding);
     }
-    findings.extend(placed.into_values());
+    let mut join = |queue: QueueProbe<'_>| {
+        if queue.settings().placement.is_some() {
+            let (mut counts, mut rates) = Default::default();
+            broker.add_partition_counts(queue.id(), &mut counts);
+            broker.add_partition_rates(queue.id(), &mut rates);
+            let parts = parts.remove(queue.name()).unwrap_or_default();
+            findings.extend(QueueFinding::joined(queue, parts, &counts, &rates));
+        }
+    };
+    let mut after = None;
+    while broker.has_placements() && broker.shard().probe_page(&mut after, &mut join) {}
     findings.retain(|finding| !is_secret(finding.queue.as_str()));
     findings.sort_by_key(|finding| (finding.kind, Reverse(finding.messages)));
     findings

@@ -10,7 +10,7 @@ use quorate_core::{QueueCounts, QueueProbe};
 use serde::{Deserialize, Serialize};
 
 use crate::shard::Shard;
-use crate::shard::stats::rates::PERIOD_MS;
+use crate::shard::stats::rates::{PERIOD_MS, Rates};
 use crate::words::{count, span};
 
 /// The samples cannot tell a shorter stall from progress.
@@ -105,6 +105,48 @@ impl FindingKind {
 }
 
 impl QueueFinding {
+    /// The findings of a placed queue, from the root's queue and from the findings, counts and rates of its partitions.
+    /// A worker in one partition is a worker of all.
+    pub(crate) fn joined(
+        queue: QueueProbe<'_>,
+        parts: Vec<Self>,
+        counts: &QueueCounts,
+        rates: &Rates,
+    ) -> Vec<Self> {
+        let mut kinds: BTreeMap<FindingKind, (u64, Millis)> = BTreeMap::new();
+        kinds.extend(
+            queue
+                .is_dropping_with(counts)
+                .then(|| (FindingKind::Dropping, Default::default())),
+        );
+        for part in parts {
+            let (messages, stalled_for) = kinds.entry(part.kind).or_default();
+            (*messages, *stalled_for) = (*messages + part.messages, part.stalled_for.max(*stalled_for));
+        }
+        let has_worker = counts.leased > 0 || rates.acked > 0.0;
+        let whole = kinds.into_iter().filter_map(|(kind, (sum, stalled_for))| {
+            let messages = match kind {
+                FindingKind::Full | FindingKind::Dropping => counts.ready + counts.delayed + counts.leased,
+                FindingKind::StuckConsumer => counts.ready + counts.leased,
+                FindingKind::NoConsumer if has_worker => 0,
+                FindingKind::DeadLetters if has_worker => counts.dead,
+                _ => sum,
+            };
+            Self::new(queue.name(), kind, messages, stalled_for)
+        });
+        whole.collect()
+    }
+
+    /// None if it affects no message. A queue with a limit of 0 drops messages while it is empty.
+    fn new(queue: &QueueName, kind: FindingKind, messages: u64, stalled_for: Millis) -> Option<Self> {
+        (messages > 0 || kind == FindingKind::Dropping).then(|| Self {
+            queue: queue.clone(),
+            kind,
+            messages,
+            stalled_for,
+        })
+    }
+
     /// What is wrong, as the words that follow the queue's name.
     #[must_use]
     pub fn problem(&self) -> String {
@@ -157,12 +199,13 @@ impl<'a> Survey<'a> {
             self.report(name, FindingKind::Dropping, live);
         }
         if let Some(stalled_for) = self.stall(queue, &counts) {
-            self.findings.push(QueueFinding {
-                queue: name.clone(),
-                kind: FindingKind::StuckConsumer,
-                messages: counts.ready + counts.leased,
+            let held_up = counts.ready + counts.leased;
+            self.findings.extend(QueueFinding::new(
+                name,
+                FindingKind::StuckConsumer,
+                held_up,
                 stalled_for,
-            });
+            ));
         }
         if queue.is_paused() {
             self.report(name, FindingKind::Paused, counts.ready);
@@ -245,15 +288,8 @@ impl<'a> Survey<'a> {
     }
 
     fn report(&mut self, queue: &QueueName, kind: FindingKind, messages: u64) {
-        // A queue with a limit of 0 drops messages while it is empty.
-        if messages > 0 || kind == FindingKind::Dropping {
-            self.findings.push(QueueFinding {
-                queue: queue.clone(),
-                kind,
-                messages,
-                stalled_for: Millis(0),
-            });
-        }
+        self.findings
+            .extend(QueueFinding::new(queue, kind, messages, Millis(0)));
     }
 }
 

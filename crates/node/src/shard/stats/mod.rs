@@ -77,7 +77,11 @@ impl Shard {
     }
 
     /// Visits the queues after a name, and advances that. Returns false at the end.
-    fn probe_page(&self, after: &mut Option<QueueName>, visit: &mut dyn FnMut(QueueProbe<'_>)) -> bool {
+    pub(crate) fn probe_page(
+        &self,
+        after: &mut Option<QueueName>,
+        visit: &mut dyn FnMut(QueueProbe<'_>),
+    ) -> bool {
         *after = self.consensus.with_state(|state| {
             let mut last = None;
             for queue in state.probes(after.as_ref()).take(PAGE_SIZE) {
