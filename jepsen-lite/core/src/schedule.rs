@@ -129,11 +129,11 @@ pub enum Fault {
     CutClients,
     /// All connections of the targets break; new ones are allowed.
     Reset,
-    /// Adds between `ms` and twice `ms` of latency between the targets and the other nodes. Undo: removed.
+    /// Adds between `ms` and twice `ms` of latency between each target and every other node. Undo: removed.
     Delay { ms: u64 },
-    /// Limits the bandwidth between the targets and the other nodes. Undo: the limit is lifted.
+    /// Limits the bandwidth between each target and every other node. Undo: the limit is lifted.
     Throttle { bytes_per_second: u64 },
-    /// This percentage of the frames between the targets and the other nodes is lost, which breaks the connection
+    /// This percentage of the frames between each target and every other node is lost, which breaks the connection
     /// on a reliable transport. Undo: no loss.
     Lossy { percent: u8 },
     /// Stale names: a new connection to a target's peer address reaches the next target. It needs two targets or more.

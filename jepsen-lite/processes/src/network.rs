@@ -389,11 +389,9 @@ fn directions(fault: &Fault, nodes: &[usize], node_count: usize) -> Option<Vec<(
                 .flat_map(|node| [(End::Clients, node), (node, End::Clients)])
                 .collect()
         }
-        // Of all nodes: between any two of them.
-        Fault::Delay { .. } | Fault::Throttle { .. } | Fault::Lossy { .. } if others.is_empty() => {
-            ways(nodes, nodes)
+        Fault::Delay { .. } | Fault::Throttle { .. } | Fault::Lossy { .. } => {
+            [both(), ways(nodes, nodes)].concat()
         }
-        Fault::Delay { .. } | Fault::Throttle { .. } | Fault::Lossy { .. } => both(),
         _ => return None,
     })
 }

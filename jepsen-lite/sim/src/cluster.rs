@@ -30,6 +30,8 @@ mod control;
 const READY_LIMIT: Duration = Duration::from_secs(30);
 /// How long it is waited for while other faults may keep it from that.
 const READY_PATIENCE: Duration = Duration::from_secs(5);
+/// Longer than a node is down after a crash at a step.
+const RESTART_PATIENCE: Duration = Duration::from_secs(2);
 /// How long a node may take to leave in order.
 const STOP_LIMIT: Duration = Duration::from_secs(15);
 /// How long a change of the members is tried when everything is healed.
@@ -234,6 +236,15 @@ impl SimCluster {
         directions
     }
 
+    /// All directions from and to these hosts, also among them.
+    async fn links_of(&self, nodes: &[usize]) -> BTreeSet<(Host, Host)> {
+        let mut links = BTreeSet::new();
+        for &node in nodes {
+            links.extend(self.directions(&[node], true, true).await);
+        }
+        links
+    }
+
     async fn hosts(&self) -> Vec<Host> {
         self.orders
             .order(|world| (0..world.places()).map(|node| world.place(node).host).collect())
@@ -287,17 +298,17 @@ impl SimCluster {
             }
             Fault::Delay { ms } => {
                 let what = What::Delay { us: ms * 1_000 };
-                self.impose(self.directions(nodes, true, true).await, peers, what)
+                self.impose(self.links_of(nodes).await, peers, what)
             }
             Fault::Throttle { bytes_per_second } => {
                 let what = What::Throttle {
                     bytes_per_second: *bytes_per_second,
                 };
-                self.impose(self.directions(nodes, true, true).await, peers, what)
+                self.impose(self.links_of(nodes).await, peers, what)
             }
             Fault::Lossy { percent } => {
                 let what = What::Lossy { percent: *percent };
-                self.impose(self.directions(nodes, true, true).await, peers, what)
+                self.impose(self.links_of(nodes).await, peers, what)
             }
             Fault::SwapAddresses => {
                 let hosts = self.hosts().await;
@@ -669,10 +680,13 @@ impl SimCluster {
                 let mut failed = None;
                 for &node in nodes {
                     let address = hosts[node].address(Plane::Clients).to_string();
-                    let cluster = self.client.with_timeout(Duration::from_secs(5)).cluster();
-                    match cluster.snapshot(&address).await {
+                    let snapshot = self.insist("write a snapshot", RESTART_PATIENCE, |cluster| {
+                        let address = address.clone();
+                        async move { Ok(cluster.snapshot(&address).await?) }
+                    });
+                    match snapshot.await {
                         Ok(_) => count(&mut counted, "snapshots", 1),
-                        Err(error) => failed = Some(error.to_string()),
+                        Err(error) => failed = Some(format!("{error:#}")),
                     }
                 }
                 if let Some(why) = failed.filter(|_| counted.is_empty()) {
@@ -880,23 +894,11 @@ impl Cluster for SimCluster {
     }
 
     async fn await_removal(&mut self, nodes: &[usize]) -> bool {
-        let addresses = futures_util::future::try_join_all(nodes.iter().map(|node| self.peer_address(*node)));
-        let Ok(addresses) = addresses.await else {
-            return false;
-        };
-        let has_left = self.insist("await a removal", READY_LIMIT, |cluster| {
-            let addresses = addresses.clone();
-            async move {
-                let is_draining = !cluster.placements().await?.draining_node_ids.is_empty();
-                let members = cluster.status().await?.members;
-                let has_left = members
-                    .iter()
-                    .all(|member| !addresses.contains(&member.peer_address));
-                anyhow::ensure!(has_left || !is_draining, "replicas are moving");
-                Ok(has_left)
-            }
-        });
-        has_left.await.unwrap_or(false)
+        let mut has_left = true;
+        for &node in nodes {
+            has_left &= self.remove(node, READY_LIMIT).await.is_ok();
+        }
+        has_left
     }
 
     async fn heal(&mut self) -> Result<()> {

@@ -65,6 +65,8 @@ struct Shared {
     diverged: BTreeSet<usize>,
     /// The places that took a step of a create, a move or a change of definitions in this tick.
     steps: Vec<usize>,
+    /// The shards of those steps. Reading a disk scans its whole log, so the others wait for their turn.
+    changed_shards: BTreeSet<u16>,
     shards_checked: u64,
     entries: u64,
     installs: u64,
@@ -107,6 +109,7 @@ impl Watch {
                 lost: BTreeSet::new(),
                 diverged: BTreeSet::new(),
                 steps: Vec::new(),
+                changed_shards: BTreeSet::new(),
                 shards_checked: 0,
                 entries: 0,
                 installs: 0,
@@ -393,11 +396,12 @@ impl Watch {
 }
 
 impl Shared {
-    /// Checks the disks of the shards after each step, and now and then.
+    /// Checks the disks of a shard after each of its steps, and those of all now and then.
     fn look_at_shards(&mut self, places: &[Place]) {
         for (number, place) in places.iter().enumerate() {
             for (shard, deleted) in place.replicas.take_changes() {
                 self.steps.push(number);
+                self.changed_shards.insert(shard);
                 if let Some((id, log)) = deleted.zip(self.shards.get(&shard))
                     && log.counts_on(id)
                     && !self.lost.contains(&id)
@@ -412,7 +416,11 @@ impl Shared {
                 }
             }
         }
-        if self.steps.is_empty() && !self.tick.is_multiple_of(DISKS_TICKS) {
+        let mut due = std::mem::take(&mut self.changed_shards);
+        if self.tick.is_multiple_of(DISKS_TICKS) {
+            due.extend(self.shards.keys());
+        }
+        if due.is_empty() {
             return;
         }
         let disks = Vec::from_iter(places.iter().flat_map(|place| place.replicas.disks()));
@@ -423,7 +431,12 @@ impl Shared {
                     .map_err(|why| format!("shard {shard}: {why}")),
             )
         };
-        for result in Vec::from_iter(self.shards.iter().filter_map(check)) {
+        for result in Vec::from_iter(
+            self.shards
+                .iter()
+                .filter(|(shard, _)| due.contains(shard))
+                .filter_map(check),
+        ) {
             self.shards_checked += 1;
             if let Err(evidence) = result {
                 self.violated("I31", evidence);
@@ -504,6 +517,7 @@ impl AuditSink for Sink {
                         || entry.members.is_some()
                     {
                         shared.steps.push(self.place);
+                        shared.changed_shards.insert(self.shard);
                     }
                     if self.shard != 0
                         && let Some(why) = shared.shards.entry(self.shard).or_default().apply(&entry)

@@ -31,6 +31,8 @@ use crate::runbook;
 const LEADER_LIMIT: Duration = Duration::from_secs(3);
 /// A step that begins later than this, because the one before took so long or nobody led, ends as much later.
 const LATE_MS: u64 = 200;
+/// The load goes on for this long after a late step has begun, so that its fault can have an effect.
+const LATE_STEP_MS: u64 = 1_500;
 /// How often it looks.
 const LEADER_PAUSE: Duration = Duration::from_millis(50);
 
@@ -100,7 +102,7 @@ impl<'a, C: Cluster> Nemesis<'a, C> {
     ///
     /// When the harness itself failed. What was begun can still be healed.
     pub async fn carry_out(&mut self, schedule: &Schedule) -> Result<()> {
-        let mut moments: VecDeque<_> = moments(schedule).into();
+        let (mut moments, mut end_ms) = (VecDeque::from(moments(schedule)), schedule.load_ms);
         while let Some((at_ms, moment)) = moments.pop_front() {
             sleep_until(self.start + Duration::from_millis(at_ms.min(schedule.load_ms))).await;
             match moment {
@@ -109,6 +111,7 @@ impl<'a, C: Cluster> Nemesis<'a, C> {
                     let late_ms = from_ms.saturating_sub(at_ms);
                     if late_ms > LATE_MS {
                         put_off(&mut moments, place, late_ms);
+                        end_ms = end_ms.max(from_ms + LATE_STEP_MS);
                     }
                 }
                 // So late that all is healed first.
@@ -116,7 +119,7 @@ impl<'a, C: Cluster> Nemesis<'a, C> {
                 Moment::Undo(place) => self.undo_step(place).await?,
             }
         }
-        sleep_until(self.start + Duration::from_millis(schedule.load_ms)).await;
+        sleep_until(self.start + Duration::from_millis(end_ms)).await;
         Ok(())
     }
 
@@ -134,7 +137,7 @@ impl<'a, C: Cluster> Nemesis<'a, C> {
         }
         self.crew.pause(false);
         self.crew.nack(false);
-        // A node with replicas leaves once they have moved, which other faults can delay until now.
+        // Other faults can keep a removal from starting, or its replicas from moving, until now.
         for place in 0..self.effects.len() {
             let Effect {
                 fault, state, nodes, ..

@@ -285,9 +285,14 @@ impl Publishing for GatewayPublisher {
     async fn send(&self, letter: &Letter) -> impl Future<Output = Answer<Placed>> + Send + 'static {
         let permit = Arc::clone(&self.window).acquire_owned().await;
         let messages = records(&self.queue, std::slice::from_ref(letter));
-        let confirm = self.gateway.send(Call::Publish(messages)).await;
+        let confirm = self.gateway.send(Call::Publish(messages.clone())).await;
+        let gateway = self.gateway.clone();
         async move {
-            let answer = confirm.await;
+            let mut answer = confirm.await;
+            // One shard without a leader blocks the connection of a probe, which must go on testing the others.
+            if gateway.0.pinned.get().is_some() && matches!(answer.outcome, Outcome::Refused(Some(_))) {
+                answer = gateway.call(Call::OnAnyNode(NodeCall::Publish(messages))).await;
+            }
             drop(permit);
             answer.map(|reply| reply.placed[0])
         }
