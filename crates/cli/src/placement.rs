@@ -35,7 +35,7 @@ enum PlacementCommand {
         /// Name of the placement: 1 to 255 bytes
         name: String,
         /// Number of partitions, each a Raft group on three nodes: 1 to 64; cannot be changed later
-        #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+        #[arg(long, value_name = "N", default_value_t = 1, value_parser = partitions)]
         partitions: u32,
     },
     /// List all placements
@@ -371,10 +371,27 @@ fn unconfirmed(shard: u32, is_empty: bool) -> Failure {
 
 async fn recover(shard: u32, recovery: Recovery, context: &Context) -> Result<(), Failure> {
     let node_id = context.client.cluster().recover_shard(shard, recovery).await?;
+    let members = context
+        .client
+        .cluster()
+        .status()
+        .await
+        .map(|it| it.members)
+        .unwrap_or_default();
+    let member = members.iter().find(|member| member.node_id == node_id);
+    let node = member.map_or_else(|| node_id.to_string(), |member| escaped_line(&member.name));
     context.output.show(
         || json::ShardRecovered { shard, node_id: node_id.to_string() },
-        || format!("shard {shard} restarts on node {node_id}; `quorate cluster status` shows when it has all replicas\n"),
+        || format!("shard {shard} restarts on node {node}; `quorate cluster status` shows when it has all replicas\n"),
     )
+}
+
+/// The broker checks the upper bound.
+fn partitions(text: &str) -> Result<u32, &'static str> {
+    text.parse()
+        .ok()
+        .filter(|count| *count > 0)
+        .ok_or("must be a number from 1 to 64")
 }
 
 #[cfg(test)]

@@ -472,7 +472,16 @@ async fn delete(queue: &str, if_empty: bool, if_unused: bool, context: &Context)
     if if_unused {
         call = call.if_unused();
     }
+    // The response to a delete cannot mark its count.
+    let is_partial = match context.client.queue_details(queue).await {
+        Err(quorate_client::Error::Refused(_)) => false,
+        details => details?.partial.is_some(),
+    };
     let deleted = call.send().await.map_err(Failure::of_queue(queue))?;
+    let count = match is_partial {
+        true => "an unknown number of messages, because a partition does not answer".to_owned(),
+        false => messages(deleted.count),
+    };
     context.output.show(
         || {
             json::with_commit(
@@ -480,7 +489,7 @@ async fn delete(queue: &str, if_empty: bool, if_unused: bool, context: &Context)
                 &deleted.commit,
             )
         },
-        || format!("queue {queue} deleted, with {}\n", messages(deleted.count)),
+        || format!("queue {queue} deleted, with {count}\n"),
     )
 }
 

@@ -19,7 +19,7 @@ pub enum Error {
     Refused(Box<Refusal>),
     /// The call was sent, but no response arrived in time. It is applied at most once, and may have been
     /// already.
-    #[error("the outcome of {action} is unknown: {cause}")]
+    #[error("the outcome of {action} is unknown: {}", cause.trim_start_matches("the outcome is unknown: "))]
     Unknown {
         /// The operation, such as `publish`.
         action: &'static str,

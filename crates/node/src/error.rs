@@ -76,7 +76,9 @@ pub enum BrokerError {
     #[error("{0}; try again when all nodes run the new release")]
     UpgradePending(String),
     /// The session has ended, or moved to another stream.
-    #[error("the session has ended or moved to another stream; open a new one")]
+    #[error(
+        "the session has ended, as after an outage or the recovery of a shard, or moved to another stream; open a new one"
+    )]
     SessionLost,
     /// The consumer was cancelled, because its queue was deleted.
     #[error("the consumer was cancelled: its queue {0} was deleted")]

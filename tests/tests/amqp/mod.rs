@@ -84,6 +84,18 @@ pub(crate) async fn declare(channel: &Channel, queue: &str, arguments: FieldTabl
     Ok(declared.message_count())
 }
 
+/// Through the default exchange; does not wait for the confirm.
+pub(crate) async fn send(
+    channel: &Channel,
+    queue: &str,
+    body: &str,
+) -> lapin::Result<lapin::PublisherConfirm> {
+    let (options, properties) = Default::default();
+    channel
+        .basic_publish("".into(), queue.into(), options, body.as_bytes(), properties)
+        .await
+}
+
 /// Through the default exchange; waits for the confirm.
 pub(crate) async fn publish(channel: &Channel, queue: &str, body: &str, headers: FieldTable) -> Result<()> {
     let properties = BasicProperties::default().with_headers(headers);

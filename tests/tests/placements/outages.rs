@@ -35,21 +35,13 @@ async fn an_outage_is_reported_and_deletes_nothing() -> Result<()> {
         ("x-placement", text("jobs")),
         ("x-expires", AMQPValue::LongInt(15_000)),
     ];
-    amqp::declare(&channel, "expiring", table(expiring)).await?;
+    amqp::declare(&channel, "expiring", table(expiring.clone())).await?;
     amqp::publish(&channel, "jobs", "kept", table([])).await?;
     client.describe_queue("jobs").await?;
     cluster.nodes.kill_together(down).await?;
     let nodes = &mut cluster.nodes;
 
-    let _waiting = channel
-        .basic_publish(
-            "".into(),
-            "jobs".into(),
-            Default::default(),
-            b"",
-            Default::default(),
-        )
-        .await?;
+    let _waiting = amqp::send(&channel, "jobs", "").await?;
     nodes
         .wait_until("connection.blocked", async || {
             connection.status().blocked().then_some(())
@@ -109,13 +101,24 @@ async fn an_outage_is_reported_and_deletes_nothing() -> Result<()> {
         ..Default::default()
     };
     let (_connection, channel) = cluster.channel(last).await?;
+    ensure!(amqp::declare(&channel, "expiring", table(expiring)).await? == 1);
     ensure!(
         channel
             .queue_declare("jobs".into(), passive, table([]))
             .await
             .is_err()
     );
-    Ok(())
+
+    let (connection, channel) = cluster.channel(last).await?;
+    let _waiting = amqp::send(&channel, "jobs", "").await?;
+    let is_blocked = async || connection.status().blocked().then_some(());
+    cluster.nodes.wait_until("connection.blocked", is_blocked).await?;
+    ensure!(client.delete_queue("jobs").send().await?.count == 1);
+    let is_closed = async || (!channel.status().connected()).then_some(());
+    cluster
+        .nodes
+        .wait_until("the publisher of the deleted queue to be closed", is_closed)
+        .await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -2,20 +2,12 @@
 
 use anyhow::{Result, ensure};
 use futures_util::future::try_join_all;
-use lapin::{Channel, PublisherConfirm};
 
 use super::{place, settled};
 use crate::amqp::{self, AmqpCluster, table};
 
 /// Enough that the node catches up while it reads them.
 const BURST: usize = 2_000;
-
-async fn send(channel: &Channel, queue: &str, body: &str) -> lapin::Result<PublisherConfirm> {
-    let (options, properties) = Default::default();
-    channel
-        .basic_publish("".into(), queue.into(), options, body.as_bytes(), properties)
-        .await
-}
 
 /// The paused node has the publishes in its socket before it has the new declare in its root.
 #[tokio::test(flavor = "multi_thread")]
@@ -36,7 +28,7 @@ async fn publishes_follow_a_queue_that_was_declared_again_elsewhere_in_order() -
         client.declare_queue("jobs").placement(placement).send().await?;
         let mut confirms = Vec::new();
         for number in 0..BURST {
-            confirms.push(send(&channel, "jobs", &number.to_string()).await?);
+            confirms.push(amqp::send(&channel, "jobs", &number.to_string()).await?);
             // The socket's buffer holds this many.
             if number == BURST / 4 {
                 nodes.resume(lagging)?;
@@ -66,9 +58,9 @@ async fn the_transactions_of_a_channel_go_to_the_partition_of_its_other_publishe
     let client = place(&cluster.nodes, "jobs", 3).await?;
     let connection = cluster.connect(0, "guest:guest", "%2f").await?;
     let channel = connection.create_channel().await?;
-    send(&channel, "jobs", "first").await?;
+    amqp::send(&channel, "jobs", "first").await?;
     channel.tx_select().await?;
-    send(&channel, "jobs", "second").await?;
+    amqp::send(&channel, "jobs", "second").await?;
     channel.tx_commit().await?;
 
     let leased = client.lease("jobs").max(2).send().await?;

@@ -237,13 +237,13 @@ impl Broker {
         let before = self.shards_of(subject);
         let deleted = match &command {
             Command::DeleteQueue { name, .. } if before.is_some() => self
-                .counts(name)
+                .unmarked_counts(name)
                 .await
-                .map(|(it, _)| it.ready + it.delayed + it.dead + it.leased),
+                .map(|it| it.ready + it.delayed + it.dead + it.leased),
             Command::DeleteQueueIgnoringLeases { name, .. } if before.is_some() => self
-                .counts(name)
+                .unmarked_counts(name)
                 .await
-                .map(|(it, _)| it.ready + it.delayed + it.dead - it.dead_letter_backlog),
+                .map(|it| it.ready + it.delayed + it.dead - it.dead_letter_backlog),
             _ => None,
         };
         let (position, reply) = self.propose_in(ShardId::ROOT, id, command, contents).await?;

@@ -103,14 +103,14 @@ impl Broker {
         }
     }
 
-    /// Whether a publish goes to a placement, as far as its first part tells.
-    pub(crate) fn is_placed(&self, target: &Target, routing_key: &str) -> bool {
-        let is_placed = self.look_for_placement(|state| {
+    /// The shards of the placement that a publish goes to, as far as its first part tells.
+    pub(crate) fn shards_of_target(&self, target: &Target, routing_key: &str) -> Vec<ShardId> {
+        let shards = self.look_for_placement(|state| {
             let mut route = Route::default();
-            route.add_target(state, target, [routing_key].into_iter()).is_ok()
-                && route.placement.flatten().is_some()
+            route.add_target(state, target, [routing_key].into_iter()).ok()?;
+            Some(route.placement??.shards.clone())
         });
-        is_placed == Some(true)
+        shards.flatten().unwrap_or_default()
     }
 
     /// For a stream of a client: None if its target is not placed. Otherwise the client address of another node, if that

@@ -327,7 +327,7 @@ impl Connection {
         let first = *self.number.get_or_init(|| self.broker.next_publisher());
         let number = first.wrapping_add(channel.into());
         let (shard, routed) = self.publisher.route(&self.broker, &command, number).await?;
-        self.entry.0.note_use(shard, true);
+        self.entry.0.note_use(shard, command.publishes().first());
         let sender = Sender {
             routed: Some(routed),
             ..Sender::default()
@@ -415,13 +415,12 @@ impl Connection {
         self.broker.routes_by_header(prefix)
     }
 
-    /// A queue's message counts in this node's state, or in its partitions.
+    /// A queue's message counts. While a partition does not answer, at least one message counts as ready.
     pub async fn queue_counts(&self, name: &QueueName) -> Option<QueueCounts> {
-        Some(self.broker.counts(name).await?.0)
+        self.broker.unmarked_counts(name).await
     }
 
-    /// [`queue_counts`](Self::queue_counts) for a protocol that cannot mark them as partial. It fails rather than report no
-    /// ready message while a partition does not answer.
+    /// A queue's message counts. It fails rather than report no ready message while a partition does not answer.
     pub async fn known_queue_counts(&self, name: &QueueName) -> Result<QueueCounts, BrokerError> {
         match self.broker.counts(name).await {
             None => Err(Rejection::QueueNotFound(name.clone()).into()),

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_core::access::GUEST;
+use quorate_core::command::{Publish, Target};
 use quorate_core::ids::{SessionId, ShardId, Timestamp, UserName, VhostName};
 use quorate_core::quota::{Quota, QuotaOwner};
 use tokio::sync::{Notify, watch};
@@ -73,8 +74,15 @@ pub(super) struct Entry {
     pub(super) availability: watch::Sender<Availability>,
     /// Whether it has consumed from the root or published to it. Otherwise it can go on while the root has no leader.
     uses_root: AtomicBool,
-    /// The shards that it has consumed from or published to, with the time of its last publish.
-    used_shards: Mutex<BTreeMap<ShardId, Option<Instant>>>,
+    /// The shards that it has consumed from or published to, with its last publish.
+    used_shards: Mutex<BTreeMap<ShardId, Option<LastPublish>>>,
+}
+
+#[derive(Clone)]
+struct LastPublish {
+    at: Instant,
+    target: Target,
+    routing_key: String,
 }
 
 impl Broker {
@@ -193,13 +201,18 @@ impl Entry {
         *self.session.lock() = session;
     }
 
-    pub(super) fn note_use(&self, shard: ShardId, is_publish: bool) {
+    pub(super) fn note_use(&self, shard: ShardId, publish: Option<&Publish>) {
         match shard {
             ShardId::ROOT => self.uses_root.store(true, Ordering::Relaxed),
             _ => {
+                let publish = publish.map(|it| LastPublish {
+                    at: Instant::now(),
+                    target: it.target.clone(),
+                    routing_key: it.routing_keys().next().unwrap_or_default().to_owned(),
+                });
                 let mut used = self.used_shards.lock();
-                let published_at = used.entry(shard).or_default();
-                *published_at = is_publish.then(Instant::now).or(*published_at);
+                let last = used.entry(shard).or_default();
+                *last = publish.or(last.take());
             }
         }
     }
@@ -208,16 +221,29 @@ impl Entry {
         self.used_shards.lock().clone().into_keys()
     }
 
-    /// Why it is blocked, if a publish of it waits for a shard that has had no leader for longer than an election.
-    fn shard_outage(&self) -> Option<String> {
+    /// Some if a publish of it waits for a shard that has had no leader for longer than an election. If the target has
+    /// been deleted there, the client should not wait for that shard.
+    fn shard_outage(&self) -> Option<Availability> {
         let used = self.used_shards.lock().clone();
-        let waits = |(shard, published_at): &(ShardId, Option<Instant>)| {
+        let mut publishes = used.into_iter().filter_map(|(shard, last)| Some((shard, last?)));
+        let (shard, last) = publishes.find(|(shard, last)| {
             self.broker.leaderless_since(*shard).elapsed() > BLOCK_WITHOUT_LEADER_AFTER
-                && published_at.is_some_and(|at| self.broker.pipeline(*shard).is_unanswered(at))
-        };
-        used.into_iter()
-            .find(waits)
-            .map(|(shard, _)| format!("shard {shard} has no leader"))
+                && self.broker.pipeline(*shard).is_unanswered(last.at)
+        })?;
+        let why = format!("shard {shard} has no leader");
+        Some(
+            match self
+                .broker
+                .shards_of_target(&last.target, &last.routing_key)
+                .contains(&shard)
+            {
+                true => Availability::Blocked(why),
+                false => Availability::Closed(
+                    Reason::NoLeader,
+                    format!("{why}, and the target of a waiting publish was deleted there; connect again"),
+                ),
+            },
+        )
     }
 
     pub(super) fn shard_alarm(&self) -> Option<String> {
@@ -236,8 +262,9 @@ impl Entry {
             Availability::Blocked(_) if uses_root => (of_root.clone(), is_cut_off),
             _ => (
                 self.shard_alarm()
+                    .map(Availability::Blocked)
                     .or_else(|| self.shard_outage())
-                    .map_or(Availability::Open, Availability::Blocked),
+                    .unwrap_or(Availability::Open),
                 is_cut_off && uses_root,
             ),
         }

@@ -240,7 +240,7 @@ impl Future for Pending {
 }
 
 fn stopped() -> BrokerError {
-    BrokerError::Unknown("the node stopped while it was in flight".to_owned())
+    BrokerError::Unknown("the node stopped, or the placement was deleted, while it was in flight".to_owned())
 }
 
 impl Commands {

@@ -280,6 +280,14 @@ impl Broker {
         Some((queue[0].counts, queue[0].partial))
     }
 
+    /// [`counts`](Self::counts) for a response that can neither mark them as partial nor fail. Partial ones have at least
+    /// one ready message, so that no client takes the queue for empty.
+    pub(crate) async fn unmarked_counts(&self, name: &QueueName) -> Option<QueueCounts> {
+        let (mut counts, partial) = self.counts(name).await?;
+        counts.ready = counts.ready.max(partial.is_some().into());
+        Some(counts)
+    }
+
     pub(crate) fn add_partition_rates(&self, queue: QueueId, rates: &mut Rates) {
         self.visit_partitions(queue, |part| rates.add(&part.rates));
     }

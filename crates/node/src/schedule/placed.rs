@@ -18,7 +18,8 @@ impl Broker {
     /// Whether the occurrences of a schedule go to a shard.
     pub(crate) fn is_schedule_placed(&self, schedule: &Schedule) -> bool {
         let publish = &schedule.definition.publish;
-        self.is_placed(&publish.target, publish.routing_keys().next().unwrap_or_default())
+        let key = publish.routing_keys().next().unwrap_or_default();
+        !self.shards_of_target(&publish.target, key).is_empty()
     }
 
     /// The id of the occurrence that a schedule is due for. A restored cluster has other ones, because its revisions repeat.
