@@ -327,7 +327,7 @@ async fn what_begins_late_lasts_as_long_as_it_would_have() {
         "700 do reset [1]",
         "750 undo isolate [1]",
         "900 undo disk-full [0]",
-        "1000 undo isolate [2]",
+        "2100 undo isolate [2]",
         "heal",
     ];
     assert_eq!(lines, expected);
