@@ -37,7 +37,7 @@ async fn publishes_follow_a_queue_that_was_declared_again_elsewhere_in_order() -
 
         let confirms = try_join_all(confirms).await?;
         ensure!(
-            confirms.iter().all(|it| it.is_ack()),
+            confirms.iter().all(lapin::Confirmation::is_ack),
             "{placement}: a publish was refused"
         );
         let mut consumer = amqp::consume(&channel, "jobs").await?;
@@ -64,6 +64,11 @@ async fn the_transactions_of_a_channel_go_to_the_partition_of_its_other_publishe
     channel.tx_commit().await?;
 
     let leased = client.lease("jobs").max(2).send().await?;
-    ensure!(leased.iter().map(|it| it.body()).eq(["first", "second"]));
+    ensure!(
+        leased
+            .iter()
+            .map(quorate_client::Delivery::body)
+            .eq(["first", "second"])
+    );
     Ok(())
 }

@@ -1,5 +1,6 @@
 //! The message events of an entry, under the names that the API's trace uses.
 
+use quorate_core::effect::DeadReason;
 use quorate_core::event::{Change, Event, LeasedBy, Returned};
 use quorate_core::ids::Timestamp;
 use quorate_core::outcome::RemovalReason;
@@ -68,7 +69,7 @@ fn change(change: &Change) -> (&'static str, Object) {
             let to = unless_empty(list(to.iter().filter(|_| has_targets).map(text)));
             (
                 name(*removal),
-                object! { reason: reason.map(|it| it.name()), to: to },
+                object! { reason: reason.map(DeadReason::name), to: to },
             )
         }
     }

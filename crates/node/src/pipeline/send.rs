@@ -83,7 +83,7 @@ impl<'a> Destination<'a> {
                 }
                 // Before the time is up, the node has stopped.
                 (Ok(true), Err(_)) if item.is_own_and_unawaited() && Instant::now() >= give_up_at => {
-                    kept.push(item)
+                    kept.push(item);
                 }
                 (Ok(_), Err(error)) => item.fail(error.clone()),
             }
