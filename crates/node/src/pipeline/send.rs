@@ -76,9 +76,10 @@ impl<'a> Destination<'a> {
                 (Ok(false), Ok((position, _))) => item.respond(Ok((*position, Reply::Done))),
                 (Ok(true), Ok((position, answers))) => {
                     let answer = answers.next().expect("an answer for each request");
-                    // A client's own retry gets the position of its first attempt.
-                    let answer =
-                        answer.map(|(own, reply)| (item.sender.id.map_or(*position, |_| own), reply));
+                    // A call that was repeated gets the position of its first attempt.
+                    let is_call =
+                        item.sender.id.is_some() || item.caller.as_ref().is_some_and(|it| it.is_call());
+                    let answer = answer.map(|(own, reply)| (if is_call { own } else { *position }, reply));
                     self.respond_or_reroute(item, answer, &mut has_caught_up).await;
                 }
                 // Before the time is up, the node has stopped.
