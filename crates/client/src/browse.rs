@@ -88,6 +88,7 @@ pub struct MessageDetails {
 
 /// A message in a queue, as returned by a browse.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct MessageInfo {
     /// The message id.
     pub message_id: String,
@@ -95,7 +96,8 @@ pub struct MessageInfo {
     pub queue: String,
     /// The message's position in the queue.
     pub position: u64,
-    /// The current state.
+    /// `ready`, `delayed`, `leased` or `dead`.
+    #[cfg_attr(feature = "json", serde(serialize_with = "crate::json::state"), schema(value_type = String))]
     pub state: MessageState,
     /// When a delayed message becomes ready, in cluster time (milliseconds since the Unix epoch).
     pub ready_at_ms: Option<u64>,
@@ -126,15 +128,19 @@ pub struct MessageInfo {
     pub dead: Option<DeadInfo>,
     /// Set if the message was dead-lettered into this queue from another.
     pub dead_letter: Option<DeadLetterInfo>,
-    /// The id of the [redrive](crate::Redriven::redrive) that requeued the message, if any.
+    /// The id of the redrive that requeued the message, if any.
     pub redrive: Option<u64>,
     /// The body. `None` unless content was requested.
+    #[cfg_attr(feature = "json", serde(skip))]
     pub body: Option<Bytes>,
     /// The headers. Empty unless content was requested.
+    #[cfg_attr(feature = "json", serde(skip))]
     pub headers: BTreeMap<String, String>,
     /// The exchange that the message was published to, if any.
+    #[cfg_attr(feature = "json", serde(skip))]
     pub exchange: Option<String>,
     /// The routing key that the message was published with, if any.
+    #[cfg_attr(feature = "json", serde(skip))]
     pub routing_key: Option<String>,
 }
 

@@ -32,6 +32,14 @@ pub(crate) fn failed<S: Serializer>(nodes: &[(String, Error)], to: S) -> Result<
     to.collect_seq(nodes.iter().map(FailedNode::from))
 }
 
+#[allow(
+    clippy::trivially_copy_pass_by_ref,
+    reason = "serde passes a reference to the field"
+)]
+pub(crate) fn state<S: Serializer>(state: &crate::MessageState, to: S) -> Result<S::Ok, S::Error> {
+    state.as_str().serialize(to)
+}
+
 pub(crate) fn id<S: Serializer>(id: &impl ToString, to: S) -> Result<S::Ok, S::Error> {
     id.to_string().serialize(to)
 }

@@ -41,6 +41,7 @@ pub struct Schedule {
 /// A schedule's definition and state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct ScheduleInfo {
     /// The name, unique in the vhost.
     pub name: String,
@@ -49,14 +50,17 @@ pub struct ScheduleInfo {
     /// The time zone of the cron expression. `None` is UTC.
     pub zone: Option<String>,
     /// The interval. `None` if the schedule has a cron expression.
+    #[cfg_attr(feature = "json", serde(rename = "every_ms", serialize_with = "crate::json::optional_millis"), schema(value_type = Option<u64>))]
     pub every: Option<Duration>,
     /// The queue or exchange that it publishes to.
+    #[cfg_attr(feature = "json", serde(skip))]
     pub target: Destination,
     /// Whether an occurrence without a route counts as refused.
     pub mandatory: bool,
     /// Whether an occurrence is skipped while the previous message is ready, delayed or leased.
     pub skip_if_pending: bool,
     /// Returned only by [`Client::get_schedule`], and only if the caller may see it.
+    #[cfg_attr(feature = "json", serde(skip))]
     pub message: Option<ScheduleMessage>,
     /// The user whose permissions apply to each occurrence. `None` if it was added without a login.
     pub owner: Option<String>,

@@ -5,59 +5,24 @@ mod properties;
 use std::collections::BTreeMap;
 
 pub use quorate_client::{DeadInfo as Dead, DeadLetterGroup, LeaseInfo as MessageLease, Trace, TraceEvent};
-use quorate_client::{MessageDetails, OperateResult, UndoReport};
+use quorate_client::{MessageDetails, MessageInfo, OperateResult, UndoReport};
 use serde::Serialize;
 use utoipa::ToSchema;
 
 pub use self::properties::Properties;
-use crate::messages::{Body, DeadLetter};
+use crate::messages::Body;
 use crate::{Outcome, Position};
 
 /// A message in a queue.
 #[derive(Serialize, ToSchema)]
 pub struct Message {
-    /// The id, which all copies of the message share.
-    pub message_id: String,
+    /// Its id, state and history.
+    #[serde(flatten)]
+    pub info: MessageInfo,
     /// Selects exactly this copy, wherever a message id is accepted.
     pub copy_id: String,
     /// Whether the queue holds another message with this id.
     pub has_copies: bool,
-    /// The queue that holds it.
-    pub queue: String,
-    /// Its position in the queue.
-    pub position: u64,
-    /// `ready`, `delayed`, `leased` or `dead`.
-    pub state: String,
-    /// When a delayed message is due.
-    pub ready_at_ms: Option<u64>,
-    /// The current lease.
-    pub lease: Option<MessageLease>,
-    /// Higher ones are leased first.
-    pub priority: u32,
-    /// The message group.
-    pub group: Option<String>,
-    /// The dedup id that it was published with.
-    pub dedup_id: Option<String>,
-    /// Failed attempts in this queue.
-    pub attempts: u32,
-    /// Leases in this queue.
-    pub grants: u32,
-    /// When it was published.
-    pub published_at_ms: u64,
-    /// When it expires.
-    pub expires_at_ms: Option<u64>,
-    /// The size of its body and headers.
-    pub content_bytes: u64,
-    /// The error of its first failed attempt.
-    pub first_error: Option<String>,
-    /// The error of its last failed attempt.
-    pub last_error: Option<String>,
-    /// Set if it is in the dead set.
-    pub dead: Option<Dead>,
-    /// Set if it arrived as a dead letter from another queue.
-    pub dead_letter: Option<DeadLetter>,
-    /// The redrive that requeued it.
-    pub redrive: Option<u64>,
     /// Empty unless the content was requested.
     #[serde(flatten)]
     pub content: MessageContent,
@@ -65,29 +30,10 @@ pub struct Message {
 
 impl From<&MessageDetails> for Message {
     fn from(details: &MessageDetails) -> Self {
-        let info = &details.info;
         Self {
-            message_id: info.message_id.clone(),
-            copy_id: info.copy_id(),
+            info: details.info.clone(),
+            copy_id: details.info.copy_id(),
             has_copies: details.has_copies,
-            queue: info.queue.clone(),
-            position: info.position,
-            state: info.state.as_str().to_owned(),
-            ready_at_ms: info.ready_at_ms,
-            lease: info.lease,
-            priority: info.priority,
-            group: info.group.clone(),
-            dedup_id: info.dedup_id.clone(),
-            attempts: info.attempts,
-            grants: info.grants,
-            published_at_ms: info.published_at_ms,
-            expires_at_ms: info.expires_at_ms,
-            content_bytes: info.content_bytes,
-            first_error: info.first_error.clone(),
-            last_error: info.last_error.clone(),
-            dead: info.dead.clone(),
-            dead_letter: info.dead_letter.clone(),
-            redrive: info.redrive,
             content: details.into(),
         }
     }

@@ -13,38 +13,15 @@ use crate::{Position, Properties, millis};
 /// A schedule, which publishes a message repeatedly.
 #[derive(Serialize, ToSchema)]
 pub struct Schedule {
-    /// Unique in the vhost.
-    pub name: String,
-    /// The cron expression. Null if the schedule has an interval.
-    pub cron: Option<String>,
-    /// The time zone of `cron`. Null is UTC.
-    pub zone: Option<String>,
-    /// The interval. Null if the schedule has a cron expression.
-    pub every_ms: Option<u64>,
+    /// Its definition and state.
+    #[serde(flatten)]
+    pub info: client::ScheduleInfo,
     /// The destination, if it is a queue.
     pub queue: Option<String>,
     /// The destination, if it is an exchange.
     pub exchange: Option<String>,
-    /// An occurrence without a route counts as refused.
-    pub mandatory: bool,
-    /// An occurrence is skipped while the previous message is ready, delayed or leased.
-    pub skip_if_pending: bool,
     /// Null except when this one schedule is read by a caller who may see its message.
     pub message: Option<ScheduleMessage>,
-    /// The user whose permissions apply to each occurrence. Null if it was added without a login.
-    pub owner: Option<String>,
-    /// It publishes nothing until it is resumed.
-    pub paused: bool,
-    /// The next planned times: three, one in a list, none while it is paused.
-    pub next_ms: Vec<u64>,
-    /// The same times as RFC 3339, with the offset of the schedule's zone.
-    pub next_local: Vec<String>,
-    /// The occurrences since it was added, by result.
-    pub counts: ScheduleCounts,
-    /// The latest occurrence.
-    pub last: Option<Occurrence>,
-    /// The latest refused occurrence.
-    pub last_refused: Option<Occurrence>,
 }
 
 /// The message of a schedule, with the fields of a publish.
@@ -90,22 +67,10 @@ impl From<&client::ScheduleInfo> for Schedule {
             Destination::Exchange(name) => (None, Some(name)),
         };
         Self {
-            name: info.name.clone(),
-            cron: info.cron.clone(),
-            zone: info.zone.clone(),
-            every_ms: info.every.map(millis),
+            info: info.clone(),
             queue,
             exchange,
-            mandatory: info.mandatory,
-            skip_if_pending: info.skip_if_pending,
             message: info.message.as_ref().map(Into::into),
-            owner: info.owner.clone(),
-            paused: info.paused,
-            next_ms: info.next_ms.clone(),
-            next_local: info.next_local.clone(),
-            counts: info.counts,
-            last: info.last.clone(),
-            last_refused: info.last_refused.clone(),
         }
     }
 }

@@ -114,7 +114,7 @@ async fn list_schedules(Caller(client): Caller, Query(page): Query<Page>) -> Ans
         .take(limit + 1)
         .try_collect()
         .await?;
-    let next = schedules.get(limit).map(|it| it.name.clone());
+    let next = schedules.get(limit).map(|it| it.info.name.clone());
     schedules.truncate(limit);
     Ok(Json(ScheduleList { schedules, next }))
 }
