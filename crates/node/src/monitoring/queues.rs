@@ -1,7 +1,7 @@
 //! The findings and the history of the queues of all Raft groups.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::QueueProbe;
 use quorate_core::access::Role;
@@ -48,7 +48,7 @@ pub(crate) fn with_partitions(broker: &Broker, mut findings: Vec<QueueFinding>) 
 }
 
 /// This node's history of a queue, or the sum over the queues that the caller may see. Oldest first, and without the
-/// steps in which the node took no sample or, if placed queues count, could not read a shard. It needs no leader.
+/// steps in which the node took no sample or could not read a shard of those queues. It needs no leader.
 pub async fn history(
     broker: &Broker,
     queue: Option<&QueueName>,
@@ -60,8 +60,8 @@ pub async fn history(
         rights.check(Action::Inspect, name)?;
         let id = broker.consensus().with_state(|state| state.queue_named(name));
         let id = id.ok_or_else(|| Rejection::QueueNotFound(name.clone()))?;
-        let is_placed = !broker.shards_of_queue(name).is_empty();
-        return Ok(history.lock().of_queue(id, range, is_placed));
+        let shards = broker.shards_of_queue(name);
+        return Ok(history.lock().of_queue(id, range, &shards));
     }
     if rights.role(Role::Monitor).is_ok() {
         return Ok(history.lock().of_total(range));
@@ -72,17 +72,18 @@ pub async fn history(
         .probe_queues(|queue: QueueProbe<'_>| queues.push((queue.id(), queue.name().clone())))
         .await;
     let period = history.lock().period;
-    let mut sums = zeros(range, period);
+    let (mut sums, mut shards) = (zeros(range, period), BTreeSet::new());
     for page in queues.chunks(PAGE_SIZE) {
-        for (id, _) in page
+        for (id, name) in page
             .iter()
             .filter(|(_, name)| rights.allows(Action::Inspect, name))
         {
+            shards.extend(broker.shards_of_queue(name));
             history.lock().add_queue(&mut sums, *id, range, period);
         }
         tokio::task::yield_now().await;
     }
-    Ok(history.lock().samples(sums, range, 0..=period, true))
+    Ok(history.lock().samples(sums, range, 0..=period, &shards))
 }
 
 /// Records the history after each period of the meter.
@@ -94,8 +95,8 @@ pub(crate) async fn record_history(broker: Broker, memory_max: usize) {
         if broker.is_draining() {
             continue;
         }
-        if !broker.has_current_reads_of_all_shards() {
-            history.lock().mark_partial(period);
+        for shard in broker.shards_without_current_read() {
+            history.lock().mark_partial(period, shard);
         }
         broker.add_partition_traffic(period, &mut traffic);
         let record = |queue: QueueProbe<'_>| {

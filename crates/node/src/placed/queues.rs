@@ -239,19 +239,22 @@ impl Broker {
 
     /// Whether this node has read every shard at least once, so that no total leaves one out.
     pub(crate) fn has_read_all_shards(&self) -> bool {
-        self.holds_for_all_shards(|known| known.is_complete)
+        self.ready_shards()
+            .into_iter()
+            .all(|shard| self.has_read(shard, |_| true))
     }
 
-    pub(crate) fn has_current_reads_of_all_shards(&self) -> bool {
-        let is_led = |shard| self.link(shard).leader().is_some();
-        self.ready_shards().into_iter().all(is_led)
-            && self.holds_for_all_shards(|known| known.is_complete && !known.is_outdated)
+    pub(crate) fn shards_without_current_read(&self) -> impl Iterator<Item = ShardId> {
+        let is_current =
+            move |shard| self.link(shard).leader().is_some() && self.has_read(shard, |it| !it.is_outdated);
+        self.ready_shards().into_iter().filter(move |it| !is_current(*it))
     }
 
-    fn holds_for_all_shards(&self, holds: fn(&ShardSummary) -> bool) -> bool {
-        let shards = self.ready_shards();
+    fn has_read(&self, shard: ShardId, accepts: fn(&ShardSummary) -> bool) -> bool {
         let summaries = self.shards().summaries.lock();
-        shards.iter().all(|shard| summaries.get(shard).is_some_and(holds))
+        summaries
+            .get(&shard)
+            .is_some_and(|it| it.is_complete && accepts(it))
     }
 
     /// The root knows the consumers.

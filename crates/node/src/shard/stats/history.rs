@@ -3,11 +3,11 @@
 //! A queue that was always empty takes no memory, an idle one about 450 bytes, and one that is busy all day about 4 KiB.
 //! Beyond the budget, the queues with the least traffic lose their history. The total is never evicted.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use quorate_core::QueueCounts;
-use quorate_core::ids::{QueueId, Timestamp};
+use quorate_core::ids::{QueueId, ShardId, Timestamp};
 
 use super::series::{Point, Range, Series, add_to};
 use crate::shard::stats::rates::{PERIOD_MS, Traffic};
@@ -32,8 +32,8 @@ pub struct Sample {
 pub(crate) struct History {
     /// Includes deleted queues. It has a point in every step in which this node took a sample.
     total: Series,
-    /// Has a point in every step in which the counts of a shard were not current.
-    partial: Series,
+    /// Has a point in every step in which the counts of that shard were not current.
+    partial: BTreeMap<ShardId, Series>,
     queues: BTreeMap<QueueId, QueueHistory>,
     /// The sum of the depths recorded in the current period.
     depths: [u64; 4],
@@ -127,13 +127,15 @@ impl History {
         }
     }
 
-    /// Makes the period a gap in every history that includes placed queues.
-    pub(crate) fn mark_partial(&mut self, period: u64) {
+    /// Makes the period a gap in every history that includes a queue of the shard.
+    pub(crate) fn mark_partial(&mut self, period: u64, shard: ShardId) {
         let point = Point {
             periods: 1,
             ..Point::default()
         };
-        self.partial.record(period, point);
+        self.partial
+            .retain(|_, it| it.points(Range::Day, period).any(|it| it.periods > 0));
+        self.partial.entry(shard).or_default().record(period, point);
     }
 
     /// Frees a tenth of the budget.
@@ -154,22 +156,18 @@ impl History {
     }
 
     pub(crate) fn of_total(&self, range: Range) -> Vec<Sample> {
-        self.samples(
-            self.total.points(range, self.period).collect(),
-            range,
-            0..=self.period,
-            true,
-        )
+        let points = self.total.points(range, self.period).collect();
+        self.samples(points, range, 0..=self.period, self.partial.keys())
     }
 
-    pub(crate) fn of_queue(&self, id: QueueId, range: Range, is_placed: bool) -> Vec<Sample> {
+    pub(crate) fn of_queue(&self, id: QueueId, range: Range, shards: &[ShardId]) -> Vec<Sample> {
         let mut points = zeros(range, self.period);
         self.add_queue(&mut points, id, range, self.period);
         let first = self
             .queues
             .get(&id)
             .map_or(self.complete_from, |queue| queue.first_period);
-        self.samples(points, range, first..=self.period, is_placed)
+        self.samples(points, range, first..=self.period, shards)
     }
 
     pub(crate) fn add_queue(&self, sums: &mut [Point], id: QueueId, range: Range, period: u64) {
@@ -180,20 +178,23 @@ impl History {
         }
     }
 
-    /// Converts the points of the steps up to the last of the periods. Steps that begin before the first are left out.
-    pub(crate) fn samples(
+    /// Converts the points of the steps up to the last of the periods. Steps that begin before the first are left out,
+    /// and so are the gaps of these shards.
+    pub(crate) fn samples<'a>(
         &self,
         points: Vec<Point>,
         range: Range,
         periods: RangeInclusive<u64>,
-        is_placed: bool,
+        shards: impl IntoIterator<Item = &'a ShardId>,
     ) -> Vec<Sample> {
         let (per_step, (first, last)) = (range.periods_per_step(), periods.into_inner());
         let steps = range.steps(last).zip(self.total.points(range, last)).zip(points);
-        let steps = steps.zip(self.partial.points(range, last));
-        let current =
-            steps.filter_map(|(step, partial)| (!is_placed || partial.periods == 0).then_some(step));
-        let known = current.filter(|((step, total), _)| total.periods > 0 && step * per_step >= first);
+        let marks = shards.into_iter().filter_map(|shard| self.partial.get(shard));
+        let marks = marks.flat_map(|it| range.steps(last).zip(it.points(range, last)));
+        let gaps = BTreeSet::from_iter(marks.filter_map(|(step, it)| (it.periods > 0).then_some(step)));
+        let known = steps.filter(|((step, total), _)| {
+            total.periods > 0 && step * per_step >= first && !gaps.contains(step)
+        });
         let samples = known.map(|((step, total), point)| Sample {
             at: Timestamp(((step + 1) * per_step).min(last + 1) * PERIOD_MS),
             rates: point
@@ -274,7 +275,7 @@ mod tests {
             assert_eq!(values(&history.of_total(range)), vec![(20.0, 5_007); count]);
             for (id, expected) in [(0, (20.0, 5_000)), (1, (0.0, 7)), (2, (0.0, 0))] {
                 assert_eq!(
-                    values(&history.of_queue(QueueId(id), range, false)),
+                    values(&history.of_queue(QueueId(id), range, &[])),
                     vec![expected; count]
                 );
             }
@@ -297,19 +298,17 @@ mod tests {
     }
 
     #[test]
-    fn the_outage_of_a_shard_is_a_gap_except_for_unplaced_queues() {
+    fn the_outage_of_a_shard_is_a_gap_for_its_queues_and_the_total() {
         let mut history = history(usize::MAX);
         run(&mut history, 0..6, &[(4, 1)]);
-        history.mark_partial(START + 3);
-        let count = |is_placed| history.of_queue(QueueId(0), Range::TenMinutes, is_placed).len();
-        assert_eq!(
-            (
-                count(false),
-                count(true),
-                history.of_total(Range::TenMinutes).len()
-            ),
-            (3, 2, 2)
-        );
+        history.mark_partial(START + 3, ShardId(1));
+        let count = |shard| {
+            history
+                .of_queue(QueueId(0), Range::TenMinutes, &[ShardId(shard)])
+                .len()
+        };
+        let total = history.of_total(Range::TenMinutes).len();
+        assert_eq!((count(2), count(1), total), (3, 2, 2));
     }
 
     #[test]
@@ -317,7 +316,7 @@ mod tests {
         let mut history = history(WATERMARK_SHARE * 10_000);
         let queues: Vec<_> = (1..=20).map(|rate| (rate, 1)).collect();
         run(&mut history, 0..120, &queues);
-        let of = |id| values(&history.of_queue(QueueId(id), Range::TenMinutes, false));
+        let of = |id| values(&history.of_queue(QueueId(id), Range::TenMinutes, &[]));
         assert_eq!(of(19), [(20.0, 1); 60]);
         assert!(of(0).len() < 60 && of(0).iter().all(|it| *it == (1.0, 1)));
         assert_eq!(values(&history.of_total(Range::TenMinutes)), [(210.0, 20); 60]);
