@@ -472,23 +472,17 @@ async fn delete(queue: &str, if_empty: bool, if_unused: bool, context: &Context)
     if if_unused {
         call = call.if_unused();
     }
-    // The response to a delete cannot mark its count.
-    let is_partial = match context.client.queue_details(queue).await {
-        Err(quorate_client::Error::Refused(_)) => false,
-        details => details?.partial.is_some(),
-    };
-    let deleted = call.send().await.map_err(Failure::of_queue(queue))?;
-    let count = match is_partial {
-        true => "an unknown number of messages, because a partition does not answer".to_owned(),
-        false => messages(deleted.count),
-    };
+    let (deleted, partial) = call.send_with_partial().await.map_err(Failure::of_queue(queue))?;
+    let (mut fields, mut count) = (
+        json!({ "queue": queue, "deleted": deleted.count }),
+        messages(deleted.count),
+    );
+    if let Some(partial) = partial {
+        fields["partial"] = json!(partial);
+        "an unknown number of messages, because a partition does not answer".clone_into(&mut count);
+    }
     context.output.show(
-        || {
-            json::with_commit(
-                json!({ "queue": queue, "deleted": deleted.count }),
-                &deleted.commit,
-            )
-        },
+        || json::with_commit(fields, &deleted.commit),
         || format!("queue {queue} deleted, with {count}\n"),
     )
 }

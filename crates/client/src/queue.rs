@@ -453,11 +453,18 @@ impl DeleteQueue {
     /// [`Unknown`](crate::Error::Unknown) or [`Unreachable`](crate::Error::Unreachable) if no response
     /// arrives.
     pub async fn send(self) -> Result<Removed> {
+        Ok(self.send_with_partial().await?.0)
+    }
+
+    /// Like [`send`](Self::send), but also tells whether the count is current. If it is not, it is at least 1.
+    ///
+    /// # Errors
+    ///
+    /// As for [`send`](Self::send).
+    pub async fn send_with_partial(self) -> Result<(Removed, Option<Partial>)> {
         let answer = self.client.call(self.request).await?;
-        Ok(Removed {
-            commit: commit(answer.commit),
-            count: answer.deleted,
-        })
+        let (commit, count) = (commit(answer.commit), answer.deleted);
+        Ok((Removed { commit, count }, answer.partial.map(Into::into)))
     }
 }
 

@@ -32,17 +32,7 @@ pub(crate) async fn queue_activity(
 ) -> Result<v1::ListQueueActivityResponse, BrokerError> {
     let mut response = v1::ListQueueActivityResponse::default();
     let mut add = |queue: QueueView| {
-        let rates = broker.rates(&queue);
-        let activity = v1::QueueActivity {
-            in_per_second: rates.published,
-            out_per_second: rates.left,
-            drain_ms: rates
-                .time_to_drain(&queue.counts)
-                .map(|span| span.as_millis() as u64),
-            oldest_ready_due_at_ms: broker.wall_offset().show(queue.oldest.ready_due),
-            oldest_leased_due_at_ms: broker.wall_offset().show(queue.oldest.leased_due),
-            partial: convert::partial(&queue),
-        };
+        let activity = convert::queue_activity(&queue, &broker.rates(&queue), broker.wall_offset());
         if queue.name.vhost() == vhost.as_str() && activity != v1::QueueActivity::default() {
             response.queues.insert(queue.name.as_str().to_owned(), activity);
         }

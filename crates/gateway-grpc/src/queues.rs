@@ -164,11 +164,12 @@ pub(crate) async fn delete_queue(
 ) -> Answer<v1::DeleteQueueResponse> {
     let id = convert::request_id(request.request_id)?;
     let name = convert::queue_name(&vhost, &request.name)?;
-    let (position, deleted) = broker
+    let (position, (deleted, partial)) = broker
         .delete_queue(id, name, request.if_empty, request.if_unused)
         .await?;
     Ok(v1::DeleteQueueResponse {
         commit: Some(convert::commit(position, broker.wall_offset())),
         deleted,
+        partial: partial.map(convert::partial),
     })
 }

@@ -28,7 +28,9 @@ pub(crate) use self::explain::explanation;
 pub(crate) use self::leasing::{delivery, settled, settled_result, settlements};
 pub(crate) use self::policies::{policy, policy_id, policy_info};
 pub(crate) use self::publish::{publish, published, target};
-pub(crate) use self::queues::{QUEUE_SETTINGS, partial, purge_states, queue_info, settings, settings_patch};
+pub(crate) use self::queues::{
+    QUEUE_SETTINGS, partial, purge_states, queue_activity, queue_info, settings, settings_patch,
+};
 pub(crate) use self::schedules::{new_schedule, occurrence, schedule_info, schedule_name};
 pub(crate) use self::trace::{trace_of, traced};
 use crate::error::invalid;

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use quorate_node::BrokerError;
+use quorate_node::rates::Rates;
 use quorate_node::types::{
-    ExchangeName, Millis, Overflow, PlacementName, PurgeStates, QueueCounts, QueueName, QueueView, Rate,
-    Settings, SettingsPatch, VhostName, WallOffset,
+    ExchangeName, Millis, Overflow, Partial, PlacementName, PurgeStates, QueueCounts, QueueName, QueueView,
+    Rate, Settings, SettingsPatch, VhostName, WallOffset,
 };
 use quorate_proto::v1;
 
@@ -170,12 +171,25 @@ pub(crate) fn queue_info(view: &QueueView, offset: WallOffset) -> v1::QueueInfo 
         oldest_ready_published_at_ms: offset.show(view.oldest.ready),
         oldest_leased_published_at_ms: offset.show(view.oldest.leased),
         active_consumer: view.active_consumer.clone().unwrap_or_default(),
-        partial: partial(view),
+        partial: view.partial.map(partial),
     }
 }
 
-pub(crate) fn partial(view: &QueueView) -> Option<v1::Partial> {
-    view.partial.map(|it| v1::Partial { age_ms: it.age_ms() })
+pub(crate) fn queue_activity(view: &QueueView, rates: &Rates, offset: WallOffset) -> v1::QueueActivity {
+    v1::QueueActivity {
+        in_per_second: rates.published,
+        out_per_second: rates.left,
+        drain_ms: rates.time_to_drain(&view.counts).map(|it| it.as_millis() as u64),
+        oldest_ready_due_at_ms: offset.show(view.oldest.ready_due),
+        oldest_leased_due_at_ms: offset.show(view.oldest.leased_due),
+        partial: view.partial.map(partial),
+    }
+}
+
+pub(crate) fn partial(mark: Partial) -> v1::Partial {
+    v1::Partial {
+        age_ms: mark.age_ms(),
+    }
 }
 
 fn counts(counts: &QueueCounts) -> v1::QueueCounts {

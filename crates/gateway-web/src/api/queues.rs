@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use axum::Json;
 use axum::extract::Path;
 use futures_util::TryStreamExt as _;
-use quorate_client::{DeleteQueue, MessageState};
+use quorate_client::{DeleteQueue, MessageState, Partial};
 use quorate_json::{self as json, Position};
 use serde::{Deserialize, Serialize};
 use serde_json::value::{RawValue, to_raw_value};
@@ -71,6 +71,9 @@ struct QueueDeleted {
     position: Position,
     /// The number of messages that it held.
     deleted: u64,
+    /// Present if that number is not current. It is then at least 1.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    partial: Option<Partial>,
     /// The queue's name.
     queue: String,
 }
@@ -176,10 +179,11 @@ async fn delete_queue(
         .delete_queue(&queue)
         .with_flag(conditions.if_empty == Some(true), DeleteQueue::if_empty)
         .with_flag(conditions.if_unused == Some(true), DeleteQueue::if_unused);
-    let deleted = call.send().await?;
+    let (deleted, partial) = call.send_with_partial().await?;
     Ok(Json(QueueDeleted {
         position: deleted.commit,
         deleted: deleted.count,
+        partial,
         queue,
     }))
 }

@@ -6,7 +6,7 @@ use quorate_core::browse::Obstacle;
 use quorate_core::command::{Command, PurgeStates, SettingsPatch};
 use quorate_core::ids::{NodeId, QueueName, RequestId, SessionId, ShardId, Timestamp, VhostName};
 use quorate_core::outcome::{Rejection, Reply};
-use quorate_core::{ConsumerView, LeaseHolders, QueueView};
+use quorate_core::{ConsumerView, LeaseHolders, Partial, QueueView};
 
 use super::{Answered, Broker, unexpected};
 use crate::access::{Action, Rights};
@@ -78,21 +78,22 @@ impl Broker {
         }
     }
 
-    /// Deletes a queue and returns the number of messages deleted.
+    /// Deletes a queue and returns the number of messages deleted, marked if that is not current.
     pub async fn delete_queue(
         &self,
         id: Option<RequestId>,
         name: QueueName,
         if_empty: bool,
         if_unused: bool,
-    ) -> Answered<u64> {
+    ) -> Answered<(u64, Option<Partial>)> {
+        let partial = self.counts(&name).await.and_then(|(_, partial)| partial);
         let command = Command::DeleteQueue {
             name,
             if_empty,
             if_unused,
         };
         match self.propose(id, command).await? {
-            (position, Reply::Deleted { count }) => Ok((position, count)),
+            (position, Reply::Deleted { count }) => Ok((position, (count, partial))),
             (_, other) => Err(unexpected(&other)),
         }
     }
