@@ -67,9 +67,9 @@ pub trait Cluster: NodeControl {
     /// The running node with the longest log among the given ones.
     async fn newest(&mut self, of: &[usize]) -> Option<usize>;
 
-    /// For a `shrink` whose outcome was unknown: waits while the cluster goes on with the removal by itself, and returns
+    /// For a `shrink` whose outcome was unknown: repeats the removal until it ends, and returns
     /// whether these nodes have left.
-    async fn await_removal(&mut self, _nodes: &[usize]) -> bool {
+    async fn finish_removal(&mut self, _nodes: &[usize]) -> bool {
         false
     }
 

@@ -893,7 +893,7 @@ impl Cluster for SimCluster {
         }
     }
 
-    async fn await_removal(&mut self, nodes: &[usize]) -> bool {
+    async fn finish_removal(&mut self, nodes: &[usize]) -> bool {
         let mut has_left = true;
         for &node in nodes {
             has_left &= self.remove(node, READY_LIMIT).await.is_ok();

@@ -144,7 +144,7 @@ impl<'a, C: Cluster> Nemesis<'a, C> {
             } = &self.effects[place];
             if *fault == Fault::Shrink
                 && matches!(state, Done::Unknown(_))
-                && self.cluster.await_removal(nodes).await
+                && self.cluster.finish_removal(nodes).await
             {
                 let until_ms = Some(self.now_ms());
                 let effect = &mut self.effects[place];
