@@ -7,7 +7,9 @@ use lapin::options::{BasicQosOptions, QueueDeclareOptions};
 use lapin::types::AMQPValue;
 use quorate_client::placement::Recovery;
 use quorate_client::{Client, Message};
-use quorate_tests::program;
+use quorate_proto::v1;
+use quorate_test_cluster::Cluster;
+use quorate_tests::{program, raw};
 
 use super::{nodes_of, place, settled, shard_of};
 use crate::amqp::{self, AmqpCluster, table, text};
@@ -113,12 +115,66 @@ async fn an_outage_is_reported_and_deletes_nothing() -> Result<()> {
     let _waiting = amqp::send(&channel, "jobs", "").await?;
     let is_blocked = async || connection.status().blocked().then_some(());
     cluster.nodes.wait_until("connection.blocked", is_blocked).await?;
-    ensure!(client.delete_queue("jobs").send().await?.count == 1);
+    let (deleted, partial) = client.delete_queue("jobs").send_with_partial().await?;
+    ensure!(deleted.count == 1 && partial.is_some());
     let is_closed = async || (!channel.status().connected()).then_some(());
     cluster
         .nodes
         .wait_until("the publisher of the deleted queue to be closed", is_closed)
         .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_goes_on_beside_a_waiting_publish_until_that_fails() -> Result<()> {
+    let mut nodes = Cluster::start(5).await?;
+    let client = place(&nodes, "jobs", 1).await?;
+    client.declare_queue("other").placement("jobs").send().await?;
+    client.declare_queue("unplaced").send().await?;
+    let (mut replicas, leader) = (nodes_of(&settled(&nodes).await?[0])?, nodes.leader().await?);
+    replicas.retain(|node| *node != leader);
+    nodes.kill_together(&replicas[..2]).await?;
+
+    let (frames, mut to_send) = tokio::sync::mpsc::unbounded_channel();
+    let mut broker = raw::broker(&nodes.endpoint(leader)).await?;
+    let stream = futures_util::stream::poll_fn(move |context| to_send.poll_recv(context));
+    let mut answers = broker.publish_stream(stream).await?.into_inner();
+    let send = |sequence, queue| {
+        let request_id = Some(v1::RequestId {
+            client: 7,
+            sequence,
+            oldest_unanswered: 1,
+        });
+        let publishes = vec![v1::PublishRequest {
+            request_id,
+            ..raw::publish(queue, "")
+        }];
+        frames.send(v1::PublishStreamRequest { publishes })
+    };
+    // The sequence number of the next confirm, and for an error whether the publish may have been applied.
+    let mut next = async || {
+        let answer = tokio::time::timeout(Duration::from_secs(60), answers.message()).await??;
+        let confirm = answer.context("the stream has ended")?.confirms.remove(0);
+        anyhow::Ok(match confirm.outcome {
+            Some(v1::confirm::Outcome::Error(error)) => (confirm.sequence, Some(error.may_have_applied)),
+            _ => (confirm.sequence, None),
+        })
+    };
+    send(1, "jobs")?;
+    send(2, "unplaced")?;
+    assert_eq!(next().await?, (2, None));
+    client.delete_queue("other").send().await?;
+    send(3, "unplaced")?;
+    assert_eq!(next().await?, (3, None));
+
+    client.delete_queue("jobs").send().await?;
+    assert_eq!(next().await?, (1, Some(true)));
+    send(4, "unplaced")?;
+    ensure!(
+        !matches!(next().await, Ok((_, None))),
+        "it overtook the failed one"
+    );
+    ensure!(client.describe_queue("unplaced").await?.counts.ready == 2);
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -216,14 +216,9 @@ impl Broker {
             on_id(*id);
             requests[0].id = Some(*id);
         };
-        let decided = super::until_applied(
-            self,
-            None,
-            &mut submission,
-            &mut renew,
-            Instant::now() + CALL_WITHIN,
-        );
-        let decided = decided.await?;
+        let (give_up_at, on_failure) = (Instant::now() + CALL_WITHIN, &mut |_: &[Request]| ());
+        let decided =
+            super::until_applied(self, None, &mut submission, &mut renew, on_failure, give_up_at).await?;
         let applied = self.dispatch().wait_applied(decided.committed.index);
         let answered = decided.into_answers().next().expect("one answer for one request");
         // The contents are read from this node's log, and a revocation before the grant is then applied too.

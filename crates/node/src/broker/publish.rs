@@ -194,7 +194,7 @@ impl Broker {
             .messages
             .first()
             .map_or("", |message| &message.content.routing_key);
-        !self.shards_of_target(&publish.target, key).is_empty()
+        self.is_target_placed(&publish.target, key)
     }
 
     /// The target queues that look at headers, for their dead-letter exchange or to deduplicate. Reads the state only

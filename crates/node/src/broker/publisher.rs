@@ -2,6 +2,7 @@
 //!
 //! A publish that was routed by an outdated root [goes on](Broker::rerouted) to the current group, where a later one could be
 //! ahead of it. So after a change of placed definitions, a publish waits for its publisher's earlier ones in other placements.
+//! If their group does not answer, it waits only until the pipeline has failed those whose target has moved.
 
 use std::collections::BTreeMap;
 
@@ -17,14 +18,15 @@ use crate::shard::batcher::Sequence;
 /// The state of one ordered source of publishes.
 #[derive(Debug, Default)]
 pub struct Publisher {
-    pub(super) sequence: Sequence,
-    /// By the first group of their placement.
+    pub(crate) sequence: Sequence,
     unanswered: Mutex<BTreeMap<ShardId, Unanswered>>,
 }
 
-#[derive(Clone, Debug, Default)]
+#[derive(Debug)]
 struct Unanswered {
-    /// The revision by which the oldest was routed.
+    /// The first group of their placement.
+    placement: ShardId,
+    /// The log index of the placements by which their routes were last checked.
     revision: u64,
     /// Each has a receiver.
     publishes: watch::Sender<()>,
@@ -45,13 +47,17 @@ impl Publisher {
         command: &Command,
         number: u64,
     ) -> Result<(ShardId, Routed), BrokerError> {
-        let (_, revision) = locate(broker, ShardId::ROOT);
+        let revision = broker.look_for_placement(|state| state.placements().changed_at);
         let shard = broker.group_of(command, number).await?;
         let placement = self.wait_for_others(broker, shard).await;
         let mut all = self.unanswered.lock();
-        let unanswered = all.entry(placement).or_default();
+        let unanswered = all.entry(shard).or_insert_with(|| Unanswered {
+            placement,
+            revision: 0,
+            publishes: watch::Sender::new(()),
+        });
         if unanswered.publishes.is_closed() {
-            unanswered.revision = revision;
+            unanswered.revision = revision.unwrap_or(0);
         }
         let _unanswered = unanswered.publishes.subscribe();
         Ok((shard, Routed { number, _unanswered }))
@@ -59,31 +65,36 @@ impl Publisher {
 
     /// Waits for the publishes that may yet go on to this group. Returns the first group of its placement.
     pub(super) async fn wait_for_others(&self, broker: &Broker, shard: ShardId) -> ShardId {
-        let (placement, revision) = locate(broker, shard);
-        let outdated = |all: &mut BTreeMap<ShardId, Unanswered>| {
-            all.retain(|other, it| *other == placement || !it.publishes.is_closed());
-            let outdated = all
-                .iter()
-                .filter(|(other, it)| **other != placement && it.revision != revision);
-            Vec::from_iter(outdated.map(|(_, it)| it.publishes.clone()))
-        };
-        let outdated = outdated(&mut self.unanswered.lock());
-        for publishes in outdated {
-            publishes.closed().await;
+        let located = broker.look_for_placement(|state| {
+            let all = state.placements();
+            (
+                all.of_shard(shard).map_or(shard, |it| it.shards[0]),
+                all.changed_at,
+            )
+        });
+        let (placement, revision) = located.unwrap_or((shard, 0));
+        let mut outdated = Vec::new();
+        self.unanswered.lock().retain(|other, it| {
+            let is_awaited = it.placement != placement && !it.publishes.is_closed();
+            if is_awaited && std::mem::replace(&mut it.revision, revision) != revision {
+                outdated.push((*other, it.publishes.clone()));
+            }
+            is_awaited || it.placement == placement
+        });
+        for (other, publishes) in outdated {
+            tokio::select! {
+                biased;
+                () = publishes.closed() => {}
+                () = async { broker.pipeline(other).wait_for_route_check().await } => {}
+            }
         }
         placement
     }
-}
 
-/// The first group of a group's placement, and a revision that changes with the definitions of any placement.
-fn locate(broker: &Broker, shard: ShardId) -> (ShardId, u64) {
-    let found = broker.look_for_placement(|state| {
-        let all = state.placements();
-        let revisions = all.by_name.values().map(|it| it.revision);
-        (
-            all.of_shard(shard).map_or(shard, |it| it.shards[0]),
-            revisions.fold(0, u64::wrapping_add),
-        )
-    });
-    found.unwrap_or((shard, 0))
+    /// The groups that have not answered a publish.
+    pub(crate) fn awaited_groups(&self) -> Vec<ShardId> {
+        let all = self.unanswered.lock();
+        let awaited = all.iter().filter(|(_, it)| !it.publishes.is_closed());
+        awaited.map(|(shard, _)| *shard).collect()
+    }
 }

@@ -18,13 +18,15 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// Sends requests with ids to the leader, unchanged, until it has decided on them or `give_up_at` has passed. The
 /// state machine deduplicates by request id, so a copy that arrives late has no effect. `renew` gives the requests
-/// the ids of a new client, after the state has forgotten theirs. Without a link they are for the handle's own group.
+/// the ids of a new client, after the state has forgotten theirs. `on_failure` is called after each attempt that fails.
+/// Without a link they are for the handle's own group.
 #[inline(never)]
 pub(crate) fn until_applied<'a>(
     broker: &'a Broker,
     link: Option<&'a Link>,
     submission: &'a mut Submission,
     renew: &'a mut (dyn FnMut(&mut [Request]) + Send),
+    on_failure: &'a mut (dyn FnMut(&[Request]) + Send),
     give_up_at: Instant,
 ) -> BoxFuture<'a, Result<Decided, BrokerError>> {
     Box::pin(async move {
@@ -74,6 +76,7 @@ pub(crate) fn until_applied<'a>(
                 }
                 Err(error) => {
                     tracing::debug!(%error, "requests are sent to the leader again");
+                    on_failure(&submission.proposal.requests);
                     may_have_applied |= error.may_have_applied();
                     refusal = if matches!(error, BrokerError::Overloaded) {
                         error

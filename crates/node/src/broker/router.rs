@@ -84,6 +84,12 @@ impl Broker {
         (current != shard && !has_unknown).then_some(current)
     }
 
+    /// Whether a publish that was routed to `shard` no longer belongs there, because its target was deleted.
+    pub(crate) fn has_left(&self, shard: ShardId, command: &Command, publisher: u64) -> bool {
+        self.look_for_placement(|state| route(state, command, publisher))
+            .is_some_and(|found| !found.is_ok_and(|(current, _)| current == shard))
+    }
+
     /// Reads the root's state, unless there has never been a placement.
     pub(super) fn look_for_placement<T>(&self, look: impl FnOnce(&State) -> T) -> Option<T> {
         self.has_placements().then(|| self.look_at_root(look))
@@ -103,14 +109,14 @@ impl Broker {
         }
     }
 
-    /// The shards of the placement that a publish goes to, as far as its first part tells.
-    pub(crate) fn shards_of_target(&self, target: &Target, routing_key: &str) -> Vec<ShardId> {
-        let shards = self.look_for_placement(|state| {
+    /// Whether a publish goes to a shard, as far as its first part tells.
+    pub(crate) fn is_target_placed(&self, target: &Target, routing_key: &str) -> bool {
+        let is_placed = self.look_for_placement(|state| {
             let mut route = Route::default();
-            route.add_target(state, target, [routing_key].into_iter()).ok()?;
-            Some(route.placement??.shards.clone())
+            route.add_target(state, target, [routing_key].into_iter()).is_ok()
+                && route.placement.flatten().is_some()
         });
-        shards.flatten().unwrap_or_default()
+        is_placed == Some(true)
     }
 
     /// For a stream of a client: None if its target is not placed. Otherwise the client address of another node, if that

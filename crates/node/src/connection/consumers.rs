@@ -34,7 +34,7 @@ impl Connection {
         let queue = asked.queue.clone();
         self.session().await?.subscribe(asked).await?;
         for shard in self.broker.known_groups_of(&queue) {
-            self.entry.0.note_use(shard, None);
+            self.entry.0.note_use(shard);
         }
         Ok(())
     }
@@ -126,7 +126,7 @@ impl Connection {
         self.wait_for_shards().await;
         let shard = self.broker.choose_partition(&queue, &shards, None).await?;
         self.session().await?.attach_in(shard).await?;
-        self.entry.0.note_use(shard, None);
+        self.entry.0.note_use(shard);
         match self.broker.propose_in(shard, None, get, Vec::new()).await?.1 {
             Reply::Leased(mut leased) => Ok(leased.pop()),
             other => Err(unexpected(&other)),

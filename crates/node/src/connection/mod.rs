@@ -40,7 +40,7 @@ pub(crate) use self::registry::{Registration, Registry, supervise};
 pub use crate::pipeline::Pending;
 
 use crate::access::Action;
-use crate::broker::{Broker, Encoder, Publish, Publisher, Route};
+use crate::broker::{Broker, Encoder, Publish, Route};
 use crate::config::MESSAGES_PER_REQUEST_MAX;
 use crate::content::Content;
 use crate::error::BrokerError;
@@ -61,7 +61,6 @@ pub struct Connection {
     has_checked_nodes: OnceCell<()>,
     /// Chooses the partition of its messages that have no key.
     number: OnceLock<u64>,
-    publisher: Publisher,
 }
 
 impl Broker {
@@ -86,7 +85,6 @@ impl Broker {
                 session_id,
                 has_checked_nodes: OnceCell::new(),
                 number: OnceLock::new(),
-                publisher: Publisher::default(),
             })
         })
     }
@@ -298,7 +296,8 @@ impl Connection {
         self.offer_on(0, publish).await
     }
 
-    /// Like [`offer`](Self::offer). Each channel is a publisher of its own, whose keyless messages share a partition.
+    /// Like [`offer`](Self::offer). Each channel, numbered from 1, is a publisher of its own, whose keyless messages share a partition.
+    /// Once a publish has failed for lack of a leader, those of all channels are refused, so the gateway must close.
     pub async fn offer_on(&self, channel: u16, publish: Publish) -> Result<Pending, BrokerError> {
         self.submit(channel, Command::Offer, publish).await
     }
@@ -326,11 +325,13 @@ impl Connection {
             .await;
         let first = *self.number.get_or_init(|| self.broker.next_publisher());
         let number = first.wrapping_add(channel.into());
-        let (shard, routed) = self.publisher.route(&self.broker, &command, number).await?;
-        self.entry.0.note_use(shard, command.publishes().first());
+        let publisher = &self.entry.0.publisher;
+        let (shard, routed) = publisher.route(&self.broker, &command, number).await?;
+        self.entry.0.note_use(shard);
         let sender = Sender {
+            id: None,
+            sequence: (channel > 0).then(|| publisher.sequence.clone()),
             routed: Some(routed),
-            ..Sender::default()
         };
         self.broker.enqueue(shard, sender, command, contents).await
     }

@@ -2,20 +2,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_core::access::GUEST;
-use quorate_core::command::{Publish, Target};
 use quorate_core::ids::{SessionId, ShardId, Timestamp, UserName, VhostName};
 use quorate_core::quota::{Quota, QuotaOwner};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::details::{ChannelStatus, Handshake};
-use crate::broker::Broker;
+use crate::broker::{Broker, Publisher};
 use crate::error::BrokerError;
 use crate::reason::Reason;
 
@@ -72,17 +71,9 @@ pub(super) struct Entry {
     pub(super) channels: Mutex<BTreeMap<u16, Arc<ChannelStatus>>>,
     pub(super) session: Mutex<Option<SessionId>>,
     pub(super) availability: watch::Sender<Availability>,
-    /// Whether it has consumed from the root or published to it. Otherwise it can go on while the root has no leader.
-    uses_root: AtomicBool,
-    /// The shards that it has consumed from or published to, with its last publish.
-    used_shards: Mutex<BTreeMap<ShardId, Option<LastPublish>>>,
-}
-
-#[derive(Clone)]
-struct LastPublish {
-    at: Instant,
-    target: Target,
-    routing_key: String,
+    pub(super) publisher: Publisher,
+    /// The Raft groups that it has consumed from or published to.
+    used_groups: Mutex<BTreeSet<ShardId>>,
 }
 
 impl Broker {
@@ -111,8 +102,8 @@ impl Broker {
             handshake: OnceLock::new(),
             channels: Mutex::default(),
             session: Mutex::new(None),
-            uses_root: AtomicBool::new(false),
-            used_shards: Mutex::default(),
+            publisher: Publisher::default(),
+            used_groups: Mutex::default(),
             availability: watch::Sender::new(alarm.map_or(Availability::Open, Availability::Blocked)),
         });
         let limits = entry.limits(|quota| quota.connections);
@@ -201,49 +192,24 @@ impl Entry {
         *self.session.lock() = session;
     }
 
-    pub(super) fn note_use(&self, shard: ShardId, publish: Option<&Publish>) {
-        match shard {
-            ShardId::ROOT => self.uses_root.store(true, Ordering::Relaxed),
-            _ => {
-                let publish = publish.map(|it| LastPublish {
-                    at: Instant::now(),
-                    target: it.target.clone(),
-                    routing_key: it.routing_keys().next().unwrap_or_default().to_owned(),
-                });
-                let mut used = self.used_shards.lock();
-                let last = used.entry(shard).or_default();
-                *last = publish.or(last.take());
-            }
-        }
+    pub(super) fn note_use(&self, shard: ShardId) {
+        self.used_groups.lock().insert(shard);
     }
 
     pub(super) fn used_shards(&self) -> impl Iterator<Item = ShardId> + use<> {
-        self.used_shards.lock().clone().into_keys()
+        let used = self.used_groups.lock();
+        Vec::from_iter(used.iter().copied().filter(|it| *it != ShardId::ROOT)).into_iter()
     }
 
-    /// Some if a publish of it waits for a shard that has had no leader for longer than an election. If the target has
-    /// been deleted there, the client should not wait for that shard.
-    fn shard_outage(&self) -> Option<Availability> {
-        let used = self.used_shards.lock().clone();
-        let mut publishes = used.into_iter().filter_map(|(shard, last)| Some((shard, last?)));
-        let (shard, last) = publishes.find(|(shard, last)| {
-            self.broker.leaderless_since(*shard).elapsed() > BLOCK_WITHOUT_LEADER_AFTER
-                && self.broker.pipeline(*shard).is_unanswered(last.at)
-        })?;
-        let why = format!("shard {shard} has no leader");
-        Some(
-            match self
-                .broker
-                .shards_of_target(&last.target, &last.routing_key)
-                .contains(&shard)
-            {
-                true => Availability::Blocked(why),
-                false => Availability::Closed(
-                    Reason::NoLeader,
-                    format!("{why}, and the target of a waiting publish was deleted there; connect again"),
-                ),
-            },
-        )
+    /// Some if a publish of it waits for a shard that has had no leader for longer than an election.
+    fn shard_outage(&self) -> Option<String> {
+        let awaited = self.publisher.awaited_groups();
+        let is_down =
+            |shard: &ShardId| self.broker.leaderless_since(*shard).elapsed() > BLOCK_WITHOUT_LEADER_AFTER;
+        let shard = self
+            .used_shards()
+            .find(|it| awaited.contains(it) && is_down(it))?;
+        Some(format!("shard {shard} has no leader"))
     }
 
     pub(super) fn shard_alarm(&self) -> Option<String> {
@@ -253,7 +219,8 @@ impl Entry {
     /// What the connection may do, and whether it is cut off, given the same for the root. Only the Raft groups that it
     /// uses count.
     fn in_its_shards(&self, of_root: &Availability, is_cut_off: bool) -> (Availability, bool) {
-        let uses_root = self.uses_root.load(Ordering::Relaxed)
+        let has_used_root = self.used_groups.lock().contains(&ShardId::ROOT);
+        let uses_root = has_used_root
             || self
                 .used_shards()
                 .all(|shard| self.broker.link(shard).leader().is_none());
@@ -262,9 +229,8 @@ impl Entry {
             Availability::Blocked(_) if uses_root => (of_root.clone(), is_cut_off),
             _ => (
                 self.shard_alarm()
-                    .map(Availability::Blocked)
                     .or_else(|| self.shard_outage())
-                    .unwrap_or(Availability::Open),
+                    .map_or(Availability::Open, Availability::Blocked),
                 is_cut_off && uses_root,
             ),
         }

@@ -17,6 +17,7 @@
 //! and a consumer whose ack was dropped would never get another message.
 //!
 //! A publish that was routed by an outdated copy of the root is passed on to the pipeline of its target's current group.
+//! While a group does not answer, those that wait for it fail once their target has left it.
 //!
 //! A publisher that sends its next message on each confirm would find an ack or another publish in flight, and pay
 //! two rounds. So a small batch waits briefly for the publishers that were just confirmed.
@@ -34,12 +35,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use quorate_core::command::{Command, Request};
 use quorate_core::ids::RequestId;
 use quorate_core::outcome::Reply;
 use quorate_raft::Consensus;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use self::batch::{Batch, Item, Waiter, is_unlimited};
@@ -64,15 +64,15 @@ const COMMAND_BYTES: usize = 512;
 pub(crate) struct Pipeline {
     queue: mpsc::UnboundedSender<Item>,
     buffer: ByteBudget,
-    /// When the last batch that has had its answer was formed.
-    answered_up_to: Mutex<Instant>,
+    /// When the routes of the waiting publishes were last checked.
+    routes_checked_at: watch::Sender<Instant>,
 }
 
 /// The receiving end, owned by the pipeline task.
 pub(crate) struct Commands {
     queue: mpsc::UnboundedReceiver<Item>,
     /// Taken from the queue, and not yet in a batch.
-    next: Option<Item>,
+    next: VecDeque<Item>,
     /// Publishes of native clients, which only need to keep their order among themselves.
     deferred: VecDeque<Item>,
 }
@@ -113,19 +113,20 @@ impl Pipeline {
             Arc::new(Self {
                 queue,
                 buffer,
-                answered_up_to: Mutex::new(Instant::now()),
+                routes_checked_at: watch::Sender::new(Instant::now()),
             }),
             Commands {
                 queue: items,
-                next: None,
+                next: VecDeque::new(),
                 deferred: VecDeque::new(),
             },
         )
     }
 
-    /// Whether a command that was submitted at this time is unanswered. It may say no for one behind a full batch.
-    pub(crate) fn is_unanswered(&self, submitted_at: Instant) -> bool {
-        submitted_at > *self.answered_up_to.lock()
+    /// Waits until the publishes whose target has left the group have failed. That happens only while it does not answer.
+    pub(crate) async fn wait_for_route_check(&self) {
+        let (now, mut checked_at) = (Instant::now(), self.routes_checked_at.subscribe());
+        drop(checked_at.wait_for(|at| *at > now).await);
     }
 
     /// Submits a command of the node itself, without contents.
@@ -274,9 +275,7 @@ impl Commands {
                 backoff.record(tokio::time::timeout_at(until, linger).await.is_err());
                 self.take_queued(&mut batch, &broker);
             }
-            let formed_at = Instant::now();
-            kept = destination.send(batch.items).await;
-            *broker.pipeline(destination.shard).answered_up_to.lock() = formed_at;
+            kept = destination.send(batch.items, &mut self).await;
             if batch.publishes > 0 {
                 confirmed = (batch.publishes, Instant::now());
             }
@@ -285,13 +284,22 @@ impl Commands {
 
     /// Whether a command did not fit into the batch.
     fn has_leftovers(&self) -> bool {
-        self.next.is_some() || !self.deferred.is_empty()
+        !self.next.is_empty() || !self.deferred.is_empty()
     }
 
     /// False if no more can come. Cancel safe.
     async fn wait_for_command(&mut self) -> bool {
-        self.next = self.queue.recv().await;
-        self.next.is_some()
+        self.next.extend(self.queue.recv().await);
+        !self.next.is_empty()
+    }
+
+    /// Removes the waiting commands that match.
+    fn extract(&mut self, matches: impl Fn(&Item) -> bool) -> Vec<Item> {
+        let queued = std::iter::from_fn(|| self.queue.try_recv().ok());
+        let all = self.deferred.drain(..).chain(self.next.drain(..)).chain(queued);
+        let (matching, others): (Vec<_>, Vec<_>) = all.partition(matches);
+        self.next = others.into();
+        matching
     }
 
     /// Lets connections that were woken together share the batch.
@@ -304,13 +312,13 @@ impl Commands {
     fn take_queued(&mut self, batch: &mut Batch, broker: &Broker) {
         let weight_max = broker.limits().entry_bytes;
         let is_unlimited = |queue: &_| broker.consensus().with_state(|state| is_unlimited(state, queue));
-        while let Some(item) = self.next.take().or_else(|| self.queue.try_recv().ok()) {
+        while let Some(item) = self.next.pop_front().or_else(|| self.queue.try_recv().ok()) {
             if item.sender.id.is_some() && item.is_publish() {
                 self.deferred.push_back(item);
             } else if batch.has_space_for(&item, weight_max) {
                 batch.add(item, is_unlimited);
             } else {
-                self.next = Some(item);
+                self.next.push_front(item);
                 break;
             }
         }

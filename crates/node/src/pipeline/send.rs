@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-use quorate_core::command::Request;
+use quorate_core::command::{Command, Request};
 use quorate_core::ids::{ClientId, RequestId, ShardId};
 use quorate_core::limits::CLIENT_TTL;
 use quorate_core::outcome::Reply;
 use tokio::time::Instant;
 
-use super::Answer;
 use super::batch::Item;
+use super::{Answer, Commands};
 use crate::broker::{Broker, Position, until_applied};
 use crate::error::BrokerError;
-use crate::placed::Link;
+use crate::placed::{Link, PATIENCE};
 use crate::shard::batcher::{Committed, Sequence};
 use crate::shard::forward::{Decided, Submission};
 use crate::shard::upgrade;
@@ -23,10 +23,12 @@ const GIVE_UP_AFTER: Duration = Duration::from_millis(CLIENT_TTL.0 / 2);
 /// After being idle for this long the pipeline takes a new client id, so that it never uses one that the
 /// state has forgotten.
 const RENEW_AFTER: Duration = Duration::from_secs(60);
+/// How often the routes of waiting publishes are checked, once their group has not answered for longer than an election.
+const CHECK_ROUTES_EVERY: Duration = Duration::from_millis(200);
 
 /// The Raft group that a pipeline sends to.
 pub(super) struct Destination<'a> {
-    pub(super) shard: ShardId,
+    shard: ShardId,
     broker: &'a Broker,
     link: Option<&'a Link>,
     client: Option<Client>,
@@ -51,24 +53,45 @@ impl<'a> Destination<'a> {
     }
 
     /// Returns the items that must be sent again.
-    pub(super) async fn send(&mut self, mut batch: Vec<Item>) -> Vec<Item> {
+    pub(super) async fn send(&mut self, batch: Vec<Item>, waiting: &mut Commands) -> Vec<Item> {
         let mut submission = Submission::default();
-        let added = Vec::from_iter(batch.iter_mut().map(|item| self.add(item, &mut submission)));
-        let give_up_at = Instant::now() + GIVE_UP_AFTER;
-        let mut result = self.commit(&mut submission, give_up_at).await.map(|decided| {
-            let Committed { index, term, at, .. } = decided.committed;
-            (Position { index, term, at }, decided.into_answers())
-        });
+        let add = |mut item| (self.add(&mut item, &mut submission), Some(item));
+        let mut batch = Vec::from_iter(batch.into_iter().map(add));
+        let (broker, shard, began) = (self.broker, self.shard, Instant::now());
+        let (mut check_at, give_up_at) = (began + PATIENCE, began + GIVE_UP_AFTER);
+        let mut on_failure = |requests: &[Request]| {
+            if Instant::now() >= check_at {
+                let sent = batch.iter_mut().filter(|(added, _)| matches!(added, Ok(true)));
+                fail_misrouted(broker, shard, sent.map(|(_, item)| item).zip(requests), waiting);
+                check_at = Instant::now() + CHECK_ROUTES_EVERY;
+            }
+        };
+        let mut result = self
+            .commit(&mut submission, &mut on_failure, give_up_at)
+            .await
+            .map(|decided| {
+                let Committed { index, term, at, .. } = decided.committed;
+                (Position { index, term, at }, decided.into_answers())
+            });
         let Submission { proposal, callers } = submission;
         let (mut sent, mut contents) = (
             proposal.requests.into_iter().zip(callers),
             proposal.contents.into_iter(),
         );
         let (mut kept, mut has_caught_up) = (Vec::new(), false);
-        for (mut item, added) in batch.into_iter().zip(added) {
-            if let Ok(true) = added {
-                let (Request { command, .. }, caller) = sent.next().expect("it was added");
-                item.contents.extend(contents.by_ref().take(command.contents()));
+        for (added, item) in batch {
+            let request = matches!(added, Ok(true)).then(|| sent.next().expect("it was added"));
+            let own = contents
+                .by_ref()
+                .take(request.as_ref().map_or(0, |(it, _)| it.command.contents()));
+            let Some(mut item) = item else {
+                // It has failed already, and its request stayed in the submission.
+                own.for_each(drop);
+                result.iter_mut().for_each(|(_, answers)| drop(answers.next()));
+                continue;
+            };
+            if let Some((Request { command, .. }, caller)) = request {
+                item.contents.extend(own);
                 (item.command, item.caller) = (Some(command), caller);
             }
             match (added, &mut result) {
@@ -112,6 +135,7 @@ impl<'a> Destination<'a> {
     async fn commit(
         &mut self,
         submission: &mut Submission,
+        on_failure: &mut (dyn FnMut(&[Request]) + Send),
         give_up_at: Instant,
     ) -> Result<Decided, BrokerError> {
         self.client
@@ -123,7 +147,15 @@ impl<'a> Destination<'a> {
             requests.iter_mut().for_each(|request| request.id = None);
             client.number(requests);
         };
-        let decided = until_applied(self.broker, self.link, submission, &mut renew, give_up_at).await;
+        let decided = until_applied(
+            self.broker,
+            self.link,
+            submission,
+            &mut renew,
+            on_failure,
+            give_up_at,
+        )
+        .await;
         decided.inspect_err(|_| self.client = None)
     }
 
@@ -145,6 +177,29 @@ impl<'a> Destination<'a> {
             None => item.respond(answer),
         }
     }
+}
+
+/// Fails the publishes whose target has left a group that does not answer. Those that were sent may have been applied, and
+/// later ones must not overtake them, so none is routed again.
+fn fail_misrouted<'a>(
+    broker: &Broker,
+    shard: ShardId,
+    sent: impl Iterator<Item = (&'a mut Option<Item>, &'a Request)>,
+    waiting: &mut Commands,
+) {
+    let began = Instant::now();
+    let has_left = |item: &Item, command: Option<&Command>| {
+        let publish = command.zip(item.sender.routed.as_ref());
+        publish.is_some_and(|(command, routed)| broker.has_left(shard, command, routed.number))
+    };
+    for item in sent.filter_map(|(item, request)| item.take_if(|it| has_left(it, Some(&request.command)))) {
+        let why = format!("shard {shard} does not answer, and the target of the publish was deleted there");
+        item.fail(BrokerError::Unknown(why));
+    }
+    for item in waiting.extract(|it| has_left(it, it.command.as_ref())) {
+        item.fail(BrokerError::NoLeader);
+    }
+    broker.pipeline(shard).routes_checked_at.send_replace(began);
 }
 
 impl Client {

@@ -19,7 +19,7 @@ impl Broker {
     pub(crate) fn is_schedule_placed(&self, schedule: &Schedule) -> bool {
         let publish = &schedule.definition.publish;
         let key = publish.routing_keys().next().unwrap_or_default();
-        !self.shards_of_target(&publish.target, key).is_empty()
+        self.is_target_placed(&publish.target, key)
     }
 
     /// The id of the occurrence that a schedule is due for. A restored cluster has other ones, because its revisions repeat.
