@@ -147,15 +147,8 @@ impl<'a> Destination<'a> {
             requests.iter_mut().for_each(|request| request.id = None);
             client.number(requests);
         };
-        let decided = until_applied(
-            self.broker,
-            self.link,
-            submission,
-            &mut renew,
-            on_failure,
-            give_up_at,
-        )
-        .await;
+        let (broker, link) = (self.broker, self.link);
+        let decided = until_applied(broker, link, submission, &mut renew, on_failure, give_up_at).await;
         decided.inspect_err(|_| self.client = None)
     }
 
@@ -197,7 +190,7 @@ fn fail_misrouted<'a>(
         item.fail(BrokerError::Unknown(why));
     }
     for item in waiting.extract(|it| has_left(it, it.command.as_ref())) {
-        item.fail(BrokerError::NoLeader);
+        item.fail(BrokerError::ShardUnavailable(shard));
     }
     broker.pipeline(shard).routes_checked_at.send_replace(began);
 }
