@@ -73,7 +73,7 @@ pub(crate) async fn run(args: ConsumeArgs, context: &Context) -> Result<(), Fail
         handled: 0,
         acks: VecDeque::new(),
         stale: 0,
-        paused: false,
+        obstacle: None,
     };
     let ended = session.work(&mut interrupts).await;
     let Session {
@@ -130,8 +130,8 @@ struct Session<'a> {
     acks: VecDeque<SettleFuture>,
     /// Settlements that came too late.
     stale: u64,
-    /// Whether the queue was paused at the last check.
-    paused: bool,
+    /// Why the queue could not become empty at the last check.
+    obstacle: Option<String>,
 }
 
 impl Session<'_> {
@@ -182,24 +182,25 @@ impl Session<'_> {
                 if queue.info.counts.ready == 0 && queue.partial.is_none() {
                     return Ok(None);
                 }
-                self.tell_paused(queue.info.paused);
+                self.tell_obstacle(&queue);
             }
         }
     }
 
-    /// Reports that the queue is paused, once per pause.
-    fn tell_paused(&mut self, paused: bool) {
-        if paused && !self.paused {
-            note!(
-                "{}",
-                self.context.hint(&format!(
-                    "quorate: queue {0} is paused and not empty; waiting for `quorate queue resume {1}`",
-                    self.args.queue,
-                    quoted(&self.args.queue)
-                ))
-            );
+    /// Reports why `--until-empty` waits, once per cause.
+    fn tell_obstacle(&mut self, queue: &quorate_client::QueueDetails) {
+        let (name, quoted) = (&self.args.queue, quoted(&self.args.queue));
+        let why = match (queue.partial, queue.info.paused) {
+            (Some(_), _) => Some("has a partition that does not answer; waiting for it".to_owned()),
+            (_, true) => Some(format!(
+                "is paused and not empty; waiting for `quorate queue resume {quoted}`"
+            )),
+            _ => None,
+        };
+        if let Some(why) = why.as_ref().filter(|_| why != self.obstacle) {
+            note!("{}", self.context.hint(&format!("quorate: queue {name} {why}")));
         }
-        self.paused = paused;
+        self.obstacle = why;
     }
 
     /// Prints a message and then acks it, so an unread message is redelivered. Returns true if consuming must stop.

@@ -229,15 +229,15 @@ async fn list(context: &Context) -> Result<(), Failure> {
         ("DEFAULT OF", Align::Left),
     ];
     let row = |placement: &Placement| {
-        let sum = |of: fn(&Shard) -> u64| placement.shards.iter().map(of).sum::<u64>();
+        let [messages, size] = held(&placement.shards);
         [
             placement.name.clone(),
             placement.shards.len().to_string(),
             worst_state(placement).to_owned(),
             placement.queues.to_string(),
             placement.exchanges.to_string(),
-            sum(|shard| shard.messages).to_string(),
-            bytes(sum(|shard| shard.bytes)),
+            messages,
+            size,
             placement.default_of.join(", "),
         ]
     };
@@ -284,12 +284,13 @@ fn shards_text(placement: &Placement) -> String {
         ("REPLICAS", Align::Left),
     ];
     let rows = placement.shards.iter().map(|shard| {
+        let [messages, size] = held(std::slice::from_ref(shard));
         [
             shard.partition.to_string(),
             shard.id.to_string(),
             shard.state.clone(),
-            shard.messages.to_string(),
-            bytes(shard.bytes),
+            messages,
+            size,
             replicas_text(shard),
         ]
     });
@@ -384,6 +385,15 @@ async fn recover(shard: u32, recovery: Recovery, context: &Context) -> Result<()
         || json::ShardRecovered { shard, node_id: node_id.to_string() },
         || format!("shard {shard} restarts on node {node}; `quorate cluster status` shows when it has all replicas\n"),
     )
+}
+
+/// The messages of these shards and their size, unless one is unavailable.
+fn held(shards: &[Shard]) -> [String; 2] {
+    let sum = |of: fn(&Shard) -> u64| shards.iter().map(of).sum::<u64>();
+    match shards.iter().any(|it| it.state == "unavailable") {
+        true => ["?"; 2].map(str::to_owned),
+        false => [sum(|it| it.messages).to_string(), bytes(sum(|it| it.bytes))],
+    }
 }
 
 /// The broker checks the upper bound.

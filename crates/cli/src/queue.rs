@@ -325,6 +325,10 @@ fn show_text(
     about.extend(flags.map(|(_, name, meaning)| (name, meaning.to_owned())));
     let arguments = details.arguments.iter();
     about.extend(arguments.map(|(name, value)| ("argument", format!("{name}={value}"))));
+    let head = pairs(&about) + &policy::sources_text(&details.policies);
+    if details.partial.is_some_and(|it| it.age.is_none()) {
+        return head;
+    }
     let count = |count: u64| count.to_string();
     let oldest = |published: Option<u64>, due: Option<u64>| match (published, due) {
         (Some(published), Some(due)) if due > published => {
@@ -376,13 +380,8 @@ fn show_text(
         ("redelivered", count(counts.redelivered)),
         ("duplicates", count(counts.duplicates)),
     ]);
-    format!(
-        "{}{}\nnow\n{}\nsince it was declared\n{}",
-        pairs(&about),
-        policy::sources_text(&details.policies),
-        indented(&holds),
-        indented(&totals)
-    )
+    let (holds, totals) = (indented(&holds), indented(&totals));
+    format!("{head}\nnow\n{holds}\nsince it was declared\n{totals}")
 }
 
 async fn explain(queue: &str, context: &Context) -> Result<(), Failure> {
@@ -394,18 +393,15 @@ async fn explain(queue: &str, context: &Context) -> Result<(), Failure> {
 }
 
 fn explain_text(explanation: &Explanation) -> String {
-    let queue = &explanation.queue;
-    let counts = &queue.counts;
-    let mut text = format!(
-        "queue {}: {} ready, {} delayed, {} leased, {} dead; consumers: {}; as of log index {}\n",
-        queue.name,
-        counts.ready,
-        counts.delayed,
-        counts.leased,
-        counts.dead,
-        counts.consumers,
-        explanation.read_index
-    );
+    let QueueInfo { name, counts, .. } = &explanation.queue;
+    let (ready, delayed, leased, dead) = (counts.ready, counts.delayed, counts.leased, counts.dead);
+    let mut kinds = explanation.obstacles.iter().map(|it| &it.kind);
+    let held = match kinds.any(|kind| kind == "shard-unavailable") {
+        true => "an unknown number of messages".to_owned(),
+        false => format!("{ready} ready, {delayed} delayed, {leased} leased, {dead} dead"),
+    };
+    let (consumers, index) = (counts.consumers, explanation.read_index);
+    let mut text = format!("queue {name}: {held}; consumers: {consumers}; as of log index {index}\n");
     if explanation.obstacles.is_empty() {
         text.push_str("nothing blocks delivery\n");
     }
@@ -472,19 +468,25 @@ async fn delete(queue: &str, if_empty: bool, if_unused: bool, context: &Context)
     if if_unused {
         call = call.if_unused();
     }
-    let (deleted, partial) = call.send_with_partial().await.map_err(Failure::of_queue(queue))?;
-    let (mut fields, mut count) = (
-        json!({ "queue": queue, "deleted": deleted.count }),
-        messages(deleted.count),
-    );
-    if let Some(partial) = partial {
-        fields["partial"] = json!(partial);
-        "an unknown number of messages, because a partition does not answer".clone_into(&mut count);
-    }
-    context.output.show(
-        || json::with_commit(fields, &deleted.commit),
-        || format!("queue {queue} deleted, with {count}\n"),
-    )
+    let deleted = call.send_with_partial().await.map_err(Failure::of_queue(queue))?;
+    show_deleted("queue", queue, &deleted.into(), context)
+}
+
+/// `kind` is `queue` or `vhost`.
+pub(crate) fn show_deleted(
+    kind: &str,
+    name: &str,
+    result: &json::Deleted,
+    context: &Context,
+) -> Result<(), Failure> {
+    let mut fields = json!(result);
+    fields[kind] = name.into();
+    let count = match result.partial {
+        Some(_) => "an unknown number of messages, because a partition does not answer".to_owned(),
+        None => messages(result.deleted),
+    };
+    let text = || format!("{kind} {name} deleted, with {count}\n");
+    context.output.show(|| fields, text)
 }
 
 #[cfg(test)]
@@ -561,6 +563,8 @@ jobs       7        0       0     3  2.0 KiB          2   0.0    0.0  never  pau
         ] {
             assert!(text.lines().any(|found| found == line), "{line:?} in\n{text}");
         }
+        details.partial = Some(Partial::default());
+        assert!(!show_text(&details, None, None, 0).contains("ready"));
     }
 
     #[test]

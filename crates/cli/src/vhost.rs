@@ -6,7 +6,6 @@ use serde_json::json;
 use crate::exit::{Failure, Subject};
 use crate::json;
 use crate::options::{Context, Options};
-use crate::values::messages;
 
 /// Arguments of `vhost`.
 #[derive(Debug, Args)]
@@ -69,14 +68,6 @@ async fn delete(name: &str, force: bool, context: &Context) -> Result<(), Failur
         call = call.force();
     }
     let subject = Subject::Vhost(name.to_owned());
-    let deleted = call.send().await.map_err(Failure::of(subject))?;
-    context.output.show(
-        || {
-            json::with_commit(
-                json!({ "vhost": name, "deleted": deleted.count }),
-                &deleted.commit,
-            )
-        },
-        || format!("vhost {name} deleted, with {}\n", messages(deleted.count)),
-    )
+    let deleted = call.send_with_partial().await.map_err(Failure::of(subject))?;
+    crate::queue::show_deleted("vhost", name, &deleted.into(), context)
 }

@@ -74,7 +74,7 @@ pub struct Shard {
     pub repair: Option<String>,
     /// The preferred leader first.
     pub replicas: Vec<Replica>,
-    /// Messages in any state, as its leader last reported them.
+    /// Messages in any state. While it is `unavailable` they are those of the best running replica, or 0.
     pub messages: u64,
     /// The bytes of those messages.
     pub bytes: u64,

@@ -5,7 +5,7 @@ use quorate_proto::v1;
 use crate::client::Client;
 use crate::error::Result;
 use crate::message::commit;
-use crate::queue::{Declared, Removed};
+use crate::queue::{Declared, Partial, Removed};
 
 /// Builder for a request that deletes a vhost; see [`Client::delete_vhost`].
 #[derive(Debug)]
@@ -72,10 +72,17 @@ impl DeleteVhost {
     /// for `/`. [`Unknown`](crate::Error::Unknown) or [`Unreachable`](crate::Error::Unreachable) if no
     /// response arrives.
     pub async fn send(self) -> Result<Removed> {
+        Ok(self.send_with_partial().await?.0)
+    }
+
+    /// Like [`send`](Self::send), but also tells whether the count is current. If it is not, it is at least 1.
+    ///
+    /// # Errors
+    ///
+    /// As for [`send`](Self::send).
+    pub async fn send_with_partial(self) -> Result<(Removed, Option<Partial>)> {
         let answer = self.client.call(self.request).await?;
-        Ok(Removed {
-            commit: commit(answer.commit),
-            count: answer.deleted,
-        })
+        let (commit, count) = (commit(answer.commit), answer.deleted);
+        Ok((Removed { commit, count }, answer.partial.map(Into::into)))
     }
 }

@@ -48,9 +48,12 @@ impl v1::admin_server::Admin for Service {
         self.answer_without_vhost(request, |broker, request| async move {
             let id = convert::request_id(request.request_id)?;
             let name = convert::vhost_name(&request.name)?;
-            let (position, deleted) = broker.delete_vhost(id, name, !request.force).await?;
-            let commit = Some(convert::commit(position, broker.wall_offset()));
-            Ok(v1::DeleteVhostResponse { commit, deleted })
+            let (position, (deleted, partial)) = broker.delete_vhost(id, name, !request.force).await?;
+            Ok(v1::DeleteVhostResponse {
+                commit: Some(convert::commit(position, broker.wall_offset())),
+                deleted,
+                partial: partial.map(convert::partial),
+            })
         })
         .await
     }

@@ -63,6 +63,29 @@ pub struct Explanation {
     pub read_index: u64,
 }
 
+/// The result of deleting a queue or a vhost.
+#[derive(Serialize, ToSchema)]
+pub struct Deleted {
+    /// Its log entry.
+    #[serde(flatten)]
+    pub position: crate::Position,
+    /// The number of messages that it held.
+    pub deleted: u64,
+    /// Present if that number is not current. It is then at least 1.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub partial: Option<Partial>,
+}
+
+impl From<(client::Removed, Option<Partial>)> for Deleted {
+    fn from((removed, partial): (client::Removed, Option<Partial>)) -> Self {
+        Self {
+            position: removed.commit,
+            deleted: removed.count,
+            partial,
+        }
+    }
+}
+
 /// With the settings that [`QueueInfo`] has.
 impl From<&QueueInfo> for Queue {
     fn from(queue: &QueueInfo) -> Self {

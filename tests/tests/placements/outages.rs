@@ -73,6 +73,21 @@ async fn an_outage_is_reported_and_deletes_nothing() -> Result<()> {
         "{metrics}"
     );
 
+    for (command, mark) in [
+        ("queue explain jobs", "unknown number"),
+        ("placement list", "?"),
+        ("placement show jobs", "?"),
+    ] {
+        let has_mark = async || {
+            let shown = program::run(nodes, &Vec::from_iter(command.split(' ')))
+                .ok()?
+                .output;
+            shown.contains(mark).then_some(())
+        };
+        nodes.wait_until(command, has_mark).await?;
+    }
+    ensure!(!metrics.contains("quorate_shard_messages{"), "{metrics}");
+
     // An unplaced queue with the same idle time, declared later, shows that the time has passed.
     client
         .declare_queue("clock")

@@ -72,3 +72,21 @@ async fn the_transactions_of_a_channel_go_to_the_partition_of_its_other_publishe
     );
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_delete_of_a_vhost_counts_its_placed_messages() -> Result<()> {
+    let nodes = quorate_test_cluster::Cluster::start(3).await?;
+    let client = place(&nodes, "jobs", 3).await?;
+    for command in [
+        "vhost add shop",
+        "queue declare placed --placement jobs --vhost shop",
+        "queue declare unplaced --vhost shop",
+        "publish placed --count 5 --vhost shop",
+        "publish unplaced --count 2 --vhost shop",
+    ] {
+        quorate_tests::program::run(&nodes, &Vec::from_iter(command.split(' ')))?.exits(0)?;
+    }
+    let (deleted, partial) = client.delete_vhost("shop").force().send_with_partial().await?;
+    assert_eq!((deleted.count, partial), (7, None));
+    Ok(())
+}

@@ -155,10 +155,8 @@ struct VhostDeclared {
 struct VhostDeleted {
     /// Its name.
     vhost: String,
-    /// The messages that were deleted with it.
-    deleted: u64,
     #[serde(flatten)]
-    position: Position,
+    result: quorate_json::Deleted,
 }
 
 /// A RabbitMQ definitions file. The items have the fields of RabbitMQ's format.
@@ -417,16 +415,10 @@ async fn delete_vhost(
     Path(name): Path<String>,
     Query(Force { force }): Query<Force>,
 ) -> Answer<VhostDeleted> {
-    let deleted = client
-        .delete_vhost(&name)
-        .with_flag(force == Some(true), DeleteVhost::force)
-        .send()
-        .await?;
-    Ok(Json(VhostDeleted {
-        vhost: name,
-        deleted: deleted.count,
-        position: deleted.commit,
-    }))
+    let call = client.delete_vhost(&name);
+    let call = call.with_flag(force == Some(true), DeleteVhost::force);
+    let result = call.send_with_partial().await?.into();
+    Ok(Json(VhostDeleted { vhost: name, result }))
 }
 
 pub(super) async fn member_id(client: &Client, node: &str) -> Result<u64> {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use axum::Json;
 use axum::extract::Path;
 use futures_util::TryStreamExt as _;
-use quorate_client::{DeleteQueue, MessageState, Partial};
+use quorate_client::{DeleteQueue, MessageState};
 use quorate_json::{self as json, Position};
 use serde::{Deserialize, Serialize};
 use serde_json::value::{RawValue, to_raw_value};
@@ -68,12 +68,7 @@ struct QueueUpdated {
 #[derive(Serialize, ToSchema)]
 struct QueueDeleted {
     #[serde(flatten)]
-    position: Position,
-    /// The number of messages that it held.
-    deleted: u64,
-    /// Present if that number is not current. It is then at least 1.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    partial: Option<Partial>,
+    result: json::Deleted,
     /// The queue's name.
     queue: String,
 }
@@ -179,13 +174,8 @@ async fn delete_queue(
         .delete_queue(&queue)
         .with_flag(conditions.if_empty == Some(true), DeleteQueue::if_empty)
         .with_flag(conditions.if_unused == Some(true), DeleteQueue::if_unused);
-    let (deleted, partial) = call.send_with_partial().await?;
-    Ok(Json(QueueDeleted {
-        position: deleted.commit,
-        deleted: deleted.count,
-        partial,
-        queue,
-    }))
+    let result = call.send_with_partial().await?.into();
+    Ok(Json(QueueDeleted { result, queue }))
 }
 
 /// List the consumers of a queue, of every protocol.

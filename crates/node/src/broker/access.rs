@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_core::MachineVersion;
 use quorate_core::access::{
     AccessChange, ApiToken, GUEST, Permissions, Role, Secret, TopicPermissions, User,
 };
@@ -12,6 +11,7 @@ use quorate_core::ids::{ExchangeName, Millis, RequestId, TokenName, UserName, Vh
 use quorate_core::outcome::Reply;
 use quorate_core::quota::{Quota, QuotaOwner};
 use quorate_core::vhost::VhostInfo;
+use quorate_core::{MachineVersion, Partial};
 
 use super::{Answered, Broker, unexpected};
 use crate::access::{check_permissions, check_topic_permissions, check_user_name, new_api_token};
@@ -47,13 +47,12 @@ impl Broker {
         id: Option<RequestId>,
         name: VhostName,
         if_empty: bool,
-    ) -> Answered<u64> {
+    ) -> Answered<(u64, Option<Partial>)> {
         let change = format!("delete vhost {name}");
-        match self
-            .audited(&change, self.propose(id, Command::DeleteVhost { name, if_empty }))
-            .await?
-        {
-            (position, Reply::Deleted { count }) => Ok((position, count)),
+        let (placed, partial) = Box::pin(self.count_placed_in(&name)).await;
+        let delete = self.propose(id, Command::DeleteVhost { name, if_empty });
+        match self.audited(&change, delete).await? {
+            (position, Reply::Deleted { count }) => Ok((position, (count + placed, partial))),
             (_, other) => Err(unexpected(&other)),
         }
     }

@@ -13,7 +13,7 @@ pub(super) fn collect(broker: &Broker, families: &mut Families) {
         for shard in &placement.shards {
             let id = shard.shard.to_string();
             let labels = [("placement", placement.name.as_str()), ("shard", &id)];
-            if shard.replicas.iter().any(|replica| replica.applied_index > 0) {
+            if shard.replicas.iter().any(|it| it.role == ReplicaRole::Leader) {
                 families.count(metric::SHARD_MESSAGES, &labels, shard.messages);
             }
             for state in ShardState::ALL {

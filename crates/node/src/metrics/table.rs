@@ -197,7 +197,7 @@ metrics! {
     SHARD_LEADING = Gauge "quorate_shard_leading":
         "1 while this node's replica leads its shard.";
     SHARD_MESSAGES = Gauge "quorate_shard_messages":
-        "Messages of a shard in any state, as its leader reports them.";
+        "Messages of a shard in any state. Absent while it has no leader.";
     SHARD_MOVES_LEFT = Gauge "quorate_shard_moves_left":
         "Changes of replicas or leaders that are running or still to come.";
     SHARD_STATE = Gauge "quorate_shard_state":

@@ -9,7 +9,9 @@ use std::mem::discriminant;
 
 use futures_util::future::{BoxFuture, join_all};
 use quorate_core::browse::{ExchangeView, Obstacle};
-use quorate_core::ids::{ExchangeName, Millis, NodeId, QueueId, QueueName, SessionId, ShardId, Timestamp};
+use quorate_core::ids::{
+    ExchangeName, Millis, NodeId, QueueId, QueueName, SessionId, ShardId, Timestamp, VhostName,
+};
 use quorate_core::{Broker as State, ConsumerView, LeaseHolders, Oldest, Partial, QueueCounts, QueueView};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -198,9 +200,7 @@ impl Broker {
             {
                 let is_empty = |state: &State, name: &QueueName| {
                     let part = state.queue(name).and_then(|queue| read.queues.get(&queue.id));
-                    part.is_some_and(|it| {
-                        it.counts.ready + it.counts.delayed + it.counts.leased + it.counts.dead == 0
-                    })
+                    part.is_some_and(|it| stored(&it.counts) == 0)
                 };
                 self.look_at_root(|state| names.retain(|name| !is_empty(state, name)));
             }
@@ -289,6 +289,19 @@ impl Broker {
         let (mut counts, partial) = self.counts(name).await?;
         counts.ready = counts.ready.max(partial.is_some().into());
         Some(counts)
+    }
+
+    /// The messages of a vhost's placed queues. A partial count is at least 1.
+    pub(crate) async fn count_placed_in(&self, vhost: &VhostName) -> (u64, Option<Partial>) {
+        let mut queues = self.look_at_root(|state| {
+            let names = state.queue_names_in(vhost, None);
+            let placed = names.filter(|name| state.placement_of_queue(name).is_some());
+            Vec::from_iter(placed.filter_map(|name| state.queue(name)))
+        });
+        self.complete_queues(&mut queues).await;
+        let partial = queues.iter().filter_map(|it| it.partial).max();
+        let count: u64 = queues.iter().map(|it| stored(&it.counts)).sum();
+        (count.max(partial.is_some().into()), partial)
     }
 
     pub(crate) fn add_partition_rates(&self, queue: QueueId, rates: &mut Rates) {
@@ -447,6 +460,10 @@ impl Broker {
     pub(crate) fn node_of_session(&self, session: SessionId) -> Option<NodeId> {
         self.look_at_root(|state: &State| Some(state.session(session)?.node))
     }
+}
+
+fn stored(counts: &QueueCounts) -> u64 {
+    counts.ready + counts.delayed + counts.leased + counts.dead
 }
 
 /// Adds the messages of another partition's obstacle of the same kind.
