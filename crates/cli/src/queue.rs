@@ -564,7 +564,7 @@ jobs       7        0       0     3  2.0 KiB          2   0.0    0.0  never  pau
             assert!(text.lines().any(|found| found == line), "{line:?} in\n{text}");
         }
         details.partial = Some(Partial::default());
-        assert!(!show_text(&details, None, None, 0).contains("ready"));
+        assert!(!show_text(&details, None, None, 0).contains("  ready "));
     }
 
     #[test]

@@ -252,6 +252,14 @@ impl Broker {
                 }
             }
         }
+        // A new shard has no messages, and never starts if the node that should found it was removed meanwhile.
+        let (members, node, since) = (self.status().members, self.node_id(), None);
+        for (&shard, record) in placements.shards.iter().filter(|(_, it)| !it.is_ready) {
+            let is_removed = members.iter().all(|it| it.node_id != record.replicas[0].node);
+            if is_removed && self.leader_of(shard).is_none() {
+                return Some(PlacementChange::Recover { shard, node, since });
+            }
+        }
         // A move that waits for a node that is down must not hold up the replacement of that node.
         let is_moving = placements.shards.iter().any(|(shard, record)| {
             !record.is_settled
