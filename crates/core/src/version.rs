@@ -118,7 +118,12 @@ impl Command {
             | Self::RouteLetters { .. }
             | Self::SetCopyLimits(_)
             | Self::ChangeShard(_) => MachineVersion::V4,
-            Self::ChangePlacement(change) if matches!(**change, PlacementChange::SetUnavailable(_)) => {
+            Self::ChangePlacement(change)
+                if matches!(
+                    **change,
+                    PlacementChange::SetUnavailable(_) | PlacementChange::Restart(..)
+                ) =>
+            {
                 MachineVersion::V4
             }
             Self::DeclareExchange { settings, .. } if settings.declared_by.is_some() => MachineVersion::V4,

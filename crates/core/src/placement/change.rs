@@ -61,6 +61,8 @@ pub enum PlacementChange {
     Rebalance(bool),
     /// Replaces the shards that have no leader. From machine version 4 on.
     SetUnavailable(BTreeSet<ShardId>),
+    /// Starts a shard again on this node, unless it has been ready and so may have messages. From machine version 4 on.
+    Restart(ShardId, NodeId),
 }
 
 impl Broker {
@@ -107,11 +109,12 @@ impl Broker {
                 (record.is_settled, record.is_ready) = (true, true);
             }
             PlacementChange::Recover { shard, node, since } => {
-                let record = self.shard_record(*shard)?;
-                record.replicas = vec![Replica::new(*node, since.unwrap_or(index))];
-                (record.founder, record.changed_at) = (None, index);
-                (record.is_settled, record.is_recovering) = (false, true);
+                self.shard_record(*shard)?.recover(*node, *since, index);
             }
+            PlacementChange::Restart(shard, node) => match self.shard_record(*shard)? {
+                record if record.is_ready => return Err(invalid("shard", "it has started".to_owned())),
+                record => record.recover(*node, None, index),
+            },
             PlacementChange::Drain(node, true) => drop(self.placements.draining.insert(*node)),
             PlacementChange::Drain(node, false) => drop(self.placements.draining.remove(node)),
             PlacementChange::Rebalance(is_rebalancing) => self.placements.is_rebalancing = *is_rebalancing,
@@ -256,6 +259,12 @@ impl ShardRecord {
         Ok(())
     }
 
+    fn recover(&mut self, node: NodeId, since: Option<u64>, index: u64) {
+        self.replicas = vec![Replica::new(node, since.unwrap_or(index))];
+        (self.founder, self.changed_at) = (None, index);
+        (self.is_settled, self.is_recovering) = (false, true);
+    }
+
     fn register(&mut self, node: NodeId, since: u64, id: NodeId, index: u64) -> Result<(), Rejection> {
         let mut replicas = self.replicas.iter();
         let place = replicas.position(|replica| (replica.node, replica.since) == (node, since));
@@ -308,6 +317,7 @@ impl fmt::Display for PlacementChange {
             }
             Self::Register { shard, node, .. } => write!(f, "register shard {shard} on node {}", node.0),
             Self::SetUnavailable(shards) => write!(f, "record {} shards as unavailable", shards.len()),
+            Self::Restart(shard, node) => write!(f, "start the new shard {shard} on node {}", node.0),
             Self::Settle(shard, _) => write!(f, "settle shard {shard}"),
             Self::Recover { shard, node, since } => {
                 let how = if since.is_some() {

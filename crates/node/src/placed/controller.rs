@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use quorate_core::MachineVersion;
 use quorate_core::access::Role;
 use quorate_core::command::Command;
 use quorate_core::ids::{NodeId, PlacementName, RequestId, ShardId, VhostName};
@@ -252,12 +253,13 @@ impl Broker {
                 }
             }
         }
-        // A new shard has no messages, and never starts if the node that should found it was removed meanwhile.
-        let (members, node, since) = (self.status().members, self.node_id(), None);
+        // A new shard never starts if the node that should found it was removed meanwhile.
+        let members = self.status().members;
+        let may_restart = self.root().machine_version() >= MachineVersion::V4;
         for (&shard, record) in placements.shards.iter().filter(|(_, it)| !it.is_ready) {
             let is_removed = members.iter().all(|it| it.node_id != record.replicas[0].node);
-            if is_removed && self.leader_of(shard).is_none() {
-                return Some(PlacementChange::Recover { shard, node, since });
+            if may_restart && is_removed && self.leader_of(shard).is_none() {
+                return Some(PlacementChange::Restart(shard, self.node_id()));
             }
         }
         // A move that waits for a node that is down must not hold up the replacement of that node.

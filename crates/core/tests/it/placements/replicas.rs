@@ -3,7 +3,7 @@
 use quorate_core::command::Command;
 use quorate_core::ids::{NodeId, ShardId};
 use quorate_core::outcome::Rejection;
-use quorate_core::placement::PlacementChange::{Assign, Recover, Register, Settle};
+use quorate_core::placement::PlacementChange::{Assign, Recover, Register, Restart, Settle};
 
 use super::{ONE, change, create, nodes};
 use crate::log::Log;
@@ -109,4 +109,16 @@ fn a_recovery_keeps_one_replica_and_outruns_its_definitions() {
         since: None,
     }));
     assert!(root.since(2) > kept, "an empty shard gets a new directory");
+}
+
+#[test]
+fn only_a_shard_that_was_never_ready_is_restarted() {
+    let mut root = Log::root();
+    root.run(create("new", 1));
+    let shard = *root.broker.placements().shards.keys().last().unwrap();
+    root.run(change(Restart(shard, NodeId(4))));
+    let record = root.record(shard);
+    assert!(record.replicas.iter().map(|it| it.node).eq(nodes(&[4])));
+    root.run(change(Settle(shard, record.changed_at)));
+    root.assert_invalid(change(Restart(shard, NodeId(5))));
 }
