@@ -1,9 +1,8 @@
 //! Classifies gRPC errors: whether to retry, and whether the attempt may have been applied.
 
-use std::error::Error as _;
 use std::time::Duration;
 
-use prost::Message as _;
+use quorate_proto::status::{causes, is_connect_error};
 use quorate_proto::v1;
 use tonic::{Code, Status};
 
@@ -38,17 +37,6 @@ pub(crate) struct RetryHint {
     pub(crate) cause: String,
     /// Set if the node refused the call only because it is overloaded.
     pub(crate) overload: Option<Refusal>,
-}
-
-/// `google.rpc.Status`, which carries the details of a gRPC error.
-#[derive(Clone, PartialEq, prost::Message)]
-struct RpcStatus {
-    #[prost(int32, tag = "1")]
-    code: i32,
-    #[prost(string, tag = "2")]
-    message: String,
-    #[prost(message, repeated, tag = "3")]
-    details: Vec<prost_types::Any>,
 }
 
 impl Failure {
@@ -92,7 +80,7 @@ impl Failure {
 
     /// Classifies the status that ended a call or a stream.
     pub(crate) fn from_status(status: &Status) -> Self {
-        if let Some(detail) = detail_of(status) {
+        if let Some(detail) = v1::ErrorDetail::from_status(status) {
             return Self::from_detail(detail);
         }
         match status.code() {
@@ -165,35 +153,11 @@ fn explain_older_release(message: String) -> String {
         .to_owned()
 }
 
-/// Builds a status in the format that nodes send.
-pub(crate) fn status_with(code: Code, detail: &v1::ErrorDetail) -> Status {
-    let status = RpcStatus {
-        code: code.into(),
-        message: detail.message.clone(),
-        details: vec![prost_types::Any {
-            type_url: v1::ERROR_DETAIL_TYPE_URL.to_owned(),
-            value: detail.encode_to_vec(),
-        }],
-    };
-    Status::with_details(code, &detail.message, status.encode_to_vec().into())
-}
-
-fn detail_of(status: &Status) -> Option<v1::ErrorDetail> {
-    let status = RpcStatus::decode(status.details()).ok()?;
-    let any = status
-        .details
-        .iter()
-        .find(|any| any.type_url == v1::ERROR_DETAIL_TYPE_URL)?;
-    v1::ErrorDetail::decode(any.value.as_slice()).ok()
-}
-
 /// Formats a status with its source chain. tonic's message is only `transport error`; the cause, such as
 /// `connection refused`, is in the sources.
 pub(crate) fn describe(status: &Status) -> String {
     let mut text = status.message().to_owned();
-    let mut source = status.source();
-    while let Some(error) = source {
-        let words = error.to_string();
+    for words in causes(status).map(ToString::to_string) {
         if !text.contains(&words) {
             text = if text.is_empty() {
                 words
@@ -201,25 +165,12 @@ pub(crate) fn describe(status: &Status) -> String {
                 format!("{text}: {words}")
             };
         }
-        source = error.source();
     }
     if text.is_empty() {
         status.code().description().to_owned()
     } else {
         text
     }
-}
-
-/// Whether the request never left this process.
-fn is_connect_error(status: &Status) -> bool {
-    let mut source = status.source();
-    while let Some(error) = source {
-        if error.is::<tonic::ConnectError>() {
-            return true;
-        }
-        source = error.source();
-    }
-    false
 }
 
 #[cfg(test)]

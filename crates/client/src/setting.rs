@@ -9,7 +9,6 @@ use quorate_proto::v1;
 use tonic::{Code, Status};
 
 use crate::error::{Error, Result};
-use crate::failure::status_with;
 use crate::message::millis;
 use crate::method::{AnyAnswer, Call, Effect, Method};
 use crate::pool::Link;
@@ -211,7 +210,7 @@ fn if_known<'a>(
             retryable: true,
             ..Default::default()
         };
-        Err(status_with(Code::FailedPrecondition, &detail))
+        Err(detail.to_status(Code::FailedPrecondition))
     })
 }
 

@@ -8,7 +8,6 @@ use quorate_proto::v1;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Request, Status};
 
-use crate::failure::status_with;
 use crate::method::{Call as _, Method as _};
 use crate::pool::Link;
 
@@ -47,7 +46,7 @@ impl Vhost {
                 ),
                 ..Default::default()
             };
-            return Err(status_with(Code::NotFound, &detail));
+            return Err(detail.to_status(Code::NotFound));
         }
         self.is_supported
             .store(status.machine_version >= 2, Ordering::Relaxed);

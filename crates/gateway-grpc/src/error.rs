@@ -1,24 +1,11 @@
 //! Maps errors to gRPC status codes and `ErrorDetail`.
 
-use bytes::Bytes;
-use prost::Message as _;
 use quorate_node::types::{LeaderInfo, MembershipError, Rejection};
 use quorate_node::{BrokerError, Class};
-use quorate_proto::v1::{ERROR_DETAIL_TYPE_URL, ErrorDetail, NodeAddress, Reason};
+use quorate_proto::v1::{ErrorDetail, NodeAddress, Reason};
 use tonic::{Code, Status};
 
 use crate::addresses::Addresses;
-
-/// `google.rpc.Status`, as the status details carry it (AIP-193).
-#[derive(Clone, PartialEq, prost::Message)]
-struct RpcStatus {
-    #[prost(int32, tag = "1")]
-    code: i32,
-    #[prost(string, tag = "2")]
-    message: String,
-    #[prost(message, repeated, tag = "3")]
-    details: Vec<prost_types::Any>,
-}
 
 /// The detail of an error.
 pub(crate) fn detail(error: &BrokerError, addresses: &Addresses) -> ErrorDetail {
@@ -98,17 +85,7 @@ fn with_detail(code: Code, mut detail: ErrorDetail) -> Status {
             text.truncate(end);
         }
     }
-    let message = detail.message.clone();
-    let any = prost_types::Any {
-        type_url: ERROR_DETAIL_TYPE_URL.to_owned(),
-        value: detail.encode_to_vec(),
-    };
-    let rpc = RpcStatus {
-        code: code.into(),
-        message: message.clone(),
-        details: vec![any],
-    };
-    Status::with_details(code, message, Bytes::from(rpc.encode_to_vec()))
+    detail.to_status(code)
 }
 
 fn code(reason: quorate_node::Reason) -> Code {

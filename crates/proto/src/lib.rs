@@ -6,6 +6,7 @@
 #![allow(missing_docs, clippy::all, clippy::pedantic, unreachable_pub)]
 
 mod reasons;
+pub mod status;
 
 /// The public API, `quorate.v1`.
 pub mod v1 {

@@ -11,7 +11,6 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use prost::Message as _;
 use quorate_client::{Builder, Client};
 use quorate_proto::v1;
 use quorate_proto::v1::broker_server::BrokerServer;
@@ -282,26 +281,7 @@ pub(crate) fn not_leader(leader: Option<&str>) -> v1::ErrorDetail {
 
 /// An error as the broker puts it on the wire.
 pub(crate) fn status(detail: v1::ErrorDetail) -> Status {
-    #[derive(Clone, PartialEq, prost::Message)]
-    struct RpcStatus {
-        #[prost(int32, tag = "1")]
-        code: i32,
-        #[prost(string, tag = "2")]
-        message: String,
-        #[prost(message, repeated, tag = "3")]
-        details: Vec<prost_types::Any>,
-    }
-    let any = prost_types::Any {
-        type_url: v1::ERROR_DETAIL_TYPE_URL.to_owned(),
-        value: detail.encode_to_vec(),
-    };
-    let code = Code::FailedPrecondition;
-    let rpc = RpcStatus {
-        code: code as i32,
-        message: detail.message.clone(),
-        details: vec![any],
-    };
-    Status::with_details(code, detail.message, rpc.encode_to_vec().into())
+    detail.to_status(Code::FailedPrecondition)
 }
 
 /// A client builder for these nodes, with short timeouts to keep tests fast.

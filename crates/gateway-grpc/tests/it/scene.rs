@@ -4,7 +4,6 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
-use prost::Message as _;
 use quorate_node::{Config, Node};
 use quorate_proto::v1;
 use quorate_proto::v1::broker_client::BrokerClient;
@@ -85,16 +84,7 @@ pub(crate) fn message(body: &'static str) -> v1::OutgoingMessage {
 
 /// The detail that every error carries.
 pub(crate) fn detail(status: &Status) -> v1::ErrorDetail {
-    /// `google.rpc.Status`, as far as it matters here.
-    #[derive(Clone, PartialEq, prost::Message)]
-    struct RpcStatus {
-        #[prost(message, repeated, tag = "3")]
-        details: Vec<prost_types::Any>,
-    }
-    let rpc = RpcStatus::decode(status.details()).unwrap();
-    let any = rpc.details.first();
-    let any = any.unwrap_or_else(|| panic!("an error without a detail: {status:?}"));
-    v1::ErrorDetail::decode(&*any.value).unwrap()
+    v1::ErrorDetail::from_status(status).unwrap_or_else(|| panic!("an error without a detail: {status:?}"))
 }
 
 /// An unused loopback address outside the ephemeral port range.

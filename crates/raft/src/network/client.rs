@@ -29,6 +29,7 @@ use openraft::raft::{
 use parking_lot::Mutex;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::peer_client::PeerClient;
+use quorate_proto::status::is_connect_error;
 use quorate_storage::Log;
 use tokio::time::Instant;
 use tonic::transport::Channel;
@@ -164,7 +165,7 @@ impl Peer {
     /// Maps a status to openraft's error kinds, and logs a refusal if it is new.
     fn failed(&self, action: RPCTypes, status: &Status) -> RpcError {
         let refused = identity::refusal(status).is_some();
-        let unconnected = is_unconnected(status);
+        let unconnected = is_connect_error(status);
         let text = status.message().to_owned();
         if refused {
             self.network.pool.disconnect(Some(self.target), &self.address);
@@ -222,18 +223,6 @@ impl Peer {
             .await?;
         convert::append_result_back(&response).map_err(garbled)
     }
-}
-
-/// No connection could be made at all.
-fn is_unconnected(status: &Status) -> bool {
-    let mut source = status.source();
-    while let Some(error) = source {
-        if error.is::<tonic::ConnectError>() {
-            return true;
-        }
-        source = error.source();
-    }
-    false
 }
 
 fn garbled(error: Malformed) -> RpcError {

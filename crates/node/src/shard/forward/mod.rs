@@ -206,17 +206,9 @@ pub(crate) fn to_node(
 
 /// The call never left this node: there was no connection.
 fn not_sent(status: &Status) -> bool {
-    let mut source = std::error::Error::source(status);
-    while let Some(error) = source {
-        if error
-            .downcast_ref::<std::io::Error>()
-            .is_some_and(|error| error.kind() == std::io::ErrorKind::ConnectionRefused)
-        {
-            return true;
-        }
-        source = error.source();
-    }
-    false
+    quorate_proto::status::causes(status)
+        .filter_map(|error| error.downcast_ref::<std::io::Error>())
+        .any(|error| error.kind() == std::io::ErrorKind::ConnectionRefused)
 }
 
 /// Waits for `pause` or a leadership change, whichever comes first. Returns false if the node has stopped.
