@@ -8,12 +8,11 @@ use quorate_core::access::{
 };
 use quorate_core::command::Command;
 use quorate_core::ids::{ExchangeName, Millis, RequestId, TokenName, UserName, VhostName};
-use quorate_core::outcome::Reply;
 use quorate_core::quota::{Quota, QuotaOwner};
 use quorate_core::vhost::VhostInfo;
 use quorate_core::{MachineVersion, Partial};
 
-use super::{Answered, Broker, unexpected};
+use super::{Answered, Broker};
 use crate::access::{check_permissions, check_topic_permissions, check_user_name, new_api_token};
 use crate::error::BrokerError;
 
@@ -49,12 +48,8 @@ impl Broker {
         if_empty: bool,
     ) -> Answered<(u64, Option<Partial>)> {
         let change = format!("delete vhost {name}");
-        let (placed, partial) = Box::pin(self.count_placed_in(&name)).await;
-        let delete = self.propose(id, Command::DeleteVhost { name, if_empty });
-        match self.audited(&change, delete).await? {
-            (position, Reply::Deleted { count }) => Ok((position, (count + placed, partial))),
-            (_, other) => Err(unexpected(&other)),
-        }
+        let delete = self.propose_delete(id, Command::DeleteVhost { name, if_empty });
+        self.audited(&change, delete).await
     }
 
     /// Checks that the vhost exists and that the caller may use it. A gateway calls this before it proposes a

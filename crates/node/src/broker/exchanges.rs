@@ -132,7 +132,7 @@ impl Broker {
 
     pub(super) async fn created(&self, id: Option<RequestId>, command: Command) -> Answered<bool> {
         match self.propose(id, command).await? {
-            (position, Reply::Created(created)) => Ok((position, created)),
+            (position, Reply::Created(created) | Reply::Declared { created }) => Ok((position, created)),
             (_, other) => Err(unexpected(&other)),
         }
     }

@@ -235,28 +235,17 @@ impl Broker {
                 | Command::DeleteExchangeIfNoSource { .. }
         );
         let before = self.shards_of(subject);
-        let deleted = match &command {
-            Command::DeleteQueue { name, .. } if before.is_some() => self
-                .unmarked_counts(name)
-                .await
-                .map(|it| it.ready + it.delayed + it.dead + it.leased),
-            Command::DeleteQueueIgnoringLeases { name, .. } if before.is_some() => self
-                .unmarked_counts(name)
-                .await
-                .map(|it| it.ready + it.delayed + it.dead - it.dead_letter_backlog),
-            _ => None,
-        };
         let (position, reply) = self.propose_in(ShardId::ROOT, id, command, contents).await?;
         self.root().dispatch().wait_applied(position.index).await;
         let shards = self.shards_of(subject).or(before).unwrap_or_default();
         let defined = self.wait_until_defined(&shards, &subjects).await;
         // A delete succeeds despite a shard without a leader, because its retry would find nothing to wait for.
         match defined {
-            Ok(()) if deleted.is_some() => Box::pin(self.delete_empty_backlog_queues()).await,
+            Ok(()) if is_delete && !shards.is_empty() => Box::pin(self.delete_empty_backlog_queues()).await,
             Err(_) if is_delete && shards.iter().any(|shard| self.link(*shard).leader().is_none()) => {}
             defined => defined?,
         }
-        Ok((position, deleted.map_or(reply, |count| Reply::Deleted { count })))
+        Ok((position, reply))
     }
 
     fn shards_of(&self, subject: &Destination) -> Option<Vec<ShardId>> {

@@ -9,13 +9,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::TryFutureExt as _;
 use futures_util::future::BoxFuture;
-use quorate_core::Broker as State;
 use quorate_core::command::{Command, LettersOf, Request, Verdict};
 use quorate_core::ids::{RequestId, ShardId};
 use quorate_core::outcome::Reply;
+use quorate_core::{Broker as State, Partial};
 use tokio::time::Instant;
 
-use super::{Answered, Broker, Position, Route};
+use super::{Answered, Broker, Position, Route, unexpected};
 use crate::access::{Caller, Rights};
 use crate::error::BrokerError;
 use crate::pipeline::{Pending, Sender};
@@ -60,15 +60,38 @@ impl Broker {
         contents: Vec<Bytes>,
     ) -> BoxFuture<'_, Answered<Reply>> {
         Box::pin(async move {
-            if let Some(until) = self.pause_for(&command) {
-                tokio::time::sleep_until(until?).await;
-            }
-            self.declare_on_use(self.missing_for(&command)).await;
-            if let Some(of) = LettersOf::affected_by(&command).filter(|of| self.routes_letters(of)) {
-                self.wait_for_letters(&of).await?;
-            }
+            self.prepare(&command).await?;
             self.propose_in_its_groups(id, command, contents).await
         })
+    }
+
+    /// Proposes the delete of a queue or a vhost. Returns the number of messages deleted, marked if that is not current.
+    #[inline(never)]
+    pub(crate) fn propose_delete(
+        &self,
+        id: Option<RequestId>,
+        command: Command,
+    ) -> BoxFuture<'_, Answered<(u64, Option<Partial>)>> {
+        Box::pin(async move {
+            self.prepare(&command).await?;
+            let (placed, partial) = self.count_placed(&command).await?;
+            match self.propose_in_its_groups(id, command, Vec::new()).await? {
+                (position, Reply::Deleted { count }) => Ok((position, (count + placed, partial))),
+                (_, other) => Err(unexpected(&other)),
+            }
+        })
+    }
+
+    /// Waits for the caller's pace, for built-in objects, and for the dead letters that the command would affect.
+    async fn prepare(&self, command: &Command) -> Result<(), BrokerError> {
+        if let Some(until) = self.pause_for(command) {
+            tokio::time::sleep_until(until?).await;
+        }
+        self.declare_on_use(self.missing_for(command)).await;
+        match LettersOf::affected_by(command).filter(|of| self.routes_letters(of)) {
+            Some(of) => self.wait_for_letters(&of).await,
+            None => Ok(()),
+        }
     }
 
     /// Proposes a command in one group. In a shard, a connection waits for as long as the pipeline retries. A call is refused

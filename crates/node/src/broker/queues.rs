@@ -42,10 +42,7 @@ impl Broker {
         name: QueueName,
         settings: SettingsPatch,
     ) -> Answered<bool> {
-        match self.propose(id, Command::DeclareQueue { name, settings }).await? {
-            (position, Reply::Declared { created }) => Ok((position, created)),
-            (_, other) => Err(unexpected(&other)),
-        }
+        self.created(id, Command::DeclareQueue { name, settings }).await
     }
 
     /// Changes the given settings of a queue.
@@ -86,16 +83,12 @@ impl Broker {
         if_empty: bool,
         if_unused: bool,
     ) -> Answered<(u64, Option<Partial>)> {
-        let partial = self.counts(&name).await.and_then(|(_, partial)| partial);
         let command = Command::DeleteQueue {
             name,
             if_empty,
             if_unused,
         };
-        match self.propose(id, command).await? {
-            (position, Reply::Deleted { count }) => Ok((position, (count, partial))),
-            (_, other) => Err(unexpected(&other)),
-        }
+        self.propose_delete(id, command).await
     }
 
     /// Returns the read index and one queue. Linearizable.

@@ -2,7 +2,8 @@
 //!
 //! Its commands take effect exactly once and in call order, across any number of leader changes. Its
 //! deliveries come from the entries that this node applies. A gateway that uses a [`Connection`] does not
-//! handle leaders, request ids or retries.
+//! handle leaders, request ids or retries. Once a publish has failed after its submission, later ones are refused, so that
+//! none overtakes it, and the connection is [closed](Availability::Closed).
 //!
 //! | file | purpose |
 //! | --- | --- |
@@ -45,6 +46,7 @@ use crate::config::MESSAGES_PER_REQUEST_MAX;
 use crate::content::Content;
 use crate::error::BrokerError;
 use crate::pipeline::Sender;
+use crate::placed::nonzero_if_partial;
 use crate::session::{SHARD_WITHIN, Session};
 use crate::shard::{forward, liveness};
 
@@ -178,6 +180,10 @@ impl Connection {
     pub async fn execute(&self, command: Command) -> Result<Reply, BrokerError> {
         self.end_sessions_of_gone_nodes().await;
         self.wait_for_shards().await;
+        if matches!(command, Command::DeleteQueueIgnoringLeases { .. }) {
+            let (_, (count, _)) = self.broker.propose_delete(None, command).await?;
+            return Ok(Reply::Deleted { count });
+        }
         Ok(self.broker.propose(None, command).await?.1)
     }
 
@@ -296,8 +302,7 @@ impl Connection {
         self.offer_on(0, publish).await
     }
 
-    /// Like [`offer`](Self::offer). Each channel, numbered from 1, is a publisher of its own, whose keyless messages share a partition.
-    /// Once a publish has failed for lack of a leader, those of all channels are refused, so the gateway must close.
+    /// Like [`offer`](Self::offer). Each channel is a publisher of its own, whose keyless messages share a partition.
     pub async fn offer_on(&self, channel: u16, publish: Publish) -> Result<Pending, BrokerError> {
         self.submit(channel, Command::Offer, publish).await
     }
@@ -330,7 +335,7 @@ impl Connection {
         self.entry.0.note_use(shard);
         let sender = Sender {
             id: None,
-            sequence: (channel > 0).then(|| publisher.sequence.clone()),
+            sequence: Some(publisher.sequence.clone()),
             routed: Some(routed),
         };
         self.broker.enqueue(shard, sender, command, contents).await
@@ -418,7 +423,9 @@ impl Connection {
 
     /// A queue's message counts. While a partition does not answer, at least one message counts as ready.
     pub async fn queue_counts(&self, name: &QueueName) -> Option<QueueCounts> {
-        self.broker.unmarked_counts(name).await
+        let (mut counts, partial) = self.broker.counts(name).await?;
+        counts.ready = nonzero_if_partial(counts.ready, partial);
+        Some(counts)
     }
 
     /// A queue's message counts. It fails rather than report no ready message while a partition does not answer.

@@ -54,6 +54,7 @@ use tokio::task::JoinHandle;
 
 pub(crate) use self::ids::Partition;
 pub(crate) use self::link::{Link, PATIENCE};
+pub(crate) use self::queues::nonzero_if_partial;
 pub(crate) use self::replicas::Replicas;
 pub use self::status::{PlacementView, PlacementsView, ReplicaRole, ReplicaView, ShardState, ShardView};
 use crate::broker::Broker;

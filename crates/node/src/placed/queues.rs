@@ -9,9 +9,8 @@ use std::mem::discriminant;
 
 use futures_util::future::{BoxFuture, join_all};
 use quorate_core::browse::{ExchangeView, Obstacle};
-use quorate_core::ids::{
-    ExchangeName, Millis, NodeId, QueueId, QueueName, SessionId, ShardId, Timestamp, VhostName,
-};
+use quorate_core::command::{Command, Subject};
+use quorate_core::ids::{ExchangeName, Millis, NodeId, QueueId, QueueName, SessionId, ShardId, Timestamp};
 use quorate_core::{Broker as State, ConsumerView, LeaseHolders, Oldest, Partial, QueueCounts, QueueView};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -283,25 +282,30 @@ impl Broker {
         Some((queue[0].counts, queue[0].partial))
     }
 
-    /// [`counts`](Self::counts) for a response that can neither mark them as partial nor fail. Partial ones have at least
-    /// one ready message, so that no client takes the queue for empty.
-    pub(crate) async fn unmarked_counts(&self, name: &QueueName) -> Option<QueueCounts> {
-        let (mut counts, partial) = self.counts(name).await?;
-        counts.ready = counts.ready.max(partial.is_some().into());
-        Some(counts)
-    }
-
-    /// The messages of a vhost's placed queues. A partial count is at least 1.
-    pub(crate) async fn count_placed_in(&self, vhost: &VhostName) -> (u64, Option<Partial>) {
+    /// The messages that the delete of a queue or a vhost would remove from shards. Authorizes it before it reads any.
+    pub(crate) async fn count_placed(&self, delete: &Command) -> Result<(u64, Option<Partial>), BrokerError> {
         let mut queues = self.look_at_root(|state| {
-            let names = state.queue_names_in(vhost, None);
-            let placed = names.filter(|name| state.placement_of_queue(name).is_some());
+            let names = match (delete, delete.subject()) {
+                (Command::DeleteVhost { name, .. }, _) => state.queue_names_in(name, None).collect(),
+                (_, Subject::Queue(name)) => vec![name],
+                _ => Vec::new(),
+            };
+            let placed = names
+                .into_iter()
+                .filter(|name| state.placement_of_queue(name).is_some());
             Vec::from_iter(placed.filter_map(|name| state.queue(name)))
         });
-        self.complete_queues(&mut queues).await;
+        if !queues.is_empty() {
+            self.check_before_forwarding(delete).await?;
+            self.complete_queues(&mut queues).await;
+        }
+        let count = |it: &QueueCounts| match delete {
+            Command::DeleteQueueIgnoringLeases { .. } => stored(it) - it.leased - it.dead_letter_backlog,
+            _ => stored(it),
+        };
         let partial = queues.iter().filter_map(|it| it.partial).max();
-        let count: u64 = queues.iter().map(|it| stored(&it.counts)).sum();
-        (count.max(partial.is_some().into()), partial)
+        let count = queues.iter().map(|it| count(&it.counts)).sum();
+        Ok((nonzero_if_partial(count, partial), partial))
     }
 
     pub(crate) fn add_partition_rates(&self, queue: QueueId, rates: &mut Rates) {
@@ -460,6 +464,11 @@ impl Broker {
     pub(crate) fn node_of_session(&self, session: SessionId) -> Option<NodeId> {
         self.look_at_root(|state: &State| Some(state.session(session)?.node))
     }
+}
+
+/// For responses that cannot mark a count as partial, so that no client takes the queue for empty.
+pub(crate) fn nonzero_if_partial(count: u64, partial: Option<Partial>) -> u64 {
+    count.max(partial.is_some().into())
 }
 
 fn stored(counts: &QueueCounts) -> u64 {
