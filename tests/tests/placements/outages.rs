@@ -8,8 +8,10 @@ use lapin::types::AMQPValue;
 use quorate_client::placement::Recovery;
 use quorate_client::{Client, Message};
 use quorate_proto::v1;
-use quorate_test_cluster::Cluster;
+use quorate_test_cluster::{Builder, Cluster, free_port};
 use quorate_tests::{program, raw};
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::TcpStream;
 
 use super::{nodes_of, place, settled, shard_of};
 use crate::amqp::{self, AmqpCluster, table, text};
@@ -189,6 +191,47 @@ async fn a_stream_goes_on_beside_a_waiting_publish_until_that_fails() -> Result<
         "it overtook the failed one"
     );
     ensure!(client.describe_queue("unplaced").await?.counts.ready == 2);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_publish_of_a_line_connection_overtakes_a_failed_one() -> Result<()> {
+    let ports = (0..5).map(|_| free_port()).collect::<Result<Vec<_>>>()?;
+    let with_port =
+        |builder: Builder, node: usize| builder.setting_of(node, "line-port", ports[node].to_string());
+    let mut nodes = (0..5).fold(Cluster::builder(5), with_port).start().await?;
+    let client = place(&nodes, "jobs", 1).await?;
+    client.declare_queue("unplaced").send().await?;
+    let (mut replicas, leader) = (nodes_of(&settled(&nodes).await?[0])?, nodes.leader().await?);
+    replicas.retain(|node| *node != leader);
+    nodes.kill_together(&replicas[..2]).await?;
+
+    let (input, mut output) = TcpStream::connect(("127.0.0.1", ports[leader]))
+        .await?
+        .into_split();
+    let mut lines = BufReader::new(input).lines();
+    let mut next = async || tokio::time::timeout(amqp::PATIENCE, lines.next_line()).await;
+    let ready = async || Some(client.describe_queue("unplaced").await.ok()?.counts.ready);
+    output
+        .write_all(b"PUBLISH jobs a 1\nx\nPUBLISH unplaced b 1\nx\n")
+        .await?;
+    nodes
+        .wait_until("the second publish", async || ready().await.filter(|it| *it == 1))
+        .await?;
+    client.delete_queue("jobs").send().await?;
+    ensure!(
+        next()
+            .await??
+            .is_some_and(|line| line.starts_with("ERR UNKNOWN_OUTCOME"))
+    );
+    ensure!(next().await??.is_some_and(|line| line == "OK b"));
+
+    // The node may have closed the connection already.
+    let _ = output.write_all(b"PUBLISH unplaced c 1\nx\n").await;
+    while let Ok(Some(line)) = next().await? {
+        ensure!(line.starts_with("ERR"), "{line}");
+    }
+    ensure!(ready().await == Some(1));
     Ok(())
 }
 

@@ -280,6 +280,10 @@ impl Entry {
                 format!("vhost {vhost} was deleted"),
             ));
         }
+        if self.publisher.sequence.is_broken() {
+            let text = "a publish has failed, and later ones must not overtake it; connect again";
+            self.set(&Availability::Closed(Reason::NoLeader, text.to_owned()));
+        }
         if let Err(refused) = self.check_rights(session) {
             self.close(&refused);
         }
