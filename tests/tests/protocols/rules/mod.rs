@@ -134,12 +134,14 @@ impl Secured {
     /// Publishes to the caller's channel and to its queues. A placed queue cannot be bound to a channel.
     async fn send(&self, caller: &Caller, bytes: usize) -> Result<()> {
         let message = Message::new(vec![b'x'; bytes]).routing_key(&caller.user);
-        if partitions().is_some() {
+        // Both at once, because the unread deliveries of one can leave no memory for the other.
+        let placed = partitions().map(|_| "amq.direct");
+        let publish = async |exchange| {
             self.root
-                .publish(Target::exchange("amq.direct"), message.clone())
-                .await?;
-        }
-        self.root.publish(Target::exchange("amq.pubsub"), message).await?;
+                .publish(Target::exchange(exchange), message.clone())
+                .await
+        };
+        futures_util::future::try_join_all(placed.into_iter().chain(["amq.pubsub"]).map(publish)).await?;
         Ok(())
     }
 }
