@@ -241,7 +241,9 @@ impl Broker {
         let defined = self.wait_until_defined(&shards, &subjects).await;
         // A delete succeeds despite a shard without a leader, because its retry would find nothing to wait for.
         match defined {
-            Ok(()) if is_delete && !shards.is_empty() => Box::pin(self.delete_empty_backlog_queues()).await,
+            Ok(()) if is_delete && !shards.is_empty() && matches!(subject, Destination::Queue(_)) => {
+                Box::pin(self.delete_empty_backlog_queues()).await;
+            }
             Err(_) if is_delete && shards.iter().any(|shard| self.link(*shard).leader().is_none()) => {}
             defined => defined?,
         }
