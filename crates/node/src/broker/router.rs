@@ -85,7 +85,7 @@ impl Broker {
     }
 
     /// Whether a publish that was routed to `shard` no longer belongs there, because its target was deleted.
-    pub(crate) fn is_misrouted(&self, shard: ShardId, command: &Command, publisher: u64) -> bool {
+    pub(crate) fn target_has_left(&self, shard: ShardId, command: &Command, publisher: u64) -> bool {
         self.look_for_placement(|state| route(state, command, publisher))
             .is_some_and(|found| !found.is_ok_and(|(current, _)| current == shard))
     }

@@ -181,16 +181,15 @@ fn fail_misrouted<'a>(
     waiting: &mut Commands,
 ) {
     let began = Instant::now();
-    let is_misrouted = |item: &Item, command: Option<&Command>| {
+    let has_left = |item: &Item, command: Option<&Command>| {
         let publish = command.zip(item.sender.routed.as_ref());
-        publish.is_some_and(|(command, routed)| broker.is_misrouted(shard, command, routed.number))
+        publish.is_some_and(|(command, routed)| broker.target_has_left(shard, command, routed.number))
     };
-    for item in sent.filter_map(|(item, request)| item.take_if(|it| is_misrouted(it, Some(&request.command))))
-    {
+    for item in sent.filter_map(|(item, request)| item.take_if(|it| has_left(it, Some(&request.command)))) {
         let why = format!("shard {shard} does not answer, and the target of the publish was deleted there");
         item.fail(BrokerError::Unknown(why));
     }
-    for item in waiting.extract(|it| is_misrouted(it, it.command.as_ref())) {
+    for item in waiting.extract(|it| has_left(it, it.command.as_ref())) {
         item.fail(BrokerError::ShardUnavailable(shard));
     }
     broker.pipeline(shard).routes_checked_at.send_replace(began);
