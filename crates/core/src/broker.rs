@@ -527,7 +527,7 @@ impl Broker {
     /// Processes due deadlines, oldest first, up to the limit of one entry.
     fn process_due(&mut self) {
         for _ in 0..DUE_PER_ENTRY_MAX {
-            match self.deadlines.due(self.now) {
+            match self.next_due() {
                 Some(Due::Message { queue, position }) => self.message_due(queue, position),
                 Some(Due::Waiter { client, sequence }) => self.answer(client, sequence, Vec::new()),
                 Some(Due::Orphan { session }) => self.end_session(session, Ending::Interrupted),

@@ -35,7 +35,7 @@ pub(crate) enum Due {
     Bucket { queue: QueueId, key: u32 },
 }
 
-/// An index: rebuilt on restore, equal to what was there before.
+/// An index: rebuilt on restore, equal to what was there before except for the deadlines of [pending deletes](crate::pending_deletes).
 #[derive(Debug, Default)]
 pub(crate) struct Deadlines {
     /// Message deadlines, which are numerous. They fire in one order with `by_time`.
@@ -62,6 +62,11 @@ impl Deadlines {
         debug_assert!(found, "{due:?} is not there");
     }
 
+    /// Removes a message's deadline if it is there.
+    pub(crate) fn discard_message(&mut self, at: Timestamp, queue: QueueId, position: u64) {
+        self.messages.remove((at, queue), position);
+    }
+
     /// Moves, adds or removes a deadline.
     pub(crate) fn change(&mut self, due: Due, before: Option<Timestamp>, after: Option<Timestamp>) {
         if before == after {
@@ -81,8 +86,8 @@ impl Deadlines {
     }
 
     /// The first deadline that is due, if any. It stays until it is removed.
-    pub(crate) fn due(&self, now: Timestamp) -> Option<Due> {
-        self.firsts().find(|(at, _)| *at <= now).map(|(_, due)| due)
+    pub(crate) fn due(&self, now: Timestamp) -> Option<(Timestamp, Due)> {
+        self.firsts().find(|(at, _)| *at <= now)
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (Timestamp, Due)> {

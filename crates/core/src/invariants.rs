@@ -530,6 +530,7 @@ impl Checker<'_> {
         let mut expected = std::mem::take(&mut self.deadlines);
         expected.sort();
         let mut kept: Vec<_> = self.broker.deadlines.iter().collect();
+        kept.retain(|(_, due)| !self.broker.is_of_pending_delete(*due));
         kept.sort();
         self.ensure(expected == kept, || {
             format!("deadlines: {} are kept, {} must be", kept.len(), expected.len())

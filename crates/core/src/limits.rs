@@ -177,7 +177,9 @@ pub const RETURNED_PER_SESSION_MIN: usize = 1_024;
 pub const EXCESS_DROPPED_MAX: u64 = 16_384;
 /// Most contents of purged messages and deleted queues that are dropped in one entry. While more remain,
 /// [`next_deadline`](crate::Broker::next_deadline) requests another entry.
-pub const PENDING_DELETES_PER_ENTRY_MAX: usize = 16_384;
+pub const PENDING_DELETES_PER_ENTRY_MAX: usize = 1_024;
+/// The same up to machine version 3.
+pub(crate) const PENDING_DELETES_PER_ENTRY_MAX_V3: usize = 16_384;
 /// Most queues in one chain of evictions, where each evicted message is dead-lettered into the next full queue. The
 /// message evicted from the last of them stays in that queue's dead set.
 pub const DISPLACEMENTS_MAX: usize = 16;

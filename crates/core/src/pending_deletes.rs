@@ -1,7 +1,8 @@
 //! Pending deletes: purged and deleted messages whose contents have not been dropped yet.
 //!
 //! A purge of ten million messages takes effect and is answered at once. Emitting an effect for each of their contents
-//! takes longer, so each entry emits a bounded slice, and the broker requests further entries until none is left.
+//! takes longer, so each entry emits a bounded slice, and the broker requests further entries until none is left. The
+//! deadline of such a message stays in the index until then, and has no effect.
 
 use std::collections::VecDeque;
 
@@ -10,10 +11,11 @@ use serde::{Deserialize, Serialize};
 use crate::broker::Broker;
 use crate::deadlines::Due;
 use crate::event::{Change, Event};
-use crate::ids::{QueueId, QueueName};
-use crate::limits::PENDING_DELETES_PER_ENTRY_MAX;
+use crate::ids::{QueueId, QueueName, Timestamp};
+use crate::limits::{PENDING_DELETES_PER_ENTRY_MAX, PENDING_DELETES_PER_ENTRY_MAX_V3};
 use crate::outcome::RemovalReason;
-use crate::queue::{Pages, Record, State, Tally};
+use crate::queue::{Pages, Queue, Record, State, Tally};
+use crate::version::MachineVersion;
 
 /// The pending deletes, oldest first. Each has at least one record.
 #[derive(Clone, Debug, Default)]
@@ -45,18 +47,36 @@ impl Broker {
         // Move whichever is smaller: the removed records or the remaining ones.
         let few = count < queue.tallies.all().count / 2;
         let records = std::mem::take(&mut queue.records);
+        let bytes_before = queue.tallies.all().bytes;
+        // Whole indexes are cleared at once, so that the loop does next to nothing for most messages.
         if deleted(&State::Ready) {
             queue.order.ready.clear();
+            queue.groups.remove_ready(&queue.head.settings);
         }
-        let mut fewer = Vec::new();
+        if deleted(&State::Delayed {
+            until: Timestamp::NEVER,
+        }) {
+            queue.order.delayed.clear();
+        }
+        let (mut fewer, mut leases, mut is_dirty) = (Vec::new(), Vec::new(), false);
         for (position, record) in records.iter() {
             let goes = deleted(&record.state);
             if goes == few {
                 fewer.push(position);
             }
             if goes {
-                self.unindex_deleted(id, position, record);
+                is_dirty |= queue.unindex_deleted(position, record);
+                self.exchanges.message_left(id, record, RemovalReason::Deleted);
+                leases.extend(record.consumer().map(|holder| (holder, position)));
             }
+        }
+        let bytes = bytes_before - queue.tallies.all().bytes;
+        self.count_bytes(id, -bytes.cast_signed());
+        if is_dirty {
+            self.dirty_queues.insert(id);
+        }
+        for ((session, consumer), position) in leases {
+            self.let_go(session, consumer, id, position);
         }
         let (taken_out, left) = parted(records, fewer);
         let (removed, staying) = if few { (taken_out, left) } else { (left, taken_out) };
@@ -74,44 +94,44 @@ impl Broker {
         self.follow_backlog(id);
     }
 
-    /// Removes a message from all indexes and counters of its queue.
-    fn unindex_deleted(&mut self, id: QueueId, position: u64, record: &Record) {
-        self.count_bytes(id, -Tally::of(record).bytes.cast_signed());
-        let queue = self.queues.get_mut(&id).expect("the caller saw it");
-        let tally = queue.tallies.of_mut(&record.state);
-        *tally = tally.minus(Tally::of(record));
-        queue.order.strike(position, record, &queue.head);
-        if record.group != 0 {
-            queue.groups.strike(position, record, &queue.head);
-            queue.groups.leave(record.group);
-            self.dirty_queues.insert(id);
+    /// The first deadline that is due. Those of pending deletes are skipped, because a node that has restored a snapshot lacks them.
+    pub(crate) fn next_due(&mut self) -> Option<Due> {
+        loop {
+            let (at, due) = self.deadlines.due(self.now)?;
+            if !self.is_of_pending_delete(due) {
+                return Some(due);
+            }
+            self.deadlines.remove(at, due);
         }
-        if let Some(at) = record.due() {
-            self.deadlines.remove(at, Due::Message { queue: id, position });
-        }
-        queue.lookup.remove(position, record);
-        queue.forget_due_time(position);
-        queue.fields.remove(position);
-        queue.dedup.left(id, record, RemovalReason::Deleted);
-        self.exchanges.message_left(id, record, RemovalReason::Deleted);
-        queue.backlog.remove(&position);
-        if !queue.isolated.is_empty() {
-            queue.isolated.remove(&position);
-            self.dirty_queues.insert(id);
-        }
-        if let Some((session, consumer)) = record.consumer() {
-            self.let_go(session, consumer, id, position);
-        }
+    }
+
+    /// Whether a deadline is that of a message which is a pending delete.
+    pub(crate) fn is_of_pending_delete(&self, due: Due) -> bool {
+        let Due::Message { queue, position } = due else {
+            return false;
+        };
+        !self.pending_deletes.queue.is_empty()
+            && self
+                .queues
+                .get(&queue)
+                .is_none_or(|queue| queue.records.get(position).is_none())
     }
 
     /// Drops the contents of pending deletes, up to the limit of one entry, and emits an event for each message.
     pub(crate) fn drop_pending_deletes(&mut self) {
-        for _ in 0..PENDING_DELETES_PER_ENTRY_MAX {
+        let count_max = match self.version >= MachineVersion::V4 {
+            true => PENDING_DELETES_PER_ENTRY_MAX,
+            false => PENDING_DELETES_PER_ENTRY_MAX_V3,
+        };
+        for _ in 0..count_max {
             let Some(PendingDelete { head, records }) = self.pending_deletes.queue.front_mut() else {
                 return;
             };
             let position = records.first_position().expect("no pending delete is empty");
             let record = records.remove(position).expect("it was seen just now");
+            if let Some(at) = record.due() {
+                self.deadlines.discard_message(at, head.queue, position);
+            }
             self.events.push(Event {
                 message: record.id,
                 queue: head.queue,
@@ -123,6 +143,32 @@ impl Broker {
             }
             self.drop_content(&record);
         }
+    }
+}
+
+impl Queue {
+    /// Removes a deleted message from the counters, and from the indexes that were not cleared. Returns whether that may let
+    /// another message be delivered.
+    fn unindex_deleted(&mut self, position: u64, record: &Record) -> bool {
+        let tally = self.tallies.of_mut(&record.state);
+        *tally = tally.minus(Tally::of(record));
+        if !matches!(record.state, State::Ready) || record.suspect().is_some() {
+            self.order.strike(position, record, &self.head);
+            self.backlog.remove(&position);
+            if record.group != 0 {
+                self.groups.strike(position, record, &self.head);
+                self.groups.leave(record.group);
+            }
+        }
+        self.lookup.remove(position, record);
+        self.forget_due_time(position);
+        self.fields.remove(position);
+        self.dedup.left(self.head.id, record, RemovalReason::Deleted);
+        let has_isolated = !self.isolated.is_empty();
+        if has_isolated {
+            self.isolated.remove(&position);
+        }
+        has_isolated || record.group != 0
     }
 }
 
