@@ -19,6 +19,10 @@ use crate::error::BrokerError;
 use crate::reason::Reason;
 
 const CHECK_EVERY: Duration = Duration::from_millis(200);
+/// While the node's own availability stays the same, a check visits this many connections, or enough to visit all in
+/// [`CHECKS_PER_PASS`] checks.
+const VISITS_MIN: usize = 500;
+const CHECKS_PER_PASS: usize = 4;
 /// Longer than an election, so that publishers are not blocked by every leader change.
 const BLOCK_WITHOUT_LEADER_AFTER: Duration = Duration::from_secs(2);
 
@@ -164,6 +168,14 @@ impl Registry {
             }
         }
         Ok(entry.channels.lock().entry(number).or_default().clone())
+    }
+
+    /// The connections for one check, from this id on and then from the start.
+    fn next_to_visit(&self, from: u64) -> Vec<Arc<Entry>> {
+        let entries = self.entries.lock();
+        let count = entries.len().div_ceil(CHECKS_PER_PASS).max(VISITS_MIN);
+        let in_turn = entries.range(from..).chain(entries.range(..from));
+        in_turn.take(count).map(|(_, entry)| entry.clone()).collect()
     }
 
     pub(super) fn entries(&self) -> Vec<Arc<Entry>> {
@@ -323,10 +335,9 @@ impl Entry {
 /// `down_after` and redelivers their messages, so a node without leader contact closes its connections that
 /// have a session slightly earlier.
 pub(crate) async fn supervise(broker: Broker, down_after: Duration) {
-    let mut heard_at = Instant::now();
+    let (mut heard_at, mut next_id, mut before) = (Instant::now(), 0, (Availability::Open, false));
     loop {
-        let entries = broker.registry().entries();
-        if entries.is_empty() {
+        if broker.registry().count() == 0 {
             broker.registry().added.notified().await;
             heard_at = Instant::now();
             continue;
@@ -355,9 +366,15 @@ pub(crate) async fn supervise(broker: Broker, down_after: Duration) {
             _ => Availability::Open,
         };
         let is_cut_off = silence > down_after * 4 / 5;
+        let entries = match before == (of_node.clone(), is_cut_off) {
+            true => broker.registry().next_to_visit(next_id),
+            false => broker.registry().entries(),
+        };
         for entry in entries {
             entry.check(&of_node, is_cut_off);
+            next_id = entry.id + 1;
         }
+        before = (of_node, is_cut_off);
         tokio::time::sleep(CHECK_EVERY).await;
     }
 }

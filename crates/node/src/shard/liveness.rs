@@ -168,17 +168,17 @@ pub(crate) async fn end_abandoned(shard: Arc<Shard>, grace: Duration) {
             continue;
         }
         let incarnation = shard.incarnation();
-        let here = shard.consensus.with_state(|state| {
-            state
-                .sessions_on(node)
-                .filter_map(|session| state.session(session))
-                .filter(|session| session.incarnation == incarnation)
-                .map(|session| (session.id, session.epoch))
-                .collect::<Vec<_>>()
-        });
+        let mut here = shard
+            .consensus
+            .with_state(|state| Vec::from_iter(state.sessions_on(node)));
+        here.retain(|session| !shard.dispatch().holds(*session));
         let now = shard.consensus.clock().now();
         abandoned_since = here
             .into_iter()
+            .filter_map(|session| shard.consensus.with_state(|state| state.session(session)))
+            .filter(|session| session.incarnation == incarnation && session.node == node)
+            .map(|session| (session.id, session.epoch))
+            // It may have been attached again since.
             .filter(|(session, _)| !shard.dispatch().holds(*session))
             .map(|key| (key, abandoned_since.get(&key).copied().unwrap_or(now)))
             .collect();

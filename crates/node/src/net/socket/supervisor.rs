@@ -18,6 +18,9 @@ use crate::net::stalls::Stalls;
 use crate::net::tls::{Expiry, Tls};
 
 const CHECK_EVERY: Duration = Duration::from_millis(200);
+/// Among more sockets than this, one that was idle at its last check skips [`IDLE_SKIPS`] checks.
+const MANY_SOCKETS: usize = 1_000;
+const IDLE_SKIPS: u8 = 4;
 /// A socket is slow if it holds memory for this long, and moves less than that divided by [`SLOW_DIVISOR`].
 const SLOW_WINDOW: Duration = Duration::from_secs(1);
 const SLOW_DIVISOR: usize = 16;
@@ -29,7 +32,7 @@ const TOLERATED_DIVISOR: usize = 8;
 const REPEATED_WITHIN: Duration = Duration::from_secs(5);
 /// How often retransmissions are read, while a socket has unanswered output.
 const RETRANSMISSIONS_EVERY: Duration = Duration::from_secs(2);
-/// Output is unanswered once the client has sent nothing for this long. The client has vanished no sooner.
+/// Output is unanswered once it is this old, and the client has sent nothing for as long. The client has vanished no sooner.
 const UNANSWERED_AFTER: Duration = Duration::from_secs(10);
 /// Output that is older has been acknowledged, or its client was found to have vanished.
 const UNANSWERED_UNTIL: Duration = Duration::from_secs(600);
@@ -57,6 +60,10 @@ struct Watched {
     /// The start of the current [`SLOW_WINDOW`], and the bytes that it had moved by then.
     window: Option<(Instant, usize)>,
     is_slow: bool,
+    /// When it first wrote after its output was last seen acknowledged.
+    unacknowledged_since: Option<Instant>,
+    /// How many more checks it skips.
+    skips: u8,
 }
 
 /// A socket that holds memory, and is slow or paused.
@@ -113,6 +120,8 @@ impl Sockets {
             holds_since: None,
             window: None,
             is_slow: false,
+            unacknowledged_since: None,
+            skips: 0,
         });
     }
 }
@@ -123,8 +132,13 @@ async fn supervise(sockets: &Sockets) {
         let budget = &sockets.memory;
         sockets.update_login_requirement();
         watched.append(&mut sockets.added.lock());
-        let (now, mut holders, mut unanswered) = (Instant::now(), Vec::new(), Vec::new());
+        let (now, mut holders, mut has_unanswered) = (Instant::now(), Vec::new(), false);
+        let are_many = watched.len() > MANY_SOCKETS;
         watched.retain_mut(|socket: &mut Watched| {
+            if socket.skips > 0 {
+                socket.skips -= 1;
+                return true;
+            }
             let Some(control) = socket.control.upgrade() else {
                 return false;
             };
@@ -133,8 +147,9 @@ async fn supervise(sockets: &Sockets) {
                 control.close(BrokerError::Busy(CLOSED_BY_OPERATOR));
             }
             holders.extend(socket.holder(&control, now));
-            if control.tcp.is_some() && socket.has_unanswered_output(now) {
-                unanswered.push(control);
+            has_unanswered |= control.tcp.is_some() && socket.has_unanswered_output(now);
+            if are_many && socket.is_idle(now) {
+                socket.skips = IDLE_SKIPS;
             }
             true
         });
@@ -145,11 +160,11 @@ async fn supervise(sockets: &Sockets) {
                 closed_at = Some(now);
             }
         }
-        if !unanswered.is_empty() && now - scanned_at >= RETRANSMISSIONS_EVERY {
+        drop(holders);
+        if has_unanswered && now - scanned_at >= RETRANSMISSIONS_EVERY {
             scanned_at = now;
-            close_vanished(&unanswered).await;
+            close_vanished(&mut watched, now).await;
         }
-        drop((holders, unanswered));
         tokio::time::sleep(CHECK_EVERY).await;
     }
 }
@@ -186,17 +201,21 @@ fn free_memory(holders: &mut [Holder], budget: usize, is_repeated: bool) -> bool
     has_closed
 }
 
-async fn close_vanished(sockets: &[Arc<Control>]) {
-    let vanished = tokio::task::spawn_blocking(tcp::vanished)
+/// Also notes every socket whose output is acknowledged, so that none of those causes the next scan.
+async fn close_vanished(watched: &mut [Watched], now: Instant) {
+    let outputs = tokio::task::spawn_blocking(tcp::outputs)
         .await
         .unwrap_or_default();
-    for control in sockets {
-        if control
-            .tcp
-            .as_ref()
-            .is_some_and(|tcp| vanished.contains(&tcp.ends))
-        {
-            control.close(BrokerError::ClientGone);
+    for socket in watched {
+        let Some(control) = socket.control.upgrade() else {
+            continue;
+        };
+        match control.tcp.as_ref().and_then(|tcp| outputs.get(&tcp.ends)) {
+            Some(tcp::Output::Acknowledged) => socket.unacknowledged_since = None,
+            Some(tcp::Output::Lost) if socket.has_unanswered_output(now) => {
+                control.close(BrokerError::ClientGone)
+            }
+            _ => {}
         }
     }
 }
@@ -215,6 +234,9 @@ impl Watched {
     fn holder(&mut self, control: &Arc<Control>, now: Instant) -> Option<Holder> {
         let moved = self.read.update(control.read.load(Relaxed), now)
             + self.written.update(control.written.load(Relaxed), now);
+        if self.written.1 == now {
+            self.unacknowledged_since.get_or_insert(now);
+        }
         let Some(holding) = control.account.holding().filter(|_| control.closed().is_none()) else {
             (self.holds_since, self.window, self.is_slow) = (None, None, false);
             return None;
@@ -237,7 +259,14 @@ impl Watched {
     }
 
     fn has_unanswered_output(&self, now: Instant) -> bool {
-        now - self.read.1 >= UNANSWERED_AFTER && now - self.written.1 < UNANSWERED_UNTIL
+        let silent_since = self.unacknowledged_since.map(|since| since.max(self.read.1));
+        silent_since.is_some_and(|since| now - since >= UNANSWERED_AFTER)
+            && now - self.written.1 < UNANSWERED_UNTIL
+    }
+
+    /// Whether the check of this moment found it logged in, holding no memory, and with nothing read or written.
+    fn is_idle(&self, now: Instant) -> bool {
+        self.logged_in_at == now && self.holds_since.is_none() && self.read.1.max(self.written.1) < now
     }
 }
 

@@ -5,7 +5,7 @@
 //! would shorten that, but it also closes a live client that does not read for as long, such as a worker in a
 //! long task. So on Linux the node reads the retransmission counts from `/proc`.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -68,28 +68,38 @@ impl TcpProbe {
     }
 }
 
-/// The [ends](TcpProbe::ends) of the sockets whose peer has vanished. Empty without `/proc`. Blocks.
-pub(super) fn vanished() -> BTreeSet<String> {
+/// What has become of a socket's output.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Output {
+    /// The peer has acknowledged all of it.
+    Acknowledged,
+    /// The peer has vanished.
+    Lost,
+}
+
+/// By the [ends](TcpProbe::ends) of the sockets for which it is known. Empty without `/proc`. Blocks.
+pub(super) fn outputs() -> BTreeMap<String, Output> {
     let tables =
         ["/proc/net/tcp", "/proc/net/tcp6"].map(|path| std::fs::read_to_string(path).unwrap_or_default());
     tables
         .iter()
         .flat_map(|table| table.lines())
-        .filter_map(ends_if_vanished)
+        .filter_map(output)
         .collect()
 }
 
-fn ends_if_vanished(line: &str) -> Option<String> {
+fn output(line: &str) -> Option<(String, Output)> {
     let columns: Vec<&str> = line.split_whitespace().take(9).collect();
-    let [_, local, peer, _, _, timer, retransmissions, _, probes] = columns[..] else {
+    let [_, local, peer, _, queued, timer, retransmissions, _, probes] = columns[..] else {
         return None;
     };
-    let has_vanished = match timer.split_once(':')?.0 {
-        "01" => u32::from_str_radix(retransmissions, 16).ok()? >= RETRANSMISSIONS_MAX,
-        "04" => probes.parse::<u32>().ok()? >= WINDOW_PROBES_MAX,
-        _ => false,
+    let output = match timer.split_once(':')?.0 {
+        "01" if u32::from_str_radix(retransmissions, 16).ok()? >= RETRANSMISSIONS_MAX => Output::Lost,
+        "04" if probes.parse::<u32>().ok()? >= WINDOW_PROBES_MAX => Output::Lost,
+        _ if queued.starts_with("00000000:") => Output::Acknowledged,
+        _ => return None,
     };
-    has_vanished.then(|| format!("{local} {peer}"))
+    Some((format!("{local} {peer}"), output))
 }
 
 /// The address as words in the machine's byte order, and the port.
@@ -164,9 +174,11 @@ mod tests {
                 false,
             ),
         ] {
-            let ends = has_vanished.then(|| "0100007F:1CEF 0100007F:D2A4".to_owned());
-            assert_eq!(ends_if_vanished(&line), ends, "{line}");
+            let lost = has_vanished.then(|| ("0100007F:1CEF 0100007F:D2A4".to_owned(), Output::Lost));
+            assert_eq!(output(&line), lost, "{line}");
         }
+        let idle = line("02", 0, 0).replace("00000020:", "00000000:");
+        assert_eq!(output(&idle).unwrap().1, Output::Acknowledged);
     }
 
     #[cfg(target_os = "linux")]
