@@ -146,7 +146,8 @@ impl Connection {
         reply.context("the broker does not answer")?
     }
 
-    async fn reply(&mut self) -> Result<AMQPClass> {
+    /// The next method that arrives. Cancel safe.
+    pub(crate) async fn reply(&mut self) -> Result<AMQPClass> {
         loop {
             match self.take()? {
                 Some((method, _)) => return Ok(method),

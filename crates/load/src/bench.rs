@@ -13,6 +13,7 @@ use quorate_values::{Size, duration};
 use crate::BoxFuture;
 use crate::amqp::Url;
 use crate::disk_space;
+use crate::patterns::{Pattern, Run};
 use crate::progress::{Progress, grouped, short};
 use crate::report::{Latency, Phase, Report};
 use crate::usage::Meter;
@@ -32,6 +33,11 @@ pub struct BenchArgs {
     /// Measure any AMQP 0-9-1 broker instead, on a quorum queue; publishers and consumers are spread over the URLs
     #[arg(long, value_name = "URL,…", value_delimiter = ',', conflicts_with_all = ["endpoint", "connections"])]
     pub amqp: Vec<String>,
+    /// Time one step of an application instead, on temporary queues; needs --amqp
+    #[arg(long, requires = "amqp", conflicts_with_all = [
+        "endpoint", "connections", "publishers", "consumers", "window", "prefetch", "rate", "count", "fill", "drain", "queue", "drain_timeout", "plot",
+    ])]
+    pattern: Option<Pattern>,
     /// Number of publishers, each with its own stream
     #[arg(long, default_value_t = 4)]
     publishers: usize,
@@ -117,7 +123,58 @@ pub fn run_amqp<'a>(
     urls: Vec<Url>,
     interrupted: Interrupted<'a>,
 ) -> BoxFuture<'a, Result<bool>> {
-    run_on(args, Target::Amqp(urls), interrupted)
+    match args.pattern {
+        Some(pattern) => Box::pin(run_pattern(args, pattern, urls, interrupted)),
+        None => run_on(args, Target::Amqp(urls), interrupted),
+    }
+}
+
+async fn run_pattern(
+    args: &BenchArgs,
+    pattern: Pattern,
+    urls: Vec<Url>,
+    interrupted: Interrupted<'_>,
+) -> Result<bool> {
+    let (target, mut queues) = (Target::Amqp(urls.clone()), Vec::new());
+    let measure = async {
+        for _ in 0..pattern.queues() {
+            let queue = temporary_queue();
+            queues.push(queue.clone());
+            target.declare(&queue).await.context("declare a queue")?;
+        }
+        let run = Run {
+            pattern,
+            urls: &urls,
+            queues: &queues,
+            body: vec![0; usize::try_from(args.size.0)?],
+            warm_up: args.warm_up,
+            duration: args.duration,
+        };
+        run.measure().await
+    };
+    let measured = tokio::select! {
+        measured = measure => measured,
+        error = interrupted => Err(error),
+    };
+    let mut deleted = Ok(());
+    for queue in &queues {
+        deleted = deleted.and(target.delete(queue).await.context("delete a queue"));
+    }
+    print_report(args, &measured?)?;
+    deleted.map(|()| true)
+}
+
+fn temporary_queue() -> String {
+    format!("bench-{:08x}", rand::random::<u32>())
+}
+
+fn print_report(args: &BenchArgs, report: &(impl serde::Serialize + std::fmt::Display)) -> Result<()> {
+    if args.json {
+        println!("{}", serde_json::to_string_pretty(report)?);
+    } else {
+        print!("{report}");
+    }
+    Ok(())
 }
 
 #[inline(never)]
@@ -138,7 +195,7 @@ fn run_on<'a>(
             if keeps_queue {
                 "bench".to_owned()
             } else {
-                format!("bench-{:08x}", rand::random::<u32>())
+                temporary_queue()
             }
         });
         target.declare(&queue).await.context("declare the queue")?;
@@ -151,11 +208,7 @@ fn run_on<'a>(
             false => target.delete(&queue).await.context("delete the queue"),
         };
         let (report, counts) = measured?;
-        if args.json {
-            println!("{}", serde_json::to_string_pretty(&report)?);
-        } else {
-            print!("{report}");
-        }
+        print_report(args, &report)?;
         if let Some((path, mut file)) = plot {
             file.write_all(report.plot().as_bytes())
                 .with_context(|| format!("write {}", path.display()))?;

@@ -13,6 +13,7 @@
 //! | `stamp` | the sequence number and send time inside a body |
 //! | [`usage`] | CPU time, memory and disk writes of the nodes |
 //! | [`mod@bench`] | the command's options and phases |
+//! | `patterns` | request and reply, and a confirm beside a bulk publisher |
 //! | [`disk_space`] | the disk space check before a fill |
 //! | `report` | the report as a table and as JSON |
 //! | `series` | per-second statistics |
@@ -27,6 +28,7 @@ pub mod amqp;
 pub mod bench;
 pub mod disk_space;
 pub mod ledger;
+mod patterns;
 mod plot;
 pub mod progress;
 mod report;

@@ -172,11 +172,7 @@ impl fmt::Display for Report {
             phase.fmt(f)?;
         }
         if self.confirm_latency.count + self.end_to_end_latency.count > 0 {
-            writeln!(
-                f,
-                "{:<28}{:>10}{:>10}{:>10}{:>10}{:>10}",
-                "latency, ms", "p50", "p90", "p99", "p99.9", "max"
-            )?;
+            Latency::heading(f)?;
         }
         self.confirm_latency.row(f, "  until confirmed")?;
         self.end_to_end_latency.row(f, "  until delivered")?;
@@ -247,7 +243,15 @@ impl fmt::Display for Phase {
 }
 
 impl Latency {
-    fn row(&self, f: &mut fmt::Formatter<'_>, name: &str) -> fmt::Result {
+    pub(crate) fn heading(f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(
+            f,
+            "{:<28}{:>10}{:>10}{:>10}{:>10}{:>10}",
+            "latency, ms", "p50", "p90", "p99", "p99.9", "max"
+        )
+    }
+
+    pub(crate) fn row(&self, f: &mut fmt::Formatter<'_>, name: &str) -> fmt::Result {
         if self.count == 0 {
             return Ok(());
         }

@@ -48,6 +48,27 @@ async fn a_bench_over_amqp_accounts_for_every_message_and_removes_its_queue() ->
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn each_pattern_times_its_steps_and_removes_its_queues() -> Result<()> {
+    let cluster = AmqpCluster::start(1).await?;
+    let url = format!("--amqp=127.0.0.1:{}", cluster.ports[0]);
+    for pattern in ["--pattern=request-reply", "--pattern=neighbour"] {
+        let arguments = [
+            "bench",
+            &url,
+            pattern,
+            "--json",
+            "--warm-up=10ms",
+            "--duration=200ms",
+        ];
+        let report: Value = serde_json::from_str(&program::at("", &arguments)?.exits(0)?.output)?;
+        ensure!(report["latency"]["count"].as_u64() > Some(0), "{report}");
+        ensure!(cluster.nodes.client().await?.list_queues().next().await.is_none());
+        program::at("", &["bench", pattern])?.exits(2)?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_interrupted_bench_removes_its_queue() -> Result<()> {
     let cluster = AmqpCluster::start(1).await?;
     let client = cluster.nodes.client().await?;
