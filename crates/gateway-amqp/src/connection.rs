@@ -35,7 +35,7 @@ pub(crate) struct Connection {
     pub(crate) in_flight: VecDeque<InFlight>,
     /// Those of the frames that were read together go in one command, before any other.
     pub(crate) settlements: Vec<Settlement>,
-    /// They wait for another command until then: a client that polls with `basic.get` is about to send its next.
+    /// They wait for another command until then, if all are automatic acks.
     pub(crate) settle_at: Option<Instant>,
     /// The sum of [`Channel::buffered_bytes`].
     pub(crate) buffered_bytes: usize,

@@ -27,6 +27,10 @@ const NO_ACK_CREDIT: u32 = 1_000;
 const CREDIT_AHEAD: u32 = 256;
 /// The ack for a `basic.get` without one waits this long to share a round of consensus with the next get.
 const NEXT_GET_WITHIN: Duration = Duration::from_millis(2);
+/// The acks for a consumer without acks wait this long for the connection's next command, and at most this many do. A round
+/// of their own would delay the publish that a delivery causes.
+const AUTO_ACK_WITHIN: Duration = Duration::from_millis(25);
+const AUTO_ACKS_MAX: usize = 64;
 /// The group of the consumers of direct replies, which no global prefetch limits. Other groups are channels, and none has this number.
 const UNLIMITED_GROUP: u16 = 0;
 /// Most unacked deliveries of one channel. A tag stays until it is acked, also after its consumer timed out.
@@ -88,6 +92,7 @@ impl Connection {
         let settled: Vec<_> = taken
             .map(|(tag, token)| (tag, self.settlement(token, decision)))
             .collect();
+        self.settle_at = None;
         match &mut self.channel(id)?.mode {
             Mode::Transaction(transaction) => transaction.settlements.extend(settled),
             _ => self
@@ -309,6 +314,7 @@ impl Connection {
                     });
                 }
             }
+            self.flush_settlements();
             self.forget_consumer(consumer)?;
         }
         self.reply(id, nowait, Basic::CancelOk(basic::CancelOk { consumer_tag }));
@@ -407,8 +413,16 @@ impl Connection {
         let Consumer {
             channel, tag, no_ack, ..
         } = &self.consumers[&consumer];
-        let (channel, consumer_tag) = (*channel, tag.clone());
-        let (delivery_tag, message) = self.hand_out(channel, leased, content, *no_ack)?;
+        let (channel, consumer_tag, no_ack) = (*channel, tag.clone(), *no_ack);
+        if no_ack {
+            let may_wait = self.may_delay_ack(channel, leased, &content)?;
+            let first_at = self
+                .settlements
+                .is_empty()
+                .then(|| Instant::now() + AUTO_ACK_WITHIN);
+            self.settle_at = first_at.or(self.settle_at).filter(|_| may_wait);
+        }
+        let (delivery_tag, message) = self.hand_out(channel, leased, content, no_ack)?;
         let method = basic::Deliver {
             consumer_tag,
             delivery_tag,
@@ -423,6 +437,17 @@ impl Connection {
             &message.body,
         );
         Ok(())
+    }
+
+    /// Whether no delivery or publish can be waiting for the ack of a message.
+    fn may_delay_ack(&mut self, id: u16, leased: &Leased, content: &Content) -> Result<bool> {
+        Ok(self.settlements.len() < AUTO_ACKS_MAX
+            && content.group.is_empty()
+            && !leased.redelivered
+            && !self.channel(id)?.has_shared_prefetch
+            && self.handle.settings_of_lease(leased.token, |settings| {
+                !settings.limits_deliveries() && !settings.limits_length()
+            }) == Some(true))
     }
 
     /// Gives a leased message a delivery tag.
