@@ -285,21 +285,22 @@ impl Connection {
         flags: &queue::Declare,
         settings: SettingsPatch,
     ) -> Result<()> {
-        let owner = if flags.exclusive {
-            Some(self.wire.during(self.handle.open_session()).await??)
-        } else {
-            None
-        };
         let settings = SettingsPatch {
-            owner: Some(owner),
+            owner: Some(None),
             // As in RabbitMQ, an exclusive queue is never durable, so a redeclare may change that flag.
             transient: Some(!flags.durable || flags.exclusive),
             auto_delete: Some(flags.auto_delete),
             ..settings
         };
-        self.wire
-            .during(self.handle.declare_queue(name.clone(), settings))
-            .await??;
+        let (handle, name) = (&mut self.handle, name.clone());
+        match flags.exclusive {
+            true => {
+                self.wire
+                    .during(handle.declare_exclusive_queue(name, settings))
+                    .await??
+            }
+            false => self.wire.during(handle.declare_queue(name, settings)).await??,
+        };
         Ok(())
     }
 

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use futures_util::future::join_all;
-use quorate_core::command::{Command, Settlement, Verdict};
+use quorate_core::command::{Command, SettingsPatch, Settlement, Verdict};
 use quorate_core::effect::Leased;
-use quorate_core::ids::{ConsumerId, QueueName, SessionId, ShardId};
+use quorate_core::ids::{ConsumerId, QueueName, ShardId};
 use quorate_core::outcome::Reply;
 
 use super::Connection;
@@ -14,19 +14,37 @@ use crate::error::BrokerError;
 use crate::session::{Event, Session, Subscription};
 
 impl Connection {
-    /// Its session, which this opens if there is none.
-    pub async fn open_session(&mut self) -> Result<SessionId, BrokerError> {
-        Ok(self.session().await?.id())
+    /// Declares a queue that ends with the connection. If that has no session yet, one round of consensus does both.
+    pub async fn declare_exclusive_queue(
+        &mut self,
+        name: QueueName,
+        mut settings: SettingsPatch,
+    ) -> Result<Reply, BrokerError> {
+        settings.owner = Some(Some(self.session_id));
+        self.end_sessions_of_gone_nodes().await;
+        let declare = self.declare_queue(name, settings);
+        if self.session.is_some() {
+            return declare.await;
+        }
+        // The attach is polled first, so it is submitted first.
+        let (attached, declared) = tokio::join!(biased; self.broker.attach(self.session_id), declare);
+        self.keep_session(attached?.1);
+        declared
     }
 
+    /// Its session, which this opens if there is none.
     async fn session(&mut self) -> Result<&mut Session, BrokerError> {
         self.end_sessions_of_gone_nodes().await;
         let session = match self.session.take() {
             Some(session) => session,
             None => self.broker.attach(self.session_id).await?.1,
         };
+        Ok(self.keep_session(session))
+    }
+
+    fn keep_session(&mut self, session: Session) -> &mut Session {
         self.entry.0.set_session(Some(session.id()));
-        Ok(self.session.insert(session))
+        self.session.insert(session)
     }
 
     /// Adds a consumer.
@@ -113,7 +131,7 @@ impl Connection {
 
     /// Leases the next message of a queue until it is settled or the connection ends.
     pub async fn get(&mut self, queue: QueueName) -> Result<Option<Leased>, BrokerError> {
-        let (session, consumer) = (self.open_session().await?, ConsumerId::GET);
+        let (session, consumer) = (self.session().await?.id(), ConsumerId::GET);
         let shards = self.broker.groups_of(&queue).await;
         let get = Command::Get {
             session,
