@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_core::command::{Command, CopyLimits, LettersOf, StoredFields, UnreadLetter};
-use quorate_core::ids::{ExchangeName, QueueId, VhostName};
+use quorate_core::ids::{ExchangeName, QueueId, ShardId, VhostName};
 use quorate_core::{Broker as State, MachineVersion};
 use tokio::time::Instant;
 
@@ -78,7 +78,7 @@ impl Broker {
             Route::Redirect => {}
             Route::Forward => drop(self.catch_up_if_possible().await),
             Route::Pipeline => {
-                let (position, _) = self.root_pipeline().submit_own(None).with_position().await?;
+                let (position, _) = self.submit_own(ShardId::ROOT, None).with_position().await?;
                 self.dispatch().wait_applied(position.index).await;
             }
         }

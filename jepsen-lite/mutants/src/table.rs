@@ -227,6 +227,12 @@ pub const MUTANTS: &[Mutant] = &[
         breaks: &["I7"],
         hunts: &[simulation("forwarding-failover", 30, 120)],
     },
+    Mutant {
+        name: "batch-overtakes",
+        does: "sends a connection's next batch while its refused one waits to be sent again",
+        breaks: &["I6"],
+        hunts: &[simulation("forwarding-failover", 30, 120)],
+    },
     // ------------------------------------------------------------------ time
     Mutant {
         name: "local-clock",

@@ -7,7 +7,7 @@ use quorate_core::access::{
     AccessChange, ApiToken, GUEST, Permissions, Role, Secret, TopicPermissions, User,
 };
 use quorate_core::command::Command;
-use quorate_core::ids::{ExchangeName, Millis, RequestId, TokenName, UserName, VhostName};
+use quorate_core::ids::{ExchangeName, Millis, RequestId, ShardId, TokenName, UserName, VhostName};
 use quorate_core::quota::{Quota, QuotaOwner};
 use quorate_core::vhost::VhostInfo;
 use quorate_core::{MachineVersion, Partial};
@@ -355,8 +355,7 @@ impl Broker {
         self.shard().check_version()?;
         let text = format!("{change}, by --reset-admin");
         let done = self
-            .root_pipeline()
-            .submit_own(Some(Command::ChangeAccess(Box::new(change))))
+            .submit_own(ShardId::ROOT, Some(Command::ChangeAccess(Box::new(change))))
             .await;
         self.audit(&text, &done);
         done.map(drop)

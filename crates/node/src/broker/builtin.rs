@@ -10,7 +10,7 @@ use quorate_core::command::{
     Command, DEFAULT_EXCHANGE, Destination, ExchangeKind, ExchangeSettings, ExchangeSettingsPatch,
     PUBSUB_EXCHANGE,
 };
-use quorate_core::ids::{ExchangeName, VhostName};
+use quorate_core::ids::{ExchangeName, ShardId, VhostName};
 use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::policy::Policies;
 
@@ -163,7 +163,7 @@ impl Broker {
                 let kind = standard_kind(&name).expect("only standard exchanges are missing");
                 let settings = standard_settings(name.as_str());
                 let declare = Command::DeclareExchange { name, kind, settings };
-                match self.root_pipeline().submit_own(Some(declare)).await {
+                match self.submit_own(ShardId::ROOT, Some(declare)).await {
                     Err(BrokerError::Rejected(Rejection::ExchangeConflict { .. })) => Ok(()),
                     declared => declared.map(drop),
                 }

@@ -63,7 +63,7 @@ impl Broker {
                 && let Err(refused) = self.rights().and_then(|rights| rights.read(&options.queue))
             {
                 let release = Command::release(leases.leased.iter().map(|leased| leased.token));
-                drop(self.pipeline(first.message.split().0).submit_own(Some(release)));
+                drop(self.submit_own(first.message.split().0, Some(release)));
                 return Err(refused);
             }
             Ok((position, leases))

@@ -141,7 +141,7 @@ impl Broker {
                 name: queue.clone(),
                 settings: SettingsPatch::default(),
             };
-            drop(self.root_pipeline().submit_own(Some(update)));
+            drop(self.submit_own(ShardId::ROOT, Some(update)));
         }
     }
 }

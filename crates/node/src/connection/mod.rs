@@ -29,7 +29,7 @@ use quorate_core::command::{
 };
 use quorate_core::effect::Leased;
 use quorate_core::history::LeaseDetails;
-use quorate_core::ids::{ExchangeName, QueueName, SessionId, Token, VhostName};
+use quorate_core::ids::{ExchangeName, QueueName, SessionId, ShardId, Token, VhostName};
 use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::{Broker as State, QueueCounts};
 use tokio::sync::{OnceCell, watch};
@@ -272,10 +272,7 @@ impl Connection {
                 .used_shards()
                 .filter(|it| self.broker.link(*it).leader().is_some()),
         );
-        let applied = join_all(
-            led.into_iter()
-                .map(|it| self.broker.pipeline(it).submit_own(None)),
-        );
+        let applied = join_all(led.into_iter().map(|it| self.broker.submit_own(it, None)));
         let _ = tokio::time::timeout(SHARD_WITHIN, applied).await;
     }
 
@@ -283,8 +280,7 @@ impl Connection {
     async fn execute_own(&self, command: Option<Command>) -> Result<Reply, BrokerError> {
         let (position, reply) = self
             .broker
-            .root_pipeline()
-            .submit_own(command)
+            .submit_own(ShardId::ROOT, command)
             .with_position()
             .await?;
         self.broker.dispatch().wait_applied(position.index).await;
@@ -352,8 +348,7 @@ impl Connection {
             for (shard, _, settlements) in self.broker.split_settlements(part.to_vec()) {
                 drop(
                     self.broker
-                        .pipeline(shard)
-                        .submit_own(Some(Command::Settle { settlements })),
+                        .submit_own(shard, Some(Command::Settle { settlements })),
                 );
             }
         }
@@ -364,8 +359,7 @@ impl Connection {
     pub fn settle_one(&self, settlement: Settlement) -> Pending {
         let (shard, settlements) = (self.broker.group_of_token(settlement.token), vec![settlement]);
         self.broker
-            .pipeline(shard)
-            .submit_own(Some(Command::Settle { settlements }))
+            .submit_own(shard, Some(Command::Settle { settlements }))
     }
 
     /// Settles and publishes atomically, as a publisher of [that channel](Self::offer_on). Leases that have ended are skipped.

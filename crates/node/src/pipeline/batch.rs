@@ -10,21 +10,21 @@ use quorate_core::limits::{PUBLISH_MESSAGES_MAX, ROUTING_KEY_BYTES_MAX};
 use quorate_core::outcome::{Published, Reply};
 use tokio::sync::oneshot;
 
-use super::{Answer, Sender};
+use super::turns::Source;
+use super::{Answer, Pending, Sender};
 use crate::access::Caller;
 use crate::config::MESSAGES_PER_REQUEST_MAX;
 use crate::error::BrokerError;
 use crate::shard::batcher::Sequence;
 use crate::shard::budget::Reservation;
 
-/// Maximum commands in one batch. The state keeps 4,096 outcomes per client.
+/// Maximum commands in one batch, before any are merged. The state keeps 4,096 outcomes per client.
 const COMMANDS_MAX: usize = 2048;
-/// A batch does not wait for more publishes than this, because their clients need too long.
-const AWAITED_PUBLISHES_MAX: usize = 8;
 /// A longer message is not worth merging.
 const MERGED_CONTENT_BYTES_MAX: usize = 16 << 10;
 
 pub(super) struct Item {
+    pub(super) source: Source,
     /// None requests only the index of a state that includes all earlier commands.
     pub(super) command: Option<Command>,
     /// None is the node itself.
@@ -32,42 +32,33 @@ pub(super) struct Item {
     pub(super) sender: Sender,
     pub(super) contents: Vec<Bytes>,
     pub(super) weight: usize,
-    pub(super) waiter: Waiter,
+    waiter: Waiter,
     /// Of the publishes that were merged into this one, in order.
-    pub(super) merged: Vec<Waiter>,
+    merged: Vec<Waiter>,
 }
 
-pub(super) struct Waiter {
-    pub(super) reply: oneshot::Sender<Answer>,
-    pub(super) _buffered: Option<Reservation>,
+struct Waiter {
+    reply: oneshot::Sender<Answer>,
+    buffered: Option<Reservation>,
 }
 
 #[derive(Default)]
 pub(super) struct Batch {
     pub(super) items: Vec<Item>,
     pub(super) weight: usize,
-    /// Counts merged publishes too.
-    pub(super) publishes: usize,
+    /// They send nothing else until it is decided.
+    pub(super) sources: Vec<Source>,
 }
 
 impl Batch {
-    pub(super) fn has_space_for(&self, item: &Item, weight_max: usize) -> bool {
-        self.items.is_empty() || self.weight + item.weight <= weight_max && self.items.len() < COMMANDS_MAX
-    }
-
-    /// Whether it has fewer than a few `expected` publishes, and nothing else that a caller waits for.
-    pub(super) fn may_wait_for(&self, expected: usize) -> bool {
-        (self.publishes + 1..=AWAITED_PUBLISHES_MAX).contains(&expected)
-            && self
-                .items
-                .iter()
-                .all(|item| item.is_publish() || item.is_unawaited_ack())
+    /// `taken` commands count in its weight, and are not added yet.
+    pub(super) fn has_space_for(&self, taken: usize, item: &Item, weight_max: usize) -> bool {
+        let count = self.items.len() + taken;
+        count == 0 || self.weight + item.weight <= weight_max && count < COMMANDS_MAX
     }
 
     /// `is_unlimited` tells whether a queue has [no limit](is_unlimited).
     pub(super) fn add(&mut self, mut item: Item, is_unlimited: impl FnOnce(&QueueName) -> bool) {
-        self.weight += item.weight;
-        self.publishes += usize::from(item.is_publish());
         if item.is_unawaited_ack()
             && let Some(Command::Settle { settlements }) = &mut item.command
             && let Some(earlier) = self.items.iter_mut().rev().find(|earlier| !earlier.is_publish())
@@ -96,7 +87,31 @@ impl Batch {
 }
 
 impl Item {
-    pub(super) fn is_publish(&self) -> bool {
+    /// An item of the node itself, without a command.
+    pub(super) fn new(source: Source, weight: usize) -> (Self, Pending) {
+        let (reply, answer) = oneshot::channel();
+        let item = Self {
+            source,
+            command: None,
+            caller: None,
+            sender: Sender::default(),
+            contents: Vec::new(),
+            weight,
+            waiter: Waiter {
+                reply,
+                buffered: None,
+            },
+            merged: Vec::new(),
+        };
+        (item, Pending(answer))
+    }
+
+    /// Keeps the buffer space of a publish until it is answered.
+    pub(super) fn hold(&mut self, weight: usize, buffered: Reservation) {
+        (self.weight, self.waiter.buffered) = (weight, Some(buffered));
+    }
+
+    fn is_publish(&self) -> bool {
         matches!(self.command, Some(Command::Publish(_) | Command::Offer(_)))
     }
 
@@ -183,22 +198,9 @@ mod tests {
             ttl: Millis(ttl),
             ..NewMessage::default()
         };
-        let (reply, answer) = oneshot::channel();
-        let item = Item {
-            sender: Sender::default(),
-            command: Some(Command::Offer(Publish::to_queue(
-                QueueName::new(queue).unwrap(),
-                vec![message],
-            ))),
-            caller: None,
-            contents: vec![Bytes::new()],
-            weight: 1,
-            waiter: Waiter {
-                reply,
-                _buffered: None,
-            },
-            merged: Vec::new(),
-        };
+        let (mut item, Pending(answer)) = Item::new(Source::Other, 1);
+        let publish = Publish::to_queue(QueueName::new(queue).unwrap(), vec![message]);
+        (item.command, item.contents) = (Some(Command::Offer(publish)), vec![Bytes::new()]);
         batch.add(item, |queue| queue.as_str() != "limited");
         answer
     }

@@ -6,10 +6,11 @@ use quorate_core::command::{Command, Request};
 use quorate_core::ids::{ClientId, RequestId, ShardId};
 use quorate_core::limits::CLIENT_TTL;
 use quorate_core::outcome::Reply;
+use quorate_mutants::mutant;
 use tokio::time::Instant;
 
-use super::batch::Item;
-use super::{Answer, Commands};
+use super::batch::{Batch, Item};
+use super::{Answer, Pipeline, RouteCheck};
 use crate::broker::{Broker, Position, until_applied};
 use crate::error::BrokerError;
 use crate::placed::{Link, PATIENCE};
@@ -26,8 +27,10 @@ const RENEW_AFTER: Duration = Duration::from_secs(60);
 /// How often the routes of waiting publishes are checked, once their group has not answered for longer than an election.
 const CHECK_ROUTES_EVERY: Duration = Duration::from_millis(200);
 
-/// The Raft group that a pipeline sends to.
-pub(super) struct Destination<'a> {
+/// The place of one batch in flight. Each has its own client id, so batches may be applied in any order.
+pub(super) struct Slot<'a> {
+    pipeline: &'a Pipeline,
+    number: usize,
     shard: ShardId,
     broker: &'a Broker,
     link: Option<&'a Link>,
@@ -41,10 +44,17 @@ struct Client {
     used_at: Instant,
 }
 
-impl<'a> Destination<'a> {
-    /// The shard of a link, or else the root.
-    pub(super) fn new(broker: &'a Broker, link: Option<&'a Link>) -> Self {
+impl<'a> Slot<'a> {
+    /// Sends to the shard of a link, or else to the root.
+    pub(super) fn new(
+        pipeline: &'a Pipeline,
+        number: usize,
+        broker: &'a Broker,
+        link: Option<&'a Link>,
+    ) -> Self {
         Self {
+            pipeline,
+            number,
             shard: link.map_or(ShardId::ROOT, |link| link.shard),
             broker,
             link,
@@ -52,17 +62,31 @@ impl<'a> Destination<'a> {
         }
     }
 
-    /// Returns the items that must be sent again.
-    pub(super) async fn send(&mut self, batch: Vec<Item>, waiting: &mut Commands) -> Vec<Item> {
+    /// Leaves in the batch the items that must be sent again.
+    pub(super) async fn send(&mut self, Batch { items, sources, .. }: &mut Batch) {
+        let (pipeline, number) = (self.pipeline, self.number);
+        let record = |check: Option<RouteCheck>| {
+            pipeline.routes_checked_at.send_if_modified(|all| {
+                all[number] = check;
+                check.flatten().is_some()
+            });
+        };
+        record(Some(None));
         let mut submission = Submission::default();
         let add = |mut item| (self.add(&mut item, &mut submission), Some(item));
-        let mut batch = Vec::from_iter(batch.into_iter().map(add));
+        let mut batch = Vec::from_iter(items.drain(..).map(add));
         let (broker, shard, began) = (self.broker, self.shard, Instant::now());
         let (mut check_at, give_up_at) = (began + PATIENCE, began + GIVE_UP_AFTER);
         let mut on_failure = |requests: &[Request]| {
-            if Instant::now() >= check_at {
+            if mutant!("batch-overtakes") {
+                pipeline.with_turns(|turns| turns.release(sources));
+                pipeline.ready.notify_one();
+            }
+            let now = Instant::now();
+            if now >= check_at {
                 let sent = batch.iter_mut().filter(|(added, _)| matches!(added, Ok(true)));
-                fail_misrouted(broker, shard, sent.map(|(_, item)| item).zip(requests), waiting);
+                fail_misrouted(broker, shard, sent.map(|(_, item)| item).zip(requests), pipeline);
+                record(Some(Some(now)));
                 check_at = Instant::now() + CHECK_ROUTES_EVERY;
             }
         };
@@ -78,7 +102,7 @@ impl<'a> Destination<'a> {
             proposal.requests.into_iter().zip(callers),
             proposal.contents.into_iter(),
         );
-        let (mut kept, mut has_caught_up) = (Vec::new(), false);
+        let mut has_caught_up = false;
         for (added, item) in batch {
             let request = matches!(added, Ok(true)).then(|| sent.next().expect("it was added"));
             let own = contents
@@ -107,12 +131,12 @@ impl<'a> Destination<'a> {
                 }
                 // Before the time is up, the node has stopped.
                 (Ok(true), Err(_)) if item.is_own_and_unawaited() && Instant::now() >= give_up_at => {
-                    kept.push(item);
+                    items.push(item);
                 }
                 (Ok(_), Err(error)) => item.fail(error.clone()),
             }
         }
-        kept
+        record(None);
     }
 
     /// Moves an item's command into the submission. Returns false if it has none.
@@ -152,7 +176,7 @@ impl<'a> Destination<'a> {
         decided.inspect_err(|_| self.client = None)
     }
 
-    /// Catching up holds the group's next batch, whose publishes must not get ahead.
+    /// Catching up holds the next commands of the batch's sources, whose publishes must not get ahead.
     async fn respond_or_reroute(&self, item: Item, answer: Answer, has_caught_up: &mut bool) {
         let current = match item.command.as_ref().zip(item.sender.routed.as_ref()) {
             Some((command, routed)) => {
@@ -166,7 +190,7 @@ impl<'a> Destination<'a> {
         match current {
             // Only the root's leader takes a native client's request id, so that client repeats the publish there.
             Some(ShardId::ROOT) if item.sender.id.is_some() => item.fail(BrokerError::NoLeader),
-            Some(current) => drop(self.broker.pipeline(current).queue.send(item)),
+            Some(current) => self.broker.pipeline(current).push(item),
             None => item.respond(answer),
         }
     }
@@ -178,9 +202,8 @@ fn fail_misrouted<'a>(
     broker: &Broker,
     shard: ShardId,
     sent: impl Iterator<Item = (&'a mut Option<Item>, &'a Request)>,
-    waiting: &mut Commands,
+    pipeline: &Pipeline,
 ) {
-    let began = Instant::now();
     let has_left = |item: &Item, command: Option<&Command>| {
         let publish = command.zip(item.sender.routed.as_ref());
         publish.is_some_and(|(command, routed)| broker.target_has_left(shard, command, routed.number))
@@ -189,10 +212,9 @@ fn fail_misrouted<'a>(
         let why = format!("shard {shard} does not answer, and the target of the publish was deleted there");
         item.fail(BrokerError::Unknown(why));
     }
-    for item in waiting.extract(|it| has_left(it, it.command.as_ref())) {
+    for item in pipeline.with_turns(|turns| turns.extract(|it| has_left(it, it.command.as_ref()))) {
         item.fail(BrokerError::ShardUnavailable(shard));
     }
-    broker.pipeline(shard).routes_checked_at.send_replace(began);
 }
 
 impl Client {

@@ -17,7 +17,7 @@ use crate::broker::Broker;
 use crate::error::BrokerError;
 use crate::pipeline::Pipeline;
 use crate::shard::batcher::Committed;
-use crate::shard::forward::{self, Decided, IdleStream, Submission};
+use crate::shard::forward::{self, Decided, IdleStreams, Submission};
 
 /// How long a call waits for a shard to have a leader, and a leader for its definitions. Longer than an election.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(2);
@@ -27,7 +27,7 @@ pub(crate) struct Link {
     /// As the [reports](super::reports) have it. The leader is named by its node's id in the root.
     pub(crate) leadership: watch::Sender<Leadership>,
     pipeline: Arc<Pipeline>,
-    stream: IdleStream,
+    stream: IdleStreams,
 }
 
 /// A link with the task of its pipeline.
@@ -95,7 +95,7 @@ impl Broker {
                 shard,
                 leadership: watch::Sender::new(self.leadership_of(shard)),
                 pipeline,
-                stream: IdleStream::default(),
+                stream: IdleStreams::default(),
             });
             let _task = Task::spawn(commands.run(self.of_node(), Some(link.clone())));
             Connected { link, _task }

@@ -110,12 +110,7 @@ pub(super) async fn run(
             }
             let submit = |place: usize, share: &mut Share, credit, commands: Vec<Command>| {
                 share.step = Step::Setting(credit);
-                let submit = |command| {
-                    shared
-                        .broker
-                        .pipeline(consumer.shards[place])
-                        .submit_own(Some(command))
-                };
+                let submit = |command| shared.broker.submit_own(consumer.shards[place], Some(command));
                 let last = Vec::from_iter(commands.into_iter().map(submit))
                     .pop()
                     .expect("there is a command");

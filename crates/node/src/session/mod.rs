@@ -270,7 +270,7 @@ impl Session {
     /// Sets a consumer's credit after the connection's earlier commands, without waiting.
     pub(crate) fn set_credit(&self, consumer: ConsumerId, credit: u32) {
         if let command @ Some(_) = self.prefetch(consumer).command(credit) {
-            drop(self.broker.root_pipeline().submit_own(command));
+            drop(self.broker.submit_own(ShardId::ROOT, command));
         }
     }
 
@@ -290,11 +290,7 @@ impl Session {
         };
         self.broker.propose_change(None, command.clone()).await?;
         for attachment in &self.attachments[1..] {
-            drop(
-                self.broker
-                    .pipeline(attachment.shard)
-                    .submit_own(Some(command.clone())),
-            );
+            drop(self.broker.submit_own(attachment.shard, Some(command.clone())));
         }
         match credit {
             Some(limit) => drop(self.shared_credits.insert(group, limit)),
@@ -384,8 +380,7 @@ impl Session {
         let session = self.id;
         drop(
             self.broker
-                .pipeline(shard)
-                .submit_own(Some(Command::CancelConsumer { session, consumer })),
+                .submit_own(shard, Some(Command::CancelConsumer { session, consumer })),
         );
     }
 
@@ -420,11 +415,7 @@ impl Session {
             ending => ending,
         };
         let command = ending.command(session, epoch);
-        let end = |(shard, epoch)| {
-            broker
-                .pipeline(shard)
-                .submit_own(Some(ending.command(session, epoch)))
-        };
+        let end = |(shard, epoch)| broker.submit_own(shard, Some(ending.command(session, epoch)));
         let in_shards = Vec::from_iter(epochs.map(end));
         let runtime = tokio::runtime::Handle::try_current().ok();
         if !is_resumable {
@@ -432,14 +423,14 @@ impl Session {
             let shards_first = runtime.filter(|_| !in_shards.is_empty() && owns_queues());
             let in_shards = async { drop(tokio::time::timeout(SHARD_WITHIN, join_all(in_shards)).await) };
             let Some(runtime) = shards_first else {
-                let in_root = broker.root_pipeline().submit_own(Some(command));
+                let in_root = broker.submit_own(ShardId::ROOT, Some(command));
                 return Some(Box::pin(async { drop(tokio::join!(in_shards, in_root)) }));
             };
             // The root deletes the exclusive queues, which must not overtake a reject on its way to a shard.
             let broker = broker.clone();
             let ended = runtime.spawn(async move {
                 in_shards.await;
-                drop(broker.root_pipeline().submit_own(Some(command)).await);
+                drop(broker.submit_own(ShardId::ROOT, Some(command)).await);
             });
             return Some(Box::pin(async { drop(ended.await) }));
         }

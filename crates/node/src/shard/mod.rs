@@ -52,7 +52,7 @@ use self::batcher::{Batcher, Committed, Proposal};
 use self::clock::ClusterClock;
 use self::counters::Counters;
 use self::dispatch::Dispatch;
-use self::forward::{IdleStream, Submission};
+use self::forward::{IdleStreams, Submission};
 use self::observers::Observers;
 use self::request_ids::RequestIds;
 use crate::config::Limits;
@@ -64,7 +64,7 @@ pub(crate) struct Shard {
     pub(crate) clock: Arc<ClusterClock>,
     pub(crate) observers: Arc<Observers>,
     pub(crate) counters: Arc<Counters>,
-    pub(crate) forward_stream: IdleStream,
+    pub(crate) forward_stream: IdleStreams,
     pub(crate) request_ids: RequestIds,
     /// Set once this node has applied the entry that records its current incarnation.
     pub(crate) announced: watch::Sender<bool>,
@@ -85,7 +85,7 @@ impl Shard {
             clock,
             observers,
             counters,
-            forward_stream: IdleStream::default(),
+            forward_stream: IdleStreams::default(),
             request_ids: RequestIds::new(),
             announced: watch::Sender::new(false),
             alarm_since: parking_lot::Mutex::default(),

@@ -61,8 +61,8 @@ impl Batcher {
         }
     }
 
-    /// Submits requests, waiting for buffer space if necessary. Requests that carry messages enter the log in
-    /// submission order, and so do the others among themselves. `work` is the sum of their [`work::weight`].
+    /// Submits requests, waiting for buffer space if necessary. The publishes of a sequence enter the log in
+    /// submission order, and so do all requests without messages. `work` is the sum of their [`work::weight`].
     pub(crate) async fn submit(
         &self,
         proposal: Proposal,
@@ -85,6 +85,7 @@ impl Batcher {
         let waiting = Waiting {
             weight: bytes + work + proposal.contents.len() * MESSAGE_BYTES,
             proposal,
+            start: 0,
             deadline: now + time / ENTRY_WAIT_DIVISOR,
             caller: Caller {
                 sequence: sequence.clone(),

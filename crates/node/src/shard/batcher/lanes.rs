@@ -7,6 +7,7 @@ use bytes::Bytes;
 use quorate_core::command::{Command, Request};
 use tokio::time::Instant;
 
+use super::linger::Linger;
 use super::ordering::Undecided;
 use super::proposal::{Caller, Waiting};
 use crate::config::Limits;
@@ -18,14 +19,9 @@ use crate::shard::consumer_bias::ConsumerBias;
 pub(super) const MESSAGE_BYTES: usize = 2 << 10;
 /// The weight, in bytes, of messages that cost about as much as one consensus round.
 pub(super) const ROUND_WEIGHT: usize = 160 << 10;
-/// The longest that a batch lingers after the previous entry was proposed, up to timer resolution. A longer
-/// round is bound by the disk or the network, and then several entries in flight pay off.
-pub(super) const LINGER_FOR_ENTRY: Duration = Duration::from_millis(5);
-/// How long a batch waits for the next requests of publishers that were just confirmed. If none come, the
-/// whole wait is added latency.
-pub(crate) const LINGER_FOR_PUBLISHERS: Duration = Duration::from_micros(400);
-/// The batcher waits for two thirds of a slow round instead, up to this. Publishers on followers need that long.
-const LINGER_FOR_PUBLISHERS_MAX: Duration = Duration::from_millis(2);
+/// Each publish advances the virtual time by at least its weight divided by this. Single calls always start at the current
+/// virtual time, and would otherwise starve the streams.
+const ADVANCE_DIVISOR: u64 = 16;
 /// The batcher is congested when the waiting weight exceeds this many full entries.
 pub(super) const CONGESTION_ENTRIES: usize = 16;
 
@@ -34,27 +30,34 @@ pub(super) const CONGESTION_ENTRIES: usize = 16;
 pub(super) struct Lanes {
     /// The control lane: requests without messages. Served first.
     control: VecDeque<Waiting>,
-    /// The publish lane: requests with messages.
+    /// The publish lane: requests with messages, by their [start](Waiting::start). That is start-time fair queueing (Goyal, Vin,
+    /// Cheng, 1996).
     pub(super) publish: VecDeque<Waiting>,
     /// Total weight of both lanes, in bytes.
     pub(super) weight: usize,
-    /// The expected length of the publish lane, and until when to wait for it.
-    expected: Option<(usize, Instant)>,
+    /// The virtual time of the publish lane, in bytes of weight.
+    virtual_time: u64,
+    linger: Linger,
     pub(super) consumer_bias: ConsumerBias,
 }
 
 impl Lanes {
-    pub(super) fn join(&mut self, waiting: Waiting) {
+    pub(super) fn join(&mut self, mut waiting: Waiting) {
         self.weight += waiting.weight;
         if waiting.proposal.contents.is_empty() {
             self.control.push_back(waiting);
         } else {
-            self.publish.push_back(waiting);
+            waiting.start = waiting
+                .caller
+                .sequence
+                .start(self.virtual_time, waiting.weight as u64);
+            let place = self.publish.partition_point(|other| other.start <= waiting.start);
+            self.publish.insert(place, waiting);
         }
     }
 
     pub(super) fn drain(&mut self) -> impl Iterator<Item = Waiting> {
-        (self.weight, self.expected) = (0, None);
+        self.weight = 0;
         self.control.drain(..).chain(self.publish.drain(..))
     }
 
@@ -72,23 +75,22 @@ impl Lanes {
 
     /// Records that `answered` publishers were just confirmed. If they are several, or other requests are waiting, the
     /// next batch waits for those publishers; otherwise two groups would keep alternating, with one round each.
-    pub(super) fn expect_back(&mut self, answered: usize, round: Duration, now: Instant) {
-        if answered > 1 || !self.publish.is_empty() || !self.control.is_empty() {
-            let linger = (round * 2 / 3).clamp(LINGER_FOR_PUBLISHERS, LINGER_FOR_PUBLISHERS_MAX);
-            self.expected = Some((self.publish.len() + answered, now + linger));
-        }
+    pub(super) fn on_applied(&mut self, answered: usize, round: Duration, now: Instant) {
+        let is_shared = answered > 1 || !self.publish.is_empty() || !self.control.is_empty();
+        let expected = if is_shared {
+            self.publish.len() + answered
+        } else {
+            0
+        };
+        self.linger.on_applied(round, expected, now);
     }
 
     /// Until when the next batch should wait for more requests, or None to propose it now.
-    pub(super) fn linger(&self, in_flight: usize, last_entry_at: Instant) -> Option<Instant> {
-        if self.weight + self.control.len() * MESSAGE_BYTES >= ROUND_WEIGHT {
-            None
-        } else if in_flight > 0 {
-            Some(last_entry_at + LINGER_FOR_ENTRY)
-        } else {
-            let (count, until) = self.expected?;
-            (self.publish.len() < count).then_some(until)
-        }
+    pub(super) fn linger(&self, in_flight: usize) -> Option<Instant> {
+        let is_small = self.weight + self.control.len() * MESSAGE_BYTES < ROUND_WEIGHT;
+        self.linger
+            .until(in_flight, self.publish.len())
+            .filter(|_| is_small)
     }
 
     /// Whether the front request of either lane is not blocked by an undecided entry.
@@ -121,7 +123,7 @@ pub(super) fn merge(lanes: &mut Lanes, undecided: &Undecided, limits: &Limits, n
         callers: Vec::new(),
         publishers: 0,
     };
-    lanes.expected = None;
+    lanes.linger.on_proposed(now);
     let mut weight = 0;
     let (_, weight_max) = lanes.allowance(limits);
     let control_max = if lanes.publish.is_empty() {
@@ -155,7 +157,11 @@ pub(super) fn merge(lanes: &mut Lanes, undecided: &Undecided, limits: &Limits, n
                 continue;
             }
             weight += waiting.weight;
-            merged.publishers += usize::from(!waiting.proposal.contents.is_empty());
+            if !waiting.proposal.contents.is_empty() {
+                merged.publishers += 1;
+                let advanced = lanes.virtual_time + waiting.weight as u64 / ADVANCE_DIVISOR;
+                lanes.virtual_time = advanced.max(waiting.start);
+            }
             merged
                 .callers
                 .push((waiting.proposal.requests.len(), waiting.caller));

@@ -3,14 +3,14 @@
 //! A consensus round costs about the same for one small request as for twenty. One task builds all entries:
 //!
 //! - if no entry is in flight, a request is proposed at once, so a single caller pays one round;
-//! - otherwise a small batch *lingers* until that entry is applied (at most
-//!   [`LINGER_FOR_ENTRY`](lanes::LINGER_FOR_ENTRY)) and its publishers have sent their next requests (at most
-//!   [`LINGER_FOR_PUBLISHERS`]);
+//! - otherwise a small batch [lingers](linger) for more requests;
 //! - a large batch is proposed at once, with up to `Limits::entries_in_flight` entries in flight.
 //!
-//! Requests wait in two FIFO lanes: the publish lane for those that carry messages, and the control lane for
+//! Requests wait in two lanes: the publish lane for those that carry messages, and the control lane for
 //! all others. The control lane is served first, so under overload acks and leases do not queue behind
 //! megabytes of publishes. If consumers still fall behind, publishes are throttled (`ConsumerBias`).
+//!
+//! In the publish lane, streams take turns by weight, so a backlog of one does not delay the others.
 //!
 //! Consensus may refuse one entry and accept the next, for example when the leader's lease lapses briefly.
 //! Callers that need ordering therefore use a [`Sequence`]: a request in such a sequence is proposed only once
@@ -22,6 +22,7 @@
 
 mod admission;
 mod lanes;
+mod linger;
 mod ordering;
 mod proposal;
 mod task;
@@ -29,6 +30,5 @@ mod task;
 mod tests;
 
 pub(crate) use self::admission::{Batcher, Submitted};
-pub(crate) use self::lanes::LINGER_FOR_PUBLISHERS;
 pub(crate) use self::ordering::Sequence;
 pub(crate) use self::proposal::{Committed, Proposal};

@@ -18,6 +18,8 @@ struct SequenceState {
     broken: AtomicBool,
     /// Number of the last proposed entry that contains a request of the sequence.
     last: AtomicU64,
+    /// The virtual time at which its last publish ends.
+    finish: AtomicU64,
 }
 
 impl Sequence {
@@ -27,6 +29,13 @@ impl Sequence {
 
     pub(crate) fn fail(&self) {
         self.state.broken.store(true, Ordering::Relaxed);
+    }
+
+    /// The virtual time at which its next publish starts: now, or at the end of its previous one.
+    pub(super) fn start(&self, virtual_time: u64, weight: u64) -> u64 {
+        let start = self.state.finish.load(Ordering::Relaxed).max(virtual_time);
+        self.state.finish.store(start + weight, Ordering::Relaxed);
+        start
     }
 
     pub(super) fn last(&self) -> u64 {

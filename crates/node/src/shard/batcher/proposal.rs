@@ -113,6 +113,8 @@ pub(super) struct Waiting {
     pub(super) proposal: Proposal,
     /// [`Proposal::checked_bytes`], its `work::weight`, and `MESSAGE_BYTES` for each message.
     pub(super) weight: usize,
+    /// The virtual time of its turn in the publish lane.
+    pub(super) start: u64,
     /// The request is not proposed after this time.
     pub(super) deadline: Instant,
     pub(super) caller: Caller,

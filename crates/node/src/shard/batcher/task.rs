@@ -49,7 +49,6 @@ pub(super) fn spawn(
         waiting: Lanes::default(),
         in_flight: FuturesUnordered::new(),
         entries: 0,
-        last_entry_at: Instant::now(),
         undecided: Undecided::default(),
         appended,
     };
@@ -63,11 +62,10 @@ struct Task {
     limits: Limits,
     role: Role,
     waiting: Lanes,
-    /// Each future yields its entry's number and how many of its callers were publishers.
-    in_flight: FuturesUnordered<BoxFuture<'static, (u64, usize)>>,
+    /// Each future yields its entry's number, how many of its callers were publishers, and when it was proposed.
+    in_flight: FuturesUnordered<BoxFuture<'static, (u64, usize, Instant)>>,
     /// Number of entries proposed so far.
     entries: u64,
-    last_entry_at: Instant,
     undecided: Undecided,
     appended: watch::Receiver<Appended>,
 }
@@ -101,9 +99,9 @@ impl Task {
                     let current = leadership.borrow_and_update().clone();
                     self.take_role(current);
                 }
-                Some((number, publishers)) = self.in_flight.next(), if !self.in_flight.is_empty() => {
+                Some((number, publishers, proposed_at)) = self.in_flight.next(), if !self.in_flight.is_empty() => {
                     self.undecided.end(number);
-                    self.waiting.expect_back(publishers, self.last_entry_at.elapsed(), Instant::now());
+                    self.waiting.on_applied(publishers, proposed_at.elapsed(), Instant::now());
                 }
                 Ok(()) = self.appended.changed(), if !self.undecided.is_empty() => {}
                 sample = starting(&mut self.role) => self.start_clock(sample),
@@ -184,7 +182,7 @@ impl Task {
                 while self.in_flight.len() < self.waiting.allowance(&self.limits).0
                     && self.waiting.has_next(&self.undecided)
                 {
-                    if let Some(until) = self.waiting.linger(self.in_flight.len(), self.last_entry_at)
+                    if let Some(until) = self.waiting.linger(self.in_flight.len())
                         && Instant::now() < until
                     {
                         return Some(until);
@@ -220,7 +218,6 @@ impl Task {
         let entry = batch::encode(version, at, &requests, &contents);
         drop((requests, contents));
         self.entries += 1;
-        self.last_entry_at = now;
         let number = self.entries;
         for (_, caller) in &callers {
             caller.sequence.hand_over(number);
@@ -234,7 +231,7 @@ impl Task {
                 mutant_replies::replace(proposed, &requests);
             }
             distribute(callers, at, proposed);
-            (number, publishers)
+            (number, publishers, now)
         }));
     }
 }

@@ -11,9 +11,7 @@ use quorate_raft::{Appended, Epoch, ProposeError, Proposed};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::lanes::{
-    CONGESTION_ENTRIES, LINGER_FOR_ENTRY, LINGER_FOR_PUBLISHERS, Lanes, Merged, ROUND_WEIGHT, merge,
-};
+use super::lanes::{CONGESTION_ENTRIES, Lanes, Merged, ROUND_WEIGHT, merge};
 use super::ordering::{Sequence, Undecided};
 use super::proposal::{Answer, Caller, Proposal, Waiting};
 use super::task::distribute;
@@ -40,6 +38,7 @@ fn waiting(
             requests: vec![request],
             contents,
         },
+        start: 0,
         deadline,
         caller: caller(&ByteBudget::new(1), sequence, reply),
     };
@@ -81,48 +80,40 @@ fn next_entry(lanes: &mut Lanes) -> Merged {
 #[test]
 fn a_lone_publisher_never_lingers_and_two_come_to_share_a_round() {
     let (mut lanes, made) = (Lanes::default(), Instant::now());
-    let answered = made + Duration::from_millis(3);
-    lanes.expect_back(1, Duration::ZERO, made);
+    lanes.on_applied(1, Duration::ZERO, made);
     add_publish(&mut lanes, 100);
-    assert_eq!(lanes.linger(0, made), None);
+    assert_eq!(lanes.linger(0), None);
     let first = next_entry(&mut lanes);
 
     add_publish(&mut lanes, 100);
-    assert_eq!(lanes.linger(1, made), Some(made + LINGER_FOR_ENTRY));
-    lanes.expect_back(first.publishers, Duration::ZERO, answered);
-    assert_eq!(lanes.linger(0, made), Some(answered + LINGER_FOR_PUBLISHERS));
+    assert!(lanes.linger(1).is_some());
+    lanes.on_applied(first.publishers, Duration::ZERO, made);
+    assert!(lanes.linger(0).is_some());
     add_publish(&mut lanes, 100);
-    assert_eq!(lanes.linger(0, made), None);
+    assert_eq!(lanes.linger(0), None);
     assert_eq!(next_entry(&mut lanes).publishers, 2);
 
     add_publish(&mut lanes, 100);
-    assert_eq!(lanes.linger(0, made), None, "nobody is expected any more");
+    assert_eq!(lanes.linger(0), None, "nobody is expected any more");
     add_publish(&mut lanes, ROUND_WEIGHT);
-    assert_eq!(lanes.linger(1, made), None, "it is worth a round");
+    assert_eq!(lanes.linger(1), None, "it is worth a round");
 
     next_entry(&mut lanes);
-    lanes.expect_back(2, Duration::ZERO, answered);
+    lanes.on_applied(2, Duration::ZERO, made);
     add_publish(&mut lanes, 100);
-    assert!(
-        lanes.linger(0, made).is_some(),
-        "the first of two waits for the other"
-    );
+    assert!(lanes.linger(0).is_some(), "the first of two waits for the other");
 }
 
 #[test]
 fn an_ack_waits_for_publishers_that_were_just_answered_and_for_no_others() {
     let (mut lanes, now) = (Lanes::default(), Instant::now());
     lanes.join(waiting(&Sequence::default(), Vec::new(), now).0);
-    lanes.expect_back(0, Duration::ZERO, now);
-    assert_eq!(lanes.linger(0, now), None);
-    lanes.expect_back(1, Duration::ZERO, now);
-    assert_eq!(lanes.linger(0, now), Some(now + LINGER_FOR_PUBLISHERS));
-    for (round, linger) in [(1_500, 1_000), (9_000, 2_000)] {
-        lanes.expect_back(1, Duration::from_micros(round), now);
-        assert_eq!(lanes.linger(0, now), Some(now + Duration::from_micros(linger)));
-    }
+    lanes.on_applied(0, Duration::ZERO, now);
+    assert_eq!(lanes.linger(0), None);
+    lanes.on_applied(1, Duration::ZERO, now);
+    assert!(lanes.linger(0).is_some());
     add_publish(&mut lanes, 100);
-    assert_eq!(lanes.linger(0, now), None);
+    assert_eq!(lanes.linger(0), None);
 }
 
 #[test]
@@ -157,6 +148,35 @@ fn entries_are_fewer_while_it_is_crowded_and_smaller_until_consumers_have_caught
     assert_eq!(next_entry(&mut lanes).publishers, 1);
     assert_eq!(lanes.allowance(&limits).0, 2);
     assert_eq!(next_entry(&mut lanes).publishers, 4);
+}
+
+#[test]
+fn a_publish_does_not_wait_for_the_backlog_of_another_stream() {
+    let (mut lanes, bulk) = (Lanes::default(), Sequence::default());
+    let later = Instant::now() + Limits::default().request_timeout;
+    for number in 0..8 {
+        lanes.join(waiting(&bulk, vec![vec![number; 400 << 10].into()], later).0);
+    }
+    let firsts = |merged: Merged| Vec::from_iter(merged.contents.iter().map(|content| content[0]));
+    assert_eq!(firsts(next_entry(&mut lanes)), [0, 1]);
+    lanes.join(waiting(&Sequence::default(), vec![vec![9].into()], later).0);
+    assert_eq!(firsts(next_entry(&mut lanes)), [9, 2, 3]);
+}
+
+#[test]
+fn single_calls_do_not_starve_a_stream() {
+    let (mut lanes, stream) = (Lanes::default(), Sequence::default());
+    let (bytes, later) = (
+        Limits::default().entry_bytes,
+        Instant::now() + Limits::default().request_timeout,
+    );
+    let body = Bytes::from(vec![1; bytes]);
+    (0..2).for_each(|_| lanes.join(waiting(&stream, vec![body.clone()], later).0));
+    let is_of_stream = (0..20).filter(|_| {
+        add_publish(&mut lanes, bytes);
+        next_entry(&mut lanes).contents[0] == body
+    });
+    assert_eq!(is_of_stream.count(), 2);
 }
 
 #[test]

@@ -27,7 +27,7 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
-pub(crate) use self::stream::IdleStream;
+pub(crate) use self::stream::IdleStreams;
 use crate::caller::Caller;
 use crate::error::BrokerError;
 use crate::position::Answered;
@@ -58,7 +58,7 @@ pub(crate) struct Addressee<'a> {
     /// The Raft group of which both nodes are members.
     pub(crate) group: &'a Consensus,
     pub(crate) node: NodeId,
-    pub(crate) stream: &'a IdleStream,
+    pub(crate) stream: &'a IdleStreams,
     /// Unless it is the root: the requests are not for `group`, but for this shard, as of this revision of its placement.
     pub(crate) shard: ShardId,
     pub(crate) revision: u64,

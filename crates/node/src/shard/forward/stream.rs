@@ -1,4 +1,4 @@
-//! A stream to the leader that carries one forwarded batch at a time, and stays open for the next.
+//! Streams to the leader. Each carries one forwarded batch at a time, and stays open for the next.
 //!
 //! A call for each batch would add headers, trailers and a task at both ends, which small batches notice.
 
@@ -11,9 +11,12 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-/// Holds the stream while no batch is in flight on it. A batch that finds none opens another.
+/// Maximum idle streams, which is enough for the batches of a pipeline.
+const IDLE_MAX: usize = 4;
+
+/// The streams on which no batch is in flight. A batch that finds none opens another.
 #[derive(Default)]
-pub(crate) struct IdleStream(Mutex<Option<Stream>>);
+pub(crate) struct IdleStreams(Mutex<Vec<Stream>>);
 
 struct Stream {
     leader: u64,
@@ -21,7 +24,7 @@ struct Stream {
     responses: Streaming<ForwardResponse>,
 }
 
-impl IdleStream {
+impl IdleStreams {
     /// Sends a request and waits for its response. If this is cancelled, the stream is closed, so a late response
     /// cannot be taken for that of a later request.
     pub(super) async fn call(
@@ -49,13 +52,16 @@ impl IdleStream {
         };
         let response = stream.responses.message().await?;
         let response = response.ok_or_else(|| Status::aborted("the leader has closed the stream"))?;
-        *self.0.lock() = Some(stream);
+        let mut idle = self.0.lock();
+        if idle.len() < IDLE_MAX {
+            idle.push(stream);
+        }
         Ok(response)
     }
 
-    /// The stream, if it leads to this node and has not ended.
+    /// An idle stream, if it leads to this node and has not ended.
     fn take(&self, leader: u64) -> Option<Stream> {
-        let mut stream = self.0.lock().take()?;
+        let mut stream = self.0.lock().pop()?;
         let is_open = stream.responses.message().now_or_never().is_none();
         (is_open && stream.leader == leader).then_some(stream)
     }

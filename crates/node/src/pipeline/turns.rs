@@ -1,0 +1,169 @@
+//! The commands that wait for a batch, in one queue for each source. Sources take turns.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, VecDeque};
+
+use quorate_core::ids::SessionId;
+
+use super::batch::{Batch, Item};
+
+/// The sender of commands that must stay in order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Source {
+    Connection(SessionId),
+    /// Apart from the other calls, so that a backlog of publishes does not delay consumers.
+    NativePublishes,
+    /// Other calls, and the node's own commands for no connection.
+    Other,
+}
+
+#[derive(Default)]
+pub(super) struct Turns {
+    /// Each of these sources is either ready or in one batch.
+    queues: BTreeMap<Source, Queue>,
+    /// The sources that have commands and are in no batch, in the order of their turns.
+    ready: VecDeque<Source>,
+}
+
+#[derive(Default)]
+struct Queue {
+    items: VecDeque<Item>,
+    weight: usize,
+}
+
+impl Turns {
+    /// Returns whether the source has become ready.
+    pub(super) fn push(&mut self, item: Item) -> bool {
+        let is_new = !self.queues.contains_key(&item.source);
+        self.ready.extend(is_new.then_some(item.source));
+        let queue = self.queues.entry(item.source).or_default();
+        queue.weight += item.weight;
+        queue.items.push_back(item);
+        is_new
+    }
+
+    pub(super) fn has_ready(&self) -> bool {
+        !self.ready.is_empty()
+    }
+
+    /// The weight of a source's commands that are in no batch.
+    pub(super) fn weight_of(&self, source: Source) -> usize {
+        self.queues.get(&source).map_or(0, |queue| queue.weight)
+    }
+
+    /// Takes the commands for a batch: from the sources that it has, and then from those that are ready. Beside another source,
+    /// one gets at most half of `weight_max`, which keeps short the entries that the other waits behind.
+    pub(super) fn fill(&mut self, batch: &mut Batch, weight_max: usize) -> Vec<Item> {
+        let share = weight_max / self.queues.len().clamp(1, 2);
+        let mut taken = Vec::new();
+        for turn in 0.. {
+            let Some(&source) = batch.sources.get(turn).or(self.ready.front()) else {
+                break;
+            };
+            let queue = self
+                .queues
+                .get_mut(&source)
+                .expect("it is ready or in this batch");
+            let (before, weight_before) = (taken.len(), batch.weight);
+            while let Some(item) = queue.items.pop_front_if(|item| {
+                let is_in_share =
+                    taken.len() == before || batch.weight - weight_before + item.weight <= share;
+                is_in_share && batch.has_space_for(taken.len(), item, weight_max)
+            }) {
+                queue.weight -= item.weight;
+                batch.weight += item.weight;
+                taken.push(item);
+            }
+            if turn == batch.sources.len() {
+                // A command that does not fit goes first in the next batch.
+                if taken.len() == before && !queue.items.is_empty() {
+                    break;
+                }
+                batch.sources.extend(self.ready.pop_front());
+            }
+        }
+        taken
+    }
+
+    /// Lets the next commands of these sources follow, once their batch is decided.
+    pub(super) fn release(&mut self, sources: &mut Vec<Source>) {
+        for source in sources.drain(..) {
+            match self.queues.entry(source) {
+                Entry::Occupied(queue) if queue.get().items.is_empty() => drop(queue.remove()),
+                _ => self.ready.push_back(source),
+            }
+        }
+    }
+
+    /// Removes the commands that match.
+    pub(super) fn extract(&mut self, matches: impl Fn(&Item) -> bool) -> Vec<Item> {
+        let mut matching = Vec::new();
+        for queue in self.queues.values_mut() {
+            let (these, others): (Vec<_>, Vec<_>) = queue.items.drain(..).partition(&matches);
+            queue.weight = others.iter().map(|item| item.weight).sum();
+            queue.items = others.into();
+            matching.extend(these);
+        }
+        matching
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn push(turns: &mut Turns, session: u64, weights: &[usize]) {
+        for &weight in weights {
+            turns.push(Item::new(Source::Connection(SessionId(session)), weight).0);
+        }
+    }
+
+    /// The next batch, of a weight of at most 100, and the weights of its commands.
+    fn next(turns: &mut Turns) -> (Batch, Vec<usize>) {
+        let mut batch = Batch::default();
+        let weights = turns
+            .fill(&mut batch, 100)
+            .iter()
+            .map(|item| item.weight)
+            .collect();
+        (batch, weights)
+    }
+
+    #[test]
+    fn a_connection_waits_for_its_own_batch_and_for_no_other() {
+        let mut turns = Turns::default();
+        push(&mut turns, 1, &[1]);
+        let (mut first, _) = next(&mut turns);
+        push(&mut turns, 1, &[2]);
+        push(&mut turns, 2, &[3]);
+        let (mut second, weights) = next(&mut turns);
+        assert_eq!(weights, [3]);
+        turns.release(&mut second.sources);
+        assert!(!turns.has_ready());
+        turns.release(&mut first.sources);
+        let (mut third, weights) = next(&mut turns);
+        assert_eq!(weights, [2]);
+        turns.release(&mut third.sources);
+        assert!(turns.queues.is_empty());
+    }
+
+    #[test]
+    fn a_backlog_fills_a_batch_only_while_no_other_connection_sends() {
+        let mut turns = Turns::default();
+        push(&mut turns, 1, &[25; 12]);
+        let (mut alone, weights) = next(&mut turns);
+        assert_eq!(weights, [25; 4]);
+        turns.release(&mut alone.sources);
+        push(&mut turns, 2, &[1]);
+        assert_eq!(next(&mut turns).1, [25, 25, 1]);
+    }
+
+    #[test]
+    fn a_command_that_is_larger_than_a_batch_keeps_its_turn() {
+        let mut turns = Turns::default();
+        push(&mut turns, 1, &[1]);
+        push(&mut turns, 2, &[500]);
+        push(&mut turns, 3, &[3]);
+        assert_eq!([(); 3].map(|()| next(&mut turns).1), [[1], [500], [3]]);
+    }
+}
