@@ -213,7 +213,7 @@ async fn close_vanished(watched: &mut [Watched], now: Instant) {
         match control.tcp.as_ref().and_then(|tcp| outputs.get(&tcp.ends)) {
             Some(tcp::Output::Acknowledged) => socket.unacknowledged_since = None,
             Some(tcp::Output::Lost) if socket.has_unanswered_output(now) => {
-                control.close(BrokerError::ClientGone)
+                control.close(BrokerError::ClientGone);
             }
             _ => {}
         }
