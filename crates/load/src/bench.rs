@@ -135,12 +135,13 @@ async fn run_pattern(
     urls: Vec<Url>,
     interrupted: Interrupted<'_>,
 ) -> Result<bool> {
-    let (target, mut queues) = (Target::Amqp(urls.clone()), Vec::new());
+    let (target, mut queues, mut has_declared) = (Target::Amqp(urls.clone()), Vec::new(), false);
     let measure = async {
         for _ in 0..pattern.queues() {
             let queue = temporary_queue();
             queues.push(queue.clone());
             target.declare(&queue).await.context("declare a queue")?;
+            has_declared = true;
         }
         let run = Run {
             pattern,
@@ -156,12 +157,17 @@ async fn run_pattern(
         measured = measure => measured,
         error = interrupted => Err(error),
     };
-    let mut deleted = Ok(());
     for queue in &queues {
-        deleted = deleted.and(target.delete(queue).await.context("delete a queue"));
+        if let Err(error) = target.delete(queue).await
+            && has_declared
+        {
+            anstream::eprintln!(
+                "the temporary queue {queue} is left, and must be deleted by hand: {error:#}"
+            );
+        }
     }
     print_report(args, &measured?)?;
-    deleted.map(|()| true)
+    Ok(true)
 }
 
 fn temporary_queue() -> String {

@@ -71,8 +71,8 @@ impl Run<'_> {
             }
         };
         let latency = tokio::select! {
-            latency = self.time_steps(&mut client) => latency?,
-            Err(error) = other => return Err(error),
+            latency = self.time_steps(&mut client) => latency.context("the timed connection")?,
+            Err(error) = other => return Err(error.context("the other connection")),
         };
         client.close().await;
         let pattern = self.pattern;
@@ -162,6 +162,7 @@ async fn select_confirms(connection: &mut Connection) -> Result<()> {
 fn to(queue: &str) -> basic::Publish {
     basic::Publish {
         routing_key: queue.into(),
+        mandatory: true,
         ..basic::Publish::default()
     }
 }
@@ -171,6 +172,7 @@ async fn next(connection: &mut Connection) -> Result<Basic> {
     loop {
         match connection.reply().await? {
             AMQPClass::Basic(Basic::Nack(_)) => bail!("the broker refused a publish"),
+            AMQPClass::Basic(Basic::Return(_)) => bail!("a queue of the run was deleted"),
             AMQPClass::Basic(method) => return Ok(method),
             _ => {}
         }
