@@ -136,7 +136,9 @@ macro_rules! workloads {
             async fn $name() -> Result<()> {
                 let run = Box::pin(run(&schedule($workload, Vec::new()))).await?;
                 let progress = run.history.progress();
-                ensure!(progress.confirmed > 0 && progress.settled > 10, "{progress:?}");
+                // Workers that outlast their lease on purpose are refused, and the seed decides how many do.
+                ensure!(progress.settled + progress.refused > 10, "{progress:?}");
+                ensure!(progress.confirmed > 0 && progress.settled > 0, "{progress:?}");
                 Ok(())
             }
         )*
