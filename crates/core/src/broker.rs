@@ -24,7 +24,7 @@ use crate::outcome::{Outcome, Rejection, Reply};
 use crate::pending_deletes::PendingDeletes;
 use crate::placement::{Placements, ShardRole};
 use crate::policy::PolicyTable;
-use crate::queue::{Queue, State, check_lease};
+use crate::queue::{Garbage, Queue, State, check_lease};
 use crate::requests::{Admission, Executed, Requests};
 use crate::schedule::Schedules;
 use crate::session::{ConsumerOptions, Ending, Sessions, check_credit};
@@ -137,6 +137,8 @@ pub struct Broker {
     pub(crate) assigned: usize,
     /// Leases of ended sessions that the current entry has returned.
     pub(crate) returned: usize,
+    /// What the last entry has discarded, until it is [taken](Self::take_garbage).
+    pub(crate) garbage: Vec<Garbage>,
     /// Dirty queues, on which assignment must run; empty between commands.
     pub(crate) dirty_queues: DirtyQueues,
     /// The dirty queues that are assigned first, in this order.
@@ -179,6 +181,7 @@ impl Broker {
         self.ended_early = 0;
         self.assigned = 0;
         self.returned = 0;
+        self.garbage.clear();
         while let Some(queue) = self.unfinished.pop_first() {
             self.dirty_queues.insert(queue);
         }
@@ -241,12 +244,11 @@ impl Broker {
     /// Any entry with a later timestamp processes it, even an empty one.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Timestamp> {
-        let has_work = !self.pending_deletes.queue.is_empty()
-            || !self.policies.sweeps.is_empty()
-            || !self.unfinished.is_empty();
+        let has_work = !self.policies.sweeps.is_empty() || !self.unfinished.is_empty();
         [
             self.deadlines.next(),
             self.requests.next_deadline(),
+            self.pending_deletes_deadline(),
             has_work.then_some(self.now),
         ]
         .into_iter()

@@ -4,18 +4,22 @@
 //! takes longer, so each entry emits a bounded slice, and the broker requests further entries until none is left. The
 //! deadline of such a message stays in the index until then, and has no effect.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
 use crate::broker::Broker;
 use crate::deadlines::Due;
 use crate::event::{Change, Event};
-use crate::ids::{QueueId, QueueName, Timestamp};
+use crate::ids::{Millis, QueueId, QueueName, Timestamp};
 use crate::limits::{PENDING_DELETES_PER_ENTRY_MAX, PENDING_DELETES_PER_ENTRY_MAX_V3};
 use crate::outcome::RemovalReason;
-use crate::queue::{Pages, Queue, Record, State, Tally};
+use crate::queue::{Pages, Record, State};
 use crate::version::MachineVersion;
+
+/// How long after an entry the pending deletes request another. Entries of clients do the work if they come sooner, and then
+/// wait behind no other.
+const PAUSE: Millis = Millis(2);
 
 /// The pending deletes, oldest first. Each has at least one record.
 #[derive(Clone, Debug, Default)]
@@ -44,44 +48,29 @@ impl Broker {
             return;
         }
         let queue = self.queues.get_mut(&id).expect("the caller saw it");
-        // Move whichever is smaller: the removed records or the remaining ones.
-        let few = count < queue.tallies.all().count / 2;
-        let records = std::mem::take(&mut queue.records);
-        let bytes_before = queue.tallies.all().bytes;
-        // Whole indexes are cleared at once, so that the loop does next to nothing for most messages.
-        if deleted(&State::Ready) {
-            queue.order.ready.clear();
-            queue.groups.remove_ready(&queue.head.settings);
+        let (bytes, dedup_ids) = (queue.tallies.all().bytes, queue.lookup.dedup_ids());
+        let (grouped, had_isolated) = (queue.groups.members(), !queue.isolated.is_empty());
+        let leases = BTreeMap::from_iter(queue.order.leased.values().filter_map(|position| {
+            let record = queue.records.get(*position).filter(|it| deleted(&it.state))?;
+            Some((*position, record.consumer()?))
+        }));
+        let (removed, garbage) = queue.split_off(count, deleted);
+        self.garbage.extend(garbage);
+        let with_dedup_id = removed.iter().filter(|(_, record)| record.dedup_id().is_some());
+        for (_, record) in with_dedup_id.take(dedup_ids - queue.lookup.dedup_ids()) {
+            queue.dedup.left(id, record, RemovalReason::Deleted);
+            self.exchanges.message_left(id, record, RemovalReason::Deleted);
         }
-        if deleted(&State::Delayed {
-            until: Timestamp::NEVER,
-        }) {
-            queue.order.delayed.clear();
-        }
-        let (mut fewer, mut leases, mut is_dirty) = (Vec::new(), Vec::new(), false);
-        for (position, record) in records.iter() {
-            let goes = deleted(&record.state);
-            if goes == few {
-                fewer.push(position);
-            }
-            if goes {
-                is_dirty |= queue.unindex_deleted(position, record);
-                self.exchanges.message_left(id, record, RemovalReason::Deleted);
-                leases.extend(record.consumer().map(|holder| (holder, position)));
-            }
-        }
-        let bytes = bytes_before - queue.tallies.all().bytes;
-        self.count_bytes(id, -bytes.cast_signed());
-        if is_dirty {
+        // A removed message may have blocked another.
+        if had_isolated || queue.groups.members() < grouped {
             self.dirty_queues.insert(id);
         }
-        for ((session, consumer), position) in leases {
+        let bytes = bytes - queue.tallies.all().bytes;
+        self.count_bytes(id, -bytes.cast_signed());
+        for (position, (session, consumer)) in leases {
             self.let_go(session, consumer, id, position);
         }
-        let (taken_out, left) = parted(records, fewer);
-        let (removed, staying) = if few { (taken_out, left) } else { (left, taken_out) };
         let queue = self.held_mut(id);
-        queue.records = staying;
         queue.head.totals.deleted += count;
         let head = PendingDeleteHead {
             queue: id,
@@ -92,6 +81,15 @@ impl Broker {
             records: removed,
         });
         self.follow_backlog(id);
+    }
+
+    /// Takes the indexes that the last entry has discarded, so that another thread can free them. Otherwise the next entry does.
+    pub fn take_garbage(&mut self) -> Option<impl Send + use<>> {
+        Some(std::mem::take(&mut self.garbage)).filter(|garbage| !garbage.is_empty())
+    }
+
+    pub(crate) fn pending_deletes_deadline(&self) -> Option<Timestamp> {
+        (!self.pending_deletes.queue.is_empty()).then(|| self.now.after(PAUSE))
     }
 
     /// The first deadline that is due. Those of pending deletes are skipped, because a node that has restored a snapshot lacks them.
@@ -138,46 +136,10 @@ impl Broker {
                 queue_name: head.name.clone(),
                 change: Change::left(RemovalReason::Deleted),
             });
-            if records.first_position().is_none() {
+            if records.is_empty() {
                 self.pending_deletes.queue.pop_front();
             }
             self.drop_content(&record);
         }
     }
-}
-
-impl Queue {
-    /// Removes a deleted message from the counters, and from the indexes that were not cleared. Returns whether that may let
-    /// another message be delivered.
-    fn unindex_deleted(&mut self, position: u64, record: &Record) -> bool {
-        let tally = self.tallies.of_mut(&record.state);
-        *tally = tally.minus(Tally::of(record));
-        if !matches!(record.state, State::Ready) || record.suspect().is_some() {
-            self.order.strike(position, record, &self.head);
-            self.backlog.remove(&position);
-            if record.group != 0 {
-                self.groups.strike(position, record, &self.head);
-                self.groups.leave(record.group);
-            }
-        }
-        self.lookup.remove(position, record);
-        self.forget_due_time(position);
-        self.fields.remove(position);
-        self.dedup.left(self.head.id, record, RemovalReason::Deleted);
-        let has_isolated = !self.isolated.is_empty();
-        if has_isolated {
-            self.isolated.remove(&position);
-        }
-        has_isolated || record.group != 0
-    }
-}
-
-/// Takes records at certain positions out from among others.
-fn parted(mut records: Pages<Record>, positions: Vec<u64>) -> (Pages<Record>, Pages<Record>) {
-    let mut taken_out = Pages::default();
-    for position in positions {
-        let record = records.remove(position).expect("it was seen just now");
-        taken_out.insert(position, record);
-    }
-    (taken_out, records)
 }

@@ -45,10 +45,6 @@ impl<K: Copy + Ord> Positions<K> {
         was_there
     }
 
-    pub(crate) fn clear(&mut self) {
-        self.words.clear();
-    }
-
     pub(crate) fn first(&self) -> Option<(K, u64)> {
         let (&(key, base), word) = self.words.first_key_value()?;
         Some((key, base + u64::from(word.trailing_zeros())))

@@ -26,3 +26,10 @@ pub(crate) async fn run<T: Send + 'static>(
     }
     tokio::task::spawn_blocking(work).await.map_err(Ended)
 }
+
+/// Drops a value that takes long to free, without waiting for that.
+pub(crate) fn free(log: &Log, garbage: impl Send + 'static) {
+    if log.blocks() {
+        tokio::task::spawn_blocking(move || drop(garbage));
+    }
+}

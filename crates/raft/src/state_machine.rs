@@ -280,6 +280,9 @@ impl Shared {
             let applied = broker.apply(meta, &batch.requests, &lengths);
             self.hashes.lock().record(&broker);
             self.history.lock().record(&broker);
+            if let Some(garbage) = broker.take_garbage() {
+                blocking::free(&self.store.log, garbage);
+            }
             applied
         }))
         .map_err(|panic| {

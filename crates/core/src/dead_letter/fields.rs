@@ -98,6 +98,14 @@ impl KeptFields {
         fits
     }
 
+    /// Keeps the fields that `other` has at a free position, if it has any.
+    pub(crate) fn copy_from(&mut self, other: &Self, position: u64) {
+        if let Some(fields) = other.by_position.get(position) {
+            let shared = self.share(fields);
+            self.by_position.insert(position, shared);
+        }
+    }
+
     #[inline]
     pub(crate) fn remove(&mut self, position: u64) {
         if !self.by_position.is_empty()

@@ -108,6 +108,11 @@ impl Groups {
         self.indexes.len() as u64 - self.idle
     }
 
+    /// The number of messages in all groups.
+    pub(crate) fn members(&self) -> u64 {
+        self.indexes.values().map(|it| it.members).sum()
+    }
+
     /// Groups that have a ready message and are busy, and their ready messages.
     pub(crate) fn blocked(&self) -> (u64, u64) {
         (self.blocked.len() as u64, self.waiting)
@@ -208,26 +213,11 @@ impl Groups {
 
     /// Counts a removed message, which must already be unindexed.
     pub(crate) fn leave(&mut self, number: u32) {
-        if number != 0 {
-            self.count_out(number, 1);
+        if number == 0 {
+            return;
         }
-    }
-
-    /// Unindexes and counts out all ready messages, except for suspects.
-    pub(crate) fn remove_ready(&mut self, settings: &Settings) {
-        let counts = self
-            .indexes
-            .iter()
-            .map(|(number, it)| (*number, it.ready.len() as u64));
-        for (number, count) in Vec::from_iter(counts.filter(|(_, count)| *count > 0)) {
-            self.update(number, settings, |group_index| group_index.ready.clear());
-            self.count_out(number, count);
-        }
-    }
-
-    fn count_out(&mut self, number: u32, count: u64) {
         let group_index = self.group_index_mut(number);
-        group_index.members -= count;
+        group_index.members -= 1;
         match (group_index.members, group_index.bucket) {
             (0, None) => self.delete(number),
             (0, Some(_)) => self.idle += 1,

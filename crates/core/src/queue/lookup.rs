@@ -48,6 +48,11 @@ impl Lookup {
         }
     }
 
+    /// The number of messages that have a dedup id.
+    pub(crate) fn dedup_ids(&self) -> usize {
+        self.dedup_ids.len()
+    }
+
     fn arrived(&self, id: MessageId) -> impl DoubleEndedIterator<Item = u64> {
         let positions = self.arrived.range((id, 0)..=(id, u64::MAX));
         positions.map(|(_, position)| *position)

@@ -10,6 +10,7 @@ mod order;
 mod pages;
 mod record;
 mod settings;
+mod split;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,6 +26,7 @@ pub(crate) use order::Order;
 pub(crate) use pages::{Page, Pages};
 pub(crate) use record::{Extra, Holder, Lease, Record, State};
 pub(crate) use settings::{check_label, check_lease, check_span, invalid};
+pub(crate) use split::Garbage;
 
 use crate::command::{Overflow, Settings};
 use crate::dead_letter::{KeptFields, Retry, Unread};

@@ -68,6 +68,13 @@ impl<T: Clone> Pages<T> {
         Arc::make_mut(page).insert(position, item);
     }
 
+    /// Inserts the item that `other` has at a free position, if it has one.
+    pub(crate) fn copy_from(&mut self, other: &Self, position: u64) {
+        if let Some(item) = other.get(position) {
+            self.insert(position, item.clone());
+        }
+    }
+
     pub(crate) fn remove(&mut self, position: u64) -> Option<T> {
         let (shelf_number, page_number) = numbers(position);
         let at = self.find(shelf_number).ok()?;
@@ -90,7 +97,9 @@ impl<T: Clone> Pages<T> {
     }
 
     pub(crate) fn first_position(&self) -> Option<u64> {
-        self.iter().next().map(|(position, _)| position)
+        let (directory, pages) = self.directories.front()?;
+        let page = directory * ITEMS + u64::from(pages.present.trailing_zeros());
+        Some(page * ITEMS + u64::from(pages.items.front()?.present.trailing_zeros()))
     }
 
     pub(crate) fn last_position(&self) -> Option<u64> {
