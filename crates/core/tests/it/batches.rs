@@ -1105,6 +1105,23 @@ fn version_4_can_be_read_and_its_snapshot_restored() {
 }
 
 #[test]
+fn the_placement_changes_of_version_4_stay_readable() {
+    let changes = [
+        PlacementChange::SetUnavailable([ShardId(2), ShardId(5)].into()),
+        PlacementChange::Restart(ShardId(2), NodeId(4)),
+    ];
+    let requests = changes.map(|change| Request {
+        id: None,
+        command: Command::ChangePlacement(Box::new(change)),
+    });
+    let written = batch::encode(V4, Timestamp(20_000), &requests, &[]);
+
+    let kept = kept("batch-v4-placements.bin", &written);
+    assert_eq!(Batch::decode(kept.clone()).unwrap().requests, requests);
+    assert_eq!(kept, written, "version 4 is written otherwise than it was");
+}
+
+#[test]
 fn an_upgrade_is_in_force_from_the_next_entry_and_never_undone() {
     let entry = |to| batch::encode(V1, Timestamp(1), &[upgrade(to)], &[]);
     assert_eq!(replay([]).machine_version(), V1);
