@@ -61,9 +61,12 @@ impl Lanes {
         self.control.drain(..).chain(self.publish.drain(..))
     }
 
-    /// The maximum number of entries in flight and the maximum weight of one. Congestion reduces the number,
-    /// so that acks commit sooner. The more consumers lag, the lower the weight.
+    /// The maximum number of entries in flight and the maximum weight of one. Small entries that overlap may be twice as many.
+    /// Congestion reduces the number, so that acks commit sooner. The more consumers lag, the lower the weight.
     pub(super) fn allowance(&self, limits: &Limits) -> (usize, usize) {
+        if self.is_small() && self.linger.entries_overlap() {
+            return (2 * limits.entries_in_flight, limits.entry_bytes);
+        }
         if self.weight <= limits.entry_bytes * CONGESTION_ENTRIES {
             return (limits.entries_in_flight, limits.entry_bytes);
         }
@@ -87,10 +90,14 @@ impl Lanes {
 
     /// Until when the next batch should wait for more requests, or None to propose it now.
     pub(super) fn linger(&self, in_flight: usize) -> Option<Instant> {
-        let is_small = self.weight + self.control.len() * MESSAGE_BYTES < ROUND_WEIGHT;
         self.linger
             .until(in_flight, self.publish.len())
-            .filter(|_| is_small)
+            .filter(|_| self.is_small())
+    }
+
+    /// Whether all waiting requests together cost less than a round.
+    fn is_small(&self) -> bool {
+        self.weight + self.control.len() * MESSAGE_BYTES < ROUND_WEIGHT
     }
 
     /// Whether the front request of either lane is not blocked by an undecided entry.

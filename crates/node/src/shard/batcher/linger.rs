@@ -1,7 +1,7 @@
 //! How long a small batch waits for more requests. It follows from the measured rounds.
 //!
 //! A short round is bound by the CPU, so a batch waits for the entry in flight, and then for the publishers that this has
-//! confirmed. A long round is mostly spent waiting for disks and the network, so entries overlap.
+//! confirmed. A long round is mostly spent waiting for disks and the network, so entries overlap and no batch waits.
 
 use std::time::Duration;
 
@@ -9,8 +9,6 @@ use tokio::time::Instant;
 
 /// Entries overlap if no recent round was shorter than this.
 const OVERLAP_FROM: Duration = Duration::from_millis(3);
-/// Overlapping entries are a round divided by this apart. Closer ones would share a flush anyway.
-const OVERLAP_DIVISOR: u32 = 5;
 /// The longest wait after the previous entry was proposed.
 const FOR_ENTRY_MAX: Duration = Duration::from_millis(5);
 /// The bounds of the wait for publishers, which is two thirds of their round. If none come, all of it is added latency.
@@ -43,17 +41,20 @@ impl Linger {
         self.expected = Some((expected, now + wait));
     }
 
+    /// Whether all recent rounds were long.
+    pub(super) fn entries_overlap(&self) -> bool {
+        self.rounds.iter().all(|round| *round >= OVERLAP_FROM)
+    }
+
     /// Until when a batch with this many publishes waits. None if it does not.
     pub(super) fn until(&self, entries_in_flight: usize, publishes: usize) -> Option<Instant> {
-        let shortest = self.rounds.into_iter().min()?;
-        match (entries_in_flight, shortest >= OVERLAP_FROM) {
-            (0, true) => None,
-            (0, false) => self
+        match entries_in_flight {
+            _ if self.entries_overlap() => None,
+            0 => self
                 .expected
                 .filter(|(count, _)| publishes < *count)
                 .map(|(_, until)| until),
-            (_, true) => Some(self.proposed_at? + (shortest / OVERLAP_DIVISOR).min(FOR_ENTRY_MAX)),
-            (_, false) => Some(self.proposed_at? + FOR_ENTRY_MAX),
+            _ => Some(self.proposed_at? + FOR_ENTRY_MAX),
         }
     }
 }
@@ -83,7 +84,7 @@ mod tests {
         let (mut linger, now) = (Linger::default(), Instant::now());
         linger.on_proposed(now);
         (0..ROUNDS).for_each(|_| linger.on_applied(5 * MS, 2, now));
-        assert_eq!((linger.until(0, 1), linger.until(1, 1)), (None, Some(now + MS)));
+        assert_eq!((linger.until(0, 1), linger.until(1, 1)), (None, None));
         linger.on_applied(MS, 2, now);
         assert_eq!(linger.until(1, 1), Some(now + FOR_ENTRY_MAX));
     }

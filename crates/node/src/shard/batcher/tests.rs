@@ -117,6 +117,17 @@ fn an_ack_waits_for_publishers_that_were_just_answered_and_for_no_others() {
 }
 
 #[test]
+fn only_small_entries_of_long_rounds_get_more_places() {
+    let (mut lanes, limits) = (Lanes::default(), Limits::default());
+    add_publish(&mut lanes, 100);
+    assert_eq!(lanes.allowance(&limits).0, 4);
+    (0..100).for_each(|_| lanes.on_applied(1, Duration::from_millis(5), Instant::now()));
+    assert_eq!(lanes.allowance(&limits).0, 8);
+    add_publish(&mut lanes, ROUND_WEIGHT);
+    assert_eq!(lanes.allowance(&limits).0, 4);
+}
+
+#[test]
 fn entries_are_fewer_while_it_is_crowded_and_smaller_until_consumers_have_caught_up() {
     let (mut lanes, limits) = (Lanes::default(), Limits::default());
     lanes.consumer_bias.add(100_000, 50_000);
