@@ -27,7 +27,7 @@ const NO_ACK_CREDIT: u32 = 1_000;
 const CREDIT_AHEAD: u32 = 256;
 /// The ack for a `basic.get` without one waits this long to share a round of consensus with the next get.
 const NEXT_GET_WITHIN: Duration = Duration::from_millis(2);
-/// The acks for a consumer without acks wait this long for the connection's next command, and at most this many do. A round
+/// Automatic acks of deliveries wait this long for the connection's next command, and at most this many do. A round
 /// of their own would delay the publish that a delivery causes.
 const AUTO_ACK_WITHIN: Duration = Duration::from_millis(25);
 const AUTO_ACKS_MAX: usize = 64;
@@ -415,7 +415,9 @@ impl Connection {
         } = &self.consumers[&consumer];
         let (channel, consumer_tag, no_ack) = (*channel, tag.clone(), *no_ack);
         if no_ack {
-            let may_wait = self.may_delay_ack(channel, leased, &content)?;
+            let may_wait = self.settlements.len() < AUTO_ACKS_MAX
+                && !self.channel(channel)?.has_shared_prefetch
+                && self.handle.may_delay_ack(leased, &content);
             let first_at = self
                 .settlements
                 .is_empty()
@@ -437,17 +439,6 @@ impl Connection {
             &message.body,
         );
         Ok(())
-    }
-
-    /// Whether no delivery or publish can be waiting for the ack of a message.
-    fn may_delay_ack(&mut self, id: u16, leased: &Leased, content: &Content) -> Result<bool> {
-        Ok(self.settlements.len() < AUTO_ACKS_MAX
-            && content.group.is_empty()
-            && !leased.redelivered
-            && !self.channel(id)?.has_shared_prefetch
-            && self.handle.settings_of_lease(leased.token, |settings| {
-                !settings.limits_deliveries() && !settings.limits_length()
-            }) == Some(true))
     }
 
     /// Gives a leased message a delivery tag.

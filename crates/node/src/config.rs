@@ -28,6 +28,8 @@ pub const PROPOSAL_BYTES_MAX: usize = 48 * 1024 * 1024;
 pub const PROPOSAL_MESSAGES_MAX: usize = 65_536;
 /// Maximum [steps](quorate_core::work) that applying one request may take, which is a fraction of a second.
 pub const REQUEST_STEPS_MAX: usize = 8_000_000;
+/// Maximum batches that a node has in flight to one Raft group. More would only wait for the leader's entries in flight.
+pub(crate) const BATCHES_MAX: usize = 4;
 
 /// Settings of one node.
 #[derive(Clone, Debug)]
@@ -122,7 +124,7 @@ pub struct Limits {
     pub entry_bytes: usize,
     /// Maximum requests in one log entry. Only the entry's first frame of publishes may exceed it.
     pub entry_requests: usize,
-    /// Maximum log entries that are proposed and not yet applied.
+    /// Maximum log entries that are proposed and not yet applied. While rounds are long, small entries may be twice as many.
     pub entries_in_flight: usize,
     /// Timeout for a call that has no deadline of its own.
     pub request_timeout: Duration,

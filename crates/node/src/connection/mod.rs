@@ -45,7 +45,7 @@ use crate::broker::{Broker, Encoder, Publish, Route};
 use crate::config::MESSAGES_PER_REQUEST_MAX;
 use crate::content::Content;
 use crate::error::BrokerError;
-use crate::pipeline::Sender;
+use crate::pipeline::{Sender, is_unlimited};
 use crate::placed::nonzero_if_partial;
 use crate::session::{SHARD_WITHIN, Session};
 use crate::shard::{forward, liveness};
@@ -407,6 +407,21 @@ impl Connection {
     /// Reads the settings of a lease's queue from this node's state.
     pub fn settings_of_lease<T>(&self, token: Token, read: impl FnOnce(&Settings) -> T) -> Option<T> {
         self.look(|state| state.settings(state.name_of_queue(token.queue)?).map(read))
+    }
+
+    /// Whether no other delivery and no publish can be waiting for the ack of a message.
+    #[must_use]
+    pub fn may_delay_ack(&self, leased: &Leased, content: &Content) -> bool {
+        let has_no_limit = |state: &State| {
+            is_unlimited(state, &leased.queue)
+                && state
+                    .settings(&leased.queue)
+                    .is_some_and(|it| !it.limits_deliveries())
+        };
+        content.group.is_empty()
+            && content.dedup_id.is_empty()
+            && !leased.redelivered
+            && self.look(has_no_limit)
     }
 
     /// Whether something in this node's state routes by a header whose name starts with this.

@@ -41,11 +41,13 @@ use quorate_raft::Consensus;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::Instant;
 
-use self::batch::{Batch, Item, is_unlimited};
+pub(crate) use self::batch::is_unlimited;
+use self::batch::{Batch, Item};
 use self::send::Slot;
 use self::turns::{Source, Turns};
 use crate::access::Caller;
 use crate::broker::{Answered, Broker, Routed, is_refused_by_alarm};
+use crate::config::BATCHES_MAX;
 use crate::error::BrokerError;
 use crate::net::memory::ALLOWANCE_BYTES;
 use crate::placed::Link;
@@ -54,8 +56,6 @@ use crate::shard::budget::ByteBudget;
 use crate::shard::work;
 use crate::watermarks::MEASURE_EVERY;
 
-/// Maximum batches in flight. More would only wait for the leader's entries in flight.
-const BATCHES_MAX: usize = 4;
 /// Maximum bytes of buffered publishes. Their connections' acks queue behind them, so it is only a few batches.
 const BUFFER_BYTES: usize = 4 << 20;
 /// Bytes beyond those, for the sources that have at most [`LIGHT_BYTES`] waiting. Others' backlogs then do not hold them up.
@@ -72,12 +72,18 @@ pub(crate) struct Pipeline {
     ready: Notify,
     buffer: ByteBudget,
     reserve: ByteBudget,
-    /// For each batch in flight: when it last checked the routes of its publishes and of those that wait.
-    routes_checked_at: watch::Sender<[Option<RouteCheck>; BATCHES_MAX]>,
+    /// One for each slot.
+    route_checks: watch::Sender<[RouteCheck; BATCHES_MAX]>,
 }
 
-/// None until a batch has checked routes.
-type RouteCheck = Option<Instant>;
+/// When a slot last checked the routes of its batch's publishes and of those that wait. The most overdue sorts first.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum RouteCheck {
+    NotYet,
+    At(Instant),
+    #[default]
+    NoBatch,
+}
 
 /// The pipeline's task. Dropping it fails all commands.
 pub(crate) struct Commands(Arc<Pipeline>);
@@ -117,22 +123,16 @@ impl Pipeline {
             ready: Notify::new(),
             buffer: ByteBudget::new(BUFFER_BYTES),
             reserve: ByteBudget::new(RESERVE_BYTES),
-            routes_checked_at: watch::Sender::default(),
+            route_checks: watch::Sender::default(),
         });
         (pipeline.clone(), Commands(pipeline))
     }
 
     /// Waits until the publishes whose target has left the group have failed. That happens only while it does not answer.
     pub(crate) async fn wait_for_route_check(&self) {
-        let (now, mut checked_at) = (Instant::now(), self.routes_checked_at.subscribe());
-        let have_checked = |batches: &[Option<RouteCheck>; BATCHES_MAX]| {
-            batches
-                .iter()
-                .flatten()
-                .min()
-                .is_some_and(|oldest| *oldest > Some(now))
-        };
-        drop(checked_at.wait_for(have_checked).await);
+        let (now, mut checks) = (Instant::now(), self.route_checks.subscribe());
+        let have_checked = |checks: &[RouteCheck; BATCHES_MAX]| matches!(checks.iter().min(), Some(RouteCheck::At(oldest)) if *oldest > now);
+        drop(checks.wait_for(have_checked).await);
     }
 
     /// Submits a client's command. One that publishes waits for buffer space, and a large one for the end of an alarm.
@@ -144,11 +144,7 @@ impl Pipeline {
         command: Command,
         contents: Vec<Bytes>,
     ) -> Result<Pending, BrokerError> {
-        let source = match caller.session {
-            Some(session) => Source::Connection(session),
-            None if sender.id.is_some() && matches!(command, Command::Publish(_)) => Source::NativePublishes,
-            None => Source::Other,
-        };
+        let source = Source::of(caller.session, &sender, &command);
         let (mut item, pending) = Item::new(source, COMMAND_BYTES);
         if !contents.is_empty() {
             self.reserve_space(consensus, &mut item, &command, &contents)

@@ -65,13 +65,13 @@ impl<'a> Slot<'a> {
     /// Leaves in the batch the items that must be sent again.
     pub(super) async fn send(&mut self, Batch { items, sources, .. }: &mut Batch) {
         let (pipeline, number) = (self.pipeline, self.number);
-        let record = |check: Option<RouteCheck>| {
-            pipeline.routes_checked_at.send_if_modified(|all| {
+        let record = |check: RouteCheck| {
+            pipeline.route_checks.send_if_modified(|all| {
                 all[number] = check;
-                check.flatten().is_some()
+                matches!(check, RouteCheck::At(_))
             });
         };
-        record(Some(None));
+        record(RouteCheck::NotYet);
         let mut submission = Submission::default();
         let add = |mut item| (self.add(&mut item, &mut submission), Some(item));
         let mut batch = Vec::from_iter(items.drain(..).map(add));
@@ -86,7 +86,7 @@ impl<'a> Slot<'a> {
             if now >= check_at {
                 let sent = batch.iter_mut().filter(|(added, _)| matches!(added, Ok(true)));
                 fail_misrouted(broker, shard, sent.map(|(_, item)| item).zip(requests), pipeline);
-                record(Some(Some(now)));
+                record(RouteCheck::At(now));
                 check_at = Instant::now() + CHECK_ROUTES_EVERY;
             }
         };
@@ -136,7 +136,7 @@ impl<'a> Slot<'a> {
                 (Ok(_), Err(error)) => item.fail(error.clone()),
             }
         }
-        record(None);
+        record(RouteCheck::NoBatch);
     }
 
     /// Moves an item's command into the submission. Returns false if it has none.

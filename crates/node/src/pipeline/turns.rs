@@ -3,16 +3,18 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 
-use quorate_core::ids::SessionId;
+use quorate_core::command::Command;
+use quorate_core::ids::{ClientId, SessionId};
 
+use super::Sender;
 use super::batch::{Batch, Item};
 
 /// The sender of commands that must stay in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Source {
     Connection(SessionId),
-    /// Apart from the other calls, so that a backlog of publishes does not delay consumers.
-    NativePublishes,
+    /// The publishes of a native client or stream. They are apart from its other calls, so that a backlog does not delay consumers.
+    Publisher(ClientId),
     /// Other calls, and the node's own commands for no connection.
     Other,
 }
@@ -29,6 +31,20 @@ pub(super) struct Turns {
 struct Queue {
     items: VecDeque<Item>,
     weight: usize,
+}
+
+impl Source {
+    /// Of a client's command.
+    pub(super) fn of(session: Option<SessionId>, sender: &Sender, command: &Command) -> Self {
+        match (session, sender.id, command) {
+            (Some(session), ..) => Self::Connection(session),
+            (None, Some(id), Command::Publish(_)) => {
+                let stream = sender.sequence.as_ref();
+                Self::Publisher(stream.map_or(id.client, |stream| stream.first_client(id.client)))
+            }
+            _ => Self::Other,
+        }
+    }
 }
 
 impl Turns {
@@ -110,7 +126,11 @@ impl Turns {
 
 #[cfg(test)]
 mod tests {
+    use quorate_core::command::Publish;
+    use quorate_core::ids::{QueueName, RequestId};
+
     use super::*;
+    use crate::shard::batcher::Sequence;
 
     fn push(turns: &mut Turns, session: u64, weights: &[usize]) {
         for &weight in weights {
@@ -127,6 +147,24 @@ mod tests {
             .map(|item| item.weight)
             .collect();
         (batch, weights)
+    }
+
+    #[test]
+    fn each_native_stream_is_one_source_whatever_its_request_ids() {
+        let publish = Command::Publish(Publish::to_queue(QueueName::new("q").unwrap(), Vec::new()));
+        let source = |stream: &Sequence, client| {
+            let id = RequestId {
+                client: ClientId(client),
+                sequence: 1,
+                oldest_unanswered: 1,
+            };
+            let mut sender = Sender::call(Some(id));
+            sender.sequence = Some(stream.clone());
+            Source::of(None, &sender, &publish)
+        };
+        let (one, other) = (Sequence::default(), Sequence::default());
+        assert_ne!(source(&one, 1), source(&other, 2));
+        assert_eq!(source(&one, 1), source(&one, 3));
     }
 
     #[test]

@@ -171,6 +171,7 @@ pub(crate) async fn end_abandoned(shard: Arc<Shard>, grace: Duration) {
         let mut here = shard
             .consensus
             .with_state(|state| Vec::from_iter(state.sessions_on(node)));
+        // Most sessions have a connection, and need no second read of the state.
         here.retain(|session| !shard.dispatch().holds(*session));
         let now = shard.consensus.clock().now();
         abandoned_since = here

@@ -1,8 +1,9 @@
 //! Ordering: holds back a request until the earlier ones of its sequence are known to be in the log.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
+use quorate_core::ids::ClientId;
 use quorate_raft::{Appended, Epoch};
 
 /// A sequence of requests that enter the log in submission order. Once one is refused or has an unknown
@@ -20,6 +21,7 @@ struct SequenceState {
     last: AtomicU64,
     /// The virtual time at which its last publish ends.
     finish: AtomicU64,
+    first_client: OnceLock<ClientId>,
 }
 
 impl Sequence {
@@ -29,6 +31,11 @@ impl Sequence {
 
     pub(crate) fn fail(&self) {
         self.state.broken.store(true, Ordering::Relaxed);
+    }
+
+    /// The client id of its first request, given that of the current one. A stream may change its client id.
+    pub(crate) fn first_client(&self, current: ClientId) -> ClientId {
+        *self.state.first_client.get_or_init(|| current)
     }
 
     /// The virtual time at which its next publish starts: now, or at the end of its previous one.

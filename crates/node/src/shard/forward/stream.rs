@@ -11,8 +11,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-/// Maximum idle streams, which is enough for the batches of a pipeline.
-const IDLE_MAX: usize = 4;
+use crate::config::BATCHES_MAX;
 
 /// The streams on which no batch is in flight. A batch that finds none opens another.
 #[derive(Default)]
@@ -53,7 +52,7 @@ impl IdleStreams {
         let response = stream.responses.message().await?;
         let response = response.ok_or_else(|| Status::aborted("the leader has closed the stream"))?;
         let mut idle = self.0.lock();
-        if idle.len() < IDLE_MAX {
+        if idle.len() < BATCHES_MAX {
             idle.push(stream);
         }
         Ok(response)
