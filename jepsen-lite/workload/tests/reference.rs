@@ -83,7 +83,12 @@ fn schedule(workload: &str, steps: Vec<Step>) -> Schedule {
         about: String::new(),
         seed: quorate_seed(workload),
         nodes: 3,
-        load_ms: if steps.is_empty() { 5_000 } else { 8_000 },
+        load_ms: match workload {
+            // One holder works at a time, and some outlast their lease on purpose.
+            "mutex" => 15_000,
+            _ if steps.is_empty() => 5_000,
+            _ => 8_000,
+        },
         heal_ms: 30_000,
         backlog: None,
         workload: Workload {
@@ -136,9 +141,7 @@ macro_rules! workloads {
             async fn $name() -> Result<()> {
                 let run = Box::pin(run(&schedule($workload, Vec::new()))).await?;
                 let progress = run.history.progress();
-                // Workers that outlast their lease on purpose are refused, and the seed decides how many do.
-                ensure!(progress.settled + progress.refused > 10, "{progress:?}");
-                ensure!(progress.confirmed > 0 && progress.settled > 0, "{progress:?}");
+                ensure!(progress.confirmed > 0 && progress.settled > 10, "{progress:?}");
                 Ok(())
             }
         )*
