@@ -54,6 +54,12 @@ impl FromStr for Url {
     }
 }
 
+impl Url {
+    pub(crate) fn address(&self) -> String {
+        format!("{}:{}", self.0.authority.host, self.0.authority.port)
+    }
+}
+
 pub(crate) struct Connection {
     socket: TcpStream,
     input: BytesMut,
@@ -66,9 +72,9 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    pub(crate) async fn open(Url(url): &Url) -> Result<Self> {
-        let address = format!("{}:{}", url.authority.host, url.authority.port);
-        let opened = tokio::time::timeout(REPLY_WITHIN, Self::log_in(&address, url)).await;
+    pub(crate) async fn open(url: &Url) -> Result<Self> {
+        let address = url.address();
+        let opened = tokio::time::timeout(REPLY_WITHIN, Self::log_in(&address, &url.0)).await;
         let opened = opened.unwrap_or_else(|_| Err(anyhow!("it does not answer")));
         opened.with_context(|| format!("open an AMQP connection to {address}"))
     }
@@ -84,7 +90,9 @@ impl Connection {
         };
         this.socket.set_nodelay(true)?;
         this.put(&AMQPFrame::ProtocolHeader(ProtocolVersion::amqp_0_9_1()));
-        this.reply().await?;
+        this.reply()
+            .await
+            .context("no AMQP greeting came: check the port, and that the broker runs")?;
         let login = &url.authority.userinfo;
         let start = Control::StartOk(connection::StartOk {
             client_properties: client_properties(),
@@ -221,7 +229,7 @@ impl Connection {
     }
 
     fn take_frame(&mut self) -> Result<Option<AMQPFrame>> {
-        const NOT_AMQP: &str = "the answer is not AMQP 0-9-1: check the port";
+        const NOT_AMQP: &str = "the answer is not AMQP 0-9-1";
         let Some(mut size) = self.input.get(3..HEAD_BYTES) else {
             return Ok(None);
         };

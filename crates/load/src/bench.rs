@@ -135,39 +135,54 @@ async fn run_pattern(
     urls: Vec<Url>,
     interrupted: Interrupted<'_>,
 ) -> Result<bool> {
-    let (target, mut queues, mut has_declared) = (Target::Amqp(urls.clone()), Vec::new(), false);
-    let measure = async {
-        for _ in 0..pattern.queues() {
-            let queue = temporary_queue();
-            queues.push(queue.clone());
-            target.declare(&queue).await.context("declare a queue")?;
-            has_declared = true;
+    ensure!(!args.duration.is_zero(), "--duration must be more than 0");
+    let queues = Vec::from_iter((0..pattern.queues()).map(|_| temporary_queue()));
+    let run = Run {
+        pattern,
+        urls: &urls,
+        queues: &queues,
+        body: vec![0; usize::try_from(args.size.0)?],
+        warm_up: args.warm_up,
+        duration: args.duration,
+    };
+    let measure = async { print_report(args, &run.measure().await?) };
+    on_queues(&Target::Amqp(urls.clone()), &queues, true, measure, interrupted).await?;
+    Ok(true)
+}
+
+/// Declares the queues and runs `work` until it ends or is interrupted. Temporary queues are then deleted, also after a failure.
+async fn on_queues<T>(
+    target: &Target,
+    queues: &[String],
+    are_temporary: bool,
+    work: impl Future<Output = Result<T>>,
+    interrupted: Interrupted<'_>,
+) -> Result<T> {
+    let mut declared = Vec::new();
+    let mut result = async {
+        for queue in queues {
+            target.declare(queue).await.context("declare the queue")?;
+            declared.extend(are_temporary.then_some(queue));
         }
-        let run = Run {
-            pattern,
-            urls: &urls,
-            queues: &queues,
-            body: vec![0; usize::try_from(args.size.0)?],
-            warm_up: args.warm_up,
-            duration: args.duration,
-        };
-        run.measure().await
-    };
-    let measured = tokio::select! {
-        measured = measure => measured,
-        error = interrupted => Err(error),
-    };
-    for queue in &queues {
-        if let Err(error) = target.delete(queue).await
-            && has_declared
-        {
-            anstream::eprintln!(
-                "the temporary queue {queue} is left, and must be deleted by hand: {error:#}"
-            );
+        tokio::select! {
+            done = work => done,
+            error = interrupted => Err(error),
         }
     }
-    print_report(args, &measured?)?;
-    Ok(true)
+    .await;
+    for queue in declared {
+        let Err(error) = target.delete(queue).await else {
+            continue;
+        };
+        let error = error.context(format!(
+            "the temporary queue {queue} is left, and must be deleted by hand"
+        ));
+        match result {
+            Ok(_) => result = Err(error),
+            Err(_) => anstream::eprintln!("{error:#}"),
+        }
+    }
+    result
 }
 
 fn temporary_queue() -> String {
@@ -204,27 +219,27 @@ fn run_on<'a>(
                 temporary_queue()
             }
         });
-        target.declare(&queue).await.context("declare the queue")?;
-        let measured = tokio::select! {
-            measured = measure(args, &target, &queue) => measured,
-            error = interrupted => Err(error),
+        let work = async {
+            let (report, counts) = measure(args, &target, &queue).await?;
+            print_report(args, &report)?;
+            if let Some((path, mut file)) = plot {
+                file.write_all(report.plot().as_bytes())
+                    .with_context(|| format!("write {}", path.display()))?;
+            }
+            ensure!(
+                counts.confirmed > 0 || counts.not_confirmed == 0,
+                "no publish was confirmed: see the problem in the report"
+            );
+            Ok(report.checked.is_clean())
         };
-        let deleted = match keeps_queue {
-            true => Ok(()),
-            false => target.delete(&queue).await.context("delete the queue"),
-        };
-        let (report, counts) = measured?;
-        print_report(args, &report)?;
-        if let Some((path, mut file)) = plot {
-            file.write_all(report.plot().as_bytes())
-                .with_context(|| format!("write {}", path.display()))?;
-        }
-        deleted?;
-        ensure!(
-            counts.confirmed > 0 || counts.not_confirmed == 0,
-            "no publish was confirmed: see the problem in the report"
-        );
-        Ok(report.checked.is_clean())
+        on_queues(
+            &target,
+            std::slice::from_ref(&queue),
+            !keeps_queue,
+            work,
+            interrupted,
+        )
+        .await
     })
 }
 

@@ -65,14 +65,20 @@ impl Run<'_> {
             Pattern::Neighbour => select_confirms(&mut client).await.map(|()| None)?,
         };
         let other = async {
-            match &reply_queue {
-                Some(reply_queue) => self.serve(reply_queue).await,
-                None => self.publish_in_bulk().await,
-            }
+            let (url, ended) = match &reply_queue {
+                Some(reply_queue) => {
+                    let url = &self.urls[1 % self.urls.len()];
+                    (url, self.serve(url, reply_queue).await)
+                }
+                None => (&self.urls[0], self.publish_in_bulk().await),
+            };
+            ended.with_context(|| format!("the other connection, to {}", url.address()))
         };
         let latency = tokio::select! {
-            latency = self.time_steps(&mut client) => latency.context("the timed connection")?,
-            Err(error) = other => return Err(error.context("the other connection")),
+            latency = self.time_steps(&mut client) => {
+                latency.with_context(|| format!("the timed connection, to {}", self.urls[0].address()))?
+            }
+            Err(error) = other => return Err(error),
         };
         client.close().await;
         let pattern = self.pattern;
@@ -93,8 +99,8 @@ impl Run<'_> {
         Ok(Latency::of(&latencies))
     }
 
-    async fn serve(&self, reply_queue: &str) -> Result<Infallible> {
-        let mut server = Connection::open(&self.urls[1 % self.urls.len()]).await?;
+    async fn serve(&self, url: &Url, reply_queue: &str) -> Result<Infallible> {
+        let mut server = Connection::open(url).await?;
         consume(&mut server, &self.queues[0], false).await?;
         loop {
             if let Basic::Deliver(basic::Deliver { delivery_tag, .. }) = next(&mut server).await? {
@@ -131,7 +137,7 @@ impl Run<'_> {
     }
 }
 
-/// Declares an exclusive queue and consumes it without acks. Returns its name.
+/// Declares an exclusive queue and consumes it with automatic acks. Returns its name.
 async fn subscribe(connection: &mut Connection) -> Result<String> {
     let declare = queue::AMQPMethod::Declare(queue::Declare {
         exclusive: true,

@@ -69,6 +69,25 @@ async fn each_pattern_times_its_steps_and_removes_its_queues() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_pattern_whose_queue_is_deleted_fails() -> Result<()> {
+    let cluster = AmqpCluster::start(1).await?;
+    let client = cluster.nodes.client().await?;
+    let mut bench = tokio::process::Command::new(program::path()?)
+        .args(["bench", "--pattern=request-reply", "--duration=10m"])
+        .arg(format!("--amqp=127.0.0.1:{}", cluster.ports[0]))
+        .kill_on_drop(true)
+        .spawn()?;
+    let find = async || {
+        let all: Vec<_> = client.list_queues().collect().await;
+        all.into_iter().flatten().find(|it| it.name.starts_with("bench-"))
+    };
+    let queue = cluster.nodes.wait_until("the queue", find).await?;
+    client.delete_queue(&queue.name).send().await?;
+    ensure!(bench.wait().await?.code() == Some(1));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_interrupted_bench_removes_its_queue() -> Result<()> {
     let cluster = AmqpCluster::start(1).await?;
     let client = cluster.nodes.client().await?;

@@ -20,6 +20,9 @@ const RECONNECT_AFTER: Duration = Duration::from_millis(20);
 /// A publisher gives up once it has failed to connect so many times in a row.
 const CONNECTS_MAX: usize = 1_000;
 
+/// How long a node may take to accept a connection before the next is tried too.
+const NEXT_NODE_AFTER: Duration = Duration::from_millis(500);
+
 pub(super) async fn declare(urls: &[Url], queue: &str) -> Result<()> {
     let mut arguments = FieldTable::default();
     arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
@@ -62,13 +65,13 @@ fn name(queue: &str) -> Result<ShortString> {
 
 /// Calls a method on the first node that accepts a connection.
 async fn call(urls: &[Url], method: queue::AMQPMethod) -> Result<AMQPClass> {
-    let mut opened = Connection::open(&urls[0]).await;
-    for url in &urls[1..] {
-        if opened.is_err() {
-            opened = Connection::open(url).await.or(opened);
-        }
-    }
-    let mut connection = opened?;
+    let attempts = (0..).zip(urls).map(|(earlier, url)| {
+        Box::pin(async move {
+            tokio::time::sleep(NEXT_NODE_AFTER * earlier).await;
+            Connection::open(url).await
+        })
+    });
+    let (mut connection, _) = futures_util::future::select_ok(attempts).await?;
     let reply = connection.call(AMQPClass::Queue(method)).await?;
     connection.close().await;
     Ok(reply)
