@@ -85,7 +85,7 @@ pub use shard::stats::rates;
 pub use config::Config;
 pub use error::BrokerError;
 pub use node::{Failure, Node, StartError};
-pub use quorate_raft::{Backup, LogEngine, Recovery, panic_is_caught};
+pub use quorate_raft::{Backup, ENGINE_LOG_FILTER, LogEngine, Recovery, panic_is_caught};
 pub use reason::{Class, Reason};
 pub use watermarks::memory_limit;
 

@@ -141,3 +141,7 @@ pub use transport::Transport;
 
 /// The `tracing` target of the lines about failed logins and administrative changes.
 pub const AUDIT_TARGET: &str = "quorate::audit";
+
+/// The default log directives for the engines. They repeat the node's own log lines, so they log only errors. openraft's handle
+/// also logs each error that it returns, even during an orderly stop. Targets match by prefix, so `raft_state` is named again.
+pub const ENGINE_LOG_FILTER: &str = "openraft=error,openraft::raft=off,openraft::raft_state=error,sled=error";

@@ -3,6 +3,7 @@
 use std::panic;
 
 use clap::ValueEnum;
+use quorate_node::ENGINE_LOG_FILTER;
 use quorate_node::access::AUDIT_TARGET;
 use serde::Serialize;
 use tracing_subscriber::EnvFilter;
@@ -20,9 +21,6 @@ pub(crate) enum LogFormat {
     Json,
 }
 
-/// These libraries repeat the node's own log lines, so they log only errors unless the filter names them.
-const ENGINES: &str = "openraft=error,sled=error";
-
 /// Starts logging with a filter such as `info` or `info,quorate_raft=debug`. Audit lines are logged unless the filter
 /// overrides their target.
 pub(crate) fn start(filter: &str, format: LogFormat) -> Result<(), Fatal> {
@@ -33,7 +31,7 @@ pub(crate) fn start(filter: &str, format: LogFormat) -> Result<(), Fatal> {
         .collect();
     // A later directive wins, so warnings are logged unless the filter sets a level.
     let filter = EnvFilter::try_new(format!(
-        "warn,{ENGINES},{AUDIT_TARGET}=info,{}",
+        "warn,{ENGINE_LOG_FILTER},{AUDIT_TARGET}=info,{}",
         directives.join(",")
     ))
     .map_err(|error| Fatal::usage(format!("log = \"{filter}\": {error}")))?;
