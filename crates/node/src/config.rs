@@ -124,7 +124,7 @@ pub struct Limits {
     pub entry_bytes: usize,
     /// Maximum requests in one log entry. Only the entry's first frame of publishes may exceed it.
     pub entry_requests: usize,
-    /// Maximum log entries that are proposed and not yet applied. While rounds are long, small entries may be twice as many.
+    /// Maximum log entries that are proposed and not yet applied. Twice as many while all are small and their rounds long.
     pub entries_in_flight: usize,
     /// Timeout for a call that has no deadline of its own.
     pub request_timeout: Duration,

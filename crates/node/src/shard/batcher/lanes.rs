@@ -61,10 +61,10 @@ impl Lanes {
         self.control.drain(..).chain(self.publish.drain(..))
     }
 
-    /// The maximum number of entries in flight and the maximum weight of one. Small entries that overlap may be twice as many.
+    /// The maximum number of entries in flight and the maximum weight of one. Under a light load they may be twice as many.
     /// Congestion reduces the number, so that acks commit sooner. The more consumers lag, the lower the weight.
     pub(super) fn allowance(&self, limits: &Limits) -> (usize, usize) {
-        if self.is_small() && self.linger.entries_overlap() {
+        if self.is_small() && self.linger.is_load_light() {
             return (2 * limits.entries_in_flight, limits.entry_bytes);
         }
         if self.weight <= limits.entry_bytes * CONGESTION_ENTRIES {
@@ -130,7 +130,7 @@ pub(super) fn merge(lanes: &mut Lanes, undecided: &Undecided, limits: &Limits, n
         callers: Vec::new(),
         publishers: 0,
     };
-    lanes.linger.on_proposed(now);
+    lanes.linger.on_proposed(lanes.is_small(), now);
     let mut weight = 0;
     let (_, weight_max) = lanes.allowance(limits);
     let control_max = if lanes.publish.is_empty() {

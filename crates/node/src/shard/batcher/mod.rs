@@ -3,7 +3,7 @@
 //! A consensus round costs about the same for one small request as for twenty. One task builds all entries:
 //!
 //! - if no entry is in flight, a request is proposed at once, so a single caller pays one round;
-//! - otherwise a small batch [lingers](linger) for more requests, unless rounds are long;
+//! - otherwise a small batch [lingers](linger) for more requests;
 //! - a large batch is proposed at once, with up to `Limits::entries_in_flight` entries in flight.
 //!
 //! Requests wait in two lanes: the publish lane for those that carry messages, and the control lane for

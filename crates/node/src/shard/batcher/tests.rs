@@ -121,7 +121,11 @@ fn only_small_entries_of_long_rounds_get_more_places() {
     let (mut lanes, limits) = (Lanes::default(), Limits::default());
     add_publish(&mut lanes, 100);
     assert_eq!(lanes.allowance(&limits).0, 4);
-    (0..100).for_each(|_| lanes.on_applied(1, Duration::from_millis(5), Instant::now()));
+    for _ in 0..100 {
+        next_entry(&mut lanes);
+        lanes.on_applied(1, Duration::from_millis(5), Instant::now());
+        add_publish(&mut lanes, 100);
+    }
     assert_eq!(lanes.allowance(&limits).0, 8);
     add_publish(&mut lanes, ROUND_WEIGHT);
     assert_eq!(lanes.allowance(&limits).0, 4);
