@@ -31,7 +31,8 @@ pub(crate) fn start(filter: &str, format: LogFormat) -> Result<(), Fatal> {
         .collect();
     // A later directive wins, so warnings are logged unless the filter sets a level.
     let filter = EnvFilter::try_new(format!(
-        "warn,{ENGINE_LOG_FILTER},{AUDIT_TARGET}=info,{}",
+        "warn,{},{AUDIT_TARGET}=info,{}",
+        engine_defaults(&directives).join(","),
         directives.join(",")
     ))
     .map_err(|error| Fatal::usage(format!("log = \"{filter}\": {error}")))?;
@@ -59,6 +60,13 @@ pub(crate) fn start(filter: &str, format: LogFormat) -> Result<(), Fatal> {
     }
     stop_on_panic();
     Ok(())
+}
+
+/// The engines' default directives, without those whose target the user's directives cover. The more specific would win.
+fn engine_defaults(directives: &[String]) -> Vec<&'static str> {
+    let targets = || directives.iter().filter_map(|it| it.split('=').next());
+    let is_covered = |default: &str| targets().any(|target| default.starts_with(target));
+    Vec::from_iter(ENGINE_LOG_FILTER.split(',').filter(|it| !is_covered(it)))
 }
 
 /// Translates the level names of other programs, which the filter would take for module names.
@@ -89,4 +97,14 @@ fn stop_on_panic() {
             std::process::exit(Exit::Bug as i32);
         }
     }));
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_filter_that_names_an_engine_covers_all_its_modules() {
+        let defaults = |directive: &str| super::engine_defaults(&[directive.to_owned()]).join(",");
+        assert_eq!(defaults("info"), quorate_node::ENGINE_LOG_FILTER);
+        assert_eq!(defaults("openraft=debug"), "sled=error");
+    }
 }
