@@ -92,6 +92,9 @@ pub struct BenchArgs {
     pub json: bool,
 }
 
+/// How long the delete of a queue whose declare was not confirmed may take. The broker is probably unreachable then.
+const UNCONFIRMED_DELETE_WITHIN: Duration = Duration::from_secs(2);
+
 /// Resolves when the user ends a run.
 pub type Interrupted<'a> = BoxFuture<'a, anyhow::Error>;
 
@@ -158,19 +161,26 @@ async fn on_queues<T>(
     work: impl Future<Output = Result<T>>,
     interrupted: Interrupted<'_>,
 ) -> Result<T> {
-    let mut declared = Vec::new();
-    let mut result = async {
+    let mut declared = 0;
+    let run = async {
         for queue in queues {
             target.declare(queue).await.context("declare the queue")?;
-            declared.extend(are_temporary.then_some(queue));
+            declared += 1;
         }
-        tokio::select! {
-            done = work => done,
-            error = interrupted => Err(error),
-        }
+        work.await
+    };
+    let mut result = tokio::select! {
+        done = run => done,
+        error = interrupted => Err(error),
+    };
+    if !are_temporary {
+        return result;
     }
-    .await;
-    for queue in declared {
+    if let Some(queue) = queues.get(declared) {
+        // A declare that failed or was interrupted may have been applied.
+        let _ = tokio::time::timeout(UNCONFIRMED_DELETE_WITHIN, target.delete(queue)).await;
+    }
+    for queue in &queues[..declared] {
         let Err(error) = target.delete(queue).await else {
             continue;
         };
@@ -517,5 +527,19 @@ mod tests {
         assert_eq!(needed(&["--count", "1000000"]), None);
         assert_eq!(needed(&["--fill", "18446744073709551615"]), Some(u64::MAX));
         assert!(parse(&["--force"]).is_err());
+    }
+
+    #[tokio::test]
+    async fn an_interrupt_ends_a_declare_that_gets_no_answer() {
+        let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bind");
+        let url = silent.local_addr().expect("it is bound").to_string();
+        let target = super::Target::Amqp(vec![url.parse().expect("it is an address")]);
+        let interrupted = Box::pin(async move {
+            let _connection = silent.accept().await;
+            anyhow::anyhow!("interrupted")
+        });
+        let work = async { Ok(()) };
+        let ended = super::on_queues(&target, &["q".to_owned()], true, work, interrupted).await;
+        assert_eq!(ended.expect_err("it was interrupted").to_string(), "interrupted");
     }
 }
