@@ -178,13 +178,7 @@ impl Broker {
 
     pub(crate) fn take(&mut self, id: QueueId, position: u64) -> Record {
         self.unindex_record(id, position);
-        let queue = self.held_mut(id);
-        let record = queue.records.remove(position).expect("the caller saw it");
-        queue.lookup.remove(position, &record);
-        queue.forget_due_time(position);
-        queue.fields.remove(position);
-        queue.isolated.remove(&position);
-        queue.groups.leave(record.group);
+        let record = self.held_mut(id).remove(position);
         self.count_bytes(id, -Tally::of(&record).bytes.cast_signed());
         record
     }

@@ -196,6 +196,17 @@ impl Queue {
         record
     }
 
+    /// Removes a record that is [out of the indexes of its state](Self::strike) from the queue and its other indexes.
+    pub(crate) fn remove(&mut self, position: u64) -> Record {
+        let record = self.records.remove(position).expect("the caller saw it");
+        self.lookup.remove(position, &record);
+        self.forget_due_time(position);
+        self.fields.remove(position);
+        self.isolated.remove(&position);
+        self.groups.leave(record.group);
+        record
+    }
+
     /// Takes new settings; the order is theirs from now on.
     pub(crate) fn set_settings(&mut self, settings: Settings) {
         let before = std::mem::replace(&mut self.head.settings, settings.into());

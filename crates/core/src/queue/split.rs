@@ -10,6 +10,9 @@ use super::{Pages, Queue, Record, State, Tallies};
 /// Indexes that nothing uses any more. Freeing them takes long.
 pub(crate) type Garbage = Box<dyn Debug + Send + Sync>;
 
+/// The indexes of up to this many messages are freed at once, because that costs less than passing them to another thread.
+const FREED_IN_PLACE_MAX: u64 = 1_000;
+
 impl Queue {
     /// Returns the records of the `count` selected messages. `selected` treats all leased messages alike, and all delayed ones.
     pub(crate) fn split_off(
@@ -22,7 +25,7 @@ impl Queue {
             return (self.take_out(&self.positions(count, selected)), None);
         }
         let (records, garbage) = self.keep_only(&self.positions(others, |state| !selected(state)));
-        (records, Some(garbage))
+        (records, (count > FREED_IN_PLACE_MAX).then_some(garbage))
     }
 
     /// The positions of the `count` selected messages. The records are read only up to the last one that is ready or dead.
@@ -45,14 +48,8 @@ impl Queue {
         let mut removed = Pages::default();
         for &position in positions {
             self.strike(position);
-            let record = self.records.remove(position).expect("it was seen just now");
-            self.groups.leave(record.group);
-            self.lookup.remove(position, &record);
-            self.forget_due_time(position);
-            self.fields.remove(position);
             self.backlog.remove(&position);
-            self.isolated.remove(&position);
-            removed.insert(position, record);
+            removed.insert(position, self.remove(position));
         }
         removed
     }
