@@ -114,6 +114,8 @@ pub struct ScheduleFields {
     pub planned_ms: Option<u64>,
     pub missed: u64,
     pub result: String,
+    /// The result was decided between the planned time and this entry.
+    pub decided_earlier: bool,
 }
 
 /// Messages that go to one place.

@@ -288,7 +288,10 @@ fn schedule_change(change: &ScheduleChange, reply: Option<&Reply>) -> (&'static 
             advance,
             ..
         } => match advance {
-            Some(advance) => advanced(Some(planned.0), *missed, advance.next.map(|it| it.0), None),
+            Some(advance) => {
+                let (kind, fields) = advanced(Some(planned.0), *missed, advance.next.map(|it| it.0), None);
+                (kind, fields.and(object! { decided_earlier: true }))
+            }
             None => run(planned.0, None),
         },
         ScheduleChange::Advance(advance) => {

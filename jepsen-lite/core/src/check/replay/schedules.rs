@@ -32,6 +32,8 @@ struct Schedules<'a> {
     by_name: BTreeMap<&'a str, Schedule<'a>>,
     /// The number of queues in which a message that was published to them is ready, delayed or leased.
     pending: HashMap<MessageId, u64>,
+    /// The wall time at which a message stopped being pending.
+    settled_ms: HashMap<MessageId, u64>,
     /// The messages that this entry must publish, each with the message that must not be pending by then.
     expected: BTreeMap<MessageId, Option<MessageId>>,
     /// The schedule and planned time of each message.
@@ -44,7 +46,8 @@ struct Schedules<'a> {
 /// Each entry that advances a schedule decides one planned time, which is due and later than the one before. It is the
 /// schedule's next time, or a later one of its grid with those between counted as missed. The message enters its queue
 /// in that entry, and its headers name that schedule and time. With `skip_if_pending` an occurrence is skipped if the
-/// previous message is pending, and only then. A schedule is not overdue when it is deleted or the log ends.
+/// previous message is pending, and only then. A skip that was decided before its entry needs a message that was pending
+/// at the planned time or later. A schedule is not overdue when it is deleted or the log ends.
 ///
 /// The grid is known for an interval, and for the expression `*/N * * * * *`.
 #[must_use]
@@ -146,8 +149,12 @@ impl<'a> Schedules<'a> {
             .last_message
             .filter(|_| schedule.definition.skip_if_pending);
         // The log does not order a skip among the events of its entry, so it may precede them all.
-        let may_be_pending =
-            |message: MessageId| message.index == entry.index || self.pending.contains_key(&message);
+        let may_be_pending = |message: MessageId| {
+            let was_pending = self.settled_ms.get(&message) >= Some(&planned_ms);
+            message.index == entry.index
+                || self.pending.contains_key(&message)
+                || (fields.decided_earlier && was_pending)
+        };
         let message = request.publishes.first().and_then(|publish| publish.first);
         match (fields.result.as_str(), message) {
             ("published", Some(message)) => {
@@ -182,7 +189,12 @@ impl<'a> Schedules<'a> {
         }
         let queues = self.pending.remove(&message).unwrap_or(0) + u64::from(step.after.is_pending());
         let queues = queues.saturating_sub(step.before.is_pending().into());
-        self.pending.extend((queues > 0).then_some((message, queues)));
+        if queues > 0 {
+            self.pending.insert(message, queues);
+        } else if step.before.is_pending() {
+            let at_ms = step.at_ms.saturating_add_signed(self.offset_ms);
+            self.settled_ms.insert(message, at_ms);
+        }
     }
 }
 
@@ -383,6 +395,23 @@ mod tests {
                     "3800 tick / 7-0 expired\n4000 advance-schedule schedule=s planned_ms=4000 next_ms=4500 result=pending",
                 ),
             ],
+        );
+    }
+
+    #[test]
+    fn a_skip_that_an_ack_overtakes_needs_a_message_that_was_pending_at_the_planned_time() {
+        let good = r#"
+            1000 declare-queue queue=q created=true settings={"lease_ms":900}
+            1200 set-schedule schedule=s every_ms=500 skip_if_pending=true / advance-schedule schedule=s next_ms=1500
+            1510 advance-schedule schedule=s planned_ms=1500 next_ms=2000 result=published publishes=[{"queue":"q","count":1,"first":"3-0"}] / 3-0 published
+            1600 lease queue=q / 3-0 leased fence=1 attempt=1 until_ms=2500
+            2004 settle settlements=[{"token":"9.0.1.1","verdict":"ack"}] / 3-0 acked
+            2006 advance-schedule schedule=s planned_ms=2000 next_ms=2500 result=pending decided_earlier=true
+        "#;
+        refuses(
+            occurrences_are_decided_once,
+            good,
+            &[("2004 settle", "1999 settle"), (" decided_earlier=true", "")],
         );
     }
 
