@@ -2,6 +2,7 @@
 #
 # Before you apply it, set the image (built from deploy/Dockerfile), the storage class and the sizes.
 # Clients inside the Kubernetes cluster connect to quorate:7400 and are redirected to the leader's pod.
+# AMQP is at quorate:5672, and the dashboard and the HTTP API at quorate:7407.
 # There is no authentication: restrict access with a NetworkPolicy.
 
 # Gives each pod a stable DNS name.
@@ -35,6 +36,7 @@ spec:
   ports:
     - { name: client, port: 7400, targetPort: client }
     - { name: amqp, port: 5672, targetPort: amqp }
+    - { name: web, port: 7407, targetPort: web }
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -101,6 +103,8 @@ spec:
             - --advertise-host=$(POD_NAME).$(POD_DOMAIN)
             - --peers=quorate-0.$(POD_DOMAIN):7401,quorate-1.$(POD_DOMAIN):7401,quorate-2.$(POD_DOMAIN):7401
             - --auto-join
+            # The names of the Service. Without logins, the web port refuses names that it does not know.
+            - --web-host=quorate.$(POD_NAMESPACE),quorate.$(POD_NAMESPACE).svc,quorate.$(POD_NAMESPACE).svc.cluster.local
           env:
             - name: POD_NAME
               valueFrom:
@@ -119,6 +123,7 @@ spec:
           ports:
             - { name: client, containerPort: 7400 }
             - { name: amqp, containerPort: 5672 }
+            - { name: web, containerPort: 7407 }
             - { name: peer, containerPort: 7401 }
             - { name: http, containerPort: 7480 }
           # /healthz answers only after the node has loaded its data. This allows 30 minutes.
