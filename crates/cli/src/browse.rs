@@ -34,6 +34,9 @@ pub struct BrowseArgs {
     /// Also show properties, headers and body
     #[arg(long)]
     body: bool,
+    /// Leave out the partitions that do not answer, rather than fail
+    #[arg(long)]
+    skip_unavailable: bool,
     #[command(flatten)]
     view: ViewArgs,
     #[command(flatten)]
@@ -57,7 +60,11 @@ pub struct ScheduleArgs {
 #[derive(Debug, Subcommand)]
 enum ScheduleCommand {
     /// List the delayed messages of a queue, earliest first
-    #[command(after_help = "Example:\n  quorate schedule list reminders")]
+    // The error for a missing queue shows the usage, and usually means that the schedules were wanted.
+    #[command(
+        override_usage = "quorate schedule list [OPTIONS] <QUEUE>\n\nFor the schedules of recurring messages, use `quorate cron list`.",
+        after_help = "Example:\n  quorate schedule list reminders"
+    )]
     List {
         /// Name of the queue
         queue: String,
@@ -111,13 +118,14 @@ pub(crate) async fn run(args: BrowseArgs, context: &Context) -> Result<(), Failu
     let mut browse = args
         .view
         .browse(context.client.browse(&args.queue).filter(filter));
+    if args.skip_unavailable {
+        browse = browse.skip_unavailable();
+    }
     if args.by_error {
         let found = browse.from(args.part.from).dead_letter_groups().await;
-        return dead_letters::show(
-            &found.map_err(Failure::of_queue(&args.queue))?,
-            args.part.limit,
-            context,
-        );
+        let found = found.map_err(Failure::of_queue(&args.queue))?;
+        note_skipped(&found.skipped_shards);
+        return dead_letters::show(&found, args.part.limit, context);
     }
     if args.body {
         browse = browse.with_content();
@@ -208,11 +216,18 @@ impl PartArgs {
             }
             let size = u32::try_from(left).map_or(PAGE_SIZE_MAX, |left| left.min(PAGE_SIZE_MAX));
             let page = browse.clone().page_size(size).from(from).detailed_page().await?;
+            note_skipped(&page.skipped_shards);
             part.messages.extend(page.messages);
             part.next = page.next;
             part.read_index = page.read_index;
         }
         Ok(part)
+    }
+}
+
+fn note_skipped(shards: &[u32]) {
+    for shard in shards {
+        note!("shard {shard} does not answer, and its messages are left out");
     }
 }
 

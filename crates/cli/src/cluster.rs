@@ -28,10 +28,10 @@ pub struct ClusterArgs {
 
 #[derive(Debug, Subcommand)]
 enum ClusterCommand {
-    /// Show the health of the cluster and of each node, and the shards and queues that need attention
+    /// Show the health of the cluster and of each node, and the shards, queues, exchanges and schedules that need attention
     #[command(after_help = "Example:\n  quorate cluster status")]
     Status {
-        /// Also show node ids, log indexes, what uses the disk, and all queues that need attention
+        /// Also show node ids, log indexes, what uses the disk, and all findings
         #[arg(long, visible_alias = "disk")]
         details: bool,
     },

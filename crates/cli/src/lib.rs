@@ -129,7 +129,7 @@ pub enum Command {
     Browse(browse::BrowseArgs),
     /// Show, delete, move or reschedule individual messages
     Message(message::MessageArgs),
-    /// List delayed messages
+    /// List delayed messages; `cron` manages schedules
     Schedule(browse::ScheduleArgs),
     /// Requeue dead letters, or undo a redrive
     Redrive(redrive::RedriveArgs),

@@ -22,7 +22,7 @@ pub const EVENT_KINDS: &[&str] = &[
 /// Nodes that report the same change within this time have seen one event.
 const SAME_EVENT_WITHIN_MS: u64 = 10_000;
 
-/// The queues that need attention.
+/// The queues, exchanges and schedules that need attention.
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
 #[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
@@ -34,20 +34,27 @@ pub struct Findings {
     pub omitted: u64,
 }
 
-/// One reason why a queue needs attention.
+/// One reason why a queue, an exchange or a schedule needs attention.
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
 #[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct Finding {
-    /// The queue's vhost.
+    /// Its vhost.
     pub vhost: String,
-    /// The queue's name.
+    /// The queue's name. Empty if the finding is of an exchange or a schedule.
     pub queue: String,
-    /// `full`, `stuck-consumer`, `paused`, `no-consumer`, `dead-letters` or `dropping`. Later releases may add kinds.
+    /// The exchange's name, if the finding is of one.
+    #[cfg_attr(feature = "json", serde(skip_serializing_if = "Option::is_none"))]
+    pub exchange: Option<String>,
+    /// The schedule's name, if the finding is of one.
+    #[cfg_attr(feature = "json", serde(skip_serializing_if = "Option::is_none"))]
+    pub schedule: Option<String>,
+    /// Of a queue: `full`, `stuck-consumer`, `paused`, `no-consumer`, `dead-letters` or `dropping`. Of an exchange:
+    /// `unroutable`. Of a schedule: `schedule-refused` or `schedule-unroutable`. Later releases may add kinds.
     pub kind: String,
     /// The number of messages affected.
     pub messages: u64,
-    /// What is wrong, as the words that follow the queue's name.
+    /// What is wrong, as the words that follow the name.
     pub problem: String,
     /// What to do about it.
     pub repair: String,
@@ -67,7 +74,7 @@ pub struct QueueActivity {
     pub oldest_ready_due_at_ms: Option<u64>,
     /// When the message that has been leased the longest became due.
     pub oldest_leased_due_at_ms: Option<u64>,
-    /// `None` if the rates are current.
+    /// Set if the rates leave out a partition that does not answer. The time to drain is then unknown.
     pub partial: Option<crate::Partial>,
 }
 
@@ -121,6 +128,8 @@ pub struct Sample {
     pub leased: u64,
     /// Dead messages.
     pub dead: u64,
+    /// Messages that were dropped as unroutable. Only the total of a caller with the role `monitor` has it.
+    pub unroutable_per_second: Option<f64>,
 }
 
 /// The events of all nodes.
@@ -162,7 +171,7 @@ impl QueueActivity {
 }
 
 impl Client {
-    /// Lists the queues that need attention, in all vhosts that the caller may see.
+    /// Lists the queues, exchanges and schedules that need attention, in all vhosts that the caller may see.
     ///
     /// # Errors
     ///
@@ -289,11 +298,12 @@ impl FromStr for Range {
 
 from_wire! {
     ListFindingsResponse => Findings { findings, omitted }
-    Finding => Finding { vhost, queue, kind, messages, problem, repair }
+    Finding => Finding { vhost, queue, exchange, schedule, kind, messages, problem, repair }
     QueueActivity => QueueActivity {
         in_per_second, out_per_second, time_to_drain = drain_ms, oldest_ready_due_at_ms, oldest_leased_due_at_ms, partial
     }
     HistorySample => Sample {
-        at_ms, in_per_second, out_per_second, acked_per_second, redelivered_per_second, ready, delayed, leased, dead
+        at_ms, in_per_second, out_per_second, acked_per_second, redelivered_per_second, ready, delayed, leased, dead,
+        unroutable_per_second
     }
 }

@@ -66,6 +66,9 @@ pub struct ScheduleInfo {
     pub owner: Option<String>,
     /// Whether it is paused.
     pub paused: bool,
+    /// An occurrence is due, and waits for this shard, which has no leader.
+    #[cfg_attr(feature = "json", serde(skip_serializing_if = "Option::is_none"))]
+    pub waiting_for_shard: Option<u32>,
     /// The next planned times, in milliseconds since the Unix epoch: three, one in a list, none while paused.
     pub next_ms: Vec<u64>,
     /// The same times as RFC 3339, with the offset of the schedule's zone.
@@ -358,6 +361,7 @@ impl From<v1::ScheduleInfo> for ScheduleInfo {
             }),
             owner: given(wire.owner),
             paused: wire.paused,
+            waiting_for_shard: wire.waiting_for_shard,
             next_ms: wire.next_ms,
             next_local: wire.next_local,
             counts: wire.counts.unwrap_or_default().into(),

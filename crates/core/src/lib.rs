@@ -153,7 +153,7 @@ pub mod work;
 
 pub use broker::{Applied, Broker, Meta, Repeated};
 pub use leadership::LeadershipStart;
-pub use probe::{OldestLease, QueueProbe};
+pub use probe::{OldestHolder, OldestLease, QueueProbe};
 pub use snapshot::{RestoreError, Snapshot};
 pub use version::{MachineVersion, UnsupportedVersion};
 pub use view::{

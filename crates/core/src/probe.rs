@@ -6,13 +6,14 @@ use std::ops::Bound;
 use crate::broker::Broker;
 use crate::browse::Obstacle;
 use crate::command::{Destination, Overflow, Settings};
-use crate::ids::{ExchangeName, QueueId, QueueName, Timestamp};
-use crate::queue::{Holder, Queue, Tally};
+use crate::effect::DeadLetter;
+use crate::ids::{ExchangeName, MessageId, QueueId, QueueName, Timestamp};
+use crate::queue::{Holder, Queue, Record, State, Tally};
 use crate::view::QueueCounts;
 
 /// A borrowed queue. Unlike a [`QueueView`](crate::QueueView), it copies nothing.
 #[derive(Clone, Copy)]
-pub struct QueueProbe<'a>(&'a Queue);
+pub struct QueueProbe<'a>(&'a Queue, &'a Broker);
 
 /// The lease of a queue that began first.
 #[derive(Clone, Copy, Debug)]
@@ -27,18 +28,27 @@ pub struct OldestLease {
     pub is_pulled: bool,
 }
 
+/// The holder of a queue's [oldest lease](OldestLease).
+#[derive(Clone, Copy, Debug)]
+pub struct OldestHolder {
+    /// How many more messages it would take. 0 if it is no consumer.
+    pub free_credit: u32,
+    /// When the newest of its leases began.
+    pub leased_at: Timestamp,
+}
+
 impl Broker {
     /// The queues of all vhosts by name, those after the given one.
     pub fn probes<'a>(&'a self, after: Option<&QueueName>) -> impl Iterator<Item = QueueProbe<'a>> + use<'a> {
         let start = after.map_or(Bound::Unbounded, Bound::Excluded);
         let names = self.names.range::<QueueName, _>((start, Bound::Unbounded));
-        names.map(|(_, id)| QueueProbe(self.held(*id)))
+        names.map(|(_, id)| QueueProbe(self.held(*id), self))
     }
 
     /// One queue.
     #[must_use]
     pub fn probe(&self, name: &QueueName) -> Option<QueueProbe<'_>> {
-        self.names.get(name).map(|id| QueueProbe(self.held(*id)))
+        self.names.get(name).map(|id| QueueProbe(self.held(*id), self))
     }
 
     /// The queues that an exchange can route to with any key, also through other exchanges.
@@ -98,6 +108,24 @@ impl<'a> QueueProbe<'a> {
         self.0.counts()
     }
 
+    /// Bytes of the contents of its ready messages, and of its leased ones.
+    #[must_use]
+    pub fn ready_and_leased_bytes(self) -> (u64, u64) {
+        (self.0.tallies.ready.bytes, self.0.tallies.leased.bytes)
+    }
+
+    /// The memory of its head and of the records of its messages, without their indexes and optional fields.
+    #[must_use]
+    pub fn memory_bytes(self) -> u64 {
+        size_of::<Queue>() as u64 + self.0.tallies.all().count * size_of::<Record>() as u64
+    }
+
+    /// Its next ready message and the one that has been leased longest, each with the bytes of its content.
+    pub fn heads(self) -> impl Iterator<Item = (MessageId, u32)> + use<'a> {
+        let heads = self.0.oldest_ready().into_iter().chain(self.0.oldest_leased());
+        heads.map(|(_, record)| (record.id, record.content_bytes))
+    }
+
     /// Whether a consumer or a lease request waits for a message.
     #[must_use]
     pub fn has_recipients(self) -> bool {
@@ -142,11 +170,43 @@ impl<'a> QueueProbe<'a> {
         Some(Tally { count: 1, bytes })
     }
 
-    /// Whether its next message is a dead letter of another queue, and not one of its own that is back for a retry.
+    /// How its next message and its newest ready one came in, if both are dead letters of other queues. One of its own that is
+    /// back for a retry is none.
     #[must_use]
-    pub fn starts_with_dead_letter(self) -> bool {
+    pub fn dead_letters_at_ends(self) -> Option<[&'a DeadLetter; 2]> {
+        let (_, next) = self.0.oldest_ready()?;
+        let newest = self.0.records.get(self.0.head.next_position.saturating_sub(1));
+        let newest = newest.filter(|record| record.state == State::Ready);
+        let letter = |record: &'a Record| {
+            let letter = record.dead_letter()?;
+            (letter.origin_id != self.id() && !record.died_in(self.id())).then_some(letter)
+        };
+        Some([letter(next)?, letter(newest.unwrap_or(next))?])
+    }
+
+    /// Whether its next message has a TTL, of the queue or its own.
+    #[must_use]
+    pub fn starts_with_expiring(self) -> bool {
         let next = self.0.oldest_ready();
-        next.is_some_and(|(_, record)| record.dead_letter().is_some() && !record.died_in(self.id()))
+        next.is_some_and(|(_, record)| record.expires_at != Timestamp::NEVER)
+    }
+
+    /// None if nothing is leased. Unlike the other reads, it walks the queue's leases.
+    #[must_use]
+    pub fn oldest_holder(self) -> Option<OldestHolder> {
+        let holder = self.0.leases().next()?.holder;
+        let consumer = match holder {
+            Holder::Puller => None,
+            Holder::Consumer { session, consumer } => {
+                let session = self.1.sessions.by_id.get(&session);
+                session.and_then(|session| session.consumers.get(&consumer))
+            }
+        };
+        let own = self.0.leases().filter(|lease| lease.holder == holder);
+        Some(OldestHolder {
+            free_credit: consumer.map_or(0, |it| it.credit.saturating_sub(it.in_flight)),
+            leased_at: own.map(|lease| lease.since).max()?,
+        })
     }
 
     /// None if nothing is leased.

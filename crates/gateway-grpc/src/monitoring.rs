@@ -19,8 +19,19 @@ pub(crate) async fn findings(broker: Broker) -> Result<v1::ListFindingsResponse,
             messages: finding.messages,
             problem: finding.problem(),
             repair: finding.kind.repair().to_owned(),
+            ..v1::Finding::default()
         });
-    let mut findings = findings.collect();
+    let losses = monitoring::losses(&broker)?.into_iter().map(|loss| v1::Finding {
+        queue: String::new(),
+        exchange: loss.exchange().unwrap_or_default().to_owned(),
+        schedule: loss.schedule().unwrap_or_default().to_owned(),
+        kind: loss.kind.name().to_owned(),
+        messages: loss.messages,
+        repair: loss.repair().to_owned(),
+        problem: loss.problem,
+        vhost: loss.vhost,
+    });
+    let mut findings = losses.chain(findings).collect();
     let omitted = answer_size::split_off(&mut findings).len() as u64;
     Ok(v1::ListFindingsResponse { findings, omitted })
 }
@@ -93,6 +104,7 @@ fn sample(sample: &Sample, offset: WallOffset) -> v1::HistorySample {
         delayed,
         leased,
         dead,
+        unroutable_per_second: sample.unroutable,
     }
 }
 

@@ -3,8 +3,8 @@
 /**
  * @typedef {Record<"ready" | "delayed" | "leased" | "dead" | "bytes" | "consumers" | "published" | "acked"
  *   | "redelivered", number>} Counts
- * @typedef {{ queues: number, counts: Counts }} Totals
- * @typedef {Totals & { vhosts: Record<string, Totals> }} Overview
+ * @typedef {{ queues: number, counts: Counts, partial?: Partial }} Totals
+ * @typedef {Totals & { vhosts: Record<string, Totals>, with_dead_letters: { messages: number } }} Overview
  *
  * @typedef {"declared" | "policy" | "operator_policy"} Source
  * @typedef {Record<string, string | number | boolean | Record<string, number> | null>} Settings
@@ -15,6 +15,9 @@
  * @property {string} name
  * @property {number} id
  * @property {boolean} paused
+ * @property {boolean} transient
+ * @property {boolean} exclusive
+ * @property {boolean} auto_delete
  * @property {Partial} [partial]
  * @property {Counts} counts
  * @property {Settings} settings
@@ -64,6 +67,7 @@
  * @property {ScheduleMessage | null} message
  * @property {string | null} owner
  * @property {boolean} paused
+ * @property {number} [waiting_for_shard]
  * @property {number[]} next_ms
  * @property {string[]} next_local
  * @property {Record<"published" | "skipped" | "unroutable" | "refused" | "missed", number>} counts
@@ -122,7 +126,11 @@
  * @property {Binding[]} bindings
  *
  * @typedef {Record<"id" | "protocol" | "user" | "vhost" | "address" | "name" | "node_name", string>
- *   & { channels: number, connected_at_ms: number, blocked: string | null }} Connection
+ *   & { channels: number, connected_at_ms: number, blocked: string | null, tls: boolean, received_bytes: number,
+ *   sent_bytes: number, amqp?: { heartbeat_ms: number, channels: Channel[] } }} Connection
+ *
+ * @typedef {Record<"number" | "prefetch" | "global_prefetch" | "unacked" | "unconfirmed", number>
+ *   & { confirm: boolean, transactional: boolean, consumers: { tag: string, queue: string }[] }} Channel
  */
 
 export {};

@@ -317,3 +317,54 @@ tests:
           - exp_labels: { severity: warning, vhost: shop, schedule: nightly }
             exp_annotations: { summary: "An occurrence of schedule nightly in vhost shop was refused. Run `quorate cron show`." }
       - { alertname: QuorateScheduleRefused, eval_time: 23m }
+
+  # `wait` is a delay queue, and `jobs` a work queue with the same numbers. b is cut off.
+  - name: a delay queue has old messages and dead letters by design
+    interval: 1m
+    input_series:
+      - { series: 'quorate_leading{instance="a"}', values: 1x10 }
+      - { series: 'quorate_applied_index{instance="a"}', values: 9x10 }
+      - { series: 'quorate_queue_needs_no_consumer{instance="a", queue="wait"}', values: 1x10 }
+      - { series: 'quorate_queue_needs_no_consumer{instance="b", queue="jobs"}', values: 1x10 }
+      - { series: 'quorate_queue_oldest_ready_age_seconds{instance="a", queue="wait"}', values: 900x10 }
+      - { series: 'quorate_queue_oldest_ready_age_seconds{instance="a", queue="jobs"}', values: 900x10 }
+      - { series: 'quorate_queue_left_total{instance="a", queue="wait", reason="dead_lettered"}', values: 0 50x9 }
+      - { series: 'quorate_queue_left_total{instance="a", queue="jobs", reason="dead_lettered"}', values: 0 50x9 }
+    alert_rule_test:
+      - alertname: QuorateOldMessage
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: { severity: warning, queue: jobs }
+            exp_annotations:
+              summary: The next message of queue jobs in vhost / is more than 10 minutes old. Run `quorate queue explain`.
+      - alertname: QuorateDeadLettersGrowing
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: { severity: warning, queue: jobs }
+            exp_annotations: { summary: Queue jobs in vhost / dead-lettered 50 messages in 10 minutes. }
+
+  # `once` drops a single burst. b is cut off.
+  - name: unroutable messages and occurrences
+    interval: 1m
+    input_series:
+      - { series: 'quorate_leading{instance="a"}', values: 1x10 }
+      - { series: 'quorate_applied_index{instance="a"}', values: 9x10 }
+      - { series: 'quorate_exchange_finding{instance="a", vhost="shop", exchange="orders", kind="unroutable"}', values: 1x5 stale }
+      - { series: 'quorate_exchange_finding{instance="a", exchange="once", kind="unroutable"}', values: _ 1 stale }
+      - { series: 'quorate_exchange_finding{instance="b", exchange="old", kind="unroutable"}', values: 1x10 }
+      - { series: 'quorate_schedule_finding{instance="a", schedule="digest", kind="schedule-unroutable"}', values: 1x5 stale }
+      - { series: 'quorate_schedule_finding{instance="a", schedule="poll", kind="schedule-refused"}', values: 1x10 }
+    alert_rule_test:
+      - alertname: QuorateUnroutableMessages
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: { severity: warning, vhost: shop, exchange: orders, kind: unroutable }
+            exp_annotations:
+              summary: Exchange orders in vhost shop keeps dropping unroutable messages. Run `quorate cluster status`.
+      - { alertname: QuorateUnroutableMessages, eval_time: 8m }
+      - alertname: QuorateScheduleUnroutable
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: { severity: warning, schedule: digest, kind: schedule-unroutable }
+            exp_annotations: { summary: "An occurrence of schedule digest in vhost / reached no queue. Run `quorate cron show`." }
+      - { alertname: QuorateScheduleUnroutable, eval_time: 8m }

@@ -22,6 +22,16 @@ groups:
       - record: quorate:queue_finding
         expr: max by (vhost, queue, kind) (quorate_queue_finding and on (instance) quorate:source)
 
+      # Delay queues and temporary queues. Their messages grow old and expire by design.
+      - record: quorate:queue_needs_no_consumer
+        expr: max by (vhost, queue) (quorate_queue_needs_no_consumer and on (instance) quorate:source)
+
+      - record: quorate:exchange_finding
+        expr: max by (vhost, exchange, kind) (quorate_exchange_finding and on (instance) quorate:source)
+
+      - record: quorate:schedule_finding
+        expr: max by (vhost, schedule, kind) (quorate_schedule_finding and on (instance) quorate:source)
+
       # A dead letter either stays in the queue's dead set or leaves for the dead-letter target.
       - record: quorate:queue_dead_letters
         expr: |
@@ -148,7 +158,9 @@ groups:
 
       # The maximum bridges an election, during which the followers of an idle cluster report too low an age.
       - alert: QuorateOldMessage
-        expr: max_over_time(quorate:queue_oldest_ready_age_seconds[2m]) > 600
+        expr: |
+          max_over_time(quorate:queue_oldest_ready_age_seconds[2m]) > 600
+          unless max_over_time(quorate:queue_needs_no_consumer[2m])
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -157,7 +169,9 @@ groups:
             10 minutes old. Run `quorate queue explain`.
 
       - alert: QuorateDeadLettersGrowing
-        expr: quorate:queue_dead_letters - min_over_time(quorate:queue_dead_letters[10m]) >= 10
+        expr: |
+          quorate:queue_dead_letters - min_over_time(quorate:queue_dead_letters[10m]) >= 10
+          unless max_over_time(quorate:queue_needs_no_consumer[2m])
         for: 1m
         labels: { severity: warning }
         annotations:
@@ -213,3 +227,21 @@ groups:
           summary: >-
             An occurrence of schedule {{ $labels.schedule }} in vhost {{ or $labels.vhost "/" }}
             was refused. Run `quorate cron show`.
+
+      - alert: QuorateScheduleUnroutable
+        expr: max_over_time(quorate:schedule_finding{kind="schedule-unroutable"}[30s])
+        labels: { severity: warning }
+        annotations:
+          summary: >-
+            An occurrence of schedule {{ $labels.schedule }} in vhost {{ or $labels.vhost "/" }}
+            reached no queue. Run `quorate cron show`.
+
+      # The finding outlasts a single burst by 30 s.
+      - alert: QuorateUnroutableMessages
+        expr: max_over_time(quorate:exchange_finding{kind="unroutable"}[30s])
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: >-
+            Exchange {{ $labels.exchange }} in vhost {{ or $labels.vhost "/" }}
+            keeps dropping unroutable messages. Run `quorate cluster status`.

@@ -27,8 +27,10 @@ TIMEOUT_S = 30
 # Each vhost has a queue `jobs` with this many dead messages, to expose a query that mixes vhosts or nodes.
 DEAD_COUNTS = {"/": 2, "shop": 3}
 TROUBLED = ["paused", "stuck", "unread"]
+DELAY_QUEUE = "wait"
 FINDING_ALERTS = {"QuorateQueueFull", "QuorateConsumerStuck", "QuorateQueuePaused", "QuorateNoConsumer"}
-ALERTS = {"QuorateScheduleRefused", *FINDING_ALERTS}
+LOSS_ALERTS = {"QuorateScheduleRefused", "QuorateScheduleUnroutable", "QuorateUnroutableMessages"}
+ALERTS = FINDING_ALERTS | LOSS_ALERTS
 # A healthy node without TLS has no such series. The Rust tests check their names.
 ABSENT = ("quorate_node_finding", "quorate_certificate_expiry_seconds")
 
@@ -84,12 +86,16 @@ def fill(cluster: Cluster) -> None:
 
 @contextmanager
 def troubled_queues(cluster: Cluster) -> Iterator[None]:
-    """Causes each finding that has an alert, and refused occurrences."""
+    """Causes each finding that has an alert. A delay queue has none."""
     for queue in TROUBLED:
         cluster.cli("queue", "declare", queue, "--lease=1s", "--max-ready=2")
         cluster.cli("publish", queue, "--count=2")
     cluster.cli("queue", "pause", "paused")
     cluster.cli("cron", "add", "poll", "--queue=unread", "--every=1s", "--body=x")
+    cluster.cli("exchange", "declare", "unbound", "--kind=fanout")
+    cluster.cli("cron", "add", "digest", "--exchange=unbound", "--every=200ms", "--body=x")
+    cluster.cli("queue", "declare", DELAY_QUEUE, "--message-ttl=1h", "--dead-letter=jobs")
+    cluster.cli("publish", DELAY_QUEUE, "--body=x")
     with pika.BlockingConnection(pika.URLParameters(cluster.nodes[0].url)) as connection:
         connection.channel().basic_consume("stuck", lambda *_: None)
         yield
@@ -145,8 +151,9 @@ def check_boards(cluster: Cluster) -> None:
             for board in boards.values()
             for variable in board["templating"]["list"]
         }
-        assert options == {"vhost": list(DEAD_COUNTS), "queue": ["jobs", *(TROUBLED if vhost == "/" else [])]}
-    assert values(queries["cluster", "Queues", "A", "/"]) == [len(DEAD_COUNTS) + len(TROUBLED)]
+        others = [*TROUBLED, DELAY_QUEUE] if vhost == "/" else []
+        assert options == {"vhost": list(DEAD_COUNTS), "queue": ["jobs", *others]}
+    assert values(queries["cluster", "Queues", "A", "/"]) == [len(DEAD_COUNTS) + len(TROUBLED) + 1]
     wait_for("one leader", lambda: values(queries["cluster", "Leaders", "A", "/"]) == [1], TIMEOUT_S)
 
 
@@ -164,13 +171,12 @@ def check_rules() -> None:
 
 def wait_for_alerts(names: set[str]) -> None:
     """Waits until exactly these alerts are pending or firing."""
+    wait_for(f"the alerts to be {sorted(names)}", lambda: active_alerts() == names, TIMEOUT_S)
 
-    def are_active() -> bool:
-        active = {alert["labels"]["alertname"] for alert in api("alerts")["alerts"]}
-        # That one depends on the machine's disk.
-        return active - {"QuorateDiskFilling"} == names
 
-    wait_for(f"the alerts to be {sorted(names)}", are_active, TIMEOUT_S)
+def active_alerts() -> set[str]:
+    """Without the one that depends on the machine's disk."""
+    return {alert["labels"]["alertname"] for alert in api("alerts")["alerts"]} - {"QuorateDiskFilling"}
 
 
 def expand(query: str, vhost: str) -> str:

@@ -69,6 +69,10 @@ async fn other_shards_confirm_while_one_or_the_root_has_no_majority() -> Result<
     nodes
         .wait_until("another shard's schedule", async || has_published("prompt").await)
         .await?;
+    let awaited = async || client.get_schedule("late").await.ok()?.waiting_for_shard;
+    ensure!(nodes.wait_until("the schedule to wait", awaited).await? == shards[0].id);
+    let listed = program::run(nodes, &["cron", "list"])?.output;
+    ensure!(listed.matches("waiting for shard").count() == 1, "{listed}");
     ensure!(
         client
             .cluster()

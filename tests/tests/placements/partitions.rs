@@ -27,6 +27,7 @@ async fn the_native_api_covers_every_partition() -> Result<()> {
     operators_see_and_redrive_all_partitions(&client).await?;
     routing_and_transactions_stay_in_one_partition(&client).await?;
     a_schedule_publishes_to_a_placed_queue(&cluster, &client).await?;
+    findings_cover_placed_exchanges_schedules_and_delay_queues(&cluster, &client).await?;
     the_partitions_share_a_rate_limit(&client).await?;
     a_length_limit_is_that_of_the_whole_queue(&cluster, &client).await?;
     one_partition_gets_all_of_max_leased(&client).await?;
@@ -173,6 +174,57 @@ async fn a_schedule_publishes_to_a_placed_queue(cluster: &Cluster, client: &Clie
     ensure!((counts.published, counts.refused) == (1, 0), "{counts:?}");
     client.delete_schedule("tick").await?;
     ensure!(client.purge_queue("next").send().await?.count == 1);
+    Ok(())
+}
+
+async fn findings_cover_placed_exchanges_schedules_and_delay_queues(
+    cluster: &Cluster,
+    client: &Client,
+) -> Result<()> {
+    let cli = |commands: &str| {
+        commands.lines().try_for_each(|command| {
+            program::run(cluster, &Vec::from_iter(command.split_whitespace()))?
+                .exits(0)
+                .map(drop)
+        })
+    };
+    let until = async |expected: &[&str]| {
+        let is_met = async || {
+            let all = client.findings().await.ok()?.findings.into_iter();
+            let named =
+                all.map(|it| format!("{} {}", it.kind, it.exchange.or(it.schedule).unwrap_or(it.queue)));
+            named
+                .filter(|it| it.contains("mail"))
+                .eq(expected.iter().copied())
+                .then_some(())
+        };
+        cluster.wait_until("the findings", is_met).await
+    };
+    cli("queue declare mail --placement orders
+         queue declare mail-later --placement orders --message-ttl 1h --dead-letter mail
+         publish mail-later --body x
+         publish mail-later --body x --ttl 1ms
+         exchange declare mailbox --kind fanout --placement orders
+         cron add mailing --exchange mailbox --mandatory --every 100ms --body x
+         publish --exchange mailbox --count 10 --size 1")?;
+    until(&[
+        "schedule-refused mailing",
+        "unroutable mailbox",
+        "no-consumer mail",
+    ])
+    .await?;
+    let status = program::run(cluster, &["cluster", "status"])?.output;
+    ensure!(
+        status.contains("- exchange mailbox has dropped 10 unroutable messages"),
+        "{status}"
+    );
+    ensure!(status.contains("(`quorate cron show mailing`)"), "{status}");
+    cli("bind mailbox mail")?;
+    until(&["no-consumer mail"]).await?;
+    client.delete_schedule("mailing").await?;
+    for queue in ["mail-later", "mail"] {
+        client.delete_queue(queue).send().await?;
+    }
     Ok(())
 }
 

@@ -265,7 +265,11 @@ async fn a_user_sees_the_history_findings_and_events_of_its_own_only() -> Result
         "queue declare own
          queue declare other
          publish own --count 2 --size 1
-         publish other --count 5 --size 1",
+         publish other --count 5 --size 1
+         exchange declare unbound --kind fanout
+         publish --exchange unbound --count 10 --size 1
+         cron add digest --exchange unbound --every 1h --body x
+         cron run digest",
     )?;
     nodes.amqp.channel(0).await?.0.close(200, "".into()).await?;
     let anonymous = nodes.cluster().client().await?;
@@ -294,6 +298,10 @@ async fn a_user_sees_the_history_findings_and_events_of_its_own_only() -> Result
     assert_eq!(depth(&shop, None, Range::TenMinutes).await, Some(2));
     assert_eq!(depth(&shop, Some("own"), Range::Day).await, Some(2));
     assert_eq!(depth(&shop, Some("other"), Range::Day).await, None);
+    assert_eq!(
+        findings(&root).await?[..2],
+        ["schedule-unroutable ", "unroutable "]
+    );
     assert_eq!(findings(&shop).await?, ["no-consumer own"]);
     assert!(shop.queue_activity(None).await?.into_keys().eq(["own"]));
     let ended = ["connection-ended".to_owned()];

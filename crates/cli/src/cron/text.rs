@@ -151,5 +151,9 @@ fn timing(info: &ScheduleInfo) -> String {
 }
 
 fn state(info: &ScheduleInfo) -> String {
-    if info.paused { "paused" } else { "active" }.to_owned()
+    match info.waiting_for_shard {
+        Some(shard) => format!("waiting for shard {shard}"),
+        None if info.paused => "paused".to_owned(),
+        None => "active".to_owned(),
+    }
 }

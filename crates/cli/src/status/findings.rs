@@ -1,4 +1,4 @@
-//! The queues that need attention, each with the command that starts its repair.
+//! The queues, exchanges and schedules that need attention, each with the command that starts its repair.
 
 use quorate_client::monitoring::{Finding, Findings};
 
@@ -24,17 +24,23 @@ pub(super) fn findings_text(all: &Findings, details: bool) -> String {
         count if details => format!("and {count} more\n"),
         count => format!("and {count} more: `quorate cluster status --details`\n"),
     };
-    format!("\nQueues that need attention:\n{}{more}", lines.concat())
+    let subject = match all.findings.iter().all(|finding| !finding.queue.is_empty()) {
+        true => "Queues that need",
+        false => "What needs",
+    };
+    format!("\n{subject} attention:\n{}{more}", lines.concat())
 }
 
 fn line(finding: &Finding) -> String {
-    let Finding {
-        queue,
-        problem,
-        repair,
-        ..
-    } = finding;
+    let Finding { problem, repair, .. } = finding;
+    let (noun, name) = match (&finding.exchange, &finding.schedule) {
+        (Some(exchange), _) => ("exchange ", exchange),
+        (_, Some(schedule)) => ("schedule ", schedule),
+        _ => ("", &finding.queue),
+    };
     let command = match finding.kind.as_str() {
+        _ if finding.exchange.is_some() => "exchange show",
+        _ if finding.schedule.is_some() => "cron show",
         "paused" => "queue resume",
         "stuck-consumer" => "queue consumers",
         "no-consumer" => "queue explain",
@@ -45,7 +51,9 @@ fn line(finding: &Finding) -> String {
     let place = vhost
         .map(|vhost| format!(" in vhost {vhost}"))
         .unwrap_or_default();
-    let flags = vhost_flag(vhost) + if queue.starts_with('-') { " --" } else { "" };
-    let command = format!("quorate {command}{flags} {}", quoted(queue));
-    escaped_line(&format!("- {queue}{place} {problem}: {repair} (`{command}`)")) + "\n"
+    let flags = vhost_flag(vhost) + if name.starts_with('-') { " --" } else { "" };
+    let command = format!("quorate {command}{flags} {}", quoted(name));
+    escaped_line(&format!(
+        "- {noun}{name}{place} {problem}: {repair} (`{command}`)"
+    )) + "\n"
 }

@@ -1,10 +1,12 @@
-// The queues that need attention, as the node finds them, each with the way to its repair.
+// The queues, exchanges and schedules that need attention, as the node finds them, each with the way to its repair.
 
 import { perform, sentence } from "../actions.js";
 import { request } from "../api.js";
 import { alert, button, link } from "../widgets.js";
 
-/** @typedef {Record<"vhost" | "queue" | "kind" | "problem" | "repair", string>} Finding */
+/**
+ * @typedef {Record<"vhost" | "queue" | "kind" | "problem" | "repair", string> & { exchange?: string, schedule?: string }} Finding
+ */
 
 /**
  * @param {Finding} finding
@@ -12,18 +14,35 @@ import { alert, button, link } from "../widgets.js";
  * @returns {HTMLElement}
  */
 export function findingAlert(finding, action = repairAction(finding)) {
-  const { vhost, queue, kind, problem, repair } = finding;
+  const { vhost, queue, exchange, schedule, kind, problem, repair } = finding;
   const element = alert(
-    ["full", "stuck-consumer"].includes(kind) ? "danger" : "warning",
-    "Queue ",
-    link(queue, ["queues", queue, ...(kind === "dead-letters" ? [kind] : [])], { vhost }),
+    findingTone(finding),
+    ...subject(finding),
     vhost !== "/" && ` in vhost ${vhost}`,
     ` ${problem}. ${sentence(repair)} `,
     action,
   );
   // A refresh must not give a button to another queue.
-  element.dataset.key = JSON.stringify([vhost, queue, kind]);
+  element.dataset.key = JSON.stringify([vhost, exchange ?? schedule ?? queue, kind]);
   return element;
+}
+
+/**
+ * @param {Finding} finding
+ * @returns {string}
+ */
+export function findingTone({ queue, kind }) {
+  return !queue || ["full", "stuck-consumer"].includes(kind) ? "danger" : "warning";
+}
+
+/**
+ * @param {Finding} finding
+ * @returns {import("../dom.js").Child[]}
+ */
+function subject({ vhost, queue, exchange, schedule, kind }) {
+  if (exchange) return ["Exchange ", link(exchange, ["routing"], { vhost, exchange })];
+  if (schedule) return ["Schedule ", link(schedule, ["schedules", schedule], { vhost })];
+  return ["Queue ", link(queue, ["queues", queue, ...(kind === "dead-letters" ? [kind] : [])], { vhost })];
 }
 
 /**

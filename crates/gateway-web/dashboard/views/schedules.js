@@ -166,7 +166,8 @@ function timing({ cron, zone, every_ms }) {
  * @param {Schedule} schedule
  * @returns {HTMLElement}
  */
-function state({ paused }) {
+function state({ paused, waiting_for_shard: shard }) {
+  if (shard) return badge(`waiting for shard ${shard}`, "danger");
   return paused ? badge("paused", "warning") : badge("active", "good");
 }
 

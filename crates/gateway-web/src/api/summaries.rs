@@ -10,7 +10,7 @@ use axum::Json;
 use axum::extract::Path;
 use quorate_json::monitoring::{Activity, Finding, Findings};
 use quorate_node::Broker;
-use quorate_node::monitoring::{self, FindingKind, QueueFinding};
+use quorate_node::monitoring::{self, FindingKind, Loss, QueueFinding};
 use quorate_node::types::{Partial, QueueCounts, QueueView, Timestamp};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -75,6 +75,8 @@ struct Totals {
 struct FlaggedQueues {
     /// How many there are.
     count: usize,
+    /// The messages affected in all of them.
+    messages: u64,
     /// The three with the most messages affected.
     queues: Vec<QueueSummary>,
 }
@@ -85,7 +87,7 @@ struct QueueSummaries {
     /// The queues that match, on all pages.
     total: usize,
     /// Those on this page.
-    queues: Vec<QueueSummary>,
+    queues: Vec<QueueHealth>,
 }
 
 /// The counts and rates of a queue.
@@ -97,11 +99,19 @@ struct QueueSummary {
     name: String,
     /// Whether delivery is paused.
     paused: bool,
+    /// `quorum`, or `classic` if an AMQP client has declared it so. Both are replicated.
+    queue_type: &'static str,
+    /// Its placement.
+    placement: Option<String>,
+    /// The policy that applies to it.
+    policy: Option<String>,
+    /// The operator policy that applies to it.
+    operator_policy: Option<String>,
     /// Its counts.
     counts: SummaryCounts,
     /// The publish time of the next ready message or of the longest leased one, whichever is earlier.
     oldest_published_at_ms: Option<u64>,
-    /// Present if its counts and rates are not current.
+    /// Present if a partition does not answer. The counts then have its last read, and the rates leave it out.
     #[serde(skip_serializing_if = "Option::is_none")]
     partial: Option<quorate_json::Partial>,
     #[serde(flatten)]
@@ -149,7 +159,7 @@ pub(super) fn routes() -> Routes {
         .merge(history::routes())
 }
 
-/// Show the totals of all vhosts that the caller may use, and the queues that need attention.
+/// Show the totals of all vhosts that the caller may use, and what needs attention.
 #[utoipa::path(get, path = "/api/v1/overview", params(VhostFilter))]
 async fn overview(visitor: Visitor, only: VhostFilter) -> Answer<Overview> {
     let broker = visitor.broker().await?;
@@ -179,6 +189,7 @@ async fn overview(visitor: Visitor, only: VhostFilter) -> Answer<Overview> {
     broker.visit_queues(add).await?;
     let [without_consumers, with_dead_letters] = kinds.map(|kind| FlaggedQueues {
         count: of_kind(kind).count(),
+        messages: of_kind(kind).map(|finding| finding.messages).sum(),
         queues: of_kind(kind)
             .take(FLAGGED_MAX)
             .filter_map(|finding| named[&finding.queue].clone())
@@ -195,17 +206,18 @@ async fn overview(visitor: Visitor, only: VhostFilter) -> Answer<Overview> {
             .into_iter()
             .map(|(name, sums)| (name, totals(sums)))
             .collect(),
-        findings: first_of_each_kind(&findings, OVERVIEW_FINDINGS_MAX),
+        findings: first_of_each_kind(&losses_in(&broker, &only)?, &findings, OVERVIEW_FINDINGS_MAX),
         without_consumers,
         with_dead_letters,
     }))
 }
 
-/// List the queues that need attention, in all vhosts that the caller may use: up to 1,000 for each kind of finding.
+/// List the queues, exchanges and schedules that need attention, in all vhosts that the caller may use: up to 1,000 for each kind of finding.
 #[utoipa::path(get, path = "/api/v1/findings", params(VhostFilter))]
 async fn list_findings(visitor: Visitor, only: VhostFilter) -> Answer<Findings> {
-    let findings = findings_in(&visitor.broker().await?, &only).await?;
-    Ok(Json(first_of_each_kind(&findings, PAGE_SIZE_MAX)))
+    let broker = visitor.broker().await?;
+    let (findings, losses) = (findings_in(&broker, &only).await?, losses_in(&broker, &only)?);
+    Ok(Json(first_of_each_kind(&losses, &findings, PAGE_SIZE_MAX)))
 }
 
 /// Search, sort and page the queues of a vhost.
@@ -242,6 +254,7 @@ async fn list_summaries(visitor: Visitor, Query(input): Query<ListInput>) -> Ans
     };
     broker.visit_queues(collect).await?;
     let (total, queues) = page.finish();
+    let queues = with_findings(&broker, queues).await?;
     Ok(Json(QueueSummaries { total, queues }))
 }
 
@@ -249,15 +262,22 @@ async fn list_summaries(visitor: Visitor, Query(input): Query<ListInput>) -> Ans
 #[utoipa::path(get, path = "/api/v1/queues/{queue}/summary")]
 async fn queue_summary(caller: Messenger, Path(queue): Path<String>) -> Answer<QueueHealth> {
     let queue = caller.broker.queue_on_any_node(&caller.queue(&queue)?).await?;
-    let all = monitoring::findings(&caller.broker).await?;
-    Ok(Json(QueueHealth {
-        summary: QueueSummary::new(&caller.broker, &queue),
-        findings: all
-            .iter()
-            .filter(|it| it.queue == queue.name)
-            .map(finding)
-            .collect(),
-    }))
+    let summary = vec![QueueSummary::new(&caller.broker, &queue)];
+    Ok(Json(with_findings(&caller.broker, summary).await?.remove(0)))
+}
+
+async fn with_findings(broker: &Broker, queues: Vec<QueueSummary>) -> Result<Vec<QueueHealth>> {
+    let (all, mut by_queue) = (monitoring::findings(broker).await?, BTreeMap::<_, Vec<_>>::new());
+    for found in &all {
+        let name = (found.queue.vhost(), found.queue.as_str());
+        by_queue.entry(name).or_default().push(found);
+    }
+    let health = |summary: QueueSummary| {
+        let own = by_queue.get(&(summary.vhost.as_str(), summary.name.as_str()));
+        let findings = own.into_iter().flatten().map(|it| finding(it)).collect();
+        QueueHealth { summary, findings }
+    };
+    Ok(queues.into_iter().map(health).collect())
 }
 
 fn sort_key(name: &str) -> Result<fn(&QueueSummary) -> u64> {
@@ -294,14 +314,21 @@ async fn findings_in(broker: &Broker, only: &VhostFilter) -> Result<Vec<QueueFin
     Ok(findings)
 }
 
-fn first_of_each_kind(all: &[QueueFinding], count_max: usize) -> Findings {
-    let kinds = all.chunk_by(|one, next| one.kind == next.kind);
+fn losses_in(broker: &Broker, only: &VhostFilter) -> Result<Vec<Loss>> {
+    let mut losses = monitoring::losses(broker)?;
+    losses.retain(|loss| only.matches(&loss.vhost));
+    Ok(losses)
+}
+
+fn first_of_each_kind(losses: &[Loss], of_queues: &[QueueFinding], count_max: usize) -> Findings {
     let mut first = Findings::default();
-    first.findings = kinds
-        .flat_map(|kind| kind.iter().take(count_max))
-        .map(finding)
-        .collect();
-    first.omitted = (all.len() - first.findings.len()) as u64;
+    for kind in losses.chunk_by(|one, next| one.kind == next.kind) {
+        first.findings.extend(kind.iter().take(count_max).map(loss));
+    }
+    for kind in of_queues.chunk_by(|one, next| one.kind == next.kind) {
+        first.findings.extend(kind.iter().take(count_max).map(finding));
+    }
+    first.omitted = (losses.len() + of_queues.len() - first.findings.len()) as u64;
     first
 }
 
@@ -321,6 +348,17 @@ fn finding(found: &QueueFinding) -> Finding {
     finding
 }
 
+fn loss(found: &Loss) -> Finding {
+    let mut finding = Finding::default();
+    finding.exchange = found.exchange().map(str::to_owned);
+    finding.schedule = found.schedule().map(str::to_owned);
+    found.kind.name().clone_into(&mut finding.kind);
+    found.repair().clone_into(&mut finding.repair);
+    (finding.vhost, finding.problem) = (found.vhost.clone(), found.problem.clone());
+    finding.messages = found.messages;
+    finding
+}
+
 impl QueueSummary {
     fn new(broker: &Broker, queue: &QueueView) -> Self {
         let earliest = |times: [Option<Timestamp>; 2]| {
@@ -335,13 +373,21 @@ impl QueueSummary {
             vhost: queue.name.vhost().to_owned(),
             name: queue.name.as_str().to_owned(),
             paused: queue.paused,
+            queue_type: if queue.settings.is_quorum() {
+                "quorum"
+            } else {
+                "classic"
+            },
+            placement: queue.settings.placement.as_ref().map(ToString::to_string),
+            policy: queue.policies.regular.as_ref().map(|it| it.id.name.to_string()),
+            operator_policy: queue.policies.operator.as_ref().map(|it| it.id.name.to_string()),
             partial: queue.partial.map(marker),
             counts: (&queue.counts).into(),
             oldest_published_at_ms: earliest([queue.oldest.ready, queue.oldest.leased]),
             activity: Activity {
                 in_per_second: rates.published,
                 out_per_second: rates.left,
-                drain_ms: rates.time_to_drain(&queue.counts).map(quorate_json::millis),
+                drain_ms: rates.time_to_drain(queue).map(quorate_json::millis),
                 oldest_due_at_ms: earliest([queue.oldest.ready_due, queue.oldest.leased_due]),
             },
         }

@@ -6,6 +6,7 @@ use quorate_core::ids::Timestamp;
 use quorate_core::limits::SESSION_LEASE;
 
 use super::Explanation;
+use crate::shard::stats::usage::only_forwards;
 use crate::words::{count, span};
 
 /// One reason why a queue does not deliver, in the form that every protocol shows.
@@ -25,7 +26,12 @@ impl Explanation {
     /// The findings, in the order in which to check them.
     pub fn findings(&self) -> impl Iterator<Item = Finding> {
         let obstacles = self.obstacles.iter();
-        let obstacles = obstacles.map(|obstacle| in_words(obstacle, &self.queue.counts, self.now));
+        let (settings, counts) = (&self.queue.settings, &self.queue.counts);
+        let is_delay_queue = settings.message_ttl.0 > 0 && only_forwards(settings, counts);
+        let obstacles = obstacles.map(move |obstacle| match *obstacle {
+            Obstacle::NoConsumer { ready } if is_delay_queue => awaiting_ttl(ready),
+            _ => in_words(obstacle, counts, self.now),
+        });
         let unavailable = self.unavailable.iter().map(|shard| Finding {
             kind: "shard-unavailable",
             message: format!(
@@ -50,6 +56,20 @@ fn no_leader() -> Finding {
         kind: "no-leader",
         message: message.to_owned(),
         messages: 0,
+        until: None,
+    }
+}
+
+/// A consumer of a delay queue would take its messages before their time.
+fn awaiting_ttl(ready: u64) -> Finding {
+    Finding {
+        kind: "delayed",
+        message: format!(
+            "no consumer is waiting, so the queue's TTL will send {} to its dead-letter target: a delay queue works like \
+             this, and only a work queue needs a consumer",
+            count(ready, "message")
+        ),
+        messages: ready,
         until: None,
     }
 }
@@ -194,7 +214,7 @@ fn message(obstacle: &Obstacle, counts: &QueueCounts, now: Timestamp) -> String 
             messages_of(ready)
         ),
         Obstacle::Full => {
-            "a limit of the queue is reached, so publishes are refused: drain it, or raise the limit"
+            "a limit of the queue is reached, so publishes are refused: add consumers, or raise the limit"
                 .to_owned()
         }
     }
@@ -258,10 +278,20 @@ mod tests {
     fn time_left_has_a_unit_that_fits() {
         let left = |ms: u64| time_left(Timestamp(1_000), Timestamp(1_000 + ms));
         assert_eq!(time_left(Timestamp(7), Timestamp(3)), "now");
-        let told: Vec<_> = [0, 1, 1_999, 2_000, 119_999, 120_000, 7_200_000, 172_800_000]
-            .into_iter()
-            .map(left)
-            .collect();
+        let told: Vec<_> = [
+            0,
+            1,
+            1_999,
+            2_000,
+            119_999,
+            120_000,
+            122_000,
+            7_200_000,
+            172_800_000,
+        ]
+        .into_iter()
+        .map(left)
+        .collect();
         let expected = [
             "now",
             "in 1 ms",
@@ -269,6 +299,7 @@ mod tests {
             "in 2 s",
             "in 120 s",
             "in 2 min",
+            "in 2 min 2 s",
             "in 2 h",
             "in 2 d",
         ];

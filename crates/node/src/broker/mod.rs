@@ -9,6 +9,7 @@
 //! | `resend` | repeats requests across changes of the leader |
 //! | `pacing` | delays costly declares and updates |
 //! | `queues` | declare, update, purge, pause, delete and describe queues |
+//! | `activity`, `gauges` | the counters and the gauges that monitoring agents read |
 //! | `explain` | explains why a queue does not deliver |
 //! | `exchanges` | declare, update, delete and describe exchanges; bindings |
 //! | `builtin` | commands as a gateway builds them, and the exchanges that every vhost has |
@@ -28,12 +29,14 @@
 //! | `cluster` | status, membership, readiness, backup |
 
 mod access;
+mod activity;
 mod browse;
 mod builtin;
 mod cluster;
 mod dead_letters;
 mod exchanges;
 mod explain;
+mod gauges;
 mod leasing;
 mod operate;
 mod pacing;
@@ -67,11 +70,14 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 pub use self::access::AccessView;
+pub use self::activity::Counter;
 pub use self::browse::{Browse, BrowsedMessage, ContentFilter, Page};
 pub use self::builtin::{standard_exchanges, standard_kind, undeclared};
 pub use self::cluster::MembershipChange;
 pub use self::dead_letters::{DeadLetterGroup, DeadLetterGroups};
 pub use self::explain::Finding;
+pub(crate) use self::gauges::{Head, PartitionGauges};
+pub use self::gauges::{HeadReads, QueueGauges};
 pub use self::leasing::{LeaseOptions, Leases, SubmittedSettle};
 pub use self::operate::{Redrive, Redriven, Undone};
 pub(crate) use self::propose::is_refused_by_alarm;
@@ -82,6 +88,7 @@ pub(crate) use self::publisher::Routed;
 pub use self::queues::Explanation;
 pub use self::readiness::CriticalGroup;
 pub(crate) use self::resend::until_applied;
+pub(crate) use self::schedules::last_refusal;
 pub use self::schedules::{NewSchedule, ScheduleView};
 pub use self::transact::Transacted;
 use crate::access::{Caller, Checks, Login, Rights};
@@ -139,6 +146,7 @@ struct NodeState {
     relays: Relays,
     levels: Mutex<Levels>,
     events: EventLog,
+    head_timestamps: gauges::HeadTimestamps,
 }
 
 impl Broker {
@@ -149,7 +157,10 @@ impl Broker {
         limits: Limits,
     ) -> Self {
         let consensus = root.consensus.clone();
-        let requires_login = move || consensus.with_state(State::is_auth_enabled);
+        let checks = Checks::default();
+        let locally = checks.local.requires_login.clone();
+        let requires_login =
+            move || locally.load(Ordering::Acquire) || consensus.with_state(State::is_auth_enabled);
         let sockets = Sockets::new(limits.connection_bytes, Box::new(requires_login));
         Self {
             login: Arc::new(Login::of_node(sockets.memory.open_account())),
@@ -165,12 +176,13 @@ impl Broker {
                 sockets,
                 subscriptions,
                 connections: Registry::default(),
-                checks: Checks::default(),
+                checks,
                 pauses: pacing::Pauses::default(),
                 peers: Peers::default(),
                 relays: Relays::default(),
                 levels: Mutex::default(),
                 events: EventLog::default(),
+                head_timestamps: gauges::HeadTimestamps::default(),
             }),
             route: Route::Redirect,
             replica: None,

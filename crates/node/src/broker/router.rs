@@ -64,6 +64,12 @@ impl Broker {
         }
     }
 
+    /// [`group_of`](Self::group_of) in this node's state as it is. None if the publish would be refused.
+    pub(crate) fn known_group_of(&self, command: &Command, publisher: u64) -> Option<ShardId> {
+        let found = self.look_for_placement(|state| route(state, command, publisher));
+        found.map_or(Some(ShardId::ROOT), |found| Some(found.ok()?.0))
+    }
+
     /// The group in which to repeat a publish that `shard` has not taken. This node's root can lack a delete and a new
     /// declare of the target, so it catches up first, unless it has since the answer. None if the answer stands.
     pub(crate) async fn rerouted(

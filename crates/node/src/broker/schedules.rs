@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_core::command::{Command, Target};
-use quorate_core::ids::{RequestId, ScheduleName, Timestamp, VhostName};
+use quorate_core::ids::{RequestId, ScheduleName, ShardId, Timestamp, VhostName};
 use quorate_core::outcome::Reply;
 use quorate_core::schedule::{Definition, Occurrence, Refusal, Schedule, ScheduleChange, Timing};
 
@@ -42,6 +42,8 @@ pub struct ScheduleView {
     pub upcoming: Vec<(Timestamp, String)>,
     /// Its message, if that was asked for and the caller may see it.
     pub message: Option<Publication>,
+    /// An occurrence is due, and waits for this shard, which has no leader.
+    pub waiting_for: Option<ShardId>,
 }
 
 impl Broker {
@@ -143,7 +145,7 @@ impl Broker {
         let message = may_read
             .then(|| message::stored(&schedule.definition))
             .transpose()?;
-        let view = ScheduleView::of(schedule, UPCOMING);
+        let view = ScheduleView::of(self, schedule, UPCOMING);
         Ok((index, ScheduleView { message, ..view }))
     }
 
@@ -164,7 +166,7 @@ impl Broker {
         Ok((
             index,
             page.into_iter()
-                .map(|schedule| ScheduleView::of(schedule, 1))
+                .map(|schedule| ScheduleView::of(self, schedule, 1))
                 .collect(),
         ))
     }
@@ -197,7 +199,7 @@ impl Broker {
             rights.schedule(state, Action::Inspect, schedule).ok()?;
             Some(schedule.clone())
         })?;
-        Some(ScheduleView::of(schedule, UPCOMING))
+        Some(ScheduleView::of(self, schedule, UPCOMING))
     }
 
     async fn change_schedule(
@@ -219,11 +221,12 @@ impl Broker {
 }
 
 impl ScheduleView {
-    fn of(schedule: Arc<Schedule>, count: usize) -> Self {
+    fn of(broker: &Broker, schedule: Arc<Schedule>, count: usize) -> Self {
         let timing = &schedule.definition.timing;
         let times = calendar::upcoming(timing, schedule.next, count).into_iter();
         Self {
             upcoming: times.map(|at| (at, calendar::local_text(timing, at))).collect(),
+            waiting_for: broker.awaited_shard(&schedule),
             schedule,
             message: None,
         }
@@ -232,9 +235,14 @@ impl ScheduleView {
     /// The reason code and the message of the error of its last refused occurrence.
     #[must_use]
     pub fn last_refusal(&self) -> Option<(String, String)> {
-        Some(match self.schedule.last_refused.clone()?.1 {
-            Refusal::ByLeader { reason, error } => (reason, error),
-            Refusal::Rejected(rejection) => (Reason::of(&rejection).name().to_owned(), rejection.to_string()),
-        })
+        last_refusal(&self.schedule)
     }
+}
+
+/// See [`ScheduleView::last_refusal`].
+pub(crate) fn last_refusal(schedule: &Schedule) -> Option<(String, String)> {
+    Some(match schedule.last_refused.clone()?.1 {
+        Refusal::ByLeader { reason, error } => (reason, error),
+        Refusal::Rejected(rejection) => (Reason::of(&rejection).name().to_owned(), rejection.to_string()),
+    })
 }

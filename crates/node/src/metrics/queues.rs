@@ -1,6 +1,6 @@
 //! Metrics of queues and exchanges, individually and in total.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::browse::Obstacle;
 use quorate_core::ids::{QueueId, QueueName, Timestamp};
@@ -11,6 +11,7 @@ use super::{Families, table as metric};
 use crate::access::is_secret;
 use crate::broker::Broker;
 use crate::shard::stats::flow::{Copied, Counts, ENTRIES, RETURNS};
+use crate::shard::stats::usage::{is_temporary, only_forwards};
 
 /// Queues or schedules read per lock of the state.
 pub(super) const PAGE: usize = 256;
@@ -18,7 +19,8 @@ pub(super) const PAGE: usize = 256;
 pub(super) fn collect(broker: &Broker, families: &mut Families) {
     totals(broker, families);
     exchanges(broker, families);
-    findings(broker, families);
+    let flagged = findings(broker, families);
+    losses(broker, families);
     let Copied {
         mut queues,
         mut others,
@@ -52,6 +54,9 @@ pub(super) fn collect(broker: &Broker, families: &mut Families) {
             .map(|(_, counts)| counts)
             .unwrap_or_default();
         flow(&queue_labels(&queue.name), &counts, families);
+        if !flagged.contains(&queue.name) && needs_no_consumer(&queue, &counts) {
+            families.count(metric::QUEUE_NEEDS_NO_CONSUMER, &queue_labels(&queue.name), 1);
+        }
     }
     // The remaining counts belong to queues without their own series, or to deleted queues.
     let gone = gone(broker, &queues);
@@ -163,15 +168,44 @@ fn exchanges(broker: &Broker, families: &mut Families) {
     }
 }
 
-/// The most severe findings, also of queues that have no other series.
-fn findings(broker: &Broker, families: &mut Families) {
-    for finding in crate::monitoring::with_partitions(broker, broker.shard().survey_blocking())
-        .iter()
-        .take(broker.limits().metrics_queues_max)
-    {
+/// The most severe findings, also of queues that have no other series. Returns the queues that have any.
+fn findings(broker: &Broker, families: &mut Families) -> BTreeSet<QueueName> {
+    let findings = crate::monitoring::with_partitions(broker, broker.shard().survey_blocking());
+    for finding in findings.iter().take(broker.limits().metrics_queues_max) {
         let labels = with(&queue_labels(&finding.queue), ("kind", finding.kind.name()));
         families.count(metric::QUEUE_FINDING, &labels, 1);
     }
+    findings.into_iter().map(|finding| finding.queue).collect()
+}
+
+/// The findings of exchanges and schedules, with that limit for each kind.
+fn losses(broker: &Broker, families: &mut Families) {
+    let losses = crate::monitoring::all_losses(broker);
+    let kinds = losses.chunk_by(|one, next| one.kind == next.kind);
+    for loss in kinds.flat_map(|kind| kind.iter().take(broker.limits().metrics_queues_max)) {
+        let exchange = loss
+            .exchange()
+            .map(|name| (metric::EXCHANGE_FINDING, ("exchange", name)));
+        let schedule = loss
+            .schedule()
+            .map(|name| (metric::SCHEDULE_FINDING, ("schedule", name)));
+        if let Some((metric, name)) = exchange.or(schedule) {
+            let labels = with(&in_vhost(name, &loss.vhost), ("kind", loss.kind.name()));
+            families.count(metric, &labels, 1);
+        }
+    }
+}
+
+/// Of a queue without a finding. One that only forwards has a finding while it holds messages that do not expire.
+fn needs_no_consumer(queue: &QueueView, flow: &Counts) -> bool {
+    // A worker that has rejected everything has acked nothing.
+    let leased = flow.to_lease.to_histogram().counts.iter().sum();
+    let counts = QueueCounts {
+        acked: queue.counts.acked.max(leased),
+        ..queue.counts
+    };
+    let is_delay_queue = counts.published > 0 && only_forwards(&queue.settings, &counts);
+    is_delay_queue || counts.consumers == 0 && is_temporary(&queue.settings)
 }
 
 fn by_state(counts: &QueueCounts) -> [(&'static str, u64); 4] {

@@ -42,6 +42,8 @@ metrics! {
         "Log entries proposed by this node.";
     EXCHANGE_DUPLICATES = Counter "quorate_exchange_duplicates_total":
         "Messages that an exchange discarded as duplicates, by dedup id.";
+    EXCHANGE_FINDING = Gauge "quorate_exchange_finding":
+        "1 while an exchange needs attention, by kind of finding.";
     EXCHANGE_RECEIVED = Counter "quorate_exchange_received_total":
         "Messages that an exchange received.";
     EXCHANGE_UNROUTABLE = Counter "quorate_exchange_unroutable_total":
@@ -142,6 +144,8 @@ metrics! {
         "The most messages of a queue that may be leased.";
     QUEUE_MESSAGES = Gauge "quorate_queue_messages":
         "Messages in a queue by state.";
+    QUEUE_NEEDS_NO_CONSUMER = Gauge "quorate_queue_needs_no_consumer":
+        "1 for a delay queue, and for a temporary queue without a consumer.";
     QUEUE_OLDEST_LEASED = Gauge "quorate_queue_oldest_leased_age_seconds":
         "Time since the message that has been leased longest became due.";
     QUEUE_OLDEST_READY = Gauge "quorate_queue_oldest_ready_age_seconds":
@@ -176,6 +180,8 @@ metrics! {
         "Time since a quorum last answered this leader.";
     REQUESTS = Counter "quorate_requests_total":
         "Requests in the log entries proposed by this node.";
+    SCHEDULE_FINDING = Gauge "quorate_schedule_finding":
+        "1 while a schedule needs attention, by kind of finding.";
     SCHEDULE_OCCURRENCES = Counter "quorate_schedule_occurrences_total":
         "Occurrences of a schedule since it was added, by result.";
     SCHEDULE_REFUSED = Gauge "quorate_schedule_refused":

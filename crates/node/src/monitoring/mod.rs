@@ -6,20 +6,25 @@
 //! | file | purpose |
 //! | --- | --- |
 //! | `queues` | joins the findings and the history of the root and the shards |
+//! | `losses` | the rules by which an exchange or a schedule loses work |
 //! | `node_findings` | the rules by which a node needs attention |
 //! | `changes` | records elections, alarms and changes of members as events |
 //! | `resources` | this node's limits and alarms |
 
 mod changes;
+mod losses;
 mod node_findings;
 mod queues;
 mod resources;
 
 pub(crate) use self::changes::watch_cluster;
+pub(crate) use self::losses::all_losses;
+pub use self::losses::{Loss, LossKind, losses};
 pub(crate) use self::node_findings::clock_offset_ms;
 pub use self::node_findings::{NodeFinding, NodeFindingKind, node_findings};
 pub use self::queues::{findings, history};
 pub(crate) use self::queues::{record_history, with_partitions};
+pub(crate) use self::resources::measure_resources;
 pub use self::resources::{Resources, resources};
 pub use crate::events::{ClusterEvent, EventKind};
 pub use crate::shard::stats::{FindingKind, QueueFinding, Range, Sample};

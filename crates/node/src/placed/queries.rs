@@ -26,10 +26,11 @@ use super::link::PATIENCE;
 use super::queues::{Scope, ShardSummary};
 use super::wire::{self, Refusal};
 use crate::access::Caller;
-use crate::broker::{Broker, Browse, BrowsedMessage, Page, Redrive, Redriven, Undone};
+use crate::broker::{Broker, Browse, BrowsedMessage, Head, Page, PartitionGauges, Redrive, Redriven, Undone};
 use crate::content::Content;
 use crate::error::BrokerError;
 use crate::shard::forward;
+use crate::shard::stats::Dropped;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
@@ -161,6 +162,19 @@ queries! {
 
     query_droppable Droppable(replica, queue: QueueId, excess: Excess) -> Vec<Droppable> {
         replica.read_state(|state| state.droppable(queue, excess)).await?
+    }
+
+    query_gauges Gauges(replica, queues: Vec<QueueName>) -> Vec<PartitionGauges> {
+        replica.read_state(|state| PartitionGauges::of(state, &queues)).await?
+    }
+
+    query_properties Properties(replica, heads: Vec<Head>) -> Vec<Option<Bytes>> {
+        replica.read_properties(heads).await
+    }
+
+    query_unroutable Unroutable(replica) -> Vec<Dropped> {
+        let observers = &replica.shard().observers;
+        observers.unroutable.current(observers.meter.now())
     }
 }
 

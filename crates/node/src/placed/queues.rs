@@ -1,8 +1,8 @@
 //! The counts of placed queues and exchanges: sums of separate reads of their partitions.
 //!
 //! A call reads the partitions that it concerns. Besides, every node reads all of them once in each period of the
-//! [meter](crate::rates), for its metrics, history and findings. A partition that does not answer counts as it was last read, and
-//! the counts are then marked as [`Partial`].
+//! [meter](crate::rates), for its metrics, history and findings. A partition that does not answer counts as it was last read and
+//! adds no rates. The counts and rates are then marked as [`Partial`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use crate::broker::Broker;
 use crate::error::BrokerError;
-use crate::shard::stats::{PAGE_SIZE, QueueFinding, Rates, SAMPLE_DELAY, Traffic};
+use crate::shard::stats::{Dropped, PAGE_SIZE, QueueFinding, Rates, SAMPLE_DELAY, Traffic};
 
 /// What to read of a shard.
 #[derive(Clone, Serialize, Deserialize)]
@@ -40,6 +40,9 @@ pub(crate) struct ShardSummary {
     /// The last period of the meter that has ended, and its traffic.
     period: u64,
     traffic: BTreeMap<QueueId, Traffic>,
+    /// From a query of its own, which release 0.3.0 does not have.
+    #[serde(skip)]
+    unroutable: Vec<Dropped>,
     /// It includes a read of all queues.
     #[serde(skip)]
     is_complete: bool,
@@ -133,7 +136,12 @@ impl Broker {
 
     async fn read_shard(&self, shard: ShardId, scope: Scope) {
         let began = Instant::now();
-        let read = self.query_summary(shard, scope.clone()).await;
+        let mut read = self.query_summary(shard, scope.clone()).await;
+        if let (Ok(read), Scope::All) = (&mut read, &scope)
+            && read.exchanges.values().any(|[_, unroutable, _]| *unroutable > 0)
+        {
+            read.unroutable = self.query_unroutable(shard).await.unwrap_or_default();
+        }
         let mut summaries = self.shards().summaries.lock();
         let known = summaries.entry(shard).or_default();
         known.is_outdated = read.is_err();
@@ -308,8 +316,13 @@ impl Broker {
         Ok((nonzero_if_partial(count, partial), partial))
     }
 
+    /// Leaves out the partitions that do not answer: their messages are still there, but their last rates have ended.
     pub(crate) fn add_partition_rates(&self, queue: QueueId, rates: &mut Rates) {
-        self.visit_partitions(queue, |part| rates.add(&part.rates));
+        let summaries = self.shards().summaries.lock();
+        let current = summaries.values().filter(|shard| !shard.is_outdated);
+        for part in current.filter_map(|shard| shard.queues.get(&queue)) {
+            rates.add(&part.rates);
+        }
     }
 
     /// The most consumers with free credit in one partition, and the limits that any has reached.
@@ -340,6 +353,13 @@ impl Broker {
             .values()
             .flat_map(|shard| shard.findings.clone())
             .collect()
+    }
+
+    /// What the exchanges drop in the shards that answer, as last read.
+    pub(crate) fn unroutable_in_partitions(&self) -> Vec<Dropped> {
+        let summaries = self.shards().summaries.lock();
+        let current = summaries.values().filter(|shard| !shard.is_outdated);
+        current.flat_map(|shard| shard.unroutable.clone()).collect()
     }
 
     fn visit_partitions(&self, queue: QueueId, visit: impl FnMut(&QueueSummary)) {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use quorate_core::command::{Command, Publish};
 use quorate_core::ids::{ClientId, RequestId, ShardId};
 use quorate_core::outcome::{Rejection, Reply};
-use quorate_core::schedule::{OccurrenceResult, Schedule};
+use quorate_core::schedule::{Next, OccurrenceResult, Schedule};
 use ring::digest;
 
 use super::scheduler::SMALL_BYTES_MAX;
@@ -20,6 +20,14 @@ impl Broker {
         let publish = &schedule.definition.publish;
         let key = publish.routing_keys().next().unwrap_or_default();
         self.is_target_placed(&publish.target, key)
+    }
+
+    /// The shard without a leader for which a due occurrence waits.
+    pub(crate) fn awaited_shard(&self, schedule: &Schedule) -> Option<ShardId> {
+        let is_due = matches!(schedule.next, Next::At(due) if due <= self.wall_time());
+        let command = is_due.then(|| Command::Publish(schedule.definition.publish.clone()))?;
+        let shard = self.known_group_of(&command, self.occurrence_id(schedule).client.0)?;
+        (shard != ShardId::ROOT && self.link(shard).leader().is_none()).then_some(shard)
     }
 
     /// The id of the occurrence that a schedule is due for. A restored cluster has other ones, because its revisions repeat.

@@ -1,19 +1,21 @@
 //! Passes applied entries, in log order, to dispatch, the journal, metrics, pub/sub, the scheduler and the audit log.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
-use quorate_core::ids::{NodeId, Timestamp};
+use quorate_core::ids::{NodeId, ShardId, Timestamp};
+use quorate_core::outcome::Reply;
 use quorate_core::{Broker as State, WallOffset};
-use quorate_raft::{BeforeReply, Journal as Chunks, Observed, Observer, Payload};
+use quorate_raft::{BeforeReply, Journal as Chunks, Leadership, Observed, Observer, Payload};
 use tokio::sync::watch;
 
 use crate::audit::Audit;
 use crate::position::Position;
 use crate::shard::dispatch::Dispatch;
 use crate::shard::journal::Journal;
-use crate::shard::stats::{Flow, History, Meter, Progress};
+use crate::shard::stats::activity::{Activity, Count};
+use crate::shard::stats::{Flow, History, Meter, Progress, Unroutable};
 
 /// Sees each entry before it is answered.
 pub(crate) type OnPayload = Box<dyn Fn(Payload<'_>) + Send + Sync>;
@@ -24,8 +26,15 @@ pub(crate) struct Observers {
     pub(crate) journal: Arc<Journal>,
     pub(crate) flow: Flow,
     pub(crate) meter: Meter,
+    /// The node's. An entry is counted there by the leader that wrote it.
+    pub(crate) activity: Arc<Activity>,
+    /// The group, this member and the leadership, once the group has started.
+    pub(super) group: OnceLock<(ShardId, NodeId, watch::Receiver<Leadership>)>,
+    /// The queues after the last entry.
+    queue_count: AtomicU64,
     pub(crate) history: Mutex<History>,
     pub(crate) progress: Mutex<Progress>,
+    pub(crate) unroutable: Unroutable,
     /// Signals a change of [`State::next_advance`], in cluster time.
     pub(crate) next_advance: watch::Sender<Option<Timestamp>>,
     /// Signals a change of the placements. 0 while there has never been one.
@@ -39,14 +48,23 @@ pub(crate) struct Observers {
 }
 
 impl Observers {
-    pub(crate) fn new(dispatch: Arc<Dispatch>, audit: Audit, on_payload: OnPayload) -> Self {
+    pub(crate) fn new(
+        dispatch: Arc<Dispatch>,
+        activity: Arc<Activity>,
+        audit: Audit,
+        on_payload: OnPayload,
+    ) -> Self {
         Self {
             dispatch,
             journal: Arc::default(),
             flow: Flow::default(),
             meter: Meter::default(),
+            activity,
+            group: OnceLock::new(),
+            queue_count: AtomicU64::new(0),
             history: Mutex::default(),
             progress: Mutex::default(),
+            unroutable: Unroutable::default(),
             next_advance: watch::Sender::new(None),
             placements_changed_at: watch::Sender::new(0),
             has_placements: AtomicBool::new(false),
@@ -76,6 +94,32 @@ impl Observers {
         }
     }
 
+    /// Runs before an entry is answered, so that its caller's next read includes it.
+    fn count(&self, entry: BeforeReply<'_>, state: &State) {
+        let queues = state.queue_count();
+        let queues_before = self.queue_count.swap(queues, Ordering::Relaxed);
+        // Not `leading`, which is false while the lease has lapsed.
+        let led = self.group.get().filter(|(_, own, now)| {
+            let now = now.borrow();
+            now.term == entry.term && now.leader.as_ref().is_some_and(|leader| leader.node_id == *own)
+        });
+        let (Some((shard, ..)), Payload::Batch { applied, .. }) = (led, entry.payload) else {
+            return;
+        };
+        self.activity.add_publishes(&applied.events);
+        if *shard == ShardId::ROOT {
+            let outcomes = applied.outcomes.iter();
+            let declared = outcomes.filter(|it| matches!(it, Ok(Reply::Declared { created: true })));
+            // The broker creates its own queues without a declare.
+            let created = (declared.count() as u64).max(queues.saturating_sub(queues_before));
+            if created > 0 || queues != queues_before {
+                self.activity.add(Count::QueuesCreated, created);
+                self.activity
+                    .add(Count::QueuesDeleted, queues_before + created - queues);
+            }
+        }
+    }
+
     fn follow_times(&self, state: &State) {
         self.wall_offset.store(state.wall_offset().0, Ordering::Relaxed);
         let next = state.next_advance().map(|at| state.wall_offset().to_cluster(at));
@@ -93,6 +137,7 @@ impl Observer for Observers {
     fn before_reply(&self, entry: BeforeReply<'_>, state: &State) {
         self.audit.before_reply(entry, state);
         self.follow_placements(state);
+        self.count(entry, state);
         (self.on_payload)(entry.payload);
     }
 
@@ -106,6 +151,7 @@ impl Observer for Observers {
         self.dispatch.applied(position, entry.effects);
         self.flow.applied(entry.events);
         self.meter.applied(position.at, entry.events);
+        self.unroutable.applied(position.at, entry.events);
         self.journal.applied(entry.index, entry.events, state);
         self.follow_times(state);
     }
@@ -113,6 +159,7 @@ impl Observer for Observers {
     fn restored(&self, index: u64, term: u64, state: &State) {
         self.audit.restored(index, term, state);
         self.follow_placements(state);
+        self.queue_count.store(state.queue_count(), Ordering::Relaxed);
         self.dispatch.restored(index);
         self.journal.restored(index);
         self.follow_times(state);

@@ -2,6 +2,7 @@
 //! [`Broker`](quorate_node::Broker).
 
 mod browse;
+mod findings;
 mod journal;
 mod metrics;
 mod nodes;

@@ -176,6 +176,8 @@ async fn every_metric_is_there_and_says_what_happened() {
         .filter(|name| {
             let conditional = [
                 "node_finding",
+                "exchange_finding",
+                "needs_no_consumer",
                 "clock_offset_seconds",
                 "certificate_expiry_seconds",
                 "partial_age_seconds",

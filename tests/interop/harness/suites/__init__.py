@@ -6,6 +6,7 @@ from .go import AMQP091_GO
 from .java import JAVA_FUNCTIONAL, JAVA_SERVER
 from .project import (
     CELERY_CRASHES,
+    CELERY_FINDINGS,
     CHART,
     CHAT,
     DASHBOARD,
@@ -35,6 +36,7 @@ PROJECT = (
     TOOLS,
     MOVING_IN,
     CELERY_CRASHES,
+    CELERY_FINDINGS,
     EXAMPLES,
     FAILOVER,
     TLS,

@@ -3,14 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::browse::Obstacle;
-use quorate_core::ids::{ExchangeName, Millis, QueueName, Timestamp};
+use quorate_core::command::DEFAULT_EXCHANGE;
+use quorate_core::effect::DeadReason;
+use quorate_core::ids::{ExchangeName, Millis, QueueId, QueueName, Timestamp};
 use quorate_core::limits::SESSION_LEASE;
-use quorate_core::{QueueCounts, QueueProbe};
+use quorate_core::{Broker as State, QueueCounts, QueueProbe};
 
 use serde::{Deserialize, Serialize};
 
 use crate::shard::Shard;
 use crate::shard::stats::rates::{PERIOD_MS, Rates};
+use crate::shard::stats::usage::{has_had_workers, is_temporary, only_forwards};
 use crate::words::{count, span};
 
 /// The samples cannot tell a shorter stall from progress.
@@ -21,7 +24,7 @@ const STALL_MIN: Millis = Millis(2 * PERIOD_MS);
 pub enum FindingKind {
     /// It is at a limit and refuses publishes.
     Full,
-    /// A worker holds messages, and has not acked for longer than the queue's lease.
+    /// A worker holds messages, and has not acked for longer than [expected](super::patience).
     StuckConsumer,
     /// It is paused, and messages are ready.
     Paused,
@@ -44,6 +47,9 @@ pub struct QueueFinding {
     pub messages: u64,
     /// Of a stuck consumer.
     stalled_for: Millis,
+    /// A partition of the queue does not answer, so `messages` is not current. The node that joins the partitions sets it.
+    #[serde(skip)]
+    pub(crate) is_partial: bool,
 }
 
 /// One pass over all queues.
@@ -51,11 +57,32 @@ struct Survey<'a> {
     shard: &'a Shard,
     now: Timestamp,
     findings: Vec<QueueFinding>,
-    /// Queues with a backlog and no worker. Their finding depends on whether they are dead-letter targets.
-    unattended: Vec<(QueueName, QueueCounts)>,
-    dead_letter_queues: BTreeSet<QueueName>,
-    /// Each with the routing key, if that is fixed.
-    dead_letter_exchanges: BTreeSet<(ExchangeName, Option<String>)>,
+    /// Queues with a backlog and no worker. Their finding depends on the other queues.
+    unattended: Vec<(QueueName, QueueCounts, Backlog)>,
+    /// The queues with workers and a dead-letter target. Their dead letters have failed.
+    work_queues: BTreeSet<QueueId>,
+    /// The targets of those.
+    failure_targets: BTreeSet<Target>,
+    /// The targets of the queues that [only forward](only_forwards).
+    delay_targets: BTreeSet<Target>,
+}
+
+/// What the ready messages of a queue without a worker are.
+enum Backlog {
+    /// They go to this target when their TTL ends.
+    Delayed(Target),
+    /// Dead letters. Those that have expired did so in these queues, and are due work if one is a delay queue.
+    Letters { expired_in: Vec<QueueId> },
+    /// They were published to it.
+    Published,
+}
+
+/// Where the dead letters of a queue go.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Target {
+    Queue(QueueName),
+    /// With the routing key, if that is fixed.
+    Exchange(ExchangeName, Option<String>),
 }
 
 impl Shard {
@@ -92,14 +119,14 @@ impl FindingKind {
     #[must_use]
     pub fn repair(self) -> &'static str {
         match self {
-            Self::Full => "drain it, or raise its limit",
+            Self::Full => "add consumers, or raise its limit",
             Self::StuckConsumer => {
-                "close that consumer's connection, or raise the queue's lease if the work takes this long"
+                "if the work takes this long, raise the queue's lease; if the consumer hangs, close its connection"
             }
             Self::Paused => "resume it",
             Self::NoConsumer => "start a consumer",
-            Self::DeadLetters => "fix the cause, then redrive or delete them",
-            Self::Dropping => "unless that is intended, drain it or raise its limit",
+            Self::DeadLetters => "fix the cause, then redrive them",
+            Self::Dropping => "unless that is intended, add consumers or raise its limit",
         }
     }
 }
@@ -128,7 +155,8 @@ impl QueueFinding {
             let messages = match kind {
                 FindingKind::Full | FindingKind::Dropping => counts.ready + counts.delayed + counts.leased,
                 FindingKind::StuckConsumer => counts.ready + counts.leased,
-                FindingKind::NoConsumer if has_worker => 0,
+                // Only the root knows the lifetime of a queue.
+                FindingKind::NoConsumer if has_worker || is_temporary(queue.settings()) => 0,
                 FindingKind::DeadLetters if has_worker => counts.dead,
                 _ => sum,
             };
@@ -144,13 +172,15 @@ impl QueueFinding {
             kind,
             messages,
             stalled_for,
+            is_partial: false,
         })
     }
 
     /// What is wrong, as the words that follow the queue's name.
     #[must_use]
     pub fn problem(&self) -> String {
-        let messages = |noun| count(self.messages, noun);
+        let mark = if self.is_partial { " (a partial count)" } else { "" };
+        let messages = |noun| count(self.messages, noun) + mark;
         match self.kind {
             FindingKind::Full => format!("is full with {} and refuses publishes", messages("message")),
             FindingKind::StuckConsumer => format!(
@@ -175,22 +205,23 @@ impl<'a> Survey<'a> {
             now: shard.observers.meter.now(),
             findings: Vec::new(),
             unattended: Vec::new(),
-            dead_letter_queues: BTreeSet::new(),
-            dead_letter_exchanges: BTreeSet::new(),
+            work_queues: BTreeSet::new(),
+            failure_targets: BTreeSet::new(),
+            delay_targets: BTreeSet::new(),
         }
     }
 
     fn visit(&mut self, queue: QueueProbe<'_>) {
         let (name, settings, counts) = (queue.name(), queue.settings(), queue.counts());
-        self.dead_letter_queues.extend(settings.dead_letter_queue.clone());
-        if let Some(exchange) = &settings.dead_letter_exchange
-            && !settings.is_delay_queue()
-        {
-            self.dead_letter_exchanges
-                .insert((exchange.clone(), settings.dead_letter_routing_key.clone()));
-        }
         if settings.placement.is_some() {
             return;
+        }
+        let (target, is_forwarding) = (Target::of(queue), only_forwards(settings, &counts));
+        if is_forwarding {
+            self.delay_targets.extend(target.clone());
+        } else if let Some(target) = &target {
+            self.work_queues.insert(queue.id());
+            self.failure_targets.insert(target.clone());
         }
         let live = counts.ready + counts.delayed + counts.leased;
         if queue.is_full() {
@@ -210,18 +241,21 @@ impl<'a> Survey<'a> {
         if queue.is_paused() {
             self.report(name, FindingKind::Paused, counts.ready);
         }
-        let has_letters = queue.starts_with_dead_letter();
-        let has_target = settings.has_dead_letter_target();
-        // Such messages leave by themselves.
-        let awaits_retry = has_letters && has_target && settings.message_ttl > Millis(0);
-        if awaits_retry || !self.is_unattended(queue, &counts) {
-            self.report(name, FindingKind::DeadLetters, counts.dead);
-        } else if has_letters || has_target {
-            // In a retry cycle the work queue is a dead-letter target too, so only its messages can tell.
-            self.report_backlog(name, &counts, has_letters);
-        } else {
-            self.unattended.push((name.clone(), counts));
+        if is_temporary(settings) || !self.is_unattended(queue, &counts) {
+            return self.report(name, FindingKind::DeadLetters, counts.dead);
         }
+        let backlog = match (target, queue.dead_letters_at_ends()) {
+            (Some(target), _) if is_forwarding && queue.starts_with_expiring() => Backlog::Delayed(target),
+            (_, Some(letters)) => {
+                let expired = letters.into_iter().filter(|it| it.reason == DeadReason::Expired);
+                let expired_in = expired.map(|it| it.origin_id).collect();
+                Backlog::Letters { expired_in }
+            }
+            (None, None) if !has_had_workers(&counts) => Backlog::Published,
+            // In a retry cycle the work queue is a dead-letter target too.
+            _ => return self.report_backlog(name, &counts, false),
+        };
+        self.unattended.push((name.clone(), counts, backlog));
     }
 
     /// A worker that pulls holds no lease between two requests, so a recent ack counts as a worker. Under a rate limit
@@ -236,49 +270,50 @@ impl<'a> Survey<'a> {
 
     /// For how long a worker has been stuck, if one is.
     fn stall(&self, queue: QueueProbe<'_>, counts: &QueueCounts) -> Option<Millis> {
-        let lease = queue.oldest_lease()?;
-        let progress = &self.shard.observers.progress;
-        let since = progress
-            .lock()
-            .stalled_since(queue.id(), lease.grant, counts.acked)?;
-        let (stalled_for, granted) = (self.now.since(since), lease.until.since(lease.since));
-        // A worker that pulls states with each lease and extension how long it needs.
-        let expected = if lease.is_pulled {
-            granted
-        } else {
-            queue.settings().lease
-        };
+        let (lease, progress) = (queue.oldest_lease()?, &self.shard.observers.progress);
+        let stall = progress.lock().stall(queue.id(), lease, counts.acked, self.now)?;
+        let stalled_for = self.now.since(stall.since);
         // One long task under a lease that its worker keeps extending delays nothing.
         let is_long_task = !waits_for_workers(queue, counts)
             && counts.leased <= counts.consumers
-            && lease.since <= since
-            && granted < SESSION_LEASE;
-        (stalled_for > expected.max(STALL_MIN) && !is_long_task).then_some(stalled_for)
+            && lease.since <= stall.since
+            && lease.until.since(lease.since) < SESSION_LEASE;
+        let is_too_long = || stall.is_too_long(queue.settings(), || queue.oldest_holder());
+        (stalled_for > STALL_MIN && !is_long_task && is_too_long()).then_some(stalled_for)
     }
 
     fn finish(mut self) -> Vec<QueueFinding> {
-        if !self.unattended.is_empty() {
-            self.follow_dead_letter_exchanges();
-        }
-        for (name, counts) in std::mem::take(&mut self.unattended) {
-            self.report_backlog(&name, &counts, self.dead_letter_queues.contains(&name));
+        let (mut dead_letter_queues, mut dead_ends) = (None, BTreeMap::new());
+        for (name, counts, backlog) in std::mem::take(&mut self.unattended) {
+            let has_failed = match backlog {
+                Backlog::Delayed(target) => {
+                    let is_dead_end = dead_ends.entry(target).or_insert_with_key(|target| {
+                        self.shard.consensus.with_state(|state| target.is_dead_end(state))
+                    });
+                    if !*is_dead_end {
+                        self.report(&name, FindingKind::DeadLetters, counts.dead);
+                        continue;
+                    }
+                    false
+                }
+                Backlog::Letters { expired_in } => expired_in.iter().all(|it| self.work_queues.contains(it)),
+                // Some frameworks publish a failed message to the dead-letter target themselves.
+                Backlog::Published => dead_letter_queues
+                    .get_or_insert_with(|| self.dead_letter_queues())
+                    .contains(&name),
+            };
+            self.report_backlog(&name, &counts, has_failed);
         }
         self.findings
     }
 
-    fn follow_dead_letter_exchanges(&mut self) {
-        for (exchange, key) in &self.dead_letter_exchanges {
-            let queues = self.shard.consensus.with_state(|state| match key {
-                Some(key) => {
-                    state
-                        .preview_route(exchange, key, &BTreeMap::new())
-                        .unwrap_or_default()
-                        .0
-                }
-                None => state.queues_behind(exchange),
-            });
-            self.dead_letter_queues.extend(queues);
-        }
+    /// The queues to which work queues send their dead letters, and no delay queue its messages.
+    fn dead_letter_queues(&self) -> BTreeSet<QueueName> {
+        let behind = |targets: &BTreeSet<Target>| {
+            let queues = |target: &Target| self.shard.consensus.with_state(|state| target.queues(state));
+            BTreeSet::from_iter(targets.iter().flat_map(queues))
+        };
+        &behind(&self.failure_targets) - &behind(&self.delay_targets)
     }
 
     fn report_backlog(&mut self, queue: &QueueName, counts: &QueueCounts, is_dead_letter_queue: bool) {
@@ -290,6 +325,37 @@ impl<'a> Survey<'a> {
     fn report(&mut self, queue: &QueueName, kind: FindingKind, messages: u64) {
         self.findings
             .extend(QueueFinding::new(queue, kind, messages, Millis(0)));
+    }
+}
+
+impl Target {
+    fn of(queue: QueueProbe<'_>) -> Option<Self> {
+        let settings = queue.settings();
+        let exchange = |name| Self::Exchange(name, settings.dead_letter_routing_key.clone());
+        let queue = settings.dead_letter_queue.clone().map(Self::Queue);
+        queue.or_else(|| settings.dead_letter_exchange.clone().map(exchange))
+    }
+
+    fn queues(&self, state: &State) -> Vec<QueueName> {
+        match self {
+            Self::Queue(name) => Vec::from_iter(state.queue_named(name).map(|_| name.clone())),
+            Self::Exchange(name, None) => state.queues_behind(name),
+            Self::Exchange(name, Some(key)) => {
+                let route = state.preview_route(name, key, &BTreeMap::new());
+                route.unwrap_or_default().0
+            }
+        }
+    }
+
+    /// Whether no message can reach a queue, whatever its own routing key and headers.
+    fn is_dead_end(&self, state: &State) -> bool {
+        match self {
+            Self::Exchange(name, None) if name.as_str() == DEFAULT_EXCHANGE => false,
+            Self::Exchange(name, _) if name.as_str() != DEFAULT_EXCHANGE => {
+                state.queues_behind(name).is_empty()
+            }
+            _ => self.queues(state).is_empty(),
+        }
     }
 }
 

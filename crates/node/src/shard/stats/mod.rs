@@ -3,19 +3,27 @@
 //! | file | purpose |
 //! | --- | --- |
 //! | `rates` | recent message rates |
+//! | `activity` | counters that are summed over the nodes, shared by all groups of this one |
 //! | `flow`, `histogram` | counters and latencies for the metrics |
 //! | `progress` | how long the workers of each queue have gone without an ack |
 //! | `findings` | the rules by which a queue needs attention |
+//! | `usage` | tells delay queues and temporary queues from work queues |
+//! | `patience` | how long a worker may hold a message |
+//! | `unroutable` | the exchanges that keep dropping messages |
 //! | `history` | the time series of all queues, within a memory budget |
 //! | `series` | one time series, at three resolutions |
 
+pub mod activity;
 mod findings;
 pub(crate) mod flow;
 pub(crate) mod histogram;
 mod history;
+mod patience;
 mod progress;
 pub mod rates;
 mod series;
+mod unroutable;
+pub(crate) mod usage;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,6 +39,7 @@ pub(crate) use self::history::{History, zeros};
 pub(crate) use self::progress::Progress;
 pub(crate) use self::rates::{Meter, Rates, Traffic};
 pub use self::series::Range;
+pub(crate) use self::unroutable::{Dropped, Unroutable};
 use super::Shard;
 
 /// Queues that are read under one lock of the state.
@@ -50,6 +59,7 @@ pub(crate) async fn follow_progress(shard: Arc<Shard>) {
         };
         shard.probe_queues(record).await;
         observers.progress.lock().end_period(now);
+        observers.unroutable.end_period(now);
     }
 }
 

@@ -8,9 +8,10 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::QueueProbe;
 use quorate_core::ids::{Millis, QueueId, Timestamp};
+use quorate_core::{OldestLease, QueueProbe};
 
+use crate::shard::stats::patience::Stall;
 use crate::shard::stats::rates::Traffic;
 
 /// A delivery counts as a worker for the time of this many tokens: a poll that just misses one gets the next.
@@ -79,13 +80,25 @@ impl Progress {
     }
 
     /// None if the queue has made progress since the last sample.
-    pub(super) fn stalled_since(&self, queue: QueueId, oldest_grant: u64, acked: u64) -> Option<Timestamp> {
+    pub(super) fn stall(
+        &self,
+        queue: QueueId,
+        lease: OldestLease,
+        acked: u64,
+        now: Timestamp,
+    ) -> Option<Stall> {
         let marks = self.marks.get(&queue)?;
-        let since = [
-            marks.grant.since_if(&Some(oldest_grant)),
+        let (held_since, acked_at) = (
+            marks.grant.since_if(&Some(lease.grant)),
             marks.acked.since_if(&acked),
-        ];
-        since.into_iter().flatten().min()
+        );
+        let since = held_since.into_iter().chain(acked_at).min()?;
+        Some(Stall {
+            lease,
+            since,
+            now,
+            has_other_acks: acked_at != Some(since),
+        })
     }
 }
 

@@ -1,0 +1,27 @@
+//! Tells the queues that need no consumer from work queues.
+//!
+//! A *delay queue* holds messages until their TTL ends, and then passes them to its dead-letter target. Celery, Spring AMQP and
+//! others build countdowns and retries from those. A work queue can have the same settings, so only its past tells them apart.
+
+use quorate_core::QueueCounts;
+use quorate_core::command::Settings;
+
+/// A queue has had workers if they acked more than one message for this many dead letters. So an operator who takes one
+/// message from a delay queue does not turn it into a work queue for good.
+const DEAD_LETTERS_PER_ACK: u64 = 100;
+
+/// Whether the queue has a dead-letter target, and neither has nor had workers. It is a delay queue if its messages expire.
+pub(crate) fn only_forwards(settings: &Settings, counts: &QueueCounts) -> bool {
+    settings.has_dead_letter_target() && !has_had_workers(counts)
+}
+
+/// Whether workers take the queue's messages, or did.
+pub(crate) fn has_had_workers(counts: &QueueCounts) -> bool {
+    counts.consumers + counts.leased > 0
+        || counts.acked.saturating_mul(DEAD_LETTERS_PER_ACK) > counts.dead_lettered
+}
+
+/// Whether the queue belongs to one client and expires, as those for replies do. Its client need not read it.
+pub(crate) fn is_temporary(settings: &Settings) -> bool {
+    (settings.auto_delete || settings.owner.is_some()) && settings.idle_ttl.0 > 0
+}
