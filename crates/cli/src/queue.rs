@@ -244,6 +244,9 @@ fn activity_cells(queue: &QueueInfo, activity: Option<&QueueActivity>) -> [Strin
     let Some(activity) = activity else {
         return ["-"; 3].map(str::to_owned);
     };
+    if activity.partial.is_some() {
+        return ["?"; 3].map(str::to_owned);
+    }
     let drain = match activity.time_to_drain {
         Some(span) => rough(Duration::from_secs(span.as_secs().max(1))),
         None if queue.counts.ready > 0 => "never".to_owned(),
@@ -540,6 +543,9 @@ jobs       7        0       0     3  2.0 KiB          2   0.0    0.0  never  pau
         );
         listed.partial = Some(Partial::default());
         assert_eq!(row(&listed, None)[1..6], ["?"; 5]);
+        let mut activity = QueueActivity::default();
+        activity.partial = listed.partial.take();
+        assert_eq!(row(&listed, Some(&activity))[7..10], ["?"; 3]);
     }
 
     #[test]

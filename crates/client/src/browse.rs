@@ -70,6 +70,8 @@ pub struct DetailedPage {
     pub next: Option<u64>,
     /// See [`Page::read_index`].
     pub read_index: u64,
+    /// The shards that this page has passed without reading them; see [`Browse::skip_unavailable`].
+    pub skipped_shards: Vec<u32>,
 }
 
 /// A [`MessageInfo`] and the fields that were added in later releases.
@@ -275,6 +277,13 @@ impl Browse {
         self
     }
 
+    /// Leaves out the partitions that do not answer, rather than fail. [`DetailedPage`] and [`DeadLetterGroups`] name
+    /// their shards.
+    pub fn skip_unavailable(mut self) -> Self {
+        self.request.skip_unavailable = true;
+        self
+    }
+
     /// Sets the maximum number of messages per page: 1 to 1,000; default 100.
     pub fn page_size(mut self, messages: u32) -> Self {
         self.request.page_size = messages;
@@ -317,6 +326,7 @@ impl Browse {
                 .collect(),
             next: nonzero(answer.next),
             read_index: answer.read_index,
+            skipped_shards: answer.skipped_shards,
         })
     }
 

@@ -34,6 +34,7 @@ pub(crate) async fn browse(
         next: cut.map(|first| first.position).or(page.next).unwrap_or_default(),
         read_index,
         groups: Vec::new(),
+        skipped_shards: page.skipped.iter().map(|shard| shard.0.into()).collect(),
     })
 }
 
@@ -53,6 +54,7 @@ async fn dead_letter_groups(broker: &Broker, browse: Browse) -> Answer<v1::Brows
         next: page.next.unwrap_or_default(),
         read_index,
         groups: page.groups.into_iter().map(group).collect(),
+        skipped_shards: page.skipped.iter().map(|shard| shard.0.into()).collect(),
     })
 }
 

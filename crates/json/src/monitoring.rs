@@ -25,7 +25,7 @@ pub struct Activity {
     pub in_per_second: f64,
     /// Messages that left in any way, or entered a dead set.
     pub out_per_second: f64,
-    /// How long the backlog lasts at these rates. Null if there is none, or the queue does not shrink.
+    /// How long the backlog lasts at these rates. Null if there is none, the queue does not shrink, or the rates are partial.
     pub drain_ms: Option<u64>,
     /// When the next ready message or the longest leased one became due, whichever is earlier.
     pub oldest_due_at_ms: Option<u64>,

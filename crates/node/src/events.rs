@@ -18,11 +18,11 @@ const EVENTS_PER_KIND_MAX: usize = 250;
 /// What an event is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum EventKind {
-    /// The root or a shard has elected or lost a leader.
+    /// The root or a shard has elected a leader, or the leadership of the root has ended.
     Election,
     /// An alarm began or ended.
     Alarm,
-    /// A member started, joined, was promoted or removed, fell silent or returned, or lost or regained its leader.
+    /// A member started, joined, was promoted or removed, fell silent or returned. A member or a shard lost or regained its leader.
     Member,
     /// The node closed a connection, for an operator or for a reason of its own.
     ConnectionClosed,

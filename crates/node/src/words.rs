@@ -8,7 +8,7 @@ pub(crate) fn count(number: u64, noun: &str) -> String {
     format!("{number} {noun}{plural}")
 }
 
-/// A duration, in the largest unit that fits at least twice.
+/// A duration, rounded up, in the largest unit that fits at least twice. Above seconds, the next unit has the rest.
 pub(crate) fn span(Millis(span): Millis) -> String {
     const UNITS: [(u64, &str); 4] = [
         (24 * 60 * 60 * 1_000, "d"),
@@ -16,7 +16,13 @@ pub(crate) fn span(Millis(span): Millis) -> String {
         (60 * 1_000, "min"),
         (1_000, "s"),
     ];
-    let unit = UNITS.into_iter().find(|(ms, _)| span >= 2 * ms);
-    let (ms, unit) = unit.unwrap_or((1, "ms"));
-    format!("{} {unit}", span.div_ceil(ms))
+    let Some(place) = UNITS.iter().position(|(ms, _)| span >= 2 * ms) else {
+        return format!("{span} ms");
+    };
+    let ((ms, unit), (next_ms, next_unit)) = (UNITS[place], UNITS[(place + 1).min(UNITS.len() - 1)]);
+    let (amount, per_unit) = (span.div_ceil(next_ms), ms / next_ms);
+    match amount % per_unit {
+        0 => format!("{} {unit}", amount / per_unit),
+        rest => format!("{} {unit} {rest} {next_unit}", amount / per_unit),
+    }
 }

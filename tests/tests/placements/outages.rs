@@ -142,6 +142,50 @@ async fn an_outage_is_reported_and_deletes_nothing() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_outage_freezes_no_rate_and_is_an_event_each_time() -> Result<()> {
+    let mut nodes = Cluster::start(5).await?;
+    let client = place(&nodes, "jobs", 1).await?;
+    let (mut replicas, leader) = (nodes_of(&settled(&nodes).await?[0])?, nodes.leader().await?);
+    replicas.retain(|node| *node != leader);
+    let activity = async || client.queue_activity(Some("jobs")).await.ok()?.remove("jobs");
+    let reported = async |change: &str, times| {
+        let events = client.events(&[], 100).await.ok()?.events;
+        let text = format!("shard 1 of placement jobs has {change}");
+        (events.iter().filter(|it| it.message.starts_with(&text)).count() >= times).then_some(())
+    };
+    for outage in 1..=2 {
+        let has_rate = async || {
+            client.publish("jobs", Message::new("")).await.ok()?;
+            activity().await.filter(|it| it.in_per_second > 0.0)
+        };
+        nodes.wait_until("a rate", has_rate).await?;
+        nodes.kill_together(&replicas[..2]).await?;
+        nodes
+            .wait_until("the outage", async || reported("no leader", outage).await)
+            .await?;
+
+        let during = activity().await.context("no activity")?;
+        ensure!(
+            during.partial.is_some() && during.in_per_second == 0.0,
+            "{during:?}"
+        );
+        let impatient = client.with_timeout(Duration::from_secs(1));
+        ensure!(impatient.browse("jobs").page().await.is_err());
+        let available = client.browse("jobs").skip_unavailable();
+        assert_eq!(available.clone().detailed_page().await?.skipped_shards, [1]);
+        assert_eq!(available.dead_letter_groups().await?.skipped_shards, [1]);
+
+        for node in &replicas[..2] {
+            nodes.restart(*node).await?;
+        }
+        nodes
+            .wait_until("its end", async || reported("a leader again", outage).await)
+            .await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_stream_goes_on_beside_a_waiting_publish_until_that_fails() -> Result<()> {
     let mut nodes = Cluster::start(5).await?;
     let client = place(&nodes, "jobs", 1).await?;

@@ -55,6 +55,7 @@ fn history_text(history: &History) -> String {
         "DELAYED",
         "LEASED",
         "DEAD",
+        "UNROUTABLE/S",
     ]
     .map(|title| (title, Align::Right));
     columns[0].1 = Align::Left;
@@ -69,6 +70,7 @@ fn history_text(history: &History) -> String {
             sample.delayed.to_string(),
             sample.leased.to_string(),
             sample.dead.to_string(),
+            (sample.unroutable_per_second).map_or_else(|| "-".to_owned(), |rate| format!("{rate:.1}")),
         ]
     };
     table(columns, &history.samples.iter().map(row).collect::<Vec<_>>())

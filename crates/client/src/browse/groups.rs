@@ -26,6 +26,8 @@ pub struct DeadLetterGroups {
     pub total: u64,
     /// Where the next [page](Browse::dead_letter_group_page) begins. None at the end of the queue.
     pub next: Option<u64>,
+    /// The shards whose dead letters are left out; see [`Browse::skip_unavailable`].
+    pub skipped_shards: Vec<u32>,
 }
 
 /// The dead letters with one origin, reason and error pattern.
@@ -78,8 +80,10 @@ impl Browse {
             .push_states(v1::MessageState::DeadLettered);
         self.request.group_dead_letters = true;
         let (mut groups, mut total) = (BTreeMap::<_, DeadLetterGroup>::new(), 0);
+        let mut skipped_shards = Vec::new();
         let next = loop {
             let page = self.client.look(&self.view, self.request.clone()).await?;
+            skipped_shards.extend(page.skipped_shards);
             for part in page.groups {
                 total += part.count;
                 let is_full = groups.len() == GROUPS_MAX;
@@ -103,7 +107,12 @@ impl Browse {
         };
         let mut groups: Vec<_> = groups.into_values().collect();
         groups.sort_by_key(|group| Reverse(group.count));
-        Ok(DeadLetterGroups { groups, total, next })
+        Ok(DeadLetterGroups {
+            groups,
+            total,
+            next,
+            skipped_shards,
+        })
     }
 }
 

@@ -21,7 +21,7 @@ fn page(positions: &[u64], next: u64) -> v1::BrowseResponse {
         messages: messages.collect(),
         next,
         read_index: 7,
-        groups: Vec::new(),
+        ..Default::default()
     }
 }
 

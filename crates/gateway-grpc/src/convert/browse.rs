@@ -27,6 +27,7 @@ pub(crate) fn browse(
         count_max: page_size(request.page_size)?,
         with_content: request.with_content,
         local: request.local,
+        skip_unavailable: request.skip_unavailable,
     })
 }
 

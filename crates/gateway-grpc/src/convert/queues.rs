@@ -179,7 +179,7 @@ pub(crate) fn queue_activity(view: &QueueView, rates: &Rates, offset: WallOffset
     v1::QueueActivity {
         in_per_second: rates.published,
         out_per_second: rates.left,
-        drain_ms: rates.time_to_drain(&view.counts).map(|it| it.as_millis() as u64),
+        drain_ms: rates.time_to_drain(view).map(|it| it.as_millis() as u64),
         oldest_ready_due_at_ms: offset.show(view.oldest.ready_due),
         oldest_leased_due_at_ms: offset.show(view.oldest.leased_due),
         partial: view.partial.map(partial),

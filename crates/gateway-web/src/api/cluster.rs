@@ -78,6 +78,8 @@ struct Details {
     /// Also the client properties and the channels of AMQP connections.
     #[serde(default)]
     details: bool,
+    /// Only the connection with this id.
+    id: Option<String>,
 }
 
 /// A new voter.
@@ -360,7 +362,7 @@ async fn import_definitions(
 #[utoipa::path(get, path = "/api/v1/connections", params(Details, VhostFilter))]
 async fn list_connections(
     ClusterCaller(client): ClusterCaller,
-    Query(Details { details }): Query<Details>,
+    Query(Details { details, id }): Query<Details>,
     only: VhostFilter,
 ) -> Answer<ConnectionList> {
     let mut all = match details {
@@ -368,7 +370,7 @@ async fn list_connections(
         false => client.list_connections().await?,
     };
     all.connections
-        .retain(|connection| only.matches(&connection.vhost));
+        .retain(|it| only.matches(&it.vhost) && id.as_ref().is_none_or(|id| *id == it.id));
     Ok(Json((&all).into()))
 }
 

@@ -56,6 +56,9 @@ struct BrowseInput {
     from: Option<u64>,
     /// As this node has them, also without a leader.
     local: Option<bool>,
+    /// Leave out the partitions that do not answer, rather than fail.
+    #[serde(default)]
+    skip_unavailable: bool,
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -78,6 +81,9 @@ struct GroupsInput {
     limit: Option<u32>,
     /// Group only one part of the queue: 0 for the first, and then the `next` of the part before.
     from: Option<u64>,
+    /// Leave out the partitions that do not answer, rather than fail.
+    #[serde(default)]
+    skip_unavailable: bool,
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -103,6 +109,10 @@ struct MessagePage {
     next: Option<u64>,
     /// The page reflects the log up to this index.
     read_index: u64,
+    /// With `skip_unavailable`: the shards that were passed without being read. Absent if there are none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    skipped_shards: Vec<u32>,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -113,6 +123,10 @@ struct DeadLetterGroups {
     total: u64,
     /// The `from` of the next part. Null at the end of the queue.
     next: Option<u64>,
+    /// With `skip_unavailable`: the shards that were passed without being read. Absent if there are none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    skipped_shards: Vec<u32>,
 }
 
 pub(super) fn routes() -> Routes {
@@ -158,20 +172,24 @@ async fn browse(
         .filter(filter.states(states).with(input.redrive, MessageFilter::redrive))
         .with_flag(input.body == Some(true), Browse::with_content)
         .with_flag(input.local == Some(true), Browse::local)
+        .with_flag(input.skip_unavailable, Browse::skip_unavailable)
         .with(input.limit, Browse::page_size)
         .with(input.from, Browse::from);
     let start = Instant::now();
     let mut page = browse.clone().detailed_page().await?;
+    let mut skipped_shards = std::mem::take(&mut page.skipped_shards);
     while let Some(next) = page.next
         && page.messages.is_empty()
         && start.elapsed() < SEARCH_WITHIN
     {
         page = browse.clone().from(next).detailed_page().await?;
+        skipped_shards.append(&mut page.skipped_shards);
     }
     Ok(Json(MessagePage {
         messages: page.messages.iter().map(Message::from).collect(),
         next: page.next,
         read_index: page.read_index,
+        skipped_shards,
     }))
 }
 
@@ -200,6 +218,7 @@ async fn dead_letter_groups(
         .with(input.origin_queue, MessageFilter::origin_queue)
         .with(input.reason, MessageFilter::reason);
     let browse = client.browse(queue).filter(filter);
+    let browse = browse.with_flag(input.skip_unavailable, Browse::skip_unavailable);
     let found = match input.from {
         Some(from) => {
             (browse.from(from).with(input.limit, Browse::page_size))
@@ -213,6 +232,7 @@ async fn dead_letter_groups(
         groups: found.groups.iter().take(limit).cloned().collect(),
         total: found.total,
         next: found.next,
+        skipped_shards: found.skipped_shards,
     }))
 }
 

@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 use quorate_core::browse::{Filter, MessageView};
 use quorate_core::command::Selector;
 use quorate_core::history::LeaseDetails;
-use quorate_core::ids::{MessageId, QueueName, Token};
+use quorate_core::ids::{MessageId, QueueName, ShardId, Token};
 use quorate_core::outcome::Rejection;
 use quorate_raft::ContentError;
 
@@ -46,6 +46,9 @@ pub struct Browse {
     pub with_content: bool,
     /// Whether to read this node's own state, which may lag behind the leader's.
     pub local: bool,
+    /// Whether to leave out the partitions that do not answer, rather than fail. Only the origin needs it.
+    #[serde(skip)]
+    pub skip_unavailable: bool,
 }
 
 /// Messages in the order of their positions.
@@ -55,6 +58,9 @@ pub struct Page {
     pub messages: Vec<BrowsedMessage>,
     /// The position to resume from, or None at the end of the queue.
     pub next: Option<u64>,
+    /// The shards of the partitions that were left out before these messages.
+    #[serde(skip)]
+    pub skipped: Vec<ShardId>,
 }
 
 /// A browsed message.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use quorate_core::browse::{Cause, ErrorPattern};
 use quorate_core::command::CopyId;
 use quorate_core::effect::DeadReason;
-use quorate_core::ids::{QueueName, Timestamp};
+use quorate_core::ids::{QueueName, ShardId, Timestamp};
 
 use super::{Broker, Browse};
 use crate::config::MESSAGES_PER_REQUEST_MAX;
@@ -23,6 +23,8 @@ pub struct DeadLetterGroups {
     pub groups: Vec<DeadLetterGroup>,
     /// The position to resume from, or None at the end of the queue.
     pub next: Option<u64>,
+    /// The shards of the partitions that were left out.
+    pub skipped: Vec<ShardId>,
 }
 
 /// The dead letters that a filter with this origin, reason and error pattern matches.
@@ -56,10 +58,11 @@ impl Broker {
             ..browse
         };
         let (index, _) = self.begin_read(browse.local).await?;
-        let (mut groups, mut next) = (BTreeMap::new(), None);
+        let (mut groups, mut next, mut skipped) = (BTreeMap::new(), None, Vec::new());
         'steps: for _ in 0..MESSAGES_PER_REQUEST_MAX / STEP {
             let page = self.next_page(&browse).await?;
             next = page.next;
+            skipped.extend(&page.skipped);
             for view in page.messages.iter().map(|message| &message.view) {
                 let Some(cause) = view.cause() else { continue };
                 let key = (
@@ -81,7 +84,14 @@ impl Broker {
             }
         }
         let groups = groups.into_values().collect();
-        Ok((index, DeadLetterGroups { groups, next }))
+        Ok((
+            index,
+            DeadLetterGroups {
+                groups,
+                next,
+                skipped,
+            },
+        ))
     }
 }
 

@@ -138,6 +138,7 @@ impl Broker {
             count_max: redrive.count_max,
             with_content: false,
             local: false,
+            skip_unavailable: false,
         };
         if let Some(to) = &redrive.to {
             self.rights_on_leader()?.write_to_queue(to.vhost(), to.as_str())?;
@@ -226,6 +227,7 @@ impl Broker {
             count_max: MESSAGES_PER_REQUEST_MAX,
             with_content: false,
             local: false,
+            skip_unavailable: false,
         };
         let mut chosen = Vec::new();
         self.read_barrier().await?;

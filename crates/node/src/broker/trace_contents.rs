@@ -93,6 +93,7 @@ impl Search<'_> {
             count_max: 0,
             with_content: false,
             local: true,
+            skip_unavailable: false,
         };
         while self.may_continue() {
             browse.count_max = MESSAGES_MAX - self.found.len();

@@ -49,11 +49,10 @@ pub(crate) async fn watch_cluster(broker: Broker, name: String) {
         }
         let is_leaderless = led_at.elapsed() > SILENT_AFTER;
         if std::mem::replace(&mut was_leaderless, is_leaderless) != is_leaderless {
-            let change = match is_leaderless {
-                true => "has no leader with a majority",
-                false => "has a leader again",
-            };
-            record(EventKind::Member, format!("node {name} {change}"));
+            record(
+                EventKind::Member,
+                format!("node {name} {}", leader_change(is_leaderless)),
+            );
         }
         let status = broker.status();
         let now = Observed::of(&status);
@@ -106,7 +105,8 @@ fn report_shards(
             .leader
             .and_then(|it| Some((leadership.term, root.members.get(&it.node_id)?.0.clone())));
         let now = ObservedShard {
-            is_unavailable: leader.is_none() && broker.leaderless_since(shard).elapsed() > SILENT_AFTER,
+            is_unavailable: leader.is_none()
+                && (before.is_unavailable || broker.leaderless_since(shard).elapsed() > SILENT_AFTER),
             alarm: if leader.is_some() {
                 broker.alarm_of(shard)
             } else {
@@ -114,20 +114,18 @@ fn report_shards(
             },
             leader,
         };
-        match &now.leader {
-            Some((term, node)) if now.leader != before.leader => {
-                report(
-                    EventKind::Election,
-                    format!("node {node} was elected leader of {subject} in term {term}"),
-                );
-            }
-            None if now.is_unavailable && !before.is_unavailable => {
-                report(
-                    EventKind::Election,
-                    format!("{subject} has no leader with a majority"),
-                );
-            }
-            _ => {}
+        if let Some((term, node)) = now.leader.as_ref().filter(|_| now.leader != before.leader) {
+            report(
+                EventKind::Election,
+                format!("node {node} was elected leader of {subject} in term {term}"),
+            );
+        }
+        // As an election, the second outage would be merged with the first, because it has the same text.
+        if now.is_unavailable != before.is_unavailable {
+            report(
+                EventKind::Member,
+                format!("{subject} {}", leader_change(now.is_unavailable)),
+            );
         }
         match (&before.alarm, &now.alarm) {
             (None, Some(alarm)) => report(EventKind::Alarm, format!("an alarm began in {subject}: {alarm}")),
@@ -137,6 +135,13 @@ fn report_shards(
         Some((shard, now))
     };
     broker.ready_shards().into_iter().filter_map(observe).collect()
+}
+
+fn leader_change(is_leaderless: bool) -> &'static str {
+    match is_leaderless {
+        true => "has no leader with a majority",
+        false => "has a leader again",
+    }
 }
 
 impl Observed {

@@ -11,7 +11,7 @@ use quorate_core::outcome::Rejection;
 use crate::access::{Action, is_secret};
 use crate::broker::Broker;
 use crate::error::BrokerError;
-use crate::shard::stats::{PAGE_SIZE, QueueFinding, Range, Sample, zeros};
+use crate::shard::stats::{PAGE_SIZE, QueueFinding, Range, Sample, Traffic, zeros};
 
 /// The findings for the queues of all vhosts that the caller may see: by severity, and then the most messages first.
 /// Any node serves it, after it has caught up with the leader.
@@ -42,6 +42,11 @@ pub(crate) fn with_partitions(broker: &Broker, mut findings: Vec<QueueFinding>) 
     };
     let mut after = None;
     while broker.has_placements() && broker.shard().probe_page(&mut after, &mut join) {}
+    let silent = BTreeSet::from_iter(broker.shards_without_current_read());
+    for finding in findings.iter_mut().filter(|_| !silent.is_empty()) {
+        let shards = broker.shards_of_queue(&finding.queue);
+        finding.is_partial = shards.iter().any(|shard| silent.contains(shard));
+    }
     findings.retain(|finding| !is_secret(finding.queue.as_str()));
     findings.sort_by_key(|finding| (finding.kind, Reverse(finding.messages)));
     findings
@@ -106,6 +111,9 @@ pub(crate) async fn record_history(broker: Broker, memory_max: usize) {
             history.lock().record(period, queue.id(), &traffic, &counts);
         };
         broker.shard().probe_queues(record).await;
+        history
+            .lock()
+            .record_unroutable(period, Traffic::unroutable(&traffic));
         history.lock().end_period(period, traffic.values());
     }
 }

@@ -24,7 +24,7 @@ impl Broker {
     /// The first page from the cursor on that is not empty, or that ends at the scan limit. The root's state must be current.
     pub(crate) async fn next_page(&self, browse: &Browse) -> Result<Page, BrokerError> {
         self.rights()?.read(&browse.queue)?;
-        let shards = self.groups_of(&browse.queue).await;
+        let (shards, mut skipped) = (self.groups_of(&browse.queue).await, Vec::new());
         for (partition, from) in from_cursor(&shards, browse.from) {
             let Some(filter) = local_filter(partition, &browse.filter) else {
                 continue;
@@ -35,13 +35,20 @@ impl Broker {
                 local: false,
                 ..browse.clone()
             };
-            let mut page = match self.in_replica(partition.shard).filter(|_| browse.local) {
+            let read = match self.in_replica(partition.shard).filter(|_| browse.local) {
                 Some(replica) => {
                     replica
                         .on_own_thread(|it| async move { it.browse_in_group(&part).await })
-                        .await?
+                        .await
                 }
-                None => self.query_page(partition.shard, part).await?,
+                None => self.query_page(partition.shard, part).await,
+            };
+            let mut page = match read {
+                Err(BrokerError::ShardUnavailable(shard)) if browse.skip_unavailable => {
+                    skipped.push(shard);
+                    continue;
+                }
+                read => read?,
             };
             if page.messages.is_empty() && page.next.is_none() {
                 continue;
@@ -50,9 +57,12 @@ impl Broker {
                 .iter_mut()
                 .for_each(|message| self.qualify_message(partition, message));
             page.next = next_cursor(&shards, partition, page.next);
-            return Ok(page);
+            return Ok(Page { skipped, ..page });
         }
-        Ok(Page::default())
+        Ok(Page {
+            skipped,
+            ..Page::default()
+        })
     }
 
     /// Returns the read index and one message of a queue. With `local`, it reads this node's replicas where it has them.

@@ -150,6 +150,7 @@ pub(crate) fn browse(name: &str) -> Browse {
         count_max: 1_000,
         with_content: false,
         local: false,
+        skip_unavailable: false,
     }
 }
 

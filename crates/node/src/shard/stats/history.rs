@@ -26,12 +26,16 @@ pub struct Sample {
     pub rates: [f64; 4],
     /// Ready, delayed, leased and dead messages.
     pub depths: [u64; 4],
+    /// The rate of messages that were dropped as unroutable. Only the total has it.
+    pub unroutable: Option<f64>,
 }
 
 #[derive(Default)]
 pub(crate) struct History {
     /// Includes deleted queues. It has a point in every step in which this node took a sample.
     total: Series,
+    /// The messages that were dropped as unroutable, as its first kind of traffic.
+    unroutable: Series,
     /// Has a point in every step in which the counts of that shard were not current.
     partial: BTreeMap<ShardId, Series>,
     queues: BTreeMap<QueueId, QueueHistory>,
@@ -107,6 +111,16 @@ impl History {
         self.bytes += queue.bytes();
     }
 
+    /// Call it before [`end_period`](Self::end_period).
+    pub(crate) fn record_unroutable(&mut self, period: u64, messages: u32) {
+        let point = Point {
+            periods: 1,
+            traffic: [messages.into(), 0, 0, 0],
+            ..Point::default()
+        };
+        self.unroutable.record(period, point);
+    }
+
     /// Records the total, and frees the history of deleted queues. `all` includes their traffic.
     pub(crate) fn end_period<'a>(&mut self, period: u64, all: impl Iterator<Item = &'a Traffic>) {
         let (mut traffic, depths) = ([0; 4], std::mem::take(&mut self.depths));
@@ -156,8 +170,14 @@ impl History {
     }
 
     pub(crate) fn of_total(&self, range: Range) -> Vec<Sample> {
-        let points = self.total.points(range, self.period).collect();
-        self.samples(points, range, 0..=self.period, self.partial.keys())
+        let [mut all, unroutable] = [&self.total, &self.unroutable].map(|series| {
+            let points = series.points(range, self.period).collect();
+            self.samples(points, range, 0..=self.period, self.partial.keys())
+        });
+        for (sample, dropped) in all.iter_mut().zip(unroutable) {
+            sample.unroutable = Some(dropped.rates[0]);
+        }
+        all
     }
 
     pub(crate) fn of_queue(&self, id: QueueId, range: Range, shards: &[ShardId]) -> Vec<Sample> {
@@ -201,6 +221,7 @@ impl History {
                 .traffic
                 .map(|count| count as f64 * 1e3 / (total.periods * PERIOD_MS) as f64),
             depths: point.depths,
+            unroutable: None,
         });
         samples.collect()
     }
@@ -295,6 +316,23 @@ mod tests {
         let samples = history.of_total(Range::TenMinutes);
         assert_eq!(values(&samples), [(4.0, 1), (0.0, 0)]);
         assert_eq!((samples[1].at.since(samples[0].at).0, history.bytes), (25_000, 0));
+    }
+
+    #[test]
+    fn only_the_total_has_the_rate_of_unroutable_messages() {
+        let mut history = history(usize::MAX);
+        run(&mut history, 0..2, &[(4, 1)]);
+        history.record_unroutable(START + 2, 30);
+        run(&mut history, 2..6, &[(4, 1)]);
+        let rates = |samples: Vec<Sample>| Vec::from_iter(samples.iter().map(|it| it.unroutable));
+        assert_eq!(
+            rates(history.of_total(Range::TenMinutes)),
+            [0.0, 3.0, 0.0].map(Some)
+        );
+        assert_eq!(
+            rates(history.of_queue(QueueId(0), Range::TenMinutes, &[])),
+            [None; 3]
+        );
     }
 
     #[test]

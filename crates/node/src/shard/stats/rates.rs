@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_core::QueueCounts;
+use quorate_core::QueueView;
 use quorate_core::event::{Change, Event};
 use quorate_core::ids::{QueueId, Timestamp};
 use quorate_core::outcome::RemovalReason;
@@ -19,6 +19,9 @@ use serde::{Deserialize, Serialize};
 pub(crate) const PERIOD_MS: u64 = 5_000;
 /// Most queues that are counted in one period.
 const QUEUES_MAX: usize = 100_000;
+/// The key under which a period's traffic has the dropped unroutable messages, as `delivered`. [`Traffic`] is a format
+/// between nodes and cannot get a field, and release 0.3.0 adds all other fields of this entry to its totals.
+const UNROUTABLE: QueueId = QueueId(u64::MAX);
 
 /// Messages per second, over the last 5 to 10 seconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -66,17 +69,23 @@ impl Rates {
         self.left += other.left;
     }
 
-    /// How long the ready and leased messages last at these rates. None if there are none, or the queue does not shrink.
+    /// How long the ready and leased messages last at these rates. None if there are none, the queue does not shrink, or a
+    /// partition does not answer.
     #[must_use]
-    pub fn time_to_drain(&self, counts: &QueueCounts) -> Option<Duration> {
-        let seconds = (counts.ready + counts.leased) as f64 / (self.left - self.published);
+    pub fn time_to_drain(&self, queue: &QueueView) -> Option<Duration> {
+        let seconds = (queue.counts.ready + queue.counts.leased) as f64 / (self.left - self.published);
         Duration::try_from_secs_f64(seconds)
             .ok()
-            .filter(|_| seconds > 0.0)
+            .filter(|_| seconds > 0.0 && queue.partial.is_none())
     }
 }
 
 impl Traffic {
+    /// The messages that no queue took, from the traffic of all queues in a period.
+    pub(crate) fn unroutable(period: &BTreeMap<QueueId, Self>) -> u32 {
+        period.get(&UNROUTABLE).map_or(0, |it| it.delivered)
+    }
+
     pub(crate) fn add(&mut self, other: &Self) {
         self.published += other.published;
         self.delivered += other.delivered;
@@ -93,6 +102,10 @@ impl Meter {
         periods.counts.retain(|known, _| known + 1 >= number);
         let queues = periods.counts.entry(number).or_default();
         for run in events.chunk_by(|one, next| one.queue == next.queue) {
+            // Such a run has the id of an exchange, which has no other events.
+            if matches!(run[0].change, Change::Unroutable { .. }) {
+                queues.entry(UNROUTABLE).or_default().delivered += run.len() as u32;
+            }
             if queues.len() >= QUEUES_MAX && !queues.contains_key(&run[0].queue) {
                 continue;
             }
