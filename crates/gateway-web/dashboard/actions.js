@@ -80,6 +80,17 @@ export function notify(tone, content) {
   refresh();
 }
 
+/**
+ * Lets the browser save a file.
+ * @param {string} name
+ * @param {BlobPart} content
+ */
+export function save(name, content) {
+  const href = URL.createObjectURL(new Blob([content], { type: "application/octet-stream" }));
+  h("a", { href, download: name }).click();
+  URL.revokeObjectURL(href);
+}
+
 export function refresh() {
   dispatchEvent(new Event("refresh"));
 }

@@ -24,8 +24,8 @@ const CLUSTER_WIDE = new Set([
   "users",
   "vhosts",
 ]);
-/** These reads search a journal or a whole queue, and get the timeout of a write. */
-const SLOW_READS = /^api\/v1\/(trace|queues\/[^/]+\/dead-letters)$/;
+/** These reads search a journal or a whole queue, or copy all definitions, and get the timeout of a write. */
+const SLOW_READS = /^api\/v1\/(definitions|trace|queues\/[^/]+\/dead-letters)$/;
 
 /** Base URLs. The first is in use. */
 const nodes = [new URL(".", location.href).href];
@@ -105,21 +105,34 @@ export function get(segments, values = {}) {
  * @param {string} method
  * @param {string[]} segments
  * @param {import("./route.js").Params} [values]
- * @param {object} [body]
+ * @param {object} [body] A file is sent as it is, anything else as JSON.
  * @returns {Promise<T>}
  */
 export async function request(method, segments, values = {}, body = undefined) {
   if (segments.some((segment) => segment === "." || segment === "..")) {
     throw new ApiError("A browser cannot put the names . and .. into a URL. Use the command line.", 400);
   }
+  const path = `api/v1/${segments.map(encodeURIComponent).join("/")}`;
+  const all = CLUSTER_WIDE.has(segments[0]) ? values : { vhost: vhost(), ...values };
+  return (await call(method, path, all, body instanceof Blob ? body : body && JSON.stringify(body))).answer;
+}
+
+/**
+ * @template T
+ * @param {string} method
+ * @param {string} path From the node's root.
+ * @param {import("./route.js").Params} [values]
+ * @param {string | Blob} [body]
+ * @returns {Promise<{ answer: T, text: string }>} The text has the exact value of every 64-bit number.
+ */
+export async function call(method, path, values = {}, body = undefined) {
   const [node, isRead] = [nodes[0], method === "GET"];
   const authorization = sessionStorage.getItem("authorization");
-  const path = `api/v1/${segments.map(encodeURIComponent).join("/")}`;
-  const target = path + query(CLUSTER_WIDE.has(segments[0]) ? values : { vhost: vhost(), ...values });
   let response;
+  let text;
   let answer;
   try {
-    response = await fetch(node + target, {
+    response = await fetch(node + path + query(values), {
       method,
       // With `X-Requested-With`, a 401 does not open the browser's own password dialog.
       // With `X-Quorate-Path`, the node refuses a path that a proxy has changed.
@@ -128,10 +141,11 @@ export async function request(method, segments, values = {}, body = undefined) {
         "X-Quorate-Path": `/${path}`,
         ...(authorization && { authorization }),
       },
-      body: body && JSON.stringify(body),
+      body,
       signal: AbortSignal.timeout(isRead && !SLOW_READS.test(path) ? READ_TIMEOUT_MS : WRITE_TIMEOUT_MS),
     });
-    answer = await response.json();
+    text = await response.text();
+    answer = JSON.parse(text);
   } catch {
     if (response && response.status >= 400 && response.status < 500) {
       throw new ApiError(`A proxy refused the request: ${response.status} ${response.statusText}`, response.status);
@@ -144,18 +158,18 @@ export async function request(method, segments, values = {}, body = undefined) {
   clockSkewMs = Math.abs(skewMs) > CLOCK_SKEW_MIN_MS ? skewMs : 0;
   if (response.status === 503) failOver(node);
   if (!response.ok) throw new ApiError(answer.detail, response.status, answer.may_have_applied);
-  return answer;
+  return { answer, text };
 }
 
 /**
  * For data that a view can do without.
  * @template T
- * @param {Promise<T>} call
+ * @param {Promise<T>} answer
  * @returns {Promise<T | null>} Null if the user lacks the permission.
  */
-export async function ifAllowed(call) {
+export async function ifAllowed(answer) {
   try {
-    return await call;
+    return await answer;
   } catch (error) {
     if (error instanceof ApiError && error.status === 403) return null;
     throw error;

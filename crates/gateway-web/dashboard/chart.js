@@ -3,7 +3,7 @@
 import { errorText } from "./actions.js";
 import { get, now } from "./api.js";
 import { h, svg } from "./dom.js";
-import { duration, number } from "./format.js";
+import { number, zone } from "./format.js";
 import { params, withParams } from "./route.js";
 import { note, section, tabs } from "./widgets.js";
 
@@ -12,11 +12,12 @@ import { note, section, tabs } from "./widgets.js";
  * @typedef {{ step_ms: number, samples: Sample[] }} History
  */
 
+const DAY_MS = 86_400_000;
 /** @type {[range: string, title: string, spanMs: number][]} */
 const RANGES = [
   ["10m", "10 minutes", 600_000],
   ["1h", "Hour", 3_600_000],
-  ["1d", "Day", 86_400_000],
+  ["1d", "Day", DAY_MS],
 ];
 const RATES = {
   in_per_second: "info",
@@ -24,6 +25,8 @@ const RATES = {
   out_per_second: "delayed",
   redelivered_per_second: "warning",
 };
+/** Only the total has it, and only for the role `monitor`. */
+const UNROUTABLE = { unroutable_per_second: "danger" };
 const DEPTHS = { ready: "ready", delayed: "delayed", leased: "leased", dead: "dead" };
 /** Samples that are more steps apart are not joined by a line. */
 const GAP_STEPS = 1.5;
@@ -42,6 +45,7 @@ export async function charts(segments, counts) {
   const endMs = Math.max(now(), history.samples.at(-1)?.at_ms ?? 0);
   const samples = history.samples.filter(({ at_ms }) => endMs - at_ms <= spanMs);
   const axis = { endMs, spanMs, gapMs: GAP_STEPS * history.step_ms };
+  const hasUnroutable = samples.some((sample) => typeof sample.unroutable_per_second === "number");
   return h(
     "div",
     { id: "charts" },
@@ -52,7 +56,7 @@ export async function charts(segments, counts) {
     h(
       "div",
       { class: "columns" },
-      chart("Messages per second", samples, RATES, axis),
+      chart("Messages per second", samples, { ...RATES, ...(hasUnroutable && UNROUTABLE) }, axis),
       chart("Messages by state", counts ? [...samples, { ...counts, at_ms: endMs }] : samples, DEPTHS, axis),
     ),
   );
@@ -103,7 +107,19 @@ function chart(title, samples, tones, { endMs, spanMs, gapMs }) {
         lines.reverse(),
       ),
       h("span", {}),
-      h("div", { class: "axis" }, h("span", {}, `${duration(spanMs)} ago`), h("span", {}, "now")),
+      h("div", { class: "axis x" }, clockTimes(endMs, spanMs)),
     ),
   );
+}
+
+/**
+ * @param {number} endMs
+ * @param {number} spanMs
+ * @returns {HTMLElement[]} The start, the middle and the end of the axis, in the browser's time zone.
+ */
+function clockTimes(endMs, spanMs) {
+  const weekday = spanMs >= DAY_MS ? "short" : undefined;
+  const clock = new Intl.DateTimeFormat("en", { weekday, hour: "2-digit", minute: "2-digit", hourCycle: "h23" });
+  const [start, middle, end] = [1, 0.5, 0].map((back) => clock.format(endMs - back * spanMs));
+  return [start, middle, `${end} ${zone(endMs)}`].map((text) => h("span", {}, text));
 }

@@ -21,6 +21,27 @@ export function number(value) {
 }
 
 /**
+ * @param {number} value A count that may lack a partition, or include an earlier read of it.
+ * @param {import("./types.js").Partial | undefined} partial
+ * @param {(value: number) => string} [format]
+ * @returns {string}
+ */
+export function marked(value, partial, format = number) {
+  if (!partial) return format(value);
+  if (partial.age_ms !== null) return `≈ ${format(value)}`;
+  return value ? `≥ ${format(value)}` : "?";
+}
+
+/**
+ * @param {number} value Per second. It leaves out the partitions that do not answer.
+ * @param {import("./types.js").Partial | undefined} partial
+ * @returns {string}
+ */
+export function rate(value, partial) {
+  return marked(value, partial && { age_ms: null });
+}
+
+/**
  * @param {number} value
  * @param {string} noun In the singular.
  * @returns {string}
@@ -84,11 +105,24 @@ export function age(sinceMs) {
 
 /**
  * @param {number} ms
- * @returns {string} In the browser's time zone.
+ * @returns {string} In the browser's time zone, which it names.
  */
 export function time(ms) {
   const local = new Date(ms - new Date(ms).getTimezoneOffset() * 60_000);
-  return local.toISOString().replace("T", " ").replace("Z", "");
+  return local
+    .toISOString()
+    .replace("T", " ")
+    .replace("Z", ` ${zone(ms)}`);
+}
+
+/**
+ * @param {number} ms
+ * @returns {string} The browser's offset at that time, such as `UTC+5:30`.
+ */
+export function zone(ms) {
+  const east = -new Date(ms).getTimezoneOffset();
+  const [hours, minutes] = [Math.floor(Math.abs(east) / 60), Math.abs(east) % 60];
+  return east ? `UTC${east > 0 ? "+" : "-"}${hours}${minutes ? `:${minutes}` : ""}` : "UTC";
 }
 
 /**

@@ -8,7 +8,8 @@ import { byId, h, update } from "./dom.js";
 import { duration } from "./format.js";
 import { path, url, vhost } from "./route.js";
 import { usersView, vhostsView } from "./views/access.js";
-import { connectionsView } from "./views/connections.js";
+import { connectionsView, connectionView } from "./views/connections.js";
+import { definitionsView } from "./views/definitions.js";
 import { eventsView } from "./views/events.js";
 import { overviewView } from "./views/overview.js";
 import { policiesView } from "./views/policies.js";
@@ -36,10 +37,11 @@ const VIEWS = [
   ["trace", "Trace", traceView],
   ["routing", "Routing", routingView],
   ["policies", "Policies", policiesView],
-  ["connections", "Connections", connectionsView],
+  ["connections", "Connections", (id) => (id ? connectionView(id) : connectionsView())],
   ["events", "Events", eventsView],
   ["users", "Users", usersView],
   ["vhosts", "Vhosts", vhostsView],
+  ["definitions", "Definitions", definitionsView],
 ];
 
 const main = byId("view");

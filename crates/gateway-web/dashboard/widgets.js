@@ -1,6 +1,7 @@
 // The building blocks of views.
 
 import { h } from "./dom.js";
+import { duration } from "./format.js";
 import { url, withParams } from "./route.js";
 
 /**
@@ -11,7 +12,7 @@ import { url, withParams } from "./route.js";
 
 /**
  * @template T
- * @typedef {[title: Child, cell: (row: T) => Child | Child[], kind?: "number" | "text" | "actions"]} Column
+ * @typedef {[title: Child, cell: (row: T) => Child | Child[], kind?: "number" | "text" | "badges" | "actions"]} Column
  */
 
 /**
@@ -60,11 +61,13 @@ export function pairs(entries) {
 }
 
 /**
- * @param {[string, Child][]} entries
+ * @param {[name: string, value: Child, remark?: Child][]} entries
  * @returns {HTMLElement}
  */
 export function tiles(entries) {
-  const tile = entries.map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value)));
+  const tile = entries.map(([name, value, remark]) =>
+    h("div", {}, h("dt", {}, name), h("dd", {}, value, remark && h("small", {}, remark))),
+  );
   return h("section", {}, h("dl", { class: "tiles" }, tile));
 }
 
@@ -78,25 +81,44 @@ export function badge(text, tone = text) {
 }
 
 /**
- * @param {{ paused: boolean, partial?: import("./types.js").Partial }} queue
- * @returns {HTMLElement[]}
- */
-export function queueBadges({ paused, partial }) {
-  const texts = paused ? ["paused"] : [];
-  if (partial) {
-    const state = partial.age_ms === null ? "not counted" : `counted ${Math.round(partial.age_ms / 1000)} s ago`;
-    texts.push(`a partition is down: ${state}`);
-  }
-  return texts.map((text) => badge(text, "warning"));
-}
-
-/**
  * @param {string} tone
  * @param {...(Child | Child[])} children
  * @returns {HTMLElement}
  */
 export function alert(tone, ...children) {
-  return h("p", { class: `alert ${tone}` }, ...children);
+  return h("p", { class: `alert ${tone}` }, children.flat().flatMap(withCommands));
+}
+
+/**
+ * @param {Child} child A message of a node puts a command between backticks.
+ * @returns {Child[]}
+ */
+export function withCommands(child) {
+  if (typeof child !== "string") return [child];
+  return child.split(/`(quorate [^`]+)`/).map((part, index) => (index % 2 ? h("code", {}, part) : part));
+}
+
+/**
+ * @param {import("./types.js").Partial} partial
+ * @returns {HTMLElement} Explains the marks of `marked`.
+ */
+export function partialAlert({ age_ms }) {
+  const counts =
+    age_ms === null
+      ? "Numbers with ≥ or ? leave it out"
+      : `Counts with ≈ include it as it was ${duration(Math.max(age_ms - (age_ms % 1000), 1000), 2)} ago`;
+  return alert("warning", `A partition does not answer. ${counts}, and the charts have a gap.`);
+}
+
+/**
+ * @param {number[]} [shards] Those that a list of messages leaves out.
+ * @param {string} [more] A further sentence.
+ * @returns {HTMLElement[]}
+ */
+export function skippedAlerts(shards = [], more = "") {
+  return shards.map((shard) =>
+    alert("warning", `Shard ${shard} does not answer, so its messages are not listed. ${more}`),
+  );
 }
 
 /**

@@ -1,11 +1,14 @@
 """Exchanges, bindings, users and tokens in the dashboard."""
 
+import json
+from pathlib import Path
+
 import pika
 import requests
 from selenium.webdriver import Keys
 
 from harness.cluster import Cluster
-from harness.dashboard import Dashboard, counts
+from harness.dashboard import HTML, Dashboard, counts
 from harness.process import wait_for
 
 
@@ -93,3 +96,32 @@ def test_passwords_roles_and_tokens_are_managed(cluster: Cluster, page: Dashboar
     page.click("Revoke", "//tr[td='deploy']")
     page.confirm("deploy of robot?", "Revoke", "Revoked the token")
     assert status("robot", token) == 401
+
+
+def test_definitions_are_previewed_imported_and_exported(
+    cluster: Cluster, page: Dashboard, logs: Path
+) -> None:
+    limit = 2**53 + 1
+    queue = {"name": "jobs", "vhost": "/", "durable": True, "arguments": {"x-max-length-bytes": limit}}
+    stream = {"name": HTML, "vhost": "/", "durable": True, "arguments": {"x-queue-type": "stream"}}
+    page.open("/definitions")
+    for name, text in [("broken.json", "{"), ("rabbit.json", json.dumps({"queues": [queue, stream]}))]:
+        (logs / name).write_text(text)
+        wait_for("the form", lambda: page.browser.find_elements("name", "file"))[0].send_keys(
+            str(logs / name)
+        )
+        page.click("Preview")
+        page.wait_for("line 1" if name == "broken.json" else "The preview is ready", "#notice")
+    for text in ("queues\t1\t0\t0\t1", HTML):
+        page.wait_for(text, "#report")
+    assert cluster.cli("queue", "list", "--json") == ""
+    page.click("Import")
+    page.confirm("Import rabbit.json?", "Import", "The import has skipped 1 definition.")
+
+    page.browser.execute_cdp_cmd(
+        "Browser.setDownloadBehavior", {"behavior": "allow", "downloadPath": str(logs)}
+    )
+    page.click("Download")
+    wait_for("the file", (logs / "definitions.json").exists)
+    [exported] = json.loads((logs / "definitions.json").read_text())["queues"]
+    assert (exported["name"], exported["arguments"]["x-max-length-bytes"]) == ("jobs", limit)

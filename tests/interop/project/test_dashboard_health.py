@@ -1,13 +1,15 @@
 """Findings with their repairs, consumers, charts and events in the dashboard."""
 
 import json
+import re
 import signal
 
 import pika
+import pytest
 from selenium.webdriver import Keys
 
 from harness.cluster import Cluster
-from harness.dashboard import HTML, Dashboard
+from harness.dashboard import HTML, Dashboard, fail_one
 from harness.process import wait_for
 
 
@@ -37,7 +39,7 @@ def test_a_consumer_is_closed_from_its_queue_and_history_remains(cluster: Cluste
     for text in (HTML, "node-1", "no timeout"):
         page.wait_for(text)
     page.click("Day")
-    page.wait_for("1d ago", "#charts")
+    wait_for("weekdays", lambda: re.search(r"\w{3} \d\d:\d\d UTC", page.text("#charts")))
     assert page.browser.find_elements("css selector", "#charts path.leased[d*=L]")
     page.click("Close")
     page.confirm("Close the connection", "Close connection", "The connection is closed.")
@@ -70,3 +72,71 @@ def test_a_placed_queue_is_declared_and_a_degraded_shard_is_named(cluster: Clust
     page.confirm("Rebalance the shards?", "Start", "balance")
     cluster.nodes[2].stop(signal.SIGKILL)
     page.wait_for("Shard 1 of placement shop is degraded", "#problems")
+
+
+def test_the_list_has_the_state_and_the_overview_counts_all_dead_letters(
+    cluster: Cluster, page: Dashboard
+) -> None:
+    for queue in ("failed", "idle"):
+        cluster.cli("queue", "declare", queue)
+    cluster.cli("queue", "declare", "jobs", "--max-deliveries=1", "--dead-letter=failed")
+    cluster.cli("policy", "set", "limits", "^jobs", "max-length=10")
+    cluster.cli("publish", "jobs", "--count=2", "--size=1")
+    fail_one(cluster, "jobs", "broken")
+    page.open("/queues")
+    rows = r"failed\s+dead letters.*idle\s+ok.*jobs\s+no consumer\s+limits"
+    wait_for("the states", lambda: re.search(rows, page.text("tbody"), re.DOTALL))
+    page.click("Overview")
+    page.wait_for("Dead\n0\nand 1 ready in dead-letter queues", ".tiles")
+
+
+@pytest.mark.parametrize("placement", ["root", "shop"])
+def test_the_overview_charts_unroutable_messages(cluster: Cluster, page: Dashboard, placement: str) -> None:
+    cluster.cli("placement", "create", "shop")
+    cluster.cli("exchange", "declare", "orders", "--kind=topic", f"--placement={placement}")
+    page.open("/")
+    page.wait_for("unroutable 0", "#charts")
+
+    def is_charted() -> bool:
+        cluster.cli("publish", "--exchange=orders", "--routing-key=lost", "--count=20", "--size=1")
+        return bool(re.search(r"unroutable [1-9].*\s+Messages by state", page.text("#charts"), re.DOTALL))
+
+    wait_for("the rate", is_charted)
+    assert "in 0" in page.text("#charts")
+
+
+def test_nodes_have_their_watermarks_and_times_their_zone(page: Dashboard) -> None:
+    page.browser.execute_cdp_cmd("Emulation.setTimezoneOverride", {"timezoneId": "Asia/Kolkata"})
+    page.open("/")
+    levels = r"(\s+[\d.,]+ \wiB\s+watermark [\d.,]+ \wiB){2}"
+    wait_for("memory and disk of each node", lambda: len(re.findall(levels, page.text("main"))) == 3)
+    page.wait_for(" UTC+5:30, seen by")
+    page.wait_for(" UTC+5:30", "#charts")
+
+
+def test_settings_are_shown_without_defaults_and_hints(cluster: Cluster, page: Dashboard) -> None:
+    with pika.BlockingConnection(pika.URLParameters(cluster.nodes[1].url)) as connection:
+        connection.channel().queue_declare("jobs", auto_delete=True, arguments={"x-message-ttl": 60_000})
+    page.open("/queues/jobs")
+    for text in ("Type\nclassic", "transient, but replicated; deleted when its last consumer", "TTL\n1m"):
+        page.wait_for(text, "#settings")
+    assert "Rate limit" not in page.text("#settings")
+    page.browser.find_element("partial link text", "defaults").click()
+    for text in ("Rate limit\nunlimited", "Max length\nunlimited", "Idle TTL\nnone"):
+        page.wait_for(text, "#settings")
+
+
+def test_a_connection_shows_its_channels(cluster: Cluster, page: Dashboard) -> None:
+    cluster.cli("queue", "declare", "packing")
+    cluster.cli("publish", "packing", "--count=2", "--size=1")
+    with pika.BlockingConnection(pika.URLParameters(cluster.nodes[1].url)) as connection:
+        connection.channel().confirm_delivery()
+        channel = connection.channel()
+        channel.basic_qos(prefetch_count=7)
+        channel.basic_consume("packing", lambda *_: None, consumer_tag=HTML)
+        page.open("/connections?search=amqp")
+        page.wait_for("amqp", "tbody")
+        page.click(page.text("tbody a"))
+        for text in ("1\tconfirms\tunlimited", "2\t\N{EN DASH}\t7\tunlimited\t2\t0", f"packing as {HTML}"):
+            page.wait_for(text, "tbody")
+    page.wait_for("This connection has ended.")

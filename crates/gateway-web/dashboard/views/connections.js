@@ -1,11 +1,11 @@
-// The connections of all nodes and protocols.
+// The connections of all nodes and protocols, and the channels of one.
 
 import { ask } from "../actions.js";
 import { get, request } from "../api.js";
 import { h } from "../dom.js";
-import { age, count, number } from "../format.js";
+import { age, bytes, count, duration, number, time } from "../format.js";
 import { params } from "../route.js";
-import { alert, badge, button, filters, note, table } from "../widgets.js";
+import { alert, badge, button, filters, link, note, pairs, section, table, withCommands } from "../widgets.js";
 
 const ROWS_MAX = 200;
 
@@ -38,24 +38,89 @@ export async function connectionsView() {
         "No connections match.",
         [
           ["Protocol", ({ protocol }) => protocol],
-          ["Client", ({ address }) => address],
+          ["Client", ({ id, address }) => (id ? link(address, ["connections", id]) : address)],
           ["Name", ({ name }) => name, "text"],
           ["User", ({ user }) => user],
           ["Vhost", ({ vhost }) => vhost],
           ["Node", ({ node_name }) => node_name],
           ["Channels", ({ channels }) => number(channels), "number"],
           ["Age", ({ connected_at_ms }) => age(connected_at_ms), "number"],
-          [
-            "State",
-            ({ blocked }) => (blocked ? [badge("blocked", "warning"), ` ${blocked}`] : badge("open", "good")),
-            "text",
-          ],
+          ["State", state, "text"],
           ["", closeButton, "actions"],
         ],
       ),
     ),
     note(`${number(shown.length)} of ${count(connections.length + omitted, "connection")}`),
   ];
+}
+
+/**
+ * @param {string} id
+ * @returns {Promise<import("../dom.js").Child[]>}
+ */
+export async function connectionView(id) {
+  /** @type {{ connections: import("../types.js").Connection[], omitted: number, failed: unknown[] }} */
+  const { connections, omitted, failed } = await get(["connections"], { id, details: true });
+  const [it] = connections;
+  if (!it) {
+    const text = omitted || failed.length ? "has ended, or its node has not reported it" : "has ended";
+    return [alert("info", `This connection ${text}. `, link("All connections", ["connections"]))];
+  }
+  return [
+    h("div", { class: "row" }, h("h1", {}, `Connection from ${it.address}`), closeButton(it)),
+    h(
+      "section",
+      { class: "columns" },
+      pairs([
+        ["State", state(it)],
+        ["Name", it.name],
+        ["Protocol", `${it.protocol}${it.tls ? " with TLS" : ""}`],
+        ["User", it.user],
+        ["Vhost", it.vhost],
+      ]),
+      pairs([
+        ["Node", it.node_name],
+        ["Connected", time(it.connected_at_ms)],
+        ["Received", bytes(it.received_bytes)],
+        ["Sent", bytes(it.sent_bytes)],
+        ["Heartbeat", it.amqp && (it.amqp.heartbeat_ms ? duration(it.amqp.heartbeat_ms) : "none")],
+      ]),
+    ),
+    it.amqp && channelsSection(it.amqp.channels, it.vhost),
+  ];
+}
+
+/**
+ * @param {import("../types.js").Channel[]} channels
+ * @param {string} vhost
+ * @returns {HTMLElement}
+ */
+function channelsSection(channels, vhost) {
+  const shown = channels.slice(0, ROWS_MAX);
+  /** @type {(limit: number) => string} */
+  const prefetch = (limit) => (limit ? number(limit) : "unlimited");
+  /** @type {(consumer: { tag: string, queue: string }) => HTMLElement} */
+  const consumer = ({ tag, queue }) => h("div", {}, link(queue, ["queues", queue], { vhost }), ` as ${tag}`);
+  return section(
+    shown.length < channels.length ? `Channels (${shown.length} of ${number(channels.length)})` : "Channels",
+    table(shown, (it) => String(it.number), "The connection has no channels.", [
+      ["Channel", (it) => it.number, "number"],
+      ["Mode", (it) => (it.confirm ? "confirms" : it.transactional ? "transactions" : "–")],
+      ["Prefetch", (it) => prefetch(it.prefetch), "number"],
+      ["Global prefetch", (it) => prefetch(it.global_prefetch), "number"],
+      ["Leased", (it) => number(it.unacked), "number"],
+      ["Unconfirmed", (it) => number(it.unconfirmed), "number"],
+      ["Consumers", (it) => it.consumers.slice(0, ROWS_MAX).map(consumer), "text"],
+    ]),
+  );
+}
+
+/**
+ * @param {import("../types.js").Connection} connection
+ * @returns {HTMLElement}
+ */
+function state({ blocked }) {
+  return blocked ? h("span", {}, badge("blocked", "warning"), " ", withCommands(blocked)) : badge("open", "good");
 }
 
 /**

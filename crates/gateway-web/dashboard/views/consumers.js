@@ -2,7 +2,7 @@
 
 import { get, ifAllowed } from "../api.js";
 import { h } from "../dom.js";
-import { age, duration, number } from "../format.js";
+import { age, duration, marked, number } from "../format.js";
 import { link, section, table } from "../widgets.js";
 import { closeButton } from "./connections.js";
 import { browse } from "./messages.js";
@@ -30,7 +30,7 @@ const CONSUMERS_SHOWN_MAX = 200;
  * @param {import("../types.js").Queue} queue
  * @returns {Promise<HTMLElement>}
  */
-export async function consumersSection({ name, counts }) {
+export async function consumersSection({ name, counts, partial }) {
   /** @type {[{ consumers: Consumer[], other_holders: Consumer[] }, { messages: Message[] } | null]} */
   const [{ consumers, other_holders }, leased] = await Promise.all([
     get(["queues", name, "consumers"]),
@@ -55,7 +55,7 @@ export async function consumersSection({ name, counts }) {
       ["Node", ({ node_name }) => node_name ?? "–"],
       ["Lease", (it) => (it.isOther && it.consumer ? "–" : it.lease_ms ? duration(it.lease_ms) : "no timeout")],
       ["Prefetch", (consumer) => (consumer.isOther ? "–" : number(consumer.credit)), "number"],
-      ["Leased", (consumer) => number(consumer.in_flight), "number"],
+      ["Leased", (consumer) => marked(consumer.in_flight, partial && { age_ms: null }), "number"],
       ["Holds, and for how long", (consumer) => held(name, consumer, leased?.messages ?? []), "text"],
       ["", ({ connection }) => connection && closeButton(connection), "actions"],
     ]),

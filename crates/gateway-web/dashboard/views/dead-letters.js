@@ -5,7 +5,7 @@ import { get, isUnknown, request } from "../api.js";
 import { h } from "../dom.js";
 import { age, count, number, shortened } from "../format.js";
 import { params, vhost, withParams } from "../route.js";
-import { button, filters, link, note, table } from "../widgets.js";
+import { button, filters, link, note, skippedAlerts, table } from "../widgets.js";
 import { copyIds, deleteButton } from "./messages.js";
 
 /**
@@ -25,11 +25,17 @@ const REDRIVE_PART_MAX = 1_000;
  */
 export async function deadLettersTab({ name, counts, settings }) {
   const origin_queue = params().get("origin_queue");
-  /** @type {{ groups: Group[], total: number }} */
-  const { groups, total } = await get(["queues", name, "dead-letters"], { origin_queue, limit: GROUPS_SHOWN_MAX });
+  /** @type {{ groups: Group[], total: number, skipped_shards?: number[] }} */
+  const { groups, total, skipped_shards } = await get(["queues", name, "dead-letters"], {
+    origin_queue,
+    limit: GROUPS_SHOWN_MAX,
+    skip_unavailable: true,
+  });
   const others = groups.reduce((rest, group) => rest - group.count, total);
   const [toQueue, toExchange] = [settings.dead_letter_queue, settings.dead_letter_exchange];
+  const where = skipped_shards ? " in its other partitions" : "";
   return [
+    h("div", {}, skippedAlerts(skipped_shards, "A redrive stops at its partition.")),
     h(
       "section",
       {},
@@ -60,7 +66,7 @@ export async function deadLettersTab({ name, counts, settings }) {
       table(
         groups,
         (group) => JSON.stringify(filterOf(group)),
-        `The queue holds no dead letters${origin_queue ? ` from ${origin_queue}` : ""}.`,
+        `The queue holds no dead letters${origin_queue ? ` from ${origin_queue}` : ""}${where}.`,
         columns(name),
       ),
       others > 0 && note(`Further groups hold ${count(others, "dead letter")}. Redrive all includes them.`),

@@ -1,5 +1,6 @@
 // One message with its properties, its headers and its body.
 
+import { save } from "../actions.js";
 import { ApiError, get } from "../api.js";
 import { h } from "../dom.js";
 import { bytes, time } from "../format.js";
@@ -118,11 +119,7 @@ export function bodySection({ body, body_base64 = "" }, fileName) {
   if (body !== undefined) formats.set("Text", () => new TextDecoder().decode(head));
   formats.set("Hex", () => hexDump(head));
   const [chosen, render] = [...formats].find(([format]) => format === params().get("as")) ?? [...formats][0];
-  const download = () => {
-    const href = URL.createObjectURL(new Blob([raw], { type: "application/octet-stream" }));
-    h("a", { href, download: `${fileName}.bin` }).click();
-    URL.revokeObjectURL(href);
-  };
+  const download = () => save(`${fileName}.bin`, raw);
   return h(
     "section",
     {},

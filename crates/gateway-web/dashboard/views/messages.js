@@ -5,12 +5,12 @@ import { get, isUnknown, now, request } from "../api.js";
 import { h } from "../dom.js";
 import { age, bytes, count, duration, number, shortened, time } from "../format.js";
 import { params, vhost, withParams } from "../route.js";
-import { badge, button, filters, link, table } from "../widgets.js";
+import { badge, button, filters, link, skippedAlerts, table } from "../widgets.js";
 
 /**
  * @typedef {import("../types.js").Message & { copy_id: string, has_copies: boolean,
  *   properties?: { headers?: Record<string, unknown> } | null }} Message
- * @typedef {{ messages: Message[], next: number | null }} Page `next` is null at the end of the queue.
+ * @typedef {{ messages: Message[], next: number | null, skipped_shards?: number[] }} Page `next` is null at the end.
  * @typedef {import("../route.js").Params} Params
  */
 
@@ -29,8 +29,9 @@ const FILTERS = ["state", "header", "group", "origin_queue", "reason", "error", 
 export async function browse(queue, filter, wanted) {
   /** @type {Page} */
   const found = { messages: [], next: null };
-  for await (const { messages, next } of pages(queue, filter, wanted)) {
+  for await (const { messages, next, skipped_shards } of pages(queue, filter, wanted)) {
     found.messages.push(...messages);
+    found.skipped_shards = [found.skipped_shards ?? [], skipped_shards ?? []].flat();
     found.next = next;
     if (filter.body && found.messages.reduce((sum, message) => sum + message.content_bytes, 0) > PAGE_BYTES_MAX) break;
   }
@@ -56,7 +57,7 @@ export async function copyIds(queue, filter, wanted) {
  * @returns {AsyncGenerator<Page>}
  */
 async function* pages(queue, filter, wanted) {
-  const values = { vhost: vhost(), ...filter };
+  const values = { vhost: vhost(), skip_unavailable: true, ...filter };
   for (let [from, left] = [filter.from, wanted]; left > 0; ) {
     const limit = Math.min(left, API_PAGE_SIZE_MAX);
     /** @type {Page} */
@@ -85,7 +86,7 @@ export async function messagesTab({ name, counts }) {
     "Filter",
   );
   if (header && !header.includes("=")) return [h("section", {}, form, h("p", {}, "Write the header as name=value."))];
-  const { messages, next } = await browse(name, { ...filter, from, body: true }, PAGE_SIZE);
+  const { messages, next, skipped_shards } = await browse(name, { ...filter, from, body: true }, PAGE_SIZE);
   const hasPages = Boolean(from || next);
   const selected = async () => {
     const ids = (/** @type {string} */ state) => checkboxes(`tbody input${state}`).map((box) => box.value);
@@ -96,7 +97,9 @@ export async function messagesTab({ name, counts }) {
     return matching.filter((id) => !excluded.includes(id));
   };
   const clear = h("a", { href: withParams({ reason: null, error: null, without_error: null, from: null }) }, "Clear");
+  const where = skipped_shards?.length ? " in the other partitions" : "";
   return [
+    h("div", {}, skippedAlerts(skipped_shards)),
     h(
       "section",
       {},
@@ -110,7 +113,7 @@ export async function messagesTab({ name, counts }) {
           ". ",
           clear,
         ),
-      table(messages, (message) => message.copy_id, "No messages match.", columns(name, messages)),
+      table(messages, (message) => message.copy_id, `No messages match${where}.`, columns(name, messages)),
     ),
     h(
       "div",

@@ -62,8 +62,8 @@ export function placementsSection(all) {
       ["Partition", ({ partition }) => partition, "number"],
       ["Shard", ({ shard }) => shard, "number"],
       ["State", ({ state }) => badge(state, TONES[state] ?? "info")],
-      ["Messages", ({ messages }) => number(messages), "number"],
-      ["Size", (shard) => bytes(shard.bytes), "number"],
+      ["Messages", ({ state, messages }) => (state === "unavailable" ? "?" : number(messages)), "number"],
+      ["Size", (shard) => (shard.state === "unavailable" ? "?" : bytes(shard.bytes)), "number"],
       ["Replicas", ({ replicas }) => replicas.flatMap(replicaCell), "text"],
     ]),
   );

@@ -4,9 +4,9 @@ import { ask, perform, sentence } from "../actions.js";
 import { get, request } from "../api.js";
 import { charts } from "../chart.js";
 import { h } from "../dom.js";
-import { age, bytes, count, number } from "../format.js";
+import { bytes, count, marked, number } from "../format.js";
 import { url } from "../route.js";
-import { alert, badge, button, link, queueBadges, tabs, tiles } from "../widgets.js";
+import { alert, badge, button, link, partialAlert, tabs, tiles } from "../widgets.js";
 import { bindingsSection } from "./bindings.js";
 import { consumersSection } from "./consumers.js";
 import { deadLettersTab } from "./dead-letters.js";
@@ -14,12 +14,12 @@ import { findingAlert } from "./findings.js";
 import { messageTab } from "./message.js";
 import { messagesTab } from "./messages.js";
 import { publishToQueue } from "./publish.js";
-import { timeToDrain } from "./queues.js";
+import { oldest, queueBadges, timeToDrain } from "./queues.js";
 import { editSettings, settingsSection } from "./settings.js";
 
 /**
  * @typedef {import("../dom.js").Child} Child
- * @typedef {import("./queues.js").Summary & { findings: import("./findings.js").Finding[] }} Health
+ * @typedef {import("./queues.js").Summary} Health
  * @typedef {import("../types.js").Queue} Queue
  */
 
@@ -40,7 +40,8 @@ export async function queueView(name, tab = "", messageId = "") {
   /** @type {Queue} */
   const queue = await get(["queues", name]);
   const content = { messages: messageId ? messageTab : messagesTab, "dead-letters": deadLettersTab }[tab] ?? summaryTab;
-  const deadLetters = queue.counts.dead ? `Dead letters (${number(queue.counts.dead)})` : "Dead letters";
+  const deadLetters =
+    queue.counts.dead && !queue.partial ? `Dead letters (${number(queue.counts.dead)})` : "Dead letters";
   return [
     h(
       "div",
@@ -66,21 +67,24 @@ export async function queueView(name, tab = "", messageId = "") {
  * @returns {Promise<Child[]>}
  */
 async function summaryTab(queue) {
-  const { name, counts } = queue;
+  const { name } = queue;
   /** @type {[{ obstacles: { kind: string, message: string }[] }, Health, ...Child[]]} */
   const [{ obstacles }, health, ...sections] = await Promise.all([
     get(["queues", name, "explain"]),
     get(["queues", name, "summary"]),
-    charts(["queues", name, "history"], counts),
+    charts(["queues", name, "history"], queue.partial ? undefined : queue.counts),
     consumersSection(queue),
     bindingsSection(name),
   ]);
+  // The findings and these counts come from one node, so they agree also while a partition does not answer.
+  const { counts, partial } = health;
   const changeLimit = () => button("Change the limit", () => editSettings(queue));
   /** @type {Record<string, Child>} In place of the links to this page. */
   const actions = { full: changeLimit(), dropping: changeLimit(), "stuck-consumer": null };
   // A finding replaces the obstacle of its kind, and a dead-letter queue needs no consumer.
   const covered = health.findings.map(({ kind }) => (kind === "dead-letters" && !counts.leased ? "no-consumer" : kind));
   const explanation = [
+    ...(partial ? [partialAlert(partial)] : []),
     ...health.findings.map((finding) => findingAlert(finding, actions[finding.kind])),
     ...obstacles
       .filter(({ kind }) => !covered.includes(kind))
@@ -90,7 +94,7 @@ async function summaryTab(queue) {
       }),
   ];
   /** @type {(state: "ready" | "delayed" | "leased" | "dead") => HTMLElement} */
-  const inState = (state) => link(number(counts[state]), ["queues", name, "messages"], { state });
+  const inState = (state) => link(marked(counts[state], partial), ["queues", name, "messages"], { state });
   return [
     h("div", { id: "explanation" }, explanation.length ? explanation : alert("good", "Nothing blocks delivery.")),
     tiles([
@@ -98,13 +102,13 @@ async function summaryTab(queue) {
       ["Delayed", inState("delayed")],
       ["Leased", inState("leased")],
       ["Dead", inState("dead")],
-      ["Oldest", age(health.oldest_due_at_ms)],
+      ["Oldest", oldest(health)],
       ["Time to drain", timeToDrain(health)],
-      ["Size", bytes(counts.bytes)],
+      ["Size", marked(counts.bytes, partial, bytes)],
       ...limitTiles(queue),
     ]),
     ...sections,
-    settingsSection(queue),
+    settingsSection(queue, health.queue_type),
   ];
 }
 
@@ -129,11 +133,11 @@ function setPaused(name, isPaused) {
 }
 
 /** @param {Queue} queue */
-function purge({ name, counts }) {
+function purge({ name, counts, partial }) {
   const choices = new Map([
-    [`Ready and delayed: ${count(counts.ready + counts.delayed, "message")}`, ["ready", "delayed"]],
-    [`Dead: ${count(counts.dead, "message")}`, ["dead"]],
-    [`All of these: ${count(counts.ready + counts.delayed + counts.dead, "message")}`, ["ready", "delayed", "dead"]],
+    [`Ready and delayed: ${messages(counts.ready + counts.delayed, partial)}`, ["ready", "delayed"]],
+    [`Dead: ${messages(counts.dead, partial)}`, ["dead"]],
+    [`All of these: ${messages(counts.ready + counts.delayed + counts.dead, partial)}`, ["ready", "delayed", "dead"]],
   ]);
   ask({
     title: `Purge ${name}?`,
@@ -150,20 +154,29 @@ function purge({ name, counts }) {
 }
 
 /** @param {Queue} queue */
-function remove({ name, counts, settings }) {
-  const messages = counts.ready + counts.delayed + counts.leased + counts.dead;
+function remove({ name, counts, settings, partial }) {
+  const stored = counts.ready + counts.delayed + counts.leased + counts.dead;
   ask({
     title: `Delete ${name}?`,
-    text: `This deletes ${count(messages, "message")} and cancels ${count(counts.consumers, "consumer")}. It cannot be undone.`,
+    text: `This deletes ${messages(stored, partial)} and cancels ${count(counts.consumers, "consumer")}. It cannot be undone.`,
     submit: "Delete queue",
     isDestructive: true,
     run: async () => {
       // A placed queue cannot be checked and deleted in one step.
-      const if_empty = messages === 0 && !settings.placement;
-      /** @type {{ deleted: number }} */
-      const { deleted } = await request("DELETE", ["queues", name], { if_empty });
+      const if_empty = stored === 0 && !settings.placement;
+      /** @type {{ deleted: number, partial?: import("../types.js").Partial }} */
+      const done = await request("DELETE", ["queues", name], { if_empty });
       location.assign(url(["queues"]));
-      return [`Deleted the queue with ${count(deleted, "message")}.`];
+      return [`Deleted the queue with ${messages(done.deleted, done.partial)}.`];
     },
   });
+}
+
+/**
+ * @param {number} value
+ * @param {import("../types.js").Partial | undefined} partial
+ * @returns {string}
+ */
+function messages(value, partial) {
+  return partial ? "an unknown number of messages" : count(value, "message");
 }

@@ -3,15 +3,21 @@
 import { ask } from "../actions.js";
 import { get, request } from "../api.js";
 import { h } from "../dom.js";
-import { age, bytes, count, duration, number } from "../format.js";
+import { age, bytes, count, duration, marked, number, rate } from "../format.js";
 import { params, withParams } from "../route.js";
-import { button, filters, link, queueBadges, table } from "../widgets.js";
+import { badge, button, filters, link, partialAlert, table } from "../widgets.js";
+import { findingTone } from "./findings.js";
 import { PLACEMENT_FIELD } from "./placements.js";
 
 /**
  * @typedef {object} Summary
  * @property {string} name
  * @property {boolean} paused
+ * @property {string} queue_type
+ * @property {string | null} placement
+ * @property {string | null} policy
+ * @property {string | null} operator_policy
+ * @property {import("./findings.js").Finding[]} findings
  * @property {import("../types.js").Partial} [partial]
  * @property {import("../types.js").Counts} counts
  * @property {number} in_per_second
@@ -49,31 +55,40 @@ export async function queuesView() {
    */
   const counted = (title, key, format = number) => [
     sortable(title, key),
-    ({ counts }) => format(counts[key]),
+    ({ counts, partial }) => marked(counts[key], partial, format),
     "number",
+  ];
+  const marks = queues.flatMap(({ partial }) => partial ?? []);
+  const worst = marks.find(({ age_ms }) => age_ms === null) ?? marks[0];
+  /** @type {import("../widgets.js").Column<Summary>[]} Shown if a queue of the page has a value. */
+  const optional = [
+    ["Placement", ({ placement }) => placement],
+    [
+      "Policy",
+      (it) => [it.policy, it.operator_policy && `${it.operator_policy} (operator)`].filter(Boolean).join(", "),
+    ],
   ];
   return [
     h("div", { class: "row" }, h("h1", {}, "Queues"), button("New queue", declare)),
+    worst && partialAlert(worst),
     h(
       "section",
-      {},
+      { class: "dense" },
       filters([{ name: "search", label: "Search", type: "search", value: search, hint: "part of a name" }], null),
       table(queues, ({ name }) => name, search ? "No queue matches the search." : "This vhost has no queues.", [
-        [
-          sortable("Name", "name", ""),
-          (queue) => [link(queue.name, ["queues", queue.name]), " ", ...queueBadges(queue)],
-          "text",
-        ],
+        [sortable("Name", "name", ""), ({ name }) => link(name, ["queues", name]), "text"],
+        ["State", state, "badges"],
+        ...optional.filter(([, cell]) => queues.some(cell)),
         counted("Ready", "ready"),
         counted("Delayed", "delayed"),
         counted("Leased", "leased"),
         counted("Dead", "dead"),
-        counted("Consumers", "consumers"),
+        [sortable("Consumers", "consumers"), ({ counts }) => number(counts.consumers), "number"],
         counted("Size", "bytes", bytes),
-        [sortable("Oldest", "age"), (queue) => age(queue.oldest_due_at_ms), "number"],
-        [sortable("In/s", "in"), (queue) => number(queue.in_per_second), "number"],
-        [sortable("Out/s", "out"), (queue) => number(queue.out_per_second), "number"],
-        [sortable("Time to drain", "drain"), timeToDrain, "number"],
+        [sortable("Oldest", "age"), oldest, "number"],
+        [sortable("In/s", "in"), (queue) => rate(queue.in_per_second, queue.partial), "number"],
+        [sortable("Out/s", "out"), (queue) => rate(queue.out_per_second, queue.partial), "number"],
+        [sortable("Drains in", "drain"), timeToDrain, "number"],
       ]),
     ),
     h(
@@ -95,9 +110,37 @@ export async function queuesView() {
  * @param {Summary} queue
  * @returns {string} At the current rates.
  */
-export function timeToDrain({ drain_ms, counts }) {
+export function timeToDrain({ drain_ms, counts, partial }) {
+  if (partial) return "?";
   if (drain_ms === null) return counts.ready ? "never" : "–";
   return duration(Math.ceil(drain_ms / 1000) * 1000, 2);
+}
+
+/**
+ * @param {Summary} queue
+ * @returns {string} The age of its oldest message.
+ */
+export function oldest({ oldest_due_at_ms: at, partial }) {
+  if (partial?.age_ms === null) return at ? `≥ ${age(at)}` : "?";
+  return age(at);
+}
+
+/**
+ * @param {{ paused: boolean, partial?: import("../types.js").Partial }} queue
+ * @returns {HTMLElement[]}
+ */
+export function queueBadges({ paused, partial }) {
+  return [...(partial ? [badge("partition down", "danger")] : []), ...(paused ? [badge("paused", "warning")] : [])];
+}
+
+/**
+ * @param {Summary} queue
+ * @returns {HTMLElement[]}
+ */
+function state(queue) {
+  const found = queue.findings.filter(({ kind }) => kind !== "paused");
+  const badges = [...queueBadges(queue), ...found.map((it) => badge(it.kind.replaceAll("-", " "), findingTone(it)))];
+  return badges.length ? badges : [badge("ok", "good")];
 }
 
 function declare() {

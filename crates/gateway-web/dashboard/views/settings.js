@@ -3,7 +3,8 @@
 import { ask } from "../actions.js";
 import { request } from "../api.js";
 import { h } from "../dom.js";
-import { duration, parseCount, parseDuration, parsePairs } from "../format.js";
+import { count, duration, parseCount, parseDuration, parsePairs } from "../format.js";
+import { params, withParams } from "../route.js";
 import { button, pairs } from "../widgets.js";
 import { policyPairs, sourceText, withSource } from "./policies.js";
 
@@ -49,29 +50,59 @@ function fieldsOf(settings) {
 
 /**
  * @param {Queue} queue
- * @returns {HTMLElement}
+ * @param {string} type
+ * @returns {HTMLElement} Without the settings that have their default, unless the URL asks for them.
  */
-export function settingsSection(queue) {
-  const { settings } = queue;
+export function settingsSection(queue, type) {
+  const [all, hasDefaults] = [fieldsOf(queue.settings), params().has("defaults")];
+  const changed = all.filter(
+    ([name]) => name in queue.setting_sources || (name === "placement" && queue.settings.placement),
+  );
   /** @type {[string, import("../dom.js").Child][]} */
-  const entries = fieldsOf(settings).map(([name, label, { show }]) => [
-    name === "lease_ms" ? `${label} (not for AMQP)` : label,
-    withSource(queue, name, show(settings[name]) || "none"),
-  ]);
-  entries.unshift(...policyPairs(queue).filter(([, name]) => name));
+  const entries = [["Type", type], ["Durability", durability(queue)], ...policyPairs(queue).filter(([, name]) => name)];
+  for (const [name, label, { show }] of hasDefaults ? all : changed) {
+    const [title, value] = withoutHint(label, show(queue.settings[name]));
+    entries.push([name === "lease_ms" ? `${title} (not for AMQP)` : title, withSource(queue, name, value)]);
+  }
   entries.push(...Object.entries(queue.arguments));
   const half = Math.ceil(entries.length / 2);
+  const toggle = hasDefaults ? "Hide the defaults" : `Show ${count(all.length - changed.length, "default")}`;
   return h(
     "section",
-    {},
+    { id: "settings" },
     h(
       "div",
       { class: "row" },
       h("h2", {}, "Settings"),
+      h("a", { href: withParams({ defaults: !hasDefaults }) }, toggle),
       button("Edit settings", () => editSettings(queue)),
     ),
     h("div", { class: "columns" }, pairs(entries.slice(0, half)), pairs(entries.slice(half))),
   );
+}
+
+/**
+ * @param {Queue} queue
+ * @returns {string}
+ */
+function durability({ transient, exclusive, auto_delete }) {
+  const parts = [
+    transient ? "transient, but replicated" : "durable",
+    exclusive && "deleted when its connection ends",
+    auto_delete && "deleted when its last consumer leaves",
+  ];
+  return parts.filter(Boolean).join("; ");
+}
+
+/**
+ * @param {string} label Of the form's field. A hint such as `(0: unlimited)` says what zero or no value means.
+ * @param {string} value
+ * @returns {[title: string, value: string]} The value is replaced by that meaning.
+ */
+function withoutHint(label, value) {
+  const [title, hint = ""] = label.split(/ \(|\)/);
+  const meaning = hint.split(`${value.replace(/^0s$/, "0") || "empty"}: `)[1];
+  return [title, meaning ?? (value || "none")];
 }
 
 /**

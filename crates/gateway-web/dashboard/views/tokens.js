@@ -34,7 +34,7 @@ export function tokensSection(tokens, users) {
 function expiry({ expires_at_ms: at }) {
   // The API accepts lifetimes that end beyond the range of `Date`.
   if (!at || Number.isNaN(new Date(at).getTime())) return "never";
-  return at <= now() ? badge("expired", "warning") : time(at).split(".")[0];
+  return at <= now() ? badge("expired", "warning") : time(at).replace(/\.\d+/, "");
 }
 
 /** @param {string[]} users */

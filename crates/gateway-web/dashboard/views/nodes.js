@@ -1,0 +1,127 @@
+// The nodes and their problems, as parts of the overview.
+
+import { sentence } from "../actions.js";
+import { call } from "../api.js";
+import { h } from "../dom.js";
+import { bytes, count, duration, number } from "../format.js";
+import { alert, badge, section, table } from "../widgets.js";
+
+/**
+ * @typedef {import("../types.js").Cluster} Cluster
+ * @typedef {{ name: string, status: import("../types.js").NodeStatus, lag: number | null }} Row
+ * @typedef {{ name: string, mem_used?: number, mem_limit?: number, mem_alarm?: boolean, disk_free?: number,
+ *   disk_free_limit?: number, disk_free_alarm?: boolean }} Resources
+ */
+
+/** A follower that lacks more log entries than this is reported. */
+const LAG_MAX = 1_000;
+
+/** @returns {Promise<Resources[]>} From the management API. None for a user without the role `monitor`. */
+export async function loadResources() {
+  /** @type {{ answer: Resources[] } | null} */
+  const found = await call("GET", "api/nodes").catch(() => null);
+  return found?.answer ?? [];
+}
+
+/**
+ * @param {Cluster} cluster
+ * @param {Resources[]} resources
+ * @returns {HTMLElement}
+ */
+export function nodesSection(cluster, resources) {
+  const rows = nodeRows(cluster).map((row) => {
+    // Two members may have one name, and then their values cannot be told apart.
+    const named = resources.filter(({ name }) => name === row.name);
+    return { ...(named.length === 1 ? named[0] : {}), ...row };
+  });
+  return section(
+    "Nodes",
+    table(rows, ({ status }) => status.address, "No node has answered.", [
+      ["Name", ({ name }) => name],
+      [
+        "Role",
+        ({ status }) =>
+          status.error ? badge("down", "danger") : badge(status.role, status.role === "leader" ? "good" : ""),
+      ],
+      ["Address", ({ status }) => status.address],
+      ["Lag (entries)", ({ lag }) => (lag === null ? "–" : number(lag)), "number"],
+      ["Memory", (it) => level(it.mem_used, it.mem_limit, it.mem_alarm), "number"],
+      ["Free disk", (it) => level(it.disk_free, it.disk_free_limit, it.disk_free_alarm), "number"],
+      ["Data", ({ status }) => (status.error ? "–" : bytes(status.disk_bytes)), "number"],
+      [
+        "Uptime",
+        ({ status }) => (status.error ? "–" : duration(status.uptime_ms - (status.uptime_ms % 1000), 2)),
+        "number",
+      ],
+      ["Version", ({ status }) => status.version ?? "–"],
+    ]),
+  );
+}
+
+/**
+ * @param {Cluster} cluster
+ * @returns {HTMLElement[]}
+ */
+export function clusterProblems(cluster) {
+  const rows = nodeRows(cluster);
+  const voters = members(cluster).filter(({ voter }) => voter);
+  const up = voters.filter((voter) => rows.some(({ status }) => status.node_id === voter.node_id)).length;
+  const problems = [];
+  if (!cluster.leader) {
+    const cause =
+      voters.length && up * 2 <= voters.length
+        ? `No majority: ${up} of ${count(voters.length, "node")} can be reached.`
+        : "There is no leader.";
+    problems.push(alert("danger", `${cause} Nothing is published or delivered until a leader is elected.`));
+  }
+  for (const { name, status, lag } of rows) {
+    if (status.error)
+      problems.push(alert("danger", `Node ${name} is down, or cannot be reached at ${status.address}.`));
+    else if (status.diverged)
+      problems.push(alert("danger", `Node ${name} has diverged and serves no clients. ${sentence(status.diverged)}`));
+    else if (status.alarm) problems.push(alert("danger", `Node ${name} reports an alarm. ${sentence(status.alarm)}`));
+    else if (status.not_ready && cluster.leader)
+      problems.push(alert("warning", `Node ${name} is not ready. ${sentence(status.not_ready)}`));
+    else if (status.catching_up) problems.push(alert("warning", `Node ${name} ${status.catching_up}.`));
+    else if (lag && lag > LAG_MAX)
+      problems.push(alert("warning", `Node ${name} is ${number(lag)} log entries behind the leader.`));
+    for (const { problem, repair } of status.findings ?? [])
+      problems.push(alert("warning", `Node ${name} ${problem}. ${sentence(repair)}`));
+  }
+  return problems;
+}
+
+/**
+ * @param {number | undefined} value 0 without an alarm: the node cannot measure it.
+ * @param {number | undefined} watermark
+ * @param {boolean | undefined} hasAlarm
+ * @returns {import("../dom.js").Child[]}
+ */
+function level(value, watermark, hasAlarm) {
+  if (!value && !hasAlarm) return ["–"];
+  const limit = watermark ? `watermark ${bytes(watermark)}` : "no watermark";
+  return [hasAlarm && badge("alarm", "danger"), " ", bytes(value ?? 0), h("small", {}, limit)];
+}
+
+/**
+ * @param {Cluster} cluster
+ * @returns {import("../types.js").Member[]} As the leader knows them, or else any node.
+ */
+function members({ leader, nodes }) {
+  return (nodes.find(({ address }) => address === leader) ?? nodes.find(({ error }) => !error))?.members ?? [];
+}
+
+/**
+ * @param {Cluster} cluster
+ * @returns {Row[]}
+ */
+function nodeRows(cluster) {
+  const leader = cluster.nodes.find(({ address }) => address === cluster.leader);
+  const rows = cluster.nodes.map((status) => {
+    const member = members(cluster).find((it) => it.node_id === status.node_id || it.client_address === status.address);
+    const matched = status === leader ? leader.last_log_index : (member?.matched_index ?? null);
+    const lag = leader && matched !== null ? Math.max(0, leader.last_log_index - matched) : null;
+    return { name: member?.name || status.address, status, lag };
+  });
+  return rows.sort((one, other) => one.name.localeCompare(other.name));
+}
