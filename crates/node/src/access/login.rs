@@ -141,6 +141,9 @@ impl Broker {
                 Some(user),
                 self.with_password(user, &password.0, &source()).await.map(Some),
             ),
+            Credentials::Token(token) if self.is_operator_token(digest_of(&token.0)) => {
+                (None, Ok(Some(Principal::operator())))
+            }
             Credentials::Token(token) => (
                 None,
                 self.find(|state| by_token(state, &token.0))
@@ -214,7 +217,8 @@ impl Broker {
     /// The user that this handle acts for.
     #[must_use]
     pub fn user(&self) -> Option<&UserName> {
-        self.caller().user.as_ref().map(|user| &user.name)
+        let user = self.caller().user.as_ref().filter(|user| !user.is_operator());
+        user.map(|user| &user.name)
     }
 
     /// The common name of the verified certificate of this handle's client.
@@ -273,7 +277,7 @@ impl Broker {
         self.socket().map(|socket| socket.origin)
     }
 
-    fn for_caller(&self, caller: Caller, route: Route) -> Self {
+    pub(super) fn for_caller(&self, caller: Caller, route: Route) -> Self {
         if caller.user.is_some() {
             self.account().add_login();
         }
@@ -287,20 +291,23 @@ impl Broker {
         self.acting_for(login, route)
     }
 
-    /// The caller's current user record, or None if anonymous. Fails if its login is not valid any more.
+    /// The caller's current user record, or None if anonymous or the operator. Fails if its login is not valid any more.
     pub(super) fn user_in<'a>(
         &self,
         state: &'a State,
         caller: &Caller,
     ) -> Result<Option<&'a Arc<User>>, BrokerError> {
         let Some(principal) = &caller.user else {
-            return match state.is_auth_enabled() {
+            return match self.enforces_access(state) {
                 true => Err(refused(
                     "authentication is enabled; log in with a password, an API token or a certificate",
                 )),
                 false => Ok(None),
             };
         };
+        if principal.is_operator() {
+            return Ok(None);
+        }
         let user = state
             .users()
             .get(&principal.name)

@@ -9,6 +9,7 @@
 //! | --- | --- |
 //! | `login` | checks credentials, and that a login is still valid |
 //! | `logins` | the logins of a socket whose requests carry their own credentials |
+//! | `operator` | the caller with all rights, and a single node's own requirement of logins |
 //! | `currency` | catches up with the leader before this node decides on access |
 //! | `passwords` | argon2id hashing on the blocking pool, with a cache |
 //! | `foreign_hash` | password hashes in RabbitMQ's definitions files |
@@ -25,6 +26,7 @@ mod currency;
 mod foreign_hash;
 mod login;
 mod logins;
+mod operator;
 mod passwords;
 mod patterns;
 mod replies;
@@ -58,6 +60,7 @@ pub const LOGIN_BYTES_MAX: usize = 16 * 1024;
 #[derive(Default)]
 pub(crate) struct Checks {
     pub(crate) passwords: passwords::Passwords,
+    pub(crate) local: operator::Local,
     throttle: throttle::Throttle,
     currency: currency::Currency,
     patterns: patterns::Patterns,

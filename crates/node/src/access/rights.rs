@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_core::Broker as State;
-use quorate_core::access::{GUEST, Permissions, Role, User};
+use quorate_core::access::{Permissions, Role, User};
 /// Write permission on it allows writing to every queue of its vhost.
 pub use quorate_core::command::DEFAULT_EXCHANGE;
 /// They need no permission.
@@ -85,7 +85,7 @@ impl Broker {
     /// A queue, and the delay queue of an exchange, counts for the quota of the user who declares it. A declare leaves out what the machine version in force
     /// cannot store.
     pub(crate) fn complete_declare(&self, mut command: Command) -> Command {
-        let user = || self.user().filter(|user| user.as_str() != GUEST).cloned();
+        let user = || self.user().filter(|user| self.is_owner(user)).cloned();
         match &mut command {
             Command::DeclareQueue { settings, .. } => settings.declared_by = user().map(Some),
             Command::DeclareExchange { settings, .. }
@@ -97,9 +97,9 @@ impl Broker {
             _ => {}
         }
         match command {
-            Command::DeclareQueue { .. } | Command::DeclareExchange { .. } => {
-                command.under(self.shard().machine_version())
-            }
+            Command::DeclareQueue { .. }
+            | Command::DeclareExchange { .. }
+            | Command::BindAsDeclared { .. } => command.under(self.shard().machine_version()),
             other => other,
         }
     }
@@ -110,7 +110,9 @@ impl Broker {
 
     pub(crate) fn rights_of<'a>(&'a self, caller: &'a Caller) -> Result<Rights<'a>, BrokerError> {
         self.look_at_root(|state| {
-            let user = self.user_in(state, caller)?.filter(|_| state.is_auth_enabled());
+            let user = self
+                .user_in(state, caller)?
+                .filter(|_| self.enforces_access(state));
             let limited = user.filter(|user| user.role != Role::Admin).cloned();
             Ok(Rights {
                 broker: self,

@@ -4,7 +4,7 @@
 //! and on a topic exchange for its routing keys.
 
 use quorate_core::Broker as State;
-use quorate_core::access::{GUEST, Role};
+use quorate_core::access::Role;
 use quorate_core::command::{Command, Publish, Target};
 use quorate_core::ids::{ScheduleName, VhostName};
 use quorate_core::schedule::{Owner, Schedule, ScheduleChange};
@@ -19,7 +19,7 @@ use crate::error::BrokerError;
 impl Broker {
     /// The caller as the owner of a schedule. A schedule outlives the password or token that it was added with.
     pub(crate) fn as_owner(&self) -> Option<Owner> {
-        self.caller().as_owner()
+        self.caller().as_owner(self)
     }
 
     /// Checks a command as if the owner of a schedule had sent it.
@@ -55,8 +55,8 @@ impl From<&Schedule> for Caller {
 }
 
 impl Caller {
-    fn as_owner(&self) -> Option<Owner> {
-        let user = self.user.as_ref().filter(|user| user.name.as_str() != GUEST)?;
+    fn as_owner(&self, broker: &Broker) -> Option<Owner> {
+        let user = self.user.as_ref().filter(|user| broker.is_owner(&user.name))?;
         Some(Owner {
             name: user.name.clone(),
             key: user.key,
@@ -67,7 +67,7 @@ impl Caller {
 impl Rights<'_> {
     /// Ok for the owner, and for a caller who has this permission for the target and the routing keys.
     pub(crate) fn schedule(&self, state: &State, action: Action, schedule: &Schedule) -> Checked {
-        if schedule.owner.is_some() && schedule.owner == self.caller.as_owner() {
+        if schedule.owner.is_some() && schedule.owner == self.caller.as_owner(self.broker) {
             return Ok(());
         }
         let publish = &schedule.definition.publish;

@@ -51,8 +51,7 @@ impl Broker {
             field: "token",
             problem: format!("{error}"),
         })?;
-        if self.mac_of_lease(token) != mac
-            && self.consensus().with_state(quorate_core::Broker::is_auth_enabled)
+        if self.mac_of_lease(token) != mac && self.consensus().with_state(|state| self.enforces_access(state))
         {
             return Err(BrokerError::AccessRefused(
                 "the lease token was not issued to this user".to_owned(),

@@ -303,6 +303,9 @@ impl Broker {
 
     /// Turns the enforcement of logins and permissions on or off.
     pub async fn set_auth_enabled(&self, id: Option<RequestId>, is_enabled: bool) -> Answered<()> {
+        if !is_enabled {
+            self.check_login_is_not_required("auth")?;
+        }
         self.change_access(id, AccessChange::SetEnabled(is_enabled)).await
     }
 
@@ -312,7 +315,7 @@ impl Broker {
             .look(false, |state, rights| {
                 rights.role(Role::Admin)?;
                 Ok(AccessView {
-                    is_enabled: state.is_auth_enabled(),
+                    is_enabled: self.enforces_access(state),
                     users: state.users().clone(),
                     tokens: state.api_tokens().values().cloned().collect(),
                     quotas: state.quotas().clone(),
@@ -332,7 +335,7 @@ impl Broker {
             .await
             .is_err()
         {}
-        self.consensus().with_state(quorate_core::Broker::is_auth_enabled)
+        self.consensus().with_state(|state| self.enforces_access(state))
     }
 
     /// Makes a user an administrator with this password, without a permission check. Waits until the cluster

@@ -71,6 +71,7 @@ impl Broker {
 
     /// Adds the node at a peer address to the cluster, and waits until the shards that lacked a replica have one again.
     pub async fn add_node(&self, peer_address: &str) -> MembershipChange<NodeId> {
+        self.check_login_is_not_required("address")?;
         let (what, add) = (
             format!("add the node at {peer_address}"),
             self.consensus().add_node(peer_address),

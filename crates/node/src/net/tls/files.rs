@@ -27,13 +27,13 @@ pub(super) struct Paths {
     pub(super) node: Option<NodePaths>,
 }
 
-/// What only a node certificate has.
+/// What the certificate of the client ports lacks.
 #[derive(Debug)]
 pub(super) struct NodePaths {
     pub(super) ca: PathBuf,
     pub(super) client_ca: Option<PathBuf>,
-    /// The host that the other nodes dial.
-    pub(super) host: String,
+    /// The host that the other nodes dial. None if only clients get the certificate.
+    pub(super) host: Option<String>,
 }
 
 /// The parsed files.
@@ -74,7 +74,7 @@ impl Files {
         let contents = paths.read()?;
         let credentials = paths.parse(&contents, None)?;
         if let Some(why) = credentials.faults.values().next() {
-            let who = if paths.node.is_some() {
+            let who = if paths.node.as_ref().is_some_and(|node| node.host.is_some()) {
                 "other nodes"
             } else {
                 "clients"
@@ -176,7 +176,10 @@ impl Paths {
             None => node_roots.clone(),
         };
         Ok(Credentials {
-            faults: checks::of_node(&identity.cert, &node_roots, &node.host),
+            faults: match &node.host {
+                Some(host) => checks::of_node(&identity.cert, &node_roots, host),
+                None => checks::of_client_ports(&identity.cert, previous),
+            },
             identity,
             node_roots,
             client_roots,

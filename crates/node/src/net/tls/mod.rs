@@ -58,10 +58,10 @@ pub struct TlsSettings {
     pub cert: PathBuf,
     /// Its private key.
     pub key: PathBuf,
-    /// The CA of the nodes.
+    /// The CA of the nodes, or of one listener's clients.
     pub ca: PathBuf,
-    /// The host by which the other nodes reach this one, which the certificate must name.
-    pub host: String,
+    /// Whom the certificate is shown to.
+    pub usage: Usage,
     /// Another chain and its key, for all ports but the peer port and the health port.
     pub client_ports: Option<(PathBuf, PathBuf)>,
     /// The CA of clients' certificates; None = that of the nodes.
@@ -70,6 +70,20 @@ pub struct TlsSettings {
     pub require_client_cert: bool,
     /// These also accept plain text.
     pub optional: BTreeSet<Port>,
+}
+
+/// Whom a certificate is shown to.
+#[derive(Clone, Debug)]
+pub enum Usage {
+    /// To nodes and clients. It must name this host, by which the other nodes reach this one.
+    Node(String),
+    /// To the clients of one listener.
+    Listener {
+        /// Whether clients are asked for their certificates.
+        verifies: bool,
+        /// Whether a client's certificate can log it in.
+        logs_in: bool,
+    },
 }
 
 /// The purpose of a file with certificates.
@@ -169,7 +183,10 @@ impl Tls {
             node: Some(NodePaths {
                 ca: settings.ca.clone(),
                 client_ca: settings.client_ca.clone(),
-                host: settings.host.clone(),
+                host: match &settings.usage {
+                    Usage::Node(host) => Some(host.clone()),
+                    Usage::Listener { .. } => None,
+                },
             }),
         })?;
         let client_ports = settings.client_ports.clone();
@@ -246,7 +263,8 @@ impl Tls {
             checks::is_node(chain, &loaded.node_roots)
                 .map_err(|why| format!("it has no node certificate: {why}"))?;
         }
-        let name = chain.first().and_then(x509::common_name);
+        let logs_in = !matches!(self.0.settings.usage, Usage::Listener { logs_in: false, .. });
+        let name = chain.first().filter(|_| logs_in).and_then(x509::common_name);
         Ok((stream, name))
     }
 }
@@ -273,6 +291,10 @@ impl Loaded {
             } else {
                 verifier.allow_unauthenticated()
             };
+            let verifier = match settings.usage {
+                Usage::Listener { verifies: false, .. } => WebPkiClientVerifier::no_client_auth(),
+                _ => verifier.build().expect("a file without a CA is refused"),
+            };
             let identities = Identities {
                 node: node.identity.clone(),
                 client_ports: client_ports
@@ -282,7 +304,7 @@ impl Loaded {
             let mut config = ServerConfig::builder_with_provider(provider())
                 .with_safe_default_protocol_versions()
                 .expect("ring has the default versions")
-                .with_client_cert_verifier(verifier.build().expect("a file without a CA is refused"))
+                .with_client_cert_verifier(verifier)
                 .with_cert_resolver(Arc::new(identities));
             config.alpn_protocols.extend(alpn.map(<[u8]>::to_vec));
             // A resumed session would skip the check of a certificate that has expired since.
