@@ -54,11 +54,16 @@ FROM runtime AS rabbitmq
 # The classic builder leaves this stage over too, when it builds the default target.
 LABEL quorate.stage=build
 COPY --from=build /src/deploy/rabbitmq/ /usr/local/bin/
-# Writable by all, as in RabbitMQ's image, so that the container can run as any user.
+# The user has the id that it has in RabbitMQ's image. The directories are writable by all, as they are there, so that the
+# container can run as any user.
 RUN ln -s rabbitmq-diagnostics /usr/local/bin/rabbitmqctl \
- && install -d -m 1777 /var/lib/rabbitmq /var/lib/rabbitmq/mnesia
+ && ln -s rabbitmqadmin /usr/local/bin/rabbitmq-plugins \
+ && groupadd --system --non-unique --gid 999 rabbitmq \
+ && useradd --system --non-unique --uid 999 --gid rabbitmq --no-create-home --home-dir /var/lib/rabbitmq rabbitmq \
+ && install -d -o rabbitmq -g rabbitmq -m 1777 /var/lib/rabbitmq /var/lib/rabbitmq/mnesia /var/log/rabbitmq \
+    /etc/rabbitmq /etc/rabbitmq/conf.d
 VOLUME /var/lib/rabbitmq
-EXPOSE 5672 15672
+EXPOSE 5671 5672 15671 15672 15692
 # The data is below both directories that compose files mount. No address depends on the container's host name.
 # As in RabbitMQ, the web port answers under every name, which turns the check against DNS rebinding off.
 ENV QUORATE_BIND=0.0.0.0 QUORATE_DATA=/var/lib/rabbitmq/mnesia/quorate QUORATE_AMQP_PORT=5672 QUORATE_WEB_PORT=15672 \

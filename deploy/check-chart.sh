@@ -48,7 +48,7 @@ refuses tls.existingSecret tls.clientPortsSecret=public
 refuses serviceMonitor.existingSecret admin.existingSecret=admin,serviceMonitor.enabled=true
 
 # The schema lists every flag that the chart does not set itself.
-own='name|data|bind|peers|auto-join|standalone|rabbitmq-defaults|advertise-host|print-config|help|initial-admin'
+own='name|data|bind|peers|auto-join|standalone|rabbitmq-defaults|require-login|advertise-host|print-config|help|initial-admin'
 own+='|tls-(cert|key|ca)|tls-client-ports-.*|proxy-protocol-from|.*-port'
 for flag in $("$quorate" serve --help | sed -nE 's/^ {2,6}--([a-z-]+).*/\1/p' | grep -vxE "$own"); do
     grep -q "\"$flag\"" deploy/helm/values.schema.json || fail "values.schema.json lacks the setting $flag"

@@ -5,6 +5,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 name=quorate-rabbitmq-check-$$
+files=$(mktemp -d)
 
 remove_container() { docker rm --force --volumes $name >/dev/null 2>&1 || true; }
 
@@ -12,6 +13,7 @@ clean_up() {
     # shellcheck disable=SC2181 # the script's status
     [ $? -eq 0 ] || docker logs --tail 40 $name || true
     remove_container
+    rm -rf "$files"
     docker volume rm --force $name >/dev/null
     docker image rm $name >/dev/null
 }
@@ -22,9 +24,11 @@ fail() {
     exit 1
 }
 
+command=(rabbitmq-server)
+
 start() { # options of docker run
     remove_container
-    docker run --detach --name $name --publish 127.0.0.1::5672 --publish 127.0.0.1::15672 "$@" $name >/dev/null
+    docker run --detach --name $name --publish 127.0.0.1::5672 --publish 127.0.0.1::15672 "$@" $name "${command[@]}" >/dev/null
 }
 
 wait_for() { # text, command that prints it
@@ -57,9 +61,9 @@ carries_messages guest:guest %2F
 answers 200 /
 answers 200 /api/overview --user guest:guest --header 'Host: rabbitmq.shop.svc:15672'
 docker exec $name sh -c 'rabbitmq-diagnostics -q ping && rabbitmqctl await_startup --timeout 5'
-! docker exec $name rabbitmqctl add_user a b 2>/dev/null || fail "an unsupported command succeeds"
+! docker exec $name rabbitmqctl join_cluster rabbit@a 2>/dev/null || fail "an unsupported command succeeds"
 ! docker run --rm $name rabbitmq-diagnostics ping 2>/dev/null || fail "ping succeeds without a node"
-[ "$(docker exec $name stat --format %U /proc/1)" = quorate ] || fail "the server runs as root"
+[ "$(docker exec $name stat --format %U /proc/1)" = rabbitmq ] || fail "the server runs as root"
 wait_for '"healthy"' docker inspect --format '{{json .State.Health.Status}}' $name
 
 echo "with a user, a password and a vhost"
@@ -80,4 +84,38 @@ answers 200 /api/queues/eu/kept --user shop:first
 docker exec $name quorate auth disable --user shop --password first >/dev/null
 docker restart $name >/dev/null
 answers 200 /api/overview --user shop:first
+
+echo "mounted files, and a volume that only RabbitMQ's user can read"
+remove_container
+docker run --rm --volume $name:/var/lib/rabbitmq --workdir /var/lib/rabbitmq $name \
+    sh -c 'rm -r mnesia/quorate && mkdir -p mnesia/rabbit@old/msg_stores && chown -R 999:999 . && chmod -R 0700 .'
+mkdir "$files/conf.d"
+printf 'listeners.tcp.default = 5672\nconsumer_timeout = 1000\n' >"$files/rabbitmq.conf"
+echo 'load_definitions = /etc/rabbitmq/shop.json' >"$files/conf.d/20-shop.conf"
+echo '{"users": [{"name": "shop", "password": "third", "tags": "administrator"}],
+       "queues": [{"name": "orders", "vhost": "/", "durable": true}]}' >"$files/shop.json"
+chmod -R a+rX "$files"
+start --volume $name:/var/lib/rabbitmq --volume "$files:/etc/rabbitmq:ro"
+answers 200 /api/queues/%2F/orders --user shop:third
+answers 401 /api/overview
+answers 401 /api/overview --user guest:guest
+wait_for 'consumer_timeout (/etc/rabbitmq/rabbitmq.conf:2) is ignored' docker logs $name
+wait_for 'mnesia/rabbit@old has RabbitMQ' docker logs $name
+docker exec $name rabbitmq-diagnostics check_local_alarms
+
+echo "an init script"
+command=(sh -ec '
+    rabbitmq-plugins enable --offline rabbitmq_management
+    rabbitmq-server -detached
+    rabbitmqctl add_user shop fourth
+    rabbitmqctl set_user_tags shop administrator
+    rabbitmqctl add_vhost eu
+    rabbitmqctl -p eu set_permissions shop ".*" ".*" ".*"
+    rabbitmqadmin -V eu declare queue name=orders
+    rabbitmqctl stop
+    echo "the script is done"
+    exec docker-entrypoint.sh rabbitmq-server')
+start
+wait_for 'the script is done' docker logs $name
+answers 200 /api/queues/eu/orders --user shop:fourth
 echo "the image passed"

@@ -7,6 +7,7 @@ use amq_protocol::protocol::connection::{AMQPMethod, OpenOk, Start, StartOk, Tun
 use amq_protocol::types::{AMQPValue, FieldTable};
 use bytes::Buf as _;
 use quorate_node::access::Credentials;
+use quorate_node::activity::Count;
 use quorate_node::connection::{Connection as Handle, Handshake};
 use quorate_node::types::{Rejection, Secret, VhostName};
 use quorate_node::{Broker, BrokerError};
@@ -23,7 +24,6 @@ const OLD_PROTOCOL_HEADER: &[u8; 8] = b"AMQP\x01\x01\x00\x09";
 const HANDSHAKE_WITHIN: Duration = Duration::from_secs(15);
 
 const CHANNEL_MAX: u16 = 2047;
-const HEARTBEAT_SECONDS: u16 = 60;
 const CAPABILITIES: [&str; 9] = [
     "publisher_confirms",
     "exchange_exchange_bindings",
@@ -51,12 +51,12 @@ pub(crate) struct Peer {
     pub(crate) qos_changes_consumers: bool,
 }
 
-pub(crate) async fn run(wire: &mut Wire, broker: &Broker) -> Result<Opened> {
-    let opened = tokio::time::timeout(HANDSHAKE_WITHIN, open(wire, broker)).await;
+pub(crate) async fn run(wire: &mut Wire, broker: &Broker, heartbeat_seconds: u16) -> Result<Opened> {
+    let opened = tokio::time::timeout(HANDSHAKE_WITHIN, open(wire, broker, heartbeat_seconds)).await;
     opened.unwrap_or(Err(Fault::Broken("the handshake took too long")))
 }
 
-async fn open(wire: &mut Wire, broker: &Broker) -> Result<Opened> {
+async fn open(wire: &mut Wire, broker: &Broker, heartbeat_seconds: u16) -> Result<Opened> {
     read_protocol_header(wire).await?;
     wire.send(0, AMQPMethod::Start(start(broker.certificate_name().is_some())));
     let AMQPMethod::StartOk(start_ok) = next_method(wire).await? else {
@@ -69,7 +69,7 @@ async fn open(wire: &mut Wire, broker: &Broker) -> Result<Opened> {
         AMQPMethod::Tune(Tune {
             channel_max: CHANNEL_MAX,
             frame_max: FRAME_MAX,
-            heartbeat: HEARTBEAT_SECONDS,
+            heartbeat: heartbeat_seconds,
         }),
     );
     let AMQPMethod::TuneOk(tuned) = next_method(wire).await? else {
@@ -191,12 +191,18 @@ async fn login(wire: &mut Wire, broker: &Broker, start_ok: &StartOk) -> Result<B
         }
     };
     let logged_in = wire.during(broker.login(&credentials)).await?;
-    match logged_in.and_then(|broker| match broker.user() {
+    let logged_in = logged_in.and_then(|broker| match broker.user() {
         Some(_) => Ok(broker),
         None => Err(BrokerError::LoginRefused(
             "no user has the common name of the client certificate".into(),
         )),
-    }) {
+    });
+    let is_refused = matches!(logged_in, Err(BrokerError::LoginRefused(_)));
+    broker
+        .counter()
+        .add(Count::LoginsAccepted, logged_in.is_ok().into());
+    broker.counter().add(Count::LoginsRefused, is_refused.into());
+    match logged_in {
         Err(BrokerError::LoginRefused(why))
             if has_capability(&start_ok.client_properties, "authentication_failure_close") =>
         {

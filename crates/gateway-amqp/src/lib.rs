@@ -46,16 +46,18 @@ const OPENING: Opening = Opening {
     needs_tls: b"\x01\0\0\0\0\0\x3a\0\x0a\0\x32\x02\x12\x2fNOT_ALLOWED - this port needs TLS; use amqps://\0\0\0\0\xce",
 };
 
-/// Serves clients until `shutdown` resolves and their connections are closed.
+/// Serves clients until `shutdown` resolves and their connections are closed. They are offered a heartbeat of
+/// `heartbeat_seconds`.
 #[inline(never)]
-pub fn serve(listener: Listener, broker: Broker, shutdown: Task) -> Task {
-    let serve = |broker, socket| -> Task { Box::pin(serve_connection(broker, socket)) };
+pub fn serve(listener: Listener, heartbeat_seconds: u16, broker: Broker, shutdown: Task) -> Task {
+    let serve =
+        move |broker, socket| -> Task { Box::pin(serve_connection(broker, socket, heartbeat_seconds)) };
     broker.serve(listener.with_opening(OPENING), "amqp", shutdown, Box::new(serve))
 }
 
-async fn serve_connection(broker: Broker, socket: Socket) {
+async fn serve_connection(broker: Broker, socket: Socket, heartbeat_seconds: u16) {
     let mut wire = Wire::new(socket);
-    match Box::pin(handshake::run(&mut wire, &broker)).await {
+    match Box::pin(handshake::run(&mut wire, &broker, heartbeat_seconds)).await {
         Ok(opened) => Box::pin(Connection::new(wire, opened).run()).await,
         Err(fault) => wire.close(fault).await,
     }

@@ -12,18 +12,21 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_gateway_grpc::ClientAliases;
+use quorate_gateway_http::RabbitmqMetrics;
 use quorate_gateway_web::Sites;
 use quorate_node::Recovery;
 use quorate_node::audit::{Audit, AuditFile};
 use quorate_node::listener::{PeerTransport, Proxies};
-use quorate_node::tls::{Port, Tls, TlsSettings};
+use quorate_node::tls::{Port, Tls, TlsSettings, Usage};
 use quorate_node::types::{MachineVersion, Secret, UserName};
 use quorate_values::{CLIENT_PORT, PEER_PORT, address, host, host_port, ip_address, items, text};
 use serde::Deserialize as _;
 
+use crate::definitions::Definitions;
 use crate::exit::Fatal;
 use crate::first_user::FirstUser;
-use crate::gateways::Protocol;
+use crate::gateways::{Endpoint, Protocol};
+use crate::rabbitmq::{self, CONFIG_DIR, Translated, Variables};
 use crate::settings::{Overrides, Settings, host_name};
 use crate::telemetry::LogFormat;
 
@@ -71,9 +74,18 @@ impl ServeArgs {
         let read = |path: &PathBuf| io::read_to_string(text::decode(File::open(path)?)?);
         let file = self.config.as_ref().map(read).transpose();
         let file = file.map_err(|error| in_file(format!("cannot read the configuration file: {error}")))?;
-        let mut config = Config::new(
-            Settings::merge(&self.overrides, file.as_deref().unwrap_or_default()).map_err(in_file)?,
-        )?;
+        let mut settings =
+            Settings::merge(&self.overrides, file.as_deref().unwrap_or_default()).map_err(in_file)?;
+        let mut translated = Translated::default();
+        if settings.rabbitmq_defaults == Some(true) {
+            let is_flag = |name: &str| self.overrides.is_flag(name);
+            translated = Variables::of_process()
+                .and_then(|variables| {
+                    rabbitmq::translate(&mut settings, &is_flag, variables, CONFIG_DIR.as_ref())
+                })
+                .map_err(Fatal::usage)?;
+        }
+        let mut config = Config::new(settings, translated)?;
         if file.is_some_and(|file| file.trim().is_empty()) {
             config.warnings.push("the configuration file is empty".to_owned());
         }
@@ -101,11 +113,15 @@ pub(crate) struct Config {
     /// Settings that are valid, but probably mistakes.
     pub(crate) warnings: Vec<String>,
     pub(crate) bind: IpAddr,
-    pub(crate) client_port: u16,
+    pub(crate) client_listen: SocketAddr,
     pub(crate) client_aliases: ClientAliases,
     pub(crate) http_port: u16,
     /// The listeners that are off until their port is set.
-    pub(crate) ports: Vec<(Protocol, u16)>,
+    pub(crate) endpoints: Vec<Endpoint>,
+    pub(crate) amqp_heartbeat_seconds: u16,
+    /// None if the metrics under RabbitMQ's names have no plain listener. Their port is None unless a setting names it.
+    pub(crate) rabbitmq_metrics_port: Option<Option<u16>>,
+    pub(crate) rabbitmq_metrics: RabbitmqMetrics,
     pub(crate) web_sites: Sites,
     pub(crate) proxies: Proxies,
     tls_settings: Option<TlsSettings>,
@@ -113,6 +129,9 @@ pub(crate) struct Config {
     pub(crate) tls: Option<Tls>,
     pub(crate) reset_admin: Option<(UserName, Secret<String>)>,
     pub(crate) first_user: Option<FirstUser>,
+    pub(crate) requires_login: bool,
+    pub(crate) definitions: Definitions,
+    pub(crate) pid_file: Option<PathBuf>,
     pub(crate) threads: NonZeroU8,
     pub(crate) drain_timeout: Duration,
     pub(crate) ready_file: Option<PathBuf>,
@@ -124,7 +143,7 @@ pub(crate) struct Config {
 }
 
 impl Config {
-    fn new(mut settings: Settings) -> Result<Self, Fatal> {
+    fn new(mut settings: Settings, translated: Translated) -> Result<Self, Fatal> {
         let bind = known(settings.bind, "bind")?;
         let peer_port = known(settings.peer_port, "peer-port")?;
         let client_port = known(settings.client_port, "client-port")?;
@@ -255,30 +274,65 @@ impl Config {
             node.limits.metrics_queues_max = max as usize;
         }
         if known(settings.standalone, "standalone")? {
+            // The peer port needs no login, and no other host could use this address.
+            if settings.rabbitmq_defaults == Some(true)
+                && bind.is_unspecified()
+                && let Some(advertised) = node
+                    .peer_advertise
+                    .as_ref()
+                    .and_then(|it| it.parse::<SocketAddr>().ok())
+                && advertised.ip().is_loopback()
+            {
+                node.peer_listen.set_ip(advertised.ip());
+            }
             make_standalone(&mut node)?;
         }
         node.auto_join = known(settings.auto_join, "auto-join")?;
         if node.auto_join && node.peers.is_empty() {
             return refuse("auto-join", "needs peers, at which the node finds its cluster");
         }
-        let first_user = match settings.rabbitmq_defaults {
-            Some(true) if !node.is_standalone => return refuse("rabbitmq-defaults", "needs standalone"),
-            Some(true) if settings.initial_admin.is_some() => {
+        let is_rabbitmq = settings.rabbitmq_defaults == Some(true);
+        let requires_login = settings.require_login == Some(true);
+        for (key, is_set) in [
+            ("rabbitmq-defaults", is_rabbitmq),
+            ("require-login", requires_login),
+        ] {
+            if is_set && !node.is_standalone {
+                return refuse(key, "needs standalone");
+            }
+        }
+        let first_user = match (is_rabbitmq, settings.initial_admin.as_deref()) {
+            (true, Some(_)) => {
                 return refuse(
                     "initial-admin",
                     "cannot be combined with rabbitmq-defaults; set only one of them",
                 );
             }
-            Some(true) => Some(FirstUser::of_rabbitmq()?),
-            _ => FirstUser::admin(settings.initial_admin.as_deref())?,
+            (true, None) => translated.first_user,
+            (false, name) => FirstUser::admin(name)?,
+        };
+        let mut definitions =
+            Definitions::read(settings.definitions.as_deref().unwrap_or_default()).map_err(Fatal::usage)?;
+        definitions.is_always_imported = translated.always_imports;
+        let offered = known(settings.amqp_heartbeat, "amqp-heartbeat")?.0;
+        let Some(amqp_heartbeat_seconds) = offered
+            .as_secs()
+            .try_into()
+            .ok()
+            .filter(|_| offered.subsec_nanos() == 0)
+        else {
+            return refuse("amqp-heartbeat", "must be whole seconds, at most 65535");
         };
         Ok(Self {
-            warnings: sizes_without_unit(&settings),
+            warnings: [translated.warnings, sizes_without_unit(&settings)].concat(),
             bind,
-            client_port,
+            client_listen: match translated.restricts_amqp && bind.is_unspecified() {
+                true => (Ipv4Addr::LOCALHOST, client_port).into(),
+                false => (bind, client_port).into(),
+            },
             client_aliases: client_aliases(&client_alias)?,
             http_port: known(settings.http_port, "http-port")?,
-            ports: [
+            endpoints: [
                 (Protocol::Amqp, settings.amqp_port),
                 (Protocol::Amqp, settings.extra_amqp_port),
                 (Protocol::Web, settings.web_port),
@@ -290,8 +344,17 @@ impl Config {
                 (Protocol::ZmqOut, settings.zmq_out_port),
             ]
             .into_iter()
-            .filter_map(|(protocol, port)| Some((protocol, port?)))
+            .filter_map(|(protocol, port)| Some(Endpoint::new(protocol, port?)))
+            .chain(translated.endpoints)
+            .chain(is_rabbitmq.then(Endpoint::control))
             .collect(),
+            amqp_heartbeat_seconds,
+            rabbitmq_metrics_port: Some(settings.rabbitmq_metrics_port)
+                .filter(|port| port.is_some() || (is_rabbitmq && !translated.lacks_metrics_port)),
+            rabbitmq_metrics: RabbitmqMetrics {
+                is_per_object: settings.rabbitmq_metrics_per_object == Some(true),
+                is_open: is_rabbitmq,
+            },
             web_sites: Sites::new(
                 settings.web_origin.iter().flatten(),
                 settings.web_host.iter().flatten().chain(&settings.advertise_host),
@@ -305,6 +368,9 @@ impl Config {
             tls: None,
             reset_admin: None,
             first_user,
+            requires_login,
+            definitions,
+            pid_file: translated.pid_file,
             threads: known(settings.threads, "threads")?,
             drain_timeout: known(settings.drain_timeout, "drain-timeout")?.0,
             ready_file: settings.ready_file.clone(),
@@ -325,6 +391,10 @@ impl Config {
             .map(Tls::load)
             .transpose()
             .map_err(Fatal::usage)?;
+        for endpoint in &mut self.endpoints {
+            let loaded = endpoint.tls.clone().map(Tls::load).transpose();
+            endpoint.loaded_tls = loaded.map_err(Fatal::usage)?;
+        }
         Ok(())
     }
 
@@ -406,7 +476,7 @@ fn tls_settings(settings: &Settings, host: String) -> Result<Option<TlsSettings>
             cert,
             key,
             ca,
-            host,
+            usage: Usage::Node(host),
             client_ports,
             client_ca,
             require_client_cert,
@@ -519,7 +589,11 @@ mod tests {
     fn load(flags: &[&str], text: &str) -> Result<Config, String> {
         let program = Program::try_parse_from(["quorate"].iter().chain(flags))
             .unwrap_or_else(|error| panic!("{error}"));
-        Config::new(Settings::merge(&program.serve.overrides, text)?).map_err(|error| error.to_string())
+        Config::new(
+            Settings::merge(&program.serve.overrides, text)?,
+            Translated::default(),
+        )
+        .map_err(|error| error.to_string())
     }
 
     fn config(flags: &[&str], text: &str) -> Config {
@@ -570,7 +644,7 @@ mod tests {
     fn flags_win_over_the_file_and_the_file_over_defaults() {
         let text = "client-port = 9000\nhttp-port = 9080\nheartbeat = \"60ms\"\n";
         let config = config(&["--client-port", "9100"], text);
-        assert_eq!(config.client_port, 9100);
+        assert_eq!(config.client_listen.port(), 9100);
         assert_eq!(config.http_port, 9080);
         assert_eq!(config.node.heartbeat, Duration::from_millis(60));
         assert_eq!(config.node.peer_listen.port(), 7401);
@@ -712,6 +786,9 @@ mod tests {
                 "initial-admin = \"a\"\nstandalone = true\nrabbitmq-defaults = true",
                 "initial-admin: cannot be combined",
             ),
+            ("require-login = true", "require-login: needs standalone"),
+            ("amqp-heartbeat = \"500ms\"", "amqp-heartbeat: "),
+            ("definitions = \"/nowhere\"", "definitions: /nowhere is neither"),
             ("auto-join = true", "auto-join: needs peers"),
             ("rabbitmq-defaults = true", "rabbitmq-defaults: needs standalone"),
             ("machine-version-max = 0", "machine-version-max: must be 1 to "),
@@ -744,6 +821,14 @@ mod tests {
         }
         let overridden = config(&["--standalone=false"], "standalone = true");
         assert!(overridden.node.peers.is_empty());
+    }
+
+    #[test]
+    fn the_peer_port_of_the_rabbitmq_image_is_closed_to_other_hosts() {
+        let flags = ["--standalone", "--rabbitmq-defaults", "--bind", "0.0.0.0"];
+        let listens = |text| config(&flags, text).node.peer_listen.to_string();
+        assert_eq!(listens("advertise-host = \"127.0.0.1\""), "127.0.0.1:7401");
+        assert_eq!(listens("advertise-host = \"a\""), "0.0.0.0:7401");
     }
 
     #[test]

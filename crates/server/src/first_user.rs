@@ -1,50 +1,101 @@
-//! The first user: the administrator of `--initial-admin`, or the user and vhost of `--rabbitmq-defaults`, which reads the
-//! variables of RabbitMQ's container image.
+//! The first user: the administrator of `--initial-admin`, or the default user and vhost of `--rabbitmq-defaults`.
 //!
-//! The node serves no client until they are in force. A file in the data directory then records that, so later starts
-//! ignore the variables, and a first start that was interrupted is repeated. The nodes of a cluster may all do this at once,
-//! and an empty node repeats it, so `--initial-admin` never changes a user that exists.
+//! The node serves no client until they and the [definitions](crate::definitions) are in force. A file in the data directory
+//! then records that, so later starts create no user, and a first start that was interrupted is repeated. The nodes of a
+//! cluster may all do this at once, and an empty node repeats it, so `--initial-admin` never changes a user that exists.
 
 use std::env::{self, VarError};
 use std::fmt::Display;
 use std::fs::File;
+use std::io::Write as _;
 use std::path::Path;
 use std::time::Duration;
 
 use anstream::println;
 use quorate_node::access::check_user_name;
-use quorate_node::types::{Permissions, Role, Secret, UserName, VhostName};
+use quorate_node::types::{GUEST, Permissions, Role, Secret, UserName, VhostName};
 use quorate_node::{Broker, BrokerError, Reason};
 
+use crate::config::Config;
 use crate::exit::{Exit, Fatal};
 
 /// Testcontainers waits for the first three words, which RabbitMQ logs.
 const STARTED: &str = "Server startup complete; Quorate accepts clients.";
 
 const ADMIN_PASSWORD: &str = "QUORATE_INITIAL_ADMIN_PASSWORD";
-const USER: &str = "RABBITMQ_DEFAULT_USER";
-const PASSWORD: &str = "RABBITMQ_DEFAULT_PASS";
-const VHOST: &str = "RABBITMQ_DEFAULT_VHOST";
-const GUEST: &str = "guest";
 const MARKER_FILE: &str = "DEFAULTS_APPLIED";
+/// Keeps logins required when the password that was the reason is no longer configured.
+const LOGIN_MARKER_FILE: &str = "LOGIN_REQUIRED";
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
 /// What a first start creates.
 #[derive(Clone, Debug)]
-pub(crate) struct FirstUser {
-    user: UserName,
-    password: Secret<String>,
-    /// Only with `--rabbitmq-defaults`.
-    rabbitmq_vhost: Option<VhostName>,
+pub(crate) enum FirstUser {
+    Admin(UserName, Secret<String>),
+    /// None if the definitions have the users.
+    Rabbitmq(Option<DefaultUser>),
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct DefaultUser {
+    pub(crate) name: UserName,
+    pub(crate) password: Secret<String>,
+    pub(crate) tags: Vec<String>,
+    pub(crate) vhost: VhostName,
+    pub(crate) permissions: Permissions,
+}
+
+/// Returns when the first user and the definitions are in force. A later start of a cluster's node waits for no leader,
+/// unless the definitions have changed.
+pub(crate) async fn set_up(config: &Config, broker: &Broker) -> Result<(), Fatal> {
+    let (data, broker) = (config.data(), broker.on_any_node());
+    let is_first = is_first_start(data);
+    if let Some(first_user) = config.first_user.as_ref().filter(|_| is_first) {
+        first_user.apply_unless_auth_is_enabled(&broker).await?;
+    }
+    if config.requires_login {
+        broker.require_login();
+        write_marker(&data.join(LOGIN_MARKER_FILE), "")?;
+    }
+    let is_rabbitmq = matches!(config.first_user, Some(FirstUser::Rabbitmq(_)));
+    let operator = broker.for_operator();
+    config
+        .definitions
+        .import(&operator, data, is_rabbitmq && is_first)
+        .await?;
+    if config.first_user.is_some() {
+        write_marker(&data.join(MARKER_FILE), "")?;
+    }
+    if let Some(FirstUser::Rabbitmq(user)) = &config.first_user {
+        let has_password = user.as_ref().is_none_or(|user| user.password.0 != GUEST);
+        if has_password && !broker.is_auth_enabled().await {
+            tracing::warn!(
+                "the configured passwords do not protect this node: HTTP and gRPC need no login; set QUORATE_REQUIRE_LOGIN=true"
+            );
+        }
+        println!("{STARTED}");
+    }
+    Ok(())
+}
+
+pub(crate) fn is_first_start(data: &Path) -> bool {
+    !data.join(MARKER_FILE).exists()
+}
+
+/// Whether an earlier start has required logins.
+pub(crate) fn required_login(data: &Path) -> bool {
+    data.join(LOGIN_MARKER_FILE).exists()
 }
 
 impl FirstUser {
     /// The user of `--initial-admin`, if that is set.
     pub(crate) fn admin(name: Option<&str>) -> Result<Option<Self>, Fatal> {
+        let password = match env::var(ADMIN_PASSWORD) {
+            Err(VarError::NotUnicode(_)) => return Err(invalid(ADMIN_PASSWORD, "is not UTF-8")),
+            password => password.unwrap_or_default(),
+        };
         // A secret that was made from a file usually ends with a line break.
-        let password = variable(ADMIN_PASSWORD, "")?
-            .trim_end_matches(['\r', '\n'])
-            .to_owned();
+        let password = password.trim_end_matches(['\r', '\n']).to_owned();
         let Some(name) = name else {
             return match password.is_empty() {
                 true => Ok(None),
@@ -54,7 +105,7 @@ impl FirstUser {
                 )),
             };
         };
-        let user = user_name("initial-admin", name)?;
+        let user = user_name("initial-admin", name).map_err(Fatal::usage)?;
         if name == GUEST {
             return Err(invalid(
                 "initial-admin",
@@ -67,128 +118,109 @@ impl FirstUser {
                 format!("needs its password in {ADMIN_PASSWORD}"),
             ));
         }
-        Ok(Some(Self {
-            user,
-            password: Secret(password),
-            rabbitmq_vhost: None,
-        }))
+        Ok(Some(Self::Admin(user, Secret(password))))
     }
 
-    /// The user of `--rabbitmq-defaults`.
-    pub(crate) fn of_rabbitmq() -> Result<Self, Fatal> {
-        Ok(Self {
-            user: user_name(USER, &variable(USER, GUEST)?)?,
-            password: Secret(variable(PASSWORD, GUEST)?),
-            rabbitmq_vhost: Some(
-                VhostName::new(&variable(VHOST, "/")?).map_err(|error| invalid(VHOST, error))?,
-            ),
-        })
+    /// Authentication needs an administrator other than `guest`, who could not log in with it.
+    pub(crate) fn enables_auth(&self) -> bool {
+        match self {
+            Self::Admin(..) => true,
+            Self::Rabbitmq(user) => user
+                .as_ref()
+                .is_some_and(|user| user.name.as_str() != GUEST && Role::of_tags(&user.tags) == Role::Admin),
+        }
     }
 
-    /// Whether this start turns logins on before it serves a client.
-    pub(crate) fn enables_auth_soon(&self, data: &Path) -> bool {
-        self.user.as_str() != GUEST && !data.join(MARKER_FILE).exists()
-    }
-
-    /// Returns when this start or an earlier one has set the user up. A later start of a cluster's node waits for no leader.
-    pub(crate) async fn apply_once(&self, broker: &Broker, data: &Path) -> Result<(), Fatal> {
-        let (marker, broker) = (data.join(MARKER_FILE), broker.on_any_node());
-        let setting = if self.rabbitmq_vhost.is_some() {
-            "rabbitmq-defaults"
-        } else {
-            "initial-admin"
-        };
-        while !marker.exists() && !broker.is_auth_enabled().await {
-            match self.apply(&broker).await {
-                Ok(()) if self.user.as_str() == GUEST => break,
+    async fn apply_unless_auth_is_enabled(&self, broker: &Broker) -> Result<(), Fatal> {
+        while !broker.is_auth_enabled().await {
+            match retry(|| self.apply(broker)).await {
+                Ok(()) if !self.enables_auth() => break,
                 // This node's own state may still lack the change, or that of a faster node.
                 Ok(()) => {}
                 Err(error) if error.reason() == Reason::LoginRefused => {}
-                Err(error) if error.is_retryable() => {
-                    tracing::warn!(%error, "the first user is not set up yet");
-                }
-                Err(error) => return Err(invalid(setting, error)),
+                Err(error) if matches!(self, Self::Admin(..)) => return Err(invalid("initial-admin", error)),
+                Err(error) => return Err(invalid("rabbitmq-defaults", error)),
             }
             if !broker.is_auth_enabled().await {
                 tokio::time::sleep(RETRY_AFTER).await;
             }
-        }
-        File::create(&marker)
-            .and_then(|_| File::open(data)?.sync_all())
-            .map_err(|error| Fatal::new(Exit::Storage, format!("write {}: {error}", marker.display())))?;
-        if self.rabbitmq_vhost.is_some() {
-            if !broker.is_auth_enabled().await && self.password.0 != GUEST {
-                tracing::warn!(
-                    "{PASSWORD} does not protect this node: HTTP and gRPC need no login, unless {USER} names a user other than guest at the first start"
-                );
-            }
-            println!("{STARTED}");
         }
         Ok(())
     }
 
     /// Every step can be repeated. Authentication comes last, because it locks this anonymous handle out.
     async fn apply(&self, broker: &Broker) -> Result<(), BrokerError> {
-        match &self.rabbitmq_vhost {
-            Some(vhost) => self.put_as_rabbitmq(broker, vhost).await?,
-            None => self.add_if_missing(broker).await?,
+        match self {
+            Self::Admin(name, password) => {
+                let added = broker.add_user(None, name.clone(), Some(password.0.as_bytes()), Role::Admin);
+                unless(Reason::UserExists, added.await)?;
+            }
+            Self::Rabbitmq(user) => {
+                let guest = UserName::new(GUEST).expect("it is a valid name");
+                if user.as_ref().is_none_or(|user| user.name != guest) {
+                    unless(Reason::UserNotFound, broker.delete_user(None, guest).await)?;
+                }
+                if let Some(user) = user {
+                    user.put(broker).await?;
+                }
+            }
         }
-        // With authentication, `guest` could not log in.
-        if self.user.as_str() != GUEST {
+        if self.enables_auth() {
             broker.set_auth_enabled(None, true).await?;
         }
         Ok(())
     }
+}
 
-    async fn add_if_missing(&self, broker: &Broker) -> Result<(), BrokerError> {
-        let password = Some(self.password.0.as_bytes());
-        match broker
-            .add_user(None, self.user.clone(), password, Role::Admin)
-            .await
-        {
-            Err(error) if error.reason() != Reason::UserExists => Err(error),
-            _ => Ok(()),
-        }
-    }
-
-    async fn put_as_rabbitmq(&self, broker: &Broker, vhost: &VhostName) -> Result<(), BrokerError> {
-        let Self { user, password, .. } = self;
-        let hash = broker.password_hash(user, password.0.as_bytes()).await?;
+impl DefaultUser {
+    async fn put(&self, broker: &Broker) -> Result<(), BrokerError> {
+        let Self { name, vhost, .. } = self;
+        let hash = broker.password_hash(name, self.password.0.as_bytes()).await?;
         broker
-            .put_user(user.clone(), Some(hash), vec!["administrator".to_owned()])
+            .put_user(name.clone(), Some(hash), self.tags.clone())
             .await?;
         broker.declare_vhost(None, vhost.clone()).await?;
-        let [configure, write, read] = [".*"; 3].map(str::to_owned);
-        let all = Permissions {
-            configure,
-            write,
-            read,
-        };
-        broker
-            .set_permissions(None, user.clone(), vhost.clone(), Some(all))
-            .await?;
-        if user.as_str() != GUEST {
-            let (_, access) = broker.access().await?;
-            if let Some(guest) = access.users.into_keys().find(|name| name.as_str() == GUEST) {
-                broker.delete_user(None, guest).await?;
-            }
-        }
-        Ok(())
+        let permissions = Some(self.permissions.clone());
+        let set = broker.set_permissions(None, name.clone(), vhost.clone(), permissions);
+        set.await.map(drop)
     }
 }
 
-fn user_name(setting: &str, text: &str) -> Result<UserName, Fatal> {
-    let user = UserName::new(text).map_err(|error| invalid(setting, error))?;
-    check_user_name(&user).map_err(|error| invalid(setting, error))?;
+/// Repeats a step of the start while the cluster is unavailable.
+pub(crate) async fn retry<T, F: Future<Output = Result<T, BrokerError>>>(
+    step: impl Fn() -> F,
+) -> Result<T, BrokerError> {
+    loop {
+        match step().await {
+            Err(error) if error.is_retryable() => {
+                tracing::warn!(%error, "the first user or the definitions are not set up yet");
+            }
+            done => return done,
+        }
+        tokio::time::sleep(RETRY_AFTER).await;
+    }
+}
+
+/// Writes a file in the data directory durably.
+pub(crate) fn write_marker(path: &Path, content: &str) -> Result<(), Fatal> {
+    let written = File::create(path).and_then(|mut file| {
+        file.write_all(content.as_bytes())?;
+        file.sync_all()?;
+        path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
+    });
+    written.map_err(|error| Fatal::new(Exit::Storage, format!("write {}: {error}", path.display())))
+}
+
+pub(crate) fn user_name(setting: &str, text: &str) -> Result<UserName, String> {
+    let user = UserName::new(text).map_err(|error| format!("{setting}: {error}"))?;
+    check_user_name(&user).map_err(|error| format!("{setting}: {error}"))?;
     Ok(user)
 }
 
-/// As in RabbitMQ, an empty variable counts as unset.
-fn variable(name: &str, default: &str) -> Result<String, Fatal> {
-    match env::var(name) {
-        Ok(value) if !value.is_empty() => Ok(value),
-        Ok(_) | Err(VarError::NotPresent) => Ok(default.to_owned()),
-        Err(VarError::NotUnicode(_)) => Err(invalid(name, "is not UTF-8")),
+fn unless<T>(harmless: Reason, result: Result<T, BrokerError>) -> Result<(), BrokerError> {
+    match result {
+        Err(error) if error.reason() != harmless => Err(error),
+        _ => Ok(()),
     }
 }
 

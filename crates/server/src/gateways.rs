@@ -1,14 +1,15 @@
 //! Binds the listeners of a node and runs the protocol gateways on them.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use quorate_gateway_grpc::ClientAliases;
+use quorate_gateway_http::RabbitmqMetrics;
 use quorate_gateway_web::Sites;
 use quorate_gateway_zmq::Peers;
 use quorate_node::Broker;
-use quorate_node::listener::Listener;
-use quorate_node::tls::Port;
+use quorate_node::listener::{Listener, Proxies};
+use quorate_node::tls::{Port, Tls, TlsSettings};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -16,6 +17,12 @@ use tokio::task::JoinSet;
 use crate::config::Config;
 use crate::descriptors::ConnectionLimits;
 use crate::exit::{Exit, Fatal};
+
+/// That of RabbitMQ's Prometheus plugin.
+const RABBITMQ_METRICS_PORT: u16 = 15_692;
+/// The name of its listener in the log and in the ready file.
+const RABBITMQ_METRICS: &str = "rabbitmq_metrics";
+pub(crate) const CONTROL: &str = "control";
 
 /// The protocol of an optional listener, which is enabled by setting its port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,6 +33,42 @@ pub(crate) enum Protocol {
     Redis,
     ZmqIn,
     ZmqOut,
+    /// A further listener for the metrics under RabbitMQ's names.
+    RabbitmqMetrics,
+    /// The web gateway for [the tools](crate::rabbitmq::tools) on this machine.
+    Control,
+}
+
+/// An optional listener.
+#[derive(Clone, Debug)]
+pub(crate) struct Endpoint {
+    pub(crate) protocol: Protocol,
+    pub(crate) port: u16,
+    /// None is the address of `bind`.
+    pub(crate) ip: Option<IpAddr>,
+    /// None is the node's TLS, if it has any.
+    pub(crate) tls: Option<TlsSettings>,
+    /// Set by [`Config::load_certificates`].
+    pub(crate) loaded_tls: Option<Tls>,
+}
+
+impl Endpoint {
+    pub(crate) fn new(protocol: Protocol, port: u16) -> Self {
+        Self {
+            protocol,
+            port,
+            ip: None,
+            tls: None,
+            loaded_tls: None,
+        }
+    }
+
+    pub(crate) fn control() -> Self {
+        Self {
+            ip: Some(Ipv4Addr::LOCALHOST.into()),
+            ..Self::new(Protocol::Control, 0)
+        }
+    }
 }
 
 impl Protocol {
@@ -38,6 +81,8 @@ impl Protocol {
             Self::Redis => ("redis", Port::Redis),
             Self::ZmqIn => ("zmq_in", Port::Zmq),
             Self::ZmqOut => ("zmq_out", Port::Zmq),
+            Self::RabbitmqMetrics => (RABBITMQ_METRICS, Port::Web),
+            Self::Control => (CONTROL, Port::Web),
         }
     }
 }
@@ -45,6 +90,8 @@ impl Protocol {
 /// Bound, but not served: connections wait.
 pub(crate) struct Listeners {
     http: Listener,
+    /// With their listener, unless they are served on `http`.
+    rabbitmq_metrics: Option<(Option<Listener>, RabbitmqMetrics)>,
     for_clients: ClientListeners,
 }
 
@@ -55,6 +102,8 @@ pub(crate) struct ClientListeners {
     /// Their connections count against the limit of the client listener.
     others: Vec<(Protocol, Listener)>,
     web_sites: Sites,
+    amqp_heartbeat_seconds: u16,
+    rabbitmq_metrics: RabbitmqMetrics,
 }
 
 /// The running gateways.
@@ -69,7 +118,7 @@ pub(crate) struct Gateways {
 
 impl Listeners {
     pub(crate) async fn bind(config: &Config) -> Result<Self, Fatal> {
-        let client = bind("client", SocketAddr::new(config.bind, config.client_port)).await?;
+        let client = bind("client", config.client_listen).await?;
         let http = bind("http", SocketAddr::new(config.bind, config.http_port)).await?;
         let limits = ConnectionLimits::claim()?;
         tracing::info!(client = limits.client, http = limits.http, "connection limits");
@@ -78,25 +127,44 @@ impl Listeners {
             .with_tls(tls, Port::Client)
             .with_proxies(config.proxies.clone());
         let mut others = Vec::new();
-        for &(protocol, port) in &config.ports {
-            let (name, kind) = protocol.describe();
-            let tcp = bind(name, SocketAddr::new(config.bind, port)).await?;
-            others.push((protocol, client.sharing_limit(tcp).with_tls(tls, kind)));
+        for endpoint in &config.endpoints {
+            let (name, kind) = endpoint.protocol.describe();
+            let tcp = bind(
+                name,
+                SocketAddr::new(endpoint.ip.unwrap_or(config.bind), endpoint.port),
+            )
+            .await?;
+            let (listener, own_tls) = (client.sharing_limit(tcp), endpoint.loaded_tls.as_ref());
+            let listener = match endpoint.protocol {
+                Protocol::Control | Protocol::RabbitmqMetrics => {
+                    listener.with_proxies(Proxies::default()).with_tls(own_tls, kind)
+                }
+                _ => listener.with_tls(own_tls.or(tls), kind),
+            };
+            others.push((endpoint.protocol, listener));
         }
+        let http = Listener::new(http, limits.http).with_tls(tls, Port::Http);
         Ok(Self {
+            rabbitmq_metrics: bind_rabbitmq_metrics(config, &http).await?,
             for_clients: ClientListeners {
                 client,
                 others,
                 web_sites: config.web_sites.clone(),
+                amqp_heartbeat_seconds: config.amqp_heartbeat_seconds,
+                rabbitmq_metrics: config.rabbitmq_metrics,
                 client_aliases: config.client_aliases.clone(),
             },
-            http: Listener::new(http, limits.http).with_tls(tls, Port::Http),
+            http,
         })
     }
 
     /// The addresses of the native client listener, of health and metrics, and of the other listeners by name.
     pub(crate) fn addresses(&self) -> (SocketAddr, SocketAddr, BTreeMap<&'static str, SocketAddr>) {
         let address = |listener: &Listener| listener.local_addr().expect("a bound listener has an address");
+        let metrics = self
+            .rabbitmq_metrics
+            .as_ref()
+            .map(|(own, _)| own.as_ref().unwrap_or(&self.http));
         (
             address(&self.for_clients.client),
             address(&self.http),
@@ -106,6 +174,7 @@ impl Listeners {
                 .iter()
                 .rev()
                 .map(|(protocol, listener)| (protocol.describe().0, address(listener)))
+                .chain(metrics.map(|listener| (RABBITMQ_METRICS, address(listener))))
                 .collect(),
         )
     }
@@ -115,12 +184,23 @@ impl Listeners {
         self.for_clients.client.announce(broker.sockets(), "grpc");
         self.http.announce(broker.sockets(), "health");
         let (stop_pages, pages_stopped) = watch::channel(false);
-        let http = quorate_gateway_http::serve(self.http, broker.clone(), Box::pin(told(pages_stopped)));
+        let stop = || Box::pin(told(pages_stopped.clone()));
+        let (on_health_port, on_own_port) = match self.rabbitmq_metrics {
+            Some((Some(listener), metrics)) => {
+                listener.announce(broker.sockets(), RABBITMQ_METRICS);
+                let served = quorate_gateway_http::serve_rabbitmq(listener, broker.clone(), metrics, stop());
+                (None, Some(served))
+            }
+            shared => (shared.map(|(_, metrics)| metrics), None),
+        };
+        let http = quorate_gateway_http::serve(self.http, broker.clone(), on_health_port, stop());
         let mut pages = JoinSet::new();
-        pages.spawn(async {
-            http.await;
-            Ok(())
-        });
+        for served in on_own_port.into_iter().chain([http]) {
+            pages.spawn(async {
+                served.await;
+                Ok(())
+            });
+        }
         let gateways = Gateways {
             clients: JoinSet::new(),
             pages,
@@ -135,11 +215,18 @@ impl Gateways {
     pub(crate) fn serve_clients(&mut self, listeners: ClientListeners, broker: &Broker) {
         let (clients, clients_stopped) = (&mut self.clients, self.stop_clients.subscribe());
         for (protocol, listener) in listeners.others {
-            listener.announce(broker.sockets(), protocol.describe().0);
+            if protocol != Protocol::Control {
+                listener.announce(broker.sockets(), protocol.describe().0);
+            }
             let (broker, stop) = (broker.clone(), Box::pin(told(clients_stopped.clone())));
             let served = match protocol {
-                Protocol::Amqp => quorate_gateway_amqp::serve(listener, broker, stop),
-                Protocol::Web => {
+                Protocol::Amqp => {
+                    quorate_gateway_amqp::serve(listener, listeners.amqp_heartbeat_seconds, broker, stop)
+                }
+                Protocol::RabbitmqMetrics => {
+                    quorate_gateway_http::serve_rabbitmq(listener, broker, listeners.rabbitmq_metrics, stop)
+                }
+                Protocol::Web | Protocol::Control => {
                     quorate_gateway_web::serve(listener, listeners.web_sites.clone(), broker, stop)
                 }
                 Protocol::Line => quorate_gateway_line::serve(listener, broker, stop),
@@ -187,6 +274,37 @@ impl Gateways {
         self.stop_pages.send_replace(true);
         // A scraper's open connection must not delay the shutdown.
         self.pages.shutdown().await;
+    }
+}
+
+/// The default port may belong to another node on the same host, and this one then starts without it.
+async fn bind_rabbitmq_metrics(
+    config: &Config,
+    http: &Listener,
+) -> Result<Option<(Option<Listener>, RabbitmqMetrics)>, Fatal> {
+    let (Some(given), metrics) = (config.rabbitmq_metrics_port, config.rabbitmq_metrics) else {
+        return Ok(None);
+    };
+    let port = given.unwrap_or(RABBITMQ_METRICS_PORT);
+    if port != 0 && port == config.http_port {
+        return Ok(Some((None, metrics)));
+    }
+    match bind(RABBITMQ_METRICS, SocketAddr::new(config.bind, port)).await {
+        Ok(tcp) => {
+            // RabbitMQ's port has no TLS either, whatever the others have.
+            let tls = config.tls.as_ref().filter(|_| !metrics.is_open);
+            Ok(Some((
+                Some(http.sharing_limit(tcp).with_tls(tls, Port::Http)),
+                metrics,
+            )))
+        }
+        Err(error) if given.is_none() => {
+            tracing::warn!(
+                "{error}; the rabbitmq_* metrics are off until --rabbitmq-metrics-port names a free port"
+            );
+            Ok(None)
+        }
+        Err(error) => Err(error),
     }
 }
 

@@ -16,6 +16,7 @@ mod build_info;
 mod commands;
 mod completions;
 mod config;
+mod definitions;
 mod demo;
 mod descriptors;
 mod dev;
@@ -24,18 +25,21 @@ mod first_user;
 mod gateways;
 mod hyphens;
 mod log_engine;
+mod rabbitmq;
 mod ready_file;
 mod runtime;
 mod security;
 mod settings;
 mod signals;
 mod telemetry;
+mod text_file;
 mod tls_init;
 
 use commands::{Cli, Command};
 use config::{Config, ServeArgs};
 use exit::{Exit, Fatal};
 use gateways::Listeners;
+use rabbitmq::tools::{self, Control};
 use ready_file::Ready;
 use signals::Signals;
 
@@ -43,6 +47,11 @@ use signals::Signals;
 const OPERATOR_THREADS: NonZeroU8 = NonZeroU8::new(2).unwrap();
 
 fn main() -> ExitCode {
+    // These have RabbitMQ's conventions for arguments and exit codes.
+    let mut arguments = std::env::args_os().skip(1);
+    if arguments.next().is_some_and(|first| first == tools::COMMAND) {
+        return tools::run(arguments);
+    }
     let threads = runtime::default_threads();
     match Cli::from_command_line().command {
         Command::Serve(args) => start(*args).unwrap_or_else(|fatal| exit::report(Err(fatal))),
@@ -113,17 +122,20 @@ async fn serve(config: Config) -> Result<(), Fatal> {
             .map_err(|error| Fatal::usage(format!("ready-file {}: {error}", path.display())))?;
     }
     info!(%client, peer = %ready.peer, %http, others = ?ready.others, "listening");
+    let broker = node.broker();
+    if let Some(&address) = ready.others.get(gateways::CONTROL) {
+        let (pid, token) = (ready.pid, broker.operator_token().0);
+        Control { pid, address, token }.write(config.data(), config.pid_file.as_deref())?;
+    }
 
     // Probes are answered while the first user waits for a leader.
-    let broker = node.broker();
     let (mut gateways, for_clients) = listeners.serve_health(&broker);
     let _security = security::start(&config, &node, hangups);
-    if let Some(first_user) = &config.first_user {
-        tokio::select! {
-            applied = first_user.apply_once(&broker, config.data()) => applied?,
-            failure = node.failed() => return Err(exit::stopped(&failure)),
-            at_once = signals.at_once() => return Err(at_once),
-        }
+    tokio::select! {
+        biased;
+        set_up = Box::pin(first_user::set_up(&config, &broker)) => set_up?,
+        failure = node.failed() => return Err(exit::stopped(&failure)),
+        at_once = signals.at_once() => return Err(at_once),
     }
 
     // Serve until a signal or a failure.

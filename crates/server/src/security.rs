@@ -9,6 +9,7 @@ use tokio::task::JoinSet;
 use tracing::{error, warn};
 
 use crate::config::Config;
+use crate::first_user::{FirstUser, is_first_start};
 
 /// How often the TLS files are read. They are small, and change notifications miss swapped symlinks and network file systems.
 const READ_EVERY: Duration = Duration::from_secs(1);
@@ -16,8 +17,10 @@ const READ_EVERY: Duration = Duration::from_secs(1);
 /// The tasks end when the set is dropped.
 pub(crate) fn start(config: &Config, node: &Node, hangups: Signal) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
-    if let Some(tls) = config.tls.clone() {
-        tasks.spawn(reload_certificates(tls, hangups));
+    let of_listeners = config.endpoints.iter().filter_map(|it| it.loaded_tls.clone());
+    let certificates = Vec::from_iter(of_listeners.chain(config.tls.clone()));
+    if !certificates.is_empty() {
+        tasks.spawn(reload_certificates(certificates, hangups));
     }
     if let Some((user, password)) = config.reset_admin.clone() {
         let reset = node.reset_admin(user, password.0.into_bytes());
@@ -30,13 +33,14 @@ pub(crate) fn start(config: &Config, node: &Node, hangups: Signal) -> JoinSet<()
     }
     if !config.bind.is_loopback() {
         let (broker, bind, has_tls) = (node.broker(), config.bind, config.tls.is_some());
-        let enables_auth = config
-            .first_user
-            .as_ref()
-            .is_some_and(|first| first.enables_auth_soon(config.data()));
+        let is_rabbitmq = matches!(config.first_user, Some(FirstUser::Rabbitmq(_)));
+        let creates_admin = config.first_user.as_ref().is_some_and(FirstUser::enables_auth);
+        let enables_auth = config.requires_login || (creates_admin && is_first_start(config.data()));
         tasks.spawn(async move {
             if !broker.is_auth_enabled().await && !enables_auth {
                 warn!(%bind, "authentication is not enabled: every client that can reach this node has full access; see `quorate auth enable`");
+            } else if !has_tls && is_rabbitmq {
+                warn!(%bind, "passwords cross the network in plain text on the ports without TLS");
             } else if !has_tls {
                 warn!(%bind, "TLS is off: passwords cross the network in plain text, and the peer port accepts anyone; see `quorate tls init`");
             }
@@ -45,14 +49,15 @@ pub(crate) fn start(config: &Config, node: &Node, hangups: Signal) -> JoinSet<()
     tasks
 }
 
-async fn reload_certificates(tls: Tls, mut hangups: Signal) {
+async fn reload_certificates(certificates: Vec<Tls>, mut hangups: Signal) {
     loop {
         let when = tokio::select! {
             Some(()) = hangups.recv() => Reload::Now,
             () = tokio::time::sleep(READ_EVERY) => Reload::OnceSettled,
         };
-        let tls = tls.clone();
-        if let Err(error) = tokio::task::spawn_blocking(move || tls.reload(when)).await {
+        let certificates = certificates.clone();
+        let reload = move || certificates.iter().for_each(|tls| tls.reload(when));
+        if let Err(error) = tokio::task::spawn_blocking(reload).await {
             error!(%error, "reload the certificates");
         }
     }

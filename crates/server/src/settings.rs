@@ -5,6 +5,7 @@ use std::num::NonZeroU8;
 use std::path::PathBuf;
 
 use clap::builder::BoolishValueParser;
+use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches, ValueEnum};
 use quorate_values::text::lookalike;
 use quorate_values::{CLIENT_PORT, Duration, PEER_PORT, Size};
@@ -14,6 +15,8 @@ use serde::{Deserialize, Deserializer, Serialize};
 use crate::log_engine::LogEngine;
 use crate::runtime;
 use crate::telemetry::LogFormat;
+
+pub(crate) const DATA_DEFAULT: &str = "quorate-data";
 
 /// Every setting. A field is the flag `--name`, the variable `QUORATE_NAME` and the key `name` of the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args, Serialize, Deserialize)]
@@ -53,6 +56,9 @@ pub(crate) struct Settings {
     /// A second port for AMQP, which `quorate dev` uses for 5672
     #[arg(long, value_name = "PORT", hide = true)]
     pub(crate) extra_amqp_port: Option<u16>,
+    /// The heartbeat that AMQP clients are offered, in whole seconds; 0 = none [default: 60s]
+    #[arg(long, value_name = "DURATION")]
+    pub(crate) amqp_heartbeat: Option<Duration>,
     /// Port for the dashboard, the HTTP API and RabbitMQ's management API, usually 7407; 0 picks one [default: none]
     #[arg(long, value_name = "PORT")]
     pub(crate) web_port: Option<u16>,
@@ -90,6 +96,14 @@ pub(crate) struct Settings {
     /// Maximum number of queues, and of exchanges, with their own metric series [default: 1000]
     #[arg(long, value_name = "N")]
     pub(crate) metrics_queues_max: Option<u32>,
+    /// Port for metrics under RabbitMQ's names, usually 15692. It may be the http-port; 0 picks one
+    /// [default: 15692 with rabbitmq-defaults, otherwise none]
+    #[arg(long, value_name = "PORT")]
+    pub(crate) rabbitmq_metrics_port: Option<u16>,
+    /// Give each queue and channel its own series in /metrics on that port, as in /metrics/per-object
+    /// [default: false]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    pub(crate) rabbitmq_metrics_per_object: Option<bool>,
 
     /// This node's certificate chain (PEM). It turns on TLS on every port, mutual
     /// between nodes. Renewed files are loaded automatically [default: none]
@@ -162,14 +176,23 @@ pub(crate) struct Settings {
     /// survives restarts, but not the loss of its disk [default: false]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub(crate) standalone: Option<bool>,
-    /// With standalone: at the first start, create the administrator and the vhost of RABBITMQ_DEFAULT_USER,
-    /// RABBITMQ_DEFAULT_PASS and RABBITMQ_DEFAULT_VHOST; see docs/rabbitmq.md [default: false]
+    /// With standalone: read RabbitMQ's configuration files and RABBITMQ_ variables, and create its default user at
+    /// the first start; see docs/rabbitmq.md [default: false]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub(crate) rabbitmq_defaults: Option<bool>,
     /// At this node's first start, before it serves a client: unless logins are on, add this administrator with the
     /// password in QUORATE_INITIAL_ADMIN_PASSWORD and turn them on. An existing user is never changed [default: none]
     #[arg(long, value_name = "USER")]
     pub(crate) initial_admin: Option<String>,
+    /// With standalone: enforce logins and permissions, with guest as a user like any other [default: false, unless
+    /// rabbitmq-defaults finds a password or users]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    pub(crate) require_login: Option<bool>,
+    /// Import this file of RabbitMQ's definitions, or this directory of them, before serving a client: at the first
+    /// start, and whenever they have changed [default: none]
+    #[arg(long, value_name = "PATH")]
+    #[serde(deserialize_with = "list")]
+    pub(crate) definitions: Option<Vec<String>>,
     /// Dial another address than a peer advertises, for address translation
     #[arg(long, value_name = "ADVERTISED=DIALLED,…")]
     #[serde(deserialize_with = "list")]
@@ -265,11 +288,12 @@ impl Settings {
         let node = quorate_node::Config::default();
         Self {
             name: Some(host_name()),
-            data: Some(PathBuf::from("quorate-data")),
+            data: Some(PathBuf::from(DATA_DEFAULT)),
             bind: Some(IpAddr::V4(Ipv4Addr::LOCALHOST)),
             client_port: Some(CLIENT_PORT),
             peer_port: Some(PEER_PORT),
             http_port: Some(7480),
+            amqp_heartbeat: Some(Duration(std::time::Duration::from_secs(60))),
             client_alias: Some(Vec::new()),
             peers: Some(Vec::new()),
             auto_join: Some(false),
@@ -289,6 +313,13 @@ impl Settings {
             log_format: Some(LogFormat::Human),
             ..Self::default()
         }
+    }
+}
+
+impl Overrides {
+    /// Whether the field of this name was given on the command line.
+    pub(crate) fn is_flag(&self, name: &str) -> bool {
+        self.0.value_source(name) == Some(ValueSource::CommandLine)
     }
 }
 

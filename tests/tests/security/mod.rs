@@ -1,6 +1,7 @@
 //! TLS, logins, permissions and quotas, against real nodes.
 
 mod closing;
+mod drop_in;
 mod initial_admin;
 mod logins;
 mod permissions;

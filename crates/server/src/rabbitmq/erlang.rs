@@ -1,0 +1,291 @@
+//! Settings that are written as Erlang terms, as the keys of `rabbitmq.conf` that mean the same.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use super::keys::Keys;
+use super::variables::unquoted;
+use crate::text_file;
+
+/// RabbitMQ's settings have about six levels.
+const DEPTH_MAX: usize = 32;
+
+/// The first part of a key, and its name in `rabbitmq.conf`. A key of the application `rabbit` has no prefix there.
+const RENAMED: [(&str, &str); 15] = [
+    ("tcp_listeners", "listeners.tcp"),
+    ("ssl_listeners", "listeners.ssl"),
+    ("definitions.local_path", "definitions.local.path"),
+    ("definitions.hashing.use_hashing", "definitions.skip_if_unchanged"),
+    ("definitions.url", "definitions.https.url"),
+    ("disk_free_limit.mem_relative", "disk_free_limit.relative"),
+    ("default_permissions.1", "default_permissions.configure"),
+    ("default_permissions.2", "default_permissions.write"),
+    ("default_permissions.3", "default_permissions.read"),
+    ("management.tcp_config", "management.tcp"),
+    ("management.ssl_config", "management.ssl"),
+    ("management.cors_allow_origins", "management.cors.allow_origins"),
+    ("prometheus.tcp_config", "prometheus.tcp"),
+    ("prometheus.ssl_config", "prometheus.ssl"),
+    ("cluster_nodes", "cluster_formation.classic_config.nodes"),
+];
+
+enum Term {
+    /// An atom or a number.
+    Word(String),
+    /// A string or a binary.
+    Text(String),
+    Tuple(Vec<Term>),
+    /// Also a map, as a list of pairs.
+    List(Vec<Term>),
+}
+
+/// The text that is not parsed yet.
+struct Parser<'a>(&'a str);
+
+/// Whether a configuration file has this format.
+pub(super) fn is_format_of(text: &str) -> bool {
+    Parser(text).eat("[")
+}
+
+/// Reads `[{application, [{key, value}]}].`
+pub(super) fn add_file(keys: &mut Keys, path: &Path) -> Result<(), String> {
+    let (applications, source) = (read_list(path)?, path.display().to_string());
+    let malformed = || format!("{source}: expected [{{application, [{{key, value}}]}}].");
+    for application in &applications {
+        let Some((application, Term::List(settings))) = application.as_pair() else {
+            return Err(malformed());
+        };
+        for setting in settings {
+            let (name, value) = setting.as_pair().ok_or_else(malformed)?;
+            add(keys, application, name, value, &source);
+        }
+    }
+    Ok(())
+}
+
+/// Reads `[one, other].`
+pub(super) fn read_atoms(path: &Path) -> Result<BTreeSet<String>, String> {
+    let atom = |term| match term {
+        Term::Word(name) => Ok(name),
+        _ => Err(format!(
+            "{}: expected names, as in [rabbitmq_management].",
+            path.display()
+        )),
+    };
+    read_list(path)?.into_iter().map(atom).collect()
+}
+
+/// Reads each `-application key value` of Erlang's command line. The other flags are named without their values.
+pub(super) fn add_arguments(
+    keys: &mut Keys,
+    line: &str,
+    source: &str,
+    warnings: &mut Vec<String>,
+) -> Result<(), String> {
+    let line = line.replace("\\\"", "\"");
+    let mut words = unquoted(line.trim()).split_whitespace().peekable();
+    let is_flag = |word: &str| word.starts_with(['-', '+']) && word[1..].starts_with(char::is_alphabetic);
+    while let Some(flag) = words.next() {
+        let values = Vec::from_iter(std::iter::from_fn(|| words.next_if(|word| !is_flag(word)))).join(" ");
+        let Some(application) = flag.strip_prefix('-').filter(|name| name.starts_with("rabbit")) else {
+            warnings.push(format!("{} ({source}) is ignored", flag.escape_debug()));
+            continue;
+        };
+        let mut parser = Parser(&values);
+        while let Ok(Term::Word(name)) = parser.term(0) {
+            let value = parser.term(0).and_then(|value| match value {
+                // Quotes for the shell.
+                Term::Word(inner) if inner.starts_with(['"', '[', '{', '<']) => Parser(&inner).term(0),
+                value => Ok(value),
+            });
+            let value = value.map_err(|problem| format!("{source}: the value of {name}: {problem}"))?;
+            add(keys, application, &name, &value, source);
+        }
+    }
+    Ok(())
+}
+
+fn read_list(path: &Path) -> Result<Vec<Term>, String> {
+    let text = text_file::read(path)?;
+    let mut parser = Parser(&text);
+    let list = match parser.is_at_end() {
+        true => Ok(Vec::new()),
+        false => parser
+            .term(0)
+            .and_then(|term| match (term, parser.eat("."), parser.is_at_end()) {
+                (Term::List(items), _, true) => Ok(items),
+                _ => Err("expected one list and a full stop".to_owned()),
+            }),
+    };
+    let line = text[..text.len() - parser.0.len()].matches('\n').count() + 1;
+    list.map_err(|problem| format!("{}:{line}: {problem}", path.display()))
+}
+
+/// A setting replaces all keys that it stands for.
+fn add(keys: &mut Keys, application: &str, name: &str, value: &Term, source: &str) {
+    let name = match application {
+        "rabbit" => name.to_owned(),
+        _ => format!("{}.{name}", application.trim_start_matches("rabbitmq_")),
+    };
+    keys.take_all(&renamed(&name));
+    let mut flat = Vec::new();
+    match (name.as_str(), value) {
+        ("vm_memory_high_watermark", Term::Word(_)) => value.flatten(format!("{name}.relative"), &mut flat),
+        ("disk_free_limit", Term::Word(_) | Term::Text(_)) => {
+            value.flatten(format!("{name}.absolute"), &mut flat);
+        }
+        ("loopback_users" | "default_user_tags", Term::List(items)) if !items.is_empty() => {
+            let members = items.iter().filter_map(Term::as_text);
+            flat.extend(members.map(|member| (format!("{name}.{member}"), "true".to_owned())));
+        }
+        _ => value.flatten(name, &mut flat),
+    }
+    for (name, value) in flat {
+        keys.set(&renamed(&name), &value, source);
+    }
+}
+
+fn renamed(name: &str) -> String {
+    let with_prefix = |(old, new): &(&str, &str)| Some(format!("{new}{}", name.strip_prefix(old)?));
+    RENAMED
+        .iter()
+        .find_map(with_prefix)
+        .unwrap_or_else(|| name.to_owned())
+}
+
+impl Term {
+    fn as_pair(&self) -> Option<(&str, &Self)> {
+        match self {
+            Self::Tuple(items) if let [Self::Word(name), value] = &items[..] => Some((name, value)),
+            _ => None,
+        }
+    }
+
+    /// Also an address and its port.
+    fn as_text(&self) -> Option<String> {
+        let joined = |items: &[Self], by| {
+            Some(
+                items
+                    .iter()
+                    .map(Self::as_text)
+                    .collect::<Option<Vec<_>>>()?
+                    .join(by),
+            )
+        };
+        match self {
+            Self::Word(text) | Self::Text(text) => Some(text.clone()),
+            Self::Tuple(items) if items.len() == 4 => joined(items, "."),
+            Self::Tuple(items) if items.len() == 2 && self.as_pair().is_none() => joined(items, ":"),
+            Self::Tuple(_) | Self::List(_) => None,
+        }
+    }
+
+    /// The items of a list get their names if they are pairs, and otherwise numbers from 1.
+    fn flatten(&self, name: String, flat: &mut Vec<(String, String)>) {
+        let items = match self {
+            _ if let Some(text) = self.as_text() => return flat.push((name, text)),
+            Self::Tuple(items) | Self::List(items) if self.as_pair().is_none() => items,
+            pair => std::slice::from_ref(pair),
+        };
+        for (item, number) in items.iter().zip(1..) {
+            match item.as_pair() {
+                Some((key, value)) => value.flatten(format!("{name}.{key}"), flat),
+                None => item.flatten(format!("{name}.{number}"), flat),
+            }
+        }
+        if items.is_empty() {
+            flat.push((name, "none".to_owned()));
+        }
+    }
+}
+
+impl Parser<'_> {
+    fn term(&mut self, depth: usize) -> Result<Term, String> {
+        if depth == DEPTH_MAX {
+            return Err(format!("terms are nested more than {DEPTH_MAX} deep"));
+        }
+        let term = if self.eat("[") {
+            Term::List(self.items("]", depth)?)
+        } else if self.eat("{") {
+            Term::Tuple(self.items("}", depth)?)
+        } else if self.eat("#{") {
+            Term::List(self.items("}", depth)?)
+        } else if self.eat("<<") {
+            let text = if self.eat("\"") {
+                self.quoted('"')?
+            } else {
+                String::new()
+            };
+            self.eat("/utf8");
+            self.expect(">>")?;
+            Term::Text(text)
+        } else if self.eat("\"") {
+            Term::Text(self.quoted('"')?)
+        } else if self.eat("'") {
+            Term::Word(self.quoted('\'')?)
+        } else {
+            // A shell may have removed the quotes of a path.
+            let rest = self
+                .0
+                .trim_start_matches(|it: char| it.is_alphanumeric() || "_@.-/".contains(it));
+            let word = &self.0[..self.0.len() - rest.len()];
+            self.0 = rest;
+            Term::Word(
+                Some(word.to_owned())
+                    .filter(|it| !it.is_empty())
+                    .ok_or("expected a term")?,
+            )
+        };
+        match self.eat("=>") {
+            true => Ok(Term::Tuple(vec![term, self.term(depth + 1)?])),
+            false => Ok(term),
+        }
+    }
+
+    fn items(&mut self, end: &str, depth: usize) -> Result<Vec<Term>, String> {
+        let mut items = Vec::new();
+        while !self.eat(end) {
+            items.push(self.term(depth + 1)?);
+            if !self.eat(",") {
+                self.expect(end)?;
+                break;
+            }
+        }
+        Ok(items)
+    }
+
+    /// The text up to the closing quote.
+    fn quoted(&mut self, quote: char) -> Result<String, String> {
+        let (mut characters, mut text) = (self.0.chars(), String::new());
+        while let Some(character) = characters.next() {
+            match character {
+                '\\' => text.extend(characters.next()),
+                _ if character == quote => {
+                    self.0 = characters.as_str();
+                    return Ok(text);
+                }
+                _ => text.push(character),
+            }
+        }
+        Err(format!("the quote {quote} is not closed"))
+    }
+
+    fn expect(&mut self, token: &str) -> Result<(), String> {
+        self.eat(token)
+            .then_some(())
+            .ok_or_else(|| format!("expected {token}"))
+    }
+
+    fn eat(&mut self, token: &str) -> bool {
+        !self.is_at_end() && self.0.strip_prefix(token).map(|rest| self.0 = rest).is_some()
+    }
+
+    /// Skips white space and comments.
+    fn is_at_end(&mut self) -> bool {
+        self.0 = self.0.trim_start();
+        while self.0.starts_with('%') {
+            self.0 = self.0.trim_start_matches(|it| it != '\n').trim_start();
+        }
+        self.0.is_empty()
+    }
+}

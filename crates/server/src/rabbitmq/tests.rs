@@ -1,0 +1,353 @@
+use std::net::Ipv4Addr;
+
+use quorate_node::tls::Usage;
+use quorate_values::Size;
+use tempfile::TempDir;
+
+use super::*;
+use crate::first_user::DefaultUser;
+
+/// A directory of configuration files, with the data in `mnesia/quorate`.
+struct Setup(TempDir);
+
+impl Setup {
+    /// `DIR` in a text is the directory.
+    fn new(files: &[(&str, &str)]) -> Self {
+        let setup = Self(tempfile::tempdir().unwrap());
+        for (name, text) in files {
+            let path = setup.0.path().join(name);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, setup.expand(text)).unwrap();
+        }
+        setup
+    }
+
+    fn expand(&self, text: &str) -> String {
+        text.replace("DIR/", &format!("{}/", self.0.path().display()))
+    }
+
+    /// Starts from the image's settings.
+    fn translate(
+        &self,
+        variables: &[(&str, &str)],
+        flags: &[&str],
+    ) -> Result<(Settings, Translated), String> {
+        let mut settings = Settings {
+            data: Some(self.expand("DIR/mnesia/quorate").into()),
+            amqp_port: Some(5672),
+            web_port: Some(15672),
+            ..Settings::default()
+        };
+        let variables = variables.iter().map(|(name, value)| (*name, self.expand(value)));
+        let is_flag = |name: &str| flags.contains(&name);
+        let translated = translate(&mut settings, &is_flag, variables.collect(), self.0.path())?;
+        Ok((settings, translated))
+    }
+}
+
+fn conf(text: &str) -> Result<(Settings, Translated), String> {
+    Setup::new(&[("rabbitmq.conf", text)]).translate(&[], &[])
+}
+
+fn default_user(translated: &Translated) -> Option<&DefaultUser> {
+    match translated.first_user.as_ref()? {
+        FirstUser::Rabbitmq(user) => user.as_ref(),
+        FirstUser::Admin(..) => None,
+    }
+}
+
+fn heartbeat(settings: &Settings) -> u64 {
+    settings.amqp_heartbeat.unwrap().0.as_secs()
+}
+
+#[test]
+fn without_a_configuration_nothing_changes() {
+    let (settings, translated) = Setup::new(&[])
+        .translate(&[("RABBITMQ_DEFAULT_PASS", "")], &[])
+        .unwrap();
+    assert_eq!(
+        (settings.amqp_port, settings.web_port, settings.require_login),
+        (Some(5672), Some(15672), None)
+    );
+    assert_eq!(default_user(&translated).unwrap().password.0, "guest");
+    assert_eq!(translated.warnings, [""; 0]);
+}
+
+#[test]
+fn each_source_overrides_those_before_it() {
+    let sources = [
+        ("rabbitmq.conf", "heartbeat = 2"),
+        ("conf.d/10-a.conf", "heartbeat = 3"),
+        ("conf.d/20-b.conf", "heartbeat = 4"),
+        ("advanced.config", "[{rabbit, [{heartbeat, 5}]}]."),
+    ];
+    for count in 1..=sources.len() {
+        let (settings, _) = Setup::new(&sources[..count]).translate(&[], &[]).unwrap();
+        assert_eq!(heartbeat(&settings), count as u64 + 1);
+    }
+    let arguments = [("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", "-rabbit heartbeat 6")];
+    assert_eq!(
+        heartbeat(&Setup::new(&sources).translate(&arguments, &[]).unwrap().0),
+        6
+    );
+    let port = [("RABBITMQ_NODE_PORT", "2")];
+    for (text, expected) in [("", 2), ("listeners.tcp.1 = 1", 1)] {
+        let (settings, _) = Setup::new(&[("rabbitmq.conf", text)])
+            .translate(&port, &[])
+            .unwrap();
+        assert_eq!(settings.amqp_port, Some(expected));
+    }
+    let setup = Setup::new(&[
+        ("rabbitmq.conf", "default_user = a\ndefault_pass = b"),
+        (
+            "rabbitmq-env.conf",
+            "# Ports\nNODE_PORT=\"2\"\nexport RABBITMQ_DEFAULT_USER=c",
+        ),
+        ("secret", "s3 cret\r\n"),
+    ]);
+    let variables = [
+        ("RABBITMQ_DEFAULT_USER", "d"),
+        ("RABBITMQ_DEFAULT_PASS_FILE", "DIR/secret"),
+    ];
+    let (settings, translated) = setup.translate(&variables, &[]).unwrap();
+    let user = default_user(&translated).unwrap();
+    assert_eq!(
+        (user.name.as_str(), &*user.password.0, settings.amqp_port),
+        ("d", "s3 cret", Some(2))
+    );
+    let (settings, translated) = setup.translate(&[], &["amqp_port"]).unwrap();
+    assert_eq!(settings.amqp_port, Some(5672));
+    assert!(translated.warnings[0].ends_with("is overridden by --amqp-port"));
+}
+
+#[test]
+fn values_are_read_as_rabbitmq_reads_them() {
+    for (written, password) in [
+        ("a b # c", "a b"),
+        ("a#b", "a"),
+        ("'a#b' # c", "a#b"),
+        ("\"a\"", "\"a\""),
+        ("'''a\nb'''", "a\nb"),
+        ("a=b\r", "a=b"),
+        ("x$(SECRET)$(heartbeat)", "xyz7"),
+        ("$(< secret)", "filed"),
+        ("a\ninclude more/*.conf", "included"),
+    ] {
+        let text = format!("\u{feff}# comment\n\theartbeat=7\ndefault_pass = {written}\n");
+        let more = ("more/a.conf", "default_pass = included");
+        let setup = Setup::new(&[("rabbitmq.conf", &text), ("secret", "filed\n"), more]);
+        let (_, translated) = setup.translate(&[("SECRET", "yz")], &[]).unwrap();
+        assert_eq!(default_user(&translated).unwrap().password.0, password);
+    }
+    let (settings, _) = conf(
+        "total_memory_available_override_value = 2G\nvm_memory_high_watermark.relative = 0.5\n\
+         disk_free_limit.relative = 1.5\ndisk_free_limit.absolute = 1Gi",
+    )
+    .unwrap();
+    assert_eq!(
+        (settings.memory_max, settings.disk_free_min),
+        (Some(Size(1_000_000_000)), Some(Size(1 << 30)))
+    );
+}
+
+#[test]
+fn a_memory_watermark_with_which_no_node_starts_is_raised() {
+    let (settings, translated) = conf("vm_memory_high_watermark.absolute = 100MB").unwrap();
+    assert_eq!(settings.memory_max, Some(Size(128 << 20)));
+    assert!(translated.warnings[0].contains("is raised to 128MiB"));
+}
+
+#[test]
+fn a_mistake_is_named_with_its_place_and_without_a_password() {
+    for (text, expected) in [
+        ("\ndefault_pass: s3cret", "rabbitmq.conf:2: expected key = value"),
+        ("default_pass = 's3cret", "rabbitmq.conf:1: a value that begins"),
+        ("default_pass = '''s3cret", "are not closed"),
+        ("default_pass = encrypted:s3cret", "cannot be decrypted"),
+        ("default_pass = $(MISSING)", "\"MISSING\" is not set"),
+        ("heartbeat\u{a0}x = 1", "no-break space"),
+        ("heartbeat = soon", "rabbitmq.conf:1): \"soon\" is not"),
+        ("include rabbitmq.conf", "include each other"),
+        ("listeners.tcp.default = 70000", "is not a port"),
+        ("listeners.ssl.default = 5671", "needs ssl_options.certfile"),
+        ("vm_memory_high_watermark.relative = NaN", "is not a number"),
+        ("load_definitions = DIR/missing.json", "missing.json is neither"),
+        (
+            "[{rabbit, [\n{default_pass, <<\"s3cret\">}]}].",
+            "rabbitmq.conf:2: expected >>",
+        ),
+        (&"[".repeat(10_000), "nested more than"),
+    ] {
+        let problem = conf(text).unwrap_err();
+        assert!(
+            problem.contains(expected) && !problem.contains("s3cret"),
+            "{problem}"
+        );
+    }
+}
+
+#[test]
+fn definitions_are_found_by_each_way_and_replace_the_default_user() {
+    let definitions = ("d/users.json", r#"{"users": [{"name": "shop"}]}"#);
+    let erlang = "%% old\n[{rabbit, [{loopback_users, []}]},\n {rabbitmq_management, [{load_definitions, \"DIR/d/users.json\"}]}].";
+    let arguments = "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS";
+    let nothing = (("empty", ""), ("NONE", ""));
+    for (file, variable) in [
+        (
+            ("rabbitmq.conf", "load_definitions = DIR/d/users.json"),
+            nothing.1,
+        ),
+        (
+            ("conf.d/a.conf", "management.load_definitions = DIR/d"),
+            nothing.1,
+        ),
+        (
+            (
+                "rabbitmq.conf",
+                "definitions.import_backend = local_filesystem\ndefinitions.local.path = DIR/d",
+            ),
+            nothing.1,
+        ),
+        (("rabbitmq.config", erlang), nothing.1),
+        (("advanced.config", erlang), nothing.1),
+        (("own.config", erlang), ("RABBITMQ_CONFIG_FILE", "DIR/own")),
+        (
+            nothing.0,
+            (
+                arguments,
+                "-rabbitmq_management load_definitions \"DIR/d/users.json\"",
+            ),
+        ),
+        (
+            nothing.0,
+            (arguments, "-rabbit load_definitions '\"DIR/d/users.json\"'"),
+        ),
+        (
+            nothing.0,
+            (arguments, "-rabbit load_definitions DIR/d/users.json"),
+        ),
+    ] {
+        let (settings, translated) = Setup::new(&[definitions, file])
+            .translate(&[variable], &[])
+            .unwrap();
+        assert_eq!(
+            settings.definitions.map(|paths| paths.len()),
+            Some(1),
+            "{file:?} {variable:?}"
+        );
+        assert_eq!(settings.require_login, Some(true));
+        assert!(default_user(&translated).is_none());
+        assert_eq!(translated.warnings, [""; 0]);
+    }
+}
+
+#[test]
+fn listeners_have_their_addresses_and_their_own_tls() {
+    let cuttlefish = "listeners.tcp.local = 127.0.0.1:1\nlisteners.ssl.default = 2\nssl_options.certfile = c\n\
+        ssl_options.cacertfile = ca\nssl_options.verify = verify_peer\nmanagement.ssl.port = 3\nmanagement.ssl.certfile = m";
+    let erlang = r#"[{rabbit, [{tcp_listeners, [{"127.0.0.1", 1}]}, {ssl_listeners, [2]},
+        {ssl_options, [{certfile, "c"}, {cacertfile, "ca"}, {verify, verify_peer}]}]},
+        {rabbitmq_management, [{listener, [{port, 3}, {ssl, true}, {ssl_opts, [{certfile, "m"}]}]}]}]."#;
+    for text in [cuttlefish, erlang] {
+        let (settings, translated) = conf(text).unwrap();
+        assert_eq!((settings.amqp_port, settings.web_port), (None, None));
+        assert!(translated.restricts_amqp);
+        let [plain, amqps, https] = &translated.endpoints[..] else {
+            panic!("{:?}", translated.endpoints);
+        };
+        assert_eq!(
+            (plain.ip, plain.port, amqps.port, https.port),
+            (Some(Ipv4Addr::LOCALHOST.into()), 1, 2, 3)
+        );
+        let (amqps, https) = (amqps.tls.as_ref().unwrap(), https.tls.as_ref().unwrap());
+        assert!(amqps.require_client_cert && !https.require_client_cert);
+        assert!(matches!(
+            amqps.usage,
+            Usage::Listener {
+                verifies: true,
+                logs_in: false
+            }
+        ));
+    }
+    let closed = Setup::new(&[
+        ("rabbitmq.conf", "listeners.tcp = none"),
+        ("enabled_plugins", "[]."),
+    ]);
+    let (settings, translated) = closed.translate(&[], &["amqp_port"]).unwrap();
+    assert_eq!(
+        (
+            settings.amqp_port,
+            settings.web_port,
+            translated.lacks_metrics_port
+        ),
+        (None, None, true)
+    );
+}
+
+#[test]
+fn what_is_ignored_is_named() {
+    let setup = Setup::new(&[
+        (
+            "rabbitmq.conf",
+            "mqtt.default_pass = s3cret\nloopback_users.guest = false\nauth_backends.1 = internal",
+        ),
+        (
+            "enabled_plugins",
+            "[rabbitmq_management, rabbitmq_prometheus,\n rabbitmq_mqtt].\n",
+        ),
+        ("definitions.json", "{}"),
+        ("volume/rabbit@shop/quorum/x", ""),
+    ]);
+    let variables = [
+        ("RABBITMQ_ERLANG_COOKIE", "s3cret"),
+        ("RABBITMQ_SERVER_START_ARGS", "-setcookie s3cret"),
+        ("RABBITMQ_MNESIA_BASE", "DIR/volume"),
+    ];
+    let (settings, translated) = setup.translate(&variables, &[]).unwrap();
+    assert_eq!(settings.data, Some(setup.expand("DIR/volume/quorate").into()));
+    let names = [
+        "-setcookie",
+        "definitions.json",
+        "mqtt.default_pass",
+        "_ERLANG_COOKIE",
+        "rabbitmq_mqtt",
+        "rabbit@shop",
+    ];
+    assert_eq!(
+        translated.warnings.len(),
+        names.len(),
+        "{:?}",
+        translated.warnings
+    );
+    for (warning, name) in translated.warnings.iter().zip(names) {
+        assert!(warning.contains(name) && !warning.contains("s3cret"), "{warning}");
+    }
+}
+
+#[test]
+fn what_is_unsafe_to_ignore_refuses_only_the_first_start() {
+    for text in [
+        "auth_backends.1 = ldap",
+        "auth_mechanisms.1 = EXTERNAL",
+        "loopback_users.guest = true",
+        "cluster_formation.classic_config.nodes.1 = rabbit@b",
+        "cluster_formation.peer_discovery_backend = k8s",
+        "definitions.import_backend = https",
+        "ssl_options.crl_check = peer",
+        "prometheus.authentication.enabled = true",
+        "[{rabbit, [{auth_backends, [{rabbit_auth_backend_ldap, rabbit_auth_backend_internal}]}]}].",
+        "[{rabbit, [{loopback_users, [<<\"guest\">>]}]}].",
+    ] {
+        assert!(
+            conf(text).unwrap_err().starts_with("the first start is refused"),
+            "{text}"
+        );
+        let later = Setup::new(&[("rabbitmq.conf", text), ("mnesia/quorate/DEFAULTS_APPLIED", "")]);
+        let (_, translated) = later.translate(&[], &[]).unwrap();
+        assert!(
+            translated.warnings.last().unwrap().starts_with("not honoured: "),
+            "{text}"
+        );
+    }
+    conf("loopback_users.guest = true\ndefault_user = shop").unwrap();
+}

@@ -1,0 +1,176 @@
+//! The file through which the tools find their node, and their requests to its management API.
+
+use std::fs::File;
+use std::io::{self, Read as _, Write as _};
+use std::net::{SocketAddr, TcpStream};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+use std::time::Duration;
+
+use anstream::eprintln;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::{Failure, Result, data_dir};
+use crate::exit::{Exit, Fatal};
+
+const FILE: &str = "CONTROL";
+
+pub(super) type Fields = serde_json::Map<String, Value>;
+
+/// A running node writes it into its data directory, readable only by its own user.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Control {
+    pub(crate) pid: u32,
+    /// A web listener on the loopback address, without TLS.
+    pub(crate) address: SocketAddr,
+    /// It has all rights, until the node stops.
+    pub(crate) token: String,
+}
+
+/// A client of the node.
+pub(super) struct Api {
+    pub(super) control: Control,
+    timeout: Duration,
+}
+
+impl Control {
+    /// Also writes the process id to the file that `RABBITMQ_PID_FILE` names.
+    pub(crate) fn write(&self, data: &Path, pid_file: Option<&Path>) -> std::result::Result<(), Fatal> {
+        if let Some(path) = pid_file
+            && let Err(error) = std::fs::write(path, self.pid.to_string())
+        {
+            tracing::warn!("RABBITMQ_PID_FILE is ignored: {}: {error}", path.display());
+        }
+        let path = data.join(FILE);
+        write_private(&path, self)
+            .map_err(|error| Fatal::new(Exit::Storage, format!("write {}: {error}", path.display())))
+    }
+}
+
+/// Writes JSON into a file that, if it is new, only its owner can read.
+pub(super) fn write_private(path: &Path, content: &impl Serialize) -> io::Result<()> {
+    let mut options = File::options();
+    let options = options.write(true).create(true).truncate(true).mode(0o600);
+    options.open(path)?.write_all(&serde_json::to_vec(content)?)
+}
+
+impl Api {
+    pub(super) fn new(timeout: Duration) -> Result<Self> {
+        let path = data_dir()?.join(FILE);
+        let control = std::fs::read(&path).and_then(|json| Ok(serde_json::from_slice(&json)?));
+        let control = control.map_err(|error| {
+            Failure::Unavailable(format!(
+                "no node runs here, or it is another user's: {}: {error}",
+                path.display()
+            ))
+        })?;
+        Ok(Self { control, timeout })
+    }
+
+    /// None if the object does not exist.
+    pub(super) fn find(&self, path: &str, fields: &Fields) -> Result<Option<Value>> {
+        match self.exchange("GET", path, fields)? {
+            (404, _) => Ok(None),
+            answer => accepted(answer).map(Some),
+        }
+    }
+
+    /// Each segment `:name` of the path is taken from `fields`, which are also the body.
+    pub(super) fn send(&self, method: &str, path: &str, fields: &Fields) -> Result<Value> {
+        let answer = accepted(self.exchange(method, path, fields)?)?;
+        let has = |list| {
+            fields
+                .get(list)
+                .and_then(Value::as_array)
+                .is_some_and(|it| !it.is_empty())
+        };
+        let concerns_access =
+            path.contains("permissions") || path.starts_with("users") || has("users") || has("permissions");
+        if method != "GET" && concerns_access && self.request("GET", "whoami", "", false)?.0 == 200 {
+            eprintln!(
+                "warning: logins and permissions are not enforced on this node; start it with QUORATE_REQUIRE_LOGIN=true"
+            );
+        }
+        Ok(answer)
+    }
+
+    fn exchange(&self, method: &str, path: &str, fields: &Fields) -> Result<(u16, Value)> {
+        let segment = |segment: &str| {
+            let Some(name) = segment.strip_prefix(':') else {
+                return Ok(segment.to_owned());
+            };
+            let value = fields
+                .get(name)
+                .and_then(Value::as_str)
+                .filter(|it| !it.is_empty());
+            let value = value.ok_or_else(|| Failure::Usage(format!("the {name} is missing")))?;
+            Ok(utf8_percent_encode(value, NON_ALPHANUMERIC).to_string())
+        };
+        let path = path
+            .split('/')
+            .map(segment)
+            .collect::<Result<Vec<_>>>()?
+            .join("/");
+        let body = matches!(method, "PUT" | "POST").then(|| Value::from(fields.clone()).to_string());
+        self.request(method, &path, &body.unwrap_or_default(), true)
+    }
+
+    /// With HTTP/1.0 the body is the rest of the stream.
+    fn request(&self, method: &str, path: &str, body: &str, logs_in: bool) -> Result<(u16, Value)> {
+        let Control { address, token, .. } = &self.control;
+        let mut socket = TcpStream::connect_timeout(address, self.timeout)
+            .map_err(|error| Failure::Unavailable(format!("the node does not run: {error}")))?;
+        let login = if logs_in {
+            format!("Authorization: Bearer {token}\r\n")
+        } else {
+            String::new()
+        };
+        let request = format!(
+            "{method} /api/{path} HTTP/1.0\r\n{login}Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
+            body.len()
+        );
+        let mut response = String::new();
+        let read = socket.set_read_timeout(Some(self.timeout)).and_then(|()| {
+            socket.set_write_timeout(Some(self.timeout))?;
+            socket.write_all(request.as_bytes())?;
+            socket.read_to_string(&mut response)
+        });
+        let parse = || {
+            let (head, body) = response.split_once("\r\n\r\n")?;
+            let body = if body.is_empty() {
+                Value::Null
+            } else {
+                serde_json::from_str(body).ok()?
+            };
+            Some((head.split(' ').nth(1)?.parse().ok()?, body))
+        };
+        parse().ok_or_else(|| {
+            let cause = read.err().map(|error| format!(": {error}")).unwrap_or_default();
+            Failure::Unknown(format!(
+                "the node gave no complete answer, so the outcome is unknown{cause}"
+            ))
+        })
+    }
+}
+
+fn accepted((status, body): (u16, Value)) -> Result<Value> {
+    let reason = || {
+        body["reason"]
+            .as_str()
+            .or(body["detail"].as_str())
+            .unwrap_or("it was refused")
+            .to_owned()
+    };
+    match status {
+        200..300 => Ok(body),
+        404 => Err(Failure::Refused(format!(
+            "the vhost, the user or the object does not exist ({})",
+            reason()
+        ))),
+        503 => Err(Failure::Unavailable(reason())),
+        504 => Err(Failure::Unknown(reason())),
+        _ => Err(Failure::Refused(reason())),
+    }
+}
