@@ -10,7 +10,7 @@ use quorate_test_cluster::{Cluster, Ports};
 use quorate_tests::program;
 use tokio::process::Command;
 
-fn standalone(ports: &Ports, directory: &Path) -> Result<Command> {
+pub(crate) fn standalone(ports: &Ports, directory: &Path) -> Result<Command> {
     let mut serve = Command::new(program::path()?);
     serve
         .args(["serve", "--standalone"])

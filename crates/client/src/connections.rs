@@ -67,6 +67,10 @@ pub struct ConnectionInfo {
     pub received_bytes: u64,
     /// Bytes that the node has written to the socket.
     pub sent_bytes: u64,
+    /// The rate of `received_bytes` over the last 5 to 10 seconds. `None` if the node runs release 0.3.0 or earlier.
+    pub received_bytes_per_second: Option<u64>,
+    /// The same for `sent_bytes`.
+    pub sent_bytes_per_second: Option<u64>,
     /// The SASL mechanism. This and the following fields are set for AMQP only.
     pub auth_mechanism: Option<String>,
     /// The negotiated heartbeat. Zero means none.
@@ -200,21 +204,25 @@ impl Client {
         self.connections(true).await
     }
 
+    /// Like [`list_connection_details`](Self::list_connection_details), but only the connections that have one of these
+    /// [sessions](ConsumerInfo::session). It waits only a second for a node that hangs.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no node returns its connections.
+    pub async fn connection_details_of_sessions(&self, sessions: &[u64]) -> Result<Connections> {
+        if sessions.is_empty() {
+            return Ok(Connections::default());
+        }
+        let (details, sessions) = (true, sessions.to_vec());
+        let answers = self.call_responsive(v1::ListConnectionsRequest { details, sessions });
+        answers.await.map(connections)
+    }
+
     async fn connections(&self, details: bool) -> Result<Connections> {
         let sessions = Vec::new();
-        let NodeAnswers { answers, failed, .. } = self
-            .call_all(v1::ListConnectionsRequest { details, sessions })
-            .await?;
-        let mut all = Connections {
-            failed,
-            ..Connections::default()
-        };
-        for (name, answer) in answers {
-            all.connections
-                .extend(answer.connections.into_iter().map(|wire| connection(wire, &name)));
-            all.omitted += answer.omitted;
-        }
-        Ok(all)
+        let answers = self.call_all(v1::ListConnectionsRequest { details, sessions });
+        answers.await.map(connections)
     }
 
     /// Closes connections of any protocol on any node, and returns the [ids](ConnectionInfo::id) that were found.
@@ -365,6 +373,19 @@ impl Client {
     }
 }
 
+fn connections(NodeAnswers { answers, failed, .. }: NodeAnswers<v1::ListConnectionsResponse>) -> Connections {
+    let mut all = Connections {
+        failed,
+        ..Connections::default()
+    };
+    for (name, answer) in answers {
+        all.connections
+            .extend(answer.connections.into_iter().map(|wire| connection(wire, &name)));
+        all.omitted += answer.omitted;
+    }
+    all
+}
+
 fn connection(wire: v1::ConnectionInfo, node_name: &str) -> ConnectionInfo {
     ConnectionInfo {
         node_name: node_name.to_owned(),
@@ -376,7 +397,7 @@ from_wire! {
     ConnectionInfo => ConnectionInfo {
         node_id, protocol, user, vhost, address, name, channels, connected_at_ms, blocked, session, id, server_address, tls,
         received_bytes, sent_bytes, auth_mechanism, heartbeat = heartbeat_ms, frame_max, channel_max, client_properties,
-        channel_details; node_name
+        channel_details, received_bytes_per_second, sent_bytes_per_second; node_name
     }
     ChannelInfo => ChannelInfo { number, prefetch, global_prefetch, confirm, transactional, unacked, unconfirmed, consumers }
     ChannelConsumer => ChannelConsumer { consumer, tag, queue, no_ack, exclusive, prefetch, arguments }

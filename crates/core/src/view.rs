@@ -359,6 +359,12 @@ impl Broker {
         names.take(limit).map(|(_, id)| self.queue_view(*id)).collect()
     }
 
+    /// The number of queues.
+    #[must_use]
+    pub fn queue_count(&self) -> u64 {
+        self.names.len() as u64
+    }
+
     /// The name of a queue, if it still exists.
     #[must_use]
     pub fn name_of_queue(&self, id: QueueId) -> Option<&QueueName> {
@@ -541,6 +547,7 @@ impl Exchange {
             unroutable: self.head.unroutable,
             duplicates: self.head.duplicates,
             bindings: self.bindings.iter().map(|binding| (**binding).clone()).collect(),
+            binding_arguments: self.binding_arguments.clone(),
         }
     }
 }

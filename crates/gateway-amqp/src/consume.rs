@@ -5,6 +5,7 @@ use std::time::Duration;
 use amq_protocol::protocol::basic::{self, AMQPMethod as Basic};
 use amq_protocol::protocol::queue;
 use amq_protocol::types::{FieldTable, ShortString};
+use quorate_node::activity::Count;
 use quorate_node::connection::ChannelConsumer;
 use quorate_node::content::Content;
 use quorate_node::session::{Event, Leases, Subscription};
@@ -95,9 +96,13 @@ impl Connection {
         self.settle_at = None;
         match &mut self.channel(id)?.mode {
             Mode::Transaction(transaction) => transaction.settlements.extend(settled),
-            _ => self
-                .settlements
-                .extend(settled.into_iter().map(|(_, settlement)| settlement)),
+            _ => {
+                self.handle
+                    .counter()
+                    .acks(settled.iter().map(|(_, settlement)| settlement));
+                self.settlements
+                    .extend(settled.into_iter().map(|(_, settlement)| settlement));
+            }
         }
         Ok(())
     }
@@ -339,6 +344,8 @@ impl Connection {
         {
             let counts = self.wire.during(self.handle.queue_counts(&leased.queue)).await?;
             let (delivery_tag, message) = self.hand_out(id, &leased, content, get.no_ack)?;
+            let how = if get.no_ack { Count::GotNoAck } else { Count::Got };
+            self.handle.counter().delivery(&leased, how);
             let method = basic::GetOk {
                 delivery_tag,
                 redelivered: leased.redelivered,
@@ -425,6 +432,12 @@ impl Connection {
             self.settle_at = first_at.or(self.settle_at).filter(|_| may_wait);
         }
         let (delivery_tag, message) = self.hand_out(channel, leased, content, no_ack)?;
+        let how = if no_ack {
+            Count::DeliveredNoAck
+        } else {
+            Count::Delivered
+        };
+        self.handle.counter().delivery(leased, how);
         let method = basic::Deliver {
             consumer_tag,
             delivery_tag,

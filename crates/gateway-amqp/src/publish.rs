@@ -4,10 +4,11 @@ use amq_protocol::protocol::{basic, confirm, tx};
 use amq_protocol::types::ShortString;
 use bytes::Bytes;
 use quorate_node::BrokerError;
+use quorate_node::activity::Count;
 use quorate_node::broker::Publish;
 use quorate_node::config::{BODY_BYTES_MAX, MESSAGES_PER_REQUEST_MAX};
 use quorate_node::connection::{ChannelMode, Pending};
-use quorate_node::types::{Rejection, Reply, Target};
+use quorate_node::types::{ExchangeName, Rejection, Reply, Target};
 use quorate_rabbitmq::arguments::PROPERTY_PREFIX;
 use quorate_rabbitmq::exchanges;
 
@@ -26,6 +27,8 @@ pub(crate) struct InFlight {
     channel: u16,
     /// In confirm mode.
     number: Option<u64>,
+    /// None if it went straight to a queue.
+    exchange: Option<ExchangeName>,
     returnable: Option<Box<Returnable>>,
     pending: Pending,
     answer: Option<Result<Reply, BrokerError>>,
@@ -151,6 +154,12 @@ impl Connection {
         let channel = self.channel(id)?;
         let reply_queue = channel.reply_to.as_ref().map(|(_, queue)| queue.clone());
         let is_transactional = matches!(channel.mode, Mode::Transaction(_));
+        let is_answered = !matches!(channel.mode, Mode::Plain);
+        channel.status.note_publish();
+        self.handle.counter().add(Count::Received, 1);
+        self.handle
+            .counter()
+            .add(Count::ReceivedForConfirm, is_answered.into());
         let Inbound {
             mut publication,
             extra_keys,
@@ -203,10 +212,12 @@ impl Connection {
                 return Ok(());
             }
         };
+        let exchange = publish.target.exchange().cloned();
         let pending = self.wire.during(self.handle.offer_on(id, publish)).await??;
         self.in_flight.push_back(InFlight {
             channel: id,
             number,
+            exchange,
             returnable,
             pending,
             answer: None,
@@ -255,6 +266,7 @@ impl Connection {
             let InFlight {
                 channel,
                 number,
+                exchange,
                 returnable,
                 ..
             } = self.in_flight.pop_front().expect("it has an answer");
@@ -278,12 +290,15 @@ impl Connection {
                     continue;
                 }
             };
-            if let Some(returnable) = returnable.filter(|_| !is_routed) {
-                // Clients take a return for that of the oldest publish that is not confirmed.
-                self.send_confirms(confirms.take());
-                self.send_return(channel, *returnable);
+            if !is_routed {
+                if returnable.is_some() {
+                    // Clients take a return for that of the oldest publish that is not confirmed.
+                    self.send_confirms(confirms.take());
+                }
+                self.drop_or_return(channel, exchange.as_ref(), returnable);
             }
             if let Some(delivery_tag) = number {
+                self.handle.counter().add(Count::Confirmed, 1);
                 let multiple = confirms
                     .take_if(|confirms: &mut Confirms| confirms.channel == channel)
                     .is_some();
@@ -325,6 +340,20 @@ impl Connection {
     fn send_confirms(&mut self, confirms: Option<Confirms>) {
         if let Some(Confirms { channel, ack }) = confirms {
             self.wire.send(channel, basic::AMQPMethod::Ack(ack));
+        }
+    }
+
+    /// For a message without a route.
+    fn drop_or_return(
+        &mut self,
+        channel: u16,
+        exchange: Option<&ExchangeName>,
+        returnable: Option<Box<Returnable>>,
+    ) {
+        let (counter, vhost) = (self.handle.counter(), &self.handle.client().vhost);
+        counter.unroutable(vhost, exchange, returnable.is_some());
+        if let Some(returnable) = returnable {
+            self.send_return(channel, *returnable);
         }
     }
 
@@ -384,20 +413,24 @@ impl Connection {
             (Tx::Commit(_), Mode::Transaction(transaction)) => {
                 let publishes = std::mem::take(&mut transaction.publishes);
                 // They stay until the commit has succeeded, so that a channel that is closed for it requeues them.
-                let settlements = transaction
+                let settlements: Vec<_> = transaction
                     .settlements
                     .iter()
                     .map(|(_, settlement)| settlement.clone())
                     .collect();
                 let (publishes, returnables): (Vec<_>, Vec<_>) = publishes.into_iter().unzip();
+                let exchanges = Vec::from_iter(publishes.iter().map(|it| it.target.exchange().cloned()));
+                self.handle.counter().acks(&settlements);
                 if let Reply::Transacted { published, .. } = self
                     .wire
                     .during(self.handle.transact(id, settlements, publishes))
                     .await??
                 {
-                    for (published, returnable) in published.iter().zip(returnables) {
-                        if let Some(returnable) = returnable.filter(|_| !published.unroutable.is_empty()) {
-                            self.send_return(id, *returnable);
+                    for ((published, exchange), returnable) in
+                        published.iter().zip(exchanges).zip(returnables)
+                    {
+                        if !published.unroutable.is_empty() {
+                            self.drop_or_return(id, exchange.as_ref(), returnable);
                         }
                     }
                 }

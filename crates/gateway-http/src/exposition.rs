@@ -49,7 +49,7 @@ fn write_histogram(text: &mut String, name: &str, labels: &str, histogram: &Hist
     line(text, format_args!("{name}_count{labels} {count}"));
 }
 
-fn line(text: &mut String, line: std::fmt::Arguments<'_>) {
+pub(crate) fn line(text: &mut String, line: std::fmt::Arguments<'_>) {
     writeln!(text, "{line}").expect("a String takes all text");
 }
 
@@ -61,12 +61,12 @@ fn kind(kind: Kind) -> &'static str {
     }
 }
 
-fn labels(labels: &[(&str, String)]) -> String {
-    let pair = |(name, value): &(&str, String)| format!("{name}=\"{}\"", escape_label(value));
+pub(crate) fn labels<T: AsRef<str>>(labels: &[(&str, T)]) -> String {
+    let pair = |(name, value): &(&str, T)| format!("{name}=\"{}\"", escape_label(value.as_ref()));
     labels.iter().map(pair).collect::<Vec<_>>().join(",")
 }
 
-fn braced(labels: &str) -> String {
+pub(crate) fn braced(labels: &str) -> String {
     if labels.is_empty() {
         String::new()
     } else {

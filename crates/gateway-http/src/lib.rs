@@ -5,6 +5,7 @@
 //! | `/healthz` | 200 while the process is alive. Restart the node if this fails |
 //! | `/readyz` | 200 if the node can serve clients, otherwise 503 with the reason |
 //! | `/metrics` | all metrics in the Prometheus text format. Requires the role `monitor` if authentication is on |
+//! | `/metrics/per-object`, `/metrics/detailed` | only with [`RabbitmqMetrics`], which also adds to `/metrics` |
 //!
 //! Health and readiness are separate because a node that has lost its majority is alive but not ready, and
 //! restarting it would only make things worse.
@@ -12,7 +13,7 @@
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::{Extension, State};
+use axum::extract::{Extension, RawQuery, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
@@ -22,18 +23,42 @@ use quorate_node::{Broker, Class};
 
 mod connections;
 mod exposition;
+mod rabbitmq;
 
 pub use connections::{Client, RequestMemory, authorization, serve_router, upgraded};
 
-/// Answers on `listener` until `shutdown` resolves.
+use self::rabbitmq::Endpoint;
+
+/// How the metrics under RabbitMQ's names are served.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RabbitmqMetrics {
+    /// Whether `/metrics` has the series of `/metrics/per-object`.
+    pub is_per_object: bool,
+    /// Whether a port of their own serves them without a login, as RabbitMQ's does.
+    pub is_open: bool,
+}
+
+/// The metrics of one listener.
+struct Metrics {
+    broker: Broker,
+    needs_login: bool,
+    /// Scrapes under RabbitMQ's names run one at a time, because each may hold the text of every queue.
+    turn: tokio::sync::Mutex<()>,
+}
+
+/// Answers on the health port until `shutdown` resolves.
 #[inline(never)]
 #[must_use]
-pub fn serve(listener: Listener, broker: Broker, shutdown: Task) -> Task {
-    let service = health(broker.clone()).merge(
-        Router::new()
-            .route("/metrics", get(metrics))
-            .with_state(broker.clone()),
-    );
+pub fn serve(listener: Listener, broker: Broker, rabbitmq: Option<RabbitmqMetrics>, shutdown: Task) -> Task {
+    let service = health(broker.clone()).merge(metrics(&broker, true, rabbitmq));
+    serve_router(listener, broker, service, shutdown)
+}
+
+/// Serves only the metrics under RabbitMQ's names until `shutdown` resolves.
+#[inline(never)]
+#[must_use]
+pub fn serve_rabbitmq(listener: Listener, broker: Broker, rabbitmq: RabbitmqMetrics, shutdown: Task) -> Task {
+    let service = metrics(&broker, false, Some(rabbitmq));
     serve_router(listener, broker, service, shutdown)
 }
 
@@ -68,34 +93,78 @@ async fn ready(State(node): State<Arc<dyn Vitals>>) -> impl IntoResponse {
     }
 }
 
-async fn metrics(
-    State(broker): State<Broker>,
-    Extension(client): Extension<Arc<Client>>,
-    headers: HeaderMap,
-) -> Response {
-    let allowed = async || client.login(&headers).await?.broker.require_role(Role::Monitor);
-    // Until authentication is enabled, the page is open even to a scraper that sends credentials for a proxy.
-    if broker.require_role(Role::Monitor).is_err() {
-        match allowed().await {
-            Ok(()) => {}
-            Err(error) if error.reason().class().is_passing() => {
-                return (StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")).into_response();
-            }
-            Err(error) if error.reason().class() == Class::Denied => {
-                return (StatusCode::FORBIDDEN, format!("{error}\n")).into_response();
-            }
-            Err(error) => {
-                let challenge = [(header::WWW_AUTHENTICATE, "Basic realm=\"quorate\"")];
-                return (StatusCode::UNAUTHORIZED, challenge, format!("{error}\n")).into_response();
-            }
-        }
+fn metrics(broker: &Broker, has_own_names: bool, rabbitmq: Option<RabbitmqMetrics>) -> Router {
+    let page = |has_own_names: bool, endpoint: Option<Endpoint>| {
+        get(
+            move |State(metrics): State<Arc<Metrics>>,
+                  Extension(client): Extension<Arc<Client>>,
+                  RawQuery(query): RawQuery,
+                  headers: HeaderMap| async move {
+                if metrics.needs_login
+                    && let Some(refusal) = refusal(&metrics.broker, &client, &headers).await
+                {
+                    return refusal;
+                }
+                match metrics
+                    .scrape(has_own_names, endpoint, query.as_deref().unwrap_or_default())
+                    .await
+                {
+                    Some(text) => ([(header::CONTENT_TYPE, exposition::CONTENT_TYPE)], text).into_response(),
+                    // A task panicked, and the panic is in the log.
+                    None => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
+                }
+            },
+        )
+    };
+    let default = rabbitmq.map(|it| match it.is_per_object {
+        true => Endpoint::PerObject,
+        false => Endpoint::Aggregated,
+    });
+    let mut router = Router::new().route("/metrics", page(has_own_names, default));
+    if rabbitmq.is_some() {
+        router = router
+            .route("/metrics/per-object", page(false, Some(Endpoint::PerObject)))
+            .route("/metrics/detailed", page(false, Some(Endpoint::Detailed)));
     }
-    match tokio::task::spawn_blocking(move || exposition::render(&quorate_node::metrics::collect(&broker)))
-        .await
-    {
-        Ok(text) => ([(header::CONTENT_TYPE, exposition::CONTENT_TYPE)], text).into_response(),
-        // Rendering panicked, and the panic is in the log.
-        Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
+    router.with_state(Arc::new(Metrics {
+        broker: broker.clone(),
+        needs_login: has_own_names || !rabbitmq.is_some_and(|it| it.is_open),
+        turn: tokio::sync::Mutex::default(),
+    }))
+}
+
+/// The response to a caller who may not read metrics.
+async fn refusal(broker: &Broker, client: &Client, headers: &HeaderMap) -> Option<Response> {
+    // Until authentication is enabled, the page is open even to a scraper that sends credentials for a proxy.
+    broker.require_role(Role::Monitor).err()?;
+    let login = client.login(headers).await;
+    let error = login
+        .and_then(|login| login.broker.require_role(Role::Monitor))
+        .err()?;
+    let text = format!("{error}\n");
+    Some(match error.reason().class() {
+        class if class.is_passing() => (StatusCode::SERVICE_UNAVAILABLE, text).into_response(),
+        Class::Denied => (StatusCode::FORBIDDEN, text).into_response(),
+        _ => {
+            let challenge = [(header::WWW_AUTHENTICATE, "Basic realm=\"quorate\"")];
+            (StatusCode::UNAUTHORIZED, challenge, text).into_response()
+        }
+    })
+}
+
+impl Metrics {
+    async fn scrape(&self, has_own_names: bool, endpoint: Option<Endpoint>, query: &str) -> Option<String> {
+        let mut text = String::new();
+        if let Some(endpoint) = endpoint {
+            let _turn = self.turn.lock().await;
+            text = rabbitmq::scrape(&self.broker, endpoint, query).await?;
+        }
+        if has_own_names {
+            let broker = self.broker.clone();
+            let render = move || exposition::render(&quorate_node::metrics::collect(&broker)) + &text;
+            return tokio::task::spawn_blocking(render).await.ok();
+        }
+        Some(text)
     }
 }
 

@@ -80,7 +80,7 @@ mod words;
 pub use broker::Broker;
 pub use net::{listener, memory, socket, tls};
 pub use shard::journal;
-pub use shard::stats::rates;
+pub use shard::stats::{activity, rates};
 
 pub use config::Config;
 pub use error::BrokerError;
@@ -105,20 +105,20 @@ pub mod types {
     pub use quorate_core::browse::{ExchangeView, Filter, LeaseView, MessageView, Obstacle};
     pub use quorate_core::command::{
         Binding, Command, DelayedRetry, DelayedReturns, Destination, ExchangeKind, ExchangeSettings,
-        ExchangeSettingsPatch, Given, HeaderMatch, Operation, Overflow, PurgeStates, Selector, Settings,
-        SettingsPatch, Settlement, Target, Verdict,
+        ExchangeSettingsPatch, Given, HeaderMatch, Literal, Operation, Overflow, PurgeStates, Selector,
+        Settings, SettingsPatch, Settlement, Target, Verdict,
     };
     pub use quorate_core::effect::{DeadLetter, DeadReason, Leased};
     pub use quorate_core::event::{Change, Event, LeasedBy, Returned};
     pub use quorate_core::history::{Death, History, LeaseDetails, Route};
     pub use quorate_core::ids::{
         ClientId, ConsumerId, ExchangeName, MessageId, Millis, NodeId, ParseError, PlacementName, PolicyName,
-        QueueName, RequestId, ScheduleName, SessionId, ShardId, Timestamp, Token, TokenName, UserName,
-        VhostName,
+        QueueId, QueueName, RequestId, ScheduleName, SessionId, ShardId, Timestamp, Token, TokenName,
+        UserName, VhostName,
     };
     pub use quorate_core::limits::{
-        ARGUMENT_BYTES_MAX, CREDIT_MAX, DELIVERIES_MAX, LABEL_BYTES_MAX, METADATA_BYTES_MAX, PRIORITY_MAX,
-        RATE_COUNT_MAX, REASON_BYTES_MAX, ROUTING_KEY_BYTES_MAX, SPAN_MAX,
+        ARGUMENT_BYTES_MAX, CREDIT_MAX, DELIVERIES_MAX, LABEL_BYTES_MAX, METADATA_BYTES_MAX, PARTITIONS_MAX,
+        PRIORITY_MAX, RATE_COUNT_MAX, REASON_BYTES_MAX, ROUTING_KEY_BYTES_MAX, SPAN_MAX,
     };
     pub use quorate_core::outcome::{Duplicate, MessageState, Rejection, RemovalReason, Reply, Settled};
     pub use quorate_core::pattern::Pattern;

@@ -84,6 +84,7 @@ impl Node {
         let subscribed = subscriptions.clone();
         let observers = Observers::new(
             dispatch,
+            Arc::default(),
             config.audit.clone(),
             Box::new(move |it| subscribed.applied(it)),
         );
@@ -134,6 +135,7 @@ impl Node {
                     watermarks.memory_max(),
                 )),
                 tokio::spawn(monitoring::watch_cluster(broker.clone(), config.name)),
+                tokio::spawn(broker.clone().sample_activity()),
                 tokio::spawn(watermarks.watch(broker.clone())),
             ]);
         }

@@ -175,6 +175,12 @@ impl Forward for Service {
         )))
     }
 
+    async fn activity(&self, request: GrpcRequest<ShardMessage>) -> Result<Response<ShardMessage>, Status> {
+        let (broker, _) = self.admit(request.get_ref().envelope.as_ref())?;
+        let rows = decode(&request.get_ref().payload).map_err(|error| malformed(&error))?;
+        Ok(Response::new(message(encode(&broker.activity().read(&rows)))))
+    }
+
     type HostSessionStream = BoxStream<'static, Result<ShardMessage, Status>>;
 
     async fn host_session(

@@ -47,6 +47,8 @@ pub(crate) struct Findings {
     pub(crate) quorum_clock: Option<QuorumClock>,
     /// See [`Consensus::recent_flush`](crate::Consensus::recent_flush).
     pub(crate) recent_flush: Option<Duration>,
+    /// The members that did not answer. None before the first round.
+    pub(crate) unreachable: Option<Vec<NodeId>>,
 }
 
 /// Measures how long flushes have taken lately.
@@ -91,7 +93,9 @@ pub(crate) async fn run(
         let majority_has_room = with_room.len() + usize::from(!has_alarm) > survey.voters.len() / 2;
         let hellos = survey.peers.iter().filter_map(|peer| peer.hello.as_ref());
         let mut alarms = hellos.map(|hello| &hello.alarm).filter(|alarm| !alarm.is_empty());
+        let silent = survey.peers.iter().filter(|peer| peer.hello.is_none());
         findings.send_replace(Findings {
+            unreachable: Some(silent.map(|peer| NodeId(peer.id)).collect()),
             behind: is_behind.then(|| latest.saturating_sub(applied).max(1)),
             alarm: alarms.next().filter(|_| !majority_has_room).cloned(),
             is_alarm_outvoted: has_alarm && majority_has_room,

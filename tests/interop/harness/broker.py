@@ -27,6 +27,11 @@ def management_port(amqp_port: int) -> int:
     return amqp_port + 10_000
 
 
+def metrics_port(amqp_port: int) -> int:
+    """That of the metrics under RabbitMQ's names. 15692 is the management port of the third node."""
+    return amqp_port + 11_000
+
+
 def is_listening(port: int) -> bool:
     with socket.socket() as probe:
         return probe.connect_ex((HOST, port)) == 0

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from .broker import HOST, PORT, amqp_url, is_listening, management_port
+from .broker import HOST, PORT, amqp_url, is_listening, management_port, metrics_port
 from .paths import CACHE, ROOT
 from .process import HarnessError, Process, call, wait_for
 
@@ -54,6 +54,7 @@ class Node:
         }
         if self._management:
             flags["extra-web-port"] = management_port(self.amqp_port)
+            flags["rabbitmq-metrics-port"] = metrics_port(self.amqp_port)
         command = [str(binary()), "serve", *(f"--{flag}={value}" for flag, value in flags.items())]
         self.process = Process(command, self.log)
 
@@ -76,15 +77,16 @@ class Node:
 
 class Cluster:
     def __init__(self, data: Path, logs: Path, management: bool = False) -> None:
-        """With `management`, nodes have the names and the web port that RabbitMQ's tools expect."""
+        """With `management`, nodes have the names and the ports that RabbitMQ's tools expect."""
         self.nodes = [Node(index, data, logs, management) for index in range(3)]
 
-    def start(self, *nodes: Node) -> None:
-        """Starts the nodes, and waits until all running nodes are ready."""
+    def start(self, *nodes: Node, until_ready: bool = True) -> None:
+        """Starts the nodes, and by default waits until all running nodes are ready."""
         peers = ",".join(f"{HOST}:{node.peer_port}" for node in self.nodes)
         for node in nodes:
             node.start(peers, ",".join(node.web_url for node in self.nodes))
-        self.leader()
+        if until_ready:
+            self.leader()
         wait_for("the AMQP ports", lambda: all(is_listening(node.amqp_port) for node in nodes))
 
     def leader(self) -> Node:

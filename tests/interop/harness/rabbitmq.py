@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from . import fetch
-from .broker import PORT, is_listening, management_port
+from .broker import PORT, is_listening, management_port, metrics_port
 from .management import Management
 from .paths import CACHE
 from .process import HarnessError, Process, call, wait_for
@@ -16,6 +16,7 @@ from .process import HarnessError, Process, call, wait_for
 EPMD_PORT = 4369
 VERSION = "4.2.5"
 MANAGEMENT_PLUGIN = "rabbitmq_management"
+PROMETHEUS_PLUGIN = "rabbitmq_prometheus"
 
 
 class RabbitMq:
@@ -26,6 +27,8 @@ class RabbitMq:
         (data / "plugins").write_text(f"[{','.join(plugins)}].\n")
         # The management API shows a change only after the statistics interval, by default 5 s.
         settings = f"management.tcp.port = {management_port(port)}\ncollect_statistics_interval = 250\n"
+        if PROMETHEUS_PLUGIN in plugins:
+            settings += f"prometheus.tcp.port = {metrics_port(port)}\n"
         (data / "rabbitmq.conf").write_text(settings if MANAGEMENT_PLUGIN in plugins else "")
         self.env = {
             "PATH": f"{prefix / 'bin'}:{os.environ['PATH']}",

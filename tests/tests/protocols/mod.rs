@@ -15,6 +15,7 @@ mod misuse;
 mod monitoring;
 mod placements;
 mod policies;
+mod rabbitmq_metrics;
 mod redis;
 mod released_json;
 mod rules;

@@ -38,6 +38,8 @@ pub(crate) fn connection_info(node: NodeId, connection: ConnectionInfo) -> v1::C
         tls: socket.is_tls,
         received_bytes: socket.received_bytes as u64,
         sent_bytes: socket.sent_bytes as u64,
+        received_bytes_per_second: Some(connection.bytes_per_second[0].round() as u64),
+        sent_bytes_per_second: Some(connection.bytes_per_second[1].round() as u64),
         auth_mechanism: handshake.auth_mechanism,
         heartbeat_ms: u64::try_from(handshake.heartbeat.as_millis()).unwrap_or(u64::MAX),
         frame_max: handshake.frame_max,
@@ -165,6 +167,9 @@ pub(crate) fn access(read_index: u64, view: AccessView, offset: WallOffset) -> v
             QuotaOwner::Vhost(name) => Owner::Vhost(name.to_string()),
             QuotaOwner::User(name) => Owner::User(name.to_string()),
         });
+        // A negative limit of the management API is none.
+        let [connections, channels, queues, bytes] =
+            [connections, channels, queues, bytes].map(|max| max.filter(|max| max.cast_signed() >= 0));
         v1::Quota {
             owner,
             connections,

@@ -6,9 +6,9 @@ use quorate_client::{ChannelInfo, ConnectionInfo};
 use quorate_node::types::Role;
 use serde_json::{Value, json};
 
-use super::Call;
 use super::answer::{Answer, done, merged, not_found};
 use super::call::Object;
+use super::{Call, stats};
 use crate::problem::Result;
 
 pub(super) async fn get(call: &Call) -> Answer {
@@ -122,7 +122,7 @@ fn peer(connection: &ConnectionInfo) -> Value {
 
 fn json(connection: &ConnectionInfo) -> Value {
     let (host, port) = host_and_port(&connection.server_address);
-    let fields = json!({
+    let mut fields = json!({
         "node": connection.node_name,
         "vhost": connection.vhost,
         "user": connection.user,
@@ -143,6 +143,14 @@ fn json(connection: &ConnectionInfo) -> Value {
         "send_oct": connection.sent_bytes,
         "client_properties": object(connection.client_properties.as_deref().unwrap_or_default()),
     });
+    for (name, rate) in [
+        ("recv_oct_details", connection.received_bytes_per_second),
+        ("send_oct_details", connection.sent_bytes_per_second),
+    ] {
+        if let Some(rate) = rate {
+            fields[name] = stats::details(rate as f64);
+        }
+    }
     merged(fields, peer(connection))
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use futures_util::future::try_join_all;
+use quorate_client::ConnectionInfo;
 use quorate_node::Reason;
 use quorate_node::types::QueueView;
 use quorate_rabbitmq::arguments::CONSUMER_TIMEOUT;
@@ -19,27 +20,37 @@ const CONCURRENCY: usize = 64;
 type Consumers = BTreeMap<(u64, u32), Value>;
 
 pub(super) async fn list(call: &Call) -> Answer {
-    let (mut details, mut queues, mut listing) = (on_channels(call).await?, Vec::new(), call.listing()?);
+    let mut details = on_channels(connections::selected(call).await?).await;
+    let (mut queues, mut listing) = (Vec::new(), call.listing()?);
     let collect = |queue: QueueView| {
         if queue.counts.consumers > 0 && call.selects("vhost", queue.name.vhost()) {
             queues.push(queue);
         }
     };
     call.broker.visit_queues(collect).await?;
-    let native =
-        || json!({ "ack_required": true, "exclusive": false, "arguments": {}, "channel_details": {} });
     for part in queues.chunks(CONCURRENCY) {
         let found = try_join_all(part.iter().map(|queue| of_queue(call, queue))).await?;
         for (id, consumer) in found.into_iter().flatten() {
-            let details = details.remove(&id).unwrap_or_else(native);
+            let details = details.remove(&id).unwrap_or_else(without_channel);
             listing.add("", &|| merged(consumer.clone(), details.clone()));
         }
     }
     listing.finish().await
 }
 
+/// The `consumer_details` of a queue. A node that does not answer costs only the channels of its consumers.
+pub(super) async fn details_of_queue(call: &Call, queue: &QueueView) -> Result<Vec<Value>> {
+    let consumers = of_queue(call, queue).await?;
+    let sessions = Vec::from_iter(consumers.keys().map(|(session, _)| *session));
+    let client = call.visitor.login().await?;
+    let found = client.connection_details_of_sessions(&sessions).await;
+    let mut details = on_channels(found.map(|all| all.connections).unwrap_or_default()).await;
+    let complete = |(id, consumer)| merged(consumer, details.remove(&id).unwrap_or_else(without_channel));
+    Ok(consumers.into_iter().map(complete).collect())
+}
+
 /// The fields that the replicated state has.
-pub(super) async fn of_queue(call: &Call, queue: &QueueView) -> Result<Consumers> {
+async fn of_queue(call: &Call, queue: &QueueView) -> Result<Consumers> {
     let consumers = match call.broker.consumers(&queue.name).await {
         Err(error) if error.reason() == Reason::QueueNotFound => Vec::new(),
         found => found?.1,
@@ -80,9 +91,13 @@ pub(super) async fn of_queue(call: &Call, queue: &QueueView) -> Result<Consumers
     Ok(consumers.collect())
 }
 
-async fn on_channels(call: &Call) -> Result<Consumers> {
+fn without_channel() -> Value {
+    json!({ "ack_required": true, "exclusive": false, "arguments": {}, "channel_details": {} })
+}
+
+async fn on_channels(all: Vec<ConnectionInfo>) -> Consumers {
     let mut found = Consumers::new();
-    for connection in connections::selected(call).await? {
+    for connection in all {
         for channel in &connection.channel_details {
             for consumer in &channel.consumers {
                 let fields = json!({
@@ -97,5 +112,5 @@ async fn on_channels(call: &Call) -> Result<Consumers> {
         }
         tokio::task::consume_budget().await;
     }
-    Ok(found)
+    found
 }

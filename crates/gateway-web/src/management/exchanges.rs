@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use quorate_node::Reason;
+use quorate_node::activity::{Count, Counts, Rows};
 use quorate_node::broker::undeclared;
 use quorate_node::types::{Command, ExchangeName, ExchangeView, VhostName};
 use quorate_rabbitmq::arguments::{self, ExchangeFlags};
@@ -13,8 +14,8 @@ use quorate_rabbitmq::exchanges::{RESERVED_PREFIX, name as exchange_name, shown,
 use quorate_rabbitmq::table::field_table;
 use serde_json::{Value, json};
 
-use super::Call;
 use super::answer::{Answer, done, stored};
+use super::{Call, stats};
 use crate::problem::{Problem, Result};
 
 /// Exchanges that are copied from the state at a time.
@@ -22,13 +23,22 @@ const PAGE_SIZE: usize = 250;
 
 pub(super) async fn list(call: &Call) -> Answer {
     let mut listing = call.listing()?;
-    visit(call, |it| listing.add(shown(it.name.as_str()), &|| json(&it))).await?;
+    let counts = call.broker.counts_of_cluster(Rows::Exchanges).await;
+    visit(call, |it| {
+        listing.add(shown(it.name.as_str()), &|| json(&it, counts.as_ref()));
+    })
+    .await?;
     listing.finish().await
 }
 
 pub(super) async fn show(call: &Call) -> Answer {
     let vhost = call.vhost().await?;
-    call.show(json(&one(call, &call.exchange(&vhost)?).await?))
+    let exchange = one(call, &call.exchange(&vhost)?).await?;
+    let counts = call
+        .broker
+        .counts_of_cluster(Rows::Exchange(exchange.name.clone()))
+        .await;
+    call.show(json(&exchange, counts.as_ref()))
 }
 
 pub(super) async fn put(call: &Call) -> Answer {
@@ -114,7 +124,17 @@ pub(super) async fn one(call: &Call, name: &ExchangeName) -> Result<ExchangeView
     Ok(call.broker.exchange(name).await?.1)
 }
 
-fn json(exchange: &ExchangeView) -> Value {
+fn json(exchange: &ExchangeView, counts: Option<&Counts>) -> Value {
+    let mut message_stats = json!({ "publish_in": 0 });
+    if let Some(counts) = counts {
+        let counted = counts.exchanges.get(&exchange.name).cloned().unwrap_or_default();
+        message_stats = stats::fields(
+            &counted,
+            &[("publish_in", Count::Published), ("publish_out", Count::Routed)],
+        );
+    }
+    // The state's count survives a restart, but leaves out what goes straight to a queue.
+    stats::raise(&mut message_stats, "publish_in", exchange.received);
     let settings = &exchange.settings;
     json!({
         "name": shown(exchange.name.as_str()),
@@ -126,6 +146,6 @@ fn json(exchange: &ExchangeView) -> Value {
         "arguments": declared::exchange_arguments(settings),
         "policy": exchange.policies.regular.as_ref().map(|policy| policy.id.name.as_str()),
         "placement": settings.placement.as_ref().map(ToString::to_string),
-        "message_stats": { "publish_in": exchange.received },
+        "message_stats": message_stats,
     })
 }

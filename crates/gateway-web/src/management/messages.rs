@@ -5,6 +5,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use quorate_node::BrokerError;
+use quorate_node::activity::Count;
 use quorate_node::broker::Publish;
 use quorate_node::connection::{Availability, Connection};
 use quorate_node::memory::Use;
@@ -19,6 +20,7 @@ use super::answer::{Answer, json_text, merged};
 use super::call::missing;
 use super::{Call, exchanges};
 use crate::problem::{Problem, Result};
+use crate::trace_context::TraceContext;
 
 /// A get takes no further message once it has this many, or this many bytes of JSON, or has run for this long.
 const GET_COUNT_MAX: usize = 1_000;
@@ -45,12 +47,14 @@ pub(super) async fn publish(call: &Call) -> Answer {
             .map_err(|error| Problem::invalid(format_args!("payload: {error}")))?,
         _ => return Err(Problem::invalid("payload_encoding must be string or base64")),
     };
+    let mut properties = call.object("properties")?;
+    TraceContext::of(&call.head.headers).add_to_properties(&mut properties);
     let connection = connect(call, &vhost).await?;
     let Inbound {
         publication,
         extra_keys,
     } = message::inbound(
-        &message::from_json(&call.object("properties")?).map_err(Problem::invalid)?,
+        &message::from_json(&properties).map_err(Problem::invalid)?,
         body.into(),
         call.required_text("routing_key")?.to_owned(),
         &connection.client().user,
@@ -64,12 +68,26 @@ pub(super) async fn publish(call: &Call) -> Answer {
     }
     let publish = Publish {
         id: None,
-        target: Target::ExchangeWithKeys { name, extra_keys },
+        target: Target::ExchangeWithKeys {
+            name: name.clone(),
+            extra_keys,
+        },
         messages: vec![publication],
     };
     connection.share_partition_with_host();
     let offered = timeout(CALL_WITHIN, async { connection.offer(publish).await?.await });
-    match offered.await.map_err(|_| no_answer())? {
+    let reply = offered.await.map_err(|_| no_answer())?;
+    // RabbitMQ publishes it as a mandatory message in confirm mode.
+    let counter = connection.counter();
+    counter.add(Count::Received, 1);
+    counter.add(Count::ReceivedForConfirm, 1);
+    if let Ok(Reply::Published(published)) = &reply {
+        counter.add(Count::Confirmed, 1);
+        if !published.unroutable.is_empty() {
+            counter.unroutable(&vhost, Some(&name), true);
+        }
+    }
+    match reply {
         Ok(Reply::Published(published)) if !published.duplicates.is_empty() => {
             call.show(json!({ "routed": published.unroutable.is_empty(), "duplicate": true }))
         }
@@ -151,11 +169,13 @@ impl Get {
             .to_string();
             memory.set(memory.bytes() + text.len());
             messages.push(text);
+            connection.counter().delivery(&leased, Count::Got);
             settlements.push(Settlement {
                 token: leased.token,
                 verdict: self.verdict.clone(),
             });
         }
+        connection.counter().acks(&settlements);
         connection.settle(&settlements);
         Ok(format!("[{}]", messages.join(",")))
     }

@@ -43,13 +43,11 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::any;
 use quorate_node::admin::Kind;
+use quorate_rabbitmq::RABBITMQ_VERSION;
 
 use self::call::Call;
 use crate::caller::Visitor;
 use crate::{Web, first_step};
-
-/// The release whose API this is. Tools choose their requests by it.
-const RABBITMQ_VERSION: &str = "4.2.0";
 
 pub(crate) fn router() -> Router<Arc<Web>> {
     Router::new().route("/api/{*path}", any(serve))

@@ -1,8 +1,10 @@
 //! Nodes, with their resources and listeners.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use quorate_client::{NodeDetails, NodeResources};
+use quorate_node::types::NodeId;
 use serde_json::{Value, json};
 
 use super::answer::{Answer, done, merged, not_found};
@@ -25,6 +27,14 @@ pub(super) struct Node {
     pub(super) name: String,
     /// Its address and its answer. None if it did not answer.
     pub(super) details: Option<(String, NodeDetails)>,
+}
+
+/// The cluster's members, as this node sees them.
+pub(super) struct Members {
+    leader: String,
+    names: Vec<(NodeId, String)>,
+    /// None in this node's first second.
+    unreachable: Option<Vec<NodeId>>,
 }
 
 pub(super) async fn get(call: &Call) -> Answer {
@@ -89,15 +99,37 @@ pub(super) fn own_name(call: &Call) -> String {
     own.map(|member| member.name).unwrap_or_default()
 }
 
-/// The fields of a queue that say where it is.
-pub(super) fn replicas(call: &Call) -> Value {
-    let members = call.broker.status().members;
-    let leader = members
-        .iter()
-        .find(|member| member.leader)
-        .map_or("", |member| &member.name);
-    let names: Vec<_> = members.iter().map(|member| &member.name).collect();
-    json!({ "node": leader, "leader": leader, "members": names })
+impl Members {
+    pub(super) fn of(call: &Call) -> Self {
+        let members = call.broker.status().members;
+        let leader = members.iter().find(|member| member.leader);
+        Self {
+            leader: leader.map(|member| member.name.clone()).unwrap_or_default(),
+            names: members
+                .into_iter()
+                .map(|member| (member.node_id, member.name))
+                .collect(),
+            unreachable: call.broker.unreachable_members(),
+        }
+    }
+
+    /// The fields that say where a queue is: on these nodes, or else on all.
+    pub(super) fn replicas(&self, nodes: Option<&BTreeSet<NodeId>>) -> Value {
+        let names = |without: &[NodeId]| {
+            let has = |node| nodes.is_none_or(|nodes| nodes.contains(node)) && !without.contains(node);
+            Vec::from_iter(
+                self.names
+                    .iter()
+                    .filter(|(node, _)| has(node))
+                    .map(|(_, name)| name),
+            )
+        };
+        let mut fields = json!({ "node": self.leader, "leader": self.leader, "members": names(&[]) });
+        if let Some(unreachable) = &self.unreachable {
+            fields["online"] = json!(names(unreachable));
+        }
+        fields
+    }
 }
 
 /// This node's listeners, by RabbitMQ's names for their protocols.
@@ -107,8 +139,8 @@ pub(super) fn listeners(call: &Call) -> impl Iterator<Item = (&'static str, Sock
             ("amqp", true) => "amqp/ssl",
             ("web", false) => "http",
             ("web", true) => "https",
-            ("health", false) => "http/prometheus",
-            ("health", true) => "https/prometheus",
+            ("health" | "rabbitmq_metrics", false) => "http/prometheus",
+            ("health" | "rabbitmq_metrics", true) => "https/prometheus",
             (other, _) => other,
         };
         (protocol, listener.address)

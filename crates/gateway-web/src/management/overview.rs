@@ -2,15 +2,33 @@
 
 use std::time::Duration;
 
+use quorate_node::activity::{Count, Rows};
 use quorate_node::types::QueueView;
 use serde_json::json;
 
-use super::answer::Answer;
-use super::stats::Stats;
+use super::answer::{Answer, merged};
+use super::stats::{Stats, fields, with_deliveries};
 use super::{Call, RABBITMQ_VERSION, exchanges, nodes, parameters};
 
 /// A node that does not answer must not delay the overview, which frameworks read when they start.
 const CONNECTIONS_WITHIN: Duration = Duration::from_secs(1);
+
+/// `publish` replaces the sum over the queues, which counts a message once in each and leaves out the unroutable ones.
+const PUBLISHES: [(&str, Count); 4] = [
+    ("publish", Count::Published),
+    ("confirm", Count::Confirmed),
+    ("drop_unroutable", Count::Dropped),
+    ("return_unroutable", Count::Returned),
+];
+const CHURN: [(&str, Count); 7] = [
+    ("connection_created", Count::ConnectionsOpened),
+    ("connection_closed", Count::ConnectionsClosed),
+    ("channel_created", Count::ChannelsOpened),
+    ("channel_closed", Count::ChannelsClosed),
+    ("queue_declared", Count::QueuesDeclared),
+    ("queue_created", Count::QueuesCreated),
+    ("queue_deleted", Count::QueuesDeleted),
+];
 
 pub(super) async fn show(call: &Call) -> Answer {
     let mut stats = Stats::default();
@@ -38,7 +56,7 @@ pub(super) async fn show(call: &Call) -> Answer {
             );
         }
     }
-    call.show(json!({
+    let mut overview = json!({
         "product_name": "Quorate",
         "product_version": env!("CARGO_PKG_VERSION"),
         "rabbitmq_version": RABBITMQ_VERSION,
@@ -57,5 +75,11 @@ pub(super) async fn show(call: &Call) -> Answer {
         "message_stats": stats.message_stats(),
         "listeners": listeners,
         "contexts": contexts,
-    }))
+    });
+    if let Some(counts) = call.broker.counts_of_cluster(Rows::Totals).await {
+        let of_queues = with_deliveries(overview["message_stats"].take(), &counts.totals);
+        overview["message_stats"] = merged(of_queues, fields(&counts.totals, &PUBLISHES));
+        overview["churn_rates"] = fields(&counts.totals, &CHURN);
+    }
+    call.show(overview)
 }

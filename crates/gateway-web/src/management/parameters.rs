@@ -1,5 +1,6 @@
 //! Global parameters. The cluster's name is one of them.
 
+use quorate_rabbitmq::DEFAULT_CLUSTER_NAME;
 use quorate_rabbitmq::declared::stored_value;
 use serde_json::{Value, json};
 
@@ -45,7 +46,7 @@ pub(super) fn cluster_name(parameters: &Object) -> &str {
     parameters
         .get(CLUSTER_NAME)
         .and_then(Value::as_str)
-        .unwrap_or("quorate")
+        .unwrap_or(DEFAULT_CLUSTER_NAME)
 }
 
 pub(super) async fn all(call: &Call) -> Result<Object> {

@@ -1,16 +1,27 @@
 //! Queues.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_node::types::{Command, Partial, Policy, PurgeStates, QueueView, SettingsPatch};
+use quorate_node::activity::{Counts, Rows};
+use quorate_node::broker::{HeadReads, QueueGauges};
+use quorate_node::types::{Command, Partial, Policy, PurgeStates, QueueId, QueueView, SettingsPatch};
 use quorate_rabbitmq::exchanges::RESERVED_PREFIX;
 use quorate_rabbitmq::table::field_table;
-use quorate_rabbitmq::{arguments, declared, policy};
+use quorate_rabbitmq::{arguments, declared, message, policy};
 use serde_json::{Value, json};
 
 use super::answer::{Answer, done, merged, stored};
-use super::stats::Stats;
-use super::{Call, consumers, exchanges, nodes};
+use super::nodes::Members;
+use super::stats::{Stats, with_deliveries};
+use super::{Call, consumers, exchanges};
+
+/// What was read of some queues besides their views.
+struct Readings {
+    members: Members,
+    gauges: BTreeMap<QueueId, QueueGauges>,
+    counts: Option<Counts>,
+}
 
 pub(super) async fn list(call: &Call) -> Answer {
     let vhost = match call.optional_vhost().await {
@@ -18,25 +29,35 @@ pub(super) async fn list(call: &Call) -> Answer {
         Err(_) if call.parameter("vhost") == "detailed" => None,
         vhost => vhost?,
     };
-    let (replicas, mut listing) = (nodes::replicas(call), call.listing()?);
-    let collect = |queue: QueueView| {
-        let is_in_vhost = vhost
-            .as_ref()
-            .is_none_or(|vhost| vhost.as_str() == queue.name.vhost());
-        // RabbitMQ has no such queue, and a script that deletes all queues would fail on it.
-        if is_in_vhost && !queue.settings.is_internal() {
-            listing.add(queue.name.as_str(), &|| described(call, &queue, &replicas));
+    let (mut listing, mut after, mut heads) = (call.listing()?, None, HeadReads::new(message::timestamp));
+    while let Some(mut queues) = call.broker.next_queues(&mut after).await? {
+        queues.retain(|queue| {
+            let is_in_vhost = vhost
+                .as_ref()
+                .is_none_or(|vhost| vhost.as_str() == queue.name.vhost());
+            // RabbitMQ has no such queue, and a script that deletes all queues would fail on it.
+            is_in_vhost && !queue.settings.is_internal()
+        });
+        if queues.is_empty() {
+            continue;
         }
-    };
-    call.broker.visit_queues(collect).await?;
+        let readings = Readings::of(call, &queues, &mut heads).await;
+        for queue in &queues {
+            listing.add(queue.name.as_str(), &|| readings.described(call, queue));
+        }
+    }
     listing.finish().await
 }
 
 pub(super) async fn show(call: &Call) -> Answer {
     let (_, queue) = call.broker.queue(&call.queue(&call.vhost().await?)?).await?;
-    let consumers: Vec<_> = consumers::of_queue(call, &queue).await?.into_values().collect();
-    let queue = described(call, &queue, &nodes::replicas(call));
-    call.show(merged(queue, json!({ "consumer_details": consumers })))
+    let consumers = consumers::details_of_queue(call, &queue).await?;
+    let heads = &mut HeadReads::new(message::timestamp);
+    let readings = Readings::of(call, std::slice::from_ref(&queue), heads).await;
+    call.show(merged(
+        readings.described(call, &queue),
+        json!({ "consumer_details": consumers }),
+    ))
 }
 
 pub(super) async fn put(call: &Call) -> Answer {
@@ -75,10 +96,42 @@ pub(super) async fn purge(call: &Call) -> Answer {
     done()
 }
 
-fn described(call: &Call, queue: &QueueView, replicas: &Value) -> Value {
-    let mut stats = Stats::default();
-    stats.add(&call.broker, queue);
-    merged(merged(json(queue), stats.json()), replicas.clone())
+impl Readings {
+    async fn of(call: &Call, queues: &[QueueView], heads: &mut HeadReads) -> Self {
+        let rows = Rows::Queues(queues.iter().map(|queue| queue.id).collect());
+        let (gauges, counts) = tokio::join!(
+            call.broker.gauges(queues, Some(heads)),
+            call.broker.counts_of_cluster(rows)
+        );
+        Self {
+            members: Members::of(call),
+            gauges,
+            counts,
+        }
+    }
+
+    /// A value that is unknown has no field.
+    fn described(&self, call: &Call, queue: &QueueView) -> Value {
+        let mut stats = Stats::default();
+        stats.add(&call.broker, queue);
+        let replicas = self.members.replicas(call.broker.nodes_of_queue(queue).as_ref());
+        let mut fields = merged(merged(json(queue), stats.json()), replicas);
+        if let Some(counts) = &self.counts {
+            let counted = counts.queues.get(&queue.id).cloned().unwrap_or_default();
+            fields["message_stats"] = with_deliveries(fields["message_stats"].take(), &counted);
+        }
+        if let Some(capacity) = call.broker.consumer_capacity(queue) {
+            fields["consumer_capacity"] = capacity.into();
+            fields["consumer_utilisation"] = capacity.into();
+        }
+        if let Some(gauges) = self.gauges.get(&queue.id) {
+            fields["memory"] = gauges.memory_bytes.into();
+            fields["message_bytes_ready"] = gauges.ready_bytes.into();
+            fields["message_bytes_unacknowledged"] = gauges.leased_bytes.into();
+            fields["head_message_timestamp"] = gauges.head_timestamp.into();
+        }
+        fields
+    }
 }
 
 fn json(queue: &QueueView) -> Value {

@@ -12,6 +12,7 @@ use super::{Answered, Broker, unexpected};
 use crate::access::{Action, Rights};
 use crate::error::BrokerError;
 use crate::shard::stats::Rates;
+use crate::shard::stats::activity::Count;
 
 /// How long an explain call waits for a quorum before it reports that there is no leader. Short, so that the
 /// caller gets that report before its own timeout.
@@ -42,7 +43,9 @@ impl Broker {
         name: QueueName,
         settings: SettingsPatch,
     ) -> Answered<bool> {
-        self.created(id, Command::DeclareQueue { name, settings }).await
+        let declared = self.created(id, Command::DeclareQueue { name, settings }).await?;
+        self.counter().add(Count::QueuesDeclared, 1);
+        Ok(declared)
     }
 
     /// Changes the given settings of a queue.
@@ -198,21 +201,43 @@ impl Broker {
     /// Calls `visit` for each queue of every vhost that the caller may see. Any node serves it, after it has caught up with
     /// the leader. It reads in pages and yields between them, so that many queues do not delay messages.
     pub async fn visit_queues(&self, mut visit: impl FnMut(QueueView)) -> Result<(), BrokerError> {
-        self.shard().check_not_diverged()?;
-        self.shard().catch_up().await?;
-        let rights = self.rights()?;
         let mut after = None;
-        loop {
-            let mut page = self
-                .consensus()
-                .with_state(|state| state.queues(after.as_ref(), VISIT_PAGE_SIZE));
-            let Some(last) = page.last() else { return Ok(()) };
-            after = Some(last.name.clone());
-            page.retain(|queue| rights.allows(Action::Inspect, &queue.name));
-            self.complete_queues(&mut page).await;
+        while let Some(page) = self.next_queues(&mut after).await? {
             page.into_iter().for_each(&mut visit);
+        }
+        Ok(())
+    }
+
+    /// One page of [`visit_queues`](Self::visit_queues): the queues after a name, which this advances. None at the end.
+    pub async fn next_queues(
+        &self,
+        after: &mut Option<QueueName>,
+    ) -> Result<Option<Vec<QueueView>>, BrokerError> {
+        if after.is_none() {
+            self.shard().check_not_diverged()?;
+            self.shard().catch_up().await?;
+        }
+        let rights = self.rights()?;
+        let is_visible = |queue: &QueueView| rights.allows(Action::Inspect, &queue.name);
+        Ok(self.queue_page(after, is_visible).await)
+    }
+
+    /// The same from this node's state, with a filter in place of the caller's rights.
+    pub(crate) async fn queue_page(
+        &self,
+        after: &mut Option<QueueName>,
+        is_wanted: impl Fn(&QueueView) -> bool,
+    ) -> Option<Vec<QueueView>> {
+        if after.is_some() {
             tokio::task::yield_now().await;
         }
+        let mut page = self
+            .consensus()
+            .with_state(|state| state.queues(after.as_ref(), VISIT_PAGE_SIZE));
+        *after = Some(page.last()?.name.clone());
+        page.retain(is_wanted);
+        self.complete_queues(&mut page).await;
+        Some(page)
     }
 }
 

@@ -12,6 +12,7 @@ use super::Connection;
 use crate::broker::unexpected;
 use crate::error::BrokerError;
 use crate::session::{Event, Session, Subscription};
+use crate::shard::stats::activity::Count;
 
 impl Connection {
     /// Declares a queue that ends with the connection. If that has no session yet, one round of consensus does both.
@@ -146,7 +147,14 @@ impl Connection {
         self.session().await?.attach_in(shard).await?;
         self.entry.0.note_use(shard);
         match self.broker.propose_in(shard, None, get, Vec::new()).await?.1 {
-            Reply::Leased(mut leased) => Ok(leased.pop()),
+            Reply::Leased(mut leased) => {
+                if leased.is_empty()
+                    && let Some(id) = self.look(|state| state.queue_named(&queue))
+                {
+                    self.counter().add_to_queue(id, Count::GotEmpty, 1);
+                }
+                Ok(leased.pop())
+            }
             other => Err(unexpected(&other)),
         }
     }

@@ -1,7 +1,7 @@
 //! What a gateway reports of a connection's handshake and channels. Only listings read it.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -30,6 +30,7 @@ pub struct ChannelStatus {
     unacked: AtomicU64,
     published: AtomicU64,
     confirmed: AtomicU64,
+    has_published: AtomicBool,
     setup: Mutex<ChannelSetup>,
 }
 
@@ -84,6 +85,8 @@ pub struct ChannelInfo {
     pub unacked: u64,
     /// Publishes that wait for a confirm.
     pub unconfirmed: u64,
+    /// Whether it has published, in any mode.
+    pub has_published: bool,
     /// Its mode, prefetch and consumers.
     pub setup: ChannelSetup,
 }
@@ -93,6 +96,12 @@ impl ChannelStatus {
     #[inline]
     pub fn set_unacked(&self, count: usize) {
         self.unacked.store(count as u64, Relaxed);
+    }
+
+    /// Marks it as a publisher.
+    #[inline]
+    pub fn note_publish(&self) {
+        self.has_published.store(true, Relaxed);
     }
 
     /// Sets the number of the last publish in confirm mode.
@@ -133,6 +142,7 @@ impl ChannelStatus {
                 .published
                 .load(Relaxed)
                 .saturating_sub(self.confirmed.load(Relaxed)),
+            has_published: self.has_published.load(Relaxed),
             setup,
         }
     }

@@ -41,13 +41,14 @@ pub(crate) use self::registry::{Registration, Registry, supervise};
 pub use crate::pipeline::Pending;
 
 use crate::access::Action;
-use crate::broker::{Broker, Encoder, Publish, Route};
+use crate::broker::{Broker, Counter, Encoder, Publish, Route};
 use crate::config::MESSAGES_PER_REQUEST_MAX;
 use crate::content::Content;
 use crate::error::BrokerError;
 use crate::pipeline::{Sender, is_unlimited};
 use crate::placed::nonzero_if_partial;
 use crate::session::{SHARD_WITHIN, Session};
+use crate::shard::stats::activity::Count;
 use crate::shard::{forward, liveness};
 
 const ASK_OWNER_EVERY: Duration = Duration::from_millis(100);
@@ -146,7 +147,14 @@ impl Connection {
 
     /// Removes a closed channel.
     pub fn close_channel(&self, number: u16) {
-        self.entry.0.channels.lock().remove(&number);
+        let closed = self.entry.0.channels.lock().remove(&number);
+        self.counter().add(Count::ChannelsClosed, closed.is_some().into());
+    }
+
+    /// Counts on this node.
+    #[must_use]
+    pub fn counter(&self) -> Counter<'_> {
+        self.broker.counter()
     }
 
     /// Checks that the user may inspect the queue, and that it is not exclusive to another connection.
@@ -207,6 +215,7 @@ impl Connection {
         name: QueueName,
         settings: SettingsPatch,
     ) -> BoxFuture<'_, Result<Reply, BrokerError>> {
+        self.counter().add(Count::QueuesDeclared, 1);
         Box::pin(self.declare_when_free(name, settings))
     }
 

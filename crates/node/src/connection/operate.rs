@@ -7,6 +7,7 @@ use std::sync::Arc;
 use quorate_core::access::Role;
 use quorate_core::ids::{SessionId, Timestamp};
 use quorate_core::limits::REASON_BYTES_MAX;
+use tokio::time::Instant;
 
 use super::details::{ChannelInfo, Handshake};
 use super::invalid;
@@ -36,6 +37,8 @@ pub struct ConnectionInfo {
     pub availability: Availability,
     /// Its socket.
     pub socket: SocketInfo,
+    /// The bytes per second that it has received and sent over the last 5 to 10 seconds.
+    pub bytes_per_second: [f64; 2],
     /// Empty if its protocol negotiates nothing. The client's properties are a detail.
     pub handshake: Handshake,
     /// Its channels, if details were asked for.
@@ -55,6 +58,13 @@ impl Broker {
         let visible = self.listed().filter(|entry| sees_all || entry.is_of(self));
         let wanted = Vec::from_iter(visible.filter(|entry| sessions.is_empty() || is_wanted(entry)));
         Ok(wanted.into_iter().map(move |entry| entry.info(with_details)))
+    }
+
+    /// All of them with their details, whoever the caller is.
+    pub(crate) fn all_local_connections(&self) -> impl Iterator<Item = ConnectionInfo> + use<> {
+        Vec::from_iter(self.listed())
+            .into_iter()
+            .map(|entry| entry.info(true))
     }
 
     /// Closes those of the connections that this node has, and returns their ids. Their leases are released without
@@ -180,6 +190,7 @@ impl Entry {
                 .socket()
                 .map(|socket| socket.info())
                 .unwrap_or_default(),
+            bytes_per_second: self.traffic.lock().rates(Instant::now(), self.bytes()),
             handshake: self.handshake.get().cloned().unwrap_or_default(),
             channel_details: Vec::new(),
         };

@@ -17,6 +17,7 @@ use super::details::{ChannelStatus, Handshake};
 use crate::broker::{Broker, Publisher};
 use crate::error::BrokerError;
 use crate::reason::Reason;
+use crate::shard::stats::activity::{Count, Samples};
 
 const CHECK_EVERY: Duration = Duration::from_millis(200);
 /// While the node's own availability stays the same, a check visits this many connections, or enough to visit all in
@@ -76,6 +77,8 @@ pub(super) struct Entry {
     pub(super) session: Mutex<Option<SessionId>>,
     pub(super) availability: watch::Sender<Availability>,
     pub(super) publisher: Publisher,
+    /// Of the bytes that its socket has received and sent.
+    pub(super) traffic: Mutex<Samples<2>>,
     /// The Raft groups that it has consumed from or published to.
     used_groups: Mutex<BTreeSet<ShardId>>,
 }
@@ -107,6 +110,7 @@ impl Broker {
             channels: Mutex::default(),
             session: Mutex::new(None),
             publisher: Publisher::default(),
+            traffic: Mutex::default(),
             used_groups: Mutex::default(),
             availability: watch::Sender::new(alarm.map_or(Availability::Open, Availability::Blocked)),
         });
@@ -123,6 +127,7 @@ impl Broker {
         }
         entries.insert(entry.id, entry.clone());
         registry.added.notify_one();
+        entry.count_unless_call(Count::ConnectionsOpened);
         Ok(Registration(entry))
     }
 }
@@ -138,6 +143,9 @@ impl Drop for Registration {
     fn drop(&mut self) {
         self.0.broker.registry().entries.lock().remove(&self.0.id);
         self.0.record_end();
+        self.0.count_unless_call(Count::ConnectionsClosed);
+        let channels = self.0.channels.lock().len() as u64;
+        self.0.broker.counter().add(Count::ChannelsClosed, channels);
     }
 }
 
@@ -167,7 +175,16 @@ impl Registry {
                 return Err(owner.exceeded(max, "channels on one node").into());
             }
         }
+        entry.broker.counter().add(Count::ChannelsOpened, 1);
         Ok(entry.channels.lock().entry(number).or_default().clone())
+    }
+
+    /// Samples the traffic of every connection, for its rates.
+    pub(crate) fn sample(&self) {
+        let now = Instant::now();
+        for entry in self.entries() {
+            entry.traffic.lock().add(now, entry.bytes());
+        }
     }
 
     /// The connections for one check, from this id on and then from the start.
@@ -198,6 +215,23 @@ impl Entry {
                 .map(|(max, owner)| (owner, max))
                 .collect()
         })
+    }
+
+    /// Each run of the CLI and each health check is a client of single calls.
+    fn count_unless_call(&self, count: Count) {
+        self.broker
+            .counter()
+            .add(count, (!self.broker.caller().is_call()).into());
+    }
+
+    /// The bytes that its socket has received and sent.
+    pub(super) fn bytes(&self) -> [u64; 2] {
+        let socket = self
+            .broker
+            .socket()
+            .map(|socket| socket.info())
+            .unwrap_or_default();
+        [socket.received_bytes as u64, socket.sent_bytes as u64]
     }
 
     pub(super) fn set_session(&self, session: Option<SessionId>) {

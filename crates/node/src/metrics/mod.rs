@@ -13,10 +13,12 @@ mod node;
 mod queues;
 mod schedules;
 mod shards;
+mod share;
 mod table;
 #[cfg(test)]
 mod tests;
 
+pub use self::share::Share;
 pub use self::table::METRICS;
 use crate::broker::Broker;
 pub use crate::net::Usage;

@@ -34,6 +34,10 @@ pub struct Resources {
 /// If the caller lacks that role.
 pub async fn resources(broker: &Broker) -> Result<Resources, BrokerError> {
     broker.require_role(Role::Monitor)?;
+    measure_resources(broker).await
+}
+
+pub(crate) async fn measure_resources(broker: &Broker) -> Result<Resources, BrokerError> {
     let (levels, is_draining) = (*broker.levels().lock(), broker.is_draining());
     let run_queue = tokio::runtime::Handle::current().metrics().global_queue_depth();
     let measure = move || Resources {

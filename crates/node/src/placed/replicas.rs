@@ -308,6 +308,7 @@ impl Replicas {
         self.dirs.insert(dir);
         let observers = Arc::new(Observers::new(
             Dispatch::new().0,
+            self.broker.root().observers.activity.clone(),
             self.audit.of_shard(shard),
             Box::new(|_| ()),
         ));

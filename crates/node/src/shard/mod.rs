@@ -79,6 +79,9 @@ impl Shard {
     pub(crate) fn start(consensus: Consensus, observers: Arc<Observers>, limits: &Limits) -> Arc<Self> {
         let clock = Arc::new(ClusterClock::new(consensus.clock().clone()));
         let counters = Arc::new(Counters::default());
+        observers
+            .group
+            .get_or_init(|| (consensus.shard(), consensus.node_id(), consensus.leadership()));
         Arc::new(Self {
             batcher: Batcher::start(consensus.clone(), clock.clone(), counters.clone(), limits.clone()),
             consensus,

@@ -19,7 +19,7 @@ use std::fmt;
 pub use self::json::{from_json, to_json};
 pub use self::native::{has_field, json_of_browsed, json_of_delivery, set_content_type, set_properties};
 pub use self::properties::{Inbound, Outbound, inbound, outbound, stored_routing};
-pub use self::property_list::{PropertyList, table as parse_table};
+pub use self::property_list::{PropertyList, table as parse_table, timestamp};
 
 /// Tables and arrays within one another. The parser recurses, and must not run out of stack.
 pub const NESTING_MAX: usize = 32;

@@ -55,6 +55,15 @@ struct Field<'a> {
     encoded: &'a [u8],
 }
 
+/// The timestamp in encoded properties, if they have one.
+#[must_use]
+pub fn timestamp(encoded: &[u8]) -> Option<u64> {
+    let list = PropertyList::parse(encoded).ok()?;
+    Some(u64::from_be_bytes(
+        list.get(Property::Timestamp)?.try_into().ok()?,
+    ))
+}
+
 impl<'a> PropertyList<'a> {
     /// Does not look into the headers.
     pub fn parse(mut encoded: &'a [u8]) -> Result<Self> {

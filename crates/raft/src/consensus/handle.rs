@@ -328,6 +328,12 @@ impl Consensus {
         self.inner.findings.borrow().quorum_clock
     }
 
+    /// The members that did not answer this node in the last second. None until it has asked them once.
+    #[must_use]
+    pub fn unreachable(&self) -> Option<Vec<NodeId>> {
+        self.inner.findings.borrow().unreachable.clone()
+    }
+
     /// How long a flush of the log has taken lately. None if there have been too few in the last minute.
     #[must_use]
     pub fn recent_flush(&self) -> Option<Duration> {

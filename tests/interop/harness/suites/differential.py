@@ -1,4 +1,4 @@
-"""The differential test as a suite: the tests of its own parts, then one result for each seed."""
+"""The differential test as a suite: tests of its parts and of the metrics, then a result for each seed."""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -9,6 +9,7 @@ from pathlib import Path
 
 from .. import rabbitmq
 from ..broker import PORT
+from ..cluster import binary
 from ..differential.comparison import Comparison
 from ..differential.generator import generate
 from ..paths import INTEROP
@@ -21,7 +22,8 @@ from .suite import Context, Suite
 SEEDS = range(100)
 # The seeds that run again with every queue in a placement, by its partitions.
 PLACED_SEEDS = {1: range(16), 3: range(8)}
-UNIT_TEST_COUNT = 7
+PYTEST_FILES = ["project/test_differential.py", "project/test_differential_metrics.py"]
+PYTEST_COUNT = 15
 RABBITMQ_PORT = 5772
 PLUGINS = ("rabbitmq_consistent_hash_exchange", "rabbitmq_sharding", rabbitmq.MANAGEMENT_PLUGIN)
 # Programs spend most of their time waiting.
@@ -33,7 +35,7 @@ def differential(seeds: range = SEEDS, installation: Path | None = None) -> Suit
     return Suite(
         name="differential",
         title="differential",
-        test_count=UNIT_TEST_COUNT + sum(map(len, _runs(seeds).values())),
+        test_count=PYTEST_COUNT + sum(map(len, _runs(seeds).values())),
         timeout_s=900 + 5 * len(seeds),
         prepare=lambda: installation or rabbitmq.install(),
         run=partial(_run, seeds),
@@ -47,7 +49,8 @@ def _runs(seeds: range) -> dict[int, list[int]]:
 
 
 def _run(seeds: range, context: Context) -> Iterator[Result]:
-    yield from run_pytest(replace(context, source=INTEROP), ["project/test_differential.py"], {})
+    env = {"QUORATE_BIN": str(binary()), "INTEROP_LOGS": str(context.logs), "RABBITMQ": str(context.source)}
+    yield from run_pytest(replace(context, source=INTEROP), PYTEST_FILES, env, test_timeout_s=180)
     allowed: Counter[str] = Counter()
     shrunk: dict[str, int] = {}
 

@@ -45,7 +45,12 @@ async fn every_node_reports_queue_lengths_as_rabbitmq_does() -> Result<()> {
                 .json["items"],
             listed
         );
-        assert_eq!(get("overview").await?.json["queue_totals"], lengths);
+        let mut totals = get("overview").await?.json["queue_totals"].take();
+        let details = totals
+            .as_object_mut()
+            .and_then(|it| it.remove("messages_details"));
+        assert!(details.is_some_and(|it| it["rate"].is_number()));
+        assert_eq!(totals, lengths);
         assert_eq!(get("health/checks/alarms").await?.json, json!({ "status": "ok" }));
         for (path, status) in [
             ("queues/%2F/orders", 404),

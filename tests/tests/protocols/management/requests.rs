@@ -36,6 +36,20 @@ async fn a_delete_with_a_misspelt_condition_is_refused() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_put_without_a_password_keeps_it_and_an_empty_one_removes_it() -> Result<()> {
+    let api = Api::start().await?;
+    let script = r#"PUT users/ann {"password":"right","tags":""} => 201
+        PUT users/ann {"tags":"monitoring"} => 204"#;
+    api.run(GUEST, script).await?;
+    api.run(ANN, r#"GET whoami => 200 {"tags":["monitoring"]}"#)
+        .await?;
+    let script = r#"PUT users/ann {"password_hash":"","tags":""} => 204
+        GET users/ann => 200 {"password_hash":""}"#;
+    api.run(GUEST, script).await?;
+    api.run(ANN, "GET whoami => 401").await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn properties_reach_a_get_and_an_amqp_consumer_unchanged() -> Result<()> {
     let api = Api::start().await?;
     let properties = json!({
