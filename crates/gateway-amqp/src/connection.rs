@@ -206,14 +206,15 @@ impl Connection {
     }
 
     fn open_channel(&mut self, id: u16) -> Result<()> {
-        let max = self.peer.channel_max;
-        if id > max {
-            return Err(Code::NotAllowed.because(format_args!(
-                "channel {id} is above the negotiated channel_max, {max}"
-            )));
-        }
         if self.channels.contains_key(&id) {
             return Err(Code::ChannelError.because("second 'channel.open' seen"));
+        }
+        // As in RabbitMQ, it limits how many channels are open, and not their numbers.
+        let max = self.peer.channel_max;
+        if self.channels.len() >= max.into() {
+            return Err(Code::NotAllowed.because(format_args!(
+                "number of channels opened ({max}) has reached the negotiated channel_max ({max})"
+            )));
         }
         let status = self
             .handle

@@ -187,6 +187,27 @@ async fn random_frames_break_nothing() -> Result<()> {
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn channel_max_limits_how_many_channels_are_open_and_not_their_numbers() -> Result<()> {
+    let cluster = AmqpCluster::start(1).await?;
+    // The handshake asks for 9 channels, and opens the first.
+    let open = |count: u16| (0..count).flat_map(|less| method(u16::MAX - less, (20, 10), b"\0"));
+    let on_last = |id, fields: &[u8]| method(u16::MAX, id, fields);
+    let bytes = [
+        opening(),
+        open(8).collect(),
+        on_last((60, 10), b"\0\0\0\0\0\x01\x01"),
+        on_last((50, 10), b"\0\0\x01q\0\0\0\0\0"),
+        on_last((60, 20), b"\0\0\x01q\x08last-tag\0\0\0\0\0"),
+        method(2, (20, 10), b"\0"),
+    ];
+    let answer = exchange(cluster.ports[0], &bytes.concat()).await?;
+    for part in ["last-tag", "number of channels opened (9)"] {
+        assert!(answer.contains(part), "no {part} in {answer:?}");
+    }
+    Ok(())
+}
+
 /// Sends bytes and no more, and returns all that the broker sends until it closes the connection.
 async fn exchange(port: u16, bytes: &[u8]) -> Result<String> {
     let mut socket = TcpStream::connect(("127.0.0.1", port)).await?;
