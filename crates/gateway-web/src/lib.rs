@@ -11,6 +11,7 @@
 //! | `first_step` | the role, size, depth, memory and audit line of an administrative request |
 //! | `contract` | the layer that refuses input which the OpenAPI document does not declare |
 //! | `input` | queries and JSON bodies |
+//! | `trace_context` | copies `traceparent` into published messages |
 //! | `page` | keeps one page of a list |
 //! | `problem` | errors as `application/problem+json`, and the table of status codes |
 //! | `api` | the operations, and their OpenAPI document |
@@ -34,6 +35,7 @@ mod management;
 mod page;
 mod problem;
 mod socket;
+mod trace_context;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -111,3 +111,51 @@ async fn properties_are_set_and_delivered_with_the_deaths() -> Result<()> {
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_route_copies_the_trace_context_into_a_message_without_its_own() -> Result<()> {
+    const PARENT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+    let nodes = Nodes::start(1).await?;
+    let (copied, own) = (
+        json!({ "traceparent": PARENT, "tracestate": "a=1" }),
+        json!({ "traceparent": "own" }),
+    );
+    let batch = json!({ "queue": "a", "messages": [
+        { "body": "", "properties": { "type": "t" } },
+        { "body": "", "headers": own },
+        { "body": "", "properties": { "headers": own } },
+    ] });
+    let managed = |properties| json!({ "routing_key": "a", "payload": "", "payload_encoding": "string", "properties": properties });
+    for (path, body, expected) in [
+        ("topics/a", json!(1), vec![&copied]),
+        ("topics/a?header=traceparent=own", json!(1), vec![&own]),
+        (
+            "api/v1/publish",
+            json!({ "queue": "a", "body": "" }),
+            vec![&copied],
+        ),
+        ("api/v1/publish", batch.clone(), vec![&copied, &own, &own]),
+        (
+            "api/v1/transact",
+            json!({ "publish": [batch] }),
+            vec![&copied, &own, &own],
+        ),
+        ("api/exchanges/%2F//publish", managed(json!({})), vec![&copied]),
+        (
+            "api/exchanges/%2F//publish",
+            managed(json!({ "headers": own })),
+            vec![&own],
+        ),
+    ] {
+        call(
+            &nodes,
+            &format!("POST /{path}\ntraceparent: {PARENT}\ntracestate: a=1"),
+            body,
+        )
+        .await?;
+        for headers in expected {
+            assert_eq!(lease(&nodes, "a").await?["headers"], *headers, "{path}");
+        }
+    }
+    Ok(())
+}

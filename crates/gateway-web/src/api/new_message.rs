@@ -18,6 +18,7 @@ use utoipa::ToSchema;
 use crate::caller::Messenger;
 use crate::input::{With as _, duration};
 use crate::problem::{Problem, Result};
+use crate::trace_context::TraceContext;
 
 /// Both types have the fields of a message. With `#[serde(flatten)]`, errors would not name the field.
 macro_rules! message_types {
@@ -87,6 +88,19 @@ message_types! {
 }
 
 impl Publish {
+    pub(super) fn traced(mut self, trace: &TraceContext) -> Self {
+        let add = |headers: &mut BTreeMap<String, String>, properties: Option<&Properties>| {
+            trace.add_to(headers, properties.and_then(|it| it.headers.as_ref()));
+        };
+        match &mut self.messages {
+            Some(batch) => batch
+                .iter_mut()
+                .for_each(|it| add(&mut it.headers, it.properties.as_ref())),
+            None => add(&mut self.headers, self.properties.as_ref()),
+        }
+        self
+    }
+
     /// `key` is the dedup id of a message that has none. In a batch, the message's place is appended.
     pub(super) fn resolve(self, messenger: &Messenger, key: Option<&str>) -> Result<broker::Publish> {
         let target = match (&self.queue, &self.exchange) {

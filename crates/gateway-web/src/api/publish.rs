@@ -17,6 +17,7 @@ use super::{Answer, Routes, position, routes};
 use crate::caller::Messenger;
 use crate::input::{Input, Query, Raw, header_pairs};
 use crate::problem::{Problem, Result};
+use crate::trace_context::TraceContext;
 
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
@@ -86,7 +87,7 @@ async fn to_topic(
     let name = name
         .map_err(|_| Problem::invalid("a name is UTF-8"))?
         .into_owned();
-    let message = NewMessage {
+    let mut message = NewMessage {
         headers: header_pairs(&options.header)?,
         delay_ms: options.delay_ms,
         deliver_at_ms: options.deliver_at_ms,
@@ -96,6 +97,7 @@ async fn to_topic(
         dedup_id: idempotency_key(&headers)?,
         ..NewMessage::default()
     };
+    TraceContext::of(&headers).add_to(&mut message.headers, None);
     let (broker, queue) = (&messenger.broker, messenger.queue(&name)?);
     let mut message = message.into_publication(broker, body)?;
     keep_content_type(&headers, &mut message.content)?;
@@ -133,6 +135,7 @@ async fn publish(
     Input(publish): Input<Publish>,
 ) -> Result<(StatusCode, Json<Confirm>)> {
     let confirm = publish
+        .traced(&TraceContext::of(&headers))
         .send(&messenger, idempotency_key(&headers)?.as_deref())
         .await?;
     Ok((StatusCode::CREATED, Json(confirm)))
@@ -158,10 +161,11 @@ async fn transact(
         })
     };
     let acks = input.ack.iter().map(ack).collect::<Result<_>>()?;
-    let key = idempotency_key(&headers)?;
+    let (key, trace) = (idempotency_key(&headers)?, TraceContext::of(&headers));
     let publishes = input.publish.into_iter().enumerate().map(|(place, publish)| {
         let key = key.as_ref().map(|key| format!("{key}#{place}"));
         publish
+            .traced(&trace)
             .resolve(&messenger, key.as_deref())
             .map_err(|problem| problem.within("publish", place))
     });
