@@ -224,6 +224,11 @@ impl Broker {
             });
         }
         self.refresh_recipients(id);
+        if before.orphaned_until.is_some() {
+            for consumer in Vec::from_iter(self.sessions.by_id[&id].consumers.keys().copied()) {
+                self.take_over(id, consumer);
+            }
+        }
     }
 
     pub(crate) fn close_session(&mut self, id: SessionId, epoch: u64, ending: Ending) -> Outcome {
@@ -424,6 +429,7 @@ impl Broker {
         held.consumers.insert(id, consumer);
         self.note_use(queue_id);
         self.refresh_recipient(session, id);
+        self.take_over(session, id);
         Ok(Reply::Done)
     }
 

@@ -5,6 +5,9 @@
 //! expires while a standby exists. The first standby then becomes active. It receives nothing while any message is
 //! leased to another holder, so two holders never work at the same time.
 //!
+//! In a queue with RabbitMQ's quorum type, a consumer that arrives also takes over from one of lower priority. Only its
+//! arrival does that, so one whose lease has expired does not become active again at once.
+//!
 //! A queue that was declared with `arguments` also serves gets, as in RabbitMQ, and their leases hold up nobody.
 
 use crate::broker::Broker;
@@ -57,6 +60,39 @@ impl Broker {
             held.standby.insert(turn, (session, id));
         }
         if held.head.active.is_none() {
+            self.dirty_queues.insert(queue);
+        }
+    }
+
+    /// Activates a standby that has just arrived or come back, if it displaces the active consumer.
+    pub(crate) fn take_over(&mut self, session: SessionId, id: ConsumerId) {
+        let consumer = &self.sessions.by_id[&session].consumers[&id];
+        let (queue, turn) = (consumer.queue, consumer.turn());
+        let head = &self.held(queue).head;
+        let Some((other_session, other)) = head.active else {
+            return;
+        };
+        let is_higher = consumer.priority > self.sessions.by_id[&other_session].consumers[&other].priority;
+        let is_quorum = head.settings.two_priorities && head.settings.is_quorum();
+        if is_higher
+            && is_quorum
+            && self.version >= MachineVersion::V4
+            && let Some(next) = self.held_mut(queue).standby.remove(&turn)
+        {
+            self.held_mut(queue).head.active = Some(next);
+            // The displaced consumer is the first of its priority, so that it continues when the other has left.
+            let priority = self.sessions.by_id[&other_session].consumers[&other]
+                .turn()
+                .priority;
+            let equals = self
+                .held_mut(queue)
+                .standby
+                .extract_if(.., |turn, _| turn.priority == priority);
+            let equals = Vec::from_iter(equals.map(|(_, consumer)| consumer));
+            for (session, id) in [(other_session, other)].into_iter().chain(equals) {
+                self.renew_turn(session, id);
+                self.stand_by(session, id);
+            }
             self.dirty_queues.insert(queue);
         }
     }

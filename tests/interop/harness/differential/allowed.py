@@ -38,8 +38,9 @@ ALLOWED = (
     Row(
         "Quorum queues",
         "Length limits, exclusive consumers, consumer counts, channel prefetch, the order of requeued "
-        "messages, `reject-publish-dlx`, the choice of a single active consumer and `redelivered` on dead "
-        "letters are those of classic queues. A purge does not restart the turns of the two priorities.",
+        "messages, `reject-publish-dlx`, the choice among single active consumers of equal priority, and "
+        "`redelivered` on dead letters are those of classic queues. A purge does not restart the turns of "
+        "the two priorities. A displaced single active consumer continues at once if its successor leaves.",
         [
             matchers.exclusive_consumer_of_quorum_queue,
             matchers.quorum_queue_over_its_limit,

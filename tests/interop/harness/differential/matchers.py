@@ -112,7 +112,7 @@ def priorities_after_purge(case: Difference) -> bool:
 
 
 def active_consumer_of_quorum_queue(case: Difference) -> bool:
-    """RabbitMQ stops serving the active consumer when one with a higher priority waits."""
+    """RabbitMQ serves a displaced consumer only once it has settled all, even if its successor has left."""
     has_priority = any("x-priority" in step.arguments for step in case.steps("basic.consume"))
     is_single = any(
         step.arguments.get("x-single-active-consumer") is True

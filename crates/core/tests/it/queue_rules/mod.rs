@@ -10,6 +10,7 @@ mod rabbitmq;
 mod random;
 mod rate_limits;
 mod schedules;
+mod takeover;
 mod wall_time;
 
 use quorate_core::MachineVersion;
