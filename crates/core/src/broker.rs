@@ -484,6 +484,7 @@ impl Broker {
             Command::DeleteExchange { name, if_unused } => self.delete_exchange(name, *if_unused),
             Command::DeleteExchangeIfNoSource { name } => self.delete_exchange_if_no_source(name),
             Command::Bind(binding) => self.bind(binding),
+            Command::BindAsDeclared { binding, arguments } => self.bind_as_declared(binding, arguments),
             Command::Unbind(binding) => self.unbind(binding),
             Command::Transact {
                 settlements,

@@ -5,7 +5,8 @@
 
 mod cause;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 pub use self::cause::{Cause, ErrorPattern};
 use serde::{Deserialize, Serialize};
@@ -137,6 +138,8 @@ pub struct ExchangeView {
     pub duplicates: u64,
     /// The bindings from it, in order.
     pub bindings: Vec<crate::command::Binding>,
+    /// The [declared arguments](crate::command::Command::BindAsDeclared) of some of them.
+    pub binding_arguments: Arc<BTreeMap<Arc<crate::command::Binding>, Arc<str>>>,
 }
 
 /// One thing that keeps messages of a queue from being delivered.

@@ -15,7 +15,7 @@ use crate::ids::{
 use crate::placement::{Define, PlacementChange};
 use crate::policy::{Policy, PolicyId};
 use crate::schedule::ScheduleChange;
-pub use crate::setting_value::Given;
+pub use crate::setting_value::{Given, Literal};
 pub use crate::settings::{
     DelayedRetry, DelayedReturns, ExchangeSettings, ExchangeSettingsPatch, Settings, SettingsPatch,
 };
@@ -382,6 +382,13 @@ pub enum Command {
     SetCopyLimits(CopyLimits),
     /// In a shard: applies what a node has learnt from outside it.
     ChangeShard(crate::placement::ShardChange),
+    /// [`Bind`](Self::Bind) with arguments that the binding does not determine, for listings and exports.
+    BindAsDeclared {
+        /// It alone identifies the binding.
+        binding: Binding,
+        /// A JSON object. A binding that has such arguments already keeps them.
+        arguments: String,
+    },
 }
 
 impl Command {

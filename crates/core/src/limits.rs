@@ -87,7 +87,7 @@ pub const BINDING_HEADERS_MAX: usize = 64;
 pub const HEADER_BYTES_MAX: usize = 64 * 1024;
 /// Most keys of a message beside its routing key.
 pub const EXTRA_KEYS_MAX: usize = 64;
-/// Most bytes of the arguments that a queue was declared with, names and values together.
+/// Most bytes of the arguments that a queue or a binding was declared with, names and values together.
 pub const ARGUMENT_BYTES_MAX: usize = 4 * 1024;
 /// Most vhosts.
 pub const VHOSTS_MAX: usize = 1_000;

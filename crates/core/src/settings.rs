@@ -15,7 +15,7 @@ use crate::ids::{ExchangeName, Millis, PlacementName, QueueName, SessionId, User
 use crate::limits::PRIORITY_MAX;
 use crate::policy::Overrides;
 use crate::rate_limit::Rate;
-use crate::setting_value::{Given, Value};
+use crate::setting_value::{Given, Literal, Value};
 
 macro_rules! settings {
     (
@@ -74,6 +74,12 @@ macro_rules! settings {
             /// Each setting by its name in the public API, with its value as text.
             pub fn pairs(&self) -> impl Iterator<Item = (&'static str, String)> {
                 [$(($name, self.$field.text()),)*].into_iter()
+            }
+
+            /// The settings that differ from `other`, by their names in the public API.
+            #[must_use]
+            pub fn changes_from(&self, other: &Self) -> Vec<(&'static str, Literal)> {
+                [$((self.$field != other.$field).then(|| ($name, self.$field.literal())),)*].into_iter().flatten().collect()
             }
 
             /// `name: is X, asked Y` for each setting in which `asked` differs.

@@ -24,7 +24,7 @@ use crate::broker::Broker;
 use crate::command::{Binding, CopyLimits};
 use crate::dead_letter::{Ceilings, Fields, Unread};
 use crate::dedup::{DedupEntry, Window};
-use crate::exchange::Head as ExchangeHead;
+use crate::exchange::{BindingArguments, Head as ExchangeHead};
 use crate::ids::{ClientId, ConsumerId, MessageId, SessionId, Timestamp};
 use crate::leadership::LeadershipStart;
 use crate::pending_deletes::PendingDeletes;
@@ -95,6 +95,7 @@ struct SavedQueue {
 struct SavedExchange {
     head: ExchangeHead,
     bindings: Arc<BTreeSet<Arc<Binding>>>,
+    binding_arguments: Arc<BindingArguments>,
     dedup: Pages<DedupEntry>,
 }
 
@@ -162,6 +163,7 @@ impl Broker {
                 .map(|exchange| SavedExchange {
                     head: exchange.head.clone(),
                     bindings: exchange.bindings.clone(),
+                    binding_arguments: exchange.binding_arguments.clone(),
                     dedup: exchange.dedup.remembered().clone(),
                 })
                 .collect(),

@@ -42,7 +42,9 @@ impl Command {
             | Self::UpdateExchange { name, .. }
             | Self::DeleteExchange { name, .. }
             | Self::DeleteExchangeIfNoSource { name } => Subject::Exchange(name),
-            Self::Bind(binding) | Self::Unbind(binding) => Subject::Binding(binding),
+            Self::Bind(binding) | Self::BindAsDeclared { binding, .. } | Self::Unbind(binding) => {
+                Subject::Binding(binding)
+            }
             Self::AttachSession { .. }
             | Self::AttachConnection { .. }
             | Self::InterruptSession { .. }

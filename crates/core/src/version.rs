@@ -35,6 +35,7 @@
 //! | 4 | no lifetime rule deletes a placed queue while one of its shards is unavailable | `lifetime` |
 //! | 4 | a deleted placed queue with a dead-letter target becomes a backlog queue | `dead_letter` |
 //! | 4 | schedules count toward byte quotas | `quota` |
+//! | 4 | in a quorum queue, a new consumer of higher priority displaces the single active one | `single_active` |
 //!
 //! Each branch compares with [`MachineVersion::V1`] or a later constant and has a row here. Versions 1 to 3 are
 //! released, so a new command, rule or shape needs a later one.
@@ -117,6 +118,7 @@ impl Command {
             Self::SetWallOffset(_)
             | Self::RouteLetters { .. }
             | Self::SetCopyLimits(_)
+            | Self::BindAsDeclared { .. }
             | Self::ChangeShard(_) => MachineVersion::V4,
             Self::ChangePlacement(change)
                 if matches!(
@@ -202,14 +204,16 @@ impl Command {
         }
     }
 
-    /// The command that stands in for this one while an older version is in force: the one that release 0.2.0
+    /// The command that stands in for this one while an older version is in force: the one that an earlier release
     /// proposed. A command that has none stays as it is.
     #[must_use]
     pub fn under(self, in_force: MachineVersion) -> Self {
-        if in_force >= MachineVersion::V3 {
+        if in_force >= MachineVersion::V4 {
             return self;
         }
         match self {
+            Self::BindAsDeclared { binding, .. } => Self::Bind(binding),
+            other if in_force >= MachineVersion::V3 => other,
             Self::Offer(publish) => Self::Publish(publish),
             Self::AttachConnection {
                 session,

@@ -9,6 +9,7 @@ use quorate_node::types::{
     Reply, SettingsPatch,
 };
 use quorate_rabbitmq::arguments::{self, ExchangeFlags};
+use quorate_rabbitmq::declared;
 use quorate_rabbitmq::exchanges::{self, RESERVED_PREFIX};
 use quorate_rabbitmq::table::short;
 
@@ -138,7 +139,8 @@ impl Connection {
             // What the arguments mean depends on the kind of the exchange.
             self.catch_up().await?;
         }
-        let headers = arguments::header_match(table, self.handle.exchange(&source).map(|(kind, _)| kind));
+        let kind = self.handle.exchange(&source).map(|(kind, _)| kind);
+        let headers = arguments::header_match(table, kind);
         let command = command(Binding {
             source,
             destination,
@@ -151,6 +153,10 @@ impl Connection {
                 self.check(|handle| Ok(handle.authorize(&unbind)?)).await?;
             }
             (Err(invalid), _) => return Err(invalid.into()),
+            (Ok(Some(_)), Command::Bind(binding)) => {
+                let bind = declared::bind(binding, kind.unwrap_or(ExchangeKind::Direct), table);
+                self.execute(bind).await??;
+            }
             (Ok(_), command) => drop(self.execute(command).await??),
         }
         Ok(())

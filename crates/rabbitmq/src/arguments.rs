@@ -89,7 +89,7 @@ pub fn queue_settings(vhost: &VhostName, table: &FieldTable) -> Result<SettingsP
         dead_letter_overflow: given.dead_letter_overflow.filter(|is_set| *is_set),
         discard_dead_letters: Some(!keeps_dead_letters),
         dead_letter_history: defaults.dead_letter_history,
-        declared_arguments: declared::stored(table),
+        declared_arguments: Some(declared::stored(table)),
         two_priorities: is_quorum,
         placement,
         dedup_header: deduplicates.then(|| Some(DEDUPLICATION_HEADER.to_owned())),
@@ -178,7 +178,7 @@ pub fn exchange_settings(
         internal: Some(flags.internal),
         hash_header: hash_header.map(Some),
         placement: arguments.placement()?,
-        declared_arguments: declared::stored(table),
+        declared_arguments: Some(declared::stored(table)),
         ..ExchangeSettingsPatch::default()
     })
 }

@@ -1,19 +1,19 @@
 //! The arguments that a queue, an exchange or a binding was declared with.
 //!
-//! Those of queues and exchanges are stored. Where they are not, because an older release or the native API declared it
-//! or because they are too long, they are derived from its settings.
+//! They are stored. Where they are not, because an older release or the native API declared it, they are derived from its
+//! settings.
 
 use amq_protocol::types::FieldTable;
 use quorate_node::admin::JSON_DEPTH_MAX;
 use quorate_node::types::{
-    ARGUMENT_BYTES_MAX, Binding, DelayedRetry, ExchangeKind, ExchangeSettings, HeaderMatch, PlacementName,
-    Settings,
+    ARGUMENT_BYTES_MAX, Binding, Command, DelayedRetry, ExchangeKind, ExchangeName, ExchangeSettings,
+    HeaderMatch, PlacementName, Settings,
 };
 use serde_json::{Map, Value};
 
-use crate::arguments::{DELIVERY_LIMIT, PLACEMENT, PROPERTY_PREFIX};
+use crate::arguments::{DELIVERY_LIMIT, PLACEMENT, PROPERTY_PREFIX, header_match};
 use crate::exchanges::shown;
-use crate::table::json_object;
+use crate::table::{field_table, json_object};
 
 /// Arguments as JSON.
 pub type Arguments = Map<String, Value>;
@@ -37,47 +37,77 @@ pub fn queue_arguments(settings: &Settings) -> Arguments {
 pub fn exchange_arguments(settings: &ExchangeSettings) -> Arguments {
     let settings = settings.declared();
     let mut arguments = parsed(settings.declared_arguments.as_deref()).unwrap_or_else(|| {
-        placement_argument(settings.placement.as_ref())
-            .into_iter()
+        let hashed = settings
+            .hash_header
+            .iter()
+            .map(|header| match header.strip_prefix(PROPERTY_PREFIX) {
+                Some(property) => ("hash-property".to_owned(), property.into()),
+                None => ("hash-header".to_owned(), header.as_str().into()),
+            });
+        hashed
+            .chain(placement_argument(settings.placement.as_ref()))
             .collect()
     });
-    arguments.retain(|name, value| name != "alternate-exchange" || *value == "");
-    let alternate = settings
-        .alternate
-        .iter()
-        .map(|name| ("alternate-exchange".to_owned(), shown(name.as_str()).into()));
-    let hashed = settings
-        .hash_header
-        .iter()
-        .map(|header| match header.strip_prefix(PROPERTY_PREFIX) {
-            Some(property) => ("hash-property".to_owned(), property.into()),
-            None => ("hash-header".to_owned(), header.as_str().into()),
-        });
-    arguments.extend(alternate.chain(hashed));
+    let alternate = settings.alternate.as_ref().map(ExchangeName::as_str);
+    if arguments.get("alternate-exchange").and_then(Value::as_str) != alternate {
+        arguments.retain(|name, value| name != "alternate-exchange" || *value == "");
+        arguments.extend(alternate.map(|name| ("alternate-exchange".to_owned(), shown(name).into())));
+    }
     arguments
 }
 
-/// The type that an exchange was declared with.
+/// The type that an exchange was declared with. It is not stored, but `x-delayed-message` gives the kind in its argument.
 #[must_use]
 pub fn exchange_type(kind: ExchangeKind, settings: &ExchangeSettings) -> &'static str {
-    match settings.is_delaying() {
+    let routed_as = || parsed(settings.declared_arguments.as_deref())?.remove("x-delayed-type");
+    match settings.is_delaying() && routed_as().is_some_and(|name| name == kind.name()) {
         true => "x-delayed-message",
         false => kind.name(),
     }
 }
 
-/// Arguments that give this binding on an exchange of this kind.
+/// The arguments of a binding from an exchange of this kind. `stored` are those that [`bind`] has kept.
 #[must_use]
-pub fn binding_arguments(binding: &Binding, kind: ExchangeKind) -> Arguments {
-    binding
-        .headers
-        .as_ref()
-        .map(|headers| header_arguments(headers, kind))
-        .unwrap_or_default()
+pub fn binding_arguments(binding: &Binding, kind: ExchangeKind, stored: Option<&str>) -> Arguments {
+    let derived = || {
+        binding
+            .headers
+            .as_ref()
+            .map(|headers| header_arguments(headers, kind))
+    };
+    parsed(stored).or_else(derived).unwrap_or_default()
 }
 
-pub(crate) fn stored(table: &FieldTable) -> Option<String> {
-    Some(Value::from(json_object(table)).to_string()).filter(|json| json.len() <= ARGUMENT_BYTES_MAX)
+/// The command that adds a binding which was declared with these arguments.
+#[must_use]
+pub fn bind(binding: Binding, kind: ExchangeKind, table: &FieldTable) -> Command {
+    match kept_arguments(&binding, kind, table) {
+        Some(arguments) => Command::BindAsDeclared { binding, arguments },
+        None => Command::Bind(binding),
+    }
+}
+
+/// None if they can be derived from the binding, or if their JSON would give another binding, as that of a decimal does.
+pub(crate) fn kept_arguments(binding: &Binding, kind: ExchangeKind, table: &FieldTable) -> Option<String> {
+    let json = stored(table);
+    let shown = parsed(Some(&json))?;
+    let is_same = header_match(&field_table(&shown), Some(kind)).is_ok_and(|it| it == binding.headers);
+    (is_same && shown != binding_arguments(binding, kind, None)).then_some(json)
+}
+
+/// The JSON of as many arguments as fit into [`ARGUMENT_BYTES_MAX`], the shortest first.
+pub(crate) fn stored(table: &FieldTable) -> String {
+    let field = |(name, value): (String, Value)| format!("{}:{value}", Value::from(name));
+    let mut fields = Vec::from_iter(json_object(table).into_iter().map(field).enumerate());
+    fields.sort_by_key(|(_, field)| field.len());
+    let mut bytes = 1;
+    fields.retain(|(_, field)| {
+        bytes += field.len() + 1;
+        bytes <= ARGUMENT_BYTES_MAX
+    });
+    fields.sort_unstable();
+    let fields = Vec::from_iter(fields.into_iter().map(|(_, field)| field));
+    format!("{{{}}}", fields.join(","))
 }
 
 pub(crate) fn parsed(json: Option<&str>) -> Option<Arguments> {
@@ -150,7 +180,7 @@ pub(crate) fn implied(settings: &Settings) -> Vec<(&'static str, Value)> {
     arguments
 }
 
-/// The inverse of [`header_match`](crate::arguments::header_match).
+/// The inverse of [`header_match`].
 fn header_arguments(HeaderMatch { any, headers }: &HeaderMatch, kind: ExchangeKind) -> Arguments {
     let typed = |text: &String| {
         // A string may end like this too, after any text.
@@ -182,6 +212,13 @@ fn header_arguments(HeaderMatch { any, headers }: &HeaderMatch, kind: ExchangeKi
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_arguments_that_do_not_fit_are_left_out() {
+        let arguments = serde_json::json!({ "a": [1], "b": "x".repeat(ARGUMENT_BYTES_MAX), "c": 1 });
+        let table = field_table(arguments.as_object().unwrap());
+        assert_eq!(stored(&table), r#"{"a":[1],"c":1}"#);
+    }
 
     #[test]
     fn stored_arguments_that_are_too_deep_are_shown_in_part() {

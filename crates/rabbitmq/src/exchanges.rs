@@ -9,11 +9,6 @@ use crate::arguments::{Invalid, Result};
 /// Clients cannot create a queue or an exchange whose name starts with it.
 pub const RESERVED_PREFIX: &str = "amq.";
 
-/// Whether it is one of the [`standard`] exchanges.
-pub(crate) fn is_standard(exchange: &ExchangeName) -> bool {
-    quorate_node::broker::standard_kind(exchange).is_some()
-}
-
 /// Parses the name of an exchange. The empty name is the default exchange.
 pub fn name(vhost: &VhostName, text: &str) -> Result<ExchangeName> {
     ExchangeName::in_vhost(vhost, if text.is_empty() { DEFAULT_EXCHANGE } else { text })

@@ -18,6 +18,9 @@ use crate::declared::{Arguments, parsed};
 use crate::exchanges;
 use crate::table::field_table;
 
+/// The component of the runtime parameters that are operator policies.
+pub const OPERATOR_POLICY: &str = "operator_policy";
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Key {
     /// An operator policy may have it too.
@@ -125,6 +128,17 @@ pub fn json(policy: &Policy) -> Value {
     })
 }
 
+/// The value of the runtime parameter that stands for an operator policy with this definition.
+#[must_use]
+pub fn parameter_value(policy: &Policy, definition: &Arguments) -> Value {
+    json!({
+        "pattern": policy.pattern,
+        "apply-to": policy.apply_to.name(),
+        "priority": policy.priority,
+        "definition": definition,
+    })
+}
+
 /// The keys of both policies, as RabbitMQ shows them: of a limit the smaller, and else the operator's.
 #[must_use]
 pub fn effective_definition(policies: &Policies) -> Arguments {
@@ -143,7 +157,9 @@ pub fn effective_definition(policies: &Policies) -> Arguments {
     merged
 }
 
-pub(crate) fn definition(policy: &Policy) -> Arguments {
+/// Its keys.
+#[must_use]
+pub fn definition(policy: &Policy) -> Arguments {
     parsed(Some(&policy.definition)).unwrap_or_default()
 }
 
@@ -210,7 +226,7 @@ fn settings(vhost: &VhostName, definition: &Arguments) -> Result<(SettingsPatch,
     Ok((queue, exchange))
 }
 
-fn given<'a>(vhost: &'a VhostName, value: &Value) -> Given<'a> {
+pub(crate) fn given<'a>(vhost: &'a VhostName, value: &Value) -> Given<'a> {
     let fields = value.as_object().into_iter().flatten();
     Given {
         vhost,

@@ -58,7 +58,7 @@ pub(crate) fn amqp_table(input: &[u8]) -> bool {
             routing_key: String::new(),
             headers,
         };
-        let shown = declared::binding_arguments(&binding, kind);
+        let shown = declared::binding_arguments(&binding, kind, None);
         arguments::header_match(&field_table(&shown), Some(kind)).expect("shown arguments are accepted");
         assert_parses(&shown.into());
     }

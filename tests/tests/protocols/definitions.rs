@@ -105,6 +105,105 @@ async fn an_import_is_idempotent_and_its_export_gives_the_same_cluster() -> Resu
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn what_rabbitmq_lacks_survives_an_export_and_an_import_through_a_follower() -> Result<()> {
+    let (first, second) = tokio::try_join!(Nodes::start(1), Nodes::start(3))?;
+    let setup = r#"PUT /api/vhosts/v {"default_queue_type":"quorum"}
+        PUT /api/cluster-name {"name":"west"}
+        PUT /api/users/ann {"password":"right","tags":"administrator"}
+        PUT /api/v1/users/ann/quota {"queues":5,"bytes":1000}
+        PUT /api/v1/vhosts/v/quota {"channels":7,"bytes":2000}
+        PUT /api/vhost-limits/v/max-queues {"value":-1}
+        PUT /api/v1/queues/native?vhost=v {"lease_ms":5000,"max_ready":0,"rate_limit":"5/min","dead_letter_queue":"none","group_weights":{"a b=1":2}}
+        POST /api/v1/queues/native/pause?vhost=v {}
+        PUT /api/queues/v/changed {"durable":true,"arguments":{"x-max-length":10,"x-max-length-bytes":9}}
+        PATCH /api/v1/queues/changed?vhost=v {"max_ready":1000,"max_ready_bytes":null}
+        PUT /api/queues/v/classic {"durable":true,"arguments":{"x-queue-type":"classic","x-delivery-limit":3}}
+        PUT /api/exchanges/v/later {"type":"x-delayed-message","arguments":{"x-delayed-type":"topic"}}
+        PATCH /api/v1/exchanges/later?vhost=v {"dedup_window_ms":500,"dedup_max_ids":9}
+        PATCH /api/v1/exchanges/amq.topic?vhost=v {"alternate_exchange":"later"}
+        POST /api/bindings/v/e/amq.match/q/native {"arguments":{"x-note":"n","kinds":[1,"a"]}}
+        PUT /api/v1/placements/wide {"partitions":2}
+        PUT /api/v1/vhosts/v/default-placement {"placement":"wide"}
+        PUT /api/v1/queues/placed?vhost=v {}"#;
+    for line in setup.lines() {
+        let (request, body) = line.trim().split_at(line.trim().find(" {").unwrap_or_default());
+        // `ann:right`, once she exists.
+        let login = if request.contains("queues/native?") {
+            "\nAuthorization: Basic YW5uOnJpZ2h0"
+        } else {
+            ""
+        };
+        let response = first.http(0, &format!("{request}{login}"), body).await?;
+        assert!(response.status < 300, "{request}: {}", response.json);
+    }
+    let exported = export(&first).await?;
+    let later = exported["exchanges"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .find(|it| it["name"] == "later");
+    assert_eq!(later.map(|it| &it["type"]), Some(&json!("x-delayed-message")));
+    assert_eq!(exported["queues"][2]["quorate_settings"]["declared_by"], "ann");
+
+    let follower = (second.cluster().leader().await? + 1) % 3;
+    let imported = second
+        .http(follower, "POST /api/definitions", exported.to_string())
+        .await?;
+    assert_eq!(imported.status, 204, "{}", imported.json);
+    assert_eq!(export(&second).await?, exported);
+    for (path, parts) in [
+        ("v1/queues/native?vhost=v", &["/settings", "/paused"][..]),
+        ("v1/queues/changed?vhost=v", &["/settings"]),
+        ("v1/queues/classic?vhost=v", &["/settings"]),
+        ("v1/queues/placed?vhost=v", &["/settings"]),
+        ("v1/exchanges/later?vhost=v", &["/settings"]),
+        ("v1/exchanges/amq.topic?vhost=v", &["/settings"]),
+        ("v1/quotas", &["/quotas"]),
+        ("v1/placements/wide", &["/shards/1/partition", "/default_of"]),
+        ("queues/v/classic", &["/type"]),
+        ("bindings/v", &[""]),
+        ("cluster-name", &["/name"]),
+    ] {
+        let request = format!("GET /api/{path}");
+        let (was, is) = (
+            first.http(0, &request, "").await?.json,
+            second.http(0, &request, "").await?.json,
+        );
+        for part in parts {
+            assert!(was.pointer(part).is_some(), "no {part} in {was}");
+            assert_eq!(is.pointer(part), was.pointer(part), "{path}");
+        }
+    }
+    let report = import(&second, "", &exported).await?;
+    assert_eq!(
+        ["created", "updated", "skipped"].map(|outcome| total(&report, outcome)),
+        [0; 3],
+        "{report}"
+    );
+
+    let wrong = json!({
+        "quorate_placements": [{ "name": "wide", "partitions": 3 }, { "name": "none", "partitions": 0 }],
+        "exchanges": [{ "name": "amq.topic", "type": "topic", "quorate_settings": { "internal": true } }],
+        "queues": [
+            { "name": "placed", "vhost": "v", "quorate_settings": { "lease_ms": 9000 } },
+            { "name": "a", "quorate_settings": { "owner": 1 } },
+            { "name": "b", "quorate_settings": { "lease_ms": "soon" } },
+            { "name": "c", "quorate_settings": { "paused": 1 } },
+            { "name": "d", "quorate_settings": { "misspelt": 1 } },
+        ],
+    });
+    for query in ["?dry_run=true", ""] {
+        let report = import(&second, query, &wrong).await?;
+        assert_eq!(
+            ["created", "skipped"].map(|outcome| total(&report, outcome)),
+            [0, 8],
+            "{report}"
+        );
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn everything_that_is_not_honoured_is_listed_by_a_dry_run_too() -> Result<()> {
     let nodes = Nodes::start(1).await?;
     nodes

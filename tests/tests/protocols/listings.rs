@@ -110,6 +110,25 @@ async fn an_export_that_exceeds_one_request_is_imported_in_parts() -> Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_name_filter_that_takes_too_many_steps_is_refused() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    let client = nodes.cluster().client().await?;
+    client.declare_queue("a".repeat(255)).send().await?;
+    for (pattern, status) in [("%5E((?!error).)*$", 200), ("((?=(.*a){200}).)*(?!a)b", 400)] {
+        let request = format!("GET /api/queues?page=1&use_regex=true&name={pattern}");
+        let response = nodes
+            .http(0, &request.replace('{', "%7B").replace('}', "%7D"), "")
+            .await?;
+        assert_eq!(response.status, status, "{}", response.json);
+        assert!(
+            response.json["item_count"] == 1
+                || response.json["detail"].to_string().contains("too many steps")
+        );
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn whatever_a_port_accepts_is_listed_exported_imported_and_backed_up() -> Result<()> {
     let nodes = Nodes::start(1).await?;
     let nested = |depth| (0..depth).fold(Value::Null, |value, _| json!([value]));

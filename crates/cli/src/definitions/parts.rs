@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 /// The lists that are divided, in the order in which an import applies them.
@@ -14,12 +14,21 @@ struct Parameter {
     component: String,
 }
 
+/// An import treats the global parameters by the product that has written them.
+#[derive(Serialize)]
+struct LastPart<'a> {
+    #[serde(flatten)]
+    lists: Lists<'a>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    product_name: Option<&'a RawValue>,
+}
+
 type Lists<'a> = BTreeMap<&'a str, Vec<&'a RawValue>>;
 
 /// Files that have the effect of `text` if they are imported in order. A part of a long list has about `bytes_max` at most.
 pub(super) fn split(text: &str, bytes_max: usize) -> serde_json::Result<Vec<String>> {
     let fields: BTreeMap<&str, &RawValue> = serde_json::from_str(text)?;
-    let mut last = Lists::new();
+    let (mut last, product_name) = (Lists::new(), fields.get("product_name").copied());
     for (key, value) in fields {
         if value.get().starts_with('[') {
             last.insert(key, serde_json::from_str(value.get())?);
@@ -32,7 +41,7 @@ pub(super) fn split(text: &str, bytes_max: usize) -> serde_json::Result<Vec<Stri
     let operator_policies = last.entry("parameters").or_default().extract_if(.., is_policy);
     let mut first = Lists::from([("parameters", operator_policies.collect())]);
     first.extend(
-        ["vhosts", "policies", "quorate_policies"]
+        ["vhosts", "quorate_placements", "policies", "quorate_policies"]
             .into_iter()
             .filter_map(|key| last.remove_entry(key)),
     );
@@ -50,8 +59,11 @@ pub(super) fn split(text: &str, bytes_max: usize) -> serde_json::Result<Vec<Stri
             part.entry(key).or_default().push(item);
         }
     }
-    parts.push(last);
-    parts.iter().map(serde_json::to_string).collect()
+    let last = serde_json::to_string(&LastPart {
+        lists: last,
+        product_name,
+    });
+    parts.iter().map(serde_json::to_string).chain([last]).collect()
 }
 
 #[cfg(test)]
@@ -60,7 +72,7 @@ mod tests {
 
     #[test]
     fn policies_come_first_users_last_and_long_lists_are_divided() {
-        let file = r#"{"rabbit_version":"4.2.0","users":[0],"bindings":[1],"queues":[22,33,44],"policies":[5],"vhosts":[6],
+        let file = r#"{"product_name":"Quorate","users":[0],"bindings":[1],"queues":[22,33,44],"policies":[5],"vhosts":[6],
             "parameters":[{"component":"vhost-limits"},{"component":"operator_policy"}]}"#;
         assert_eq!(
             split(file, 6).unwrap(),
@@ -69,7 +81,7 @@ mod tests {
                 r#"{"queues":[22,33]}"#,
                 r#"{"queues":[44]}"#,
                 r#"{"bindings":[1]}"#,
-                r#"{"parameters":[{"component":"vhost-limits"}],"users":[0]}"#,
+                r#"{"parameters":[{"component":"vhost-limits"}],"users":[0],"product_name":"Quorate"}"#,
             ]
         );
     }

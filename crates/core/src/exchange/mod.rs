@@ -36,6 +36,8 @@ use crate::queue::invalid;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct ExchangeId(pub(crate) u64);
 
+pub(crate) type BindingArguments = BTreeMap<Arc<Binding>, Arc<str>>;
+
 /// All exchanges.
 #[derive(Debug, Default)]
 pub(crate) struct Exchanges {
@@ -54,12 +56,14 @@ pub(crate) struct Exchanges {
     pub(crate) unused: Vec<ExchangeId>,
 }
 
-/// An exchange. `head`, `bindings` and `dedup` are its state.
+/// An exchange. All but `router` is its state.
 #[derive(Debug)]
 pub(crate) struct Exchange {
     pub(crate) head: Head,
     /// Snapshots have the same set; it is copied before it changes.
     pub(crate) bindings: Arc<BTreeSet<Arc<Binding>>>,
+    /// The [declared arguments](crate::command::Command::BindAsDeclared) of some of them. Copied in the same way.
+    pub(crate) binding_arguments: Arc<BindingArguments>,
     /// The deduplication window.
     pub(crate) dedup: Window,
     /// Index.
@@ -87,6 +91,7 @@ impl Exchange {
         Self {
             head,
             bindings: Arc::default(),
+            binding_arguments: Arc::default(),
             dedup: Window::default(),
             router,
         }
@@ -140,12 +145,30 @@ impl Exchanges {
         true
     }
 
+    /// Gives a binding its declared arguments. Returns false if it does not exist, or has some.
+    pub(crate) fn keep_arguments(&mut self, binding: &Binding, arguments: &str) -> bool {
+        let Ok(source) = self.id(&binding.source) else {
+            return false;
+        };
+        let exchange = self.held_mut(source);
+        match exchange.bindings.get(binding) {
+            Some(binding) if !exchange.binding_arguments.contains_key(binding) => {
+                Arc::make_mut(&mut exchange.binding_arguments).insert(binding.clone(), arguments.into());
+                true
+            }
+            _ => false,
+        }
+    }
+
     fn unbind(&mut self, source: ExchangeId, node: Node, binding: &Arc<Binding>) {
         let exchange = self.held_mut(source);
         if !exchange.bindings.contains(binding) {
             return;
         }
         Arc::make_mut(&mut exchange.bindings).remove(binding);
+        if exchange.binding_arguments.contains_key(binding) {
+            Arc::make_mut(&mut exchange.binding_arguments).remove(binding);
+        }
         exchange.router.remove(&(node, binding.clone()));
         if exchange.head.settings.auto_delete && exchange.bindings.is_empty() {
             self.unused.push(source);
@@ -356,6 +379,16 @@ impl Broker {
         self.revise(placement.as_ref(), node);
         self.exchanges.bind(source, node, Arc::new(binding.clone()));
         Ok(Reply::Created(true))
+    }
+
+    pub(crate) fn bind_as_declared(&mut self, binding: &Binding, arguments: &str) -> Outcome {
+        let (max, bytes) = (limits::ARGUMENT_BYTES_MAX, arguments.len());
+        if bytes > max {
+            return Err(invalid("arguments", format!("at most {max} bytes, not {bytes}")));
+        }
+        let reply = self.bind(binding)?;
+        self.exchanges.keep_arguments(binding, arguments);
+        Ok(reply)
     }
 
     /// Idempotent: also succeeds if the binding or one of its ends does not exist.

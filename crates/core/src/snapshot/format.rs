@@ -143,6 +143,8 @@ pub(super) enum Frame<'a> {
     Ceilings(Cow<'a, Ceilings>),
     /// After `Placements`, unless there are none.
     UnavailableShards(Cow<'a, BTreeSet<ShardId>>),
+    /// In place of `Binding`, for one with declared arguments.
+    DeclaredBinding(Cow<'a, Binding>, Cow<'a, str>),
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

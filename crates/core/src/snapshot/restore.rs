@@ -236,6 +236,10 @@ impl Restoring {
                 self.broker.exchanges.insert(Exchange::new(head.into_owned()))
             }
             Frame::Binding(binding) => self.bind(binding.into_owned())?,
+            Frame::DeclaredBinding(binding, arguments) => {
+                self.bind(Binding::clone(&binding))?
+                    && self.broker.exchanges.keep_arguments(&binding, &arguments)
+            }
             Frame::Waiter(waiter) => {
                 let waiters: &mut Waiters = &mut self.broker.waiters;
                 let before = waiters.by_request.len();

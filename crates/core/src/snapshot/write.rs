@@ -104,12 +104,13 @@ impl Snapshot {
             })?;
             writer.window(dedup)?;
         }
-        for binding in self
-            .exchanges
-            .iter()
-            .flat_map(|exchange| exchange.bindings.iter())
-        {
-            writer.frame(&Frame::Binding(Cow::Borrowed(binding)))?;
+        for exchange in &self.exchanges {
+            for binding in exchange.bindings.iter() {
+                writer.frame(&match exchange.binding_arguments.get(binding) {
+                    None => Frame::Binding(Cow::Borrowed(binding)),
+                    Some(json) => Frame::DeclaredBinding(Cow::Borrowed(binding), Cow::Borrowed(json)),
+                })?;
+            }
         }
         for SavedSession {
             id,

@@ -1122,6 +1122,46 @@ fn the_placement_changes_of_version_4_stay_readable() {
 }
 
 #[test]
+fn the_declared_arguments_of_a_binding_stay_readable_and_end_with_it() {
+    let binding = Binding {
+        source: exchange("events"),
+        destination: Destination::Exchange(exchange("events")),
+        routing_key: String::new(),
+        headers: None,
+    };
+    let bind = |arguments: &str| Command::BindAsDeclared {
+        binding: binding.clone(),
+        arguments: arguments.to_owned(),
+    };
+    assert_eq!(bind("{}").under(V3), Command::Bind(binding.clone()));
+    let declare = Command::DeclareExchange {
+        name: exchange("events"),
+        kind: ExchangeKind::Headers,
+        settings: ExchangeSettingsPatch::default(),
+    };
+    let entry = |commands: Vec<Command>| {
+        let requests = Vec::from_iter(commands.into_iter().map(|command| Request { id: None, command }));
+        batch::encode(V4, Timestamp(20_000), &requests, &[])
+    };
+    let written = entry(vec![declare, bind(r#"{"x-a":1}"#), bind(r#"{"x-a":2}"#)]);
+    assert_eq!(kept("batch-v4-bindings.bin", &written), written);
+    let log = [batch::encode(V1, Timestamp(1), &[upgrade(V4)], &[]), written];
+    let arguments = |broker: &Broker| {
+        let view = broker.exchange(&exchange("events")).unwrap();
+        view.binding_arguments.get(&binding).map(ToString::to_string)
+    };
+    let broker = replay(log.clone());
+    check_kept_snapshot("snapshot-v4-bindings.bin", &broker, V4);
+    assert_eq!(arguments(&broker).unwrap(), r#"{"x-a":1}"#);
+
+    let again = entry(vec![
+        Command::Unbind(binding.clone()),
+        Command::Bind(binding.clone()),
+    ]);
+    assert_eq!(arguments(&replay(log.into_iter().chain([again]))), None);
+}
+
+#[test]
 fn an_upgrade_is_in_force_from_the_next_entry_and_never_undone() {
     let entry = |to| batch::encode(V1, Timestamp(1), &[upgrade(to)], &[]);
     assert_eq!(replay([]).machine_version(), V1);

@@ -40,11 +40,10 @@ pub(super) fn not_found() -> Problem {
 }
 
 /// For the requests that RabbitMQ answers with 400 if their vhost or user is missing.
-pub(super) fn not_found_as_invalid(problem: Problem) -> Problem {
-    if problem.status == 404 {
-        Problem::invalid(problem.detail)
-    } else {
-        problem
+pub(super) fn not_found_as_invalid(reason: &str) -> impl Fn(Problem) -> Problem {
+    move |problem| match problem.status {
+        404 => Problem::invalid(reason),
+        _ => problem,
     }
 }
 
@@ -56,7 +55,8 @@ pub(super) fn merged(mut object: Value, more: Value) -> Value {
     object
 }
 
-/// With `has_problem_format`, the status and the fields are those of the HTTP API, and `error` is added.
+/// With `has_problem_format`, the status and the fields are those of the HTTP API, and `error` is added. The `reason` of a missing
+/// object is RabbitMQ's in any case.
 pub(super) fn error(mut problem: Problem, method: &Method, has_problem_format: bool) -> Response {
     let (status, error) = match problem.status {
         400 | 409 | 413 => (400, "bad_request"),
@@ -71,10 +71,17 @@ pub(super) fn error(mut problem: Problem, method: &Method, has_problem_format: b
         status => (status, "internal_server_error"),
     };
     let mut body = json!(problem);
+    let code = body["reason"].as_str().unwrap_or_default().to_lowercase();
     if !has_problem_format {
         problem.status = status;
-        let is_plain = error == NO_OBJECT && !problem.is_partial();
-        body = json!({ "reason": if is_plain { "Not Found" } else { &problem.detail } });
+        body = json!({ "reason": problem.detail });
+    }
+    match error {
+        _ if problem.is_partial() => {}
+        NO_OBJECT => body["reason"] = "Not Found".into(),
+        // Such as `vhost_not_found`.
+        "not_found" if code.ends_with(error) => body["reason"] = code.into(),
+        _ => {}
     }
     body["error"] = error.into();
     let mut response = problem.into_response().map(|_| body.to_string().into());

@@ -4,38 +4,51 @@ use axum::http::{StatusCode, header};
 use axum::response::IntoResponse as _;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use quorate_node::Reason;
-use quorate_node::types::{Binding, Destination, ExchangeKind, ExchangeView, QueueView, VhostName};
+use quorate_node::types::{Binding, Destination, ExchangeView, QueueView, VhostName};
+use quorate_rabbitmq::arguments;
+use quorate_rabbitmq::declared::{self, Arguments};
 use quorate_rabbitmq::exchanges::{DEFAULT_EXCHANGE, name as exchange_name, shown};
 use quorate_rabbitmq::table::field_table;
-use quorate_rabbitmq::{arguments, declared};
 use serde_json::{Value, json};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::answer::{Answer, done, not_found};
 use super::{Call, exchanges};
-use crate::problem::Result;
+use crate::problem::{Problem, Result};
 
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'-').remove(b'_');
 
 pub(super) async fn list(call: &Call) -> Answer {
     let mut listing = call.listing()?;
-    visit(call, |binding, kind| listing.add("", &|| json(&binding, kind))).await?;
+    visit(call, |binding, arguments| {
+        listing.add("", &|| json(&binding, &arguments));
+    })
+    .await?;
     listing.finish().await
 }
 
 pub(super) async fn show(call: &Call) -> Answer {
-    let (binding, kind) = with_key(call).await?;
-    call.show(json(&binding, kind))
+    let (binding, arguments) = with_key(call).await?;
+    call.show(json(&binding, &arguments))
 }
 
 pub(super) async fn add(call: &Call) -> Answer {
     let vhost = call.vhost().await?;
-    let source = exchanges::one(call, &call.exchange(&vhost)?).await?;
+    let missing = |problem: Problem, (kind, name): (&str, &str)| match problem.status {
+        404 => {
+            let reason = format!("no {kind} '{name}' in vhost '{vhost}'");
+            Problem::with_status(StatusCode::NOT_FOUND, Reason::InvalidArgument, reason)
+        }
+        _ => problem,
+    };
+    let source = exchanges::one(call, &call.exchange(&vhost)?).await;
+    let source = source.map_err(|problem| missing(problem, ("exchange", call.parameter("exchange"))))?;
+    let table = field_table(&call.object("arguments")?);
     let binding = Binding {
         source: source.name,
         destination: destination(call, &vhost)?,
         routing_key: call.text("routing_key")?.unwrap_or_default().to_owned(),
-        headers: arguments::header_match(&field_table(&call.object("arguments")?), Some(source.kind))?,
+        headers: arguments::header_match(&table, Some(source.kind))?,
     };
     // It is relative to the request's path.
     let location = format!(
@@ -44,7 +57,11 @@ pub(super) async fn add(call: &Call) -> Answer {
         escaped(&properties_key(&binding)).replace("%7E", "~")
     );
     exchanges::declare_standard(call, &vhost).await?;
-    call.broker.bind(None, binding).await?;
+    let bound = call
+        .broker
+        .execute(declared::bind(binding.clone(), source.kind, &table))
+        .await;
+    bound.map_err(|error| missing(error.into(), end(&binding)))?;
     Ok((StatusCode::CREATED, [(header::LOCATION, location)]).into_response())
 }
 
@@ -53,9 +70,9 @@ pub(super) async fn delete(call: &Call) -> Answer {
     done()
 }
 
-async fn with_key(call: &Call) -> Result<(Binding, ExchangeKind)> {
+async fn with_key(call: &Call) -> Result<(Binding, Arguments)> {
     let (mut all, key) = (Vec::new(), call.parameter("key"));
-    visit(call, |binding, kind| all.push((binding, kind))).await?;
+    visit(call, |binding, arguments| all.push((binding, arguments))).await?;
     let exact = all.iter().position(|(binding, _)| properties_key(binding) == key);
     // Some tools give the routing key without escaping it twice.
     let plain = || {
@@ -66,8 +83,8 @@ async fn with_key(call: &Call) -> Result<(Binding, ExchangeKind)> {
     Ok(all.swap_remove(place))
 }
 
-/// Visits the bindings with the vhost, the source and the destination that the path names, each with its source's kind.
-async fn visit(call: &Call, mut each: impl FnMut(Binding, ExchangeKind) + Send) -> Result<()> {
+/// Visits the bindings with the vhost, the source and the destination that the path names, each with its arguments.
+async fn visit(call: &Call, mut each: impl FnMut(Binding, Arguments) + Send) -> Result<()> {
     let vhost = call.optional_vhost().await?.unwrap_or_default();
     let to = (call.has("queue") || call.has("to"))
         .then(|| destination(call, &vhost))
@@ -81,7 +98,11 @@ async fn visit(call: &Call, mut each: impl FnMut(Binding, ExchangeKind) + Send) 
     }
     let mut of_source = |source: ExchangeView| {
         let is_selected = |binding: &Binding| to.as_ref().is_none_or(|to| *to == binding.destination);
-        (source.bindings.into_iter().filter(is_selected)).for_each(|binding| each(binding, source.kind));
+        for binding in source.bindings.into_iter().filter(is_selected) {
+            let stored = source.binding_arguments.get(&binding).map(AsRef::as_ref);
+            let arguments = declared::binding_arguments(&binding, source.kind, stored);
+            each(binding, arguments);
+        }
     };
     match source {
         None => exchanges::visit(call, of_source).await,
@@ -95,7 +116,7 @@ async fn visit(call: &Call, mut each: impl FnMut(Binding, ExchangeKind) + Send) 
 async fn visit_implicit(
     call: &Call,
     to: Option<&Destination>,
-    each: &mut (impl FnMut(Binding, ExchangeKind) + Send),
+    each: &mut (impl FnMut(Binding, Arguments) + Send),
 ) -> Result<()> {
     let mut bind = |queue: QueueView| {
         let vhost = VhostName::new(queue.name.vhost()).unwrap_or_default();
@@ -109,7 +130,7 @@ async fn visit_implicit(
                 destination: Destination::Queue(queue.name),
                 headers: None,
             };
-            each(binding, ExchangeKind::Direct);
+            each(binding, Arguments::new());
         }
     };
     match to {
@@ -155,7 +176,7 @@ fn escaped(text: &str) -> String {
     utf8_percent_encode(text, ESCAPED).to_string()
 }
 
-fn json(binding: &Binding, kind: ExchangeKind) -> Value {
+fn json(binding: &Binding, arguments: &Arguments) -> Value {
     let (destination_type, destination) = end(binding);
     json!({
         "vhost": binding.source.vhost(),
@@ -163,7 +184,7 @@ fn json(binding: &Binding, kind: ExchangeKind) -> Value {
         "destination": destination,
         "destination_type": destination_type,
         "routing_key": binding.routing_key,
-        "arguments": declared::binding_arguments(binding, kind),
+        "arguments": arguments,
         "properties_key": properties_key(binding),
     })
 }

@@ -1,6 +1,7 @@
 //! A request: its caller, its path parameters, and the fields of its body.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 
 use axum::extract::{FromRequest as _, Request};
 use axum::http::Method;
@@ -11,6 +12,7 @@ use quorate_node::types::{ExchangeName, METADATA_BYTES_MAX, QueueName, UserName,
 use quorate_rabbitmq::exchanges;
 use serde_json::{Map, Value};
 
+use super::answer::not_found;
 use super::routes::Parameters;
 use crate::caller::{Visitor, existing_vhost};
 use crate::input::{Input, Raw};
@@ -82,6 +84,8 @@ impl Call {
 
     /// The path's vhost, which must exist and be open to the caller.
     pub(super) async fn vhost(&self) -> Result<VhostName> {
+        VhostName::new(self.parameter("vhost"))
+            .map_err(|error| self.invalid_name(format_args!("vhost: {error}")))?;
         existing_vhost(&self.broker, self.parameter("vhost")).await
     }
 
@@ -95,15 +99,23 @@ impl Call {
     }
 
     pub(super) fn queue(&self, vhost: &VhostName) -> Result<QueueName> {
-        QueueName::in_vhost(vhost, self.parameter("queue")).map_err(Problem::invalid)
+        QueueName::in_vhost(vhost, self.parameter("queue")).map_err(|error| self.invalid_name(error))
     }
 
     pub(super) fn exchange(&self, vhost: &VhostName) -> Result<ExchangeName> {
-        Ok(exchanges::name(vhost, self.parameter("exchange"))?)
+        exchanges::name(vhost, self.parameter("exchange")).map_err(|invalid| self.invalid_name(invalid.0))
     }
 
     pub(super) fn user(&self) -> Result<UserName> {
-        UserName::new(self.parameter("user")).map_err(Problem::invalid)
+        UserName::new(self.parameter("user")).map_err(|error| self.invalid_name(error))
+    }
+
+    /// Nothing has an invalid name, so only a request that would create it is malformed.
+    pub(super) fn invalid_name(&self, error: impl Display) -> Problem {
+        match self.head.method {
+            Method::PUT | Method::POST => Problem::invalid(error),
+            _ => not_found(),
+        }
     }
 
     pub(super) fn text(&self, name: &str) -> Result<Option<&str>> {

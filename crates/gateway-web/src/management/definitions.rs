@@ -23,7 +23,10 @@ const VHOST_LISTS: [&str; 6] = [
 ];
 
 pub(super) async fn export(call: &Call) -> Answer {
-    let vhost = call.optional_vhost().await.map_err(not_found_as_invalid)?;
+    let vhost = call
+        .optional_vhost()
+        .await
+        .map_err(not_found_as_invalid("vhost_not_found"))?;
     let text = definitions::export(&call.broker).await?.json;
     let Some(vhost) = vhost else {
         return json_text(text);
@@ -43,7 +46,10 @@ pub(super) async fn export(call: &Call) -> Answer {
 
 /// Fails if a definition was skipped. The others stay imported.
 pub(super) async fn import(call: &Call) -> Answer {
-    let vhost = call.optional_vhost().await.map_err(not_found_as_invalid)?;
+    let vhost = call
+        .optional_vhost()
+        .await
+        .map_err(not_found_as_invalid("vhost_not_found"))?;
     let (file, is_for_vhost) = (call.file.clone(), vhost.is_some());
     let write = move || {
         let text = str::from_utf8(&file).map_err(|_| Problem::invalid("the file is not UTF-8"))?;

@@ -1,13 +1,16 @@
-//! The limits of vhosts and users, which are quotas. A vhost's limits are also its only runtime parameter.
+//! The limits of vhosts and users, which are quotas. A vhost's limits and its operator policies are also its runtime parameters.
+
+use std::sync::Arc;
 
 use quorate_node::broker::AccessView;
-use quorate_node::types::{Quota, QuotaOwner};
+use quorate_node::types::{Policy, PolicyKind, Quota, QuotaOwner};
 use quorate_rabbitmq::limits::{self, COMPONENT, PARAMETER, named, set};
+use quorate_rabbitmq::policy::{self, OPERATOR_POLICY};
 use serde_json::json;
 
 use super::answer::{Answer, done, not_found, stored};
 use super::call::{Object, missing};
-use super::{Call, users};
+use super::{Call, policies, users};
 use crate::problem::{Problem, Result};
 
 pub(super) async fn of_vhosts(call: &Call) -> Answer {
@@ -22,6 +25,18 @@ pub(super) async fn of_vhosts(call: &Call) -> Answer {
                 json!({ "vhost": vhost.as_str(), "component": COMPONENT, "name": PARAMETER, "value": value }),
             );
         }
+    }
+    if call.head.uri.path().starts_with("/api/parameters") && call.selects("component", OPERATOR_POLICY) {
+        let parameter = |it: Arc<Policy>| {
+            let value = policy::parameter_value(&it, &policy::definition(&it));
+            json!({ "vhost": it.id.vhost.as_str(), "component": OPERATOR_POLICY, "name": it.id.name.as_str(), "value": value })
+        };
+        found.extend(
+            policies::selected(call, PolicyKind::Operator)
+                .await?
+                .into_iter()
+                .map(parameter),
+        );
     }
     call.show_or_list("name", found).await
 }
@@ -38,12 +53,11 @@ pub(super) async fn of_users(call: &Call) -> Answer {
 /// Sets or clears one limit.
 pub(super) async fn change(call: &Call) -> Answer {
     let (owner, mut quota) = current(call).await?;
-    let value = if call.is_delete() {
-        -1
-    } else {
-        call.integer("value")?.ok_or_else(|| missing("value"))?
+    let value = match call.is_delete() {
+        true => None,
+        false => Some(call.integer("value")?.ok_or_else(|| missing("value"))?.into()),
     };
-    set(&owner, &mut quota, call.parameter("name"), &value.into())?;
+    set(named, &owner, &mut quota, call.parameter("name"), value.as_ref())?;
     call.broker.set_quota(None, owner, quota).await?;
     done()
 }
@@ -57,13 +71,13 @@ pub(super) async fn replace(call: &Call) -> Answer {
     }
     if !selects_limits(call) {
         return Err(Problem::invalid(format_args!(
-            "the only runtime parameter is '{PARAMETER}' of the component '{COMPONENT}'; there are no shovels and no federation"
+            "the only runtime parameter that can be set is '{PARAMETER}' of the component '{COMPONENT}'; there are no shovels and no federation"
         )));
     }
     if !call.is_delete() {
         call.body.get("value").ok_or_else(|| missing("value"))?;
         for (name, value) in call.object("value")? {
-            set(&owner, &mut quota, &name, &value)?;
+            set(named, &owner, &mut quota, &name, Some(&value))?;
         }
     }
     call.broker.set_quota(None, owner, quota).await?;
@@ -71,7 +85,11 @@ pub(super) async fn replace(call: &Call) -> Answer {
 }
 
 pub(super) fn json(access: &AccessView, owner: &QuotaOwner) -> Object {
-    limits::json(owner, access.quotas.get(owner).copied().unwrap_or_default())
+    limits::json(
+        named,
+        owner,
+        access.quotas.get(owner).copied().unwrap_or_default(),
+    )
 }
 
 fn selects_limits(call: &Call) -> bool {

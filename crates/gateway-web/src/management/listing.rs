@@ -1,7 +1,7 @@
 //! The query parameters of reads: `columns`, sorting, filtering by name, and paging.
 
+use quorate_node::types::Pattern;
 use quorate_rabbitmq::definitions::off_runtime;
-use regex_lite::{Regex, RegexBuilder};
 use serde_json::{Value, json};
 
 use super::answer::{Answer, json_text, not_found};
@@ -11,14 +11,16 @@ use crate::problem::{Problem, Result};
 
 const PAGE_SIZE_DEFAULT: usize = 100;
 const PAGE_SIZE_MAX: usize = 500;
-/// Most bytes of a compiled name filter.
-const REGEX_BYTES_MAX: usize = 16 * 1024;
+/// The steps that a name filter gets for each name, and the most that it can save up for a costly one. A step takes a few
+/// nanoseconds, and a usual pattern with look-ahead takes some thousands.
+const STEPS_PER_NAME: u64 = 250_000;
+const STEPS_SAVED_MAX: u64 = 20_000_000;
 /// More than any object has fields. Each column is compared with every field of every row.
 const COLUMNS_MAX: usize = 200;
 
 /// A list that is being built. It keeps the text of the items on its page, because their JSON takes many times as much.
 pub(super) struct Listing {
-    filter: Option<Regex>,
+    filter: Option<NameFilter>,
     /// A path of fields, with dots.
     sort: Option<String>,
     /// The page's number and size.
@@ -27,6 +29,14 @@ pub(super) struct Listing {
     /// The items before the filter.
     total: usize,
     page: Page<SortKey, String>,
+}
+
+/// It ignores the case of ASCII letters.
+enum NameFilter {
+    /// In lowercase.
+    Part(String),
+    /// No steps are left after a name that took too many.
+    Pattern { pattern: Pattern, steps_left: u64 },
 }
 
 /// A total order, also over values of different types: a number, a string and a boolean.
@@ -83,22 +93,18 @@ impl Call {
         })
     }
 
-    fn name_filter(&self) -> Result<Option<Regex>> {
+    fn name_filter(&self) -> Result<Option<NameFilter>> {
         let Some(name) = self.query.get("name").filter(|name| !name.is_empty()) else {
             return Ok(None);
         };
-        let pattern = if self.asks("use_regex") {
-            name.clone()
-        } else {
-            regex_lite::escape(name)
-        };
-        let pattern = RegexBuilder::new(&pattern)
-            .case_insensitive(true)
-            .size_limit(REGEX_BYTES_MAX)
-            .build();
-        pattern
-            .map(Some)
-            .map_err(|error| Problem::invalid(format_args!("name: {error}")))
+        if !self.asks("use_regex") {
+            return Ok(Some(NameFilter::Part(name.to_ascii_lowercase())));
+        }
+        let pattern = Pattern::new(&format!("(?i){name}"));
+        Ok(Some(NameFilter::Pattern {
+            pattern: pattern.map_err(|problem| Problem::invalid(format_args!("name: {problem}")))?,
+            steps_left: STEPS_SAVED_MAX,
+        }))
     }
 
     fn page(&self) -> Result<Option<(usize, usize)>> {
@@ -136,7 +142,7 @@ impl Call {
 impl Listing {
     pub(super) fn add(&mut self, name: &str, json: &dyn Fn() -> Value) {
         self.total += 1;
-        if self.filter.as_ref().is_some_and(|filter| !filter.is_match(name)) {
+        if self.filter.as_mut().is_some_and(|filter| !filter.accepts(name)) {
             return;
         }
         let item = self.sort.is_some().then(json);
@@ -150,6 +156,11 @@ impl Listing {
 
     /// Sorting and joining 100,000 queues on the runtime would delay heartbeats.
     pub(super) async fn finish(self) -> Answer {
+        if matches!(self.filter, Some(NameFilter::Pattern { steps_left: 0, .. })) {
+            return Err(Problem::invalid(
+                "name: the pattern takes too many steps on these names; simplify it, or anchor it with ^",
+            ));
+        }
         json_text(off_runtime(move || self.write()).await?)
     }
 
@@ -175,6 +186,19 @@ impl Listing {
             text += &item;
         }
         text + end
+    }
+}
+
+impl NameFilter {
+    fn accepts(&mut self, name: &str) -> bool {
+        match self {
+            Self::Part(part) => name.to_ascii_lowercase().contains(part.as_str()),
+            Self::Pattern { steps_left: 0, .. } => false,
+            Self::Pattern { pattern, steps_left } => {
+                *steps_left = (*steps_left + STEPS_PER_NAME).min(STEPS_SAVED_MAX);
+                pattern.is_match_within(name, steps_left)
+            }
+        }
     }
 }
 

@@ -17,7 +17,10 @@ pub(super) async fn get(call: &Call) -> Answer {
 }
 
 pub(super) async fn put(call: &Call) -> Answer {
-    let is_new = selected(call).await.map_err(not_found_as_invalid)?.is_empty();
+    let is_new = selected(call)
+        .await
+        .map_err(not_found_as_invalid("vhost_or_user_not_found"))?
+        .is_empty();
     let permissions = Permissions {
         configure: call.required_text("configure")?.to_owned(),
         write: call.required_text("write")?.to_owned(),
@@ -57,7 +60,7 @@ pub(super) async fn get_topics(call: &Call) -> Answer {
 pub(super) async fn put_topic(call: &Call) -> Answer {
     let is_new = selected_topics(call)
         .await
-        .map_err(not_found_as_invalid)?
+        .map_err(not_found_as_invalid("vhost_or_user_not_found"))?
         .is_empty();
     let exchange = exchanges::name(&call.vhost().await?, call.required_text("exchange")?)?;
     let permissions = TopicPermissions {

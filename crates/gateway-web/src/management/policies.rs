@@ -1,6 +1,8 @@
 //! Policies and operator policies.
 
-use quorate_node::types::{PolicyId, PolicyKind, PolicyName};
+use std::sync::Arc;
+
+use quorate_node::types::{Policy, PolicyId, PolicyKind, PolicyName};
 use quorate_rabbitmq::policy;
 
 use super::answer::{Answer, done, not_found, stored};
@@ -8,16 +10,20 @@ use super::{Call, exchanges};
 use crate::problem::{Problem, Result};
 
 pub(super) async fn get(call: &Call) -> Answer {
+    let policies = selected(call, kind(call)).await?;
+    call.show_or_list("name", policies.iter().map(|found| policy::json(found)).collect())
+        .await
+}
+
+/// Those with the vhost and the name that the path has.
+pub(super) async fn selected(call: &Call, kind: PolicyKind) -> Result<Vec<Arc<Policy>>> {
     call.optional_vhost().await?;
     let (_, mut policies) = call.broker.policies().await?;
     policies.retain(|policy| {
         let id = &policy.id;
-        id.kind == kind(call)
-            && call.selects("vhost", id.vhost.as_str())
-            && call.selects("name", id.name.as_str())
+        id.kind == kind && call.selects("vhost", id.vhost.as_str()) && call.selects("name", id.name.as_str())
     });
-    call.show_or_list("name", policies.iter().map(|found| policy::json(found)).collect())
-        .await
+    Ok(policies)
 }
 
 pub(super) async fn put(call: &Call) -> Answer {
@@ -42,7 +48,7 @@ async fn id(call: &Call) -> Result<PolicyId> {
     Ok(PolicyId {
         vhost: call.vhost().await?,
         kind: kind(call),
-        name: PolicyName::new(call.parameter("name")).map_err(Problem::invalid)?,
+        name: PolicyName::new(call.parameter("name")).map_err(|error| call.invalid_name(error))?,
     })
 }
 

@@ -4,6 +4,7 @@ use quorate_node::Reason;
 use quorate_node::access::{exported_password_hash, imported_password_hash};
 use quorate_node::broker::AccessView;
 use quorate_node::types::{QuotaOwner, Role, Secret, User, UserName};
+use quorate_rabbitmq::limits::{named, set};
 use serde_json::{Value, json};
 
 use super::answer::{Answer, done, not_found, stored};
@@ -57,7 +58,21 @@ pub(super) async fn put(call: &Call) -> Answer {
         }
         _ => return Err(Problem::invalid("give password or password_hash, not both")),
     };
-    stored(call.broker.put_user(name, hash, tags).await?.1)
+    let (owner, given) = (QuotaOwner::User(name.clone()), call.object("limits")?);
+    let mut quota = None;
+    if !given.is_empty() {
+        let mut known = call.broker.access().await?.1.quotas;
+        let quota = quota.insert(known.remove(&owner).unwrap_or_default());
+        for (name, value) in &given {
+            set(named, &owner, quota, name, Some(value))?;
+        }
+    }
+    let (_, is_new) = call.broker.put_user(name, hash, tags).await?;
+    if let Some(quota) = quota {
+        let limited = call.broker.set_quota(None, owner.clone(), quota).await;
+        limited.map_err(|error| Problem::from(error).after("stored", &[owner.to_string()]))?;
+    }
+    stored(is_new)
 }
 
 pub(super) async fn delete(call: &Call) -> Answer {

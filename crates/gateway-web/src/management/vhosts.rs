@@ -42,11 +42,13 @@ pub(super) async fn put(call: &Call) -> Answer {
         return Err(Problem::invalid("tracing is not supported; use `quorate trace`"));
     }
     let known = current_info(call, &vhost).await?;
+    let queue_type = call
+        .text("default_queue_type")?
+        .or(call.text("defaultqueuetype")?);
     let info = VhostInfo {
         description: call.text("description")?.unwrap_or_default().to_owned(),
         tags: call.names("tags")?.unwrap_or_default(),
-        default_queue_type: default_queue_type(call.text("default_queue_type")?.unwrap_or_default())?
-            .or(known.default_queue_type),
+        default_queue_type: default_queue_type(queue_type.unwrap_or_default())?.or(known.default_queue_type),
         is_protected: known.is_protected,
     };
     let (_, is_new) = call.broker.declare_vhost(None, vhost.clone()).await?;

@@ -84,11 +84,12 @@ impl Rights<'_> {
                 Ok(())
             }
             _ if let Subject::Queue(queue) | Subject::Deliveries(queue) = command.subject() => check(queue),
-            Command::Bind(Binding {
-                destination: Destination::Queue(queue),
-                ..
-            })
-            | Command::Operate {
+            Command::Bind(binding) | Command::BindAsDeclared { binding, .. }
+                if let Destination::Queue(queue) = &binding.destination =>
+            {
+                check(queue)
+            }
+            Command::Operate {
                 operation: Operation::Move { to: queue } | Operation::Redrive { to: Some(queue), .. },
                 ..
             } => check(queue),

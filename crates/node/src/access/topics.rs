@@ -41,7 +41,7 @@ impl Rights<'_> {
             false => Ok(()),
         };
         match command {
-            Command::Bind(binding) | Command::Unbind(binding) => {
+            Command::Bind(binding) | Command::BindAsDeclared { binding, .. } | Command::Unbind(binding) => {
                 return topic(
                     Action::Read,
                     &binding.source,

@@ -150,7 +150,7 @@ fn command(command: &Command, reply: Option<&Reply>, state: &State) -> (&'static
         Command::DeleteExchange { name, .. } | Command::DeleteExchangeIfNoSource { name } => {
             ("delete-exchange", object! { exchange: text(name) })
         }
-        Command::Bind(asked) => ("bind", binding(asked)),
+        Command::Bind(asked) | Command::BindAsDeclared { binding: asked, .. } => ("bind", binding(asked)),
         Command::Unbind(asked) => ("unbind", binding(asked)),
         Command::AttachSession {
             session,

@@ -58,6 +58,7 @@ pub fn undeclared(name: &ExchangeName) -> Option<ExchangeView> {
         unroutable: 0,
         duplicates: 0,
         bindings: Vec::new(),
+        binding_arguments: std::sync::Arc::default(),
     })
 }
 
@@ -104,7 +105,7 @@ impl Broker {
             )
         };
         let missing = match command {
-            Command::Bind(binding) => match &binding.destination {
+            Command::Bind(binding) | Command::BindAsDeclared { binding, .. } => match &binding.destination {
                 Destination::Exchange(to) => self.missing_standard([&binding.source, to]),
                 Destination::Queue(_) => self.missing_standard([&binding.source]),
             },

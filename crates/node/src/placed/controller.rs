@@ -16,7 +16,7 @@ use quorate_raft::MembershipError;
 
 use super::link::PATIENCE;
 use super::planner::Planner;
-use crate::broker::{Answered, Broker};
+use crate::broker::{Answered, Broker, Route};
 use crate::error::BrokerError;
 
 const CHECK_EVERY: Duration = Duration::from_millis(500);
@@ -60,7 +60,11 @@ impl Broker {
                 problem,
             });
         }
-        self.rights_on_leader()?.role(Role::Admin)?;
+        match self.route() {
+            // The leader knows best which nodes are up.
+            Route::Redirect => self.rights_on_leader()?.role(Role::Admin)?,
+            _ => self.require_role(Role::Admin)?,
+        }
         let partitions = self
             .planner(&self.look_at_placements(Placements::clone))
             .place(&name, partitions);
@@ -70,9 +74,8 @@ impl Broker {
         };
         let (position, reply) = self.change_placement(id, create).await?;
         let is_ready = |all: &Placements| {
-            all.shards
-                .values()
-                .all(|shard| shard.placement != name || shard.is_ready)
+            let placement = all.by_name.get(&name);
+            placement.is_some_and(|it| it.shards.iter().all(|shard| all.shards[shard].is_ready))
         };
         self.root()
             .wait_for(WAIT_FOR_REPLICAS, |state| is_ready(state.placements()))

@@ -1,22 +1,25 @@
 //! Writes the topology as a definitions file.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use futures_util::future::BoxFuture;
 use quorate_node::access::exported_password_hash;
 use quorate_node::admin::{JSON_DEPTH_MAX, check_nesting};
+use quorate_node::broker::undeclared;
 use quorate_node::types::{
-    Binding, Destination, ExchangeKind, ExchangeName, ExchangeSettings, Policy, PolicyKind, QueueName,
-    QueueType, Quota, QuotaOwner, Settings, User, UserName, VhostInfo, VhostName,
+    Binding, Destination, ExchangeKind, ExchangeName, ExchangeSettings, Pattern, PlacementName, Policy,
+    PolicyKind, QueueName, QueueType, Quota, QuotaOwner, Settings, User, UserName, VhostInfo, VhostName,
 };
 use quorate_node::{Broker, BrokerError};
 use serde::Serialize;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use super::format::{self, Arguments, DestinationType, FILE_BYTES_MAX, File, OPERATOR_POLICY, Tags};
+use super::format::{self, Arguments, DestinationType, FILE_BYTES_MAX, File, OPERATOR_POLICY, PRODUCT, Tags};
+use super::native::{self, PAUSED, PLACEMENT, ROOT};
 use super::topology::Topology;
-use crate::arguments::queue_settings;
-use crate::exchanges::{self, shown};
+use crate::arguments::{ExchangeFlags, exchange_settings, queue_settings};
+use crate::exchanges::{DEFAULT_EXCHANGE, shown};
 use crate::table::field_table;
 use crate::{declared, limits, policy};
 
@@ -28,11 +31,11 @@ const FORMAT_VERSION: &str = "4.2.0";
 pub struct Exported {
     /// Its content.
     pub json: String,
-    /// What the format cannot express: a line for each such queue, exchange or placement, and one for all schedules.
+    /// What RabbitMQ would not import, and what is left out.
     pub notes: Vec<String>,
 }
 
-/// Exports all vhosts. Exclusive queues and the standard exchanges are left out, as in RabbitMQ.
+/// Exports all vhosts. Exclusive queues are left out, as in RabbitMQ, and so are the standard exchanges unless they were changed.
 ///
 /// # Errors
 ///
@@ -47,10 +50,7 @@ async fn read(broker: &Broker) -> Result<Exported, BrokerError> {
         .audited("export definitions", Topology::read(broker))
         .await?;
     let schedules = "schedules are not exported: the format cannot express them, but a backup has them";
-    let mut notes = Vec::from_iter(broker.has_schedules().then(|| schedules.to_owned()));
-    notes.extend(topology.placements.iter().map(|name| {
-        format!("placement {name} is not exported: create it before an import, and set the vhosts' defaults")
-    }));
+    let notes = Vec::from_iter(broker.has_schedules().then(|| schedules.to_owned()));
     super::off_runtime(move || write(topology, notes)).await
 }
 
@@ -59,22 +59,19 @@ pub(super) fn write(mut topology: Topology, mut notes: Vec<String>) -> Exported 
         .queues
         .retain(|_, settings| settings.owner.is_none() && !settings.is_internal());
     note_pruned(&topology, &mut notes);
-    let is_exported = |binding: &&Binding| match &binding.destination {
+    let is_exported = |binding: &Binding| match &binding.destination {
         Destination::Queue(queue) => topology.queues.contains_key(queue),
         Destination::Exchange(_) => true,
     };
     let kind_of = |binding: &Binding| topology.exchanges.get(&binding.source).map(|(kind, _)| *kind);
-    let own_exchanges = topology
-        .exchanges
-        .iter()
-        .filter(|(name, _)| !exchanges::is_standard(name));
+    let scope = Scope::new(&topology);
     let mut policies = File::default();
     for policy in topology.policies.values() {
         add_policy(&mut policies, policy, &mut notes);
     }
     let limits = topology.quotas.iter().filter_map(vhost_limits);
     let mut json = format!(
-        "{{\n  \"rabbit_version\": \"{FORMAT_VERSION}\",\n  \"rabbitmq_version\": \"{FORMAT_VERSION}\""
+        "{{\n  \"product_name\": \"{PRODUCT}\",\n  \"rabbit_version\": \"{FORMAT_VERSION}\",\n  \"rabbitmq_version\": \"{FORMAT_VERSION}\""
     );
     let out = &mut json;
     put_list(out, "vhosts", topology.vhosts.iter().map(vhost));
@@ -85,20 +82,30 @@ pub(super) fn write(mut topology: Topology, mut notes: Vec<String>) -> Exported 
         "topic_permissions",
         topology.users.iter().flat_map(topic_permissions),
     );
-    let exchanges =
-        own_exchanges.map(|(name, (kind, settings))| exchange(name, *kind, &settings.declared(), &mut notes));
+    let exchanges = topology
+        .exchanges
+        .iter()
+        .filter_map(|(name, (kind, settings))| scope.exchange(name, *kind, &settings.declared(), &mut notes));
     put_list(out, "exchanges", exchanges);
-    let queues = topology.queues.iter().map(|(name, settings)| {
-        queue(
-            name,
-            &settings.declared(),
-            topology.vhosts.get(name.vhost()),
-            &mut notes,
-        )
-    });
-    put_list(out, "queues", queues);
-    let bindings = topology.bindings.iter().filter(is_exported);
-    put_list(out, "bindings", bindings.map(|it| binding(it, kind_of(it))));
+    let queues = topology.queues.iter();
+    put_list(
+        out,
+        "queues",
+        queues.map(|(name, settings)| scope.queue(name, &settings.declared(), &mut notes)),
+    );
+    let bindings = topology.bindings.iter().filter(|(it, _)| is_exported(it));
+    put_list(
+        out,
+        "bindings",
+        bindings.map(|(it, stored)| binding(it, kind_of(it), stored.as_deref())),
+    );
+    if !topology.placements.is_empty() {
+        put_list(
+            out,
+            "quorate_placements",
+            topology.placements.iter().map(|it| placement(it, &topology)),
+        );
+    }
     put_list(out, "policies", policies.policies);
     if !policies.quorate_policies.is_empty() {
         put_list(out, "quorate_policies", policies.quorate_policies);
@@ -186,14 +193,26 @@ fn vhost_limits((owner, quota): (&QuotaOwner, &Quota)) -> Option<format::Paramet
     let QuotaOwner::Vhost(vhost) = owner else {
         return None;
     };
-    Some(format::Parameter {
+    let (value, native) = (
+        limits::json(limits::named, owner, *quota),
+        limits::json(limits::native, owner, *quota),
+    );
+    (!value.is_empty() || !native.is_empty()).then(|| format::Parameter {
         name: limits::PARAMETER.to_owned(),
         vhost: Some(vhost.to_string()),
         component: limits::COMPONENT.to_owned(),
-        value: Some(limits::json(owner, *quota))
-            .filter(|limits| !limits.is_empty())?
-            .into(),
+        value: value.into(),
+        quorate_limits: native,
     })
+}
+
+fn placement((name, partitions): (&PlacementName, &usize), topology: &Topology) -> format::Placement {
+    let defaults = topology.default_placements.iter().filter(|(_, it)| *it == name);
+    format::Placement {
+        name: name.to_string(),
+        partitions: *partitions,
+        default_of: defaults.map(|(vhost, _)| vhost.to_string()).collect(),
+    }
 }
 
 fn global_parameter((name, json): (&String, &String)) -> format::Parameter {
@@ -229,10 +248,11 @@ fn add_policy(file: &mut File, policy: &Policy, notes: &mut Vec<String>) {
         _ if item.definition.is_empty() => {}
         false => file.policies.push(item),
         true => file.parameters.push(format::Parameter {
-            value: json!({ "pattern": item.pattern, "apply-to": item.apply_to, "priority": item.priority, "definition": item.definition }),
+            value: policy::parameter_value(policy, &item.definition),
             name: item.name,
             vhost: item.vhost,
             component: OPERATOR_POLICY.to_owned(),
+            ..format::Parameter::default()
         }),
     }
 }
@@ -253,13 +273,15 @@ fn topic_permissions<'a>(
 
 fn user((name, user): (&UserName, &User), topology: &Topology) -> format::User {
     let owner = QuotaOwner::User(name.clone());
+    let quota = topology.quotas.get(&owner).copied().unwrap_or_default();
     let (algorithm, hash) = user.password_hash.as_ref().map(exported_password_hash).unzip();
     format::User {
         name: name.to_string(),
         password_hash: Some(hash.unwrap_or_default()),
         hashing_algorithm: algorithm.map(str::to_owned),
         tags: Tags::List(user.all_tags()),
-        limits: limits::json(&owner, topology.quotas.get(&owner).copied().unwrap_or_default()),
+        limits: limits::json(limits::named, &owner, quota),
+        quorate_limits: limits::json(limits::native, &owner, quota),
         ..format::User::default()
     }
 }
@@ -276,78 +298,169 @@ fn permissions<'a>((name, user): (&'a UserName, &'a User)) -> impl Iterator<Item
         })
 }
 
-fn exchange(
-    name: &ExchangeName,
-    kind: ExchangeKind,
-    settings: &ExchangeSettings,
-    notes: &mut Vec<String>,
-) -> format::Exchange {
-    if settings.dedup_window != ExchangeSettings::default().dedup_window {
-        notes.push(format!(
-            "exchange '{name}' in vhost '{}': not exported: dedup_window_ms {}",
-            name.vhost(),
-            settings.dedup_window.0
-        ));
+/// Each queue and exchange gets the arguments that it was declared with, so that its clients can declare it again after
+/// an import, and as `quorate_settings` whatever an import of those alone would get wrong.
+struct Scope<'a> {
+    topology: &'a Topology,
+    /// The patterns of the policies that name a placement, by vhost.
+    placing: BTreeMap<&'a str, Vec<Pattern>>,
+}
+
+impl<'a> Scope<'a> {
+    fn new(topology: &'a Topology) -> Self {
+        let mut placing = BTreeMap::<_, Vec<_>>::new();
+        for policy in topology.policies.values() {
+            if policy.queue.placement.is_some() || policy.exchange.placement.is_some() {
+                let patterns = placing.entry(policy.id.vhost.as_str()).or_default();
+                patterns.extend(Pattern::stored(&policy.pattern));
+            }
+        }
+        Self { topology, placing }
     }
-    let mut arguments = declared::exchange_arguments(settings);
-    arguments.extend(declared::placement_argument(settings.placement.as_ref()));
-    format::Exchange {
-        name: name.to_string(),
-        vhost: Some(name.vhost().to_owned()),
-        kind: kind.name().to_owned(),
-        durable: !settings.transient,
-        auto_delete: settings.auto_delete,
-        internal: settings.internal,
-        arguments,
+
+    fn exchange(
+        &self,
+        name: &ExchangeName,
+        kind: ExchangeKind,
+        settings: &ExchangeSettings,
+        notes: &mut Vec<String>,
+    ) -> Option<format::Exchange> {
+        let flags = ExchangeFlags {
+            durable: !settings.transient,
+            auto_delete: settings.auto_delete,
+            internal: settings.internal,
+        };
+        let (mut arguments, standard) = (Arguments::new(), undeclared(name));
+        let mut own = if let Some(standard) = &standard {
+            native::write(settings.changes_from(&standard.settings))
+        } else {
+            arguments = declared::exchange_arguments(settings);
+            arguments.extend(declared::placement_argument(settings.placement.as_ref()));
+            let patch = exchange_settings(&vhost_of(name.vhost()), kind, flags, &field_table(&arguments));
+            native::write(
+                settings.changes_from(&ExchangeSettings::default().patched(&patch.unwrap_or_default())),
+            )
+        };
+        note_own(
+            format_args!("exchange '{name}' in vhost '{}'", name.vhost()),
+            own.iter(),
+            notes,
+        );
+        if ![DEFAULT_EXCHANGE, quorate_node::pubsub::EXCHANGE].contains(&name.as_str()) {
+            self.add_placement(
+                (name.vhost(), name.as_str()),
+                settings.placement.as_ref(),
+                &arguments,
+                &mut own,
+            );
+        }
+        (standard.is_none() || !own.is_empty()).then(|| format::Exchange {
+            name: name.to_string(),
+            vhost: Some(name.vhost().to_owned()),
+            kind: declared::exchange_type(kind, settings).to_owned(),
+            durable: flags.durable,
+            auto_delete: flags.auto_delete,
+            internal: flags.internal,
+            arguments,
+            quorate_settings: own,
+        })
+    }
+
+    fn queue(&self, name: &QueueName, settings: &Settings, notes: &mut Vec<String>) -> format::Queue {
+        let vhost = vhost_of(name.vhost());
+        let default_type = self
+            .topology
+            .vhosts
+            .get(&vhost)
+            .and_then(|info| info.default_queue_type);
+        let is_quorum_default = default_type == Some(QueueType::Quorum);
+        let mut arguments = declared::queue_arguments(settings);
+        // RabbitMQ refuses a number that was declared as a string, and would give the queue its vhost's default type.
+        arguments.extend(declared::understood_arguments(settings));
+        if is_quorum_default && !settings.is_quorum() {
+            arguments
+                .entry("x-queue-type")
+                .or_insert(QueueType::Classic.name().into());
+        }
+        let plain = Settings {
+            transient: settings.transient,
+            auto_delete: settings.auto_delete,
+            // It matters only to a quota.
+            declared_by: settings
+                .declared_by
+                .clone()
+                .filter(|user| !self.limits_queues_of(user)),
+            ..Settings::default()
+        };
+        let mut patch = queue_settings(&vhost, &field_table(&arguments)).unwrap_or_default();
+        patch
+            .two_priorities
+            .get_or_insert(is_quorum_default && !settings.transient && !settings.auto_delete);
+        let mut own = native::write(settings.changes_from(&plain.patched(&patch)));
+        let set = native::write(settings.changes_from(&plain));
+        let noted = own.iter().filter(|(name, _)| set.contains_key(*name));
+        note_own(format_args!("queue '{name}' in vhost '{vhost}'"), noted, notes);
+        self.add_placement(
+            (name.vhost(), name.as_str()),
+            settings.placement.as_ref(),
+            &arguments,
+            &mut own,
+        );
+        if self.topology.paused.contains(name) {
+            own.insert(PAUSED.to_owned(), true.into());
+        }
+        format::Queue {
+            name: name.to_string(),
+            vhost: Some(name.vhost().to_owned()),
+            kind: None,
+            durable: !settings.transient,
+            auto_delete: settings.auto_delete,
+            arguments,
+            quorate_settings: own,
+        }
+    }
+
+    /// Names the placement if the arguments do not, and a default or a policy might choose another.
+    fn add_placement(
+        &self,
+        (vhost, name): (&str, &str),
+        is: Option<&PlacementName>,
+        arguments: &Arguments,
+        own: &mut Arguments,
+    ) {
+        let mut patterns = self.placing.get(vhost).into_iter().flatten();
+        let is_open =
+            patterns.any(|it| it.is_match(name)) || is != self.topology.default_placements.get(vhost);
+        if is_open && !arguments.contains_key(crate::arguments::PLACEMENT) {
+            own.insert(
+                PLACEMENT.to_owned(),
+                is.map_or(ROOT, PlacementName::as_str).into(),
+            );
+        }
+    }
+
+    fn limits_queues_of(&self, user: &UserName) -> bool {
+        let quota = self.topology.quotas.get(&QuotaOwner::User(user.clone()));
+        quota.is_some_and(|quota| quota.queues.or(quota.bytes).is_some())
     }
 }
 
-/// The arguments are those that the queue was declared with, so that its clients can declare it again after an import.
-fn queue(
-    name: &QueueName,
-    settings: &Settings,
-    vhost: Option<&VhostInfo>,
+fn vhost_of(name: &str) -> VhostName {
+    VhostName::new(name).expect("it was checked with the name that has it")
+}
+
+fn note_own<'a>(
+    what: fmt::Arguments<'_>,
+    settings: impl Iterator<Item = (&'a String, &'a Value)>,
     notes: &mut Vec<String>,
-) -> format::Queue {
-    let mut arguments = declared::queue_arguments(settings);
-    // RabbitMQ refuses a number that was declared as a string, and would give the queue its vhost's default type.
-    arguments.extend(declared::understood_arguments(settings));
-    if vhost.is_some_and(|info| info.default_queue_type == Some(QueueType::Quorum)) && !settings.is_quorum() {
-        arguments
-            .entry("x-queue-type")
-            .or_insert(QueueType::Classic.name().into());
-    }
-    let native = Settings {
-        transient: settings.transient,
-        auto_delete: settings.auto_delete,
-        declared_by: settings.declared_by.clone(),
-        ..Settings::default()
-    };
-    let imported =
-        native.patched(&queue_settings(&VhostName::default(), &field_table(&arguments)).unwrap_or_default());
-    let lost = settings.pairs().zip(native.pairs().zip(imported.pairs()));
-    let lost: Vec<_> = lost
-        .filter(|(is, (native, imported))| is != native && is != imported)
-        .map(|((name, value), _)| format!("{name} {value}"))
-        .collect();
-    if !lost.is_empty() {
-        notes.push(format!(
-            "queue '{name}' in vhost '{}': not exported: {}",
-            name.vhost(),
-            lost.join(", ")
-        ));
-    }
-    format::Queue {
-        name: name.to_string(),
-        vhost: Some(name.vhost().to_owned()),
-        kind: None,
-        durable: !settings.transient,
-        auto_delete: settings.auto_delete,
-        arguments,
+) {
+    let settings = Vec::from_iter(settings.map(|(name, value)| format!("{name} {value}")));
+    if !settings.is_empty() {
+        notes.push(format!("{what}: only Quorate imports {}", settings.join(", ")));
     }
 }
 
-fn binding(binding: &Binding, kind: Option<ExchangeKind>) -> format::Binding {
+fn binding(binding: &Binding, kind: Option<ExchangeKind>, stored: Option<&str>) -> format::Binding {
     let (destination_type, destination) = match &binding.destination {
         Destination::Queue(name) => (DestinationType::Queue, name.to_string()),
         Destination::Exchange(name) => (DestinationType::Exchange, name.to_string()),
@@ -358,7 +471,7 @@ fn binding(binding: &Binding, kind: Option<ExchangeKind>) -> format::Binding {
         destination,
         destination_type,
         routing_key: binding.routing_key.clone(),
-        arguments: declared::binding_arguments(binding, kind.unwrap_or(ExchangeKind::Direct)),
+        arguments: declared::binding_arguments(binding, kind.unwrap_or(ExchangeKind::Direct), stored),
     }
 }
 

@@ -1,4 +1,6 @@
 //! The JSON of `rabbitmqctl export_definitions` and of the management UI.
+//!
+//! The fields that start with `quorate_` have what RabbitMQ lacks. It ignores them.
 
 use std::collections::BTreeMap;
 
@@ -9,14 +11,15 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 pub(super) use crate::declared::Arguments;
+pub(super) use crate::policy::OPERATOR_POLICY;
 
 /// The largest file, in bytes.
 pub(super) const FILE_BYTES_MAX: usize = 16 << 20;
 /// The deepest nesting of a file. An export puts four levels around the definition of an operator policy.
 pub const FILE_DEPTH_MAX: usize = JSON_DEPTH_MAX + 4;
 
-/// The component of the runtime parameters that are operator policies.
-pub(super) const OPERATOR_POLICY: &str = "operator_policy";
+/// The `product_name` of a file that Quorate has written.
+pub(super) const PRODUCT: &str = "Quorate";
 
 /// An export of a single vhost has no `vhosts`, and its items have no `vhost`.
 #[derive(Default, Deserialize)]
@@ -33,6 +36,7 @@ pub(super) struct File {
     pub(super) policies: Vec<Policy>,
     /// The keys of policies that RabbitMQ would refuse. It ignores this list.
     pub(super) quorate_policies: Vec<Policy>,
+    pub(super) quorate_placements: Vec<Placement>,
     pub(super) parameters: Vec<Parameter>,
     pub(super) global_parameters: Vec<Parameter>,
     /// Versions, and what a later RabbitMQ may add.
@@ -48,6 +52,15 @@ pub(super) struct Vhost {
     pub(super) metadata: Arguments,
     #[serde(flatten)]
     pub(super) others: Arguments,
+}
+
+#[derive(Deserialize, Serialize)]
+pub(super) struct Placement {
+    pub(super) name: String,
+    pub(super) partitions: usize,
+    /// The vhosts whose default it is.
+    #[serde(default)]
+    pub(super) default_of: Vec<String>,
 }
 
 /// A field that is missing makes the import skip the item, not the file.
@@ -75,6 +88,8 @@ pub(super) struct Parameter {
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(super) component: String,
     pub(super) value: Value,
+    #[serde(default, skip_serializing_if = "Arguments::is_empty")]
+    pub(super) quorate_limits: Arguments,
 }
 
 #[derive(Default, Deserialize, Serialize)]
@@ -99,6 +114,8 @@ pub(super) struct User {
     pub(super) tags: Tags,
     #[serde(default, deserialize_with = "arguments")]
     pub(super) limits: Arguments,
+    #[serde(default, skip_serializing_if = "Arguments::is_empty")]
+    pub(super) quorate_limits: Arguments,
 }
 
 /// RabbitMQ before 3.9 writes one string with commas.
@@ -132,6 +149,8 @@ pub(super) struct Exchange {
     pub(super) internal: bool,
     #[serde(default, deserialize_with = "arguments")]
     pub(super) arguments: Arguments,
+    #[serde(default, skip_serializing_if = "Arguments::is_empty")]
+    pub(super) quorate_settings: Arguments,
 }
 
 #[derive(Deserialize, Serialize)]
@@ -147,6 +166,8 @@ pub(super) struct Queue {
     pub(super) auto_delete: bool,
     #[serde(default, deserialize_with = "arguments")]
     pub(super) arguments: Arguments,
+    #[serde(default, skip_serializing_if = "Arguments::is_empty")]
+    pub(super) quorate_settings: Arguments,
 }
 
 #[derive(Deserialize, Serialize)]
@@ -191,6 +212,13 @@ impl File {
             .retain(|exchange| !exchange.name.starts_with("amq.rabbitmq."));
         file.gather_policies()?;
         Ok(file)
+    }
+
+    /// Whether Quorate has written it.
+    pub(super) fn is_own(&self) -> bool {
+        self.others
+            .get("product_name")
+            .is_some_and(|name| name == PRODUCT)
     }
 
     fn gather_policies(&mut self) -> Result<(), String> {

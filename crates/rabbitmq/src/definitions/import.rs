@@ -2,17 +2,21 @@
 
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, stream};
-use quorate_node::types::{QueueType, Role, UserName, VhostName};
+use quorate_node::types::{Command, QueueType, Role, SettingsPatch, UserName, VhostName};
 use quorate_node::{Broker, BrokerError};
 
-use super::format::File;
+use super::format::{File, Placement};
 use super::plan::{Change, Planned, Planner, Step, put};
 use super::topology::Topology;
 use crate::arguments::Invalid;
 
 /// Commands in flight. They share log entries and flushes.
 const CONCURRENCY: usize = 64;
-/// Global parameters that only identify the RabbitMQ cluster.
+/// They are created one at a time, so that each goes to the nodes that have the fewest replicas then.
+const PLACEMENTS: &str = "placements";
+/// Each create waits a few seconds for the replicas, without which the placement's queues are refused.
+const PLACEMENT_WAITS_MAX: usize = 4;
+/// Global parameters that only identify a RabbitMQ cluster.
 const IDENTITY_PARAMETERS: [&str; 4] = [
     "cluster_name",
     "cluster_tags",
@@ -107,6 +111,12 @@ async fn run(
             Planner::vhost,
         )
         .await?;
+    if !file.quorate_placements.is_empty() {
+        let label = |it: &Placement| format!("placement '{}'", it.name);
+        import
+            .each(PLACEMENTS, &file.quorate_placements, label, Planner::placement)
+            .await?;
+    }
     // Policies come before queues, so that no queue is ever without its dead-letter target.
     import
         .each(
@@ -125,6 +135,14 @@ async fn run(
             Planner::policy,
         )
         .await?;
+    import
+        .each(
+            "exchanges",
+            &file.exchanges,
+            |it| label(format!("exchange '{}'", it.name), &it.vhost),
+            Planner::exchange,
+        )
+        .await?;
     let in_use = file
         .queues
         .iter()
@@ -137,14 +155,6 @@ async fn run(
             let _ = refusal(import.apply(change).await)?;
         }
     }
-    import
-        .each(
-            "exchanges",
-            &file.exchanges,
-            |it| label(format!("exchange '{}'", it.name), &it.vhost),
-            Planner::exchange,
-        )
-        .await?;
     import
         .each(
             "queues",
@@ -175,8 +185,10 @@ async fn run(
             Planner::parameter,
         )
         .await?;
-    file.global_parameters
-        .retain(|it| !IDENTITY_PARAMETERS.contains(&it.name.as_str()));
+    if !file.is_own() {
+        file.global_parameters
+            .retain(|it| !IDENTITY_PARAMETERS.contains(&it.name.as_str()));
+    }
     import
         .each(
             "global_parameters",
@@ -239,7 +251,11 @@ impl Import<'_> {
             |planner, (user, hashed)| planner.user(user, hashed.clone()?),
         )
         .await?;
-        let limited: Vec<_> = file.users.iter().filter(|user| !user.limits.is_empty()).collect();
+        let limited: Vec<_> = file
+            .users
+            .iter()
+            .filter(|user| !user.limits.is_empty() || !user.quorate_limits.is_empty())
+            .collect();
         self.each(
             "user_limits",
             &limited,
@@ -265,7 +281,14 @@ impl Import<'_> {
             Planner::permission,
         )
         .await?;
-        if !topics.is_empty() && !self.planner.topology.is_auth_enabled {
+        let concerns_access = !(topics.is_empty() && file.permissions.is_empty() && file.users.is_empty());
+        if concerns_access && !self.planner.topology.is_auth_enabled {
+            // The management API's answer has no notes.
+            if !self.is_dry_run {
+                tracing::warn!(
+                    "the imported logins and permissions are not enforced before `quorate auth enable`"
+                );
+            }
             self.report
                 .notes
                 .push("permissions and topic permissions take effect with `quorate auth enable`".to_owned());
@@ -329,7 +352,7 @@ impl Import<'_> {
                 tokio::task::consume_budget().await;
                 (index, exists, this.apply(change).await)
             })
-            .buffered(CONCURRENCY);
+            .buffered(if kind == PLACEMENTS { 1 } else { CONCURRENCY });
         while let Some((index, exists, result)) = results.next().await {
             match refusal(result)? {
                 Ok(()) if exists => counts.updated += 1,
@@ -380,8 +403,49 @@ impl Import<'_> {
                     .declare_exchange(None, name, kind, settings)
                     .await
                     .map(drop),
-                Change::Queue(name, settings) => broker.declare_queue(None, name, *settings).await.map(drop),
-                Change::Binding(binding) => broker.bind(None, binding).await.map(drop),
+                Change::ExchangeSettings(name, settings) => {
+                    broker.update_exchange(None, name, settings).await.map(drop)
+                }
+                Change::Queue {
+                    name,
+                    settings,
+                    is_paused,
+                } => {
+                    let declared_by = settings.declared_by.clone();
+                    broker.declare_queue(None, name.clone(), *settings).await?;
+                    // A declare counts for the quota of its caller.
+                    if declared_by.is_some() {
+                        let settings = SettingsPatch {
+                            declared_by,
+                            ..SettingsPatch::default()
+                        };
+                        broker.update_queue(None, name.clone(), settings).await?;
+                    }
+                    if is_paused {
+                        broker.pause_queue(None, name, true).await?;
+                    }
+                    Ok(())
+                }
+                Change::Binding(binding, None) => broker.bind(None, binding).await.map(drop),
+                Change::Binding(binding, Some(arguments)) => broker
+                    .execute(Command::BindAsDeclared { binding, arguments })
+                    .await
+                    .map(drop),
+                Change::Placement(name, partitions, vhosts) => {
+                    for _ in 0..PLACEMENT_WAITS_MAX {
+                        broker.create_placement(None, name.clone(), partitions).await?;
+                        let all = broker.placements().await?.placements;
+                        if all.iter().any(|it| it.name == name && it.is_ready) {
+                            break;
+                        }
+                    }
+                    for vhost in vhosts {
+                        broker
+                            .set_default_placement(None, vhost, Some(name.clone()))
+                            .await?;
+                    }
+                    Ok(())
+                }
             }
         })
     }

@@ -7,6 +7,7 @@
 //! | file | content |
 //! | --- | --- |
 //! | `format` | the JSON file |
+//! | `native` | the settings in it that RabbitMQ lacks |
 //! | `topology` | what the cluster has |
 //! | `plan`, `plan_access` | compares one definition with the topology, and returns the change that it needs |
 //! | `import` | applies the changes and writes the report |
@@ -16,6 +17,7 @@
 mod export;
 mod format;
 mod import;
+mod native;
 mod offline;
 mod plan;
 mod plan_access;

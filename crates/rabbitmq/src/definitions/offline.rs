@@ -19,11 +19,12 @@ pub fn reexport(json: &str) -> Result<(Exported, Vec<String>), String> {
         .vhosts
         .insert(VhostName::default(), VhostInfo::default());
     planned.extend(file.vhosts.iter().map(|it| planner.vhost(it)));
+    planned.extend(file.quorate_placements.iter().map(|it| planner.placement(it)));
     planned.extend(file.policies.iter().map(|it| planner.policy(it)));
+    planned.extend(file.exchanges.iter().map(|it| planner.exchange(it)));
     for vhost in Vec::from_iter(planner.topology.vhosts.keys().cloned()) {
         planner.standard_exchanges(Some(vhost.as_str()));
     }
-    planned.extend(file.exchanges.iter().map(|it| planner.exchange(it)));
     planned.extend(file.queues.iter().map(|it| planner.queue(it)));
     planned.extend(file.bindings.iter().map(|it| planner.binding(it)));
     planned.extend(file.parameters.iter().map(|it| planner.parameter(it)));

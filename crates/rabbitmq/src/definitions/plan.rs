@@ -5,23 +5,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_node::broker::undeclared;
 use quorate_node::types::{
-    Binding, Destination, ExchangeKind, ExchangeName, ExchangeSettings, ExchangeSettingsPatch, Permissions,
-    PlacementName, Policy, PolicyId, PolicyKind, PolicyName, QueueName, Quota, QuotaOwner, Settings,
-    SettingsPatch, TopicPermissions, User, UserName, VhostInfo, VhostName,
+    Binding, Destination, ExchangeKind, ExchangeName, ExchangeSettings, ExchangeSettingsPatch,
+    PARTITIONS_MAX, Permissions, PlacementName, Policy, PolicyId, PolicyKind, PolicyName, QueueName, Quota,
+    QuotaOwner, Settings, SettingsPatch, TopicPermissions, User, UserName, VhostInfo, VhostName,
 };
 use serde::Deserialize as _;
 use serde_json::Value;
 
 use super::format::{self, Arguments, DestinationType, Tags};
+use super::native::{self, PAUSED, ROOT};
 use super::topology::Topology;
 use crate::arguments::{self, ExchangeFlags, Invalid, NOT_COMPARED, PLACEMENT};
 use crate::exchanges::{self, DEFAULT_EXCHANGE, RESERVED_PREFIX};
-use crate::policy;
 use crate::table::field_table;
-
-/// The name that stands for no placement.
-const ROOT: &str = "root";
+use crate::{declared, policy};
 
 pub(super) enum Change {
     Vhost(VhostName, VhostInfo),
@@ -32,8 +31,16 @@ pub(super) enum Change {
     Parameter(String, String),
     Policy(Box<Policy>),
     Exchange(ExchangeName, ExchangeKind, ExchangeSettingsPatch),
-    Queue(QueueName, Box<SettingsPatch>),
-    Binding(Binding),
+    ExchangeSettings(ExchangeName, ExchangeSettingsPatch),
+    Queue {
+        name: QueueName,
+        settings: Box<SettingsPatch>,
+        is_paused: bool,
+    },
+    /// With the declared arguments that must be stored.
+    Binding(Binding, Option<String>),
+    /// With its partitions, and the vhosts that get it as their default.
+    Placement(PlacementName, usize, Vec<VhostName>),
 }
 
 /// The change that a definition needs, none if the cluster has it already, or why it cannot be imported.
@@ -86,6 +93,32 @@ impl Planner {
         Ok(put(&mut self.topology.vhosts, name, info, Change::Vhost))
     }
 
+    pub(super) fn placement(&mut self, given: &format::Placement) -> Planned {
+        let (name, partitions) = (PlacementName::new(&given.name)?, given.partitions);
+        if name.as_str() == ROOT || !(1..=PARTITIONS_MAX).contains(&partitions) {
+            return Err(Invalid(format!(
+                "a placement has 1 to {PARTITIONS_MAX} partitions, and another name than {ROOT}"
+            )));
+        }
+        let vhosts = given
+            .default_of
+            .iter()
+            .map(|vhost| self.existing_vhost(Some(vhost)));
+        let mut vhosts = vhosts.collect::<Result<Vec<_>, _>>()?;
+        let known = self.topology.placements.get(&name).copied();
+        if let Some(is) = known.filter(|is| *is != partitions) {
+            return equivalent(&[format!("partitions: is {is}, asked {partitions}")]);
+        }
+        self.topology.placements.insert(name.clone(), partitions);
+        let defaults = &mut self.topology.default_placements;
+        vhosts.retain(|vhost| defaults.insert(vhost.clone(), name.clone()).as_ref() != Some(&name));
+        Ok(match known {
+            None => Some(Step::Create(Change::Placement(name, partitions, vhosts))),
+            Some(_) if vhosts.is_empty() => None,
+            Some(_) => Some(Step::Update(Change::Placement(name, partitions, vhosts))),
+        })
+    }
+
     pub(super) fn policy(&mut self, given: &format::Policy) -> Planned {
         let id = PolicyId {
             vhost: self.existing_vhost(given.vhost.as_deref())?,
@@ -129,25 +162,64 @@ impl Planner {
             exchanges::name(&vhost, &exchange.name)?,
             field_table(&exchange.arguments),
         );
+        let standard = undeclared(&name).map(|it| (it.kind, it.settings));
+        if let Some(standard) = standard
+            .as_ref()
+            .filter(|_| !exchange.quorate_settings.is_empty())
+        {
+            return self.changed_standard_exchange(&vhost, name, standard, &exchange.quorate_settings);
+        }
         let kind = arguments::exchange_kind(&exchange.kind, &table)?;
         let flags = ExchangeFlags {
             durable: exchange.durable,
             auto_delete: exchange.auto_delete,
             internal: exchange.internal,
         };
-        let patch = arguments::exchange_settings(&vhost, kind, flags, &table)?;
+        let mut patch = arguments::exchange_settings(&vhost, kind, flags, &table)?;
+        native::read(&exchange.quorate_settings, &vhost, &mut |name, given| {
+            patch.set(name, given)
+        })?;
         self.check_placement(patch.placement.as_ref())?;
         self.ignore_arguments(&exchange.arguments, |name| {
             ["alternate-exchange", "x-delayed-type", PLACEMENT].contains(&name)
                 || patch.hash_header.is_some() && name.starts_with("hash-")
         });
-        match self.topology.exchanges.get(&name) {
+        match self.topology.exchanges.get(&name).or(standard.as_ref()) {
             Some((known, settings)) => equivalent(&settings.conflicts(*known, kind, &patch)),
             None if name.as_str().starts_with(RESERVED_PREFIX) => {
                 Err(Invalid(format!("the prefix {RESERVED_PREFIX} is reserved")))
             }
             None => Ok(self.add_exchange(name, kind, patch).map(Step::Create)),
         }
+    }
+
+    /// It may exist without having been declared by anyone, so it is updated where another exchange would conflict.
+    fn changed_standard_exchange(
+        &mut self,
+        vhost: &VhostName,
+        name: ExchangeName,
+        (kind, standard): &(ExchangeKind, ExchangeSettings),
+        settings: &Arguments,
+    ) -> Planned {
+        let mut patch = ExchangeSettingsPatch::default();
+        native::read(settings, vhost, &mut |name, given| patch.set(name, given))?;
+        self.check_placement(patch.placement.as_ref())?;
+        let changeable = ["alternate_exchange", "dedup_window_ms", "dedup_max_ids"];
+        if let Some(fixed) = patch.names().find(|name| !changeable.contains(name)) {
+            return Err(Invalid(format!("{fixed} of a standard exchange cannot be set")));
+        }
+        let Some((_, known)) = self.topology.exchanges.get_mut(&name) else {
+            patch.by_queue_name = Some(standard.by_queue_name);
+            return Ok(self.add_exchange(name, *kind, patch).map(Step::Create));
+        };
+        let placed = ExchangeSettingsPatch {
+            placement: patch.placement.take(),
+            ..ExchangeSettingsPatch::default()
+        };
+        equivalent(&known.conflicts(*kind, *kind, &placed))?;
+        let is_same = known.conflicts(*kind, *kind, &patch).is_empty();
+        *known = known.declared().patched(&patch);
+        Ok((!is_same).then_some(Step::Update(Change::ExchangeSettings(name, patch))))
     }
 
     pub(super) fn queue(&mut self, queue: &format::Queue) -> Planned {
@@ -173,10 +245,17 @@ impl Planner {
         self.ignore_arguments(&queue.arguments, |name| {
             is_read(name) || NOT_COMPARED.contains(&name)
         });
+        let (mut own, mut own_patch) = (queue.quorate_settings.clone(), SettingsPatch::default());
+        let is_paused = own.remove(PAUSED).map_or(Some(false), |paused| paused.as_bool());
+        let is_paused = is_paused.ok_or_else(|| Invalid(format!("{PAUSED} must be true or false")))?;
+        native::read(&own, &vhost, &mut |name, given| {
+            own_patch.set(name, given).and(patch.set(name, given))
+        })?;
         self.check_placement(patch.placement.as_ref())?;
         if let Some(known) = self.topology.queues.get(&name) {
             check_shared(&name, known)?;
             let mut differences = known.conflicts(&patch);
+            differences.extend(known.conflicts(&own_patch));
             let is = known.placement.as_ref().map_or(ROOT, PlacementName::as_str);
             let other = patch.placement.iter().filter(|asked| asked.as_str() != is);
             differences.extend(other.map(|asked| format!("placement: is {is}, asked {asked}")));
@@ -185,7 +264,13 @@ impl Planner {
         let settings = Settings::default().patched(&patch);
         settings.check()?;
         self.topology.queues.insert(name.clone(), settings);
-        Ok(Some(Step::Create(Change::Queue(name, Box::new(patch)))))
+        self.topology.paused.extend(is_paused.then(|| name.clone()));
+        let settings = Box::new(patch);
+        Ok(Some(Step::Create(Change::Queue {
+            name,
+            settings,
+            is_paused,
+        })))
     }
 
     pub(super) fn binding(&mut self, given: &format::Binding) -> Planned {
@@ -219,7 +304,8 @@ impl Planner {
             Destination::Exchange(to) if !is_default(&source) && !is_default(to) => {}
             _ => return Err(Invalid("the default exchange cannot be bound".to_owned())),
         }
-        let headers = arguments::header_match(&field_table(&given.arguments), Some(kind))?;
+        let table = field_table(&given.arguments);
+        let headers = arguments::header_match(&table, Some(kind))?;
         let binding = Binding {
             source,
             destination,
@@ -227,11 +313,14 @@ impl Planner {
             headers,
         };
         binding.check()?;
-        Ok(self
-            .topology
+        let arguments = declared::kept_arguments(&binding, kind, &table);
+        if self.topology.bindings.contains_key(&binding) {
+            return Ok(None);
+        }
+        self.topology
             .bindings
-            .insert(binding.clone())
-            .then_some(Step::Create(Change::Binding(binding))))
+            .insert(binding.clone(), arguments.as_deref().map(Into::into));
+        Ok(Some(Step::Create(Change::Binding(binding, arguments))))
     }
 
     fn add_exchange(
@@ -257,7 +346,7 @@ impl Planner {
     }
 
     fn check_placement(&self, name: Option<&PlacementName>) -> Result<(), Invalid> {
-        match name.filter(|name| name.as_str() != ROOT && !self.topology.placements.contains(name)) {
+        match name.filter(|name| name.as_str() != ROOT && !self.topology.placements.contains_key(*name)) {
             None => Ok(()),
             Some(name) => Err(Invalid(format!(
                 "there is no placement {name}; create it with `quorate placement create`"

@@ -85,7 +85,7 @@ impl Planner {
     pub(super) fn user_limits(&mut self, given: &format::User) -> Planned {
         let name = UserName::new(&given.name)?;
         self.existing_user(&name)?;
-        self.limits(QuotaOwner::User(name), &given.limits)
+        self.limits(QuotaOwner::User(name), &given.limits, &given.quorate_limits)
     }
 
     /// A refusal does not quote the value, which may contain a password.
@@ -94,14 +94,21 @@ impl Planner {
             return Err(Invalid("it is not supported".to_owned()));
         }
         let vhost = self.existing_vhost(given.vhost.as_deref())?;
-        self.limits(QuotaOwner::Vhost(vhost), &format::arguments(&given.value)?)
+        self.limits(
+            QuotaOwner::Vhost(vhost),
+            &format::arguments(&given.value)?,
+            &given.quorate_limits,
+        )
     }
 
-    fn limits(&mut self, owner: QuotaOwner, given: &Arguments) -> Planned {
+    fn limits(&mut self, owner: QuotaOwner, given: &Arguments, native: &Arguments) -> Planned {
         let known = self.topology.quotas.get(&owner).copied().unwrap_or_default();
         let mut quota = known;
         for (name, value) in given {
-            limits::set(&owner, &mut quota, name, value)?;
+            limits::set(limits::named, &owner, &mut quota, name, Some(value))?;
+        }
+        for (name, value) in native {
+            limits::set(limits::native, &owner, &mut quota, name, Some(value))?;
         }
         Ok(put(&mut self.topology.quotas, owner, quota, Change::Quota).filter(|_| quota != known))
     }

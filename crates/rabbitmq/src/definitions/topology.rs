@@ -1,10 +1,11 @@
 //! The definitions that the cluster has.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use quorate_node::types::{
-    Binding, ExchangeKind, ExchangeName, ExchangeSettings, PlacementName, Policy, PolicyId, QueueName, Quota,
-    QuotaOwner, Settings, User, UserName, VhostInfo, VhostName,
+    Binding, ExchangeKind, ExchangeName, ExchangeSettings, PlacementName, Policy, PolicyId, QueueName,
+    QueueView, Quota, QuotaOwner, Settings, User, UserName, VhostInfo, VhostName,
 };
 use quorate_node::{Broker, BrokerError};
 
@@ -19,11 +20,15 @@ pub(super) struct Topology {
     pub(super) quotas: BTreeMap<QuotaOwner, Quota>,
     pub(super) parameters: BTreeMap<String, String>,
     pub(super) policies: BTreeMap<PolicyId, Policy>,
-    pub(super) placements: BTreeSet<PlacementName>,
+    /// Each with the number of its partitions.
+    pub(super) placements: BTreeMap<PlacementName, usize>,
+    pub(super) default_placements: BTreeMap<VhostName, PlacementName>,
     pub(super) users: BTreeMap<UserName, User>,
     pub(super) queues: BTreeMap<QueueName, Settings>,
+    pub(super) paused: BTreeSet<QueueName>,
     pub(super) exchanges: BTreeMap<ExchangeName, (ExchangeKind, ExchangeSettings)>,
-    pub(super) bindings: BTreeSet<Binding>,
+    /// Each with its declared arguments, if those are stored.
+    pub(super) bindings: BTreeMap<Binding, Option<Arc<str>>>,
 }
 
 impl Topology {
@@ -53,25 +58,31 @@ impl Topology {
                 .into_iter()
                 .map(|(name, user)| (name, User::clone(&user)))
                 .collect(),
-            placements: broker
-                .placements()
-                .await?
-                .placements
-                .into_iter()
-                .map(|placement| placement.name)
-                .collect(),
             ..Self::default()
         };
-        broker
-            .visit_queues(|queue| drop(topology.queues.insert(queue.name, queue.settings)))
-            .await?;
+        for placement in broker.placements().await?.placements {
+            let defaults = placement
+                .default_of
+                .into_iter()
+                .map(|vhost| (vhost, placement.name.clone()));
+            topology.default_placements.extend(defaults);
+            topology.placements.insert(placement.name, placement.shards.len());
+        }
+        let add = |queue: QueueView| {
+            topology.paused.extend(queue.paused.then(|| queue.name.clone()));
+            topology.queues.insert(queue.name, queue.settings);
+        };
+        broker.visit_queues(add).await?;
         for vhost in topology.vhosts.keys() {
             let mut after = None;
             loop {
                 let (_, page) = broker.exchanges(vhost, after.as_ref(), PAGE_SIZE).await?;
                 after = page.get(PAGE_SIZE - 1).map(|last| last.name.clone());
                 for exchange in page {
-                    topology.bindings.extend(exchange.bindings);
+                    for binding in exchange.bindings {
+                        let arguments = exchange.binding_arguments.get(&binding).cloned();
+                        topology.bindings.insert(binding, arguments);
+                    }
                     topology
                         .exchanges
                         .insert(exchange.name, (exchange.kind, exchange.settings));

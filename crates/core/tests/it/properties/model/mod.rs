@@ -591,6 +591,7 @@ impl Model {
             | Command::SetWallOffset(_)
             | Command::RouteLetters { .. }
             | Command::SetCopyLimits(_)
+            | Command::BindAsDeclared { .. }
             | Command::ChangeShard(_)
             | Command::ChangeAccess(_) => unreachable!("random logs have none"),
             Command::PauseQueue { name, paused } => {
