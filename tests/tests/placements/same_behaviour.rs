@@ -10,6 +10,11 @@ const VARIABLE: &str = "QUORATE_PARTITIONS";
 /// The tests that need a difference of docs/guarantees.md: its number there, the fewest partitions that have it, and the test.
 const DIFFERENCES: &[(u32, u32, &str)] = &[
     (
+        2,
+        2,
+        "channel_max_limits_how_many_channels_are_open_and_not_their_numbers",
+    ),
+    (
         3,
         1,
         "overflows_large_headers_plugin_keys_hashed_properties_and_drops_are_handled",
