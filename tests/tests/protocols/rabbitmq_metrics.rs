@@ -178,6 +178,10 @@ impl Scraped {
     /// `client_node` has the workload's connection.
     async fn check_workload(&self, client_node: usize) -> Result<()> {
         self.wait_for_sums(&[&GAUGES[..], &COUNTERS].concat()).await?;
+        assert_eq!(
+            values(&self.pages("/metrics").await, "queue_messages_ready"),
+            [3.0]
+        );
         let objects = self.pages("/metrics/per-object").await;
         for (series, value) in [
             (r#"queue_messages_ready{vhost="/",queue="idle"}"#, 3.0),

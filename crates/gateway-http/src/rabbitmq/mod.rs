@@ -90,7 +90,10 @@ fn identity(broker: &Broker, share: &Share<'_>, page: &mut Page) {
 
 /// Returns their number, if it is known.
 async fn queues(broker: &Broker, share: &Share<'_>, page: &mut Page) -> Option<u64> {
-    share.has_queues?;
+    // A 0 from the other nodes would be the whole sum while the leader's value is unknown.
+    if !share.has_queues {
+        return None;
+    }
     for group in table::QUEUE {
         page.start_sums(group);
     }

@@ -30,8 +30,8 @@ pub struct Share<'a> {
     pub consumers: u64,
     /// Its counts.
     pub counts: Counts,
-    /// Whether it has the queues. None while it knows of no leader, so that no node may have them.
-    pub has_queues: Option<bool>,
+    /// Whether it has the queues, as the leader.
+    pub has_queues: bool,
 }
 
 impl<'a> Share<'a> {
@@ -57,7 +57,7 @@ impl<'a> Share<'a> {
             resources: measure_resources(broker).await?,
             consumers,
             counts: broker.activity().read(rows),
-            has_queues: is_current.then(|| broker.shard().is_leading()),
+            has_queues: is_current && broker.shard().is_leading(),
         })
     }
 
@@ -69,7 +69,7 @@ impl<'a> Share<'a> {
     /// A page of its queues after a name, which this advances. None at the end. The broker's own queues are left out, and so are
     /// those of direct replies, whose names are secret.
     pub async fn next_queues(&self, after: &mut Option<QueueName>) -> Option<Vec<QueueView>> {
-        self.has_queues.filter(|has_queues| *has_queues)?;
+        self.has_queues.then_some(())?;
         let is_shown = |queue: &QueueView| !queue.settings.is_internal() && !is_secret(queue.name.as_str());
         self.broker.queue_page(after, is_shown).await
     }

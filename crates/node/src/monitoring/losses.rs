@@ -154,7 +154,8 @@ fn dropping_exchanges(broker: &Broker) -> Vec<Dropped> {
     let observers = &broker.shard().observers;
     let in_root = observers.unroutable.current(observers.meter.now());
     let has_no_route = |state: &State, it: &Dropped| {
-        state.exchange_settings(&it.exchange).is_some() && !state.probe_route(&it.exchange, &it.routing_key).0
+        let key = it.routing_key.as_deref().unwrap_or_default();
+        state.exchange_settings(&it.exchange).is_some() && !state.probe_route(&it.exchange, key).0
     };
     let mut sums = BTreeMap::<_, Dropped>::new();
     for part in in_root.into_iter().chain(broker.unroutable_in_partitions()) {
@@ -167,13 +168,9 @@ fn dropping_exchanges(broker: &Broker) -> Vec<Dropped> {
 }
 
 fn of_exchange(dropped: &Dropped, shows_key: bool) -> Loss {
-    let key = match shows_key {
-        true => format!(
-            ", the last with routing key '{}'",
-            without_secrets(&dropped.routing_key)
-        ),
-        false => String::new(),
-    };
+    let key = dropped.routing_key.as_deref().filter(|_| shows_key);
+    let key = key.map(|key| format!(", the last with routing key '{}'", without_secrets(key)));
+    let key = key.unwrap_or_default();
     Loss {
         kind: LossKind::Unroutable,
         vhost: dropped.exchange.vhost().to_owned(),

@@ -151,7 +151,7 @@ impl Observer for Observers {
         self.dispatch.applied(position, entry.effects);
         self.flow.applied(entry.events);
         self.meter.applied(position.at, entry.events);
-        self.unroutable.applied(position.at, entry.events);
+        self.unroutable.applied(position.at, entry.events, state);
         self.journal.applied(entry.index, entry.events, state);
         self.follow_times(state);
     }

@@ -220,6 +220,26 @@ async fn an_exchange_is_named_while_it_drops_messages() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_exchange_is_named_while_it_drops_dead_letters() {
+    let nodes = Nodes::start(1).await;
+    let broker = nodes.leader().await;
+    declare_exchange(&broker, "failed", ExchangeSettingsPatch::default()).await;
+    let settings = SettingsPatch {
+        dead_letter_exchange: Some(Some(ExchangeName::new("failed").unwrap())),
+        discard_dead_letters: Some(true),
+        ..SettingsPatch::default()
+    };
+    broker.declare_queue(None, queue("work"), settings).await.unwrap();
+    for _ in 0..10 {
+        work(&broker, "work", reject()).await;
+    }
+    until_findings(&broker, &["unroutable failed"]).await;
+    declare(&broker, "parked").await;
+    bind(&broker, "failed", Destination::Queue(queue("parked"))).await;
+    until_findings(&broker, &[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_schedule_is_named_until_an_occurrence_arrives_or_it_is_paused() {
     let nodes = Nodes::start(1).await;
     let broker = nodes.leader().await;

@@ -6,9 +6,11 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
+use quorate_core::Broker as State;
 use quorate_core::command::{DEFAULT_EXCHANGE, PUBSUB_EXCHANGE, REPLY_TO};
 use quorate_core::event::{Change, Event};
 use quorate_core::ids::{ExchangeName, Millis, QueueName, Timestamp, VhostName};
+use quorate_core::outcome::RemovalReason;
 use serde::{Deserialize, Serialize};
 
 /// Most exchanges that are followed at a time.
@@ -26,26 +28,39 @@ pub(crate) struct Unroutable(Mutex<BTreeMap<QueueName, Stream>>);
 pub(crate) struct Dropped {
     pub(crate) exchange: ExchangeName,
     pub(crate) count: u64,
-    /// Of the last message.
-    pub(crate) routing_key: String,
+    /// Of the last message. None for a dead letter with its own key, which its event lacks.
+    pub(crate) routing_key: Option<String>,
 }
 
 #[derive(Default)]
 struct Stream {
     count: u64,
-    routing_key: String,
+    routing_key: Option<String>,
     last_at: Timestamp,
     longest_pause: Millis,
 }
 
 impl Unroutable {
-    pub(crate) fn applied(&self, at: Timestamp, events: &[Event]) {
+    pub(crate) fn applied(&self, at: Timestamp, events: &[Event], state: &State) {
         for event in events {
-            // Such an event has the name of its exchange.
-            if let Change::Unroutable { routing_key, .. } = &event.change
-                && !is_optional(event.queue_name.as_str(), routing_key)
-            {
-                self.record(&event.queue_name, routing_key, at);
+            match &event.change {
+                // Such an event has the name of its exchange.
+                Change::Unroutable { routing_key, .. }
+                    if !is_optional(event.queue_name.as_str(), routing_key) =>
+                {
+                    self.record(&event.queue_name, Some(routing_key), at);
+                }
+                // With a dead-letter exchange, a queue drops only what that exchange cannot route. A delay ends in the same way.
+                Change::Left {
+                    removal: RemovalReason::Dropped,
+                    ..
+                } if let Some(settings) = state.settings(&event.queue_name)
+                    && let Some(exchange) = &settings.dead_letter_exchange
+                    && let Ok(exchange) = QueueName::from_stored(exchange.stored()) =>
+                {
+                    self.record(&exchange, settings.dead_letter_routing_key.as_deref(), at);
+                }
+                _ => {}
             }
         }
     }
@@ -72,7 +87,7 @@ impl Unroutable {
         dropped.collect()
     }
 
-    fn record(&self, exchange: &QueueName, routing_key: &str, at: Timestamp) {
+    fn record(&self, exchange: &QueueName, routing_key: Option<&str>, at: Timestamp) {
         let mut streams = self.0.lock();
         if streams.len() >= EXCHANGES_MAX && !streams.contains_key(exchange) {
             return;
@@ -85,7 +100,7 @@ impl Unroutable {
             _ => *stream = Stream::default(),
         }
         (stream.count, stream.last_at) = (stream.count + 1, at);
-        routing_key.clone_into(&mut stream.routing_key);
+        stream.routing_key = routing_key.map(str::to_owned);
     }
 }
 
@@ -116,7 +131,11 @@ mod tests {
 
     fn drop_at(unroutable: &Unroutable, times_s: &[u64]) {
         for at_s in times_s {
-            unroutable.record(&QueueName::new("orders").unwrap(), "eu", Timestamp(at_s * 1_000));
+            unroutable.record(
+                &QueueName::new("orders").unwrap(),
+                Some("eu"),
+                Timestamp(at_s * 1_000),
+            );
         }
     }
 
@@ -136,7 +155,7 @@ mod tests {
     fn the_exchanges_are_limited_and_forgotten() {
         let unroutable = Unroutable::default();
         for number in 0..=EXCHANGES_MAX {
-            unroutable.record(&QueueName::new(&number.to_string()).unwrap(), "", Timestamp(0));
+            unroutable.record(&QueueName::new(&number.to_string()).unwrap(), None, Timestamp(0));
         }
         assert_eq!(counts(&unroutable, 0).len(), EXCHANGES_MAX);
         unroutable.end_period(Timestamp(PAUSE_MAX.0 + 1));
