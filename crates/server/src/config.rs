@@ -326,7 +326,7 @@ impl Config {
         Ok(Self {
             warnings: [translated.warnings, sizes_without_unit(&settings)].concat(),
             bind,
-            client_listen: match translated.restricts_amqp && bind.is_unspecified() {
+            client_listen: match translated.restricts_access && bind.is_unspecified() {
                 true => (Ipv4Addr::LOCALHOST, client_port).into(),
                 false => (bind, client_port).into(),
             },

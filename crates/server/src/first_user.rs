@@ -73,9 +73,31 @@ pub(crate) async fn set_up(config: &Config, broker: &Broker) -> Result<(), Fatal
                 "the configured passwords do not protect this node: HTTP and gRPC need no login; set QUORATE_REQUIRE_LOGIN=true"
             );
         }
+        let defines_guest = config.definitions.users.iter().any(|name| name == GUEST);
+        if has_password && !defines_guest && !is_first && admits_default_guest(&operator).await {
+            tracing::warn!(
+                "guest is left from an earlier start, and can log in with the password guest: the default user and its password \
+                 apply only at the first start; run `rabbitmqctl delete_user guest` or `rabbitmqctl change_password guest`"
+            );
+        }
         println!("{STARTED}");
     }
     Ok(())
+}
+
+async fn admits_default_guest(operator: &Broker) -> bool {
+    let guest = UserName::new(GUEST).expect("it is a valid name");
+    let stored = async {
+        let (_, access) = operator.access().await.ok()?;
+        access.users.get(&guest)?.password_hash.clone()
+    };
+    match stored.await {
+        Some(stored) => operator
+            .password_hash(&guest, GUEST.as_bytes())
+            .await
+            .is_ok_and(|hash| hash == stored),
+        None => false,
+    }
 }
 
 pub(crate) fn is_first_start(data: &Path) -> bool {

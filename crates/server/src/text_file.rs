@@ -1,6 +1,7 @@
 //! Reads configuration files. Every error names the path.
 
 use std::fs::File;
+use std::io::ErrorKind::{NotADirectory, NotFound};
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
@@ -22,6 +23,15 @@ pub(crate) fn read(path: &Path) -> Result<String, String> {
     }
 }
 
+/// Unlike [`Path::is_file`], it fails for a broken link, and below a directory that cannot be entered.
+pub(crate) fn is_file(path: &Path) -> Result<bool, String> {
+    match path.metadata() {
+        Ok(metadata) => Ok(metadata.is_file()),
+        Err(error) if matches!(error.kind(), NotFound | NotADirectory) && !path.is_symlink() => Ok(false),
+        Err(error) => Err(format!("{}: {error}", path.display())),
+    }
+}
+
 /// The files of a directory, or those that match a name with at most one `*`, in the order of their names.
 pub(crate) fn matching(pattern: &Path) -> Result<Vec<PathBuf>, String> {
     let pattern = if pattern.is_dir() {
@@ -34,7 +44,7 @@ pub(crate) fn matching(pattern: &Path) -> Result<Vec<PathBuf>, String> {
         .split_once('*')
         .zip(pattern.parent().filter(|dir| dir.exists()))
     else {
-        return Ok(Vec::from_iter(pattern.is_file().then(|| pattern.to_owned())));
+        return Ok(Vec::from_iter(is_file(pattern)?.then(|| pattern.to_owned())));
     };
     let entries = dir
         .read_dir()
@@ -42,7 +52,7 @@ pub(crate) fn matching(pattern: &Path) -> Result<Vec<PathBuf>, String> {
     let mut paths: Vec<PathBuf> = entries.map_err(|error| format!("{}: {error}", dir.display()))?;
     paths.retain(|path| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        path.is_file() && name.strip_prefix(start).is_some_and(|rest| rest.ends_with(end))
+        name.strip_prefix(start).is_some_and(|rest| rest.ends_with(end)) && !path.is_dir()
     });
     paths.sort();
     Ok(paths)

@@ -143,6 +143,16 @@ async fn a_password_of_guest_is_required_also_when_it_is_no_longer_configured() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_password_that_comes_after_the_first_start_is_named() -> Result<()> {
+    let mut node = DropIn::new()?;
+    for (conf, warns) in [("", false), ("default_pass = late", true)] {
+        assert!(node.start(conf).await?, "{}", node.log()?);
+        assert_eq!(node.log()?.contains("can log in with the password guest"), warns);
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn definitions_are_in_force_at_each_start_and_a_skipped_one_refuses_the_first() -> Result<()> {
     let mut node = DropIn::new()?;
     let path = node.dir.path().join("definitions.json");
@@ -284,6 +294,10 @@ async fn the_commands_of_an_init_script_work() -> Result<()> {
     ] {
         assert_eq!(node.tool(0, &format!("rabbitmqctl {line}"))?, expected);
     }
+    assert!(
+        node.tool(0, "rabbitmqctl set_permissions guest ^a ^a ^a")?
+            .contains("do not restrict")
+    );
     node.amqp("shop:second").await?;
     node.tool(0, "rabbitmqctl stop")?;
     node.tool(69, "rabbitmqctl list_users").map(drop)

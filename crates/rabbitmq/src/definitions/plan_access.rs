@@ -19,7 +19,10 @@ impl Planner {
         check_user_name(&name)?;
         let password_hash = hashed.or_else(|| {
             let algorithm = given.hashing_algorithm.as_deref().unwrap_or("rabbit_password_hashing_sha256");
-            let hash = imported_password_hash(algorithm, given.password_hash.as_deref().filter(|hash| !hash.is_empty())?);
+            let text = given.password_hash.as_deref().filter(|hash| !hash.is_empty())?;
+            // Without an algorithm RabbitMQ takes the configured one. The length of a hash determines it.
+            let longer = || imported_password_hash("rabbit_password_hashing_sha512", text).filter(|_| given.hashing_algorithm.is_none());
+            let hash = imported_password_hash(algorithm, text).or_else(longer);
             if hash.is_none() {
                 self.left_out.push(format!("the password hash is not a supported {algorithm} hash; set a password with `quorate user set-password`"));
             }

@@ -67,6 +67,9 @@ impl Keys {
             path.push(ending);
             PathBuf::from(path)
         });
+        for path in candidates.iter().chain([&advanced]) {
+            text_file::is_file(path)?;
+        }
         let found = candidates.iter().find(|path| path.is_file());
         if found.is_none() && main != config_dir.join("rabbitmq") && !main.is_dir() {
             warnings.push(format!("RABBITMQ_CONFIG_FILE: {} does not exist", main.display()));
@@ -95,7 +98,19 @@ impl Keys {
                 ));
             }
         }
-        for path in main_conf.into_iter().chain(&text_file::matching(&others)?) {
+        let others = text_file::matching(&others)?;
+        let near_misses =
+            ["rabbitmq.conf.txt", "conf.d"].map(|name| text_file::matching(&config_dir.join(name)));
+        let near_misses = near_misses.into_iter().flatten().flatten();
+        for path in near_misses
+            .filter(|path| path.extension().is_none_or(|it| it != "conf") && !others.contains(path))
+        {
+            warnings.push(format!(
+                "{} is ignored, because its name does not end in .conf",
+                path.display()
+            ));
+        }
+        for path in main_conf.into_iter().chain(&others) {
             conf::add_file(&mut keys, path, variables, 0)?;
         }
         if let Some(path) = erlang {
@@ -175,11 +190,15 @@ pub(super) fn plugins(
     variables: &mut Variables,
     config_dir: &Path,
 ) -> Result<Option<BTreeSet<String>>, String> {
-    let path = variables.path("ENABLED_PLUGINS_FILE", config_dir.join("enabled_plugins"));
+    let path = plugins_file(variables, config_dir);
     match variables.take("ENABLED_PLUGINS") {
         Some(all) if all == "ALL" => Ok(None),
         Some(list) => Ok(Some(quorate_values::items(&[list]).map(str::to_owned).collect())),
-        None if path.is_file() => erlang::read_atoms(&path).map(Some),
+        None if text_file::is_file(&path)? => erlang::read_atoms(&path).map(Some),
         None => Ok(None),
     }
+}
+
+pub(super) fn plugins_file(variables: &mut Variables, config_dir: &Path) -> PathBuf {
+    variables.path("ENABLED_PLUGINS_FILE", config_dir.join("enabled_plugins"))
 }

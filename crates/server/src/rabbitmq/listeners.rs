@@ -18,7 +18,7 @@ impl Translation<'_> {
         let [plain, secure] = ["listeners.tcp", "listeners.ssl"].map(|prefix| self.keys.take_all(prefix));
         if let Some(key) = plain.first() {
             self.listen(Protocol::Amqp, addresses(&plain)?, &key.to_string());
-            self.result.restricts_amqp = self.settings.amqp_port.is_none();
+            self.result.restricts_access = self.settings.amqp_port.is_none();
         }
         let secure = addresses(&secure)?;
         if !secure.is_empty() {
@@ -61,6 +61,7 @@ impl Translation<'_> {
                 Vec::from_iter(plain),
                 "a management listener with TLS only",
             );
+            self.result.restricts_access |= self.settings.web_port.is_none();
         }
         let origins = self.keys.take_all("management.cors.allow_origins");
         for key in origins.into_iter().filter(|key| key.value != "none") {

@@ -46,8 +46,8 @@ pub(crate) struct Translated {
     pub(crate) endpoints: Vec<Endpoint>,
     /// The port of RabbitMQ's metrics is not opened by default.
     pub(crate) lacks_metrics_port: bool,
-    /// AMQP needs TLS or certain interfaces, and the gRPC port must not be a way around that.
-    pub(crate) restricts_amqp: bool,
+    /// AMQP or the management API needs TLS or certain interfaces, and the gRPC port must not be a way around that.
+    pub(crate) restricts_access: bool,
     /// Definitions are imported even if they have not changed.
     pub(crate) always_imports: bool,
     pub(crate) pid_file: Option<PathBuf>,
@@ -77,7 +77,7 @@ pub(crate) fn translate(
     variables.add_file(config_dir, &mut result.warnings)?;
     let mut data = settings.data.clone().unwrap_or_default();
     if !is_flag("data") {
-        data = variables.data_dir(data);
+        data = variables.data_dir(data, &mut result.warnings);
     }
     settings.data = Some(data.clone());
     result.pid_file = variables.take("PID_FILE").map(PathBuf::from);

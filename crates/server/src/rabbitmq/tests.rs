@@ -251,7 +251,7 @@ fn listeners_have_their_addresses_and_their_own_tls() {
     for text in [cuttlefish, erlang] {
         let (settings, translated) = conf(text).unwrap();
         assert_eq!((settings.amqp_port, settings.web_port), (None, None));
-        assert!(translated.restricts_amqp);
+        assert!(translated.restricts_access);
         let [plain, amqps, https] = &translated.endpoints[..] else {
             panic!("{:?}", translated.endpoints);
         };
@@ -322,6 +322,34 @@ fn what_is_ignored_is_named() {
     for (warning, name) in translated.warnings.iter().zip(names) {
         assert!(warning.contains(name) && !warning.contains("s3cret"), "{warning}");
     }
+}
+
+#[test]
+fn a_file_that_cannot_be_reached_is_no_missing_file() {
+    for name in [
+        "rabbitmq.conf",
+        "conf.d/a.conf",
+        "advanced.config",
+        "enabled_plugins",
+    ] {
+        let setup = Setup::new(&[("conf.d/b.conf", "")]);
+        std::os::unix::fs::symlink("nowhere", setup.0.path().join(name)).unwrap();
+        assert!(setup.translate(&[], &[]).unwrap_err().contains(name));
+    }
+}
+
+#[test]
+fn data_in_the_default_directory_stays_in_use_with_a_warning() {
+    let setup = Setup::new(&[("mnesia/quorate/IDENTITY", "")]);
+    let (settings, translated) = setup
+        .translate(&[("RABBITMQ_MNESIA_BASE", "DIR/volume")], &[])
+        .unwrap();
+    assert_eq!(settings.data, Some(setup.expand("DIR/mnesia/quorate").into()));
+    assert!(
+        translated.warnings[0].ends_with("volume/quorate"),
+        "{:?}",
+        translated.warnings
+    );
 }
 
 #[test]

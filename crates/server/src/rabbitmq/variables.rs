@@ -44,7 +44,7 @@ impl Variables {
     /// Adds the plain assignments of `rabbitmq-env.conf`, which is a shell script. The process's variables win.
     pub(super) fn add_file(&mut self, config_dir: &Path, warnings: &mut Vec<String>) -> Result<(), String> {
         let path = self.path("CONF_ENV_FILE", config_dir.join("rabbitmq-env.conf"));
-        if !path.is_file() {
+        if !text_file::is_file(&path)? {
             return Ok(());
         }
         let mut values = BTreeMap::new();
@@ -102,12 +102,24 @@ impl Variables {
     }
 
     /// The data goes where RabbitMQ's would, because the volume is mounted there. Data in `configured` stays in use.
-    pub(super) fn data_dir(&mut self, configured: PathBuf) -> PathBuf {
-        if configured.join("IDENTITY").exists() {
-            return configured;
-        }
+    pub(super) fn data_dir(&mut self, configured: PathBuf, warnings: &mut Vec<String>) -> PathBuf {
         let base = self.take("MNESIA_DIR").or_else(|| self.take("MNESIA_BASE"));
-        base.map_or(configured, |base| Path::new(&base).join(DATA_NAME))
+        let Some(wanted) = base
+            .map(|base| Path::new(&base).join(DATA_NAME))
+            .filter(|it| *it != configured)
+        else {
+            return configured;
+        };
+        if !configured.join("IDENTITY").exists() {
+            return wanted;
+        }
+        warnings.push(format!(
+            "RABBITMQ_MNESIA_BASE or RABBITMQ_MNESIA_DIR is not honoured, because {} has data: messages stay there, and are lost with \
+             its volume; stop the node and move that directory to {}",
+            configured.display(),
+            wanted.display()
+        ));
+        configured
     }
 
     /// The full names of RabbitMQ's variables that were not used.

@@ -17,7 +17,7 @@ use anstream::{eprintln, println};
 
 pub(crate) use self::control::Control;
 use super::ignored::BUILT_IN_PLUGINS;
-use super::{CONFIG_DIR, Variables};
+use super::{CONFIG_DIR, Variables, keys};
 
 /// The first argument of `quorate` that selects these tools.
 pub(crate) const COMMAND: &str = "rabbitmq-tool";
@@ -75,34 +75,65 @@ fn report(name: &str, failure: Failure) -> ExitCode {
 
 /// Where a node that is started with these variables has its data.
 fn data_dir() -> Result<PathBuf> {
+    let mut variables = variables()?;
+    let configured = variables.take_any("QUORATE_DATA");
+    let configured = configured.as_deref().unwrap_or(crate::settings::DATA_DEFAULT);
+    Ok(variables.data_dir(configured.into(), &mut Vec::new()))
+}
+
+fn variables() -> Result<Variables> {
     let mut variables = Variables::of_process().map_err(Failure::Usage)?;
     let read = variables.add_file(CONFIG_DIR.as_ref(), &mut Vec::new());
     read.map_err(Failure::Usage)?;
-    let configured = variables.take_any("QUORATE_DATA");
-    Ok(variables.data_dir(
-        configured
-            .as_deref()
-            .unwrap_or(crate::settings::DATA_DEFAULT)
-            .into(),
-    ))
+    Ok(variables)
 }
 
+/// Without a list of plugins, all that are built in are enabled.
 fn plugins(arguments: &[String]) -> Result {
-    let mut words = arguments
+    let words = Vec::from_iter(
+        arguments
+            .iter()
+            .map(String::as_str)
+            .filter(|word| !word.starts_with('-')),
+    );
+    let (command, names) = words.split_first().unwrap_or((&"", &[]));
+    let (mut variables, config_dir) = (variables()?, CONFIG_DIR.as_ref());
+    let listed = keys::plugins(&mut variables, config_dir).map_err(Failure::Usage)?;
+    let is_enabled = |name: &str| listed.as_ref().is_none_or(|listed| listed.contains(name));
+    if let Some(name) = names
         .iter()
-        .map(String::as_str)
-        .filter(|word| !word.starts_with('-'));
-    match words.next().unwrap_or_default() {
-        "list" => BUILT_IN_PLUGINS.iter().for_each(|name| println!("[E*] {name}")),
-        "enable" | "is_enabled" => {
-            if let Some(name) = words.find(|name| !BUILT_IN_PLUGINS.contains(name)) {
-                return Err(Failure::Refused(format!(
-                    "this is Quorate, which has no plugin '{name}'"
-                )));
+        .find(|name| *command != "list" && !BUILT_IN_PLUGINS.contains(name))
+    {
+        return Err(Failure::Refused(format!(
+            "this is Quorate, which has no plugin '{name}'"
+        )));
+    }
+    match (*command, names.iter().find(|name| !is_enabled(name))) {
+        ("list", _) => {
+            for name in BUILT_IN_PLUGINS {
+                println!("[{}] {name}", if is_enabled(name) { "E*" } else { "  " });
             }
-            println!("The plugins are built in.");
         }
-        other => return Err(unsupported(other)),
+        ("enable" | "is_enabled", None) => println!("The plugins are built in."),
+        ("enable", Some(_)) if variables.take("ENABLED_PLUGINS").is_none() => {
+            let all = Vec::from_iter(
+                listed
+                    .iter()
+                    .flatten()
+                    .map(String::as_str)
+                    .chain(names.iter().copied()),
+            );
+            let path = keys::plugins_file(&mut variables, config_dir);
+            std::fs::write(&path, format!("[{}].\n", all.join(",")))
+                .map_err(|error| Failure::Refused(format!("{}: {error}", path.display())))?;
+            println!("The plugins are enabled from the next start on.");
+        }
+        ("enable" | "is_enabled", Some(name)) => {
+            return Err(Failure::Refused(format!(
+                "the list of enabled plugins lacks {name}"
+            )));
+        }
+        (other, _) => return Err(unsupported(other)),
     }
     Ok(())
 }
