@@ -210,9 +210,9 @@ settings! {
         101 keys_kept_from: u64,
         /// The [placement](crate::placement) that holds its messages. Only the first declare sets it.
         102 placement: PlacementName,
-        /// Set on a [delay queue](Self::is_delay_queue).
+        /// Set on a [delay queue](Settings::is_delay_queue).
         103 holds_delayed: (),
-        /// Set on a [backlog queue](Self::is_backlog_queue): the name of the deleted queue.
+        /// Set on a [backlog queue](Settings::is_backlog_queue): the name of the deleted queue.
         104 former_name: QueueName,
         /// In one of several partitions: its current share of the queue's limits.
         105 share: crate::placement::Share,
@@ -244,7 +244,7 @@ settings! {
         100 declared_arguments: String,
         /// The [placement](crate::placement) in which it routes. Only the first declare sets it.
         102 placement: PlacementName,
-        /// Holds its messages until their delay ends, if it [is of that type](Self::is_delaying).
+        /// Holds its messages until their delay ends, if it [is of that type](ExchangeSettings::is_delaying).
         103 delay_queue: QueueName,
         /// The user whose quota those messages count for.
         104 declared_by: UserName,

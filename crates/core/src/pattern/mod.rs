@@ -5,7 +5,7 @@
 //! [`PATTERN_STEPS_MAX`] steps. Every node must count those alike, so the library's version is pinned, and tests fix where the limits fall.
 //!
 //! The library limits only backtracks, and repeats and look-around can loop without any. So it reads the name through
-//! [`Metered`], which charges each read with the most work that can follow it, and unwinds at the limit.
+//! `Metered`, which charges each read with the most work that can follow it, and unwinds at the limit.
 
 mod cost;
 

@@ -17,7 +17,7 @@ const GRANTS_SKIPPED: u64 = 1 << 40;
 /// Persisted: new variants go to the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ShardChange {
-    /// Replaces shares. Refused as a whole unless each has the [version](Share::version) of the one that it replaces.
+    /// Replaces shares. Refused as a whole unless each has the version of the one that it replaces.
     SetShares(BTreeMap<QueueId, Share>),
     /// Drops those of the messages at these positions that are ready, because the partitions together exceed a limit.
     Trim(QueueId, Vec<u64>),

@@ -89,7 +89,7 @@ pub struct Schedule {
     pub last_message: Option<MessageId>,
 }
 
-/// The next occurrence of a schedule. All times of schedules are [wall times](crate::wall_time).
+/// The next occurrence of a schedule. All times of schedules are wall times.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Next {
     /// The first one after this time. The leader has not computed it yet.

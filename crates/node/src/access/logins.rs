@@ -36,7 +36,7 @@ pub struct LoggedIn {
 }
 
 impl Logins {
-    /// For the handle of a [socket](crate::socket::Socket::broker).
+    /// For the handle of a [socket](Broker::for_socket).
     #[must_use]
     pub fn new(anonymous: Broker) -> Self {
         Self {

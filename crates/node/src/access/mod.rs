@@ -1,7 +1,7 @@
 //! Authentication and authorization.
 //!
-//! A [`Broker`] handle acts for one caller. The handle from [`Node::broker`](crate::Node::broker) is
-//! anonymous, and [`Broker::login`] returns one that acts for a user. Every call on a handle is checked
+//! A [`Broker`](crate::Broker) handle acts for one caller. The handle from [`Node::broker`](crate::Node::broker) is
+//! anonymous, and [`login`](crate::Broker::login) returns one that acts for a user. Every call on a handle is checked
 //! against the current state, so gateways do no checks of their own. Until authentication is enabled, every
 //! caller may do everything. A command carries its caller to the leader, which decides on it.
 //!

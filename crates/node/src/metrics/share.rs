@@ -19,7 +19,7 @@ use crate::shard::stats::activity::{Counted, Counts, Rows};
 /// A scrape waits this long for the end of an election, or for this node to renew its lease as the leader.
 const LEADER_WITHIN: Duration = Duration::from_secs(1);
 
-/// See the [module](self).
+/// This node's own resources, connections and counts. The root's leader also has all queues.
 pub struct Share<'a> {
     broker: &'a Broker,
     /// The global parameter `cluster_name`, as JSON.

@@ -24,7 +24,7 @@ const STALL_MIN: Millis = Millis(2 * PERIOD_MS);
 pub enum FindingKind {
     /// It is at a limit and refuses publishes.
     Full,
-    /// A worker holds messages, and has not acked for longer than [expected](super::patience).
+    /// A worker holds messages, and has not acked for longer than expected.
     StuckConsumer,
     /// It is paused, and messages are ready.
     Paused,
