@@ -20,7 +20,7 @@ type Metric<T> = (&'static str, fn(&T) -> Option<f64>);
 /// How many objects a node has.
 #[derive(Default)]
 pub(super) struct Objects {
-    /// None while the cluster has no leader.
+    /// None unless this node is the leader.
     pub(super) queues: Option<u64>,
     pub(super) connections: u64,
     pub(super) channels: u64,

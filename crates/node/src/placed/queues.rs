@@ -138,7 +138,9 @@ impl Broker {
         let began = Instant::now();
         let mut read = self.query_summary(shard, scope.clone()).await;
         if let (Ok(read), Scope::All) = (&mut read, &scope)
-            && read.exchanges.values().any(|[_, unroutable, _]| *unroutable > 0)
+            // A dead letter without a route counts in its queue, and not in its exchange.
+            && (read.exchanges.values().any(|[_, unroutable, _]| *unroutable > 0)
+                || read.queues.values().any(|queue| queue.counts.dropped > 0))
         {
             read.unroutable = self.query_unroutable(shard).await.unwrap_or_default();
         }
