@@ -141,7 +141,8 @@ ALLOWED = (
     ),
     Row(
         "Not supported",
-        "AMQP 1.0, streams, `channel.flow` off, other exchange types, `rabbitmqctl`, and the plugins' "
+        "AMQP 1.0, streams, `channel.flow` off, other exchange types, "
+        "`rabbitmqctl` outside [the RabbitMQ image](rabbitmq.md#commands), and the plugins' "
         "paths of the [management API](management-api.md). "
         "`connection.update-secret` has no effect.",
         [matchers.unsupported],
