@@ -208,7 +208,7 @@ impl Broker {
         if self
             .queues
             .get(&id)
-            .is_some_and(|queue| queue.head.settings.is_internal())
+            .is_some_and(|queue| queue.head.settings.is_internal() && !queue.is_sealed())
         {
             return self.serve_internal_queue(id);
         }
@@ -405,6 +405,7 @@ impl Broker {
             since: self.now,
             until,
             holder: Holder::from(holder),
+            token_position: None,
         };
         self.change(id, position, |record| {
             record.grants = record.grants.saturating_add(1);
@@ -507,7 +508,7 @@ impl Queue {
         Leased {
             token: Token {
                 queue: self.head.id,
-                position,
+                position: lease.token_position.unwrap_or(position),
                 attempt,
                 grant: lease.grant,
             },

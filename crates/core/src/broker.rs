@@ -9,7 +9,7 @@ use crate::access::Access;
 use crate::assign::{Pull, Waiters};
 use crate::cached_map::CachedMap;
 use crate::command::{Command, CopyLimits, Request};
-use crate::contents::SharedContents;
+use crate::contents::{MovedContents, SharedContents};
 use crate::dead_letter::Ceilings;
 use crate::deadlines::{Deadlines, Due};
 use crate::dirty_queues::DirtyQueues;
@@ -22,7 +22,7 @@ use crate::leadership::LeadershipStart;
 use crate::limits::{DUE_PER_ENTRY_MAX, LEASE_MIN, REQUESTS_PER_ENTRY_MAX, SESSION_LEASE};
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::pending_deletes::PendingDeletes;
-use crate::placement::{Placements, ShardRole};
+use crate::placement::{Moves, Placements, ShardRole};
 use crate::policy::PolicyTable;
 use crate::queue::{Garbage, Queue, State, check_lease};
 use crate::requests::{Admission, Executed, Requests};
@@ -89,6 +89,7 @@ pub struct Broker {
     pub(crate) exchanges: Exchanges,
     /// Index.
     pub(crate) shared: SharedContents,
+    pub(crate) moved_contents: MovedContents,
     pub(crate) sessions: Sessions,
     pub(crate) nodes: BTreeMap<NodeId, Incarnation>,
     pub(crate) waiters: Waiters,
@@ -98,6 +99,7 @@ pub struct Broker {
     pub(crate) policies: PolicyTable,
     pub(crate) schedules: Schedules,
     pub(crate) placements: Placements,
+    pub(crate) moves: Moves,
     /// Index: for each placed queue and exchange, a revision of its placement that includes its last change and that of the
     /// bindings to it. No rule of apply reads it, so a restore may set a later one.
     pub(crate) revisions: BTreeMap<crate::exchange::Node, u64>,
@@ -311,6 +313,7 @@ impl Broker {
                 // A lease call polls the partitions under one id, and may come back to this one.
                 if self.shard_role.is_some()
                     && matches!(&outcome, Ok(Reply::Leased(leased)) if leased.is_empty())
+                    || matches!(outcome, Err(Rejection::Moving(_)))
                 {
                     return outcome;
                 }
@@ -335,6 +338,7 @@ impl Broker {
     }
 
     fn execute(&mut self, request: &Request, ordinal: usize, mut contents: Contents<'_>) -> Outcome {
+        self.check_not_moving(request)?;
         match &request.command {
             Command::DeclareQueue { name, settings } => self.declare_queue(name, settings, ordinal),
             Command::UpdateQueue { name, settings } => self.update_queue(name, settings),
@@ -469,7 +473,7 @@ impl Broker {
             Command::BeginLeadership => self.record_leadership(),
             Command::SetWallOffset(offset) => self.set_wall_offset(*offset),
             Command::RouteLetters { queue, letters } => self.route_letters(*queue, letters),
-            Command::ChangeShard(change) => self.change_shard(change),
+            Command::ChangeShard(change) => self.change_shard(change, contents),
             Command::SetCopyLimits(limits) => self.set_copy_limits(limits),
             Command::Tick => Ok(Reply::Done),
             Command::Upgrade { to } => {

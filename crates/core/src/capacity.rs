@@ -66,7 +66,7 @@ impl Broker {
         more: Tally,
         reservations: &Reservations,
     ) -> Result<(), Rejection> {
-        self.check_unplaced(queue, "takes no messages from outside it")?;
+        self.check_takes_messages(queue)?;
         let claimed = reservations.more.get(&queue).copied().unwrap_or_default();
         let freed = reservations.freed.get(&queue).copied().unwrap_or_default();
         let queue = self.held(queue);
@@ -116,7 +116,8 @@ impl Broker {
     pub(crate) fn first_excess(&self, id: QueueId) -> Option<u64> {
         let queue = self.queues.get(&id)?;
         let has_excess = queue.head.settings.overflow == Overflow::DropHead
-            && queue.ready_limit_passed_by(Tally::default()).is_some();
+            && queue.ready_limit_passed_by(Tally::default()).is_some()
+            && !queue.is_sealed();
         has_excess.then(|| queue.first_droppable())?
     }
 

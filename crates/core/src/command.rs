@@ -12,7 +12,7 @@ use crate::ids::{
     ConsumerId, ExchangeName, Incarnation, MessageId, Millis, NodeId, QueueId, QueueName, RequestId,
     ScheduleName, SessionId, Timestamp, Token, VhostName,
 };
-use crate::placement::{Define, PlacementChange};
+use crate::placement::{Define, PlacementChange, ShardChange};
 use crate::policy::{Policy, PolicyId};
 use crate::schedule::ScheduleChange;
 pub use crate::setting_value::{Given, Literal};
@@ -380,8 +380,8 @@ pub enum Command {
     },
     /// Tells dead-letter exchanges when to make no copies.
     SetCopyLimits(CopyLimits),
-    /// In a shard: applies what a node has learnt from outside it.
-    ChangeShard(crate::placement::ShardChange),
+    /// Applies what a node has learnt from other groups.
+    ChangeShard(ShardChange),
     /// [`Bind`](Self::Bind) with arguments that the binding does not determine, for listings and exports.
     BindAsDeclared {
         /// It alone identifies the binding.
@@ -406,10 +406,10 @@ impl Command {
     /// How many contents of the batch belong to it.
     #[must_use]
     pub fn contents(&self) -> usize {
-        self.publishes()
-            .iter()
-            .map(|publish| publish.messages.len())
-            .sum()
+        match self {
+            Self::ChangeShard(ShardChange::Import(import)) => import.contents(),
+            _ => self.publishes().iter().map(|it| it.messages.len()).sum(),
+        }
     }
 
     /// Its publishes, in the order of their contents.

@@ -1,14 +1,48 @@
-//! Reference counts for contents that several messages share.
+//! Reference counts for contents that several messages share, and the keys of the contents of moved messages.
 //!
 //! A message that an exchange routes to several queues has one content, which is dropped with the last copy. Most
 //! contents belong to one message and are not tracked here.
 
 use std::collections::BTreeMap;
 
+use serde::{Deserialize, Serialize};
+
 use crate::broker::Broker;
 use crate::effect::Effect;
 use crate::ids::MessageId;
-use crate::queue::Record;
+use crate::queue::{Page, Pages, Record};
+
+/// The contents of the messages that a move has brought. They keep their ids, and their contents are in the entries that
+/// imported them.
+#[derive(Debug, Default)]
+pub(crate) struct MovedContents {
+    pub(crate) entries: Pages<MovedContent>,
+    /// Index: the number of each message's entry.
+    by_id: BTreeMap<MessageId, u64>,
+}
+
+/// Persisted in snapshots.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct MovedContent {
+    id: MessageId,
+    pub(crate) key: MessageId,
+    pub(crate) bytes: u32,
+}
+
+impl MovedContents {
+    /// Adds a page from a snapshot. Returns false if it is malformed or out of order.
+    pub(crate) fn restore(&mut self, number: u64, page: Page<MovedContent>) -> bool {
+        let next = self.next_number();
+        let is_new = self.entries.restore(number, page);
+        let added = self.entries.iter_from(next);
+        self.by_id.extend(added.map(|(number, it)| (it.id, number)));
+        is_new
+    }
+
+    fn next_number(&self) -> u64 {
+        self.entries.last_position().map_or(0, |last| last + 1)
+    }
+}
 
 /// An index: for each content that is or was shared, the number of records that refer to it, including pending deletes.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -45,10 +79,40 @@ impl SharedContents {
 }
 
 impl Broker {
+    /// The key of a message's content in storage. None if the message was moved here, and has left.
+    #[must_use]
+    pub fn content_key(&self, id: MessageId) -> Option<MessageId> {
+        match id.is_moved() {
+            true => Some(
+                self.moved_contents
+                    .entries
+                    .get(*self.moved_contents.by_id.get(&id)?)?
+                    .key,
+            ),
+            false => Some(id),
+        }
+    }
+
+    /// Gives an imported record the content at `key`, unless another copy of its message has brought one.
+    pub(crate) fn add_moved_content(&mut self, record: &mut Record, key: MessageId) {
+        let (moved, id, bytes) = (&mut self.moved_contents, record.id, record.content_bytes);
+        if !moved.by_id.contains_key(&id) {
+            let number = moved.next_number();
+            moved.entries.insert(number, MovedContent { id, key, bytes });
+            moved.by_id.insert(id, number);
+        }
+        record.shared = true;
+        self.shared.count(record);
+    }
+
     /// Releases the content of a removed record, and emits an effect if that was the last reference.
     pub(crate) fn drop_content(&mut self, record: &Record) {
         if self.shared.release(record) {
-            self.effects.push(Effect::ContentDropped { id: record.id });
+            let moved = &mut self.moved_contents;
+            let number = record.id.is_moved().then(|| moved.by_id.remove(&record.id));
+            let entry = number.flatten().and_then(|number| moved.entries.remove(number));
+            let id = entry.map_or(record.id, |it| it.key);
+            self.effects.push(Effect::ContentDropped { id });
         }
     }
 }

@@ -43,6 +43,8 @@ pub(crate) struct Deadlines {
     by_time: BTreeSet<(Timestamp, Due)>,
     /// Deadlines that may be late: they fire only when no other is due.
     windows: BTreeSet<(Timestamp, Due)>,
+    /// Deadlines that have passed while their queue is sealed.
+    suspended: BTreeSet<(Timestamp, Due)>,
 }
 
 impl Deadlines {
@@ -59,12 +61,27 @@ impl Deadlines {
             Due::Message { queue, position } => self.messages.remove((at, queue), position),
             _ => self.home(due).remove(&(at, due)),
         };
+        let found = found || self.suspended.remove(&(at, due));
         debug_assert!(found, "{due:?} is not there");
+    }
+
+    /// Keeps a deadline from firing until [`resume`](Self::resume).
+    pub(crate) fn suspend(&mut self, at: Timestamp, due: Due) {
+        self.remove(at, due);
+        self.suspended.insert((at, due));
+    }
+
+    pub(crate) fn resume(&mut self) {
+        for (at, due) in std::mem::take(&mut self.suspended) {
+            self.insert(at, due);
+        }
     }
 
     /// Removes a message's deadline if it is there.
     pub(crate) fn discard_message(&mut self, at: Timestamp, queue: QueueId, position: u64) {
-        self.messages.remove((at, queue), position);
+        if !self.messages.remove((at, queue), position) {
+            self.suspended.remove(&(at, Due::Message { queue, position }));
+        }
     }
 
     /// Moves, adds or removes a deadline.
@@ -91,7 +108,12 @@ impl Deadlines {
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (Timestamp, Due)> {
-        let others = self.by_time.iter().chain(&self.windows).copied();
+        let others = self
+            .by_time
+            .iter()
+            .chain(&self.windows)
+            .chain(&self.suspended)
+            .copied();
         self.messages.iter().map(of_message).chain(others)
     }
 

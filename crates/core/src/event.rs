@@ -147,6 +147,18 @@ pub enum Returned {
     SessionEnded,
 }
 
+impl Event {
+    /// Whether its message only enters or leaves this group, because its queue moves.
+    #[must_use]
+    pub fn is_of_move(&self) -> bool {
+        match &self.change {
+            Change::Arrived { from, removal } => *removal == RemovalReason::Moved && *from == self.queue_name,
+            Change::Left { removal, to, .. } => *removal == RemovalReason::Moved && to.is_empty(),
+            _ => false,
+        }
+    }
+}
+
 impl Change {
     /// As traces spell it.
     #[must_use]

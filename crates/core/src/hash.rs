@@ -111,6 +111,7 @@ fn code(rejection: &Rejection) -> u8 {
         Rejection::CrossPlacement(_) => 27,
         Rejection::PlacementNotFound(_) => 28,
         Rejection::PlacementConflict { .. } => 29,
+        Rejection::Moving(_) => 30,
     }
 }
 

@@ -75,17 +75,17 @@ pub struct LeaseDetails {
 }
 
 /// Encodes a history with the field that its stored form leaves out.
-mod whole {
+pub(crate) mod whole {
     use serde::{Deserialize as _, Deserializer, Serialize as _, Serializer};
 
     use super::History;
 
     #[allow(clippy::ref_option, reason = "serde passes the field by reference")]
-    pub(super) fn serialize<S: Serializer>(history: &Option<History>, to: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<S: Serializer>(history: &Option<History>, to: S) -> Result<S::Ok, S::Error> {
         history.as_ref().map(|it| (it, &it.last_exchange)).serialize(to)
     }
 
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<History>, D::Error> {
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<History>, D::Error> {
         let parts = Option::<(History, _)>::deserialize(from)?;
         Ok(parts.map(|(history, last_exchange)| History {
             last_exchange,

@@ -28,6 +28,9 @@ pub struct QueueId(pub u64);
 /// among the contents of that entry. Also the key of its content in storage.
 /// Text form `index-number`. Outside the state machine, the id of a message in a shard is
 /// [qualified](MessageId::in_shard), and its text is like `s3:17-0`.
+///
+/// A message keeps its id when its queue moves to another group. The id is then [marked](MessageId::moved_to), which its text
+/// does not show, and its content has [another key](crate::Broker::content_key).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct MessageId {
     /// Index of the log entry.
@@ -166,9 +169,17 @@ impl MessageId {
     /// A log index has at most this many bits, as a [`QueueId`] requires.
     const INDEX_BITS: u32 = 48;
 
+    /// In `number`: the message was published in another group, which `index` already names.
+    const FOREIGN: u32 = 1 << 31;
+    /// In `number`: the message was published in this group, has left it, and is back.
+    const RETURNED: u32 = 1 << 30;
+
     /// The id that clients see of a message in this shard. The shard is in the upper bits of `index`.
     #[must_use]
     pub fn in_shard(self, shard: ShardId) -> Self {
+        if self.number & Self::FOREIGN != 0 {
+            return self;
+        }
         let index = (self.index % (1 << Self::INDEX_BITS)) | (u64::from(shard.0) << Self::INDEX_BITS);
         Self { index, ..self }
     }
@@ -180,6 +191,46 @@ impl MessageId {
             ShardId((self.index >> Self::INDEX_BITS) as u16),
             self.in_shard(ShardId::ROOT),
         )
+    }
+
+    /// Whether a move has brought the message into its group.
+    #[must_use]
+    pub fn is_moved(self) -> bool {
+        self.number >= Self::RETURNED
+    }
+
+    /// The id by which a shard finds the message of this qualified id, wherever it was published.
+    #[must_use]
+    pub fn seen_from(self, shard: ShardId) -> Self {
+        match self.unmarked().split() {
+            (published_in, local) if published_in == shard => local,
+            _ => self.unmarked().marked(Self::FOREIGN),
+        }
+    }
+
+    /// The id under which a shard stores the message of this qualified id, when a move brings it there.
+    #[must_use]
+    pub fn moved_to(self, shard: ShardId) -> Self {
+        self.seen_from(shard).as_moved()
+    }
+
+    /// The form that an id of this group has after a move.
+    pub(crate) fn as_moved(self) -> Self {
+        if self.is_moved() {
+            self
+        } else {
+            self.marked(Self::RETURNED)
+        }
+    }
+
+    fn marked(self, mark: u32) -> Self {
+        let number = self.number | mark;
+        Self { number, ..self }
+    }
+
+    fn unmarked(self) -> Self {
+        let number = self.number % Self::RETURNED;
+        Self { number, ..self }
     }
 
     /// Greater than every message id.
@@ -201,8 +252,8 @@ fn shortened(text: &str) -> String {
 
 impl fmt::Display for MessageId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.split() {
-            (ShardId::ROOT, _) => write!(f, "{}-{}", self.index, self.number),
+        match self.unmarked().split() {
+            (ShardId::ROOT, Self { index, number }) => write!(f, "{index}-{number}"),
             (shard, Self { index, number }) => write!(f, "s{shard}:{index}-{number}"),
         }
     }

@@ -221,6 +221,9 @@ impl Checker<'_> {
                 held.insert((consumer, *id), position);
             }
         }
+        self.ensure(self.broker.content_key(record.id).is_some(), || {
+            format!("queue {name}, {position}: it was moved here without a content")
+        });
         self.ensure(position < queue.head.next_position, || {
             format!("queue {name}, {position}: no message has entered there yet")
         });

@@ -72,7 +72,7 @@ impl Broker {
         error: &str,
         delay: Millis,
     ) {
-        if self.record(queue, position).is_expired(self.now) {
+        if self.record(queue, position).is_expired(self.now) && !self.held(queue).is_sealed() {
             self.expire(queue, position);
             return;
         }

@@ -236,6 +236,9 @@ pub const PARTITIONS_MAX: usize = 64;
 /// Most replicas of shards that new placements may put on one node. Each has a log, threads and connections of its own.
 pub const REPLICAS_PER_NODE_MAX: usize = 16;
 
+/// Most leases that one move takes along. The root records each, in one entry.
+pub const MOVED_LEASES_MAX: usize = 250_000;
+
 /// Most changes of a shard's definitions in one entry.
 pub const DEFINITIONS_PER_ENTRY_MAX: usize = 256;
 

@@ -290,6 +290,10 @@ pub enum Rejection {
         /// What is wrong, and what to do.
         problem: String,
     },
+    /// The request must be routed and sent again, when the [move](crate::placement::Move) with this id has ended. 0 stands for
+    /// none. It is not remembered as the outcome of its request id. A bind that is refused in this way may have begun the move.
+    #[error("a queue is being moved to another placement; try again in a moment")]
+    Moving(u64),
 }
 
 impl MessageState {

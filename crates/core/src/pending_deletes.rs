@@ -39,6 +39,9 @@ pub(crate) struct PendingDelete {
 pub(crate) struct PendingDeleteHead {
     pub(crate) queue: QueueId,
     pub(crate) name: QueueName,
+    /// The messages live on in another group. Persisted by itself.
+    #[serde(skip)]
+    pub(crate) is_moved: bool,
 }
 
 impl Broker {
@@ -75,6 +78,7 @@ impl Broker {
         let head = PendingDeleteHead {
             queue: id,
             name: queue.head.name.clone(),
+            is_moved: false,
         };
         self.pending_deletes.queue.push_back(PendingDelete {
             head,
@@ -93,13 +97,17 @@ impl Broker {
     }
 
     /// The first deadline that is due. Those of pending deletes are skipped, because a node that has restored a snapshot lacks them.
+    /// Those of sealed queues wait.
     pub(crate) fn next_due(&mut self) -> Option<Due> {
         loop {
             let (at, due) = self.deadlines.due(self.now)?;
-            if !self.is_of_pending_delete(due) {
+            if self.is_of_pending_delete(due) {
+                self.deadlines.remove(at, due);
+            } else if self.is_of_sealed_queue(due) {
+                self.deadlines.suspend(at, due);
+            } else {
                 return Some(due);
             }
-            self.deadlines.remove(at, due);
         }
     }
 
@@ -134,7 +142,10 @@ impl Broker {
                 message: record.id,
                 queue: head.queue,
                 queue_name: head.name.clone(),
-                change: Change::left(RemovalReason::Deleted),
+                change: Change::left(match head.is_moved {
+                    true => RemovalReason::Moved,
+                    false => RemovalReason::Deleted,
+                }),
             });
             if records.is_empty() {
                 self.pending_deletes.queue.pop_front();

@@ -131,7 +131,7 @@ impl Broker {
         let reservations = &mut Reservations::default();
         let mut plan = self.route_publish(publish, first, contents, reservations)?;
         plan.needs()
-            .try_for_each(|(queue, _)| self.check_unplaced(queue, "takes no messages from outside it"))?;
+            .try_for_each(|(queue, _)| self.check_takes_messages(queue))?;
         let is_full =
             |(queue, more): &(QueueId, Tally)| self.check_capacity(*queue, *more, reservations).is_err();
         let (dead_lettering, refusing): (BTreeSet<_>, BTreeSet<_>) = (plan.needs().filter(is_full))

@@ -36,7 +36,7 @@ impl Broker {
         }
         let mut differing = settings.conflicts(patch);
         differing.extend(placement::differing(
-            settings.placement.as_ref(),
+            (settings.placement.as_ref(), settings.placed_by),
             patch.placement.as_ref(),
         ));
         if !differing.is_empty() {
@@ -56,6 +56,7 @@ impl Broker {
     ) -> Outcome {
         if let Ok(existing) = self.queue_id(name) {
             if let Some(adopted) = self.redeclare(existing, patch)? {
+                self.check_not_sealed(Node::Queue(existing))?;
                 self.update_queue(name, &adopted)?;
             }
             self.note_use(existing);
@@ -253,6 +254,7 @@ impl Broker {
 
     /// Removes a queue with its messages, consumers and bindings. Returns how many messages it held.
     pub(crate) fn remove_queue(&mut self, id: QueueId) -> u64 {
+        self.forget_moves_of(id);
         let count = self.held(id).tallies.all().count;
         self.cancel_recipients(id);
         self.defer_delete(id, count, |_| true);

@@ -185,6 +185,20 @@ impl Requests {
         client.is_some_and(|client| id.sequence < client.head.floor || client.find(id.sequence).is_ok())
     }
 
+    /// The remembered requests of this client and of later ones, in order.
+    pub(crate) fn executed_from(&self, first: ClientId) -> impl Iterator<Item = (RequestId, &Outcome)> {
+        self.clients.range(first..).flat_map(|(id, client)| {
+            client.outcomes.iter().map(|(sequence, executed)| {
+                let id = RequestId {
+                    client: *id,
+                    sequence: *sequence,
+                    oldest_unanswered: client.head.floor.max(1),
+                };
+                (id, &executed.outcome)
+            })
+        })
+    }
+
     pub(crate) fn clients(&self) -> &BTreeMap<ClientId, Arc<Client>> {
         &self.clients
     }

@@ -287,7 +287,7 @@ impl Broker {
         for of_consumer in leases.chunk_by(|(one, _), (next, _)| one == next) {
             let ((_, queue), _) = of_consumer[0];
             let positions = of_consumer.iter().map(|(_, position)| *position);
-            if ending == Ending::Broken {
+            if ending == Ending::Broken && !self.held(queue).is_sealed() {
                 self.connection_broke(queue, &Vec::from_iter(positions));
             } else {
                 positions
@@ -427,10 +427,52 @@ impl Broker {
             trial: None,
         };
         held.consumers.insert(id, consumer);
+        if in_flight > 0 {
+            self.redeliver_moved(session, id, queue_id);
+        }
         self.note_use(queue_id);
         self.refresh_recipient(session, id);
         self.take_over(session, id);
         Ok(Reply::Done)
+    }
+
+    /// Delivers those of a consumer's leases again that a move has brought. Its node drops those that it has passed on.
+    pub(crate) fn redeliver_moved(&mut self, session: SessionId, consumer: ConsumerId, queue: QueueId) {
+        let held = &self.sessions.by_id[&session];
+        let (SessionHead { node, epoch, .. }, from) = (held.head, &self.queues[&queue]);
+        let positions = held.leases.iter().filter(|(of, _)| *of == (consumer, queue));
+        let leases = positions.filter_map(|(_, position)| {
+            let record = from.records.get(position)?;
+            let lease = record
+                .lease()
+                .filter(|it| it.token_position.is_some() && held.is_attached())?;
+            Some(from.leased(position, record, lease))
+        });
+        self.effects.extend(leases.map(|leased| Effect::Deliver {
+            node,
+            session,
+            epoch,
+            consumer,
+            leased,
+        }));
+    }
+
+    /// Whether a session can hold leases that a move brings. A shard keeps one that it does not know as detached, until its
+    /// node attaches it or the root ends it.
+    pub(crate) fn keep_session_for_leases(&mut self, id: SessionId) -> bool {
+        if self.shard_role.is_some() && !self.sessions.by_id.contains_key(&id) {
+            let until = self.now.after(limits::SESSION_LEASE);
+            self.epochs += 1;
+            let head = SessionHead {
+                node: NodeId(0),
+                incarnation: Incarnation(0),
+                epoch: self.epochs,
+                orphaned_until: Some(until),
+            };
+            self.sessions.insert(id, Session::new(head));
+            self.deadlines.insert(until, Due::Orphan { session: id });
+        }
+        self.sessions.get(id).is_ok_and(|it| it.head.epoch != ENDED_EPOCH)
     }
 
     pub(crate) fn cancel_consumer(&mut self, session: SessionId, consumer: ConsumerId) -> Outcome {

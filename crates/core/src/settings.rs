@@ -208,7 +208,7 @@ settings! {
         100 declared_arguments: String,
         /// Under machine version 3: messages before this position came while it had no dead-letter exchange, so their routing keys were not kept.
         101 keys_kept_from: u64,
-        /// The [placement](crate::placement) that holds its messages. Only the first declare sets it.
+        /// The [placement](crate::placement) that holds its messages. Only the first declare and a move set it.
         102 placement: PlacementName,
         /// Set on a [delay queue](Settings::is_delay_queue).
         103 holds_delayed: (),
@@ -216,6 +216,10 @@ settings! {
         104 former_name: QueueName,
         /// In one of several partitions: its current share of the queue's limits.
         105 share: crate::placement::Share,
+        /// In the root: what chose its placement.
+        106 placed_by: crate::placement::PlacedBy,
+        /// Set while it is being moved.
+        107 seal: crate::placement::Seal,
     }
 }
 
@@ -242,12 +246,14 @@ settings! {
     unlisted {
         /// All arguments of its AMQP declare, as a JSON object.
         100 declared_arguments: String,
-        /// The [placement](crate::placement) in which it routes. Only the first declare sets it.
+        /// The [placement](crate::placement) in which it routes. Only the first declare and a move set it.
         102 placement: PlacementName,
         /// Holds its messages until their delay ends, if it [is of that type](ExchangeSettings::is_delaying).
         103 delay_queue: QueueName,
         /// The user whose quota those messages count for.
         104 declared_by: UserName,
+        /// In the root: what chose its placement.
+        106 placed_by: crate::placement::PlacedBy,
     }
 }
 

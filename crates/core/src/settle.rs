@@ -11,7 +11,7 @@ use crate::event::{Change, Returned};
 use crate::ids::{Millis, QueueId, Timestamp, Token};
 use crate::limits::{REASON_BYTES_MAX, SETTLEMENTS_MAX};
 use crate::outcome::{Outcome, Rejection, RemovalReason, Reply, Settled};
-use crate::queue::{Record, State, check_lease, check_span, invalid};
+use crate::queue::{Queue, Record, State, check_lease, check_span, invalid};
 use crate::version::MachineVersion;
 
 impl Broker {
@@ -59,7 +59,11 @@ impl Broker {
     /// been processed yet.
     pub(crate) fn current(&self, token: Token) -> Result<(QueueId, u64), Rejection> {
         let queue = self.queues.get(&token.queue).ok_or(Rejection::StaleLease)?;
-        let record = queue.records.get(token.position).ok_or(Rejection::StaleLease)?;
+        let position = match self.moves.has_sealed() {
+            true => queue.position_of_moved_lease(token).unwrap_or(token.position),
+            false => token.position,
+        };
+        let record = queue.records.get(position).ok_or(Rejection::StaleLease)?;
         match record.lease() {
             Some(lease)
                 if (lease.grant == token.grant
@@ -67,7 +71,7 @@ impl Broker {
                     && lease.until > self.now)
                     || mutant!("no-fencing") =>
             {
-                Ok((token.queue, token.position))
+                Ok((token.queue, position))
             }
             _ => Err(Rejection::StaleLease),
         }
@@ -105,6 +109,13 @@ impl Broker {
         }
         let message = self.record(queue, position).id;
         self.tell(queue, message, Change::Extended { until });
+    }
+}
+
+impl Queue {
+    fn position_of_moved_lease(&self, token: Token) -> Option<u64> {
+        let position = *self.order.leased.get(&token.grant)?;
+        (self.records.get(position)?.lease()?.token_position == Some(token.position)).then_some(position)
     }
 }
 

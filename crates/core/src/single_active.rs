@@ -11,11 +11,18 @@
 //! A queue that was declared with `arguments` also serves gets, as in RabbitMQ, and their leases hold up nobody.
 
 use crate::broker::Broker;
-use crate::ids::{ConsumerId, QueueId, SessionId};
+use crate::ids::{ConsumerId, QueueId, QueueName, SessionId};
 use crate::queue::{Holder, Recipient};
 use crate::version::MachineVersion;
 
 impl Broker {
+    /// Whether another consumer than this is the active one of a queue.
+    #[must_use]
+    pub fn is_standby(&self, queue: &QueueName, session: SessionId, consumer: ConsumerId) -> bool {
+        let active = self.names.get(queue).and_then(|id| self.held(*id).head.active);
+        active.is_some_and(|active| active != (session, consumer))
+    }
+
     /// The active consumer, if it can take a message now.
     pub(crate) fn active_recipient(&self, queue: QueueId) -> Option<Recipient> {
         let (session, id) = self.held(queue).head.active?;

@@ -22,13 +22,14 @@ use crate::access::Access;
 use crate::assign::Waiter;
 use crate::broker::Broker;
 use crate::command::{Binding, CopyLimits};
+use crate::contents::MovedContent;
 use crate::dead_letter::{Ceilings, Fields, Unread};
 use crate::dedup::{DedupEntry, Window};
 use crate::exchange::{BindingArguments, Head as ExchangeHead};
 use crate::ids::{ClientId, ConsumerId, MessageId, SessionId, Timestamp};
 use crate::leadership::LeadershipStart;
 use crate::pending_deletes::PendingDeletes;
-use crate::placement::{Placements, ShardRole};
+use crate::placement::{Moves, Placements, ShardRole};
 use crate::poison::Period;
 use crate::policy::PolicyTable;
 use crate::queue::{GroupHead, Head, Pages, Record};
@@ -59,6 +60,8 @@ pub struct Snapshot {
     policies: PolicyTable,
     schedules: Vec<Arc<Schedule>>,
     placements: Placements,
+    moves: Moves,
+    moved_contents: Pages<MovedContent>,
     shard_role: Option<ShardRole>,
     evicted: Option<VecDeque<(ClientId, u64)>>,
     wall_offset: WallOffset,
@@ -176,6 +179,8 @@ impl Broker {
             policies: self.policies.clone(),
             schedules: self.schedules(None).cloned().collect(),
             placements: self.placements.clone(),
+            moves: self.moves.clone(),
+            moved_contents: self.moved_contents.entries.clone(),
             shard_role: self.shard_role,
             evicted: self.requests.evicted.clone(),
             wall_offset: self.wall_offset,
@@ -215,18 +220,18 @@ impl Snapshot {
         self.root.hash
     }
 
-    /// The contents that its messages refer to, each once, and their lengths. Not
-    /// those of messages that are gone, even if their contents are still to be
-    /// dropped.
+    /// The keys of the contents that its messages refer to, each once, and their lengths. Not those of messages that are gone,
+    /// except for moved ones that are still to be dropped: another copy of such a message may yet arrive.
     pub fn contents(&self) -> impl Iterator<Item = (MessageId, u32)> + '_ {
         let records = self.queues.iter().flat_map(|queue| queue.records.iter());
         let mut seen = BTreeSet::new();
         records
-            .filter(move |(_, record)| !record.shared || seen.insert(record.id))
+            .filter(move |(_, record)| !record.shared || !record.id.is_moved() && seen.insert(record.id))
             .map(|(_, record)| (record.id, record.content_bytes))
+            .chain(self.moved_contents.iter().map(|(_, it)| (it.key, it.bytes)))
     }
 
-    /// The number of messages in its queues, an upper bound on the number of [`contents`](Self::contents).
+    /// The number of messages in its queues, which is about the number of [`contents`](Self::contents).
     #[must_use]
     pub fn message_count(&self) -> usize {
         self.queues.iter().map(|queue| queue.records.count()).sum()

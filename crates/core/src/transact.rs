@@ -145,6 +145,11 @@ fn check_sizes(settlements: &[Settlement], publishes: &[Publish]) -> Result<(), 
 }
 
 fn refused(part: String, cause: Rejection) -> Rejection {
-    let cause = Box::new(cause);
-    Rejection::TransactionRefused { part, cause }
+    match cause {
+        Rejection::Moving(_) => cause,
+        _ => Rejection::TransactionRefused {
+            part,
+            cause: Box::new(cause),
+        },
+    }
 }

@@ -34,6 +34,8 @@
 //! | 4 | each partition has the whole of a limit on length or bytes | `placement` |
 //! | 4 | no lifetime rule deletes a placed queue while one of its shards is unavailable | `lifetime` |
 //! | 4 | a deleted placed queue with a dead-letter target becomes a backlog queue | `dead_letter` |
+//! | 4 | a new queue or exchange takes the placement of what it is linked to, and no declare or policy links two placements | `placement`, `policy` |
+//! | 4 | the delete of a placement makes sessions check their groups | `placement` |
 //! | 4 | schedules count toward byte quotas | `quota` |
 //! | 4 | in a quorum queue, a new consumer of higher priority displaces the single active one | `single_active` |
 //!
@@ -123,7 +125,9 @@ impl Command {
             Self::ChangePlacement(change)
                 if matches!(
                     **change,
-                    PlacementChange::SetUnavailable(_) | PlacementChange::Restart(..)
+                    PlacementChange::SetUnavailable(_)
+                        | PlacementChange::Restart(..)
+                        | PlacementChange::Move(_)
                 ) =>
             {
                 MachineVersion::V4

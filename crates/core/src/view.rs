@@ -506,6 +506,12 @@ impl Broker {
         (!session.is_attached()).then_some(session.head.epoch)
     }
 
+    /// The sessions without a connection, each with the epoch of its last attach.
+    pub fn detached_sessions(&self) -> impl Iterator<Item = (SessionId, u64)> {
+        let detached = self.sessions.by_id.iter().filter(|(_, it)| !it.is_attached());
+        detached.map(|(id, session)| (*id, session.head.epoch))
+    }
+
     /// The sessions whose connection a node holds, or held last.
     pub fn sessions_on(&self, node: NodeId) -> impl Iterator<Item = SessionId> + '_ {
         self.sessions.on_node(node)
@@ -554,6 +560,13 @@ impl Exchange {
 
 impl Queue {
     pub(crate) fn counts(&self) -> QueueCounts {
+        // Until a move has switched, its source counts the messages.
+        if self.head.settings.seal.is_some_and(|seal| seal.is_target) {
+            return QueueCounts {
+                consumers: self.consumers.len() as u64,
+                ..QueueCounts::default()
+            };
+        }
         let totals = self.head.totals;
         QueueCounts {
             ready: self.tallies.ready.count,

@@ -23,7 +23,7 @@ pub(crate) struct DeliveryTime {
     /// In wall time.
     at: Timestamp,
     /// The end of the message's delay, which no offset moves.
-    delayed_until: Timestamp,
+    pub(crate) delayed_until: Timestamp,
 }
 
 impl WallOffset {

@@ -102,6 +102,7 @@ impl BrokerError {
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {
+            Self::Rejected(Rejection::Moving(_)) => true,
             Self::Rejected(rejection) => lacks_capacity(rejection),
             _ => self.reason().class().is_passing(),
         }
@@ -111,6 +112,14 @@ impl BrokerError {
     #[must_use]
     pub fn may_have_applied(&self) -> bool {
         matches!(self, Self::Unknown(_) | Self::Internal(_))
+    }
+
+    /// The id of the move that has refused the request.
+    pub(crate) fn refusing_move(&self) -> Option<u64> {
+        match self {
+            Self::Rejected(Rejection::Moving(id)) => Some(*id),
+            _ => None,
+        }
     }
 
     /// How long to wait before a retry, where that is known.

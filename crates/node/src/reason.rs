@@ -121,6 +121,7 @@ impl Reason {
             Rejection::CrossPlacement(_) => Self::CrossPlacement,
             Rejection::PlacementNotFound(_) => Self::PlacementNotFound,
             Rejection::PlacementConflict { .. } => Self::PlacementConflict,
+            Rejection::Moving(_) => Self::NoLeader,
         }
     }
 }
@@ -195,6 +196,7 @@ fn rejection_context(rejection: &Rejection) -> BTreeMap<String, String> {
         | Rejection::RequestForgotten
         | Rejection::SessionNotFound
         | Rejection::CrossPlacement(_)
+        | Rejection::Moving(_)
         | Rejection::AdminRequired => vec![],
         Rejection::ExchangeNotFound(exchange) => vec![pair("exchange", exchange)],
         Rejection::ExchangeConflict { exchange, differing } => {

@@ -198,7 +198,9 @@ impl Broker {
             let reserved = evictions.reserved.get(target).copied().unwrap_or_default();
             let more = Tally::of(letter).plus(reserved);
             let target = self.held(*target);
-            target.head.settings.placement.is_some() || target.limit_against(more, Tally::default()).is_some()
+            target.head.settings.placement.is_some()
+                || target.is_sealed()
+                || target.limit_against(more, Tally::default()).is_some()
         };
         let bytes = letter.content_bytes;
         if queues.iter().any(full)

@@ -105,14 +105,16 @@ impl Broker {
     #[must_use]
     pub fn has_unread_letters(&self, of: &LettersOf, died_by: Timestamp) -> bool {
         let queues = self.queues_with_unread.iter().map(|id| self.held(*id));
-        queues.filter(|queue| of.includes(&queue.head.name)).any(|queue| {
-            let mut first_attempts = queue.unread.iter().filter(|(_, it)| !it.is_retry);
-            let oldest = first_attempts.find_map(|(_, it)| match queue.records.get(it.position)?.state {
-                State::Dead { at, .. } => Some(at),
-                _ => None,
-            });
-            oldest.is_some_and(|at| at <= died_by)
-        })
+        queues
+            .filter(|queue| of.includes(&queue.head.name) && !queue.is_sealed())
+            .any(|queue| {
+                let mut first_attempts = queue.unread.iter().filter(|(_, it)| !it.is_retry);
+                let oldest = first_attempts.find_map(|(_, it)| match queue.records.get(it.position)?.state {
+                    State::Dead { at, .. } => Some(at),
+                    _ => None,
+                });
+                oldest.is_some_and(|at| at <= died_by)
+            })
     }
 
     /// The next queue after `after` that has dead letters to read, and the first of those. The list is empty if they have
@@ -120,7 +122,8 @@ impl Broker {
     #[must_use]
     pub fn unread_letters(&self, after: Option<QueueId>) -> Option<(QueueId, Vec<UnreadLetter>)> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let id = *self.queues_with_unread.range((from, Bound::Unbounded)).next()?;
+        let mut later = self.queues_with_unread.range((from, Bound::Unbounded));
+        let id = *later.find(|id| !self.held(**id).is_sealed())?;
         let (queue, mut bytes) = (self.held(id), 0);
         let first = queue
             .unread
@@ -149,7 +152,8 @@ impl Broker {
         letters: &BTreeMap<u64, Option<StoredFields>>,
     ) -> Outcome {
         for _ in 0..LETTERS_PER_READ {
-            let first = self.queues.get(&queue).and_then(|it| it.unread.iter().next());
+            let held = self.queues.get(&queue).filter(|it| !it.is_sealed());
+            let first = held.and_then(|it| it.unread.iter().next());
             let Some((number, &letter)) = first else { break };
             if !self.route_unread(queue, letter, letters) {
                 break;

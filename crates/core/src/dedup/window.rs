@@ -28,7 +28,7 @@ pub(crate) struct Window {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DedupEntry {
     dedup_id: Arc<str>,
-    at: Timestamp,
+    pub(crate) at: Timestamp,
     pub(crate) first: MessageId,
     /// The queue that took it; of several the one of the lowest id.
     pub(crate) queue: QueueId,
@@ -101,6 +101,15 @@ impl Window {
     pub(crate) fn end(&self, span: Span) -> Option<Timestamp> {
         let newest = self.remembered.get(self.next.checked_sub(1)?)?;
         Some(newest.at.after(span.time).rounded_up(DEDUP_SWEEP))
+    }
+
+    /// Whether an id of this time would be the newest.
+    pub(crate) fn is_no_later_than(&self, at: Timestamp) -> bool {
+        let newest = self
+            .next
+            .checked_sub(1)
+            .and_then(|last| self.remembered.get(last));
+        newest.is_none_or(|newest| newest.at <= at)
     }
 
     /// Removes one batch of the oldest ids, once the whole window has expired.

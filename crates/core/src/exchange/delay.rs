@@ -59,6 +59,7 @@ impl Broker {
                 dedup_window: Millis(0),
                 declared_by: settings.declared_by.clone(),
                 placement: settings.placement.clone(),
+                placed_by: settings.placed_by,
                 ..Settings::default()
             };
             // The exchange's own id names its unroutable messages in events. No entry has enough requests to reach this one.

@@ -349,11 +349,7 @@ impl Broker {
 
     pub(crate) fn bind(&mut self, binding: &Binding) -> Outcome {
         binding.check()?;
-        let vhost = match &binding.destination {
-            Destination::Queue(name) => name.vhost(),
-            Destination::Exchange(name) => name.vhost(),
-        };
-        self.check_scope(binding.source.vhost(), &[Some(vhost)])?;
+        self.check_scope(binding.source.vhost(), &[Some(binding.destination.vhost())])?;
         let source = self.exchanges.id(&binding.source)?;
         let node = self.node(&binding.destination)?;
         if self.exchanges.held(source).bindings.contains(binding) {
@@ -375,7 +371,7 @@ impl Broker {
                 limits::BINDINGS_MAX
             )));
         }
-        let placement = self.placement_of_binding(binding)?;
+        let placement = self.place_binding(binding, source, node)?;
         self.revise(placement.as_ref(), node);
         self.exchanges.bind(source, node, Arc::new(binding.clone()));
         Ok(Reply::Created(true))

@@ -24,7 +24,7 @@ impl ExchangeSettings {
             ..declared.patched(patch)
         });
         differing.extend(placement::differing(
-            self.placement.as_ref(),
+            (self.placement.as_ref(), self.placed_by),
             patch.placement.as_ref(),
         ));
         if asked != kind {

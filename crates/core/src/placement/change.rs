@@ -7,13 +7,14 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Placement, ROOT, Replica, ShardRecord};
+use super::{MoveStep, Placement, ROOT, Replica, ShardRecord};
 use crate::broker::Broker;
 use crate::command::Destination;
 use crate::ids::{NodeId, PlacementName, ShardId, VhostName};
 use crate::limits::{PARTITIONS_MAX, REPLICAS_PER_NODE_MAX};
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::queue::invalid;
+use crate::version::MachineVersion;
 
 /// A change to the placements. Persisted: new variants go to the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,6 +64,8 @@ pub enum PlacementChange {
     SetUnavailable(BTreeSet<ShardId>),
     /// Starts a shard again on this node, unless it has been ready and so may have messages. From machine version 4 on.
     Restart(ShardId, NodeId),
+    /// A step of a move of queues and exchanges. From machine version 4 on.
+    Move(MoveStep),
 }
 
 impl Broker {
@@ -119,6 +122,7 @@ impl Broker {
             PlacementChange::Drain(node, false) => drop(self.placements.draining.remove(node)),
             PlacementChange::Rebalance(is_rebalancing) => self.placements.is_rebalancing = *is_rebalancing,
             PlacementChange::SetUnavailable(shards) => self.set_unavailable(shards),
+            PlacementChange::Move(step) => self.take_step(step)?,
         }
         self.placements.changed_at = index;
         Ok(reply)
@@ -147,7 +151,7 @@ impl Broker {
                 other => Err(Rejection::PlacementConflict {
                     placement: name.clone(),
                     problem: format!(
-                        "exists with partitions: {other}, asked {count}; the number cannot change"
+                        "exists with partitions: {other}, asked {count}; create another one, and move the queues there"
                     ),
                 }),
             };
@@ -197,11 +201,14 @@ impl Broker {
         self.placements.get(name)?;
         let holds = self.placed_in(name).map(|placed| match placed {
             Destination::Queue(queue) => {
-                format!("holds queue {queue} of vhost {}; delete that", queue.vhost())
+                format!(
+                    "holds queue {queue} of vhost {}; move or delete that",
+                    queue.vhost()
+                )
             }
             Destination::Exchange(exchange) => {
                 format!(
-                    "holds exchange {exchange} of vhost {}; delete that",
+                    "holds exchange {exchange} of vhost {}; move or delete that",
                     exchange.vhost()
                 )
             }
@@ -216,7 +223,13 @@ impl Broker {
             .iter()
             .filter(|(_, default)| *default == name);
         let defaults = defaults.map(|(vhost, _)| format!("is the default of vhost {vhost}; clear that"));
-        if let Some(problem) = holds.chain(policies).chain(defaults).next() {
+        let moves = self
+            .moves
+            .current
+            .iter()
+            .filter(|it| it.to.as_ref() == Some(name));
+        let moves = moves.map(|_| "is the target of a running move; cancel that".to_owned());
+        if let Some(problem) = holds.chain(policies).chain(defaults).chain(moves).next() {
             return Err(Rejection::PlacementConflict {
                 placement: name.clone(),
                 problem: problem + " first",
@@ -224,6 +237,9 @@ impl Broker {
         }
         self.placements.by_name.remove(name);
         self.placements.shards.retain(|_, shard| shard.placement != *name);
+        if self.version >= MachineVersion::V4 {
+            self.moves.regrouped_at = self.index;
+        }
         Ok(())
     }
 
@@ -318,6 +334,7 @@ impl fmt::Display for PlacementChange {
             Self::Register { shard, node, .. } => write!(f, "register shard {shard} on node {}", node.0),
             Self::SetUnavailable(shards) => write!(f, "record {} shards as unavailable", shards.len()),
             Self::Restart(shard, node) => write!(f, "start the new shard {shard} on node {}", node.0),
+            Self::Move(step) => step.fmt(f),
             Self::Settle(shard, _) => write!(f, "settle shard {shard}"),
             Self::Recover { shard, node, since } => {
                 let how = if since.is_some() {

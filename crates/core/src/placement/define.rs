@@ -10,7 +10,7 @@ use std::sync::Arc;
 use quorate_mutants::mutant;
 use serde::{Deserialize, Serialize};
 
-use super::{PARTITION_BITS, Placement};
+use super::{PARTITION_BITS, Placement, Seal};
 use crate::broker::Broker;
 use crate::command::{Binding, DEFAULT_EXCHANGE, ExchangeKind, ExchangeSettings, LettersOf, Settings};
 use crate::exchange::{ExchangeId, Head as ExchangeHead, Node};
@@ -96,9 +96,16 @@ impl Broker {
             root_grants: self.grants,
             ..Definitions::default()
         };
-        let is_here = |name: &Option<_>| name.as_ref() == Some(&placement.name);
+        let arriving = self
+            .moves
+            .current
+            .as_ref()
+            .filter(|it| it.to.as_ref() == Some(&placement.name));
+        let is_here = |name: &Option<_>, node| {
+            name.as_ref() == Some(&placement.name) || arriving.is_some_and(|it| it.includes(node))
+        };
         for head in self.queues.values().map(|queue| &queue.head) {
-            if is_here(&head.settings.placement) {
+            if is_here(&head.settings.placement, Node::Queue(head.id)) {
                 let queue = QueueDefinition {
                     name: head.name.clone(),
                     settings: self.settings_in_shard(&head.settings, placement, partition as u64),
@@ -115,7 +122,7 @@ impl Broker {
                 settings,
                 ..
             } = &exchange.head;
-            if is_here(&settings.placement) {
+            if is_here(&settings.placement, Node::Exchange(*id)) {
                 definitions.bindings.extend(exchange.bindings.iter().cloned());
             } else if name.as_str() != DEFAULT_EXCHANGE {
                 continue;
@@ -123,6 +130,7 @@ impl Broker {
             let settings = ExchangeSettings {
                 auto_delete: false,
                 placement: None,
+                placed_by: None,
                 overrides: None,
                 declared_arguments: None,
                 ..settings.clone()
@@ -169,6 +177,11 @@ impl Broker {
             owner: None,
             idle_ttl: Millis(0),
             placement: None,
+            placed_by: None,
+            seal: settings.seal.map(|seal| Seal {
+                is_target: settings.placement.as_ref() != Some(&placement.name),
+                ..seal
+            }),
             overrides: None,
             declared_arguments: None,
             keys_kept_from: None,
@@ -338,13 +351,18 @@ impl Broker {
                         let settings = Settings {
                             keys_kept_from: before.keys_kept_from,
                             share: before.share_under(&queue.settings),
+                            seal: before.seal,
                             ..queue.settings.clone()
                         };
                         self.configure_queue(*id, settings);
                     }
                     None if self.names.contains_key(&queue.name) => return,
-                    None => self.insert_queue(*id, &queue.name, queue.settings.clone()),
+                    None => {
+                        let (seal, settings) = (None, queue.settings.clone());
+                        self.insert_queue(*id, &queue.name, Settings { seal, ..settings });
+                    }
                 }
+                self.set_seal(*id, queue.settings.seal);
                 self.held_mut(*id).head.paused = queue.paused;
             }
             Change::Exchange(id, it) if self.exchanges.by_id.contains_key(id) => {

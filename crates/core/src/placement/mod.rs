@@ -8,14 +8,22 @@
 //! | --- | --- |
 //! | `change` | the root's commands for placements and replicas |
 //! | `rules` | which placement a declare gets, and what cannot cross placements or partitions |
+//! | `links` | what must stay in one placement |
 //! | `define` | derives a shard's definitions from the root's, and applies them |
+//! | `plan`, `moves` | what a move to another placement includes, and its steps in the root |
+//! | `seal`, `transfer` | holds the queues of a move still, and copies their state |
 
 mod change;
 mod define;
 mod divide;
+mod links;
+mod moves;
+mod plan;
 mod rules;
+mod seal;
 mod shard;
 mod share;
+mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,9 +34,15 @@ pub use self::change::PlacementChange;
 pub(crate) use self::define::ShardRole;
 pub use self::define::{Define, Definitions};
 pub use self::divide::{Division, Excess};
+pub use self::moves::{
+    Arrival, CopiedLease, EndedMove, Move, MoveRequest, MoveStep, MovedLease, Moves, PlacedBy,
+};
+pub use self::plan::{MovePlan, Selection};
 pub(crate) use self::rules::{check_unchanged, differing};
+pub use self::seal::Seal;
 pub use self::shard::ShardChange;
 pub use self::share::{Droppable, PartitionUse, Share};
+pub use self::transfer::{Cursor, Export, Import, Item};
 use crate::broker::Broker;
 use crate::command::Destination;
 use crate::exchange::Node;
@@ -142,12 +156,6 @@ impl Placement {
     pub fn shard_of_number(&self, number: u64) -> ShardId {
         self.shards[(number % self.shards.len() as u64) as usize]
     }
-
-    /// The shard that granted a lease. Any other refuses the token.
-    #[must_use]
-    pub fn shard_of_token(&self, token: Token) -> ShardId {
-        self.shard_of_number(token.grant % (1 << PARTITION_BITS))
-    }
 }
 
 impl ShardRecord {
@@ -181,6 +189,18 @@ impl Broker {
     pub fn placement_of_queue_id(&self, id: QueueId) -> Option<&Placement> {
         let name = self.queues.get(&id)?.head.settings.placement.as_ref()?;
         self.placements.by_name.get(name)
+    }
+
+    /// The group that has a lease. Any other refuses the token. The root, if its queue is gone.
+    #[must_use]
+    pub fn group_of_token(&self, token: Token) -> ShardId {
+        let Some(placement) = self.placement_of_queue_id(token.queue) else {
+            return ShardId::ROOT;
+        };
+        match (self.moves.arrival(token.queue)).and_then(|it| it.leases.get(&token.grant)) {
+            Some(moved) => moved.shard,
+            None => placement.shard_of_number(token.grant % (1 << PARTITION_BITS)),
+        }
     }
 
     /// The placement of an exchange. None if the exchange is in the root, or does not exist.
@@ -223,11 +243,21 @@ impl Broker {
 
     /// Records that the definitions of a placement have changed, for one queue or exchange or a binding to it.
     pub(crate) fn revise(&mut self, name: Option<&PlacementName>, changed: Node) {
-        if let Some(placement) = name.and_then(|name| self.placements.by_name.get_mut(name)) {
-            placement.revision += 1;
-            self.revisions.insert(changed, placement.revision);
-            self.placements.changed_at = self.index;
+        if let Some(revision) = self.revise_placement(name) {
+            self.revisions.insert(changed, revision);
         }
+        // The target of a move has the definitions too.
+        if let Some(current) = self.moves.current.as_ref().filter(|it| it.includes(changed)) {
+            self.revise_placement(current.to.clone().as_ref());
+        }
+    }
+
+    /// Returns the new revision.
+    fn revise_placement(&mut self, name: Option<&PlacementName>) -> Option<u64> {
+        let placement = self.placements.by_name.get_mut(name?)?;
+        placement.revision += 1;
+        self.placements.changed_at = self.index;
+        Some(placement.revision)
     }
 
     /// At the upgrade to machine version 4, which defines the limits of partitions differently.

@@ -1,14 +1,13 @@
 //! The root's rules for placed queues and exchanges.
 //!
-//! A placement is chosen by the first declare and never changes. Links stay within one placement. What several
-//! partitions could only approximate is refused.
+//! A placement is chosen by the first declare, and only a [move](super::moves) changes it. [Links](super::links) stay within one
+//! placement. What several partitions could only approximate is refused.
 
-use super::ROOT;
+use super::links::Link;
+use super::{PlacedBy, ROOT};
 use crate::broker::Broker;
-use crate::command::{
-    Binding, DEFAULT_EXCHANGE, Destination, ExchangeSettings, PUBSUB_EXCHANGE, REPLY_TO, Settings,
-};
-use crate::exchange::{ExchangeId, Head as ExchangeHead, Node};
+use crate::command::{Binding, DEFAULT_EXCHANGE, Destination, ExchangeSettings, PUBSUB_EXCHANGE, Settings};
+use crate::exchange::{ExchangeId, Node};
 use crate::ids::{ExchangeName, PlacementName, QueueId, QueueName};
 use crate::outcome::Rejection;
 use crate::policy::{Policies, Policy};
@@ -26,13 +25,16 @@ impl Policy {
 impl Broker {
     /// Chooses the placement of a new queue, whose settings include its policies.
     pub(crate) fn place_queue(&self, name: &QueueName, settings: &mut Settings) -> Result<(), Rejection> {
-        let asked = settings.placement.take();
-        if asked.is_some() || !self.placements.by_name.is_empty() && !name.as_str().starts_with(REPLY_TO) {
-            let policies = self.policies.applied(name.vhost(), settings);
-            let asked = asked.or_else(|| by_policy(&policies, |policy| &policy.queue.placement));
-            settings.placement = self.choose_placement(name.vhost(), asked)?;
+        if settings.placement.is_none() && self.placements.by_name.is_empty() {
+            return Ok(());
         }
-        self.check_queue_placement(name, settings)
+        let own = Destination::Queue(name.clone());
+        let policies = self.policies.applied(name.vhost(), settings);
+        let by_policy = by_policy(&policies, |policy| &policy.queue.placement);
+        let link = self.dead_letter_link(settings);
+        (settings.placement, settings.placed_by) =
+            self.place(&own, settings.placement.take(), by_policy, link)?;
+        self.check_partitions(name, settings)
     }
 
     /// Chooses the placement of a new exchange, whose settings include its policies.
@@ -41,36 +43,41 @@ impl Broker {
         name: &ExchangeName,
         settings: &mut ExchangeSettings,
     ) -> Result<(), Rejection> {
-        let asked = settings.placement.take();
-        if ![DEFAULT_EXCHANGE, PUBSUB_EXCHANGE].contains(&name.as_str()) {
-            let policies = self.policies.applied(name.vhost(), settings);
-            let asked = asked.or_else(|| by_policy(&policies, |policy| &policy.exchange.placement));
-            settings.placement = self.choose_placement(name.vhost(), asked)?;
-        } else if asked.is_some_and(|asked| asked.as_str() != ROOT) {
+        let (own, asked) = (Destination::Exchange(name.clone()), settings.placement.take());
+        if own.is_fixed_in_root() && asked.as_ref().is_some_and(|asked| asked.as_str() != ROOT) {
             return Err(invalid("placement", format!("{name} cannot have one")));
         }
-        if self.placements.by_name.is_empty() {
+        if asked.is_none() && self.placements.by_name.is_empty() {
             return Ok(());
         }
-        self.check_alternate(name, settings)?;
-        let heads = self.exchanges.by_id.values().map(|exchange| &exchange.head);
-        heads
-            .filter(|head| head.settings.alternate.as_ref() == Some(name))
-            .try_for_each(
-                |ExchangeHead {
-                     name: from,
-                     settings: of,
-                     ..
-                 }| {
-                    check_link(
-                        ("exchange", from, &of.placement),
-                        ("its alternate", name, &settings.placement),
-                    )
-                },
-            )
+        let policies = self.policies.applied(name.vhost(), settings);
+        let by_policy = by_policy(&policies, |policy| &policy.exchange.placement);
+        (settings.placement, settings.placed_by) =
+            self.place(&own, asked, by_policy, self.alternate_link(settings))?;
+        Ok(())
     }
 
-    fn choose_placement(
+    /// The placement that a declare asks for, or else that of what is linked to it, of its policy, or of its vhost.
+    fn place(
+        &self,
+        own: &Destination,
+        asked: Option<PlacementName>,
+        by_policy: Option<PlacementName>,
+        link: Option<Link>,
+    ) -> Result<(Option<PlacementName>, Option<PlacedBy>), Rejection> {
+        let links = Vec::from_iter(link.into_iter().chain(self.links_to(own)));
+        let is_free = asked.is_none() && !own.is_fixed_in_root();
+        let follows = is_free && self.version >= MachineVersion::V4;
+        let placement = match links.first() {
+            Some(link) if follows => self.placement_of_node(link.other).cloned(),
+            _ if asked.is_none() && !is_free => None,
+            _ => self.choose_placement(own.vhost(), asked.or(by_policy))?,
+        };
+        (links.iter()).try_for_each(|link| self.check_link(own, placement.as_ref(), link))?;
+        Ok((placement, follows.then_some(PlacedBy::Default)))
+    }
+
+    pub(super) fn choose_placement(
         &self,
         vhost: &str,
         asked: Option<PlacementName>,
@@ -91,28 +98,28 @@ impl Broker {
         }
     }
 
-    /// Checks the settings of a queue against its placement. A dead-letter target that is declared later in another
-    /// placement is not refused: its dead letters wait in the dead set.
+    /// Checks the changed settings of a queue against its placement.
     pub(crate) fn check_queue_placement(
         &self,
         name: &QueueName,
         settings: &Settings,
     ) -> Result<(), Rejection> {
-        if self.placements.by_name.is_empty() {
-            return Ok(());
-        }
-        let own = ("queue", name, &settings.placement);
-        if let Some(target) = settings.fixed_dead_letter_queue()
-            && let Some(of) = self.settings(&target)
-        {
-            check_link(own, ("its dead-letter queue", &target, &of.placement))?;
-        } else if let Some(target) = &settings.dead_letter_exchange
-            && let Some((_, of)) = self.exchange_settings(target)
-            && target.as_str() != DEFAULT_EXCHANGE
-        {
-            check_link(own, ("its dead-letter exchange", target, &of.placement))?;
-        }
+        self.check_dead_letter_link(name, settings)?;
         self.check_partitions(name, settings)
+    }
+
+    pub(crate) fn check_dead_letter_link(
+        &self,
+        name: &QueueName,
+        settings: &Settings,
+    ) -> Result<(), Rejection> {
+        self.dead_letter_link(settings).map_or(Ok(()), |link| {
+            self.check_link(
+                &Destination::Queue(name.clone()),
+                settings.placement.as_ref(),
+                &link,
+            )
+        })
     }
 
     /// Refuses the settings that cannot be divided among the partitions. Clearing one policy can put another in force, so a
@@ -163,38 +170,33 @@ impl Broker {
         name: &ExchangeName,
         settings: &ExchangeSettings,
     ) -> Result<(), Rejection> {
-        let alternate = settings.alternate.as_ref();
-        match alternate.and_then(|target| Some((target, self.exchange_settings(target)?.1))) {
-            Some((target, of)) => check_link(
-                ("exchange", name, &settings.placement),
-                ("its alternate", target, &of.placement),
-            ),
-            None => Ok(()),
-        }
+        self.alternate_link(settings).map_or(Ok(()), |link| {
+            self.check_link(
+                &Destination::Exchange(name.clone()),
+                settings.placement.as_ref(),
+                &link,
+            )
+        })
     }
 
-    /// Returns the placement of both ends of a binding, which must exist.
-    pub(crate) fn placement_of_binding(&self, binding: &Binding) -> Result<Option<PlacementName>, Rejection> {
-        let of_exchange = |name| {
-            self.exchange_settings(name)
-                .and_then(|(_, of)| of.placement.clone())
-        };
-        let placement = of_exchange(&binding.source);
-        let source = ("exchange", &binding.source, &placement);
-        match &binding.destination {
-            Destination::Queue(name) => {
-                if binding.source.as_str() == PUBSUB_EXCHANGE {
-                    self.check_unplaced(
-                        self.queue_id(name)?,
-                        "cannot be bound to amq.pubsub; use a queue without a placement",
-                    )?;
-                }
-                let other = self.settings(name).and_then(|of| of.placement.clone());
-                check_link(source, ("queue", name, &other))?;
-            }
-            Destination::Exchange(name) => check_link(source, ("exchange", name, &of_exchange(name)))?,
+    /// Returns the placement of both ends of a new binding, to which one of them may [move](Self::follow_binding).
+    pub(crate) fn place_binding(
+        &mut self,
+        binding: &Binding,
+        source: ExchangeId,
+        to: Node,
+    ) -> Result<Option<PlacementName>, Rejection> {
+        self.follow_binding(binding, Node::Exchange(source), to)?;
+        if let (Node::Queue(queue), PUBSUB_EXCHANGE) = (to, binding.source.as_str()) {
+            self.check_unplaced(
+                queue,
+                "cannot be bound to amq.pubsub; use a queue without a placement",
+            )?;
         }
-        Ok(placement)
+        let placement = self.placement_of_node(Node::Exchange(source));
+        let source = Destination::Exchange(binding.source.clone());
+        self.check_link(&source, placement, &Link::binding_to(to))?;
+        Ok(placement.cloned())
     }
 
     /// Refuses `what` for the root's copy of a placed queue, which never holds a message.
@@ -226,24 +228,14 @@ impl Broker {
     }
 }
 
-impl Settings {
-    /// The queue that all dead letters go to, directly or through the default exchange.
-    pub(super) fn fixed_dead_letter_queue(&self) -> Option<QueueName> {
-        self.dead_letter_queue.clone().or_else(|| {
-            let exchange = self.dead_letter_exchange.as_ref()?;
-            let key = self
-                .dead_letter_routing_key
-                .as_ref()
-                .filter(|_| exchange.as_str() == DEFAULT_EXCHANGE)?;
-            QueueName::join(exchange.vhost(), key).ok()
-        })
-    }
-}
-
-/// `placement: is X, asked Y`, if a declare or an update asks for another one.
-pub(crate) fn differing(is: Option<&PlacementName>, asked: Option<&PlacementName>) -> Option<String> {
+/// `placement: is X, asked Y`, if a declare or an update asks for another one. An application may go on naming the one from
+/// which an operator has moved it.
+pub(crate) fn differing(
+    (is, placed_by): (Option<&PlacementName>, Option<PlacedBy>),
+    asked: Option<&PlacementName>,
+) -> Option<String> {
     let (is, asked) = (is.map_or(ROOT, PlacementName::as_str), asked?.as_str());
-    (is != asked).then(|| format!("placement: is {is}, asked {asked}"))
+    (is != asked && placed_by != Some(PlacedBy::Move)).then(|| format!("placement: is {is}, asked {asked}"))
 }
 
 /// Refuses an update that names another placement.
@@ -251,30 +243,11 @@ pub(crate) fn check_unchanged(
     is: Option<&PlacementName>,
     asked: Option<&PlacementName>,
 ) -> Result<(), Rejection> {
-    let problem = "only the first declare sets it; drain, delete and declare again";
-    differing(is, asked).map_or(Ok(()), |_| Err(invalid("placement", problem.to_owned())))
+    let problem = "only the first declare sets it; change it with `quorate placement move`";
+    differing((is, None), asked).map_or(Ok(()), |_| Err(invalid("placement", problem.to_owned())))
 }
 
 fn by_policy(policies: &Policies, of: fn(&Policy) -> &Option<PlacementName>) -> Option<PlacementName> {
     let mut policies = policies.operator.iter().chain(&policies.regular);
     policies.find_map(|policy| of(policy).clone())
-}
-
-/// Each end is a kind, a name and a placement.
-fn check_link(
-    from: (&str, &impl ToString, &Option<PlacementName>),
-    to: (&str, &impl ToString, &Option<PlacementName>),
-) -> Result<(), Rejection> {
-    if from.2 == to.2 {
-        return Ok(());
-    }
-    let describe = |kind: &str, name: String, placement: &Option<PlacementName>| match placement {
-        Some(placement) => format!("{kind} {name} is in placement {placement}"),
-        None => format!("{kind} {name} has no placement"),
-    };
-    Err(Rejection::CrossPlacement(format!(
-        "{}, and {}; declare both in the same placement",
-        describe(from.0, from.1.to_string(), from.2),
-        describe(to.0, to.1.to_string(), to.2),
-    )))
 }

@@ -1,12 +1,12 @@
-//! The commands that only a shard applies, besides its definitions. All are from machine version 4 on.
+//! The commands that bring a group what a node has learnt from other groups. All are from machine version 4 on.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::Share;
-use crate::broker::Broker;
+use super::{Import, Share};
+use crate::broker::{Broker, Contents};
 use crate::ids::QueueId;
 use crate::outcome::{Outcome, Reply};
 use crate::session::Ending;
@@ -24,13 +24,16 @@ pub enum ShardChange {
     /// The shard continues from one replica, which may lack entries that clients have seen. Its sessions end, and its
     /// fences skip those that may have been granted.
     Recovered,
+    /// A part of the copy of a move. The root applies this too.
+    Import(Box<Import>),
 }
 
 impl Broker {
-    pub(crate) fn change_shard(&mut self, change: &ShardChange) -> Outcome {
+    pub(crate) fn change_shard(&mut self, change: &ShardChange, contents: Contents<'_>) -> Outcome {
         match change {
             ShardChange::SetShares(shares) => self.set_shares(shares)?,
             ShardChange::Trim(queue, positions) => self.trim(*queue, positions),
+            ShardChange::Import(import) => self.import(import, contents)?,
             ShardChange::Recovered => {
                 self.grants += GRANTS_SKIPPED;
                 for session in Vec::from_iter(self.sessions.by_id.keys().copied()) {
@@ -48,6 +51,7 @@ impl fmt::Display for ShardChange {
         match self {
             Self::SetShares(shares) => write!(f, "set the shares of {} queues", shares.len()),
             Self::Trim(_, positions) => write!(f, "drop {} messages at a limit", positions.len()),
+            Self::Import(import) => write!(f, "import {} messages of a move", import.contents()),
             Self::Recovered => f.write_str("end the sessions from before a recovery"),
         }
     }

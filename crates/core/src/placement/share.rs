@@ -225,7 +225,7 @@ impl Broker {
             let queue = self
                 .queues
                 .get(&id)
-                .filter(|it| it.head.settings.overflow == Overflow::DropHead);
+                .filter(|it| it.head.settings.overflow == Overflow::DropHead && !it.is_sealed());
             let record = queue.and_then(|queue| queue.records.get(*position));
             if record.is_some_and(|record| record.state == State::Ready) {
                 self.drop_for_limit(id, *position, &mut Evictions::default());

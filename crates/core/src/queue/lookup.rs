@@ -25,7 +25,7 @@ pub(crate) struct Lookup {
 impl Lookup {
     /// A record entered the queue.
     pub(crate) fn insert(&mut self, position: u64, record: &Record) {
-        if record.extra.is_none() {
+        if record.extra.is_none() && !record.id.is_moved() {
             return;
         }
         if record.arrived().is_some() {
@@ -38,7 +38,7 @@ impl Lookup {
 
     /// A record left the queue.
     pub(crate) fn remove(&mut self, position: u64, record: &Record) {
-        if record.extra.is_none() {
+        if record.extra.is_none() && !record.id.is_moved() {
             return;
         }
         self.arrived.remove(&(record.id, position));
@@ -74,7 +74,10 @@ impl Queue {
             Selector::Message(id) => self.with_id(*id).next_back(),
             Selector::DedupId(dedup_id) => self.with_dedup_id(dedup_id).next_back(),
             Selector::Copy(copy) => {
-                (self.records.get(copy.position)?.id == copy.message).then_some(copy.position)
+                let id = self.records.get(copy.position)?.id;
+                [copy.message, copy.message.as_moved()]
+                    .contains(&id)
+                    .then_some(copy.position)
             }
         }
     }
@@ -83,7 +86,10 @@ impl Queue {
     pub(crate) fn with_id(&self, id: MessageId) -> impl DoubleEndedIterator<Item = u64> {
         // A message that returned to the queue it was published to is always behind its original position.
         let published = published_as(&self.records, self.head.next_position, id);
-        published.into_iter().chain(self.lookup.arrived(id))
+        let returned = (!id.is_moved()).then(|| self.lookup.arrived(id.as_moved()));
+        (returned.into_iter().flatten())
+            .chain(published)
+            .chain(self.lookup.arrived(id))
     }
 
     /// Where the messages with a dedup id are, in the order in which they were

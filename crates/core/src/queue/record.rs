@@ -60,6 +60,9 @@ pub(crate) struct Lease {
     pub(crate) since: Timestamp,
     pub(crate) until: Timestamp,
     pub(crate) holder: Holder,
+    /// The position in its token, if it was granted in another group. Persisted by itself.
+    #[serde(skip)]
+    pub(crate) token_position: Option<u64>,
 }
 
 /// The owner of a lease.
@@ -198,9 +201,10 @@ impl Record {
         self.arrived().unwrap_or(self.id.index)
     }
 
-    /// The same, if it did not come by a publish.
+    /// The same, if it did not come by a publish. One that came with its queue precedes all entries.
     pub(crate) fn arrived(&self) -> Option<u64> {
-        self.extra.as_ref()?.arrived
+        let arrived = self.extra.as_ref().and_then(|extra| extra.arrived);
+        arrived.or(self.id.is_moved().then_some(0))
     }
 
     pub(crate) fn dedup_id(&self) -> Option<&Arc<str>> {

@@ -141,6 +141,7 @@ impl Queue {
     #[inline]
     pub(crate) fn may_deliver(&self) -> bool {
         !(self.head.paused
+            || self.is_sealed()
             || self.is_limited && (self.is_at_cap() || self.empty_bucket(WHOLE_QUEUE).is_some()))
     }
 

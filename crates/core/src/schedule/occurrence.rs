@@ -6,7 +6,7 @@ use super::Schedule;
 use crate::broker::{Broker, Contents};
 use crate::capacity::Reservations;
 use crate::command::{PUBSUB_EXCHANGE, Publish};
-use crate::ids::{MessageId, QueueId, Timestamp};
+use crate::ids::{MessageId, QueueId, ShardId, Timestamp};
 use crate::outcome::{Published, Rejection};
 use crate::queue::State;
 
@@ -117,7 +117,7 @@ impl Broker {
             return Ok(false);
         };
         let mut queues = self.destinations(publish, 0, contents)?.into_iter();
-        Ok(queues.any(|queue| self.is_pending(queue, previous)))
+        Ok(queues.any(|queue| self.is_pending(queue, previous.seen_from(ShardId::ROOT))))
     }
 
     /// Whether a message is ready, delayed or leased in any queue. Walks through the queues.

@@ -10,6 +10,7 @@ use crate::access::{Access, TopicPermissions};
 use crate::assign::Waiter;
 use crate::codec::v1;
 use crate::command::{Binding, CopyLimits};
+use crate::contents::MovedContent;
 use crate::dead_letter::{Ceilings, Fields, Unread};
 use crate::dedup::DedupEntry;
 use crate::exchange::Head as ExchangeHead;
@@ -20,7 +21,7 @@ use crate::ids::{
 };
 use crate::leadership::LeadershipStart;
 use crate::pending_deletes::PendingDeleteHead;
-use crate::placement::{Placements, ShardRole};
+use crate::placement::{Moves, Placements, ShardRole};
 use crate::poison::{Period, Suspect, Trial};
 use crate::policy::{Policy, Sweep};
 use crate::quantum::Quantum;
@@ -145,6 +146,14 @@ pub(super) enum Frame<'a> {
     UnavailableShards(Cow<'a, BTreeSet<ShardId>>),
     /// In place of `Binding`, for one with declared arguments.
     DeclaredBinding(Cow<'a, Binding>, Cow<'a, str>),
+    /// Unless there has been none.
+    Moves(Box<Cow<'a, Moves>>),
+    /// The number and the items of a page of the contents of moved messages.
+    MovedContents(u64, Cow<'a, Page<MovedContent>>),
+    /// The position of a leased message of the queue before it, and the position in its token.
+    TokenPosition(u64, u64),
+    /// The messages of the pending delete before it have moved.
+    Moved,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

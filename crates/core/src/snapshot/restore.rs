@@ -22,9 +22,10 @@ use crate::ids::{ClientId, ConsumerId, MessageId, QueueId, SessionId};
 use crate::invariants;
 use crate::outcome::Rejection;
 use crate::pending_deletes::PendingDelete;
+use crate::placement::Moves;
 use crate::poison::{Period, Trial};
 use crate::quantum::Quantum;
-use crate::queue::{Page, Pages, Queue, Recipient, Record, Turn};
+use crate::queue::{Page, Pages, Queue, Recipient, Record, State, Turn};
 use crate::requests::Client;
 use crate::session::{Consumer, Session};
 use crate::shared_credit::SharedCredit;
@@ -291,6 +292,25 @@ impl Restoring {
             Frame::Schedule(schedule) => self.broker.schedules.insert(schedule.into_owned()),
             Frame::Placements(placements) => {
                 std::mem::replace(&mut self.broker.placements, placements.into_owned()).changed_at == 0
+            }
+            Frame::Moves(moves) => {
+                std::mem::replace(&mut self.broker.moves, moves.into_owned()) == Moves::default()
+            }
+            Frame::MovedContents(number, page) => {
+                self.broker.moved_contents.restore(number, page.into_owned())
+            }
+            Frame::TokenPosition(position, in_token) => {
+                match self.queue().and_then(|queue| queue.records.get_mut(position)) {
+                    Some(Record {
+                        state: State::Leased(lease),
+                        ..
+                    }) => lease.token_position.replace(in_token).is_none(),
+                    _ => false,
+                }
+            }
+            Frame::Moved => {
+                let last = self.broker.pending_deletes.queue.back_mut();
+                last.is_some_and(|it| !std::mem::replace(&mut it.head.is_moved, true))
             }
             Frame::ShardRole(role) => self.broker.shard_role.replace(role).is_none(),
             Frame::Evicted(evicted) => self

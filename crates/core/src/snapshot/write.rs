@@ -12,6 +12,7 @@ use crate::command::CopyLimits;
 use crate::dedup::DedupEntry;
 use crate::hash::encode_into;
 use crate::pending_deletes::PendingDelete;
+use crate::placement::Moves;
 use crate::quantum::Quantum;
 use crate::queue::{Pages, Record};
 use crate::session::Consumer;
@@ -66,6 +67,9 @@ impl Snapshot {
                             writer.frame(&Frame::LastDeathExchange(position, exchange.clone()))?;
                         }
                     }
+                    if let Some(in_token) = record.lease().and_then(|lease| lease.token_position) {
+                        writer.frame(&Frame::TokenPosition(position, in_token))?;
+                    }
                     if let Some(suspect) = record.suspect() {
                         writer.frame(&Frame::Suspect(position, suspect))?;
                     }
@@ -95,6 +99,9 @@ impl Snapshot {
         }
         for PendingDelete { head, records } in &self.pending_deletes.queue {
             writer.frame(&Frame::PendingDelete(Cow::Borrowed(head)))?;
+            if head.is_moved {
+                writer.frame(&Frame::Moved)?;
+            }
             writer.pages(records)?;
         }
         for SavedExchange { head, dedup, .. } in &self.exchanges {
@@ -191,6 +198,12 @@ impl Snapshot {
         }
         if !self.ceilings.is_empty() {
             writer.frame(&Frame::Ceilings(Cow::Borrowed(&self.ceilings)))?;
+        }
+        if self.moves != Moves::default() {
+            writer.frame(&Frame::Moves(Box::new(Cow::Borrowed(&self.moves))))?;
+        }
+        for (number, page) in self.moved_contents.pages() {
+            writer.frame(&Frame::MovedContents(number, Cow::Borrowed(page)))?;
         }
         for start in &self.leaderships {
             writer.frame(&Frame::Leadership(*start))?;

@@ -139,6 +139,9 @@ impl Broker {
         self.require_role(Role::Admin)?;
         let turn = self.shard().backup.clone().try_lock_owned();
         let turn = turn.map_err(|_| Rejection::LimitExceeded("1 backup at a time".to_owned()))?;
+        if let Some(current) = self.current_move() {
+            self.until_move_ends(current.id).await;
+        }
         let index = self.read_barrier().await?;
         let (mut shards, mut skipped) = (Vec::new(), Vec::new());
         for shard in self.ready_shards() {

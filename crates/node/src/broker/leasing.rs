@@ -53,17 +53,20 @@ impl Broker {
     #[inline(never)]
     pub fn lease(&self, id: Option<RequestId>, options: LeaseOptions) -> BoxFuture<'_, Answered<Leases>> {
         Box::pin(async move {
-            let shards = self.groups_of(&options.queue).await;
-            // A call can wait in the state of only one group, and only on a member of that.
-            let (position, leases) = match shards[..] {
-                [ShardId::ROOT] if options.wait > Millis(0) => self.wait_in_state(id, &options).await?,
-                _ => self.poll_partitions(id, &options, &shards).await?,
+            let lease = async || {
+                let shards = self.groups_of(&options.queue).await;
+                // A call can wait in the state of only one group, and only on a member of that.
+                match shards[..] {
+                    [ShardId::ROOT] if options.wait > Millis(0) => self.wait_in_state(id, &options).await,
+                    _ => self.poll_partitions(id, &options, &shards).await,
+                }
             };
+            let (position, leases) = self.across_moves(lease).await?;
             if let Some(first) = leases.leased.first()
                 && let Err(refused) = self.rights().and_then(|rights| rights.read(&options.queue))
             {
                 let release = Command::release(leases.leased.iter().map(|leased| leased.token));
-                drop(self.submit_own(first.message.split().0, Some(release)));
+                drop(self.submit_own(self.group_of_token(first.token), Some(release)));
                 return Err(refused);
             }
             Ok((position, leases))
@@ -168,13 +171,40 @@ impl Broker {
                 .account()
                 .reserve(Use::Output, leased.content_bytes as usize)
                 .await;
-            let read = self.query_content(leased.message.split().0, leased.clone()).await;
+            let read = match leased.message.is_moved() {
+                true => Ok(None),
+                false => self.query_content(leased.message.split().0, leased.clone()).await,
+            };
+            let read = match read {
+                Ok(None) if self.has_placements() => Box::pin(self.read_moved(leased)).await,
+                read => read,
+            };
             let content = read.inspect_err(|error| warn_unreadable(leased, error)).ok()??;
             Some(Content {
                 body: charge.attached_to(content.body),
                 ..content
             })
         })
+    }
+
+    /// Reads the content of a message that a move has taken to another group, before or after its lease was granted.
+    async fn read_moved(&self, leased: &Leased) -> Result<Option<Content>, BrokerError> {
+        let read = async || {
+            let shard = self.group_of_token(leased.token);
+            let message = leased.message.moved_to(shard);
+            self.query_content(
+                shard,
+                Leased {
+                    message,
+                    ..leased.clone()
+                },
+            )
+            .await
+        };
+        match read().await {
+            Ok(None) if self.catch_up_if_possible().await => read().await,
+            read => read,
+        }
     }
 
     /// Reads in this handle's Raft group. The origin of a request has no state of a shard, so a replica adds the lease's details.

@@ -7,6 +7,7 @@
 //! | `propose` | how a command reaches one group's leader, which authorizes it |
 //! | `publisher` | keeps a publisher's order when a target changes its group |
 //! | `resend` | repeats requests across changes of the leader |
+//! | `moving` | repeats requests across moves of queues |
 //! | `pacing` | delays costly declares and updates |
 //! | `queues` | declare, update, purge, pause, delete and describe queues |
 //! | `activity`, `gauges` | the counters and the gauges that monitoring agents read |
@@ -38,6 +39,7 @@ mod exchanges;
 mod explain;
 mod gauges;
 mod leasing;
+mod moving;
 mod operate;
 mod pacing;
 mod partitions;
@@ -103,7 +105,10 @@ use crate::net::socket::{Socket, Sockets};
 use crate::net::stalls::Stalls;
 use crate::pipeline::Pipeline;
 use crate::placed::Shards;
-pub use crate::placed::{PlacementView, PlacementsView, ReplicaRole, ReplicaView, ShardState, ShardView};
+pub use crate::placed::{
+    MoveMember, MoveOptions, MoveStatus, MoveView, PAUSE_MAX_DEFAULT, PlacementView, PlacementsView,
+    ReplicaRole, ReplicaView, RunningMove, ShardState, ShardView,
+};
 pub use crate::position::{Answered, Position};
 use crate::pubsub::{Peers, Subscriptions};
 use crate::relay::Relays;

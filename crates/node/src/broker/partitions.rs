@@ -22,22 +22,32 @@ use crate::placed::Partition;
 const NO_MESSAGE: Selector = Selector::Message(MessageId { index: 0, number: 0 });
 
 impl Broker {
+    /// A command that a move refuses waits for its end. That of a schedule does not, because it depends on its target's group.
     pub(super) async fn propose_in_its_groups(
         &self,
         id: Option<RequestId>,
         command: Command,
         contents: Vec<Bytes>,
     ) -> Answered<Reply> {
+        if !self.has_placements() || matches!(command, Command::ChangeSchedule { .. }) {
+            return self.propose_once(id, command, contents).await;
+        }
+        let call = || Box::pin(self.propose_once(id, command.clone(), contents.clone()));
+        self.across_moves(call).await
+    }
+
+    async fn propose_once(
+        &self,
+        id: Option<RequestId>,
+        command: Command,
+        contents: Vec<Bytes>,
+    ) -> Answered<Reply> {
         match command {
-            Command::Settle { settlements } => {
-                let parts = self.route_settlements(settlements).await?;
-                let (places, commands) = commands_of(parts, |settlements| Command::Settle { settlements });
-                join_settled(places, self.propose_in_each(id, commands).await?)
-            }
+            Command::Settle { settlements } => self.settle_in_each(id, settlements, Settling::Each).await,
             Command::Transact {
                 settlements,
                 publishes,
-            } if publishes.is_empty() => self.transact_in_each(id, settlements).await,
+            } if publishes.is_empty() => self.settle_in_each(id, settlements, Settling::Atomic).await,
             Command::Publish(_) | Command::Offer(_) | Command::Transact { .. } => {
                 self.publish_in_its_group(id, command, contents).await
             }
@@ -70,19 +80,60 @@ impl Broker {
         id: Option<RequestId>,
         settlements: Vec<Settlement>,
     ) -> Result<BoxFuture<'static, Answered<Reply>>, BrokerError> {
-        let parts = self.route_settlements(settlements).await?;
-        let (places, commands) = commands_of(parts, |settlements| Command::Settle { settlements });
+        let (places, commands) = commands_of(self.route_settlements(settlements).await?, Settling::Each);
         for (shard, command) in &commands {
             self.check_in(*shard, command, true).await?;
         }
-        let mut answers = Vec::with_capacity(commands.len());
+        let (again, mut answers) = (self.kept_for_moves(&commands), Vec::with_capacity(commands.len()));
         // The root's part is the first, and only it can be refused now.
         for (shard, command) in commands {
             answers.push(self.submit_in(shard, id, command).await?);
         }
+        let broker = self.clone();
         Ok(Box::pin(async move {
-            join_settled(places, all_or_unknown(join_all(answers).await)?)
+            let answers = broker.repeat_refused(id, join_all(answers).await, again).await;
+            Settling::Each.join(places, all_or_unknown(answers)?)
         }))
+    }
+
+    async fn settle_in_each(
+        &self,
+        id: Option<RequestId>,
+        settlements: Vec<Settlement>,
+        how: Settling,
+    ) -> Answered<Reply> {
+        let (places, commands) = commands_of(self.route_settlements(settlements).await?, how);
+        let again = self.kept_for_moves(&commands);
+        let answers = self.answers_of_each(id, commands).await?;
+        how.join(
+            places,
+            all_or_unknown(self.repeat_refused(id, answers, again).await)?,
+        )
+    }
+
+    fn kept_for_moves(&self, commands: &[(ShardId, Command)]) -> Vec<Command> {
+        let kept = commands.iter().filter(|_| self.has_placements());
+        kept.map(|(_, command)| command.clone()).collect()
+    }
+
+    /// Proposes again those parts of a settlement that a move has refused. Several could meet in one group, where they must not
+    /// share a request id.
+    async fn repeat_refused(
+        &self,
+        id: Option<RequestId>,
+        mut answers: Vec<Answered<Reply>>,
+        commands: Vec<Command>,
+    ) -> Vec<Answered<Reply>> {
+        let id = id.filter(|_| answers.len() == 1);
+        for (answer, command) in answers.iter_mut().zip(commands) {
+            if let Some(refusing) = answer.as_ref().err().and_then(BrokerError::refusing_move) {
+                *answer = match self.wait_for_move(refusing).await {
+                    Ok(()) => self.propose(id, command).await,
+                    Err(error) => Err(error),
+                };
+            }
+        }
+        answers
     }
 
     /// Proposes the parts of one request under the same request id, and none if one of their shards is known to refuse.
@@ -91,13 +142,26 @@ impl Broker {
         id: Option<RequestId>,
         commands: Vec<(ShardId, Command)>,
     ) -> Result<(Position, Vec<Reply>), BrokerError> {
+        let answers = self.answers_of_each(id, commands).await?;
+        // The partitions are not sealed at the same moment. A purge or an operation can be repeated as a whole.
+        match answers.iter().find_map(|it| it.as_ref().err()?.refusing_move()) {
+            Some(refusing) => Err(Rejection::Moving(refusing).into()),
+            None => all_or_unknown(answers),
+        }
+    }
+
+    async fn answers_of_each(
+        &self,
+        id: Option<RequestId>,
+        commands: Vec<(ShardId, Command)>,
+    ) -> Result<Vec<Answered<Reply>>, BrokerError> {
         for (shard, command) in &commands {
             self.check_in(*shard, command, !self.uses_callers_ids()).await?;
         }
         let calls = commands
             .into_iter()
             .map(|(shard, command)| self.propose_in(shard, id, command, Vec::new()));
-        all_or_unknown(join_all(calls).await)
+        Ok(join_all(calls).await)
     }
 
     async fn publish_in_its_group(
@@ -120,21 +184,6 @@ impl Broker {
         }
     }
 
-    async fn transact_in_each(&self, id: Option<RequestId>, settlements: Vec<Settlement>) -> Answered<Reply> {
-        let parts = self.route_settlements(settlements).await?;
-        let (places, commands) = commands_of(parts, |settlements| Command::Transact {
-            settlements,
-            publishes: Vec::new(),
-        });
-        let (position, replies) = self.propose_in_each(id, commands).await?;
-        let settled = in_request_order(places, replies, |reply| match reply {
-            Reply::Transacted { settled, .. } => Ok(settled),
-            other => Err(unexpected(&other)),
-        })?;
-        let published = Vec::new();
-        Ok((position, Reply::Transacted { settled, published }))
-    }
-
     async fn operate_in_each(
         &self,
         id: Option<RequestId>,
@@ -154,10 +203,11 @@ impl Broker {
             self.check_before_forwarding(&command(Vec::new())).await?;
             return Err(refused.into());
         }
-        let (mut parts, mut commands) = (Vec::new(), Vec::new());
+        let (mut parts, mut commands, has_moved) = (Vec::new(), Vec::new(), self.has_moved_messages());
         for partition in Partition::all(&shards) {
             let local = selectors.iter().enumerate();
-            let local = local.filter_map(|(place, it)| Some((place, partition.local_selector(it)?)));
+            let local =
+                local.filter_map(|(place, it)| Some((place, partition.local_selector(it, has_moved)?)));
             let (places, messages): (Vec<_>, Vec<_>) = local.unzip();
             if !places.is_empty() {
                 parts.push((partition, places));
@@ -305,22 +355,45 @@ fn subjects(command: &Command) -> Vec<Destination> {
     }
 }
 
-fn commands_of<T>(
-    parts: Parts<T>,
-    command: impl Fn(Vec<T>) -> Command,
-) -> (Vec<Vec<usize>>, Vec<(ShardId, Command)>) {
+/// The two requests that only settle.
+#[derive(Clone, Copy)]
+enum Settling {
+    Each,
+    /// A transaction, which is atomic in each group.
+    Atomic,
+}
+
+impl Settling {
+    fn join(self, places: Vec<Vec<usize>>, (position, replies): (Position, Vec<Reply>)) -> Answered<Reply> {
+        let reply = match self {
+            Self::Each => Reply::Settled(in_request_order(places, replies, |reply| match reply {
+                Reply::Settled(results) => Ok(results),
+                other => Err(unexpected(&other)),
+            })?),
+            Self::Atomic => Reply::Transacted {
+                settled: in_request_order(places, replies, |reply| match reply {
+                    Reply::Transacted { settled, .. } => Ok(settled),
+                    other => Err(unexpected(&other)),
+                })?,
+                published: Vec::new(),
+            },
+        };
+        Ok((position, reply))
+    }
+}
+
+fn commands_of(parts: Parts<Settlement>, how: Settling) -> (Vec<Vec<usize>>, Vec<(ShardId, Command)>) {
+    let command = |settlements| match how {
+        Settling::Each => Command::Settle { settlements },
+        Settling::Atomic => Command::Transact {
+            settlements,
+            publishes: Vec::new(),
+        },
+    };
     let parts = parts.into_iter();
     parts
         .map(|(shard, places, items)| (places, (shard, command(items))))
         .unzip()
-}
-
-fn join_settled(places: Vec<Vec<usize>>, (position, replies): (Position, Vec<Reply>)) -> Answered<Reply> {
-    let results = in_request_order(places, replies, |reply| match reply {
-        Reply::Settled(results) => Ok(results),
-        other => Err(unexpected(&other)),
-    })?;
-    Ok((position, Reply::Settled(results)))
 }
 
 /// The replies of the parts of one request, and the log position of the last. If only some fail, the outcome is unknown.

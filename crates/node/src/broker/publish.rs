@@ -7,7 +7,7 @@ use quorate_core::MachineVersion;
 use quorate_core::command::{self, Command, NewMessage, RoutingFields, Target};
 use quorate_core::ids::{MessageId, Millis, QueueName, RequestId, ShardId, Timestamp};
 use quorate_core::limits::PRIORITY_MAX;
-use quorate_core::outcome::{self, Duplicate, Reply};
+use quorate_core::outcome::{self, Duplicate, Rejection, Reply};
 
 use super::{Answered, Broker, Position, Publisher, check_count, unexpected};
 use crate::access::Action;
@@ -15,7 +15,7 @@ use crate::config::{BODY_BYTES_MAX, HEADERS_BYTES_MAX, Limits};
 use crate::content::Content;
 use crate::error::BrokerError;
 use crate::pipeline::{Pending, Sender};
-use crate::shard::batcher::{Committed, Proposal, Submitted};
+use crate::shard::batcher::{Committed, Proposal, Sequence, Submitted};
 use crate::shard::work;
 
 /// Maximum bytes of bodies and headers in a command with several messages.
@@ -79,6 +79,10 @@ impl Broker {
     ) -> Result<SubmittedPublishes, BrokerError> {
         let exchanges = publishes.as_slice().iter().filter_map(|it| it.target.exchange());
         self.declare_for(Action::Write, exchanges).await?;
+        // A refused publish ends its stream. Waiting here spares the client's retries that.
+        while let Some(id) = publishes.as_slice().first().and_then(|it| self.move_of(it)) {
+            self.wait_for_move(id).await?;
+        }
         // Each submission goes either to the root or to shards.
         if publishes
             .as_slice()
@@ -94,7 +98,7 @@ impl Broker {
             .as_slice()
             .iter()
             .skip(1)
-            .take_while(|it| !self.goes_to_shard(it))
+            .take_while(|it| !self.goes_to_shard(it) && self.move_of(it).is_none())
             .count();
         publisher.wait_for_others(self, ShardId::ROOT).await;
         let alarm = self.alarm().await?;
@@ -150,7 +154,12 @@ impl Broker {
                     .await?,
             )
         };
-        Ok(SubmittedPublishes(InFlight::InRoot { submitted, refused }))
+        let sequence = publisher.sequence.clone();
+        Ok(SubmittedPublishes(InFlight::InRoot {
+            submitted,
+            refused,
+            sequence,
+        }))
     }
 
     /// Takes the publishes up to the first that goes to the root. The pipelines keep each shard's publishes in order.
@@ -190,11 +199,12 @@ impl Broker {
     }
 
     fn goes_to_shard(&self, publish: &Publish) -> bool {
-        let key = publish
-            .messages
-            .first()
-            .map_or("", |message| &message.content.routing_key);
-        self.is_target_placed(&publish.target, key)
+        self.is_target_placed(&publish.target, publish.first_key())
+    }
+
+    /// The running move that includes the target of a publish.
+    fn move_of(&self, publish: &Publish) -> Option<u64> {
+        self.look_for_placement(|state| state.move_of_target(&publish.target, publish.first_key()))?
     }
 
     /// The target queues that look at headers, for their dead-letter exchange or to deduplicate. Reads the state only
@@ -223,6 +233,12 @@ impl Broker {
     }
 }
 
+impl Publish {
+    fn first_key(&self) -> &str {
+        self.messages.first().map_or("", |it| &it.content.routing_key)
+    }
+}
+
 /// Publishes that are in flight.
 pub struct SubmittedPublishes(InFlight);
 
@@ -232,6 +248,7 @@ enum InFlight {
         submitted: Option<Submitted>,
         /// One item per publish: the error if it was refused before submission.
         refused: Vec<Option<BrokerError>>,
+        sequence: Sequence,
     },
     InShards(Vec<Result<Pending, BrokerError>>),
 }
@@ -243,11 +260,25 @@ impl SubmittedPublishes {
             InFlight::InRoot {
                 submitted: None,
                 refused,
+                ..
             } => Ok(answers(None, refused)),
             InFlight::InRoot {
                 submitted: Some(submitted),
                 refused,
-            } => Ok(answers(Some(submitted.answer().await?), refused)),
+                sequence,
+            } => {
+                let committed = submitted.answer().await?;
+                // The client repeats it, and no later one may overtake it.
+                if let Some(Err(moving)) = committed
+                    .outcomes
+                    .iter()
+                    .find(|it| matches!(it, Err(Rejection::Moving(_))))
+                {
+                    sequence.fail();
+                    return Err(moving.clone().into());
+                }
+                Ok(answers(Some(committed), refused))
+            }
             InFlight::InShards(pending) => {
                 let mut answers = Vec::with_capacity(pending.len());
                 for pending in pending {

@@ -35,6 +35,7 @@ pub(crate) fn until_applied<'a>(
             |link| link.leadership.subscribe(),
         );
         let (mut may_have_applied, mut refusal) = (false, BrokerError::NoLeader);
+        let mut awaited = 0;
         while Instant::now() < give_up_at {
             if mutant!("forward-lost")
                 && may_have_applied
@@ -66,6 +67,14 @@ pub(crate) fn until_applied<'a>(
                     }
                     renew(&mut submission.proposal.requests);
                 }
+                // An earlier attempt may still arrive. It must find its ids taken if the move is undone.
+                Ok(decided)
+                    if may_have_applied
+                        && let Some(id) = decided.refusing_move().filter(|id| *id != 0 && *id != awaited) =>
+                {
+                    awaited = id;
+                    drop(tokio::time::timeout_at(give_up_at, broker.wait_for_move(id)).await);
+                }
                 Ok(mut decided) => {
                     for (_, error) in decided.refused.iter_mut().filter(|_| may_have_applied) {
                         *error = BrokerError::Unknown(format!(
@@ -95,6 +104,20 @@ pub(crate) fn until_applied<'a>(
             refusal
         })
     })
+}
+
+impl Decided {
+    fn refusing_move(&self) -> Option<u64> {
+        let refusals = self
+            .committed
+            .outcomes
+            .iter()
+            .filter_map(|outcome| match outcome {
+                Err(Rejection::Moving(id)) => Some(*id),
+                _ => None,
+            });
+        refusals.max()
+    }
 }
 
 async fn attempt(

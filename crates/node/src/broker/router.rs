@@ -97,7 +97,7 @@ impl Broker {
     }
 
     /// Reads the root's state, unless there has never been a placement.
-    pub(super) fn look_for_placement<T>(&self, look: impl FnOnce(&State) -> T) -> Option<T> {
+    pub(crate) fn look_for_placement<T>(&self, look: impl FnOnce(&State) -> T) -> Option<T> {
         self.has_placements().then(|| self.look_at_root(look))
     }
 
@@ -149,7 +149,7 @@ impl Broker {
     /// Splits settlements by the group of their lease, the root's first.
     pub(crate) fn split_settlements(&self, settlements: Vec<Settlement>) -> Parts<Settlement> {
         let shards = self.look_for_placement(|state| {
-            Vec::from_iter(settlements.iter().map(|it| shard_of_token(state, it.token)))
+            Vec::from_iter(settlements.iter().map(|it| state.group_of_token(it.token)))
         });
         let Some(shards) = shards else {
             return vec![(ShardId::ROOT, (0..settlements.len()).collect(), settlements)];
@@ -178,9 +178,9 @@ impl Broker {
         Ok(self.split_settlements(settlements))
     }
 
-    /// The group that granted a lease. The root, if its queue is gone.
+    /// The group that has a lease. The root, if its queue is gone.
     pub(crate) fn group_of_token(&self, token: Token) -> ShardId {
-        self.look_for_placement(|state| shard_of_token(state, token))
+        self.look_for_placement(|state| state.group_of_token(token))
             .unwrap_or(ShardId::ROOT)
     }
 }
@@ -191,20 +191,20 @@ fn may_be_misrouted(shard: ShardId, command: &Command, answer: &Answered<Reply>)
         let mut exchanges = command.publishes().iter().filter_map(|it| it.target.exchange());
         exchanges.all(|name| name.as_str() == DEFAULT_EXCHANGE)
     };
-    match answer {
-        Err(BrokerError::Rejected(Rejection::CrossPlacement(_))) => true,
+    let rejection = match answer {
+        Err(BrokerError::Rejected(Rejection::TransactionRefused { cause, .. })) => Some(&**cause),
+        Err(BrokerError::Rejected(rejection)) => Some(rejection),
+        _ => None,
+    };
+    match (rejection, answer) {
+        (Some(Rejection::CrossPlacement(_)), _) => true,
         // The root knows every target.
         _ if shard == ShardId::ROOT => false,
-        Err(BrokerError::Rejected(Rejection::QueueNotFound(_) | Rejection::ExchangeNotFound(_))) => true,
-        Err(BrokerError::Rejected(Rejection::Unroutable { .. })) => names_queues(),
-        Ok((_, Reply::Published(it))) => it.unroutable.len() == it.count as usize && names_queues(),
+        (Some(Rejection::QueueNotFound(_) | Rejection::ExchangeNotFound(_)), _) => true,
+        (Some(Rejection::Unroutable { .. }), _) => names_queues(),
+        (_, Ok((_, Reply::Published(it)))) => it.unroutable.len() == it.count as usize && names_queues(),
         _ => false,
     }
-}
-
-fn shard_of_token(state: &State, token: Token) -> ShardId {
-    let placement = state.placement_of_queue_id(token.queue);
-    placement.map_or(ShardId::ROOT, |placement| placement.shard_of_token(token))
 }
 
 /// Also returns whether the command names something unknown.
@@ -217,7 +217,7 @@ fn route(state: &State, command: &Command, publisher: u64) -> Result<(ShardId, b
                 continue;
             }
             route.require_placement(state.placement_of_queue_id(token.queue))?;
-            route.require_shard(shard_of_token(state, *token))?;
+            route.require_shard(state.group_of_token(*token))?;
         }
     }
     for publish in command.publishes() {

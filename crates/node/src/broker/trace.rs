@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_core::event::Change;
-use quorate_core::ids::VhostName;
+use quorate_core::ids::{MessageId, VhostName};
 use tokio::time::Instant;
 
 use super::Broker;
@@ -24,11 +24,7 @@ impl Broker {
     pub async fn trace(&self, vhost: &VhostName, of: TraceOf) -> Result<Trace, BrokerError> {
         self.shard().check_not_diverged()?;
         if let TraceOf::Message(id) = of {
-            let (shard, id) = id.split();
-            return match self.in_member(shard) {
-                Some(member) => member.trace_in_group(vhost, &TraceOf::Message(id)).await,
-                None => Ok(Trace::default()),
-            };
+            return self.trace_message(vhost, id).await;
         }
         let mut trace = self.trace_in_group(vhost, &of).await?;
         // The ranges of the journal are those of the root.
@@ -37,6 +33,25 @@ impl Broker {
             trace.events.extend(found.events);
             trace.truncated |= found.truncated || trace.events.len() > EVENTS_MAX;
             trace.events.truncate(EVENTS_MAX);
+        }
+        Ok(trace)
+    }
+
+    /// The ranges of the journal are those of the group in which the message was published. A move can take it to any other.
+    async fn trace_message(&self, vhost: &VhostName, id: MessageId) -> Result<Trace, BrokerError> {
+        let (published_in, local) = id.split();
+        let mut trace = match self.in_member(published_in) {
+            Some(member) => member.trace_in_group(vhost, &TraceOf::Message(local)).await?,
+            None => Trace::default(),
+        };
+        if self.has_moved_messages() {
+            for member in std::iter::once(self.clone()).chain(self.in_replicas()) {
+                let moved = TraceOf::Message(id.moved_to(member.consensus().shard()));
+                trace
+                    .events
+                    .extend(member.trace_in_group(vhost, &moved).await?.events);
+            }
+            trace.events.sort_by_key(|traced| traced.at);
         }
         Ok(trace)
     }

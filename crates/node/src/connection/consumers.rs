@@ -1,6 +1,6 @@
 //! The consumers of a connection, over its [`Session`].
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
 use quorate_core::command::{Command, SettingsPatch, Settlement, Verdict};
@@ -11,7 +11,7 @@ use quorate_core::outcome::Reply;
 use super::Connection;
 use crate::broker::unexpected;
 use crate::error::BrokerError;
-use crate::session::{Event, Session, Subscription};
+use crate::session::{Event, Session, Subscription, locate};
 use crate::shard::stats::activity::Count;
 
 impl Connection {
@@ -63,19 +63,15 @@ impl Connection {
         &mut self,
         consumers: &[ConsumerId],
     ) -> Result<Vec<(ConsumerId, Leased)>, BrokerError> {
-        let mut leases = self.remove_consumers(consumers).await?;
-        leases.retain(|(_, leased)| {
-            self.session
-                .as_ref()
-                .is_some_and(|session| !session.has_delivered(leased))
-        });
-        Ok(leases)
+        let leases = self.remove_consumers(consumers).await?.into_iter();
+        let unpassed = leases.filter(|(.., was_passed)| !was_passed);
+        Ok(unpassed.map(|(consumer, leased, _)| (consumer, leased)).collect())
     }
 
     /// Removes a consumer and releases all its leases.
     pub async fn unsubscribe(&mut self, consumer: ConsumerId) -> Result<(), BrokerError> {
         let leases = self.remove_consumers(&[consumer]).await?.into_iter();
-        let released = leases.map(|(_, leased)| Settlement {
+        let released = leases.map(|(_, leased, _)| Settlement {
             token: leased.token,
             verdict: Verdict::Release,
         });
@@ -83,27 +79,56 @@ impl Connection {
         self.catch_up().await
     }
 
-    /// Returns the leases that the consumers still hold.
+    /// Returns the leases that the consumers still hold, each with whether it was passed on.
     async fn remove_consumers(
         &mut self,
         consumers: &[ConsumerId],
-    ) -> Result<Vec<(ConsumerId, Leased)>, BrokerError> {
+    ) -> Result<Vec<(ConsumerId, Leased, bool)>, BrokerError> {
         let (Some(attached), false) = (&mut self.session, consumers.is_empty()) else {
             return Ok(Vec::new());
         };
-        let (session, mut queues, mut shards) = (attached.id(), Vec::new(), BTreeSet::from([ShardId::ROOT]));
-        for (queue, groups) in consumers.iter().filter_map(|consumer| attached.cancel(*consumer)) {
-            queues.push(queue);
-            shards.extend(groups);
-        }
+        let (session, broker) = (attached.id(), &self.broker);
+        let mut removed = BTreeMap::from_iter(
+            consumers
+                .iter()
+                .filter_map(|id| Some((*id, attached.cancel(*id)?))),
+        );
+        let queues = Vec::from_iter(removed.values().map(|it| it.asked.queue.clone()));
         self.catch_up().await?;
         self.finish_auto_deletes(&queues).await?;
-        // The leases in a shard that does not answer stay with the session.
-        let reads = shards
-            .into_iter()
-            .map(|shard| self.broker.query_outstanding(shard, session));
-        let mut leases = Vec::from_iter(join_all(reads).await.into_iter().flatten().flatten());
-        leases.retain(|(consumer, _)| consumers.contains(consumer));
+        let read = async || {
+            let located =
+                broker.look_at_root(|state| Vec::from_iter(queues.iter().map(|it| locate(state, it))));
+            let shards = located.iter().flat_map(|(shards, _)| shards).copied();
+            // The leases in a shard that does not answer stay with the session.
+            let read = async |shard| {
+                (
+                    shard,
+                    broker.query_outstanding(shard, session).await.unwrap_or_default(),
+                )
+            };
+            let found = join_all(
+                BTreeSet::from_iter(shards.chain([ShardId::ROOT]))
+                    .into_iter()
+                    .map(read),
+            )
+            .await;
+            (located, found)
+        };
+        let (located, found) = broker.between_moves(read).await;
+        for (consumer, (_, arrival)) in removed.values_mut().zip(located) {
+            consumer.passed.follow(arrival);
+        }
+        let mut leases = Vec::new();
+        for (shard, outstanding) in found {
+            for (id, leased) in outstanding.into_iter().filter(|(id, _)| consumers.contains(id)) {
+                // The leases of a consumer that has ended before may have been passed on.
+                let was_passed = removed
+                    .get(&id)
+                    .is_none_or(|it| it.passed.contains(shard, leased.token.grant));
+                leases.push((id, leased, was_passed));
+            }
+        }
         Ok(leases)
     }
 
@@ -132,6 +157,16 @@ impl Connection {
 
     /// Leases the next message of a queue until it is settled or the connection ends.
     pub async fn get(&mut self, queue: QueueName) -> Result<Option<Leased>, BrokerError> {
+        loop {
+            let got = self.get_once(queue.clone()).await;
+            match got.as_ref().err().and_then(BrokerError::refusing_move) {
+                Some(id) => self.broker.wait_for_move(id).await?,
+                None => return got,
+            }
+        }
+    }
+
+    async fn get_once(&mut self, queue: QueueName) -> Result<Option<Leased>, BrokerError> {
         let (session, consumer) = (self.session().await?.id(), ConsumerId::GET);
         let shards = self.broker.groups_of(&queue).await;
         let get = Command::Get {

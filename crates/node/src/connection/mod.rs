@@ -355,10 +355,7 @@ impl Connection {
     pub fn settle(&self, settlements: &[Settlement]) {
         for part in settlements.chunks(MESSAGES_PER_REQUEST_MAX) {
             for (shard, _, settlements) in self.broker.split_settlements(part.to_vec()) {
-                drop(
-                    self.broker
-                        .submit_own(shard, Some(Command::Settle { settlements })),
-                );
+                drop(self.submit_settle(shard, settlements));
             }
         }
     }
@@ -366,7 +363,14 @@ impl Connection {
     /// Settles one lease. The reply is [`Reply::Settled`], with its result first.
     #[must_use]
     pub fn settle_one(&self, settlement: Settlement) -> Pending {
-        let (shard, settlements) = (self.broker.group_of_token(settlement.token), vec![settlement]);
+        self.submit_settle(self.broker.group_of_token(settlement.token), vec![settlement])
+    }
+
+    fn submit_settle(&self, shard: ShardId, settlements: Vec<Settlement>) -> Pending {
+        // A move may have taken the leases there.
+        if shard != ShardId::ROOT {
+            self.entry.0.note_use(shard);
+        }
         self.broker
             .submit_own(shard, Some(Command::Settle { settlements }))
     }
@@ -380,17 +384,11 @@ impl Connection {
     ) -> Result<Reply, BrokerError> {
         if !settlements.is_empty() {
             self.catch_up().await?;
-            let mut current = BTreeSet::new();
-            let groups =
-                BTreeSet::from_iter(settlements.iter().map(|it| self.broker.group_of_token(it.token)));
-            for shard in self.entry.0.used_shards().filter(|it| groups.contains(it)) {
-                let leases = self.broker.query_outstanding(shard, self.session_id).await?;
-                current.extend(leases.into_iter().map(|(_, leased)| leased.token));
-            }
-            self.look(|state| {
-                settlements
-                    .retain(|it| current.contains(&it.token) || state.lease_details(it.token).is_some());
-            });
+            let current = self
+                .broker
+                .between_moves(|| self.current_leases(&settlements))
+                .await?;
+            settlements.retain(|it| current.contains(&it.token));
         }
         if settlements.is_empty() && publishes.is_empty() {
             return Ok(Reply::Done);
@@ -406,6 +404,20 @@ impl Connection {
             true => Ok(self.broker.propose(None, command).await?.1),
             false => self.enqueue(channel, command, encoder.contents).await?.await,
         }
+    }
+
+    /// The tokens of these settlements whose leases have not ended, and maybe others.
+    async fn current_leases(&self, settlements: &[Settlement]) -> Result<BTreeSet<Token>, BrokerError> {
+        let tokens = settlements.iter().map(|it| it.token);
+        let mut current = self.look(|state| {
+            BTreeSet::from_iter(tokens.clone().filter(|it| state.lease_details(*it).is_some()))
+        });
+        let groups = BTreeSet::from_iter(tokens.map(|it| self.broker.group_of_token(it)));
+        for shard in groups.into_iter().filter(|it| *it != ShardId::ROOT) {
+            let leases = self.broker.query_outstanding(shard, self.session_id).await?;
+            current.extend(leases.into_iter().map(|(_, leased)| leased.token));
+        }
+        Ok(current)
     }
 
     /// Reads a queue's settings from this node's state.

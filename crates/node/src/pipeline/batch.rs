@@ -48,6 +48,8 @@ pub(super) struct Batch {
     pub(super) weight: usize,
     /// They send nothing else until it is decided.
     pub(super) sources: Vec<Source>,
+    /// A move refuses a command as a whole, and must delay only its own source.
+    pub(super) keeps_sources_apart: bool,
 }
 
 impl Batch {
@@ -63,6 +65,7 @@ impl Batch {
             && let Some(Command::Settle { settlements }) = &mut item.command
             && let Some(earlier) = self.items.iter_mut().rev().find(|earlier| !earlier.is_publish())
             && earlier.caller.is_none()
+            && (earlier.source == item.source || !self.keeps_sources_apart)
             && let Some(Command::Settle { settlements: earlier }) = &mut earlier.command
             && earlier.len() + settlements.len() <= MESSAGES_PER_REQUEST_MAX
         {
@@ -79,6 +82,7 @@ impl Batch {
             && (!last.merged.is_empty() || is_plain(earlier, &last.contents) && is_unlimited(queue))
         {
             earlier.messages.append(&mut offer.messages);
+            last.weight += item.weight;
             last.contents.append(&mut item.contents);
             return last.merged.push(item.waiter);
         }
@@ -109,6 +113,12 @@ impl Item {
     /// Keeps the buffer space of a publish until it is answered.
     pub(super) fn hold(&mut self, weight: usize, buffered: Reservation) {
         (self.weight, self.waiter.buffered) = (weight, Some(buffered));
+    }
+
+    pub(super) fn free_space(&mut self) {
+        for waiter in std::iter::once(&mut self.waiter).chain(&mut self.merged) {
+            waiter.buffered = None;
+        }
     }
 
     fn is_publish(&self) -> bool {

@@ -19,13 +19,17 @@
 //! A publish that was routed by an outdated copy of the root is passed on to the pipeline of its target's current group.
 //! While a group does not answer, those that wait for it fail once their target has left it.
 //!
+//! The commands that a move of queues refuses are [held](hold) until its end.
+//!
 //! Backpressure: a publisher waits for buffer space. Other commands do not wait and are bounded by their
 //! senders: a connection has one in flight at a time, plus the settlements of its deliveries.
 
 mod batch;
+mod hold;
 mod send;
 mod turns;
 
+use std::collections::BTreeSet;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -37,12 +41,14 @@ use parking_lot::Mutex;
 use quorate_core::command::{Command, Request};
 use quorate_core::ids::{RequestId, ShardId};
 use quorate_core::outcome::Reply;
+use quorate_core::placement::ShardChange;
 use quorate_raft::Consensus;
-use tokio::sync::{Notify, oneshot, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 pub(crate) use self::batch::is_unlimited;
 use self::batch::{Batch, Item};
+use self::hold::Hold;
 use self::send::Slot;
 use self::turns::{Source, Turns};
 use crate::access::Caller;
@@ -72,6 +78,8 @@ pub(crate) struct Pipeline {
     ready: Notify,
     buffer: ByteBudget,
     reserve: ByteBudget,
+    /// The sources that wait for the end of a move.
+    held: watch::Sender<BTreeSet<Source>>,
     /// One for each slot.
     route_checks: watch::Sender<[RouteCheck; BATCHES_MAX]>,
 }
@@ -123,6 +131,7 @@ impl Pipeline {
             ready: Notify::new(),
             buffer: ByteBudget::new(BUFFER_BYTES),
             reserve: ByteBudget::new(RESERVE_BYTES),
+            held: watch::Sender::default(),
             route_checks: watch::Sender::default(),
         });
         (pipeline.clone(), Commands(pipeline))
@@ -147,6 +156,7 @@ impl Pipeline {
         let source = Source::of(caller.session, &sender, &command);
         let (mut item, pending) = Item::new(source, COMMAND_BYTES);
         if !contents.is_empty() {
+            self.wait_while_held(source).await;
             self.reserve_space(consensus, &mut item, &command, &contents)
                 .await?;
         }
@@ -213,7 +223,7 @@ impl Pipeline {
     }
 
     /// Sends one batch after another.
-    async fn send_batches(&self, mut slot: Slot<'_>, broker: &Broker) {
+    async fn send_batches(&self, mut slot: Slot<'_>, broker: &Broker, holds: &mpsc::UnboundedSender<Hold>) {
         let is_unlimited = |queue: &_| broker.consensus().with_state(|state| is_unlimited(state, queue));
         let mut batch = Batch::default();
         loop {
@@ -231,9 +241,14 @@ impl Pipeline {
             if has_more {
                 self.ready.notify_one();
             }
+            batch.keeps_sources_apart = broker.has_placements();
             taken.into_iter().for_each(|item| batch.add(item, is_unlimited));
             if !batch.items.is_empty() {
-                slot.send(&mut batch).await;
+                for (source, mut hold) in slot.send(&mut batch).await {
+                    batch.sources.retain(|other| *other != source);
+                    self.begin_hold(&mut hold);
+                    drop(holds.send(hold));
+                }
             }
             batch.weight = batch.items.iter().map(|item| item.weight).sum();
             // Commands that were kept stay ahead of the later ones of their sources.
@@ -247,13 +262,26 @@ impl Pipeline {
 impl Broker {
     /// Submits a command of the node itself, without contents. It follows the earlier commands of this handle's connection.
     pub(crate) fn submit_own(&self, shard: ShardId, command: Option<Command>) -> Pending {
-        let settlements = match &command {
+        self.submit_own_with(shard, command, Vec::new())
+    }
+
+    /// It waits for no buffer space, so the caller must limit the contents in flight.
+    pub(crate) fn submit_own_with(
+        &self,
+        shard: ShardId,
+        command: Option<Command>,
+        contents: Vec<Bytes>,
+    ) -> Pending {
+        let bytes = match &command {
             Some(Command::Settle { settlements }) => size_of_val(&settlements[..]),
+            Some(Command::ChangeShard(ShardChange::Import(import))) => {
+                import.items.len() * COMMAND_BYTES + contents.iter().map(Bytes::len).sum::<usize>()
+            }
             _ => 0,
         };
         let source = self.caller().session.map_or(Source::Other, Source::Connection);
-        let (mut item, pending) = Item::new(source, COMMAND_BYTES + settlements);
-        item.command = command;
+        let (mut item, pending) = Item::new(source, COMMAND_BYTES + bytes);
+        (item.command, item.contents) = (command, contents);
         self.pipeline(shard).push(item);
         pending
     }
@@ -290,12 +318,23 @@ fn stopped() -> BrokerError {
 impl Commands {
     /// Sends to the shard of a link, or else to the root.
     pub(crate) async fn run(self, broker: Broker, link: Option<Arc<Link>>) {
+        // A source has at most one hold.
+        let (holds, mut begun) = mpsc::unbounded_channel();
+        let shard = link.as_ref().map_or(ShardId::ROOT, |link| link.shard);
         let send = |number| {
             let slot = Slot::new(&self.0, number, &broker, link.as_deref());
-            self.0.send_batches(slot, &broker)
+            self.0.send_batches(slot, &broker, &holds)
         };
         let mut slots = FuturesUnordered::from_iter((0..BATCHES_MAX).map(send));
-        slots.next().await;
+        let mut held = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                biased;
+                _ = slots.next() => return,
+                Some(hold) = begun.recv() => held.push(self.0.end_hold(&broker, shard, hold)),
+                Some(()) = held.next() => {}
+            }
+        }
     }
 }
 

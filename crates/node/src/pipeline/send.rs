@@ -10,6 +10,7 @@ use quorate_mutants::mutant;
 use tokio::time::Instant;
 
 use super::batch::{Batch, Item};
+use super::hold::{Hold, Holds};
 use super::{Answer, Pipeline, RouteCheck};
 use crate::broker::{Broker, Position, until_applied};
 use crate::error::BrokerError;
@@ -62,8 +63,8 @@ impl<'a> Slot<'a> {
         }
     }
 
-    /// Leaves in the batch the items that must be sent again.
-    pub(super) async fn send(&mut self, Batch { items, sources, .. }: &mut Batch) {
+    /// Leaves in the batch the items that must be sent again. Returns those that wait for a move.
+    pub(super) async fn send(&mut self, Batch { items, sources, .. }: &mut Batch) -> Holds {
         let (pipeline, number) = (self.pipeline, self.number);
         let record = |check: RouteCheck| {
             pipeline.route_checks.send_if_modified(|all| {
@@ -102,7 +103,7 @@ impl<'a> Slot<'a> {
             proposal.requests.into_iter().zip(callers),
             proposal.contents.into_iter(),
         );
-        let mut has_caught_up = false;
+        let (mut has_caught_up, mut holds) = (false, Holds::new());
         for (added, item) in batch {
             let request = matches!(added, Ok(true)).then(|| sent.next().expect("it was added"));
             let own = contents
@@ -120,6 +121,7 @@ impl<'a> Slot<'a> {
             }
             match (added, &mut result) {
                 (Err(refused), _) => item.respond(Err(refused)),
+                (Ok(false), Ok(_)) if let Some(hold) = holds.get_mut(&item.source) => hold.items.push(item),
                 (Ok(false), Ok((position, _))) => item.respond(Ok((*position, Reply::Done))),
                 (Ok(true), Ok((position, answers))) => {
                     let answer = answers.next().expect("an answer for each request");
@@ -127,7 +129,8 @@ impl<'a> Slot<'a> {
                     let is_call =
                         item.sender.id.is_some() || item.caller.as_ref().is_some_and(|it| it.is_call());
                     let answer = answer.map(|(own, reply)| (if is_call { own } else { *position }, reply));
-                    self.respond_or_reroute(item, answer, &mut has_caught_up).await;
+                    self.respond_or_reroute(item, answer, &mut has_caught_up, &mut holds)
+                        .await;
                 }
                 // Before the time is up, the node has stopped.
                 (Ok(true), Err(_)) if item.is_own_and_unawaited() && Instant::now() >= give_up_at => {
@@ -137,6 +140,7 @@ impl<'a> Slot<'a> {
             }
         }
         record(RouteCheck::NoBatch);
+        holds
     }
 
     /// Moves an item's command into the submission. Returns false if it has none.
@@ -177,7 +181,24 @@ impl<'a> Slot<'a> {
     }
 
     /// Catching up holds the next commands of the batch's sources, whose publishes must not get ahead.
-    async fn respond_or_reroute(&self, item: Item, answer: Answer, has_caught_up: &mut bool) {
+    async fn respond_or_reroute(
+        &self,
+        item: Item,
+        answer: Answer,
+        has_caught_up: &mut bool,
+        holds: &mut Holds,
+    ) {
+        let source = item.source;
+        if let Some(id) = answer.as_ref().err().and_then(BrokerError::refusing_move)
+            && item.can_be_held()
+        {
+            let items = Vec::new();
+            return holds
+                .entry(source)
+                .or_insert(Hold { source, id, items })
+                .items
+                .push(item);
+        }
         let current = match item.command.as_ref().zip(item.sender.routed.as_ref()) {
             Some((command, routed)) => {
                 let current =
@@ -187,11 +208,10 @@ impl<'a> Slot<'a> {
             }
             None => None,
         };
-        match current {
-            // Only the root's leader takes a native client's request id, so that client repeats the publish there.
-            Some(ShardId::ROOT) if item.sender.id.is_some() => item.fail(BrokerError::NoLeader),
-            Some(current) => self.broker.pipeline(current).push(item),
-            None => item.respond(answer),
+        match (current, holds.get_mut(&source)) {
+            (Some(_), Some(hold)) => hold.items.push(item),
+            (Some(current), None) => Pipeline::pass_on(self.broker, current, item),
+            (None, _) => item.respond(answer),
         }
     }
 }

@@ -111,6 +111,25 @@ impl Turns {
         }
     }
 
+    /// Removes the waiting commands of a source that is in a batch or is held.
+    pub(super) fn take(&mut self, source: Source) -> VecDeque<Item> {
+        self.queues
+            .get_mut(&source)
+            .map(std::mem::take)
+            .unwrap_or_default()
+            .items
+    }
+
+    /// Ends the hold of a source. These commands go before its others.
+    pub(super) fn put_back(&mut self, source: Source, items: Vec<Item>) {
+        let queue = self.queues.entry(source).or_default();
+        for item in items.into_iter().rev() {
+            queue.weight += item.weight;
+            queue.items.push_front(item);
+        }
+        self.release(&mut vec![source]);
+    }
+
     /// Removes the commands that match.
     pub(super) fn extract(&mut self, matches: impl Fn(&Item) -> bool) -> Vec<Item> {
         let mut matching = Vec::new();

@@ -1,6 +1,7 @@
 //! A backup of a cluster with placements: a snapshot of each shard, from its leader, and then the root's.
 //!
-//! The root's comes last, so it has every definition that a shard's has. Each is written when the file reaches it.
+//! The root's comes last, so it has every definition that a shard's has. Each is written when the file reaches it. A move that
+//! switches in between could leave its messages in no snapshot, so the backup then fails.
 
 use std::io;
 
@@ -22,14 +23,14 @@ impl Broker {
             .iter()
             .filter_map(|shard| Some(self.leader_of(*shard)?.1.bytes));
         let estimated_bytes = self.look_at_root(quorate_core::Broker::content_bytes) + in_shards.sum::<u64>();
-        let broker = self.of_node();
+        let (broker, switched_at) = (self.of_node(), self.switched_at());
         let backups = stream::iter(shards)
             .chain(stream::iter([ShardId::ROOT]))
             .then(move |shard| {
                 let broker = broker.clone();
                 async move {
                     broker
-                        .fetch_backup(shard)
+                        .fetch_backup(shard, switched_at)
                         .await
                         .map_err(|error| io::Error::other(format!("back up shard {shard}: {error}")))
                 }
@@ -41,10 +42,20 @@ impl Broker {
         }
     }
 
-    async fn fetch_backup(&self, shard: ShardId) -> Result<Parts, BrokerError> {
+    fn switched_at(&self) -> u64 {
+        self.look_at_root(|state| state.moves().switched_at)
+    }
+
+    async fn fetch_backup(&self, shard: ShardId, switched_at: u64) -> Result<Parts, BrokerError> {
         if shard == ShardId::ROOT {
             self.root().catch_up().await?;
-            return Ok(self.back_up_group().await?.parts);
+            let parts = self.back_up_group().await?.parts;
+            return match self.switched_at() == switched_at {
+                true => Ok(parts),
+                false => Err(BrokerError::Busy(
+                    "queues were moved during the backup; take it again",
+                )),
+            };
         }
         let leader = self.wait_for_leader(shard).await?;
         if leader == self.node_id() {

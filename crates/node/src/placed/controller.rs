@@ -202,7 +202,11 @@ impl Broker {
         }))
     }
 
-    async fn change_placement(&self, id: Option<RequestId>, change: PlacementChange) -> Answered<Reply> {
+    pub(super) async fn change_placement(
+        &self,
+        id: Option<RequestId>,
+        change: PlacementChange,
+    ) -> Answered<Reply> {
         let text = change.to_string();
         self.audited(
             &text,

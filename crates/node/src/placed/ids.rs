@@ -4,7 +4,7 @@
 use quorate_core::command::{CopyId, Selector};
 use quorate_core::ids::{MessageId, ShardId};
 use quorate_core::limits::PARTITIONS_MAX;
-use quorate_core::outcome::{Published, Rejection, Reply};
+use quorate_core::outcome::Rejection;
 
 /// One shard of a placement, or the root, which is the only partition of an unplaced queue.
 #[derive(Clone, Copy, Debug)]
@@ -45,23 +45,23 @@ impl Partition {
         (number == self.number).then_some(local)
     }
 
-    pub(crate) fn local_id(self, id: MessageId) -> Option<MessageId> {
-        let (shard, id) = id.split();
-        (shard == self.shard).then_some(id)
+    /// None if the message cannot be here. `has_moved`: a move may have brought one of another group.
+    pub(crate) fn local_id(self, id: MessageId, has_moved: bool) -> Option<MessageId> {
+        Some(id.seen_from(self.shard)).filter(|local| has_moved || !local.is_moved())
     }
 
-    pub(crate) fn local_copy(self, copy: CopyId) -> Option<CopyId> {
+    pub(crate) fn local_copy(self, copy: CopyId, has_moved: bool) -> Option<CopyId> {
         Some(CopyId {
-            message: self.local_id(copy.message)?,
+            message: self.local_id(copy.message, has_moved)?,
             position: self.local(copy.position)?,
         })
     }
 
     /// A dedup id may be in any partition, because the group of its message goes first.
-    pub(crate) fn local_selector(self, selector: &Selector) -> Option<Selector> {
+    pub(crate) fn local_selector(self, selector: &Selector, has_moved: bool) -> Option<Selector> {
         match selector {
-            Selector::Message(id) => self.local_id(*id).map(Selector::Message),
-            Selector::Copy(copy) => self.local_copy(*copy).map(Selector::Copy),
+            Selector::Message(id) => self.local_id(*id, has_moved).map(Selector::Message),
+            Selector::Copy(copy) => self.local_copy(*copy, has_moved).map(Selector::Copy),
             Selector::DedupId(_) => Some(selector.clone()),
         }
     }
@@ -84,23 +84,5 @@ impl Partition {
             }
             _ => {}
         }
-    }
-}
-
-/// Qualifies the ids of messages that were published or leased.
-pub(super) fn qualify(reply: &mut Reply, shard: ShardId) {
-    let qualify = |published: &mut Published| {
-        published.first = published.first.in_shard(shard);
-        for duplicate in &mut published.duplicates {
-            duplicate.first = duplicate.first.in_shard(shard);
-        }
-    };
-    match reply {
-        Reply::Published(published) | Reply::Overflowed(published) => qualify(published),
-        Reply::Transacted { published, .. } => published.iter_mut().for_each(qualify),
-        Reply::Leased(leases) => leases
-            .iter_mut()
-            .for_each(|leased| leased.message = leased.message.in_shard(shard)),
-        _ => {}
     }
 }

@@ -227,15 +227,7 @@ impl Members<'_> {
 /// Every session is in the root for as long as it lives. One that is detached here and gone there need not wait for the
 /// end of its grace period.
 async fn end_orphans(replica: &Broker) {
-    let detached: Vec<(SessionId, u64)> = replica.consensus().with_state(|state| {
-        let sessions = state
-            .nodes_with_sessions()
-            .into_iter()
-            .flat_map(|(node, _)| state.sessions_on(node));
-        sessions
-            .filter_map(|session| Some((session, state.detached_epoch(session)?)))
-            .collect()
-    });
+    let detached = (replica.consensus()).with_state(|state| Vec::from_iter(state.detached_sessions()));
     let is_gone = |(session, _): &(SessionId, u64)| replica.node_of_session(*session).is_none();
     if detached.iter().any(is_gone) && replica.catch_up_if_possible().await {
         for (session, epoch) in detached.into_iter().filter(is_gone) {

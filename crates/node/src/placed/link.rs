@@ -12,7 +12,7 @@ use quorate_mutants::mutant;
 use quorate_raft::Leadership;
 use tokio::sync::watch;
 
-use super::{Task, ids};
+use super::Task;
 use crate::broker::Broker;
 use crate::error::BrokerError;
 use crate::pipeline::Pipeline;
@@ -77,7 +77,7 @@ impl Link {
         outcomes
             .iter_mut()
             .flatten()
-            .for_each(|reply| ids::qualify(reply, self.shard));
+            .for_each(|reply| reply.map_message_ids(|id| id.in_shard(self.shard)));
         Ok(decided)
     }
 }

@@ -26,7 +26,7 @@ impl Broker {
         self.rights()?.read(&browse.queue)?;
         let (shards, mut skipped) = (self.groups_of(&browse.queue).await, Vec::new());
         for (partition, from) in from_cursor(&shards, browse.from) {
-            let Some(filter) = local_filter(partition, &browse.filter) else {
+            let Some(filter) = local_filter(partition, &browse.filter, self.has_moved_messages()) else {
                 continue;
             };
             let part = Browse {
@@ -90,7 +90,7 @@ impl Broker {
             let found = find(
                 partition.shard,
                 queue.clone(),
-                partition.local_selector(selector)?,
+                partition.local_selector(selector, self.has_moved_messages())?,
             );
             Some(async move { (partition, found.await) })
         });
@@ -123,8 +123,13 @@ impl Broker {
             self.check_same_placement(&redrive.queue, to)?;
         }
         let mut parts = from_cursor(&shards, redrive.from);
-        let part = parts
-            .find_map(|(partition, from)| Some((partition, from, local_filter(partition, &redrive.filter)?)));
+        let part = parts.find_map(|(partition, from)| {
+            Some((
+                partition,
+                from,
+                local_filter(partition, &redrive.filter, self.has_moved_messages())?,
+            ))
+        });
         let Some((partition, from, filter)) = part else {
             return Ok(Redriven {
                 redrive: redrive.continues,
@@ -226,18 +231,18 @@ fn next_cursor(shards: &[ShardId], partition: Partition, next: Option<u64>) -> O
 }
 
 /// None if no message of the partition can match.
-fn local_filter(partition: Partition, filter: &Filter) -> Option<Filter> {
+fn local_filter(partition: Partition, filter: &Filter, has_moved: bool) -> Option<Filter> {
     let names_messages = |filter: &Filter| !filter.messages.is_empty() || !filter.copies.is_empty();
     let local = Filter {
         messages: filter
             .messages
             .iter()
-            .filter_map(|id| partition.local_id(*id))
+            .filter_map(|id| partition.local_id(*id, has_moved))
             .collect(),
         copies: filter
             .copies
             .iter()
-            .filter_map(|copy| partition.local_copy(*copy))
+            .filter_map(|copy| partition.local_copy(*copy, has_moved))
             .collect(),
         redrive: filter.redrive.and_then(|id| partition.local(id)),
         ..filter.clone()

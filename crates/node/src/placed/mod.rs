@@ -18,6 +18,7 @@
 //! | `leader` | replica | applies the root's definitions and its wanted members to a shard |
 //! | `shares` | replica | divides the limits of a queue among its partitions |
 //! | `planner`, `controller` | root's leader | decides where replicas go, one move at a time |
+//! | `moves`, `mover` | root's leader | the operator's calls for moves of queues, and the task that copies them |
 //! | `lifetimes` | root's leader | tells the root of outages, and deletes the backlog queues that have become empty |
 //! | `readiness` | any | tells whether this node's replicas have caught up, and whether a shard is being repaired |
 //! | `status` | any | describes placements, and what a shard needs from an operator |
@@ -29,6 +30,8 @@ mod leader;
 mod lifetimes;
 mod link;
 mod messages;
+mod mover;
+mod moves;
 mod planner;
 mod queries;
 mod queues;
@@ -54,6 +57,7 @@ use tokio::task::JoinHandle;
 
 pub(crate) use self::ids::Partition;
 pub(crate) use self::link::{Link, PATIENCE};
+pub use self::moves::{MoveMember, MoveOptions, MoveStatus, MoveView, PAUSE_MAX_DEFAULT, RunningMove};
 pub(crate) use self::queues::nonzero_if_partial;
 pub(crate) use self::replicas::Replicas;
 pub use self::status::{PlacementView, PlacementsView, ReplicaRole, ReplicaView, ShardState, ShardView};
@@ -67,6 +71,7 @@ pub(crate) struct Shards {
     links: RwLock<BTreeMap<ShardId, link::Connected>>,
     reports: reports::Reports,
     summaries: Mutex<queues::Summaries>,
+    progress: Mutex<mover::Progress>,
     /// They outlive the task that starts them, so that a stopping node can close its replicas.
     threads: Mutex<BTreeMap<ShardId, thread::Thread>>,
     /// Set when a replica has failed, which stops the node.
@@ -83,6 +88,7 @@ impl Default for Shards {
             links: RwLock::default(),
             reports: reports::Reports::default(),
             summaries: Mutex::default(),
+            progress: Mutex::default(),
             threads: Mutex::default(),
             failure: watch::Sender::new(None),
         }
@@ -102,11 +108,12 @@ impl<T> Drop for Task<T> {
 }
 
 /// The tasks of a node for shards. Each sleeps until there is a placement.
-pub(crate) fn spawn(broker: &Broker, replicas: Replicas) -> [JoinHandle<()>; 5] {
+pub(crate) fn spawn(broker: &Broker, replicas: Replicas) -> [JoinHandle<()>; 6] {
     [
         tokio::spawn(replicas.run()),
         tokio::spawn(reports::run(broker.clone())),
         tokio::spawn(controller::run(broker.clone())),
+        tokio::spawn(mover::run(broker.clone())),
         tokio::spawn(queues::follow(broker.clone())),
         tokio::spawn(lifetimes::run(broker.clone())),
     ]
@@ -136,7 +143,7 @@ impl Broker {
     }
 
     /// Signals each change of the placements or of their definitions.
-    fn placement_changes(&self) -> watch::Receiver<u64> {
+    pub(crate) fn placement_changes(&self) -> watch::Receiver<u64> {
         self.root().observers.placements_changed_at.subscribe()
     }
 

@@ -15,7 +15,7 @@ use quorate_core::browse::Obstacle;
 use quorate_core::command::{Command, Publish, Selector};
 use quorate_core::effect::Leased;
 use quorate_core::ids::{ConsumerId, MessageId, Millis, QueueId, QueueName, RequestId, SessionId, ShardId};
-use quorate_core::placement::{Droppable, Excess, PartitionUse};
+use quorate_core::placement::{Cursor, Droppable, Excess, Export, PartitionUse};
 use quorate_core::schedule::{OccurrenceResult, Schedule};
 use quorate_core::{Broker as State, ConsumerView, LeaseHolders, MachineVersion};
 use serde::de::DeserializeOwned;
@@ -175,6 +175,14 @@ queries! {
     query_unroutable Unroutable(replica) -> Vec<Dropped> {
         let observers = &replica.shard().observers;
         observers.unroutable.current(observers.meter.now())
+    }
+
+    query_export Export(replica, copy: u64, from: Cursor) -> (Export, Vec<Bytes>) {
+        replica.export(copy, from).await?
+    }
+
+    query_can_import CanImport(replica) -> bool {
+        replica.can_import().await?
     }
 }
 

@@ -69,12 +69,17 @@ struct QueueSummary {
 /// The last reads of all shards.
 pub(super) type Summaries = BTreeMap<ShardId, ShardSummary>;
 
-/// Reads all shards after each period.
+/// Reads all shards after each period, and after a move.
 pub(super) async fn follow(broker: Broker) {
     broker.wait_for_a_placement().await;
+    let mut changes = broker.placement_changes();
     loop {
+        let regrouped_at = broker.regrouped_at();
         broker.read_all_shards().await;
-        tokio::time::sleep(broker.root().observers.meter.rest_of_period() + SAMPLE_DELAY / 2).await;
+        let moved =
+            async { while broker.regrouped_at() == regrouped_at && changes.changed().await.is_ok() {} };
+        let period = broker.root().observers.meter.rest_of_period() + SAMPLE_DELAY / 2;
+        drop(tokio::time::timeout(period, moved).await);
     }
 }
 
@@ -144,7 +149,25 @@ impl Broker {
         {
             read.unroutable = self.query_unroutable(shard).await.unwrap_or_default();
         }
+        let siblings = self.look_at_root(|root| {
+            let placement = root.placements().of_shard(shard);
+            // Both ends of a move have its queues.
+            let is_here =
+                |id| root.name_of_queue(id).is_none() || root.placement_of_queue_id(id) == placement;
+            read.iter_mut()
+                .for_each(|read| read.queues.retain(|id, _| is_here(*id)));
+            placement.map(|it| it.shards.clone()).unwrap_or_default()
+        });
         let mut summaries = self.shards().summaries.lock();
+        // The last reads of a moved queue's former partitions.
+        for id in read.iter().flat_map(|read| read.queues.keys()) {
+            for (_, other) in summaries
+                .iter_mut()
+                .filter(|(other, _)| !siblings.contains(other))
+            {
+                other.queues.remove(id);
+            }
+        }
         let known = summaries.entry(shard).or_default();
         known.is_outdated = read.is_err();
         let Ok(mut read) = read else { return };
@@ -224,6 +247,10 @@ impl Broker {
     /// Adds what was last read of a queue's partitions to the root's view.
     pub(crate) fn add_partitions(&self, queue: &mut QueueView) {
         let shards = self.shards_of_queue(&queue.name).into_iter();
+        // The last reads may still have a queue that has moved to the root.
+        if queue.settings.placement.is_none() {
+            return;
+        }
         self.add_partition_counts(queue.id, &mut queue.counts);
         queue.partial = shards.filter_map(|shard| self.partial_in(shard, queue.id)).max();
         self.visit_partitions(queue.id, |part| {
@@ -493,7 +520,7 @@ pub(crate) fn nonzero_if_partial(count: u64, partial: Option<Partial>) -> u64 {
     count.max(partial.is_some().into())
 }
 
-fn stored(counts: &QueueCounts) -> u64 {
+pub(super) fn stored(counts: &QueueCounts) -> u64 {
     counts.ready + counts.delayed + counts.leased + counts.dead
 }
 

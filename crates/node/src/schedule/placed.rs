@@ -4,7 +4,7 @@
 //! schedule's revision, so a leader that repeats the step after a failure gets the first outcome from the shard.
 
 use bytes::Bytes;
-use quorate_core::command::{Command, Publish};
+use quorate_core::command::{Command, Publish, Target};
 use quorate_core::ids::{ClientId, RequestId, ShardId};
 use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::schedule::{Next, OccurrenceResult, Schedule};
@@ -13,13 +13,27 @@ use ring::digest;
 use super::scheduler::SMALL_BYTES_MAX;
 use crate::broker::{Broker, unexpected};
 use crate::error::BrokerError;
+use crate::placed::Partition;
+
+/// With the routing key of its message.
+pub(super) fn target_of(schedule: &Schedule) -> (&Target, &str) {
+    let publish = &schedule.definition.publish;
+    (&publish.target, publish.routing_keys().next().unwrap_or_default())
+}
 
 impl Broker {
-    /// Whether the occurrences of a schedule go to a shard.
+    /// Whether the next occurrence of a schedule goes to a shard, or went to one before its target moved to the root.
     pub(crate) fn is_schedule_placed(&self, schedule: &Schedule) -> bool {
-        let publish = &schedule.definition.publish;
-        let key = publish.routing_keys().next().unwrap_or_default();
-        self.is_target_placed(&publish.target, key)
+        let (target, key) = target_of(schedule);
+        self.is_target_placed(target, key)
+            || self.has_moved_messages() && self.root_knows_occurrence(schedule)
+    }
+
+    fn root_knows_occurrence(&self, schedule: &Schedule) -> bool {
+        let id = self
+            .for_peer(schedule.into())
+            .scoped_request(self.occurrence_id(schedule));
+        self.look_at_root(|state| state.knows_request(id))
     }
 
     /// The shard without a leader for which a due occurrence waits.
@@ -56,18 +70,26 @@ impl Broker {
         let shard = self
             .group_of(&command, self.occurrence_id(schedule).client.0)
             .await?;
-        if shard == ShardId::ROOT || self.link(shard).leader().is_none() {
+        let is_available = match shard {
+            ShardId::ROOT => self.root_knows_occurrence(schedule),
+            _ => self.link(shard).leader().is_some(),
+        };
+        if !is_available {
             return Err(BrokerError::ShardUnavailable(shard));
         }
-        if let Some((of, previous)) = schedule
+        if let Some(previous) = schedule
             .last_message
             .filter(|_| schedule.definition.skip_if_pending)
-            .map(quorate_core::ids::MessageId::split)
-            // After a restore, the schedule publishes to another partition.
-            && self.look_at_placements(|all| all.of_shard(shard).is_some_and(|it| it.shards.contains(&of)))
-            && self.query_is_pending(of, previous).await?
         {
-            return Ok(OccurrenceResult::Pending);
+            // After a restore, the schedule publishes to another partition.
+            let shards = self.look_at_placements(|all| all.of_shard(shard).map(|it| it.shards.clone()));
+            for partition in Partition::all(&shards.unwrap_or_default()) {
+                if let Some(previous) = partition.local_id(previous, self.has_moved_messages())
+                    && self.query_is_pending(partition.shard, previous).await?
+                {
+                    return Ok(OccurrenceResult::Pending);
+                }
+            }
         }
         if schedule.definition.bytes() > SMALL_BYTES_MAX {
             let mut bare = schedule.clone();
@@ -84,7 +106,18 @@ impl Broker {
                 Ok(None) | Err(_) => {}
             }
         }
-        match self.propose_in(shard, id, command, vec![content]).await? {
+        let (answer, publisher) = (
+            self.propose_in(shard, id, command.clone(), vec![content]).await,
+            self.occurrence_id(schedule).client.0,
+        );
+        if (self
+            .rerouted(shard, &command, publisher, &answer, &mut false)
+            .await)
+            .is_some()
+        {
+            return Err(Rejection::Moving(0).into());
+        }
+        match answer? {
             (_, Reply::Published(published)) => Ok(OccurrenceResult::of(&published)),
             (_, other) => Err(unexpected(&other)),
         }

@@ -4,7 +4,7 @@
 //! rejects an advance that was already applied. While nothing is due it sleeps, however many schedules there are.
 //!
 //! A schedule whose target is in a shard is advanced by a future of its own, so that a shard without a leader delays no
-//! other schedule.
+//! other schedule. One whose target is being moved waits for the end of the move.
 //!
 //! A large message enters the log only if a queue takes it. The leader decides that on its own state, after an entry that
 //! is later than the planned time.
@@ -19,10 +19,12 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use quorate_core::command::{Command, Publish, Request};
 use quorate_core::ids::{ScheduleName, Timestamp};
+use quorate_core::outcome::Rejection;
 use quorate_core::schedule::{Advance, Attempt, Next, Refusal, Schedule, ScheduleChange};
 
 use super::calendar::{Calendar, never_occurs};
 use super::message;
+use super::placed::target_of;
 use crate::broker::Broker;
 use crate::error::BrokerError;
 use crate::reason::Class;
@@ -90,7 +92,11 @@ async fn advance_due<'a>(broker: &'a Broker, in_flight: &mut InFlight<'a>) -> Re
         let now = state.wall_offset().to_wall(now);
         let due = state
             .due_schedules(now)
-            .filter(|schedule| !in_flight.names.contains(&schedule.name));
+            .filter(|schedule| !in_flight.names.contains(&schedule.name))
+            .filter(|schedule| {
+                let (target, key) = target_of(schedule);
+                state.move_of_target(target, key).is_none()
+            });
         (now, due.take(ADVANCES_PER_ENTRY_MAX).cloned().collect())
     });
     let count = due.len();
@@ -128,9 +134,14 @@ async fn advance_due<'a>(broker: &'a Broker, in_flight: &mut InFlight<'a>) -> Re
             broker.check_byte_quotas(None, &Command::Publish(publish.clone()))?;
             if is_large(&schedule) {
                 let bytes = u32::try_from(content.len()).unwrap_or(u32::MAX);
-                untaken = shard
+                untaken = match shard
                     .consensus
-                    .with_state(|state| state.preview_occurrence(&schedule, &publish, bytes))?;
+                    .with_state(|state| state.preview_occurrence(&schedule, &publish, bytes))
+                {
+                    // The whole advance is refused, and the schedule stays due.
+                    Err(Rejection::Moving(_)) => None,
+                    result => result?,
+                };
             }
             proposal.contents.extend(untaken.is_none().then_some(content));
             Ok(publish)

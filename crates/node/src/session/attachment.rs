@@ -1,20 +1,18 @@
 //! A session in one Raft group, and the delivery loop of all protocols.
 //!
-//! An attachment that is renewed gets all its leases again. Leases arrive in grant order, so those up to the highest grant that
-//! was passed on are dropped as duplicates.
+//! An attachment that is renewed gets all its leases again. Those that were [passed on](super::passed) are dropped.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::task::{Context, Poll, Waker};
 
-use quorate_core::effect::Leased;
 use quorate_core::ids::{Millis, ShardId, Timestamp};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use super::hosted::Hosted;
 use super::local::Local;
-use super::{Event, Session};
+use super::{Consumer, Event, Session};
 use crate::error::BrokerError;
 use crate::net::memory::Charge;
 
@@ -22,8 +20,6 @@ pub(super) struct Attachment {
     pub(super) shard: ShardId,
     pub(super) feed: Feed,
     chunk: Chunk,
-    /// The highest grant that was passed on.
-    last_grant: u64,
 }
 
 /// Where the events of an attachment come from.
@@ -64,9 +60,8 @@ impl Session {
         let context = &mut Context::from_waker(Waker::noop());
         while self.poll_event(context, true)?.is_ready() {
             let (place, may_repeat) = (self.turn, self.reattaches());
-            let Attachment {
-                chunk, last_grant, ..
-            } = &mut self.attachments[place];
+            let Attachment { chunk, shard, .. } = &mut self.attachments[place];
+            let shard = *shard;
             let event = chunk.events.pop_front().expect("an event is ready");
             let now = match chunk.time {
                 Some((time, arrived)) => time.after(Millis(arrived.elapsed().as_millis() as u64)),
@@ -78,9 +73,18 @@ impl Session {
             }
             match &event {
                 Event::Deliver { consumer, leased, .. } => {
-                    let is_duplicate = may_repeat && leased.token.grant <= *last_grant;
-                    if !is_duplicate && leased.leased_until > now && self.consumers.contains_key(consumer) {
-                        *last_grant = leased.token.grant;
+                    // The group to which a queue has moved sends its leases again.
+                    let Some(Consumer { passed, .. }) = self
+                        .consumers
+                        .get_mut(consumer)
+                        .filter(|it| it.shards.contains(&shard))
+                    else {
+                        continue;
+                    };
+                    let grant = leased.token.grant;
+                    let may_repeat = may_repeat || passed.granted_elsewhere(grant).is_some();
+                    if leased.leased_until > now && !(may_repeat && passed.contains(shard, grant)) {
+                        passed.insert(shard, grant);
                         return Ok(Some(event));
                     }
                 }
@@ -100,20 +104,20 @@ impl Session {
         self.attachments.iter().map(|it| it.chunk.events.len()).sum()
     }
 
-    /// Whether a lease was passed on to the connection.
-    pub(crate) fn has_delivered(&self, leased: &Leased) -> bool {
-        let mut attachments = self.attachments.iter();
-        attachments.any(|it| it.shard == leased.message.split().0 && leased.token.grant <= it.last_grant)
-    }
-
     /// The attachments take turns, a chunk at a time. If it is ready, `turn` is at one that has an event.
     fn poll_event(&mut self, context: &mut Context<'_>, can_deliver: bool) -> Poll<Result<(), BrokerError>> {
+        self.follow_moves();
+        let regrouped_at = self.regrouped_at;
         for _ in 0..self.attachments.len() {
             self.turn %= self.attachments.len();
             let Attachment { feed, chunk, .. } = &mut self.attachments[self.turn];
             match feed {
                 Feed::Local(feed) => feed.fill(context, chunk, can_deliver, &self.consumers)?,
                 Feed::Hosted(feed) => feed.fill(context, chunk, can_deliver)?,
+            }
+            // A move may have switched before the chunk was read, or before the waker was registered.
+            if self.broker.regrouped_at() != regrouped_at {
+                return self.poll_event(context, can_deliver);
             }
             if can_deliver && !chunk.events.is_empty() {
                 return Poll::Ready(Ok(()));
@@ -130,7 +134,6 @@ impl Attachment {
             shard,
             feed,
             chunk: Chunk::default(),
-            last_grant: 0,
         }
     }
 

@@ -205,7 +205,7 @@ pub(super) async fn run(
                         (share.step, share.usage.credit) = (Step::Known, credit);
                     }
                     (Ok((position, _)), Step::Setting(credit)) => share.step = Step::Set(credit, position.index),
-                    (Err(refused @ BrokerError::Rejected(_)), _) => match done.take() {
+                    (Err(refused @ BrokerError::Rejected(_)), _) => match done.take_if(|done| !done.is_closed()) {
                         Some(done) => return drop(done.send(Err(refused))),
                         None => share.step = Step::Refused,
                     },

@@ -190,8 +190,12 @@ async fn frame(replica: &Broker, mut notices: Vec<Notice>) -> Result<Frame, Brok
             *position,
         ));
     }
-    let events = local::read(replica, notices).await?.events.into_iter();
-    let deliveries = events.filter_map(|event| match event {
+    let mut events = local::read(replica, notices).await?.events;
+    // A queue that has moved away drops its contents in any order, and the origin must get no lease after one that is left out.
+    replica.consensus().with_state(|state| {
+        events.retain(|it| matches!(it, Event::Deliver { leased, .. } if state.name_of_queue(leased.token.queue).is_some()));
+    });
+    let deliveries = events.into_iter().filter_map(|event| match event {
         Event::Deliver {
             consumer,
             leased,

@@ -186,12 +186,9 @@ async fn receive(
             }
             Frame::Large(now, consumer, leased, position) => {
                 let charge = account.reserve(Use::Output, leased.content_bytes as usize).await;
-                let content = fetch(&shared.broker, shard, host?, leased.clone()).await.ok()?;
-                (
-                    now,
-                    Vec::from_iter(content.map(|it| (consumer, leased, position, it))),
-                    charge,
-                )
+                // If it is gone, its queue may have moved. No later lease may then be passed on, so the session attaches again.
+                let content = fetch(&shared.broker, shard, host?, leased.clone()).await.ok()??;
+                (now, vec![(consumer, leased, position, content)], charge)
             }
             Frame::Consumers(index, consumers) => {
                 let consumers = consumers.into_iter().collect();

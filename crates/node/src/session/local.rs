@@ -164,7 +164,7 @@ impl Local {
             .filter(|(id, _)| known.binary_search_by_key(*id, |it| it.id).is_err());
         let events = gone.map(|(id, consumer)| Event::Cancelled {
             consumer: *id,
-            queue: consumer.queue.clone(),
+            queue: consumer.asked.queue.clone(),
         });
         Ok(Chunk {
             events: events.collect(),

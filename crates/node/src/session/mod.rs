@@ -11,12 +11,16 @@
 //! | `hosted` | the events of a shard |
 //! | `host` | serves those from a replica, for any node |
 //! | `credit` | divides a prefetch among partitions |
+//! | `follow` | takes consumers to the new groups of a moved queue |
+//! | `passed` | recognizes a lease that arrives again |
 
 mod attachment;
 mod credit;
+mod follow;
 mod host;
 mod hosted;
 mod local;
+mod passed;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,10 +35,12 @@ use quorate_mutants::mutant;
 use tokio::sync::{oneshot, watch};
 
 use self::attachment::{Attachment, Feed};
+pub(crate) use self::follow::locate;
 #[cfg(test)]
 pub(crate) use self::host::Frame;
 use self::hosted::{Hosted, Shared};
 use self::local::Local;
+pub(crate) use self::passed::Passed;
 use crate::broker::{Answered, Broker, Route};
 use crate::error::BrokerError;
 use crate::placed::Task;
@@ -96,6 +102,8 @@ pub struct Session {
     shared: Option<Arc<Shared>>,
     /// The limits of [groups](ConsumerId::group) of consumers.
     shared_credits: BTreeMap<u16, u32>,
+    /// The [index](Broker::regrouped_at) as of which its consumers are in the groups of their queues.
+    regrouped_at: u64,
 }
 
 /// Changes the prefetch of one consumer.
@@ -103,15 +111,19 @@ pub struct Prefetch {
     broker: Broker,
     session: SessionId,
     consumer: ConsumerId,
-    divided: Option<watch::Sender<u32>>,
+    /// None if the session has no such consumer.
+    value: Option<watch::Sender<u32>>,
 }
 
-struct Consumer {
-    queue: QueueName,
+/// A consumer of a session.
+pub(crate) struct Consumer {
+    pub(crate) asked: Subscription,
     /// The Raft groups of its queue.
-    shards: Vec<ShardId>,
-    /// Its prefetch, and the task that divides that among shards. None if the root holds its credit.
-    divided: Option<(watch::Sender<u32>, Task)>,
+    pub(crate) shards: Vec<ShardId>,
+    pub(crate) passed: Passed,
+    prefetch: watch::Sender<u32>,
+    /// Watches the prefetch and gives it to those groups. None while its queue has never been outside the root.
+    task: Option<Task>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -147,6 +159,7 @@ impl Broker {
             ending: Some(Ending::Close),
             shared: None,
             shared_credits: BTreeMap::new(),
+            regrouped_at: 0,
         };
         Ok((position, session))
     }
@@ -161,11 +174,13 @@ impl Prefetch {
         Ok(())
     }
 
-    /// Returns the command for the root, unless the prefetch is divided among shards.
+    /// Returns the command for the root, unless a task watches the prefetch.
     fn command(&self, credit: u32) -> Option<Command> {
-        if let Some(prefetch) = &self.divided {
+        if let Some(prefetch) = &self.value {
             prefetch.send_replace(credit.min(CREDIT_MAX));
-            return None;
+            if !prefetch.is_closed() {
+                return None;
+            }
         }
         Some(Command::SetCredit {
             session: self.session,
@@ -198,33 +213,47 @@ impl Session {
         }
         let led = broker.wait_for_any_leader(&broker.shards_of_queue(&queue)).await;
         led.inspect_err(|_| broker.renew_idle_time(&queue))?;
+        let locate = || broker.look_for_placement(|state| locate(state, &queue));
+        let arrival_index = || locate().and_then(|(_, arrival)| Some(arrival?.index));
+        let before = arrival_index();
         let (position, ()) = broker
             .propose_change(None, asked.command(self.id, asked.credit))
             .await?;
-        let shards = broker.known_groups_of(&queue);
-        let mut consumer = Consumer {
-            queue,
+        let (shards, arrival) = locate().unwrap_or_else(|| (vec![ShardId::ROOT], None));
+        let (first, after) = (shards[0], arrival.as_ref().map(|it| it.index));
+        let mut passed = self.consumers.remove(&id).map(|it| it.passed).unwrap_or_default();
+        passed.follow(arrival);
+        let consumer = Consumer {
+            prefetch: watch::Sender::new(asked.credit),
+            asked,
             shards,
-            divided: None,
+            passed,
+            task: None,
         };
-        let subscribed = (consumer.shards != [ShardId::ROOT]).then(|| self.divide(&mut consumer, asked));
-        let unavailable = BrokerError::ShardUnavailable(consumer.shards[0]);
         self.consumers.insert(id, consumer);
-        if let Some(subscribed) = subscribed {
-            let subscribed = tokio::time::timeout_at(broker.deadline(), subscribed).await;
-            let subscribed = subscribed.ok().and_then(Result::ok).unwrap_or(Err(unavailable));
-            subscribed.inspect_err(|_| drop(self.cancel(id)))?;
+        if first != ShardId::ROOT {
+            let subscribed =
+                tokio::time::timeout_at(broker.deadline(), self.divide(id, Duration::ZERO)).await;
+            let subscribed = subscribed.ok().and_then(Result::ok);
+            // If its queue has moved just now, the consumer follows it.
+            if let Err(error) = subscribed.unwrap_or(Err(BrokerError::ShardUnavailable(first)))
+                && !(broker.catch_up_if_possible().await && arrival_index() > after)
+            {
+                self.cancel(id);
+                return Err(error);
+            }
+        } else if before != after {
+            self.restart(id);
         }
         Ok(position)
     }
 
-    /// Adds a consumer in its shards. The result comes when it is in all of them, or after a moment in one. The others follow
-    /// when they are available.
-    fn divide(
-        &mut self,
-        consumer: &mut Consumer,
-        mut asked: Subscription,
-    ) -> oneshot::Receiver<Result<(), BrokerError>> {
+    /// Adds a consumer in its shards, after a delay. The result comes when it is in all of them, or after a moment in one. The others
+    /// follow when they are available.
+    fn divide(&mut self, id: ConsumerId, delay: Duration) -> oneshot::Receiver<Result<(), BrokerError>> {
+        let consumer = &self.consumers[&id];
+        let (mut asked, shards) = (consumer.asked.clone(), consumer.shards.clone());
+        let (changes, (done, subscribed)) = (consumer.prefetch.subscribe(), oneshot::channel());
         // A shard may still have the consumer of a session that the root has ended.
         if let Leases::Held { is_exclusive, .. } = &mut asked.leases {
             *is_exclusive = false;
@@ -238,32 +267,34 @@ impl Session {
                 group,
                 credit: Some(*limit),
             });
-        let ((prefetch, changes), (done, subscribed)) = (watch::channel(asked.credit), oneshot::channel());
+        shards.iter().for_each(|shard| self.enter(*shard));
         let divided = credit::Consumer {
-            id: asked.consumer,
-            shards: consumer.shards.clone(),
+            id,
+            shards,
             commands: Box::new(move |credit| {
                 let first = shared_credit.clone().into_iter();
                 first.chain([asked.command(session, credit)]).collect()
             }),
         };
-        consumer.shards.iter().for_each(|shard| self.enter(*shard));
-        consumer.divided = Some((
-            prefetch,
-            Task::spawn(credit::run(self.shared(), divided, changes, done)),
-        ));
+        let shared = self.shared();
+        let task = Task::spawn(async move {
+            if !delay.is_zero() {
+                tokio::time::sleep(delay).await;
+            }
+            credit::run(shared, divided, changes, done).await;
+        });
+        self.consumers.get_mut(&id).expect("it was seen above").task = Some(task);
         subscribed
     }
 
     /// A handle for the prefetch of one of its consumers.
     #[must_use]
     pub fn prefetch(&self, consumer: ConsumerId) -> Prefetch {
-        let divided = self.consumers.get(&consumer).and_then(|it| it.divided.as_ref());
         Prefetch {
             broker: self.broker.clone(),
             session: self.id,
             consumer,
-            divided: divided.map(|(prefetch, _)| prefetch.clone()),
+            value: self.consumers.get(&consumer).map(|it| it.prefetch.clone()),
         }
     }
 
@@ -356,22 +387,25 @@ impl Session {
         self.ending = self.ending.and(Some(Ending::Interrupt));
     }
 
-    /// Removes a consumer without waiting, and passes on no more of its events. Returns its queue and the groups of that.
-    pub(crate) fn cancel(&mut self, consumer: ConsumerId) -> Option<(QueueName, Vec<ShardId>)> {
+    /// Removes a consumer without waiting, and passes on no more of its events.
+    pub(crate) fn cancel(&mut self, consumer: ConsumerId) -> Option<Consumer> {
         self.submit_cancel(ShardId::ROOT, consumer);
-        self.remove_consumer(consumer).map(|it| (it.queue, it.shards))
+        self.remove_consumer(consumer)
     }
 
     /// Forgets a consumer that has left the root, and cancels it in its shards.
     fn remove_consumer(&mut self, id: ConsumerId) -> Option<Consumer> {
-        let consumer = self.consumers.remove(&id)?;
-        if let Some((prefetch, _)) = &consumer.divided {
-            // The task may be running on another thread, and must submit nothing after the cancel.
-            prefetch.send_replace(credit::CANCELLED);
-            // A session that can be resumed ends with its consumer, and a late cancel could remove that of a later resume.
-            for shard in consumer.shards.iter().filter(|_| self.reattaches()) {
-                self.submit_cancel(*shard, id);
-            }
+        let mut consumer = self.consumers.remove(&id)?;
+        // The task may be running on another thread, and must submit nothing after the cancel.
+        consumer.prefetch.send_replace(credit::CANCELLED);
+        consumer.task = None;
+        // A session that can be resumed ends with its consumer, and a late cancel could remove that of a later resume.
+        for shard in consumer
+            .shards
+            .iter()
+            .filter(|it| **it != ShardId::ROOT && self.reattaches())
+        {
+            self.submit_cancel(*shard, id);
         }
         Some(consumer)
     }
@@ -385,7 +419,7 @@ impl Session {
     }
 
     pub(crate) fn queues(&self) -> impl Iterator<Item = &QueueName> {
-        self.consumers.values().map(|consumer| &consumer.queue)
+        self.consumers.values().map(|consumer| &consumer.asked.queue)
     }
 
     /// Ends the session. That of a connection ends after the connection's other commands, and returns a future that waits for
@@ -420,13 +454,14 @@ impl Session {
         let runtime = tokio::runtime::Handle::try_current().ok();
         if !is_resumable {
             let owns_queues = || broker.consensus().with_state(|state| state.owns_queues(session));
-            let shards_first = runtime.filter(|_| !in_shards.is_empty() && owns_queues());
+            let is_moving = || broker.current_move().is_some();
+            let shards_first = runtime.filter(|_| !in_shards.is_empty() && (owns_queues() || is_moving()));
             let in_shards = async { drop(tokio::time::timeout(SHARD_WITHIN, join_all(in_shards)).await) };
             let Some(runtime) = shards_first else {
                 let in_root = broker.submit_own(ShardId::ROOT, Some(command));
                 return Some(Box::pin(async { drop(tokio::join!(in_shards, in_root)) }));
             };
-            // The root deletes the exclusive queues, which must not overtake a reject on its way to a shard.
+            // The root deletes the exclusive queues and releases moved leases, which must not overtake a settlement on its way to a shard.
             let broker = broker.clone();
             let ended = runtime.spawn(async move {
                 in_shards.await;

@@ -105,6 +105,10 @@ impl Dispatch {
         }
     }
 
+    pub(crate) fn wake_sessions(&self) {
+        self.sessions.lock().values().for_each(|outbox| outbox.wake());
+    }
+
     /// Releases leases that their caller does not get.
     pub(crate) fn release(&self, route: Route, leased: &[Leased]) {
         if !leased.is_empty() {

@@ -41,6 +41,8 @@ pub(crate) struct Observers {
     pub(crate) placements_changed_at: watch::Sender<u64>,
     /// There has been a placement.
     pub(crate) has_placements: AtomicBool,
+    /// A copy of [`Moves::regrouped_at`](quorate_core::placement::Moves::regrouped_at).
+    pub(crate) regrouped_at: AtomicU64,
     /// A copy of [`State::wall_offset`].
     wall_offset: AtomicI64,
     audit: Audit,
@@ -68,6 +70,7 @@ impl Observers {
             next_advance: watch::Sender::new(None),
             placements_changed_at: watch::Sender::new(0),
             has_placements: AtomicBool::new(false),
+            regrouped_at: AtomicU64::new(0),
             wall_offset: AtomicI64::new(0),
             audit,
             on_payload,
@@ -89,6 +92,10 @@ impl Observers {
         let changed_at = state.placements().changed_at;
         if changed_at != 0 {
             self.has_placements.store(true, Ordering::Relaxed);
+            let regrouped_at = state.moves().regrouped_at;
+            if self.regrouped_at.swap(regrouped_at, Ordering::AcqRel) != regrouped_at {
+                self.dispatch.wake_sessions();
+            }
             self.placements_changed_at
                 .send_if_modified(|known| std::mem::replace(known, changed_at) != changed_at);
         }

@@ -71,6 +71,10 @@ impl Outbox {
         self.changed.wake();
     }
 
+    pub(crate) fn wake(&self) {
+        self.changed.wake();
+    }
+
     pub(crate) fn has_lost(&self, epoch: u64) -> bool {
         self.lost.load(Ordering::Acquire) >= epoch
     }

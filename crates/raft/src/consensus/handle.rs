@@ -220,7 +220,15 @@ impl Consensus {
     /// [fail](Self::failed), because continuing would use up the attempts of a message that other nodes can
     /// deliver.
     pub async fn content(&self, id: MessageId, bytes: u32) -> Result<Bytes, ContentError> {
-        let content = self.inner.contents.content(id, bytes).await;
+        let key = match id.is_moved() {
+            true => self.with_state(|state| state.content_key(id)),
+            false => Some(id),
+        };
+        let content = self
+            .inner
+            .contents
+            .content(key.ok_or(ContentError::Gone(id))?, bytes)
+            .await;
         content.inspect_err(|error| match error {
             ContentError::Gone(_) => {}
             ContentError::Damaged { .. }

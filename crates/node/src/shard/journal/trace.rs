@@ -130,7 +130,9 @@ impl Search {
     /// Whether a chunk can hold anything of interest.
     fn concerns(&self, coverage: &Coverage) -> bool {
         let (first, last) = (self.messages.first(), self.messages.last());
+        // The id of a moved message says nothing about this log.
         self.dedup_id.is_some()
+            || self.messages.iter().any(|id| id.is_moved())
             || first
                 .zip(last)
                 .is_some_and(|(first, last)| first.index <= coverage.last && coverage.lowest <= last.index)

@@ -59,7 +59,8 @@ impl Flow {
         let mut queues = self.queues.lock();
         for run in events.chunk_by(|one, next| one.queue == next.queue) {
             let counts = queues.counts(&run[0]);
-            run.iter().for_each(|event| counts.count(&event.change));
+            let traffic = run.iter().filter(|event| !event.is_of_move());
+            traffic.for_each(|event| counts.count(&event.change));
         }
     }
 

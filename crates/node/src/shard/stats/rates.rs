@@ -110,7 +110,7 @@ impl Meter {
                 continue;
             }
             let traffic = queues.entry(run[0].queue).or_default();
-            for event in run {
+            for event in run.iter().filter(|event| !event.is_of_move()) {
                 match event.change {
                     Change::Published { .. } | Change::Arrived { .. } => traffic.published += 1,
                     Change::Leased { waited, .. } => {

@@ -1,0 +1,265 @@
+//! The links that keep queues and exchanges in one placement: bindings, alternate exchanges and dead-letter targets.
+//!
+//! The default exchange links only a queue whose dead letters it routes by a fixed key.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::ROOT;
+use crate::broker::Broker;
+use crate::command::{DEFAULT_EXCHANGE, Destination, ExchangeSettings, PUBSUB_EXCHANGE, REPLY_TO, Settings};
+use crate::exchange::Node;
+use crate::ids::{ExchangeName, PlacementName, QueueName, VhostName};
+use crate::outcome::Rejection;
+use crate::version::MachineVersion;
+
+/// The links of one vhost, in both directions.
+pub(super) struct Links(BTreeMap<Node, Vec<Node>>);
+
+/// A link between an existing queue or exchange and one that is being declared or changed.
+pub(super) struct Link {
+    pub(super) other: Node,
+    /// What the other one is to it.
+    role: &'static str,
+}
+
+impl Links {
+    /// These, and all that is linked to them, directly or not.
+    pub(super) fn component(&self, of: impl IntoIterator<Item = Node>) -> BTreeSet<Node> {
+        let (mut found, mut ahead) = (BTreeSet::new(), Vec::from_iter(of));
+        while let Some(node) = ahead.pop() {
+            if found.insert(node) {
+                ahead.extend(self.0.get(&node).into_iter().flatten());
+            }
+        }
+        found
+    }
+}
+
+impl Broker {
+    /// Walks through the queues, exchanges and bindings of a vhost.
+    pub(super) fn links(&self, vhost: &VhostName) -> Links {
+        let mut links = BTreeMap::<Node, Vec<Node>>::new();
+        for node in self.nodes_in(vhost) {
+            let (target, bound) = match node {
+                Node::Queue(id) => (self.dead_letter_link(&self.held(id).head.settings), None),
+                Node::Exchange(id) => {
+                    let exchange = self.exchanges.held(id);
+                    (
+                        self.alternate_link(&exchange.head.settings),
+                        Some(&exchange.bindings),
+                    )
+                }
+            };
+            let bound = bound.into_iter().flat_map(|bindings| bindings.iter());
+            let bound = bound.filter_map(|binding| self.node(&binding.destination).ok());
+            for other in bound.chain(target.map(|link| link.other)) {
+                links.entry(node).or_default().push(other);
+                links.entry(other).or_default().push(node);
+            }
+        }
+        Links(links)
+    }
+
+    pub(super) fn nodes_in<'a>(&'a self, vhost: &'a VhostName) -> impl Iterator<Item = Node> + 'a {
+        let queues = self.queue_names_in(vhost, None).map(|name| self.names[name]);
+        let exchanges = (self.exchange_names_in(vhost, None)).map(|name| self.exchanges.names[name]);
+        queues.map(Node::Queue).chain(exchanges.map(Node::Exchange))
+    }
+
+    pub(super) fn dead_letter_link(&self, settings: &Settings) -> Option<Link> {
+        let (target, role) = match settings.dead_letter_target()? {
+            queue @ Destination::Queue(_) => (queue, "its dead-letter queue"),
+            exchange @ Destination::Exchange(_) => (exchange, "its dead-letter exchange"),
+        };
+        let other = self.node(&target).ok()?;
+        Some(Link { other, role })
+    }
+
+    pub(super) fn alternate_link(&self, settings: &ExchangeSettings) -> Option<Link> {
+        let other = Node::Exchange(*self.exchanges.names.get(settings.alternate.as_ref()?)?);
+        let role = "its alternate";
+        Some(Link { other, role })
+    }
+
+    /// The links that lead to a name which is being declared. Walks through the queues and exchanges.
+    pub(super) fn links_to(&self, new: &Destination) -> Vec<Link> {
+        let queues = self.queues.values().map(|queue| &queue.head);
+        let queues = queues
+            .filter(|head| self.version >= MachineVersion::V4 && head.settings.sends_dead_letters_to(new))
+            .map(|head| Link {
+                other: Node::Queue(head.id),
+                role: "its dead-letter source",
+            });
+        let alternate = match new {
+            Destination::Exchange(name) => Some(name),
+            Destination::Queue(_) => None,
+        };
+        let exchanges = alternate.into_iter().flat_map(|name| {
+            let heads = self.exchanges.by_id.values().map(|exchange| &exchange.head);
+            heads.filter(move |head| head.settings.alternate.as_ref() == Some(name))
+        });
+        let exchanges = exchanges.map(|head| Link {
+            other: Node::Exchange(head.id),
+            role: "its source exchange",
+        });
+        queues.chain(exchanges).collect()
+    }
+
+    /// Refuses a link to another placement, and names the move that allows it.
+    pub(super) fn check_link(
+        &self,
+        own: &Destination,
+        placement: Option<&PlacementName>,
+        Link { other, role }: &Link,
+    ) -> Result<(), Rejection> {
+        self.check_not_sealed(*other)?;
+        let of_other = self.placement_of_node(*other);
+        if of_other == placement {
+            return Ok(());
+        }
+        let other = self.name_of_node(*other);
+        let describe = |placement: Option<&PlacementName>| {
+            placement.map_or("has no placement".to_owned(), |it| {
+                format!("is in placement {it}")
+            })
+        };
+        let command = match other.is_fixed_in_root() {
+            true => own.move_command(of_other),
+            false => other.move_command(placement),
+        };
+        Err(Rejection::CrossPlacement(format!(
+            "{} {} {}, and {role} {} {}; declare both in the same placement, or run `{command}`",
+            own.kind(),
+            own.name(),
+            describe(placement),
+            other.name(),
+            describe(of_other),
+        )))
+    }
+
+    pub(super) fn placement_of_node(&self, node: Node) -> Option<&PlacementName> {
+        match node {
+            Node::Queue(id) => self.held(id).head.settings.placement.as_ref(),
+            Node::Exchange(id) => self.exchanges.held(id).head.settings.placement.as_ref(),
+        }
+    }
+
+    pub(super) fn name_of_node(&self, node: Node) -> Destination {
+        match node {
+            Node::Queue(id) => Destination::Queue(self.held(id).head.name.clone()),
+            Node::Exchange(id) => Destination::Exchange(self.exchanges.held(id).head.name.clone()),
+        }
+    }
+}
+
+impl Link {
+    pub(super) fn binding_to(other: Node) -> Self {
+        let role = match other {
+            Node::Queue(_) => "queue",
+            Node::Exchange(_) => "exchange",
+        };
+        Self { other, role }
+    }
+}
+
+impl Settings {
+    /// The queue or the exchange that all dead letters go to.
+    fn dead_letter_target(&self) -> Option<Destination> {
+        let exchange = self.dead_letter_exchange.as_ref();
+        let exchange = exchange.filter(|name| name.as_str() != DEFAULT_EXCHANGE);
+        (self.fixed_dead_letter_queue().map(Destination::Queue))
+            .or_else(|| exchange.cloned().map(Destination::Exchange))
+    }
+
+    /// It compares texts first, because a declare asks this of every queue.
+    fn sends_dead_letters_to(&self, target: &Destination) -> bool {
+        let names = [
+            self.dead_letter_queue.as_ref().map(QueueName::as_str),
+            self.dead_letter_exchange.as_ref().map(ExchangeName::as_str),
+            self.dead_letter_routing_key.as_deref(),
+        ];
+        names.contains(&Some(target.name())) && self.dead_letter_target().as_ref() == Some(target)
+    }
+
+    /// The queue that all dead letters go to, directly or through the default exchange.
+    pub(super) fn fixed_dead_letter_queue(&self) -> Option<QueueName> {
+        self.dead_letter_queue.clone().or_else(|| {
+            let exchange = self.dead_letter_exchange.as_ref()?;
+            let key = self
+                .dead_letter_routing_key
+                .as_ref()
+                .filter(|_| exchange.as_str() == DEFAULT_EXCHANGE)?;
+            QueueName::join(exchange.vhost(), key).ok()
+        })
+    }
+}
+
+impl Destination {
+    /// `queue` or `exchange`.
+    #[must_use]
+    pub fn kind(&self) -> &'static str {
+        match self {
+            Self::Queue(_) => "queue",
+            Self::Exchange(_) => "exchange",
+        }
+    }
+
+    /// Its name within its vhost.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        match self {
+            Self::Queue(name) => name.as_str(),
+            Self::Exchange(name) => name.as_str(),
+        }
+    }
+
+    pub(crate) fn vhost(&self) -> &str {
+        match self {
+            Self::Queue(name) => name.vhost(),
+            Self::Exchange(name) => name.vhost(),
+        }
+    }
+
+    /// Whether it is one of the built-in objects that have no placement.
+    pub(super) fn is_fixed_in_root(&self) -> bool {
+        match self {
+            Self::Queue(name) => name.as_str().starts_with(REPLY_TO),
+            Self::Exchange(name) => [DEFAULT_EXCHANGE, PUBSUB_EXCHANGE].contains(&name.as_str()),
+        }
+    }
+
+    /// The shell command that moves it.
+    pub(super) fn move_command(&self, to: Option<&PlacementName>) -> String {
+        let to = shell_word(to.map_or(ROOT, PlacementName::as_str));
+        let mut command = match self {
+            Self::Queue(name) if !name.as_str().starts_with('-') => {
+                format!("quorate placement move {} --to {to}", shell_word(name.as_str()))
+            }
+            Self::Queue(name) => format!(
+                "quorate placement move --to {to} -- {}",
+                shell_word(name.as_str())
+            ),
+            Self::Exchange(name) => {
+                format!(
+                    "quorate placement move --exchange={} --to {to}",
+                    shell_word(name.as_str())
+                )
+            }
+        };
+        if self.vhost() != VhostName::default().as_str() {
+            let flag = format!("move --vhost={} ", shell_word(self.vhost()));
+            command = command.replacen("move ", &flag, 1);
+        }
+        command
+    }
+}
+
+fn shell_word(text: &str) -> String {
+    match text
+        .bytes()
+        .all(|it| it.is_ascii_alphanumeric() || b"-_./@:".contains(&it))
+    {
+        true => text.to_owned(),
+        false => format!("'{}'", text.replace('\'', r"'\''")),
+    }
+}

@@ -1,0 +1,487 @@
+//! The root's record of a move, and its steps: begin, copy, and then switch or cancel. ADR 0054 has the design.
+//!
+//! Each step only changes definitions. The shards follow by [`Define`](super::Define), as after any other change.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::{MovePlan, ROOT, Seal, Selection};
+use crate::broker::Broker;
+use crate::command::Binding;
+use crate::exchange::{ExchangeId, Node};
+use crate::ids::{PlacementName, QueueId, QueueName, SessionId, ShardId, Timestamp, VhostName};
+use crate::outcome::Rejection;
+use crate::queue::{Recipient, invalid};
+use crate::version::MachineVersion;
+
+/// What chose the placement of a queue or an exchange, unless its declare did. Persisted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PlacedBy {
+    /// A link, a policy or its vhost's default. Until it has held a message, it follows what it is bound to.
+    Default,
+    /// An operator's move. A declare may still name the former placement.
+    Move,
+}
+
+/// What a group keeps of moves. Persisted in snapshots.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Moves {
+    /// In the root: the move that is running.
+    pub current: Option<Move>,
+    /// In the root: the last move of an operator that has ended.
+    pub last: Option<EndedMove>,
+    /// In the root: the index of the last entry after which sessions must check their groups.
+    pub regrouped_at: u64,
+    /// In the root: the index of the last switch of an operator's move. While it is 0, no message has left its group.
+    pub switched_at: u64,
+    /// In the root: the last switch of each queue that has moved.
+    pub(super) arrivals: BTreeMap<QueueId, Arc<Arrival>>,
+    /// In the root: the shards to which a session's leases were moved.
+    holders: BTreeSet<(SessionId, ShardId)>,
+    /// The queues that have lately left this group, and when.
+    pub(super) departed: BTreeMap<QueueId, (QueueName, Timestamp)>,
+    /// A queue of this group has been sealed. Until then no command is checked against a move.
+    pub(super) has_sealed: bool,
+}
+
+/// A running move.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Move {
+    /// The index of the entry that began it.
+    pub id: u64,
+    /// The vhost of its queues and exchanges.
+    pub vhost: VhostName,
+    /// None is the root.
+    pub to: Option<PlacementName>,
+    /// None if a bind began it.
+    pub request: Option<MoveRequest>,
+    /// In wall time.
+    pub began_at: Timestamp,
+    /// The copies that were started.
+    pub copies: u32,
+    /// Identifies the current copy.
+    copy: u64,
+    queues: Arc<BTreeSet<QueueId>>,
+    exchanges: Arc<BTreeSet<ExchangeId>>,
+}
+
+/// An operator's request for a move. Persisted.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MoveRequest {
+    /// The vhost.
+    pub vhost: VhostName,
+    /// What to move, with all that is linked to it.
+    pub selection: Selection,
+    /// A placement, or [`ROOT`].
+    pub to: PlacementName,
+    /// The messages that the proposer has counted, for the display of progress.
+    pub messages: u64,
+}
+
+/// A move that has ended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EndedMove {
+    /// See [`Move::id`].
+    pub id: u64,
+    /// What was asked for.
+    pub request: MoveRequest,
+    /// In wall time.
+    pub began_at: Timestamp,
+    /// In wall time.
+    pub ended_at: Timestamp,
+    /// Why it was undone. None if it has switched.
+    pub undone: Option<String>,
+}
+
+/// The switch of one queue.
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Arrival {
+    /// The index of its entry.
+    pub index: u64,
+    /// The leases that moved with the queue, by grant.
+    pub leases: BTreeMap<u64, MovedLease>,
+}
+
+/// A lease that is no longer in the group that granted it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MovedLease {
+    /// The [`Arrival::index`] of its queue when it was granted, or 0, and the group that granted it.
+    pub granted: (u64, ShardId),
+    /// The group that has it.
+    pub shard: ShardId,
+}
+
+/// A lease that a copy has passed on. Persisted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CopiedLease {
+    pub(super) queue: QueueId,
+    pub(super) grant: u64,
+    pub(super) session: Option<SessionId>,
+    pub(super) from: ShardId,
+    pub(super) to: ShardId,
+}
+
+/// A step of a move. Persisted: new variants go to the end.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MoveStep {
+    /// Seals the queues. It does nothing if that move is running, or if nothing is left to move.
+    Begin(MoveRequest),
+    /// Starts a copy for the move with this id. The target discards what it has of an earlier one.
+    Copy {
+        /// See [`Move::id`].
+        id: u64,
+        /// A random number.
+        copy: u64,
+    },
+    /// Commits the move, if this is its current copy.
+    Switch {
+        /// As it was started.
+        copy: u64,
+        /// All leases in that copy.
+        leases: Vec<CopiedLease>,
+    },
+    /// Undoes the move with this id.
+    Cancel {
+        /// See [`Move::id`].
+        id: u64,
+        /// For the operator.
+        reason: String,
+    },
+}
+
+impl Move {
+    pub(super) fn includes(&self, node: Node) -> bool {
+        match node {
+            Node::Queue(id) => self.queues.contains(&id),
+            Node::Exchange(id) => self.exchanges.contains(&id),
+        }
+    }
+
+    /// Those that were not deleted meanwhile.
+    fn members(&self, root: &Broker) -> Vec<Node> {
+        let queues = self.queues.iter().filter(|id| root.queues.contains_key(id));
+        let exchanges = (self.exchanges.iter()).filter(|id| root.exchanges.by_id.contains_key(id));
+        (queues.copied().map(Node::Queue))
+            .chain(exchanges.copied().map(Node::Exchange))
+            .collect()
+    }
+}
+
+impl Moves {
+    pub(crate) fn has_sealed(&self) -> bool {
+        self.has_sealed
+    }
+
+    /// The last switch of a queue.
+    #[must_use]
+    pub fn arrival(&self, queue: QueueId) -> Option<&Arc<Arrival>> {
+        self.arrivals.get(&queue)
+    }
+
+    /// The shards to which leases of a session were moved.
+    pub fn shards_with_leases_of(&self, session: SessionId) -> impl Iterator<Item = ShardId> {
+        let all = (session, ShardId::ROOT)..=(session, ShardId(u16::MAX));
+        self.holders.range(all).map(|(_, shard)| *shard)
+    }
+}
+
+impl Broker {
+    /// The running move, and what earlier ones have left.
+    #[must_use]
+    pub fn moves(&self) -> &Moves {
+        &self.moves
+    }
+
+    /// The groups that hold the messages of the running move.
+    #[must_use]
+    pub fn sources_of_move(&self) -> BTreeSet<ShardId> {
+        let queues = self
+            .moves
+            .current
+            .iter()
+            .flat_map(|current| current.queues.iter());
+        let groups = queues.filter(|id| self.queues.contains_key(id)).flat_map(|id| {
+            let placement = self.placement_of_queue_id(*id);
+            placement.map_or(&[ShardId::ROOT][..], |it| &it.shards)
+        });
+        groups.copied().collect()
+    }
+
+    pub(super) fn take_step(&mut self, step: &MoveStep) -> Result<(), Rejection> {
+        let current = self.moves.current.as_ref();
+        match step {
+            MoveStep::Begin(request) => self.begin_requested(request)?,
+            MoveStep::Copy { id, copy } if current.is_some_and(|it| it.id == *id) => {
+                let mut current = self.moves.current.take().expect("it was seen just now");
+                (current.copy, current.copies) = (*copy, current.copies.saturating_add(1));
+                self.seal_members(current);
+            }
+            MoveStep::Switch { copy, leases } if current.is_some_and(|it| it.copy == *copy) => {
+                let current = self.moves.current.take().expect("it was seen just now");
+                self.switch(current, leases);
+            }
+            MoveStep::Cancel { id, reason } if current.is_some_and(|it| it.id == *id) => self.cancel(reason),
+            _ => return Err(invalid("move", "it has ended".to_owned())),
+        }
+        Ok(())
+    }
+
+    fn begin_requested(&mut self, request: &MoveRequest) -> Result<(), Rejection> {
+        if let Some(current) = &self.moves.current {
+            let Some(running) = &current.request else {
+                return Err(Rejection::Moving(current.id));
+            };
+            return match (&running.vhost, &running.selection, &running.to) {
+                same if same == (&request.vhost, &request.selection, &request.to) => Ok(()),
+                _ => Err(Rejection::PlacementConflict {
+                    placement: running.to.clone(),
+                    problem:
+                        "is the target of a running move, and only one runs at a time; wait for it, or run \
+                              `quorate placement move --cancel`"
+                            .to_owned(),
+                }),
+            };
+        }
+        // A policy that is still being applied can add links.
+        if self.policies.sweeps.contains_key(&request.vhost) {
+            return Err(Rejection::Moving(0));
+        }
+        let plan = self.plan_move(&request.vhost, &request.selection, &request.to)?;
+        let begun = self.new_move(&request.vhost, &plan, Some(request.clone()));
+        match begun.queues.is_empty() {
+            true => self.switch(begun, &[]),
+            false => self.seal_members(begun),
+        }
+        Ok(())
+    }
+
+    /// Moves one end of a new binding to the placement of the other, if no declare chose its own and it has held no message.
+    /// Only a shard knows the latter of its queues, so those take a whole move, which the bind waits for.
+    pub(crate) fn follow_binding(
+        &mut self,
+        binding: &Binding,
+        source: Node,
+        to: Node,
+    ) -> Result<(), Rejection> {
+        if self.version < MachineVersion::V4 || self.placement_of_node(source) == self.placement_of_node(to) {
+            return Ok(());
+        }
+        let vhost = VhostName::new(binding.source.vhost()).expect("it was checked with the name");
+        let links = self.links(&vhost);
+        let plan = [(to, source), (source, to)]
+            .into_iter()
+            .find_map(|(follower, leader)| {
+                let (members, placement) = (links.component([follower]), self.placement_of_node(leader));
+                let may_follow = members.iter().all(|member| self.may_follow(*member));
+                may_follow.then(|| self.plan_of(&members, placement.cloned()).ok())?
+            });
+        let Some(plan) = plan else {
+            return Ok(());
+        };
+        let begun = self.new_move(&vhost, &plan, None);
+        let is_placed = |id: &QueueId| self.held(*id).head.settings.placement.is_some();
+        let is_immediate = !begun.queues.iter().any(is_placed);
+        match &self.moves.current {
+            Some(current) if !is_immediate || plan.nodes.iter().any(|it| current.includes(*it)) => {
+                return Err(Rejection::Moving(current.id));
+            }
+            _ if is_immediate => self.switch(begun, &[]),
+            _ => {
+                self.seal_members(begun);
+                return Err(Rejection::Moving(self.index));
+            }
+        }
+        Ok(())
+    }
+
+    fn may_follow(&self, node: Node) -> bool {
+        let placed_by = match node {
+            Node::Queue(id) if self.held(id).head.totals.published > 0 => return false,
+            Node::Queue(id) => self.held(id).head.settings.placed_by,
+            Node::Exchange(id) => self.exchanges.held(id).head.settings.placed_by,
+        };
+        placed_by == Some(PlacedBy::Default)
+    }
+
+    fn new_move(&self, vhost: &VhostName, plan: &MovePlan, request: Option<MoveRequest>) -> Move {
+        let (mut queues, mut exchanges) = (BTreeSet::new(), BTreeSet::new());
+        for node in &plan.nodes {
+            match *node {
+                Node::Queue(id) => queues.insert(id),
+                Node::Exchange(id) => exchanges.insert(id),
+            };
+        }
+        Move {
+            id: self.index,
+            vhost: vhost.clone(),
+            to: plan.to.clone(),
+            request,
+            began_at: self.wall_now(),
+            copies: 0,
+            copy: 0,
+            queues: queues.into(),
+            exchanges: exchanges.into(),
+        }
+    }
+
+    fn seal_members(&mut self, current: Move) {
+        let (members, seal) = (
+            current.members(self),
+            Seal {
+                id: current.id,
+                copy: current.copy,
+                began_at: current.began_at,
+                is_target: current.to.is_none(),
+            },
+        );
+        self.moves.current = Some(current);
+        for node in members {
+            self.revise(self.placement_of_node(node).cloned().as_ref(), node);
+            if let Node::Queue(id) = node {
+                self.set_seal(id, Some(seal));
+            }
+        }
+    }
+
+    fn switch(&mut self, ended: Move, leases: &[CopiedLease]) {
+        let mut arrivals = self.arrivals(leases);
+        let is_requested = ended.request.is_some();
+        for node in ended.members(self) {
+            self.revise(self.placement_of_node(node).cloned().as_ref(), node);
+            let was_here = self.placement_of_node(node).is_none();
+            let placed_by = if is_requested {
+                PlacedBy::Move
+            } else {
+                PlacedBy::Default
+            };
+            self.set_placement(node, ended.to.clone(), Some(placed_by));
+            self.revisions.remove(&node);
+            self.revise(ended.to.as_ref(), node);
+            let Node::Queue(id) = node else { continue };
+            let (index, leases) = (self.index, arrivals.remove(&id).unwrap_or_default());
+            self.moves
+                .arrivals
+                .insert(id, Arc::new(Arrival { index, leases }));
+            if was_here {
+                self.depart(id);
+            }
+            self.set_seal(id, None);
+            self.hand_over_recipients(id, ended.to.is_none());
+        }
+        if let Some(request) = &ended.request {
+            (self.moves.switched_at, self.moves.regrouped_at) = (self.index, self.index);
+            if request.selection == Selection::All {
+                self.placements.defaults.remove(&ended.vhost);
+                let default = ended.to.clone().map(|to| (ended.vhost.clone(), to));
+                self.placements.defaults.extend(default);
+            }
+        }
+        self.record_end(ended, None);
+    }
+
+    /// Records where the leases are, and returns them by queue.
+    fn arrivals(&mut self, leases: &[CopiedLease]) -> BTreeMap<QueueId, BTreeMap<u64, MovedLease>> {
+        let mut by_queue = BTreeMap::<_, BTreeMap<_, _>>::new();
+        let sessions = &self.sessions.by_id;
+        (self.moves.holders).retain(|(session, _)| sessions.contains_key(session));
+        for lease in leases {
+            let before = self.moves.arrivals.get(&lease.queue);
+            let granted = match before.and_then(|it| it.leases.get(&lease.grant)) {
+                Some(moved_before) => moved_before.granted,
+                None => (before.map_or(0, |it| it.index), lease.from),
+            };
+            let shard = lease.to;
+            (by_queue.entry(lease.queue).or_default()).insert(lease.grant, MovedLease { granted, shard });
+            (self.moves.holders).extend(lease.session.map(|session| (session, shard)));
+        }
+        by_queue
+    }
+
+    /// Answers the lease calls that wait here. The root has had no current prefetch of a placed queue's consumers, so those
+    /// of a queue that arrives wait until their nodes have set it.
+    fn hand_over_recipients(&mut self, id: QueueId, has_arrived: bool) {
+        for recipient in Vec::from_iter(self.held(id).recipients.values().copied()) {
+            if let Recipient::Waiter(client, sequence) = recipient {
+                self.answer(client, sequence, Vec::new());
+            }
+        }
+        for (session, consumer) in self.held(id).consumers.clone() {
+            self.moves.regrouped_at = self.index;
+            if has_arrived {
+                drop(self.set_credit(session, consumer, 0));
+                self.redeliver_moved(session, consumer, id);
+            }
+        }
+    }
+
+    fn cancel(&mut self, reason: &str) {
+        let members = self.moves.current.as_ref().map(|it| it.members(self));
+        for node in members.into_iter().flatten() {
+            let placement = self.placement_of_node(node).cloned();
+            self.revise(placement.as_ref(), node);
+            // The bind is repeated, and must not begin the same move again.
+            if self.moves.current.as_ref().is_some_and(|it| it.request.is_none()) {
+                self.set_placement(node, placement.clone(), None);
+            }
+            if let Node::Queue(id) = node {
+                if placement.is_some() {
+                    self.discard_messages(id);
+                }
+                self.set_seal(id, None);
+            }
+        }
+        if let Some(ended) = self.moves.current.take() {
+            self.revise_placement(ended.to.as_ref());
+            self.record_end(ended, Some(reason.to_owned()));
+        }
+    }
+
+    fn record_end(&mut self, ended: Move, undone: Option<String>) {
+        if let Some(request) = ended.request {
+            self.moves.last = Some(EndedMove {
+                id: ended.id,
+                request,
+                began_at: ended.began_at,
+                ended_at: self.wall_now(),
+                undone,
+            });
+        }
+    }
+
+    fn set_placement(&mut self, node: Node, placement: Option<PlacementName>, placed_by: Option<PlacedBy>) {
+        match node {
+            Node::Queue(id) => {
+                let settings = Arc::make_mut(&mut self.held_mut(id).head.settings);
+                (settings.placement, settings.placed_by) = (placement, placed_by);
+            }
+            Node::Exchange(id) => {
+                let settings = &mut self.exchanges.held_mut(id).head.settings;
+                (settings.placement, settings.placed_by) = (placement, placed_by);
+            }
+        }
+    }
+}
+
+/// For logs.
+impl fmt::Display for MoveStep {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Begin(MoveRequest {
+                vhost, selection, to, ..
+            }) => {
+                let to = if to.as_str() == ROOT {
+                    "the root"
+                } else {
+                    to.as_str()
+                };
+                write!(f, "move {selection} of vhost {vhost} to {to}")
+            }
+            Self::Copy { id, .. } => write!(f, "start a copy for move {id}"),
+            Self::Switch { .. } => f.write_str("switch the moved queues to their new placement"),
+            Self::Cancel { id, reason } => write!(f, "undo move {id}: {reason}"),
+        }
+    }
+}

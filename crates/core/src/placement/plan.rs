@@ -1,0 +1,151 @@
+//! What a move would take along, and whether its target can hold that.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::ROOT;
+use crate::broker::Broker;
+use crate::command::{Destination, Settings};
+use crate::exchange::Node;
+use crate::ids::{PlacementName, VhostName};
+use crate::outcome::Rejection;
+
+/// What an operator asks to move. Persisted.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Selection {
+    /// These queues and exchanges.
+    Named(Vec<Destination>),
+    /// All of a vhost that can move. The target becomes the vhost's default.
+    All,
+}
+
+/// See [`Broker::plan_move`].
+#[derive(Clone, Debug, Default)]
+pub struct MovePlan {
+    /// None is the root.
+    pub to: Option<PlacementName>,
+    /// The queues and exchanges that are not there yet, each with its placement.
+    pub members: Vec<(Destination, Option<PlacementName>)>,
+    /// Those of [a whole vhost](Selection::All) that stay in the root, because they are linked to a built-in object.
+    pub staying: Vec<Destination>,
+    pub(super) nodes: BTreeSet<Node>,
+}
+
+impl Broker {
+    /// In the root: the selected queues and exchanges, with all that is linked to them.
+    ///
+    /// # Errors
+    ///
+    /// If a name is unknown, or one of them cannot be in that placement.
+    pub fn plan_move(
+        &self,
+        vhost: &VhostName,
+        selection: &Selection,
+        to: &PlacementName,
+    ) -> Result<MovePlan, Rejection> {
+        self.check_vhost(vhost)?;
+        let to = self.choose_placement(vhost.as_str(), Some(to.clone()))?;
+        let links = self.links(vhost);
+        let Selection::Named(names) = selection else {
+            let is_fixed = |node: &Node| to.is_some() && self.name_of_node(*node).is_fixed_in_root();
+            let staying = links.component(self.nodes_in(vhost).filter(is_fixed));
+            let members = self.nodes_in(vhost).filter(|node| !staying.contains(node));
+            let plan = self.plan_of(&members.collect(), to.clone())?;
+            let staying = staying.into_iter().filter(|node| !is_fixed(node));
+            let staying = staying.map(|node| self.name_of_node(node)).collect();
+            return Ok(MovePlan { staying, ..plan });
+        };
+        let vhosts = Vec::from_iter(names.iter().map(|name| Some(name.vhost())));
+        self.check_scope(vhost.as_str(), &vhosts)?;
+        let named = names.iter().map(|name| self.node(name));
+        self.plan_of(&links.component(named.collect::<Result<Vec<_>, _>>()?), to)
+    }
+
+    pub(super) fn plan_of(
+        &self,
+        nodes: &BTreeSet<Node>,
+        to: Option<PlacementName>,
+    ) -> Result<MovePlan, Rejection> {
+        let mut plan = MovePlan {
+            to,
+            ..MovePlan::default()
+        };
+        for &node in nodes {
+            let (name, from) = (self.name_of_node(node), self.placement_of_node(node).cloned());
+            if from == plan.to {
+                continue;
+            }
+            if name.is_fixed_in_root() {
+                return Err(Rejection::CrossPlacement(format!(
+                    "the move includes {} {}, which cannot have a placement; remove the links to it",
+                    name.kind(),
+                    name.name()
+                )));
+            }
+            if let Node::Queue(id) = node {
+                let head = &self.held(id).head;
+                let settings = Settings {
+                    placement: plan.to.clone(),
+                    ..Settings::clone(&head.settings)
+                };
+                self.check_partitions(&head.name, &settings)?;
+            }
+            plan.members.push((name, from));
+            plan.nodes.insert(node);
+        }
+        self.check_shared_credits(&plan)?;
+        Ok(plan)
+    }
+
+    /// One Raft group enforces a shared credit, so all consumers that share it must end up in one.
+    fn check_shared_credits(&self, plan: &MovePlan) -> Result<(), Rejection> {
+        let partitions = plan
+            .to
+            .as_ref()
+            .map_or(1, |to| self.placements.by_name[to].shards.len());
+        for session in self.sessions.by_id.values() {
+            for group in session.shared_credits.keys() {
+                let sharing = session.consumers.iter().filter(|(id, _)| id.group() == *group);
+                let (moving, others): (Vec<_>, Vec<_>) =
+                    (sharing.map(|(_, it)| Node::Queue(it.queue))).partition(|it| plan.nodes.contains(it));
+                let apart = others
+                    .iter()
+                    .find(|it| self.placement_of_node(**it) != plan.to.as_ref());
+                let problem = match apart {
+                    _ if moving.is_empty() => continue,
+                    _ if partitions > 1 => "use a placement with one partition".to_owned(),
+                    Some(other) => format!("move queue {} too", self.name_of_node(*other).name()),
+                    None => continue,
+                };
+                return Err(Rejection::CrossPlacement(format!(
+                    "a consumer of queue {} has a shared prefetch (global=true), which cannot span partitions or placements; \
+                     give it its own, or {problem}",
+                    self.name_of_node(moving[0]).name()
+                )));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl MovePlan {
+    /// The name of the target, which may be [`ROOT`].
+    #[must_use]
+    pub fn target(&self) -> &str {
+        self.to.as_ref().map_or(ROOT, PlacementName::as_str)
+    }
+}
+
+impl fmt::Display for Selection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::All => f.write_str("all queues and exchanges"),
+            Self::Named(names) => {
+                let names = Vec::from_iter(names.iter().map(|it| format!("{} {}", it.kind(), it.name())));
+                f.write_str(&names.join(", "))
+            }
+        }
+    }
+}

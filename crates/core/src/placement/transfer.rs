@@ -1,0 +1,457 @@
+//! The copy of a move: a source exports its sealed queues in pages, and each target group imports its part of them.
+//!
+//! Between the two, times are wall times and message ids name their shard.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::{CopiedLease, PARTITION_BITS, Placement};
+use crate::broker::{Broker, Contents};
+use crate::dedup::DedupEntry;
+use crate::event::Change;
+use crate::exchange::ExchangeId;
+use crate::hash::encoded_len;
+use crate::history::History;
+use crate::ids::{ClientId, MessageId, QueueId, RequestId, ShardId, Timestamp};
+use crate::outcome::{Rejection, RemovalReason, Reply};
+use crate::queue::{Queue, Record, State, Totals, invalid};
+use crate::requests::{Admission, Executed};
+use crate::wall_time::DeliveryTime;
+
+/// A page ends with the item that brings it to this many bytes, contents included.
+const PAGE_BYTES: usize = 1 << 20;
+/// Most items in a page, which keeps the entry that imports it short.
+const PAGE_ITEMS_MAX: usize = 2_048;
+
+/// A piece of the state that moves. Persisted: new variants go to the end.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Item(Piece);
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum Piece {
+    Totals(QueueId, Totals),
+    Message(QueueId, Box<Message>),
+    QueueDedupId(QueueId, DedupEntry),
+    ExchangeDedupId(ExchangeId, DedupEntry),
+    /// A request, so that its retry is not executed again. Without a reply, only the earlier ones are done with.
+    Request(RequestId, Option<Reply>),
+}
+
+/// A record with what a queue keeps beside it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Message {
+    record: Record,
+    group: Arc<str>,
+    #[serde(with = "crate::history::whole")]
+    history: Option<History>,
+    due_at: Timestamp,
+    delivery_time: Option<DeliveryTime>,
+    /// The position in the token of its lease, if it has one.
+    token_position: u64,
+}
+
+/// Where an export continues: a kind of item, its owner, and its number there.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Cursor(u8, u64, u64);
+
+/// One page of an export.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Export {
+    /// In order.
+    pub items: Vec<Item>,
+    /// None after the last page.
+    pub next: Option<Cursor>,
+    /// The highest fence that the source has granted.
+    pub grants: u64,
+}
+
+/// Adds items to the sealed queues of a target group. The contents of its messages are the next ones of the entry. Persisted.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Import {
+    /// Identifies the copy.
+    pub copy: u64,
+    /// The group that applies this.
+    pub shard: ShardId,
+    /// Later fences are above this.
+    pub grants: u64,
+    /// In order.
+    pub items: Vec<Item>,
+}
+
+impl Item {
+    /// Of a message: its id and the length of its content.
+    #[must_use]
+    pub fn content(&self) -> Option<(MessageId, u32)> {
+        match &self.0 {
+            Piece::Message(_, message) => Some((message.record.id, message.record.content_bytes)),
+            _ => None,
+        }
+    }
+
+    /// Whether it shows that a queue has held a message.
+    #[must_use]
+    pub fn shows_use(&self) -> bool {
+        matches!(&self.0, Piece::Totals(_, totals) if totals.published > 0)
+    }
+
+    /// Of a dedup id: when it came. A window must get its ids in that order.
+    #[must_use]
+    pub fn dedup_time(&self) -> Option<Timestamp> {
+        match &self.0 {
+            Piece::QueueDedupId(_, entry) | Piece::ExchangeDedupId(_, entry) => Some(entry.at),
+            _ => None,
+        }
+    }
+
+    /// Whether it is a request that may have had parts in several partitions, under one id. No single reply is right for it.
+    #[must_use]
+    pub fn may_be_partial(&self) -> bool {
+        match &self.0 {
+            Piece::Request(_, Some(Reply::Transacted { published, .. })) => published.is_empty(),
+            Piece::Request(_, Some(reply)) => {
+                matches!(
+                    reply,
+                    Reply::Settled(_) | Reply::Purged { .. } | Reply::Operated { .. }
+                )
+            }
+            _ => false,
+        }
+    }
+
+    /// Its group in the target, or None if all need it. The messages without a key stay together and in order.
+    #[must_use]
+    pub fn shard(&self, from: ShardId, to: Option<&Placement>) -> Option<ShardId> {
+        let (queue, key) = match &self.0 {
+            Piece::Totals(queue, _) => (queue, None),
+            Piece::Message(queue, it) => {
+                let group = Some(&it.group).filter(|group| !group.is_empty());
+                (queue, group.or(it.record.dedup_id()))
+            }
+            _ => return None,
+        };
+        Some(to.map_or(ShardId::ROOT, |to| match key {
+            Some(key) => to.shard_of_key(key.as_bytes()),
+            None => to.shard_of_number(queue.declared_at() + u64::from(from.0)),
+        }))
+    }
+
+    /// Of a leased message that is copied between these groups.
+    #[must_use]
+    pub fn lease(&self, from: ShardId, to: ShardId) -> Option<CopiedLease> {
+        let Piece::Message(queue, message) = &self.0 else {
+            return None;
+        };
+        Some(CopiedLease {
+            queue: *queue,
+            grant: message.record.grant()?,
+            session: message.record.consumer().map(|(session, _)| session),
+            from,
+            to,
+        })
+    }
+}
+
+impl Import {
+    pub(crate) fn contents(&self) -> usize {
+        self.items.iter().filter_map(Item::content).count()
+    }
+}
+
+impl Broker {
+    /// In the source group `shard`: a page of what a copy reads. The totals of all queues come first.
+    #[must_use]
+    pub fn export(&self, copy: u64, shard: ShardId, from: Cursor) -> Export {
+        let (mut page, mut bytes) = (Export::default(), 0);
+        for (cursor, mut piece) in self.pieces(copy, from) {
+            if bytes >= PAGE_BYTES || page.items.len() == PAGE_ITEMS_MAX {
+                page.next = Some(cursor);
+                break;
+            }
+            piece.convert(|id| id.in_shard(shard), |time| self.wall_offset.to_wall(time));
+            let item = Item(piece);
+            bytes += encoded_len(&item) + item.content().map_or(0, |(_, bytes)| bytes as usize);
+            page.items.push(item);
+        }
+        page.grants = self.grants;
+        page
+    }
+
+    fn pieces(&self, copy: u64, from: Cursor) -> impl Iterator<Item = (Cursor, Piece)> {
+        // The first number that is wanted of an owner's items of one kind, if any is.
+        let start = move |kind, owner| match (kind, owner).cmp(&(from.0, from.1)) {
+            std::cmp::Ordering::Less => None,
+            std::cmp::Ordering::Equal => Some(from.2),
+            std::cmp::Ordering::Greater => Some(0),
+        };
+        let queues = move |kind| {
+            let queues = self.queues.iter().filter(move |(_, queue)| {
+                (queue.head.settings.seal).is_some_and(|seal| seal.copy == copy && !seal.is_target)
+            });
+            queues.filter_map(move |(id, queue)| Some((*id, queue, start(kind, id.0)?)))
+        };
+        let totals =
+            queues(0).map(|(id, queue, _)| (Cursor(0, id.0, 0), Piece::Totals(id, queue.head.totals)));
+        let messages = queues(1).flat_map(|(id, queue, start)| {
+            let message = move |(position, record)| {
+                let message = Box::new(Message::of(queue, position, record));
+                (Cursor(1, id.0, position), Piece::Message(id, message))
+            };
+            queue.records.iter_from(start).map(message)
+        });
+        let queue_windows = queues(2).flat_map(|(id, queue, start)| {
+            let entries = queue.dedup.remembered().iter_from(start);
+            entries.map(move |(number, it)| (Cursor(2, id.0, number), Piece::QueueDedupId(id, it.clone())))
+        });
+        // A shard does not know which of its exchanges move. The target ignores the others.
+        let exchanges = self.exchanges.by_id.iter().filter(|(id, _)| {
+            let current = self.moves.current.as_ref();
+            current.is_none_or(|it| it.includes(crate::exchange::Node::Exchange(**id)))
+        });
+        let exchanges = exchanges.filter_map(move |(id, exchange)| Some((*id, exchange, start(3, id.0)?)));
+        let exchange_windows = exchanges.flat_map(|(id, exchange, start)| {
+            let entries = exchange.dedup.remembered().iter_from(start);
+            entries.map(move |(number, it)| (Cursor(3, id.0, number), Piece::ExchangeDedupId(id, it.clone())))
+        });
+        let first_client = ClientId(if from.0 == 4 { from.1 } else { 0 });
+        let requests = self
+            .requests
+            .executed_from(first_client)
+            .filter_map(move |(id, outcome)| {
+                let cursor = Cursor(4, id.client.0, id.sequence);
+                let reply = outcome.as_ref().ok().filter(|reply| reply.concerns_messages());
+                (cursor >= from).then(|| (cursor, Piece::Request(id, reply.cloned())))
+            });
+        (totals.chain(messages))
+            .chain(queue_windows)
+            .chain(exchange_windows)
+            .chain(requests)
+    }
+
+    /// In a target group: whether it has dropped all earlier messages of its sealed queues.
+    #[must_use]
+    pub fn can_import(&self) -> bool {
+        let mut queues = self.pending_deletes.queue.iter().map(|it| it.head.queue);
+        queues.all(|id| self.queues.get(&id).is_none_or(|queue| !queue.is_sealed()))
+    }
+
+    pub(super) fn import(&mut self, import: &Import, mut contents: Contents<'_>) -> Result<(), Rejection> {
+        let is_outdated = |item: &Item| match &item.0 {
+            Piece::Totals(id, _) | Piece::Message(id, _) | Piece::QueueDedupId(id, _) => {
+                let seal = self.queues.get(id).map(|queue| queue.head.settings.seal);
+                seal.is_some_and(|seal| !seal.is_some_and(|it| it.is_target && it.copy == import.copy))
+            }
+            Piece::ExchangeDedupId(..) | Piece::Request(..) => false,
+        };
+        if import.items.iter().any(is_outdated) {
+            return Err(invalid("copy", "it has ended".to_owned()));
+        }
+        if import.grants >= self.grants {
+            self.grants = match self.shard_role {
+                None => import.grants,
+                Some(_) => {
+                    ((import.grants >> PARTITION_BITS) + 1) << PARTITION_BITS
+                        | (self.grants % (1 << PARTITION_BITS))
+                }
+            };
+        }
+        for Item(piece) in &import.items {
+            let mut piece = piece.clone();
+            piece.convert(
+                |id| id.moved_to(import.shard),
+                |time| self.wall_offset.to_cluster(time),
+            );
+            let content = matches!(piece, Piece::Message(..)).then(|| contents.next(1).0);
+            match piece {
+                // It was deleted during the move.
+                Piece::Totals(id, _) | Piece::Message(id, _) | Piece::QueueDedupId(id, _)
+                    if !self.queues.contains_key(&id) => {}
+                Piece::Totals(id, totals) => self.held_mut(id).add_totals(totals),
+                Piece::Message(id, message) => self.import_message(id, *message, content.unwrap_or_default()),
+                Piece::QueueDedupId(id, entry) => self.change_queue_window(id, |queue| {
+                    queue.dedup.remember(entry, queue.head.settings.dedup());
+                }),
+                Piece::ExchangeDedupId(id, entry) if self.takes_dedup_id(id, &entry) => {
+                    self.change_exchange_window(id, |it| it.dedup.remember(entry, it.head.settings.dedup()));
+                }
+                Piece::ExchangeDedupId(..) => {}
+                Piece::Request(id, reply) => self.import_request(id, reply),
+            }
+        }
+        Ok(())
+    }
+
+    /// The root has every exchange, also those that do not move.
+    fn takes_dedup_id(&self, id: ExchangeId, entry: &DedupEntry) -> bool {
+        let current = self.moves.current.as_ref();
+        current.is_none_or(|it| it.includes(crate::exchange::Node::Exchange(id)))
+            && (self.exchanges.by_id.get(&id)).is_some_and(|it| it.dedup.is_no_later_than(entry.at))
+    }
+
+    /// `number` is that of its content in this entry.
+    fn import_message(&mut self, queue: QueueId, message: Message, number: u32) {
+        let Message {
+            mut record,
+            group,
+            history,
+            due_at,
+            delivery_time,
+            token_position,
+        } = message;
+        // The queue has ended during the move, and keeps only its waiting dead letters.
+        let is_waiting = matches!(record.state, State::Dead { backlog: true, .. });
+        if self.held(queue).head.settings.is_backlog_queue() && !is_waiting {
+            return;
+        }
+        if let Some(history) = history {
+            *record.history_mut() = history;
+        }
+        if let State::Leased(lease) = &mut record.state {
+            lease.token_position = Some(token_position);
+        }
+        if (record.consumer()).is_some_and(|(session, _)| !self.keep_session_for_leases(session)) {
+            record.state = State::Ready;
+        }
+        let key = MessageId {
+            index: self.index,
+            number,
+        };
+        self.add_moved_content(&mut record, key);
+        let (from, removal) = (self.held(queue).head.name.clone(), RemovalReason::Moved);
+        self.tell(queue, record.id, Change::Arrived { from, removal });
+        let position = self.insert(queue, record, &group);
+        let queue = self.held_mut(queue);
+        queue.forget_due_time(position);
+        queue.due_times.insert(position, due_at);
+        if let Some(time) = delivery_time {
+            queue.delivery_times.insert(position, time);
+        }
+    }
+
+    fn import_request(&mut self, id: RequestId, reply: Option<Reply>) {
+        let (admission, given_up) = self.requests.admit(id, self.now);
+        for (client, sequence) in given_up {
+            self.remove_waiter(client, sequence);
+        }
+        if let (Admission::New, Some(reply)) = (admission, reply) {
+            let (outcome, index, at) = (Ok(reply), self.index, self.now);
+            self.requests.remember(id, Executed { outcome, index, at });
+        }
+    }
+}
+
+impl Queue {
+    /// Continues the counters of another group. Its stored messages count when they are imported.
+    fn add_totals(&mut self, other: Totals) {
+        let totals = &mut self.head.totals;
+        totals.published += other.left();
+        totals.acked += other.acked;
+        totals.expired += other.expired;
+        totals.dead_lettered += other.dead_lettered;
+        totals.dropped += other.dropped;
+        totals.deleted += other.deleted;
+        totals.moved += other.moved;
+        totals.redelivered += other.redelivered;
+        totals.duplicates += other.duplicates;
+        self.head.next_position += other.left();
+    }
+}
+
+impl Message {
+    /// Leaves out what refers to the source's log: when the message arrived, and the undo of a redrive.
+    fn of(queue: &Queue, position: u64, record: &Record) -> Self {
+        let mut copy = record.clone();
+        copy.clear_suspicion();
+        if let State::Leased(lease) = &mut copy.state {
+            lease.token_position = None;
+        }
+        let history = copy.extra.as_mut().and_then(|extra| {
+            (extra.arrived, extra.redrive) = (None, None);
+            extra.history.take()
+        });
+        Self {
+            record: copy,
+            group: queue.groups.name(record.group),
+            history: history.map(|history| *history),
+            due_at: queue.due_at(position, record),
+            delivery_time: queue.delivery_times.get(position).copied(),
+            token_position: record
+                .lease()
+                .and_then(|it| it.token_position)
+                .unwrap_or(position),
+        }
+    }
+
+    /// Its cluster times.
+    fn times_mut(&mut self) -> impl Iterator<Item = &mut Timestamp> {
+        let Record {
+            published_at,
+            expires_at,
+            state,
+            extra,
+            ..
+        } = &mut self.record;
+        let of_state = match state {
+            State::Ready => [None, None],
+            State::Delayed { until: at } | State::Dead { at, .. } => [Some(at), None],
+            State::Leased(lease) => [Some(&mut lease.since), Some(&mut lease.until)],
+        };
+        let letter = extra.as_mut().and_then(|extra| extra.dead_letter.as_mut());
+        let deaths = self.history.iter_mut().flat_map(|history| &mut history.deaths);
+        [published_at, expires_at, &mut self.due_at]
+            .into_iter()
+            .chain(of_state.into_iter().flatten())
+            .chain(letter.map(|letter| &mut letter.at))
+            .chain(deaths.map(|death| &mut death.at))
+            .chain(self.delivery_time.as_mut().map(|time| &mut time.delayed_until))
+    }
+}
+
+impl Piece {
+    fn convert(&mut self, id: impl Fn(MessageId) -> MessageId, time: impl Fn(Timestamp) -> Timestamp) {
+        match self {
+            Self::Message(_, message) => {
+                message.record.id = id(message.record.id);
+                message.times_mut().for_each(|it| *it = time(*it));
+            }
+            Self::QueueDedupId(_, entry) | Self::ExchangeDedupId(_, entry) => {
+                (entry.first, entry.at) = (id(entry.first), time(entry.at));
+            }
+            Self::Request(_, Some(reply)) => {
+                reply.map_message_ids(id);
+                if let Reply::Leased(leases) = reply {
+                    for it in leases {
+                        (it.leased_until, it.published_at) = (time(it.leased_until), time(it.published_at));
+                    }
+                }
+            }
+            Self::Totals(..) | Self::Request(_, None) => {}
+        }
+    }
+}
+
+impl Reply {
+    /// Replaces the ids of the messages that were published or leased.
+    pub fn map_message_ids(&mut self, map: impl Fn(MessageId) -> MessageId) {
+        let published = match self {
+            Self::Published(one) | Self::Overflowed(one) => std::slice::from_mut(one),
+            Self::Transacted { published, .. } => published,
+            Self::Leased(leases) => return leases.iter_mut().for_each(|it| it.message = map(it.message)),
+            _ => return,
+        };
+        for it in published {
+            it.first = map(it.first);
+            it.duplicates.iter_mut().for_each(|it| it.first = map(it.first));
+        }
+    }
+
+    /// Whether a retry of its request would follow a queue to another group.
+    fn concerns_messages(&self) -> bool {
+        match self {
+            Self::Leased(leases) => !leases.is_empty(),
+            Self::Published(_) | Self::Overflowed(_) | Self::Transacted { .. } => true,
+            Self::Settled(_) | Self::Purged { .. } | Self::Operated { .. } => true,
+            _ => false,
+        }
+    }
+}

@@ -1,0 +1,274 @@
+//! The task of the root's leader that carries out a move of queues: it copies their state, and then switches or undoes the move.
+//!
+//! It keeps no state. After any failure, and under a new leader, the copy starts again.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use quorate_core::command::Command;
+use quorate_core::ids::{SessionId, ShardId};
+use quorate_core::limits::MOVED_LEASES_MAX;
+use quorate_core::placement::{
+    CopiedLease, Cursor, Export, Import, Item, Move, MoveStep, Placement, PlacementChange, ShardChange,
+};
+
+use super::link::PATIENCE;
+use crate::broker::{Broker, Route};
+use crate::error::BrokerError;
+use crate::pipeline::Pending;
+
+const CHECK_EVERY: Duration = Duration::from_millis(250);
+/// A move is undone after this many copies have failed. Together they outlast the restart of a node.
+const COPIES_MAX: u32 = 5;
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// How long a target may take to apply one import.
+const IMPORT_WITHIN: Duration = Duration::from_secs(10);
+/// The imports that are on their way while the next page is read.
+const IMPORTS_IN_FLIGHT_MAX: usize = 8;
+/// Most dedup ids in one import.
+const DEDUP_IDS_AT_ONCE: usize = 2_048;
+
+/// How far this node has copied.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Progress {
+    /// See [`Move::id`].
+    pub(super) id: u64,
+    pub(super) messages: u64,
+}
+
+enum Failure {
+    /// Another copy may succeed.
+    Passing(BrokerError),
+    /// The move must be undone, for this reason.
+    Final(String),
+}
+
+/// One copy of a move.
+struct Transfer {
+    /// Its imports take their own turns in the pipelines.
+    broker: Broker,
+    id: u64,
+    to: Option<Placement>,
+    /// The highest fence of the sources that were read.
+    grants: u64,
+    leases: Vec<CopiedLease>,
+    in_flight: VecDeque<Pending>,
+}
+
+pub(super) async fn run(broker: Broker) {
+    broker.wait_for_a_placement().await;
+    let (mut changes, mut last_error) = (broker.placement_changes(), None);
+    loop {
+        changes.mark_unchanged();
+        let Some(current) = broker.current_move().filter(|_| broker.root().is_leading()) else {
+            last_error = None;
+            let _ = tokio::time::timeout(CHECK_EVERY, changes.changed()).await;
+            continue;
+        };
+        let (id, mut leadership) = (current.id, broker.leadership());
+        let copied = tokio::select! {
+            biased;
+            () = broker.until_move_ends(id) => continue,
+            _ = leadership.wait_for(|now| !now.leading) => Err(Failure::Passing(BrokerError::NoLeader)),
+            copied = broker.copy(&current, last_error.take()) => copied,
+        };
+        let step = match copied {
+            Ok(switch) => switch,
+            Err(Failure::Final(reason)) => MoveStep::Cancel { id, reason },
+            Err(Failure::Passing(error)) => {
+                tracing::warn!(id, %error, "the copy of a move has failed");
+                last_error = Some(error);
+                let _ = tokio::time::timeout(RETRY_PAUSE, broker.until_move_ends(id)).await;
+                continue;
+            }
+        };
+        if current.request.is_some() {
+            tracing::info!("{step}");
+        }
+        if !broker.take_step(step).await {
+            tokio::time::sleep(CHECK_EVERY).await;
+        }
+    }
+}
+
+impl Broker {
+    async fn take_step(&self, step: MoveStep) -> bool {
+        let command = Command::ChangePlacement(Box::new(PlacementChange::Move(step)));
+        self.root().propose_own_as_leader(command, IMPORT_WITHIN).await
+    }
+
+    /// Returns the step that commits the copy.
+    async fn copy(&self, current: &Move, last_error: Option<BrokerError>) -> Result<MoveStep, Failure> {
+        if current.copies >= COPIES_MAX {
+            let cause = last_error.map_or("the leader has changed".to_owned(), |error| error.to_string());
+            return Err(Failure::Final(format!(
+                "its copy has failed {COPIES_MAX} times: {cause}"
+            )));
+        }
+        let (id, copy) = (current.id, rand::random::<u64>().max(1));
+        if !self.take_step(MoveStep::Copy { id, copy }).await {
+            return Err(BrokerError::NoLeader.into());
+        }
+        *self.shards().progress.lock() = Progress { id, messages: 0 };
+        let (sources, to) = self.look_at_root(|state| {
+            let to = current
+                .to
+                .as_ref()
+                .map(|name| state.placements().get(name).cloned());
+            (state.sources_of_move(), to.transpose())
+        });
+        let mut transfer = Transfer {
+            broker: self.for_stream(Some(SessionId(copy)), Route::Redirect),
+            id: copy,
+            to: to.map_err(BrokerError::from)?,
+            grants: 0,
+            leases: Vec::new(),
+            in_flight: VecDeque::new(),
+        };
+        try_join_all(transfer.targets().into_iter().map(|it| self.wait_for_target(it))).await?;
+        let (has_several, mut dedup_ids) = (sources.len() > 1, Vec::new());
+        for source in sources {
+            let mut cursor = Some(Cursor::default());
+            while let Some(from) = cursor {
+                let (mut page, contents) = self.query_export(source, copy, from).await?;
+                (cursor, transfer.grants) = (page.next, transfer.grants.max(page.grants));
+                if current.request.is_none() {
+                    if page.items.iter().any(Item::shows_use) {
+                        return Err(Failure::Final("a queue has held messages".to_owned()));
+                    }
+                    continue;
+                }
+                if has_several {
+                    page.items.retain(|item| !item.may_be_partial());
+                    dedup_ids.extend(page.items.extract_if(.., |item| item.dedup_time().is_some()));
+                }
+                let messages = contents.len() as u64;
+                transfer.send(source, page.items, contents).await?;
+                self.shards().progress.lock().messages += messages;
+            }
+        }
+        dedup_ids.sort_by_key(Item::dedup_time);
+        for items in dedup_ids.chunks(DEDUP_IDS_AT_ONCE) {
+            transfer.send(ShardId::ROOT, items.to_vec(), Vec::new()).await?;
+        }
+        transfer.finish().await
+    }
+
+    /// Waits until a target has the definitions, and nothing of an earlier copy.
+    async fn wait_for_target(&self, shard: ShardId) -> Result<(), BrokerError> {
+        while !self.query_can_import(shard).await? {
+            tokio::task::yield_now().await;
+        }
+        Ok(())
+    }
+
+    /// In a source: a page of a copy, with the contents of its messages.
+    pub(super) async fn export(&self, copy: u64, from: Cursor) -> Result<(Export, Vec<Bytes>), BrokerError> {
+        let shard = self.consensus().shard();
+        let page = self.read_state(|state| state.export(copy, shard, from)).await?;
+        let mut contents = Vec::with_capacity(page.items.len());
+        for (id, bytes) in page.items.iter().filter_map(Item::content) {
+            let content = self.consensus().content(id.split().1, bytes).await;
+            contents.push(content.map_err(|error| BrokerError::Internal(error.to_string()))?);
+        }
+        Ok((page, contents))
+    }
+
+    /// In a target: waits a moment for it to drop the messages of an earlier copy.
+    pub(super) async fn can_import(&self) -> Result<bool, BrokerError> {
+        self.read_state(|_| ()).await?;
+        Ok(self
+            .shard()
+            .wait_for(PATIENCE / 2, quorate_core::Broker::can_import)
+            .await)
+    }
+}
+
+impl Transfer {
+    fn targets(&self) -> Vec<ShardId> {
+        self.to
+            .as_ref()
+            .map_or(vec![ShardId::ROOT], |to| to.shards.clone())
+    }
+
+    /// Gives each target its items, and waits until few imports are in flight.
+    async fn send(&mut self, source: ShardId, items: Vec<Item>, contents: Vec<Bytes>) -> Result<(), Failure> {
+        let (mut parts, mut contents) = (BTreeMap::<_, (Vec<_>, Vec<_>)>::new(), contents.into_iter());
+        for item in items {
+            let Some(shard) = item.shard(source, self.to.as_ref()) else {
+                for shard in self.targets() {
+                    parts.entry(shard).or_default().0.push(item.clone());
+                }
+                continue;
+            };
+            self.leases.extend(item.lease(source, shard));
+            let part = parts.entry(shard).or_default();
+            part.1.extend(item.content().and_then(|_| contents.next()));
+            part.0.push(item);
+        }
+        if self.leases.len() > MOVED_LEASES_MAX {
+            return Err(Failure::Final(too_many_leases()));
+        }
+        for (shard, (items, contents)) in parts {
+            self.import(shard, items, contents)?;
+        }
+        self.wait_for_imports(IMPORTS_IN_FLIGHT_MAX).await
+    }
+
+    fn import(&mut self, shard: ShardId, items: Vec<Item>, contents: Vec<Bytes>) -> Result<(), Failure> {
+        let alarm = match shard {
+            ShardId::ROOT => self.broker.consensus().alarm(),
+            _ => self.broker.alarm_of(shard),
+        };
+        if let Some(alarm) = alarm.filter(|_| !contents.is_empty()) {
+            return Err(Failure::Final(format!("its target takes no messages: {alarm}")));
+        }
+        let import = Import {
+            copy: self.id,
+            shard,
+            grants: self.grants,
+            items,
+        };
+        let command = Command::ChangeShard(ShardChange::Import(Box::new(import)));
+        (self.in_flight).push_back(self.broker.submit_own_with(shard, Some(command), contents));
+        Ok(())
+    }
+
+    async fn wait_for_imports(&mut self, left_max: usize) -> Result<(), Failure> {
+        while self.in_flight.len() > left_max
+            && let Some(import) = self.in_flight.pop_front()
+        {
+            let late = |_| BrokerError::Unknown("a target has not answered".to_owned());
+            tokio::time::timeout(IMPORT_WITHIN, import)
+                .await
+                .map_err(late)??;
+        }
+        Ok(())
+    }
+
+    /// Every target raises its fences, also one that has got no message.
+    async fn finish(mut self) -> Result<MoveStep, Failure> {
+        for shard in self.targets() {
+            self.import(shard, Vec::new(), Vec::new())?;
+        }
+        self.wait_for_imports(0).await?;
+        Ok(MoveStep::Switch {
+            copy: self.id,
+            leases: self.leases,
+        })
+    }
+}
+
+pub(super) fn too_many_leases() -> String {
+    format!(
+        "{MOVED_LEASES_MAX} leased messages in one move; move fewer queues, or lower the consumers' prefetch"
+    )
+}
+
+impl From<BrokerError> for Failure {
+    fn from(error: BrokerError) -> Self {
+        Self::Passing(error)
+    }
+}
