@@ -34,7 +34,7 @@ enum ExchangeCommand {
         /// How messages are matched to bindings
         #[arg(long)]
         kind: KindArg,
-        /// Placement in which it routes, root = none; cannot be changed later [new exchange: that of its policy or vhost]
+        /// Placement in which it routes, root = none; `placement move` changes it [new exchange: that of its links, policy or vhost]
         #[arg(long, value_name = "NAME")]
         placement: Option<String>,
         #[command(flatten)]

@@ -247,7 +247,7 @@ fn refused_advice(refusal: &Refusal, subject: Option<&Subject>) -> Option<String
     let limit = named("limit").unwrap_or_default();
     let advice = match refusal.reason.class() {
         ReasonClass::Conflict if refusal.message.contains("placement: is ") => {
-            "Only the first declare sets the placement. To change it, drain, delete and declare again."
+            "Only the first declare sets the placement. `quorate placement move` changes it."
         }
         ReasonClass::Conflict
             if matches!(subject, Some(Subject::Vhost(_))) && refusal.reason == Reason::CrossPlacement =>

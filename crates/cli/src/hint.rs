@@ -31,7 +31,10 @@ pub(crate) fn with_vhost(text: &str, vhost: Option<&str>) -> String {
         let (command, after) = after.split_at(closing_backtick(after));
         hint.extend([before, START, command]);
         let name = command.split(' ').next().unwrap_or_default();
-        if !WITHOUT_VHOST.contains(&name) || command.starts_with("placement default") {
+        if !WITHOUT_VHOST.contains(&name)
+            || command.starts_with("placement default")
+            || command.starts_with("placement move")
+        {
             hint.push_str(&vhost_flag(vhost));
         }
         rest = after;

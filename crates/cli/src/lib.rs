@@ -137,7 +137,7 @@ pub enum Command {
     Trace(trace::TraceArgs),
     /// Show cluster status, change members, rebalance, and write backups and snapshots
     Cluster(cluster::ClusterArgs),
-    /// Create, inspect and delete placements, which spread queues over Raft groups and nodes
+    /// Manage placements, which spread queues over Raft groups and nodes, and move queues between them
     Placement(placement::PlacementArgs),
     /// Add, list and delete vhosts
     Vhost(vhost::VhostArgs),
@@ -296,6 +296,8 @@ mod tests {
     #[test]
     fn what_the_manual_shows_can_be_typed() {
         for line in [
+            "placement move --vhost=shop --exchange=-in --to big",
+            "placement move --to big -- -odd",
             "queue declare jobs --max-deliveries 5 --lease 30s --dead-letter failed",
             "queue declare jobs --max-length 1000 --max-bytes 1GiB --overflow drop-head --message-ttl 1d",
             "queue list --json",
@@ -424,6 +426,13 @@ mod tests {
             "cluster remove",
             "placement create orders --partitions 0",
             "placement default",
+            "placement move",
+            "placement move jobs",
+            "placement move --to big",
+            "placement move jobs --all --to big",
+            "placement move jobs --cancel",
+            "placement move --cancel --to big",
+            "placement move --cancel --dry-run",
             "placement recover orders",
         ] {
             let error = parse(line).expect_err(line);

@@ -1,5 +1,6 @@
 //! `quorate placement …`
 
+pub(crate) mod moves;
 pub(crate) mod progress;
 
 use std::collections::BTreeMap;
@@ -9,10 +10,12 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use quorate_client::Client;
 use quorate_client::placement::{Placement, Recovery, Replica, Shard};
+use serde_json::json;
 
 use self::progress::Progress;
 use crate::body::escaped_line;
 use crate::exit::{Class, Failure, quoted};
+use crate::json::monitoring::Extended;
 use crate::options::{Context, Options};
 use crate::table::{Align, pairs, table, wrapped};
 use crate::values::bytes;
@@ -34,7 +37,7 @@ enum PlacementCommand {
     Create {
         /// Name of the placement: 1 to 255 bytes
         name: String,
-        /// Number of partitions, each a Raft group on three nodes: 1 to 64; cannot be changed later
+        /// Number of partitions, each a Raft group on three nodes: 1 to 64; for another number later, move the queues to another placement
         #[arg(long, value_name = "N", default_value_t = 1, value_parser = partitions)]
         partitions: u32,
     },
@@ -53,7 +56,14 @@ enum PlacementCommand {
         /// Name of the placement
         name: String,
     },
-    /// Set the placement of the queues and exchanges that are declared in the vhost without one
+    /// Move queues, with all that is linked to them, to another placement while their clients stay connected
+    #[command(
+        after_help = "Examples:\n  quorate placement move jobs --to orders --dry-run\n  \
+                      quorate placement move jobs --to orders --max-pause 30s\n  \
+                      quorate placement move --all --to orders --vhost shop\n  quorate placement move --cancel"
+    )]
+    Move(moves::MoveArgs),
+    /// Set the placement of the queues and exchanges that are declared in the vhost without one; existing ones stay
     #[command(
         after_help = "Examples:\n  quorate placement default orders --vhost shop\n  quorate placement default root"
     )]
@@ -89,7 +99,16 @@ pub(crate) async fn run(args: PlacementArgs, context: &Context) -> Result<(), Fa
         PlacementCommand::Show { name } => {
             let all = context.client.cluster().placements().await?;
             let placement = all.get(&name).ok_or_else(|| not_found(&name))?;
-            context.output.show(|| placement, || show_text(placement))
+            let running = all.running_move.as_ref();
+            let more = running.map(|it| json!({ "running_move": it }));
+            let moving = running.map(|it| format!("\n{}\n", moves::running_text(it)));
+            context.output.show(
+                || Extended {
+                    base: placement,
+                    more,
+                },
+                || show_text(placement) + &wrapped(&moving.unwrap_or_default()),
+            )
         }
         PlacementCommand::Delete { name } => {
             context.client.cluster().delete_placement(&name).await?;
@@ -98,6 +117,7 @@ pub(crate) async fn run(args: PlacementArgs, context: &Context) -> Result<(), Fa
                 || format!("placement {name} deleted\n"),
             )
         }
+        PlacementCommand::Move(args) => moves::run(args, context).await,
         PlacementCommand::Default { name } => set_default(name, context).await,
         PlacementCommand::Recover {
             shard,
@@ -245,6 +265,9 @@ async fn list(context: &Context) -> Result<(), Failure> {
     if all.moves_left > 0 && !context.output.is_json() {
         note!("{}", progress::moves_text(&all));
     }
+    if let Some(running) = all.running_move.filter(|_| !context.output.is_json()) {
+        note!("{}", moves::running_text(&running));
+    }
     Ok(())
 }
 
@@ -354,7 +377,11 @@ async fn set_default(placement: String, context: &Context) -> Result<(), Failure
     let text = match placement.as_str() {
         "root" => format!("vhost {vhost} has no default placement\n"),
         name => format!("new queues and exchanges of vhost {vhost} get placement {name}\n"),
-    };
+    } + &context.hint(&format!(
+        "existing ones stay where they are, and new ones that are linked to them join them; \
+         `quorate placement move --all --to {}` moves them\n",
+        quoted(&placement)
+    ));
     context
         .output
         .show(|| json::DefaultPlacement { vhost, placement }, || text)

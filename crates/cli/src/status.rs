@@ -41,10 +41,14 @@ pub(crate) async fn run(details: bool, context: &Context) -> Result<(), Failure>
     if let Err(error @ Error::Unreachable { .. }) = &placements {
         queues += &format!("\nThe shards were not checked: {error}\n");
     }
+    let running_move = placements.as_ref().ok().and_then(|it| it.running_move.as_ref());
+    if let Some(running) = running_move {
+        queues = format!("\n{}\n{queues}", placement::moves::running_text(running));
+    }
     let findings = findings.iter().flatten().next();
     let shard_problems = placements
         .is_ok()
-        .then(|| json!({ "shard_problems": Vec::from_iter(sick) }));
+        .then(|| json!({ "shard_problems": Vec::from_iter(sick), "running_move": running_move }));
     context.output.show(
         || Extended {
             base: Extended {

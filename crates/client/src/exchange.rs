@@ -272,9 +272,9 @@ macro_rules! settings_setters {
                 self
             }
 
-            /// Sets the [placement](crate::placement) in which it routes, or `root` for none. Only the first declare
-            /// sets it; a later call is refused if it names another one. The default is that of its policy, or else of
-            /// its vhost.
+            /// Sets the [placement](crate::placement) in which it routes, or `root` for none. The first declare sets
+            /// it, and only a [move](crate::Client::move_queues) changes it. The default is that of the objects that it is
+            /// linked to, of its policy, or else of its vhost.
             pub fn placement(mut self, name: impl Into<String>) -> Self {
                 self.placement = Some(name.into());
                 self

@@ -29,7 +29,7 @@ pub struct Explanation {
 pub struct Obstacle {
     /// `paused`, `empty`, `no-consumer`, `no-credit`, `isolation`, `groups-busy`, `delayed`,
     /// `all-leased`, `single-active-busy`, `dead-letter-backlog`, `full`, `no-leader`,
-    /// `rate-limit`, `group-rate-limit` or `max-leased`.
+    /// `rate-limit`, `group-rate-limit`, `max-leased` or `moving`.
     pub kind: String,
     /// A human-readable description, with figures and a suggested action.
     pub message: String,

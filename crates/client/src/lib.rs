@@ -116,6 +116,7 @@ mod lease_timer;
 mod message;
 mod method;
 pub mod monitoring;
+mod moves;
 mod operate;
 mod pages;
 mod pipeline;

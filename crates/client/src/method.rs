@@ -168,6 +168,9 @@ methods! {
     ListPlacementsRequest => ListPlacementsResponse, "list placements", None;
     RebalanceRequest => RebalanceResponse, "rebalance", Idempotent;
     RecoverShardRequest => RecoverShardResponse, "recover shard", Once;
+    MoveQueuesRequest => MoveQueuesResponse, "move queues", Idempotent;
+    CancelMoveRequest => CancelMoveResponse, "cancel move", Idempotent;
+    GetMoveStatusRequest => GetMoveStatusResponse, "get move status", None;
 }
 
 /// Returns a client for the broker service's streams, with this crate's response size limit.

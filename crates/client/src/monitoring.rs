@@ -15,6 +15,7 @@ pub const EVENT_KINDS: &[&str] = &[
     "election",
     "alarm",
     "member",
+    "move",
     "connection-closed",
     "connection-ended",
 ];
@@ -153,7 +154,7 @@ pub struct Event {
     pub at_ms: u64,
     /// The node that saw it first.
     pub node_name: String,
-    /// `election`, `alarm`, `member`, `connection-closed` (by the node) or `connection-ended`.
+    /// `election`, `alarm`, `member`, `move`, `connection-closed` (by the node) or `connection-ended`.
     pub kind: String,
     /// What happened. It may contain control characters.
     pub message: String,

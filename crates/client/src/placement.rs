@@ -2,7 +2,7 @@
 //!
 //! A placement has one or more partitions, and each partition is a [`Shard`]. Publishing and consuming need no
 //! change. With several partitions, order holds within a message group, and fences and log indexes can be compared
-//! only within a partition.
+//! only within a partition. [`Client::move_queues`](crate::Client::move_queues) changes the placement of existing queues.
 //!
 //! ```no_run
 //! # async fn example(client: quorate_client::Client) -> quorate_client::Result<()> {
@@ -17,6 +17,7 @@ use quorate_proto::v1;
 
 use crate::cluster::Cluster;
 use crate::error::{Error, Result};
+pub use crate::moves::{EndedMove, MoveBuilder, MoveMember, MoveOutcome, MovePlan, MoveStatus, RunningMove};
 use crate::wire::from_wire;
 
 /// All placements, and the moves of their replicas.
@@ -33,6 +34,8 @@ pub struct Placements {
     pub draining_node_ids: Vec<u64>,
     /// The changes of replicas or leaders that are running or still to come.
     pub moves_left: u32,
+    /// The move of queues to another placement, while one is running.
+    pub running_move: Option<RunningMove>,
 }
 
 /// A named list of shards.
@@ -159,7 +162,7 @@ impl Cluster {
     }
 
     /// Sets the placement of the queues and exchanges that are declared in `vhost` without one from now on. `root`
-    /// clears the default.
+    /// clears the default. Existing queues and exchanges stay where they are.
     ///
     /// # Errors
     ///
@@ -251,6 +254,7 @@ impl From<v1::ListPlacementsResponse> for Placements {
             rebalancing: wire.rebalancing,
             draining_node_ids: wire.draining_node_ids,
             moves_left: wire.moves_left,
+            running_move: wire.running_move.map(RunningMove::from),
         }
     }
 }

@@ -247,12 +247,13 @@ queue_settings! {
         max_leased: u32 = max_leased, Count(0, u32::MAX as u64), "max-leased",
             "Max leased (0: unlimited)",
             "Maximum number of leased messages over all consumers; 0 or none = unlimited [new queue: 0]";
-        /// The [placement](crate::placement) that holds its messages, or `root` for none. Only the first declare sets
-        /// it. The default is that of its policy, or else of its vhost. In a response, unset means none.
+        /// The [placement](crate::placement) that holds its messages, or `root` for none. The first declare sets it,
+        /// and a move changes it. The default is that of the objects that it is linked to, of its policy, or else of its vhost.
+        /// In a response, unset means none.
         placement: String = placement, Text("NAME"), "placement",
             "Placement (root: none)",
-            "Placement that holds its messages, root = none; cannot be changed later [new queue: that of its \
-             policy or vhost]";
+            "Placement that holds its messages, root = none; `placement move` changes it [new queue: that of its \
+             links, policy or vhost]";
     }
 }
 

@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status};
 use crate::addresses::Addresses;
 use crate::caller::Caller;
 use crate::service::{Answer, Service, unary};
-use crate::{error, placements};
+use crate::{error, moves, placements};
 
 const BACKUP_PART_BYTES: usize = 1024 * 1024;
 /// A client that reads nothing of a backup for this long is cut off.
@@ -31,6 +31,9 @@ impl v1::cluster_server::Cluster for Service {
         list_placements(ListPlacementsRequest) -> ListPlacementsResponse = placements::list;
         rebalance(RebalanceRequest) -> RebalanceResponse = placements::rebalance;
         recover_shard(RecoverShardRequest) -> RecoverShardResponse = placements::recover;
+        move_queues(MoveQueuesRequest) -> MoveQueuesResponse = moves::start;
+        cancel_move(CancelMoveRequest) -> CancelMoveResponse = moves::cancel;
+        get_move_status(GetMoveStatusRequest) -> GetMoveStatusResponse = moves::status;
     }
 
     async fn status(&self, request: Request<v1::StatusRequest>) -> Answer<v1::StatusResponse> {

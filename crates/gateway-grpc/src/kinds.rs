@@ -10,7 +10,7 @@ pub(crate) fn of(method: &str) -> (Kind, &'static str) {
         | "Redrive" | "UndoRedrive" => (Kind::Messages, ""),
         "Status" | "SafeToStop" | "Usage" | "Resources" | "ListPlacements" | "ListEvents"
         | "DescribeQueue" | "ExplainQueue" | "GetMessage" | "GetSchedule" | "GetHistory" | "PreviewRoute"
-        | "Trace" => (Kind::Read, ""),
+        | "Trace" | "GetMoveStatus" => (Kind::Read, ""),
         "ListQueues" | "ListExchanges" | "ListVhosts" | "ListPolicies" | "ListSchedules"
         | "ListConnections" | "ListConsumers" | "ListFindings" | "ListQueueActivity" | "Browse" => {
             (Kind::List, "")
@@ -45,6 +45,8 @@ pub(crate) fn of(method: &str) -> (Kind, &'static str) {
         "SetDefaultPlacement" => (AdminChange, "set a default placement"),
         "Rebalance" => (AdminChange, "rebalance"),
         "RecoverShard" => (AdminChange, "recover a shard"),
+        "MoveQueues" => (AdminChange, "move queues"),
+        "CancelMove" => (AdminChange, "cancel a move"),
         _ => (Kind::Change, ""),
     }
 }

@@ -19,6 +19,7 @@
 //! | `caller` | the login and the vhost of a call, from its metadata |
 //! | `cluster` | status, membership and backup |
 //! | `placements` | placements, their shards, and rebalancing |
+//! | `moves` | moves of queues to another placement |
 //! | `receive` | reads requests within the node's memory budget, and takes their first step |
 //! | `kinds` | the kind of each RPC, for that step |
 //! | `fields` | counts the fields of a request before it is decoded |
@@ -41,6 +42,7 @@ mod fields;
 mod kinds;
 mod messages;
 mod monitoring;
+mod moves;
 mod operate;
 mod placements;
 mod publish_stream;

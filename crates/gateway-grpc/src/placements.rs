@@ -69,6 +69,7 @@ pub(crate) async fn list(broker: Broker, _: v1::ListPlacementsRequest) -> Answer
         rebalancing: view.is_rebalancing,
         draining_node_ids: view.draining.iter().map(|node| node.0).collect(),
         moves_left: view.moves_left.try_into().unwrap_or(u32::MAX),
+        running_move: view.running_move.as_ref().map(crate::moves::running),
     })
 }
 

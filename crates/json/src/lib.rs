@@ -15,7 +15,7 @@
 //! | `definitions` | the result of an import |
 //! | `messages` | deliveries, and the results of publishes and settlements |
 //! | `cluster` | the status of the nodes |
-//! | `placements` | placements, shards and replicas |
+//! | `placements` | placements, shards, replicas and moves |
 //! | `connections` | connections, channels and consumers |
 //! | `policies` | policies, and the sources of settings |
 //! | `schedules` | schedules and their occurrences |

@@ -1,6 +1,8 @@
 //! Placements, their shards and their replicas.
 
-pub use quorate_client::placement::{Created as PlacementCreated, Placement, Placements, Shard};
+pub use quorate_client::placement::{
+    Created as PlacementCreated, EndedMove, MovePlan, MoveStatus, Placement, Placements, Shard,
+};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -34,4 +36,13 @@ pub struct ShardRecovered {
     pub shard: u32,
     /// The node that has the replica.
     pub node_id: String,
+}
+
+/// The result of a request to undo the running move of queues.
+#[derive(Serialize, ToSchema)]
+pub struct MoveCancelled {
+    /// False if no move was running, or if it was done before the request took effect.
+    pub cancelled: bool,
+    /// The last move that has ended.
+    pub last: Option<EndedMove>,
 }

@@ -33,11 +33,11 @@ const CLASSES: [(Class, &str); 5] = [
         Class::Admin,
         "definitions user permissions /vhost limits /api/parameters PUT_/api/global DELETE_/api/global cluster rebalance \
          placement shards tokens /auth quotas Vhost User Permissions Token Quota Auth Access Definitions Node Leader Snapshot \
-         Backup Placement Rebalance Shard",
+         Backup Placement Rebalance Shard MoveQueues CancelMove",
     ),
 ];
 /// Reads in an `Admin` class that every role, or a monitor, may make.
-const OPEN_READS: &str = "cluster /connections /channels placements ListVhosts ListPlacements";
+const OPEN_READS: &str = "cluster /connections /channels placements placement-move ListVhosts ListPlacements";
 
 #[derive(Clone, Copy, PartialEq)]
 enum Class {

@@ -199,6 +199,9 @@ fn rpcs(channel: &Channel, authorization: Option<String>, token: &str) -> Vec<Ro
         "a" cluster.delete_placement DeletePlacementRequest { name: "p" };
         "a" cluster.set_default_placement SetDefaultPlacementRequest { vhost: "/" };
         "ma" cluster.list_placements ListPlacementsRequest {};
+        "a" cluster.move_queues MoveQueuesRequest { to: "p", all: true, dry_run: true };
+        "a" cluster.cancel_move CancelMoveRequest {};
+        "ma" cluster.get_move_status GetMoveStatusRequest {};
         "a" cluster.rebalance RebalanceRequest {};
         "a" cluster.recover_shard RecoverShardRequest { shard: 9_u32 };
     };

@@ -8,7 +8,8 @@ use crate::problem::{self, Problem};
 
 /// The operations that refuse `?vhost=`: a caller could mean one vhost's part of their subject, and they act on all of it.
 /// Every other operation takes the parameter, and ignores it if its subject has no such parts.
-const WITHOUT_VHOST: [&str; 6] = [
+const WITHOUT_VHOST: [&str; 7] = [
+    "cancel_move",
     "delete_user",
     "export_definitions",
     "import_definitions",

@@ -26,7 +26,7 @@ struct ExchangeInput {
     alternate_exchange: Option<String>,
     dedup_window_ms: Option<u64>,
     dedup_max_ids: Option<u32>,
-    /// The placement in which it routes, or `root` for none. It cannot be changed.
+    /// The placement in which it routes, or `root` for none. Only a move changes it.
     placement: Option<String>,
 }
 

@@ -11,7 +11,7 @@
 //! | `consume` | leases, their settlements, and server-sent events |
 //! | `messages` | messages as an operator sees them |
 //! | `cluster` | nodes, vhosts and connections |
-//! | `placements` | placements, rebalancing and the recovery of shards |
+//! | `placements` | placements, moves of queues, rebalancing and the recovery of shards |
 //! | `access`, `permissions`, `quotas` | users and tokens, and what they may do |
 //! | `kinds` | the kind of each operation, for the first step of a request |
 //! | `document`, `typed` | the OpenAPI document, and the schemas of its answers |

@@ -1,8 +1,10 @@
-//! Placements, and the replicas of their shards.
+//! Placements, the replicas of their shards, and moves of queues.
+
+use std::time::Duration;
 
 use axum::Json;
 use axum::extract::Path;
-use quorate_client::placement::Recovery;
+use quorate_client::placement::{MoveBuilder, Recovery};
 use quorate_json::{
     self as json, DefaultPlacement, PlacementCreated, PlacementDeleted, Rebalance, ShardRecovered,
 };
@@ -13,14 +15,14 @@ use utoipa::ToSchema;
 
 use super::cluster::member_id;
 use super::{Answer, Routes, routes};
-use crate::caller::ClusterCaller;
+use crate::caller::{Caller, ClusterCaller};
 use crate::input::Input;
 use crate::problem::Problem;
 
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct PlacementInput {
-    /// 1 (the default) to 64. It cannot be changed later.
+    /// 1 (the default) to 64. For another number later, move the queues to another placement.
     partitions: Option<u32>,
 }
 
@@ -42,11 +44,32 @@ struct RecoveryInput {
     empty: bool,
 }
 
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct MoveInput {
+    /// The name of a placement, or `root` for none.
+    to: String,
+    /// At most 1,000, together with `exchanges`.
+    #[serde(default)]
+    queues: Vec<String>,
+    #[serde(default)]
+    exchanges: Vec<String>,
+    /// Move the whole vhost instead of named queues and exchanges, and make the target its default placement.
+    #[serde(default)]
+    all: bool,
+    /// Only describe the move.
+    #[serde(default)]
+    dry_run: bool,
+    /// A move with a longer estimated pause is refused. The default is 10,000.
+    max_pause_ms: Option<u64>,
+}
+
 pub(super) fn routes() -> Routes {
     Routes::new()
         .routes(routes!(list_placements))
         .routes(routes!(show_placement, create_placement, delete_placement))
         .routes(routes!(set_default_placement))
+        .routes(routes!(show_move, move_queues, cancel_move))
         .routes(routes!(rebalance))
         .routes(routes!(recover_shard))
 }
@@ -94,7 +117,7 @@ async fn delete_placement(
     Ok(Json(PlacementDeleted { name }))
 }
 
-/// Set the placement of the queues and exchanges that are declared in a vhost without one.
+/// Set the placement of the queues and exchanges that are declared in a vhost without one. Existing ones stay.
 #[utoipa::path(put, path = "/api/v1/vhosts/{name}/default-placement", request_body = DefaultPlacementInput)]
 async fn set_default_placement(
     ClusterCaller(client): ClusterCaller,
@@ -109,6 +132,42 @@ async fn set_default_placement(
     }
     client.cluster().set_default_placement(&vhost, &placement).await?;
     Ok(Json(DefaultPlacement { vhost, placement }))
+}
+
+/// Show the running move of queues, and the last one that has ended.
+#[utoipa::path(get, path = "/api/v1/placement-move")]
+async fn show_move(ClusterCaller(client): ClusterCaller) -> Answer<json::MoveStatus> {
+    Ok(Json(client.move_status().await?))
+}
+
+/// Begin to move queues of the vhost, with all that is linked to them, to another placement. It does not wait for the end.
+#[utoipa::path(post, path = "/api/v1/placement-move", request_body = MoveInput)]
+async fn move_queues(Caller(client): Caller, Input(input): Input<MoveInput>) -> Answer<json::MovePlan> {
+    let mut call = client.move_queues(input.to);
+    call = input.queues.into_iter().fold(call, MoveBuilder::queue);
+    call = input.exchanges.into_iter().fold(call, MoveBuilder::exchange);
+    if input.all {
+        call = call.all();
+    }
+    if let Some(pause_ms) = input.max_pause_ms {
+        call = call.max_pause(Duration::from_millis(pause_ms));
+    }
+    Ok(Json(match input.dry_run {
+        true => call.dry_run().await?,
+        false => call.start().await?,
+    }))
+}
+
+/// Undo the running move of queues, in whichever vhost it is.
+#[utoipa::path(delete, path = "/api/v1/placement-move")]
+async fn cancel_move(ClusterCaller(client): ClusterCaller) -> Answer<json::MoveCancelled> {
+    let ended = client.cancel_move().await?;
+    let cancelled = ended.as_ref().is_some_and(|it| it.undone.is_some());
+    let last = match ended {
+        Some(ended) => Some(ended),
+        None => client.move_status().await?.last,
+    };
+    Ok(Json(json::MoveCancelled { cancelled, last }))
 }
 
 /// Start spreading replicas and leaders evenly. The list of placements shows the progress.

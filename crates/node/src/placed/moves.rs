@@ -112,12 +112,17 @@ impl Broker {
         if options.is_dry_run || plan.members.is_empty() && selection != Selection::All {
             return Ok(view);
         }
-        if view.estimated_pause > options.pause_max {
+        // The pause of a running move was accepted, perhaps for fewer messages.
+        let is_running = (self.known_move_status().running).is_some_and(|RunningMove { request, .. }| {
+            (&request.vhost, &request.selection, &request.to) == (&vhost, &selection, &to)
+        });
+        if view.estimated_pause > options.pause_max && !is_running {
             let problem = format!(
                 "the move would pause its queues for about {}, and {} are accepted; let the backlog shrink, or accept the pause \
-                 with --max-pause",
+                 with --max-pause {}s",
                 span(view.estimated_pause),
-                span(options.pause_max)
+                span(options.pause_max),
+                view.estimated_pause.0.div_ceil(1_000)
             );
             return Err(BrokerError::Invalid {
                 field: "max_pause_ms",

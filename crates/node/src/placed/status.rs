@@ -20,6 +20,8 @@ pub struct PlacementsView {
     pub draining: Vec<NodeId>,
     /// The changes of replicas or leaders that are running or still to come.
     pub moves_left: usize,
+    /// An operator's move of queues.
+    pub running_move: Option<super::RunningMove>,
 }
 
 /// One placement.
@@ -171,6 +173,7 @@ impl Broker {
             is_rebalancing: all.is_rebalancing,
             draining: all.draining.iter().copied().collect(),
             moves_left: self.moves_left(&all),
+            running_move: self.known_move_status().running,
         }
     }
 

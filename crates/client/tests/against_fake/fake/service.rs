@@ -308,6 +308,21 @@ impl Cluster for Node {
         self.reply(request)
     }
 
+    async fn move_queues(&self, request: Request<v1::MoveQueuesRequest>) -> Answer<v1::MoveQueuesResponse> {
+        self.reply(request)
+    }
+
+    async fn cancel_move(&self, request: Request<v1::CancelMoveRequest>) -> Answer<v1::CancelMoveResponse> {
+        self.reply(request)
+    }
+
+    async fn get_move_status(
+        &self,
+        request: Request<v1::GetMoveStatusRequest>,
+    ) -> Answer<v1::GetMoveStatusResponse> {
+        self.reply(request)
+    }
+
     async fn rebalance(&self, request: Request<v1::RebalanceRequest>) -> Answer<v1::RebalanceResponse> {
         self.reply(request)
     }

@@ -26,7 +26,7 @@ struct HistoryInput {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 struct EventsInput {
-    /// Some of `election`, `alarm`, `member`, `connection-closed` and `connection-ended`, separated by commas.
+    /// Some of `election`, `alarm`, `member`, `move`, `connection-closed` and `connection-ended`, separated by commas.
     kind: Option<String>,
     /// Most events: 100 if not given.
     limit: Option<usize>,
