@@ -10,9 +10,10 @@ use quorate_core::command::{
 };
 use quorate_core::ids::{Millis, QueueId, ShardId};
 use quorate_core::invariants;
+use quorate_core::placement::{MoveStep, PlacementChange};
 
 use super::{
-    ONE, THREE, declare, default_exchange, delete, name, policy_id, set_default, set_policy, update,
+    ONE, THREE, change, declare, default_exchange, delete, name, policy_id, set_default, set_policy, update,
 };
 use crate::log::{Log, exchange, message, patch, queue};
 use crate::support;
@@ -35,6 +36,11 @@ fn a_shard_converges_to_the_definitions_of_the_root() {
         });
         for _ in 0..400 {
             support::apply(&mut root.broker, root.now, random.command());
+            // A bind can begin one, and only a node completes it.
+            if let Some(id) = root.broker.moves().current.as_ref().map(|it| it.id) {
+                let reason = String::new();
+                root.run(change(PlacementChange::Move(MoveStep::Cancel { id, reason })));
+            }
             let shard = &mut shards[random.pick(&[0, 1])];
             match random.0.random_range(0..8) {
                 0 => {

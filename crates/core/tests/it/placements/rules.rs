@@ -50,7 +50,7 @@ impl Log {
     }
 
     #[track_caller]
-    fn assert_refused(&mut self, command: Command, text: &str) {
+    pub(super) fn assert_refused(&mut self, command: Command, text: &str) {
         let rejection = self.refusal(command).to_string();
         assert!(rejection.contains(text), "{rejection}");
     }
@@ -287,15 +287,17 @@ fn the_root_never_holds_a_message_of_a_placed_queue() {
         patch!(ready_max: Some(0), overflow: Overflow::DropHead),
         patch!(ready_max: Some(0), dead_letter_overflow: true, dead_letter_exchange: Some(exchange("x"))),
     ] {
-        let mut root = Log::root();
+        let mut root = Log::root_at(MachineVersion::V3);
         root.run(default_exchange());
         root.declare("full", patch!(ready_max: Some(0)));
-        // Their target is declared later, so these links are accepted.
+        // Their target is declared later, so version 3 accepts these links.
         root.declare("direct", patch!(dead_letter_queue: Some(queue("q"))));
         root.declare("routed", patch!(dead_letter_exchange: Some(exchange(DEFAULT_EXCHANGE)), dead_letter_routing_key: Some("q".to_owned()), discard_dead_letters: true));
         root.declare("q", placed("one", settings));
         root.run(declare_exchange("x", placed_exchange("one")));
         root.run(Command::Bind(binding("x", "q", "q")));
+        let to = MachineVersion::NEWEST;
+        root.run(Command::Upgrade { to });
 
         let through = |name| Target::Exchange {
             name: exchange(name),
@@ -390,7 +392,7 @@ fn a_placement_is_deleted_only_when_nothing_uses_it() {
 fn a_create_is_idempotent_and_bounded() {
     let mut root = Log::root();
     assert_eq!(root.outcome(create("three", 3)), Ok(Reply::Created(false)));
-    root.assert_refused(create("three", 2), "the number cannot change");
+    root.assert_refused(create("three", 2), "create another one");
     root.assert_refused(create("root", 1), "stands for no placement");
     root.assert_refused(create("new", 0), "1 to 64");
     root.assert_refused(create("new", 65), "1 to 64");

@@ -16,7 +16,7 @@ use crate::log::{Log, SESSION, attach, message, patch, queue, subscribe};
 use crate::support;
 
 impl Log {
-    fn request(&mut self, sequence: u64, command: Command) -> Outcome {
+    pub(super) fn request(&mut self, sequence: u64, command: Command) -> Outcome {
         let meta = Meta {
             index: self.broker.index() + 1,
             at: Timestamp(self.now),
@@ -119,10 +119,10 @@ fn only_the_root_ends_the_life_of_a_queue() {
 
 #[test]
 fn a_dead_letter_for_another_placement_is_kept() {
-    let mut root = root_with_queue(
-        "one",
-        patch!(dead_letter_queue: Some(queue("dead")), discard_dead_letters: true),
-    );
+    // Only version 3 accepts such a link.
+    let mut root = Log::root_at(MachineVersion::V3);
+    let settings = patch!(dead_letter_queue: Some(queue("dead")), discard_dead_letters: true);
+    root.declare("q", placed("one", settings));
     root.declare("dead", patch!());
     let mut shard = root.shard(ONE);
     shard.run(publish());
@@ -163,8 +163,7 @@ fn fences_grow_from_those_of_the_root_and_name_their_partition() {
             let token = shard.get("q").unwrap().token;
             assert!(token.grant > last[partition] && grants.insert(token.grant));
             last[partition] = token.grant;
-            let placement = root.broker.placement_of_queue_id(token.queue).unwrap();
-            assert_eq!(placement.shard_of_token(token), THREE[partition]);
+            assert_eq!(root.broker.group_of_token(token), THREE[partition]);
             token
         });
         let settlements = Vec::from(tokens.map(|token| Settlement {

@@ -1,0 +1,604 @@
+//! Moves between a root and its shards, with the steps that a node's mover takes.
+
+use std::collections::BTreeMap;
+
+use proptest::prelude::RngExt as _;
+use proptest::test_runner::{RngAlgorithm, TestRng};
+use quorate_core::browse::Filter;
+use quorate_core::command::{
+    Command, DEFAULT_EXCHANGE, Destination, ExchangeSettingsPatch, NewMessage, Operation, PUBSUB_EXCHANGE,
+    Publish, PurgeStates, RoutingFields, Selector, SettingsPatch, Settlement, Verdict,
+};
+use quorate_core::effect::Leased;
+use quorate_core::ids::{ConsumerId, MessageId, Millis, ShardId, VhostName};
+use quorate_core::outcome::{Rejection, Reply};
+use quorate_core::placement::{
+    CopiedLease, Cursor, Import, MoveRequest, MoveStep, PlacementChange, Selection, ShardChange,
+};
+use quorate_core::version::MachineVersion;
+
+use super::{
+    ONE, THREE, change, declare, default_exchange, delete, name, placed, placed_exchange, set_default,
+    set_policy, update,
+};
+use crate::log::{Log, SESSION, attach, binding, declare_exchange, exchange, get, patch, queue, subscribe};
+
+const ROOT: ShardId = ShardId::ROOT;
+
+/// A root and all its shards. They begin without the session.
+struct Cluster {
+    groups: BTreeMap<ShardId, Log>,
+    copies: u64,
+}
+
+impl Cluster {
+    fn new() -> Self {
+        let root = Log::root();
+        let shard = |id| {
+            let mut shard = root.shard(id);
+            shard.end_session(|session, epoch| Command::CloseSession { session, epoch });
+            (id, shard)
+        };
+        let mut groups = BTreeMap::from_iter(THREE.into_iter().chain([ONE]).map(shard));
+        groups.insert(ROOT, root);
+        Self { groups, copies: 0 }
+    }
+
+    fn group(&mut self, id: ShardId) -> &mut Log {
+        self.groups.get_mut(&id).unwrap()
+    }
+
+    fn root(&mut self) -> &mut Log {
+        self.group(ROOT)
+    }
+
+    fn follow(&mut self) {
+        let root = self.groups.remove(&ROOT).unwrap();
+        for (id, shard) in &mut self.groups {
+            shard.follow(&root, *id);
+        }
+        self.groups.insert(ROOT, root);
+    }
+
+    fn pass(&mut self, ms: u64) {
+        for log in self.groups.values_mut() {
+            log.now += ms;
+            log.run(Command::Tick);
+        }
+    }
+
+    fn step(&mut self, step: MoveStep) {
+        self.root().run(change(PlacementChange::Move(step)));
+        self.follow();
+    }
+
+    fn begin(&mut self, of: &str, to: &str) -> u64 {
+        self.root().run(begin(of, to));
+        self.follow();
+        self.root().broker.moves().current.as_ref().unwrap().id
+    }
+
+    /// Returns the step that commits it.
+    fn copy(&mut self, id: u64) -> MoveStep {
+        self.copies += 1;
+        let (copy, mut leases) = (self.copies, Vec::<CopiedLease>::new());
+        self.step(MoveStep::Copy { id, copy });
+        let root = &self.groups[&ROOT].broker;
+        let to = root.moves().current.as_ref().unwrap().to.as_ref();
+        let to = to.map(|name| root.placements().by_name[name].clone());
+        let targets = to.as_ref().map_or(vec![ROOT], |to| to.shards.clone());
+        for source in root.sources_of_move() {
+            let mut cursor = Some(Cursor::default());
+            while let Some(from) = cursor {
+                let page = self.group(source).broker.export(copy, source, from);
+                cursor = page.next;
+                for &shard in &targets {
+                    while !self.group(shard).broker.can_import() {
+                        self.group(shard).run(Command::Tick);
+                    }
+                    let mut items = page.items.clone();
+                    items.retain(|item| item.shard(source, to.as_ref()).is_none_or(|it| it == shard));
+                    leases.extend(items.iter().filter_map(|item| item.lease(source, shard)));
+                    let import = Import {
+                        copy,
+                        shard,
+                        grants: page.grants,
+                        items,
+                    };
+                    self.group(shard)
+                        .run(Command::ChangeShard(ShardChange::Import(import.into())));
+                }
+            }
+        }
+        MoveStep::Switch { copy, leases }
+    }
+
+    fn move_to(&mut self, of: &str, to: &str) {
+        let id = self.begin(of, to);
+        let switch = self.copy(id);
+        self.step(switch);
+    }
+
+    fn cancel(&mut self, id: u64) {
+        let reason = String::new();
+        self.step(MoveStep::Cancel { id, reason });
+    }
+
+    fn groups_of(&mut self, name: &str) -> Vec<ShardId> {
+        let placement = self.root().broker.placement_of_queue(&queue(name));
+        placement.map_or(vec![ROOT], |it| it.shards.clone())
+    }
+
+    /// Returns its id, and whether it is a duplicate.
+    fn publish(&mut self, to: &str, message: NewMessage) -> (MessageId, bool) {
+        let fields = message.routing_fields.clone().unwrap_or_default();
+        let key = [fields.group, fields.dedup_id]
+            .into_iter()
+            .find(|key| !key.is_empty());
+        let placement = self.root().broker.placement_of_queue(&queue(to));
+        let shard = placement.map_or(ROOT, |it| it.shard_of_key(key.unwrap_or_default().as_bytes()));
+        match self
+            .group(shard)
+            .outcome(Command::Publish(Publish::to_queue(queue(to), vec![message])))
+        {
+            Ok(Reply::Published(it)) => match it.duplicates.first() {
+                Some(duplicate) => (duplicate.first.in_shard(shard), true),
+                None => (it.first.in_shard(shard), false),
+            },
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn get(&mut self, from: &str) -> Option<Leased> {
+        self.groups_of(from).into_iter().find_map(|shard| {
+            self.group(shard).run(attach());
+            let leased = self.group(shard).get(from)?;
+            let message = leased.message.in_shard(shard);
+            Some(Leased { message, ..leased })
+        })
+    }
+
+    #[track_caller]
+    fn settle(&mut self, leased: &Leased, verdict: Verdict) {
+        let shard = self.root().broker.group_of_token(leased.token);
+        match self.group(shard).outcome(settle(leased, verdict)) {
+            Ok(Reply::Settled(results)) if results[0].is_ok() => {}
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Each message of a queue as an operator sees it, except for its position and the end of its lease.
+    fn messages(&mut self, of: &str) -> BTreeMap<String, String> {
+        let mut messages = BTreeMap::new();
+        for shard in self.groups_of(of) {
+            let broker = &self.group(shard).broker;
+            let page = broker.browse(&queue(of), 0, usize::MAX, usize::MAX, &Filter::default());
+            for it in page.unwrap().messages {
+                let history = broker.message_details(&queue(of), it.copy_id()).unwrap().history;
+                let times = (it.published_at, it.ready_at, it.expires_at, it.dead);
+                let attempts = (it.failures, it.grants, it.last_error, it.lease.map(|it| it.grant));
+                let seen = (
+                    it.state,
+                    it.group,
+                    it.dedup_id,
+                    times,
+                    attempts,
+                    it.dead_letter,
+                    history,
+                );
+                let id = it.id.in_shard(shard).to_string();
+                assert_eq!(messages.insert(id, format!("{seen:?}")), None);
+            }
+        }
+        messages
+    }
+}
+
+fn begin(of: &str, to: &str) -> Command {
+    change(PlacementChange::Move(MoveStep::Begin(MoveRequest {
+        vhost: VhostName::default(),
+        selection: match of {
+            "*" => Selection::All,
+            _ => Selection::Named(vec![Destination::Queue(queue(of))]),
+        },
+        to: name(to),
+        messages: 0,
+    })))
+}
+
+fn settle(leased: &Leased, verdict: Verdict) -> Command {
+    let token = leased.token;
+    let settlements = vec![Settlement { token, verdict }];
+    Command::Settle { settlements }
+}
+
+fn keyed(group: &str, dedup_id: &str) -> NewMessage {
+    let fields = RoutingFields {
+        group: group.to_owned(),
+        dedup_id: dedup_id.to_owned(),
+        ..RoutingFields::default()
+    };
+    NewMessage {
+        routing_fields: Some(fields.into()),
+        ..NewMessage::default()
+    }
+}
+
+fn with_jobs(settings: SettingsPatch) -> Cluster {
+    let mut cluster = Cluster::new();
+    cluster.root().declare("failed", patch!());
+    let dead_letter_queue = Some(Some(queue("failed")));
+    let settings = SettingsPatch {
+        dead_letter_queue,
+        ..settings
+    };
+    cluster.root().declare("jobs", settings);
+    cluster
+}
+
+#[test]
+fn random_moves_change_no_message_and_keep_groups_in_order() {
+    let (mut moved, mut held_across) = (0, 0);
+    for seed in 0..12 {
+        eprintln!("seed {seed}");
+        let mut random = TestRng::from_seed(RngAlgorithm::ChaCha, &[seed; 32]);
+        let mut cluster = with_jobs(patch!(deliveries_max: 2, dead_letter_history: true));
+        let (mut held, mut places) = (Vec::<Leased>::new(), BTreeMap::new());
+        let (mut last_of_group, mut fences) = (BTreeMap::new(), BTreeMap::new());
+        for step in 0..150 {
+            match random.random_range(0..12) {
+                0..=4 => {
+                    let group = ["", "a", "b", "c"][random.random_range(0..4)];
+                    let mut message = keyed(group, &["", &step.to_string()][random.random_range(0..2)]);
+                    message.ttl = Millis([0, 0, 900][random.random_range(0..3)]);
+                    message.delay = Millis(if group.is_empty() {
+                        random.random_range(0..2) * 700
+                    } else {
+                        0
+                    });
+                    places.insert(cluster.publish("jobs", message).0.to_string(), (group, step));
+                }
+                5..=6 => {
+                    let Some(leased) = cluster.get("jobs") else {
+                        continue;
+                    };
+                    let id = leased.message.to_string();
+                    let (group, place) = places[&id];
+                    assert!(group.is_empty() || last_of_group.insert(group, place) <= Some(place));
+                    assert!(fences.insert(id, leased.token.grant) < Some(leased.token.grant));
+                    held.push(leased);
+                }
+                7..=8 if !held.is_empty() => {
+                    let (delay, reason) = (None, format!("at {step}"));
+                    let verdict =
+                        [Verdict::Ack, Verdict::Nack { delay, reason }][random.random_range(0..2)].clone();
+                    cluster.settle(&held.swap_remove(random.random_range(0..held.len())), verdict);
+                }
+                9 => cluster.pass(300),
+                _ => {
+                    let to = ["root", "one", "three"][random.random_range(0..3)];
+                    let before = ["jobs", "failed"].map(|it| cluster.messages(it));
+                    cluster.root().run(begin("jobs", to));
+                    let Some(id) = cluster.root().broker.moves().current.as_ref().map(|it| it.id) else {
+                        continue;
+                    };
+                    let switch = (0..random.random_range(1..3)).map(|_| cluster.copy(id)).last();
+                    match random.random_bool(0.75) {
+                        true => cluster.step(switch.unwrap()),
+                        false => cluster.cancel(id),
+                    }
+                    assert_eq!(["jobs", "failed"].map(|it| cluster.messages(it)), before);
+                    let stored = cluster
+                        .groups
+                        .values()
+                        .map(|it| it.broker.snapshot().message_count());
+                    assert_eq!(stored.sum::<usize>(), before[0].len() + before[1].len());
+                    (moved, held_across) = (moved + before[0].len(), held_across + held.len());
+                }
+            }
+        }
+    }
+    assert!(
+        moved > 1_000 && held_across > 100,
+        "{moved} moved, {held_across} leases"
+    );
+}
+
+#[test]
+fn a_move_takes_all_that_is_linked_and_nothing_else() {
+    let mut cluster = with_jobs(patch!());
+    let root = cluster.root();
+    root.run(default_exchange());
+    let to_jobs = patch!(dead_letter_exchange: Some(exchange(DEFAULT_EXCHANGE)), dead_letter_routing_key: Some("jobs".into()));
+    root.declare("retry", to_jobs);
+    root.declare("sibling", patch!());
+    root.declare("other", patch!());
+    root.run(declare_exchange("x", ExchangeSettingsPatch::default()));
+    root.run(Command::Bind(binding("x", "jobs", "")));
+    root.run(Command::Bind(binding("x", "sibling", "")));
+    cluster.move_to("failed", "one");
+    let groups = ["jobs", "failed", "retry", "sibling", "other"].map(|it| cluster.groups_of(it)[0]);
+    assert_eq!(groups, [ONE, ONE, ONE, ONE, ROOT]);
+    let route = cluster
+        .group(ONE)
+        .broker
+        .preview_route(&exchange("x"), "", &BTreeMap::new());
+    assert_eq!(route.unwrap().0.len(), 2);
+}
+
+#[test]
+fn a_sealed_queue_holds_still_and_its_leases_outlast_the_pause() {
+    let mut cluster = with_jobs(patch!(message_ttl: Millis(500)));
+    for _ in 0..2 {
+        cluster.publish("jobs", NewMessage::default());
+    }
+    let lease = Command::Lease {
+        queue: queue("jobs"),
+        count_max: 1,
+        lease: Some(Millis(1_000)),
+        wait: Millis(0),
+        node: quorate_core::ids::NodeId(1),
+    };
+    let Ok(Reply::Leased(leased)) = cluster.root().outcome(lease.clone()) else {
+        panic!()
+    };
+    let (id, before) = (cluster.begin("jobs", "one"), cluster.messages("jobs"));
+    cluster.pass(5_000);
+    let purge = Command::PurgeQueue {
+        name: queue("jobs"),
+        states: PurgeStates::WAITING,
+    };
+    let publish = Command::Publish(Publish::to_queue(queue("jobs"), vec![NewMessage::default()]));
+    let refused = [
+        lease,
+        get("jobs"),
+        settle(&leased[0], Verdict::Ack),
+        purge,
+        publish,
+    ];
+    let definitions = [
+        delete("jobs"),
+        update("jobs", patch!(length_max: 1)),
+        declare("new", patch!(dead_letter_queue: Some(queue("failed")))),
+        set_policy("", patch!(length_max: 1), ExchangeSettingsPatch::default()),
+    ];
+    for command in refused.iter().chain(&definitions) {
+        assert_eq!(
+            cluster.root().refusal(command.clone()),
+            Rejection::Moving(id),
+            "{command:?}"
+        );
+    }
+    assert_eq!(cluster.root().run(subscribe(ConsumerId(1), "jobs", 9, false)), []);
+    assert_eq!(cluster.messages("jobs"), before);
+
+    let switch = cluster.copy(id);
+    cluster.step(switch);
+    for command in refused {
+        assert_eq!(cluster.root().refusal(command), Rejection::Moving(0));
+    }
+    cluster.pass(900);
+    cluster.settle(&leased[0], Verdict::Ack);
+    let [jobs, failed] = ["jobs", "failed"].map(|it| cluster.group(ONE).counts(it));
+    assert_eq!(
+        (jobs.published, jobs.acked, jobs.dead_lettered, failed.ready),
+        (2, 1, 1, 1)
+    );
+}
+
+#[test]
+fn a_retry_is_refused_only_while_its_queue_moves_and_is_executed_once() {
+    let mut cluster = with_jobs(patch!());
+    let publish = Command::Publish(Publish::to_queue(queue("jobs"), vec![NewMessage::default()]));
+    let Ok(Reply::Published(first)) = cluster.root().request(5, publish.clone()) else {
+        panic!()
+    };
+    let id = cluster.begin("jobs", "one");
+    assert_eq!(
+        cluster.root().request(6, publish.clone()),
+        Err(Rejection::Moving(id))
+    );
+    cluster.cancel(id);
+    assert!(cluster.root().request(6, publish.clone()).is_ok());
+    cluster.move_to("jobs", "one");
+    let Ok(Reply::Published(again)) = cluster.group(ONE).request(5, publish.clone()) else {
+        panic!()
+    };
+    assert_eq!(again.first.in_shard(ONE).to_string(), first.first.to_string());
+    assert!(cluster.group(ONE).request(6, publish).is_ok());
+    assert_eq!(cluster.group(ONE).counts("jobs").ready, 2);
+}
+
+#[test]
+fn a_message_keeps_its_id_and_its_dedup_id_wherever_it_goes() {
+    let mut cluster = with_jobs(patch!());
+    let (id, _) = cluster.publish("jobs", keyed("", "order-1"));
+    for to in ["one", "three", "root"] {
+        cluster.move_to("jobs", to);
+        let (original, is_duplicate) = cluster.publish("jobs", keyed("", "order-1"));
+        assert_eq!((original.to_string(), is_duplicate), (id.to_string(), true));
+        let found = cluster.groups_of("jobs").into_iter().filter_map(|shard| {
+            let broker = &cluster.groups[&shard].broker;
+            let found = broker.find(&queue("jobs"), &Selector::Message(id.seen_from(shard)))?;
+            Some((
+                broker.content_key(found.id)?,
+                Vec::from_iter(broker.snapshot().contents()),
+            ))
+        });
+        let [(key, contents)] = &Vec::from_iter(found)[..] else {
+            panic!("in {to}")
+        };
+        assert_eq!(contents, &[(*key, 1)]);
+    }
+    cluster.root().run(Command::Operate {
+        queue: queue("jobs"),
+        messages: vec![Selector::Message(id)],
+        operation: Operation::Delete,
+    });
+    assert_eq!(cluster.root().broker.snapshot().contents().count(), 0);
+}
+
+#[test]
+fn a_consumer_gets_its_moved_lease_again_and_the_end_of_its_session_releases_it() {
+    let mut cluster = with_jobs(patch!());
+    cluster.publish("jobs", NewMessage::default());
+    let leased = cluster.root().run(subscribe(ConsumerId(1), "jobs", 1, false));
+    cluster.move_to("jobs", "one");
+    assert!(
+        cluster
+            .root()
+            .broker
+            .moves()
+            .shards_with_leases_of(SESSION)
+            .eq([ONE])
+    );
+    cluster.pass(3_600_000);
+    cluster.group(ONE).run(attach());
+    let again = cluster.group(ONE).run(subscribe(ConsumerId(1), "jobs", 1, false));
+    assert_eq!((again[0].token, again[0].redelivered), (leased[0].token, false));
+
+    let id = cluster.begin("jobs", "three");
+    cluster
+        .group(ONE)
+        .end_session(|session, epoch| Command::AbortSession { session, epoch });
+    let switch = cluster.copy(id);
+    cluster.step(switch);
+    assert_eq!(cluster.get("jobs").unwrap().token.attempt, 1);
+}
+
+#[test]
+fn an_outdated_copy_can_neither_import_nor_switch() {
+    let mut cluster = with_jobs(patch!());
+    cluster.publish("jobs", NewMessage::default());
+    let id = cluster.begin("jobs", "one");
+    let outdated = cluster.copy(id);
+    let items = cluster.root().broker.export(1, ROOT, Cursor::default()).items;
+    let current = cluster.copy(id);
+    let import = Import {
+        copy: 1,
+        shard: ONE,
+        grants: 0,
+        items,
+    };
+    cluster
+        .group(ONE)
+        .refusal(Command::ChangeShard(ShardChange::Import(import.into())));
+    cluster.root().refusal(change(PlacementChange::Move(outdated)));
+    cluster.step(current);
+    assert_eq!(cluster.group(ONE).counts("jobs").ready, 1);
+}
+
+#[test]
+fn what_a_target_cannot_hold_is_refused_and_a_whole_vhost_leaves_it_behind() {
+    let mut cluster = with_jobs(patch!(single_active_consumer: true));
+    let root = cluster.root();
+    root.assert_refused(begin("jobs", "three"), "cannot have a single active consumer");
+    root.run(declare_exchange(
+        PUBSUB_EXCHANGE,
+        ExchangeSettingsPatch::default(),
+    ));
+    root.declare("channel", patch!());
+    root.run(Command::Bind(binding(PUBSUB_EXCHANGE, "channel", "")));
+    root.assert_refused(begin("channel", "one"), "includes exchange amq.pubsub");
+    let id = cluster.begin("*", "one");
+    cluster.root().run(begin("*", "one"));
+    cluster
+        .root()
+        .assert_refused(begin("jobs", "one"), "only one runs at a time");
+    cluster
+        .root()
+        .assert_refused(change(PlacementChange::Delete(name("one"))), "running move");
+    let switch = cluster.copy(id);
+    cluster.step(switch);
+    cluster.root().declare("later", patch!());
+    cluster.root().declare("jobs", placed("root", patch!()));
+    assert_eq!(
+        ["jobs", "channel", "later"].map(|it| cluster.groups_of(it)[0]),
+        [ONE, ROOT, ONE]
+    );
+}
+
+#[test]
+fn a_new_queue_follows_the_exchange_that_it_is_bound_to() {
+    let mut cluster = Cluster::new();
+    cluster
+        .root()
+        .run(declare_exchange("placed", placed_exchange("one")));
+    cluster
+        .root()
+        .run(declare_exchange("old", placed_exchange("root")));
+    cluster.root().declare("a", patch!());
+    cluster.root().run(Command::Bind(binding("placed", "a", "")));
+
+    // Only its shards know whether a placed queue is still new.
+    cluster.root().run(set_default("three"));
+    cluster.root().declare("b", patch!());
+    let bind = Command::Bind(binding("old", "b", ""));
+    let Rejection::Moving(id) = cluster.root().refusal(bind.clone()) else {
+        panic!()
+    };
+    let switch = cluster.copy(id);
+    cluster.step(switch);
+    cluster.root().run(bind);
+    assert_eq!(["a", "b"].map(|it| cluster.groups_of(it)[0]), [ONE, ROOT]);
+
+    // A new exchange follows a queue that cannot.
+    cluster
+        .root()
+        .run(declare_exchange("new", ExchangeSettingsPatch::default()));
+    cluster.root().run(Command::Bind(binding("new", "b", "")));
+    assert_eq!(
+        cluster.root().broker.placement_of_exchange(&exchange("new")),
+        None
+    );
+}
+
+#[test]
+fn a_queue_that_has_held_a_message_does_not_follow() {
+    let mut root = Log::root();
+    root.run(declare_exchange("x", placed_exchange("one")));
+    root.declare("it's used", patch!());
+    root.publish("it's used", &[0]);
+    let bind = Command::Bind(binding("x", "it's used", ""));
+    root.assert_refused(bind, r"run `quorate placement move 'it'\''s used' --to one`");
+}
+
+#[test]
+fn no_declare_and_no_policy_strands_dead_letters() {
+    for (version, placement) in [(MachineVersion::V3, Some(ONE)), (MachineVersion::V4, None)] {
+        let mut root = Log::root_at(version);
+        root.declare("retry", patch!(dead_letter_queue: Some(queue("jobs"))));
+        root.run(set_default("one"));
+        root.declare("jobs", patch!());
+        assert_eq!(
+            root.broker
+                .placement_of_queue(&queue("jobs"))
+                .map(|it| it.shards[0]),
+            placement
+        );
+    }
+    let mut root = Log::root();
+    root.declare("retry", patch!(dead_letter_queue: Some(queue("jobs"))));
+    root.assert_refused(
+        declare("jobs", placed("one", patch!())),
+        "quorate placement move retry --to one",
+    );
+    root.declare("local", patch!());
+    root.run(declare_exchange("dlx", placed_exchange("one")));
+    let policy = |pattern| {
+        let queue = patch!(dead_letter_exchange: Some(exchange("dlx")));
+        set_policy(pattern, queue, ExchangeSettingsPatch::default())
+    };
+    root.assert_refused(
+        policy("^local$"),
+        "quorate placement move --exchange=dlx --to root",
+    );
+    root.run(policy("^new$"));
+    root.declare("new", patch!());
+    assert_eq!(
+        root.broker
+            .placement_of_queue(&queue("new"))
+            .map(|it| it.shards[0]),
+        Some(ONE)
+    );
+}
