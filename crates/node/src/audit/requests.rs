@@ -7,6 +7,7 @@ use quorate_core::command::{
 };
 use quorate_core::ids::{Incarnation, MessageId, Millis, NodeId, SessionId};
 use quorate_core::outcome::{Outcome, Published, Rejection, Reply, Settled};
+use quorate_core::placement::{MoveStep, PlacementChange, ShardChange};
 use quorate_core::rate_limit::Rate;
 use quorate_core::schedule::{OccurrenceResult, ScheduleChange, Timing};
 
@@ -245,13 +246,34 @@ fn command(command: &Command, reply: Option<&Reply>, state: &State) -> (&'static
         Command::ChangeAccess(change) => access(text(change)),
         Command::SetPolicy(policy) => access(text(format_args!("set {}", policy.id))),
         Command::ClearPolicy(id) => access(text(format_args!("clear {id}"))),
-        Command::ChangePlacement(change) => access(text(change)),
+        Command::ChangePlacement(change) => match &**change {
+            PlacementChange::Move(step) => move_step(step),
+            _ => access(text(change)),
+        },
+        Command::ChangeShard(ShardChange::Import(import)) => {
+            let messages = import.items.iter().filter(|it| it.content().is_some());
+            (
+                "import",
+                object! { copy: text(import.copy), count: messages.count() },
+            )
+        }
         Command::ChangeShard(change) => access(text(change)),
         Command::Define(_) => access(text("apply the root's definitions")),
         Command::ChangeSchedule { name, change } => {
             let (kind, fields) = schedule_change(change, reply);
             (kind, object! { schedule: text(name) }.and(fields))
         }
+    }
+}
+
+fn move_step(step: &MoveStep) -> (&'static str, Object) {
+    match step {
+        MoveStep::Begin(request) => ("begin-move", object! { to: text(&request.to) }),
+        MoveStep::Copy { id, copy } => ("copy-move", object! { move_id: *id, copy: text(copy) }),
+        MoveStep::Switch { copy, leases } => {
+            ("switch-move", object! { copy: text(copy), leases: leases.len() })
+        }
+        MoveStep::Cancel { id, reason } => ("cancel-move", object! { move_id: *id, reason: text(reason) }),
     }
 }
 
