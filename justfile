@@ -43,6 +43,10 @@ simulate SEEDS="0..200":
 simulate-placements SEEDS="0..200":
     cargo run --release -p jepsen-lite -- sim --placements --seeds {{SEEDS}}
 
+# Generated fault schedules for moves of queues in the simulator; the tests run one
+simulate-moves SEEDS="0..200":
+    cargo run --release -p jepsen-lite -- sim --moves --seeds {{SEEDS}}
+
 # The runbooks of the operator's manual under load, and slow disks, corrected clocks and swapped addresses
 runbooks *ARGS:
     cargo test --workspace --no-run
@@ -56,7 +60,7 @@ soak TIME="20m":
 bench *ARGS:
     cargo run --release -- bench {{ARGS}}
 
-# Measures placements: `rate` (needs root), `space`, `purge` or `idle`
+# Measures placements: `rate` (needs root), `space`, `purge`, `move` or `idle`
 scaling *ARGS:
     cargo run --release -p quorate-tests --example scaling -- {{ARGS}}
 

@@ -15,10 +15,10 @@ pub(crate) fn run() -> Verdict {
         println!("  {name:<32} {}", about.unwrap_or_default());
     }
     println!("\nWorkloads:");
-    for name in jepsen_lite_workload::NAMES
-        .into_iter()
-        .chain([jepsen_lite_workload::placed::NAME])
-    {
+    for name in jepsen_lite_workload::NAMES.into_iter().chain([
+        jepsen_lite_workload::placed::NAME,
+        jepsen_lite_workload::moves::NAME,
+    ]) {
         println!("  {name}");
     }
     println!("\nFaults, and the layers that know them:");

@@ -44,6 +44,9 @@ pub(crate) struct Options {
     /// Generates schedules for placed queues on five to seven nodes.
     #[arg(long, conflicts_with_all = ["scenario", "load"])]
     placements: bool,
+    /// Generates schedules for moves of queues between placements.
+    #[arg(long, conflicts_with_all = ["scenario", "load", "placements"])]
+    moves: bool,
     /// The duration of the load, in simulated time. Default: the scenario's, or 20s for generated schedules.
     #[arg(long, value_parser = duration)]
     load: Option<Duration>,
@@ -153,6 +156,7 @@ fn orders(options: &Options) -> Result<Box<dyn Iterator<Item = Result<RunSpec>> 
                 ..schedule.clone()
             },
             None if options.placements => generate::with_placements(seed),
+            None if options.moves => generate::with_moves(seed),
             None => generate::schedule(seed, Layer::Simulation, load_ms),
         };
         let parent = keeps.as_deref();

@@ -238,6 +238,12 @@ fn a_doctor_says_what_can_be_done_and_why_not() {
 }
 
 #[test]
+fn queues_move_under_crashes_at_their_steps() {
+    let (told, errors, code) = call(&["sim", "--moves", "--seed", "1"]);
+    assert_eq!(code, 0, "{told}{errors}");
+}
+
+#[test]
 fn a_simulated_seed_is_valid_twice_alike_and_can_be_kept() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let seed = ["sim", "--seed", "1", "--load", "2s", "--json"];

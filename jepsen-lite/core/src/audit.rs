@@ -96,6 +96,8 @@ pub struct Request {
     pub schedule: ScheduleFields,
     /// Of `set-wall-offset`: by how much wall time is ahead of cluster time from now on.
     pub offset_ms: Option<i64>,
+    /// Of `switch-move`: how many leases have moved.
+    pub leases: u64,
 }
 
 /// The fields of the requests for schedules.
@@ -282,6 +284,7 @@ struct Line {
     lease_ms: Option<u64>,
     leased: Vec<String>,
     offset_ms: Option<i64>,
+    leases: u64,
     #[serde(flatten)]
     schedule: ScheduleFields,
 }
@@ -324,6 +327,7 @@ impl From<Line> for Request {
             leased: line.leased,
             schedule: line.schedule,
             offset_ms: line.offset_ms,
+            leases: line.leases,
         }
     }
 }
@@ -392,6 +396,11 @@ impl Audit {
     #[must_use]
     pub fn shard(&self, shard: u16) -> Option<&Self> {
         self.shards.get(&shard)
+    }
+
+    /// The log of the root, and those of the shards.
+    pub fn groups(&self) -> impl Iterator<Item = &Self> + Clone {
+        std::iter::once(self).chain(self.shards.values())
     }
 
     fn add_lines(&mut self, node: &str, from: impl BufRead) -> Result<()> {

@@ -550,6 +550,8 @@ impl Mark {
     pub const DRAINED: &'static str = "drained";
     /// A shard was first seen on these nodes. The detail is like `2 on nodes 0 3 4`.
     pub const SHARD: &'static str = "shard";
+    /// The operator sees another move of queues running, whose id is the marker's index, or none.
+    pub const MOVE: &'static str = "move";
 }
 
 impl Record {

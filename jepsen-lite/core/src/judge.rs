@@ -8,9 +8,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::check::{self, Ends, Violation, placed};
+use crate::audit::Audit;
+use crate::check::{self, Ends, Violation, moves, placed};
 use crate::cluster::Done;
-use crate::history::{Act, History, MessageId, Outcome, STALE_LEASE};
+use crate::history::{Act, History, Mark, MessageId, Outcome, STALE_LEASE};
 use crate::resolve::resolve;
 use crate::run::Run;
 use crate::schedule::Fault;
@@ -28,7 +29,10 @@ const FAILOVER_MS: u64 = 1_000;
 pub fn judge(run: &Run) -> Results {
     let mut findings = of_the_layer(run);
     let mut seen = seen(run);
-    if !placed::shards(&run.history).is_empty() {
+    if moves::has_moves(&run.history) {
+        findings.extend(of_moved_queues(run));
+        seen.extend(moves::evidence(&run.audit).map(|(name, count)| (name.to_owned(), count)));
+    } else if !placed::shards(&run.history).is_empty() {
         findings.extend(of_the_shards(run));
         seen.insert(
             "replica_changes".to_owned(),
@@ -103,8 +107,11 @@ fn of_the_layer(run: &Run) -> Vec<Finding> {
             stopped,
         ));
     }
-    let confirmed = check::publishes_are_confirmed(&run.history, &run.effects, run.schedule.nodes);
-    findings.extend(if_checked("I36", "progress under routine faults", confirmed));
+    // It must know which groups hold the queues.
+    if !moves::has_moves(&run.history) {
+        let confirmed = check::publishes_are_confirmed(&run.history, &run.effects, run.schedule.nodes);
+        findings.extend(if_checked("I36", "progress under routine faults", confirmed));
+    }
     findings.extend(if_checked("I39", "runbooks end", runbooks_end(run)));
     findings
 }
@@ -293,6 +300,73 @@ fn of_the_shards(run: &Run) -> Vec<Finding> {
     ];
     findings
         .extend(across.map(|(invariant, name, (checked, found))| finding(invariant, name, checked, found)));
+    findings
+}
+
+/// I40, and the other checks that need neither the replay of a log nor the positions and times of a single group.
+fn of_moved_queues(run: &Run) -> Vec<Finding> {
+    let (history, logs) = (&run.history, run.audit.groups());
+    let (publishes, deliveries) = (history.publishes.len() as u64, history.deliveries.len() as u64);
+    let of_logs = |check: fn(&Audit) -> Vec<Violation>| logs.clone().flat_map(check).collect();
+    let compared = logs.clone().map(Audit::compared).sum();
+    let entries = logs.clone().flat_map(Audit::entries).count() as u64;
+    let begun = history
+        .marks
+        .iter()
+        .filter(|it| it.name == Mark::MOVE && it.index.is_some());
+    let (lost, doubled) = match drained(history) {
+        true => (
+            (publishes, check::nothing_is_lost(history)),
+            moves::nothing_is_doubled(history, &run.facts.counts),
+        ),
+        false => ((0, Vec::new()), check::nothing_is_published_twice(history)),
+    };
+    let mut findings = vec![
+        finding("I40", "moves lose nothing", lost.0, lost.1),
+        finding("I40", "moves double nothing", publishes, doubled),
+        finding(
+            "I40",
+            "moves end",
+            begun.count() as u64,
+            moves::every_move_ends(history),
+        ),
+        finding("I10", "convergence", compared, of_logs(check::replicas_agree)),
+        finding("I14", "cluster time", entries, of_logs(check::time_goes_forward)),
+    ];
+    let attempts = check::attempts_count_failures(history, deliveries_max(run));
+    let of_deliveries = [
+        (
+            "I40",
+            "acks are final across moves",
+            check::an_ack_is_final(history),
+        ),
+        (
+            "I40",
+            "groups stay in order",
+            moves::groups_stay_in_order(history),
+        ),
+        ("I40", "fences grow across moves", moves::fences_grow(history)),
+        (
+            "I40",
+            "leases and delays last",
+            moves::leases_and_delays_last(history),
+        ),
+        ("I2", "no phantom", check::nothing_comes_from_nowhere(history)),
+        ("I5", "attempts", attempts),
+        (
+            "I18",
+            "refused is not delivered",
+            check::refused_is_not_applied(history),
+        ),
+    ];
+    findings
+        .extend(of_deliveries.map(|(invariant, name, found)| finding(invariant, name, deliveries, found)));
+    let (bound, unique) = (
+        placed::bindings_are_followed(history),
+        placed::fences_are_unique(history, &run.audit),
+    );
+    findings.extend(if_checked("I30", "bindings are followed", bound));
+    findings.extend(if_checked("I33", "fences of all partitions", unique));
     findings
 }
 
@@ -525,7 +599,7 @@ fn by_search(history: &History, queues: bool) -> Finding {
 /// Whether what is not in the history by now is not there.
 fn drained(history: &History) -> bool {
     let mut marks = history.marks.iter();
-    marks.any(|mark| mark.name == crate::history::Mark::DRAINED)
+    marks.any(|mark| mark.name == Mark::DRAINED)
 }
 
 /// Most attempts in any queue; 0 = one has no limit.
@@ -605,6 +679,9 @@ fn thin(run: &Run, seen: &BTreeMap<String, u64>) -> Vec<String> {
         ("reattached", evidence.reattached),
         ("occurrences", evidence.occurrences),
         ("limited_grants", evidence.limited_grants),
+        ("moves_done", evidence.moves_done),
+        ("moves_undone", evidence.moves_undone),
+        ("copies_restarted", evidence.copies_restarted),
     ];
     let mut notes = Vec::new();
     for (name, least) in wanted {
@@ -663,9 +740,8 @@ fn idle(run: &Run) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::audit::Audit;
     use crate::cluster::Effect;
-    use crate::history::{Mark, Publish};
+    use crate::history::Publish;
     use crate::run::Facts;
     use crate::schedule::{Evidence, Fault, Schedule, Step, Target, Workload};
 

@@ -106,8 +106,9 @@ pub enum Fault {
     /// The machine loses power: the process is killed, and the seed selects unsynced writes to discard. Several
     /// targets lose power at the same moment. Undo: started again.
     PowerLoss,
-    /// After this percentage of the steps of creating a placement, moving a replica or changing a shard's definitions,
-    /// a target loses power and restarts shortly after. Mostly it is the one that took the step. Undo: no more of that.
+    /// After this percentage of the steps of creating a placement, moving a replica or queues, or changing a shard's
+    /// definitions, a target loses power and restarts shortly after. Mostly it is the one that took the step. Once queues
+    /// have moved, it is sometimes all targets. Undo: no more of that.
     CrashAtSteps { percent: u8 },
     /// A rolling restart: each target is stopped and started once the previous one is ready.
     Restart,
@@ -342,6 +343,12 @@ pub struct Evidence {
     pub occurrences: u64,
     /// Lease grants that were checked against a rate limit or `max_leased`.
     pub limited_grants: u64,
+    /// Moves of queues that switched.
+    pub moves_done: u64,
+    /// Moves of queues that were undone.
+    pub moves_undone: u64,
+    /// Copies of a move that followed an unfinished one.
+    pub copies_restarted: u64,
     /// The maximum percentage of operations with an unknown outcome; 0 means 30.
     pub unknown_percent_max: u64,
 }

@@ -62,6 +62,7 @@ pub const POWER_CUTS: &str = "power-cuts";
 const PROPERTIES: Hunt = tests(LOGS);
 const STORE: Hunt = tests(POWER_CUTS);
 const PLACEMENTS: Hunt = simulation("placements", 20, 240);
+const MOVES: Hunt = simulation("queue-moves-at-steps", 20, 240);
 
 const fn tests(scenario: &'static str) -> Hunt {
     Hunt {
@@ -399,6 +400,18 @@ pub const MUTANTS: &[Mutant] = &[
         does: "reports a new node as ready before its shards have their replicas again",
         breaks: &["I1", "I39"],
         hunts: &[simulation("runbook-replace-auto-join", 10, 240)],
+    },
+    Mutant {
+        name: "move-without-seal",
+        does: "takes publishes into a queue that a move has sealed",
+        breaks: &["I40"],
+        hunts: &[MOVES],
+    },
+    Mutant {
+        name: "move-keeps-earlier-copy",
+        does: "keeps what the target of a move has of an earlier copy",
+        breaks: &["I40"],
+        hunts: &[MOVES],
     },
 ];
 

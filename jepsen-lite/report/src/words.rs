@@ -48,6 +48,7 @@ pub(crate) fn promise(invariant: &str) -> Option<&'static str> {
         "I37" => "A corrected clock changes the times that are shown, and no duration.",
         "I38" => "A stale name changes no member's address.",
         "I39" => "Every command and every wait of a runbook ends.",
+        "I40" => "A move of queues loses, doubles and reorders nothing, and finishes or is undone.",
         _ => return None,
     })
 }
@@ -115,7 +116,9 @@ pub(crate) fn fault(fault: &Fault, nodes: &[usize]) -> String {
             )
         }
         Fault::CrashAtSteps { percent } => {
-            format!("one of {who} lost power after {percent} % of the steps that change shards")
+            format!(
+                "one of {who} lost power after {percent} % of the steps that change shards or move queues"
+            )
         }
         Fault::DiskFull => format!("the disk of {who} was full"),
         Fault::WriteError => format!("writes to the disk of {who} failed"),
@@ -234,7 +237,7 @@ pub(crate) fn seen(name: &str) -> String {
 }
 
 /// The thresholds of a schedule: name in `Results::seen`, in words, and the least that is needed.
-pub(crate) fn thresholds(evidence: &Evidence) -> [(&'static str, &'static str, u64); 10] {
+pub(crate) fn thresholds(evidence: &Evidence) -> [(&'static str, &'static str, u64); 13] {
     [
         ("confirmed", "publishes confirmed", evidence.confirmed),
         (
@@ -261,6 +264,13 @@ pub(crate) fn thresholds(evidence: &Evidence) -> [(&'static str, &'static str, u
             "limited_grants",
             "leases granted under a limit",
             evidence.limited_grants,
+        ),
+        ("moves_done", "moves of queues finished", evidence.moves_done),
+        ("moves_undone", "moves of queues undone", evidence.moves_undone),
+        (
+            "copies_restarted",
+            "copies started again",
+            evidence.copies_restarted,
         ),
     ]
 }
@@ -329,7 +339,7 @@ mod tests {
 
     #[test]
     fn every_invariant_of_the_plan_has_a_sentence() {
-        for number in 1..=39 {
+        for number in 1..=40 {
             assert!(promise(&format!("I{number}")).is_some(), "I{number}");
         }
         assert_eq!(promise("I40"), None);

@@ -324,8 +324,9 @@ fn place(position: Position, offset: WallOffset) -> history::Place {
     }
 }
 
-fn message_id(types::MessageId { index, number }: types::MessageId) -> history::MessageId {
-    history::MessageId { index, number }
+/// By its text, as a client sees it: that is the same before and after a move.
+fn message_id(id: types::MessageId) -> history::MessageId {
+    history::MessageId::of(&id.to_string())
 }
 
 fn queue_name(name: &str) -> QueueName {

@@ -65,6 +65,7 @@ struct Shared {
     diverged: BTreeSet<usize>,
     /// The places that took a step of a create, a move or a change of definitions in this tick.
     steps: Vec<usize>,
+    has_moved_queues: bool,
     /// The shards of those steps. Reading a disk scans its whole log, so the others wait for their turn.
     changed_shards: BTreeSet<u16>,
     shards_checked: u64,
@@ -109,6 +110,7 @@ impl Watch {
                 lost: BTreeSet::new(),
                 diverged: BTreeSet::new(),
                 steps: Vec::new(),
+                has_moved_queues: false,
                 changed_shards: BTreeSet::new(),
                 shards_checked: 0,
                 entries: 0,
@@ -239,6 +241,10 @@ impl Watch {
 
     pub(crate) fn take_steps(&mut self) -> Vec<usize> {
         std::mem::take(&mut self.shared.lock().steps)
+    }
+
+    pub(crate) fn has_moved_queues(&self) -> bool {
+        self.shared.lock().has_moved_queues
     }
 
     pub(crate) fn ended(&mut self, place: usize, tick: u64, why: &str, explained: bool) {
@@ -509,13 +515,13 @@ impl AuditSink for Sink {
                 *last = Some((entry.index, entry.at_ms));
                 shared.entries += 1;
                 if !shared.applied.contains_key(&(self.shard, entry.index)) {
+                    let has =
+                        |kinds: &[&str]| entry.requests.iter().any(|it| kinds.contains(&it.kind.as_str()));
+                    let moves_queues =
+                        has(&["begin-move", "copy-move", "import", "switch-move", "cancel-move"]);
+                    shared.has_moved_queues |= moves_queues;
                     // The audit log records changes of placements and definitions as changes of access.
-                    if entry
-                        .requests
-                        .iter()
-                        .any(|request| request.kind == "change-access")
-                        || entry.members.is_some()
-                    {
+                    if moves_queues || has(&["change-access"]) || entry.members.is_some() {
                         shared.steps.push(self.place);
                         shared.changed_shards.insert(self.shard);
                     }

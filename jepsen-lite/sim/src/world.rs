@@ -35,8 +35,10 @@ pub const PEOPLE: Host = Host(1_000);
 /// A strobing clock changes sides after so many ticks.
 const STROBE_TICKS: u64 = 150;
 
-/// Crashes at steps leave at most this many nodes down at once.
+/// Crashes at steps leave at most this many nodes down at once, unless one takes all.
 const STEP_CRASHES_MAX: usize = 2;
+/// Once queues have moved, one in this many crashes at steps takes all nodes.
+const ALL_CRASH_EVERY: u64 = 6;
 
 /// What is the same for all nodes of a run.
 #[derive(Clone, Debug)]
@@ -434,11 +436,14 @@ impl World {
             }
             let other = self.rng.below(self.places.len() as u64) as usize;
             let number = if self.rng.below(3) == 0 { other } else { stepped };
-            if self.alive().contains(&number) && self.places[number].step_crash_percent > 0 {
-                let unflushed = crate::cluster::unflushed(&mut self.rng, true);
-                self.crash(number, unflushed, true);
-                self.places[number].restart_at = Some(self.tick + self.rng.between(20, 1_500));
-                self.places[number].step_crashes += 1;
+            let takes_all = self.watch.has_moved_queues() && self.rng.below(ALL_CRASH_EVERY) == 0;
+            for number in self.alive().into_iter().filter(|it| takes_all || *it == number) {
+                if self.places[number].step_crash_percent > 0 {
+                    let unflushed = crate::cluster::unflushed(&mut self.rng, true);
+                    self.crash(number, unflushed, true);
+                    self.places[number].restart_at = Some(self.tick + self.rng.between(20, 1_500));
+                    self.places[number].step_crashes += 1;
+                }
             }
         }
         for number in 0..self.places.len() {

@@ -52,7 +52,7 @@ pub async fn publish(access: &Access, keys: Range<u64>) -> Result<()> {
         .get(placed::NAME)
         .is_none()
     {
-        placed::create(operator.client(), PARTITIONS).await?;
+        placed::create(operator.client(), placed::NAME, PARTITIONS).await?;
     }
     for (queue, placement) in [(UNPLACED, None), (PLACED, Some(placed::NAME.to_owned()))] {
         let settings = Settings {

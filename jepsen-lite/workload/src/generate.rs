@@ -16,7 +16,7 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{RngExt as _, SeedableRng as _};
 
-use crate::{gateway, placed};
+use crate::{gateway, moves, placed};
 
 /// Nothing is wrong before, so that there is something to lose.
 const QUIET_MS: u64 = 1_000;
@@ -249,6 +249,58 @@ pub fn with_placements(seed: u64) -> Schedule {
         steps,
         evidence: Evidence {
             confirmed: CONFIRMED_MIN,
+            unknown_percent_max: UNKNOWN_PERCENT_MAX,
+            ..Evidence::default()
+        },
+    }
+}
+
+/// The simulator's schedule of this seed for the workload [`moves`]: crashes at the steps of its moves, and up to three faults
+/// of other families. No node loses its data, and no clock is wrong.
+#[must_use]
+pub fn with_moves(seed: u64) -> Schedule {
+    use Family::{Crash, Disk, Link, Log, Partition, Pause, Power, Workers};
+    let (mut rng, load_ms) = (StdRng::seed_from_u64(seed), 8_000);
+    let mut steps = vec![Step {
+        at_ms: QUIET_MS,
+        fault: Fault::CrashAtSteps {
+            percent: rng.random_range(4..16),
+        },
+        target: Target::All,
+        undo_at_ms: Some(load_ms),
+    }];
+    for _ in 0..rng.random_range(0..=3) {
+        let families = [
+            Crash, Crash, Power, Pause, Pause, Partition, Partition, Link, Disk, Log, Workers,
+        ];
+        let family = *families.choose(&mut rng).expect("there are some");
+        steps.push(step(&mut rng, family, QUIET_MS, load_ms));
+    }
+    steps.sort_by_key(|step| step.at_ms);
+    let parameters = [
+        ("lease_ms", rng.random_range(500..3_000)),
+        // A large message makes a copy take several pages.
+        ("large", if rng.random_bool(0.1) { 3 } else { 0 }),
+        (gateway::PERCENT, 50),
+    ];
+    Schedule {
+        name: format!("moves-{seed}"),
+        about: String::new(),
+        seed,
+        nodes: *[3, 3, 4, 5].choose(&mut rng).expect("there are some"),
+        load_ms,
+        heal_ms: 2 * HEAL_MS,
+        backlog: None,
+        workload: Workload {
+            name: moves::NAME.to_owned(),
+            parameters: parameters.map(|(name, value)| (name.to_owned(), value)).into(),
+        },
+        settings: settings(&mut rng),
+        steps,
+        evidence: Evidence {
+            confirmed: 2 * CONFIRMED_MIN,
+            // One is the last move, after the faults.
+            moves_done: 2,
             unknown_percent_max: UNKNOWN_PERCENT_MAX,
             ..Evidence::default()
         },

@@ -53,6 +53,7 @@ pub mod groups;
 pub mod letter;
 pub mod load;
 pub mod mix;
+pub mod moves;
 pub mod mutex;
 pub mod native;
 pub mod nemesis;
@@ -115,6 +116,7 @@ pub fn by_name(name: &str, parameters: &BTreeMap<String, u64>) -> Result<Arc<dyn
         "fan-out" => Arc::new(fan_out::FanOut::with_parameters(parameters)?),
         "schedules" => Arc::new(schedules::Schedules::with_parameters(parameters)?),
         "rate-limits" => Arc::new(rate_limits::RateLimits::with_parameters(parameters)?),
+        moves::NAME => Arc::new(moves::Moves::with_parameters(parameters)?),
         placed::NAME => Arc::new(placed::Placed::with_parameters(parameters)?),
         _ => bail!("there is no workload {name}; there are {}", NAMES.join(", ")),
     })

@@ -281,7 +281,7 @@ impl Workload for Placed {
     }
 
     fn before_queues<'a>(&'a self, caretaker: &'a Participant) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move { create(caretaker.operator().client(), self.partitions).await })
+        Box::pin(async move { create(caretaker.operator().client(), NAME, self.partitions).await })
     }
 
     fn posts(&self) -> Vec<Post> {
@@ -361,10 +361,10 @@ impl<L: Leased> Leased for OfConsumer<L> {
     }
 }
 
-/// Creates the placement, and waits until it is ready.
-pub(crate) async fn create(client: &Client, partitions: u32) -> Result<()> {
+/// Creates a placement, and waits until it is ready.
+pub(crate) async fn create(client: &Client, name: &str, partitions: u32) -> Result<()> {
     let (cluster, give_up) = (client.cluster(), Instant::now() + LIMIT);
-    while !once_upgraded(|| cluster.create_placement(NAME, partitions))
+    while !once_upgraded(|| cluster.create_placement(name, partitions))
         .await?
         .placement
         .ready

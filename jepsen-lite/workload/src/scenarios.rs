@@ -69,6 +69,8 @@ scenarios! {
     "rate-limits-failover",
     "placements",
     "placements-move",
+    "queue-moves",
+    "queue-moves-at-steps",
     "bulk-power-loss",
     "upgrade-mixed",
     "runbook-restart",

@@ -26,6 +26,7 @@ mod late;
 mod life;
 mod limit;
 mod log;
+pub mod moves;
 mod occurrences;
 mod once;
 pub mod placed;
