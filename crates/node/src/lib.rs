@@ -122,7 +122,7 @@ pub mod types {
     };
     pub use quorate_core::outcome::{Duplicate, MessageState, Rejection, RemovalReason, Reply, Settled};
     pub use quorate_core::pattern::Pattern;
-    pub use quorate_core::placement::{EndedMove, MoveRequest, Selection};
+    pub use quorate_core::placement::{EndedMove, MoveRequest, PlacedBy, Selection};
     pub use quorate_core::policy::{ApplyTo, Policies, Policy, PolicyId, PolicyKind, QueueType, Source};
     pub use quorate_core::quota::{Quota, QuotaOwner};
     pub use quorate_core::rate_limit::{Rate, RateLimit};

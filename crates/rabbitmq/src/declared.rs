@@ -28,8 +28,9 @@ const TEXT_ARGUMENTS: [&str; 3] = [
 /// The arguments of a queue.
 #[must_use]
 pub fn queue_arguments(settings: &Settings) -> Arguments {
-    parsed(settings.declared_arguments.as_deref())
-        .unwrap_or_else(|| understood_arguments(&settings.declared()))
+    let arguments = parsed(settings.declared_arguments.as_deref())
+        .unwrap_or_else(|| understood_arguments(&settings.declared()));
+    with_present_placement(arguments, settings.placement.as_ref())
 }
 
 /// The arguments of an exchange, with the alternate exchange that an update has given it.
@@ -52,6 +53,14 @@ pub fn exchange_arguments(settings: &ExchangeSettings) -> Arguments {
     if arguments.get("alternate-exchange").and_then(Value::as_str) != alternate {
         arguments.retain(|name, value| name != "alternate-exchange" || *value == "");
         arguments.extend(alternate.map(|name| ("alternate-exchange".to_owned(), shown(name).into())));
+    }
+    with_present_placement(arguments, settings.placement.as_ref())
+}
+
+/// A move may have changed the placement that the declare named.
+fn with_present_placement(mut arguments: Arguments, placement: Option<&PlacementName>) -> Arguments {
+    if let Some(named) = arguments.get_mut(PLACEMENT) {
+        *named = placement.map_or("root", PlacementName::as_str).into();
     }
     arguments
 }

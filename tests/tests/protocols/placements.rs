@@ -102,6 +102,49 @@ async fn a_placement_is_a_setting_an_argument_and_a_policy_key() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn arguments_and_definitions_name_the_placement_after_a_move() -> Result<()> {
+    let (nodes, fresh) = (Nodes::start(1).await?, Nodes::start(1).await?);
+    let client = nodes.cluster().client().await?;
+    let http = async |nodes: &Nodes, request: &str, body: &str| {
+        let response = nodes.http(0, request, body).await?;
+        assert!(response.status < 300, "{request}: {}", response.json);
+        anyhow::Ok(response.json)
+    };
+    let paths = ["/api/queues/%2F/jobs", "/api/exchanges/%2F/in"];
+    http(&nodes, "PUT /api/v1/placements/old", "").await?;
+    http(&nodes, "PUT /api/v1/placements/new", "").await?;
+    for path in paths {
+        let declare = r#"{"type":"fanout","durable":true,"arguments":{"x-placement":"old"}}"#;
+        http(&nodes, &format!("PUT {path}"), declare).await?;
+    }
+    let before = http(&nodes, "GET /api/definitions", "").await?.to_string();
+    for to in ["new", "root"] {
+        let request = json!({ "queues": ["jobs"], "exchanges": ["in"], "to": to }).to_string();
+        let id = http(&nodes, "POST /api/v1/placement-move", &request).await?["id"].as_u64();
+        client.wait_for_move(id.context("no id")?).await?;
+        let last = http(&nodes, "GET /api/v1/placement-move", "").await?["last"].take();
+        assert!(last["id"].as_u64() == id && last["undone"].is_null(), "{last}");
+        for path in paths {
+            let shown = http(&nodes, &format!("GET {path}"), "").await?;
+            assert_eq!(shown["arguments"]["x-placement"], to, "{shown}");
+        }
+    }
+    assert_eq!(
+        http(&nodes, "DELETE /api/v1/placement-move", "").await?["cancelled"],
+        false
+    );
+    http(&nodes, "POST /api/definitions", &before).await?;
+
+    http(&nodes, "DELETE /api/v1/placements/old", "").await?;
+    let after = http(&nodes, "GET /api/definitions", "").await?.to_string();
+    http(&fresh, "POST /api/definitions", &after).await?;
+    for path in paths {
+        assert!(http(&fresh, &format!("GET {path}"), "").await?["placement"].is_null());
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_posts_of_one_host_stay_in_order() -> Result<()> {
     let nodes = Nodes::start(3).await?;
     let client = crate::placements::place(nodes.cluster(), "jobs", 3).await?;

@@ -8,8 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_node::broker::undeclared;
 use quorate_node::types::{
     Binding, Destination, ExchangeKind, ExchangeName, ExchangeSettings, ExchangeSettingsPatch,
-    PARTITIONS_MAX, Permissions, PlacementName, Policy, PolicyId, PolicyKind, PolicyName, QueueName, Quota,
-    QuotaOwner, Settings, SettingsPatch, TopicPermissions, User, UserName, VhostInfo, VhostName,
+    PARTITIONS_MAX, Permissions, PlacedBy, PlacementName, Policy, PolicyId, PolicyKind, PolicyName,
+    QueueName, Quota, QuotaOwner, Settings, SettingsPatch, TopicPermissions, User, UserName, VhostInfo,
+    VhostName,
 };
 use serde::Deserialize as _;
 use serde_json::Value;
@@ -257,7 +258,12 @@ impl Planner {
             let mut differences = known.conflicts(&patch);
             differences.extend(known.conflicts(&own_patch));
             let is = known.placement.as_ref().map_or(ROOT, PlacementName::as_str);
-            let other = patch.placement.iter().filter(|asked| asked.as_str() != is);
+            // As a redeclare, a file may still name the placement from before a move.
+            let is_moved = known.placed_by == Some(PlacedBy::Move);
+            let other = patch
+                .placement
+                .iter()
+                .filter(|asked| asked.as_str() != is && !is_moved);
             differences.extend(other.map(|asked| format!("placement: is {is}, asked {asked}")));
             return equivalent(&differences);
         }
