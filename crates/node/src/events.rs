@@ -24,6 +24,8 @@ pub enum EventKind {
     Alarm,
     /// A member started, joined, was promoted or removed, fell silent or returned. A member or a shard lost or regained its leader.
     Member,
+    /// A move of queues to another placement began or ended.
+    Move,
     /// The node closed a connection, for an operator or for a reason of its own.
     ConnectionClosed,
     /// A client closed its connection, or the connection broke.
@@ -54,6 +56,7 @@ impl EventKind {
             Self::Election => "election",
             Self::Alarm => "alarm",
             Self::Member => "member",
+            Self::Move => "move",
             Self::ConnectionClosed => "connection-closed",
             Self::ConnectionEnded => "connection-ended",
         }

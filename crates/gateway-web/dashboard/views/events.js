@@ -17,6 +17,7 @@ const TONES = {
   election: "info",
   alarm: "danger",
   member: "delayed",
+  move: "info",
   "connection-closed": "warning",
   "connection-ended": "",
 };

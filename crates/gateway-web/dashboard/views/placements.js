@@ -3,14 +3,17 @@
 import { ask, sentence } from "../actions.js";
 import { get, request } from "../api.js";
 import { h } from "../dom.js";
-import { bytes, count, number } from "../format.js";
+import { bytes, count, duration, number } from "../format.js";
 import { alert, badge, button, table } from "../widgets.js";
 
 /**
  * @typedef {{ node_id: string, node_name: string | null, role: string }} Replica
  * @typedef {{ shard: number, placement: string, partition: number, state: string, problem: string | null,
  *   repair: string | null, messages: number, bytes: number, replicas: Replica[] }} Shard
- * @typedef {{ placements: { shards: Shard[] }[], rebalancing: boolean, moves_left: number }} Placements
+ * @typedef {{ selection: string, vhost: string, to: string, paused_ms: number, messages: number,
+ *   copied: number | null }} RunningMove
+ * @typedef {{ placements: { shards: Shard[] }[], rebalancing: boolean, moves_left: number,
+ *   running_move?: RunningMove | null }} Placements
  */
 
 /** @type {Record<string, string>} The tone of a shard's state or a replica's role. Any other is a change in progress. */
@@ -57,6 +60,7 @@ export function placementsSection(all) {
       all.moves_left > 0 && h("span", { role: "status" }, progress),
       !all.rebalancing && button("Rebalance", rebalance),
     ),
+    all.running_move && h("p", { role: "status" }, moveText(all.running_move)),
     table(shardsOf(all), ({ shard }) => String(shard), "", [
       ["Placement", ({ placement }) => placement, "text"],
       ["Partition", ({ partition }) => partition, "number"],
@@ -67,6 +71,16 @@ export function placementsSection(all) {
       ["Replicas", ({ replicas }) => replicas.flatMap(replicaCell), "text"],
     ]),
   );
+}
+
+/**
+ * @param {RunningMove} move
+ * @returns {string}
+ */
+function moveText({ selection, vhost, to, paused_ms, messages, copied }) {
+  const total = count(Math.max(messages, copied ?? 0), "message");
+  const progress = copied === null ? `${total} to copy` : `${number(copied)} of ${total} copied`;
+  return `Moving ${selection} of vhost ${vhost} to ${to}: ${progress}, paused for ${duration(paused_ms, 2)}.`;
 }
 
 /**

@@ -25,8 +25,11 @@ pub struct Finding {
 impl Explanation {
     /// The findings, in the order in which to check them.
     pub fn findings(&self) -> impl Iterator<Item = Finding> {
-        let obstacles = self.obstacles.iter();
         let (settings, counts) = (&self.queue.settings, &self.queue.counts);
+        // During a move, consumers and timers wait, so the other obstacles would mislead.
+        let is_moving = settings.seal.is_some();
+        let obstacles =
+            (self.obstacles.iter()).filter(move |it| !is_moving || matches!(it, Obstacle::Paused));
         let is_delay_queue = settings.message_ttl.0 > 0 && only_forwards(settings, counts);
         let obstacles = obstacles.map(move |obstacle| match *obstacle {
             Obstacle::NoConsumer { ready } if is_delay_queue => awaiting_ttl(ready),
@@ -45,6 +48,7 @@ impl Explanation {
             .then(no_leader)
             .into_iter()
             .chain(unavailable)
+            .chain(is_moving.then(moving))
             .chain(obstacles)
     }
 }
@@ -54,6 +58,17 @@ fn no_leader() -> Finding {
                    check that a majority of the nodes is up and that they can reach each other";
     Finding {
         kind: "no-leader",
+        message: message.to_owned(),
+        messages: 0,
+        until: None,
+    }
+}
+
+fn moving() -> Finding {
+    let message = "it is being moved to another placement, and its publishers, consumers and timers wait until that ends: \
+                   `quorate placement list` shows the progress";
+    Finding {
+        kind: "moving",
         message: message.to_owned(),
         messages: 0,
         until: None,

@@ -1,5 +1,7 @@
 //! Metrics of the shards, as their nodes have reported them to this one.
 
+use std::time::Duration;
+
 use super::{Families, table as metric};
 use crate::broker::{Broker, ReplicaRole, ShardState};
 
@@ -9,6 +11,12 @@ pub(super) fn collect(broker: &Broker, families: &mut Families) {
         return;
     }
     families.count(metric::SHARD_MOVES_LEFT, &[], view.moves_left as u64);
+    let paused_ms = view.running_move.as_ref().map_or(0, |it| it.paused.0);
+    families.number(
+        metric::MOVE_PAUSED_SECONDS,
+        &[],
+        Duration::from_millis(paused_ms).as_secs_f64(),
+    );
     for placement in &view.placements {
         for shard in &placement.shards {
             let id = shard.shard.to_string();

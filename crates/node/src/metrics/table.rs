@@ -98,6 +98,8 @@ metrics! {
         "Messages of all queues by state.";
     MESSAGE_BYTES = Gauge "quorate_messages_bytes":
         "Bytes of the messages of all queues.";
+    MOVE_PAUSED_SECONDS = Gauge "quorate_move_paused_seconds":
+        "For how long the running move to another placement has paused its queues. 0 if none is running.";
     NODE_FINDING = Gauge "quorate_node_finding":
         "1 while this node needs attention, by kind of finding.";
     PROCESS_CPU = Counter "quorate_process_cpu_seconds_total":

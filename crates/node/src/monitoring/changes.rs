@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_core::ids::{NodeId, ShardId};
+use quorate_core::ids::{Millis, NodeId, ShardId};
 use quorate_raft::Status;
 use tokio::time::Instant;
 
@@ -14,6 +14,8 @@ use crate::events::EventKind;
 const CHECK_EVERY: Duration = Duration::from_millis(500);
 /// A leader reports a member that has not answered for this long, and a node that it has had no leader.
 const SILENT_AFTER: Duration = Duration::from_secs(3);
+/// An older step of a move is one that this node replays after its start.
+const MOVE_NEWS_WITHIN: Millis = Millis(5_000);
 
 /// The part of a [`Status`] whose changes are events.
 #[derive(Default)]
@@ -41,7 +43,7 @@ pub(crate) async fn watch_cluster(broker: Broker, name: String) {
     let (mut leadership, mut before) = (broker.leadership(), Observed::default());
     let (mut elected_at, mut silent) = (Instant::now(), BTreeSet::new());
     let (mut led_at, mut was_leaderless) = (Instant::now(), false);
-    let mut shards = BTreeMap::new();
+    let (mut shards, mut move_step) = (BTreeMap::new(), (0, false));
     loop {
         // A node names its last leader until there is a new one, so a lost majority does not change its status.
         if broker.consensus().hears_leader() {
@@ -61,6 +63,7 @@ pub(crate) async fn watch_cluster(broker: Broker, name: String) {
         }
         now.report_changes(&before, &name, record);
         shards = report_shards(&broker, &now, shards, record);
+        report_moves(&broker, &mut move_step, record);
         before = now;
         let is_leader = status.role == quorate_raft::Role::Leader;
         for member in status
@@ -135,6 +138,44 @@ fn report_shards(
         Some((shard, now))
     };
     broker.ready_shards().into_iter().filter_map(observe).collect()
+}
+
+/// Reports the steps of moves after `seen`: the id of a move, and whether it has ended. Every user sees events, so they name
+/// neither queues nor vhosts.
+fn report_moves(broker: &Broker, seen: &mut (u64, bool), report: impl Fn(EventKind, String)) {
+    let (status, now) = (broker.known_move_status(), broker.wall_time());
+    let mut step = |step: (u64, bool), age: Millis, to: &str, what: &str| {
+        if step > *seen && age < MOVE_NEWS_WITHIN {
+            report(
+                EventKind::Move,
+                format!("move {} of queues to {to} {what}", step.0),
+            );
+        }
+        *seen = step.max(*seen);
+    };
+    if let Some(last) = &status.last {
+        let end = last.undone.as_ref().map_or("is done", |_| "was undone");
+        step(
+            (last.id, false),
+            now.since(last.began_at),
+            last.request.to.as_str(),
+            "began",
+        );
+        step(
+            (last.id, true),
+            now.since(last.ended_at),
+            last.request.to.as_str(),
+            end,
+        );
+    }
+    if let Some(running) = &status.running {
+        step(
+            (running.id, false),
+            running.paused,
+            running.request.to.as_str(),
+            "began",
+        );
+    }
 }
 
 fn leader_change(is_leaderless: bool) -> &'static str {

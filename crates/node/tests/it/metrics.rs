@@ -172,7 +172,7 @@ async fn every_metric_is_there_and_says_what_happened() {
         .map(|metric| metric.name)
         // Only a cluster with placements has those of shards.
         .filter(|name| !said.contains(name) && !name.starts_with("quorate_shard_"))
-        // Other tests check these, which need a finding, a survey of the peers, TLS or a shard's outage.
+        // Other tests check these, which need a finding, a placement, a survey of the peers, TLS or a shard's outage.
         .filter(|name| {
             let conditional = [
                 "node_finding",
@@ -181,6 +181,7 @@ async fn every_metric_is_there_and_says_what_happened() {
                 "clock_offset_seconds",
                 "certificate_expiry_seconds",
                 "partial_age_seconds",
+                "move_paused_seconds",
             ];
             !conditional.iter().any(|end| name.ends_with(end))
         })
