@@ -82,6 +82,8 @@ def declare_everything(api: Api) -> None:
     api("set_auth", {"enabled": False})
     api("create_placement", {"partitions": 1})
     api("set_default_placement", {"placement": "root"})
+    api("move_queues", {"all": True, "to": "root"})
+    api("cancel_move")
     api("set_user_quota", {"queues": 5})
     api("set_vhost_quota", {"queues": 5})
     api("set_policy", {"pattern": "x", "definition": {"max-length": 100}})
@@ -91,6 +93,7 @@ def declare_everything(api: Api) -> None:
     api("declare_exchange", {"kind": "headers"})
     api("update_exchange", {"dedup_window_ms": 1000})
     api("bind", {"queue": "x", "headers": {"present": ["n"]}})
+    api("move_queues", {"queues": ["x"], "to": "x", "dry_run": True})
 
 
 def use_messages(api: Api) -> None:

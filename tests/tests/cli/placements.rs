@@ -82,6 +82,86 @@ async fn a_placement_is_created_used_and_deleted() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_move_is_described_refused_for_its_pause_and_carried_out() -> Result<()> {
+    let cluster = Cluster::start(1).await?;
+    for line in [
+        "placement create shop",
+        "queue declare failed",
+        "queue declare jobs --dead-letter failed",
+        "queue declare other",
+        "exchange declare in --kind fanout",
+        "bind in jobs",
+        "publish jobs --body first",
+        "publish jobs --body second",
+    ] {
+        one(&cluster, line)?;
+    }
+    let lease = one(&cluster, "lease jobs --lease 10m")?;
+    let placement_of = |queue: &str| {
+        Ok::<_, anyhow::Error>(one(&cluster, &format!("queue show {queue}"))?["settings"]["placement"].take())
+    };
+    let cancelled = one(&cluster, "placement move --cancel")?;
+    ensure!(
+        cancelled == json!({ "cancelled": false, "last": null }),
+        "{cancelled}"
+    );
+
+    let plan = one(&cluster, "placement move jobs --to shop --dry-run")?;
+    let jobs = &plan["members"][1];
+    ensure!(
+        plan["id"].is_null() && plan["queues"] == 2 && plan["exchanges"] == 1,
+        "{plan}"
+    );
+    ensure!(
+        jobs["name"] == "jobs" && jobs["from"] == "root" && jobs["messages"] == 2 && jobs["leased"] == 1,
+        "{plan}"
+    );
+    ensure!(
+        shown(
+            &cluster,
+            "placement move jobs --to shop --dry-run --max-pause 1ms"
+        )?
+        .contains("needs --max-pause 1s")
+    );
+    let too_long = refused(&cluster, "placement move jobs --to shop --max-pause 1ms")?;
+    ensure!(
+        text(&too_long["message"])?.ends_with("--max-pause 1s"),
+        "{too_long}"
+    );
+    ensure!(refused(&cluster, "placement move jobs --to wide")?["reason"] == "PLACEMENT_NOT_FOUND");
+    ensure!(refused(&cluster, "placement move missing --to shop")?["reason"] == "QUEUE_NOT_FOUND");
+    let too_many = format!("placement move {}--to shop", "jobs ".repeat(1_001));
+    ensure!(refused(&cluster, &too_many)?["reason"] == "INVALID_ARGUMENT");
+    ensure!(placement_of("jobs")?.is_null());
+
+    let moved = one(&cluster, "placement move --exchange in --to shop --max-pause 1s")?;
+    ensure!(moved["id"].is_u64() && moved["paused_ms"].is_u64(), "{moved}");
+    ensure!(placement_of("failed")? == "shop" && placement_of("other")?.is_null());
+    one(&cluster, &format!("ack {}", text(&lease["token"])?))?;
+    ensure!(shown(&cluster, "placement move jobs --to shop")?.starts_with("nothing is left to move"));
+    let late = shown(&cluster, "placement move --cancel")?;
+    ensure!(
+        late.starts_with("no move is running") && late.ends_with("to shop is done\n"),
+        "{late}"
+    );
+
+    ensure!(shown(&cluster, "placement default shop")?.contains("`quorate placement move --all --to shop`"));
+    ensure!(
+        shown(&cluster, "placement move --all --to root")?
+            .starts_with("moved 2 queues and 1 exchange to root")
+    );
+    ensure!(one(&cluster, "lease jobs")?["body"] == "second");
+    one(&cluster, "placement delete shop")?;
+    let has_event = async || {
+        shown(&cluster, "cluster events --kind move")
+            .ok()
+            .filter(|it| it.contains("to root is done"))
+    };
+    cluster.wait_until("an event of the move", has_event).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn replicas_follow_the_members_and_a_sick_shard_is_named() -> Result<()> {
     let mut cluster = Cluster::start(3).await?;
     one(&cluster, "placement create shop --partitions 2")?;

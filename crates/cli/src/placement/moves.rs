@@ -261,8 +261,13 @@ fn members_text(plan: &MovePlan) -> String {
 
 /// It ends the line before it.
 fn changes_text(plan: &MovePlan) -> String {
-    let lines = plan.changes.iter().map(|it| format!("- {}\n", escaped_line(it)));
-    "\n".to_owned() + &wrapped(&lines.collect::<String>())
+    let lines = plan.changes.iter().map(|it| {
+        format!(
+            "- {}\n",
+            wrapped(&escaped_line(it)).trim_end().replace('\n', "\n  ")
+        )
+    });
+    "\n".to_owned() + &lines.collect::<String>()
 }
 
 fn progress_text(running: &RunningMove) -> String {
