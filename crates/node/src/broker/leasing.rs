@@ -8,6 +8,7 @@ use quorate_core::effect::Leased;
 use quorate_core::ids::{Millis, NodeId, QueueName, RequestId, ShardId};
 use quorate_core::outcome::{Rejection, Reply, Settled};
 
+use super::browse::FindError;
 use super::{Answered, Broker, Position, Route, check_count, unexpected};
 use crate::content::Content;
 use crate::error::BrokerError;
@@ -220,6 +221,8 @@ impl Broker {
                 Some(content)
             }
             Ok(content) => Some(content),
+            // The group to which its queue has moved has the lease and the content.
+            Err(FindError::Gone) if self.has_moved_messages() || self.current_move().is_some() => None,
             Err(error) => {
                 warn_unreadable(leased, &error);
                 None
