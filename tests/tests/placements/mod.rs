@@ -6,6 +6,7 @@ mod moves;
 mod outages;
 mod partitions;
 mod poison;
+pub(crate) mod queue_moves;
 mod replacements;
 mod routing;
 pub(crate) mod same_behaviour;

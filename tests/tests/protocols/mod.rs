@@ -13,6 +13,7 @@ mod listings;
 mod management;
 mod misuse;
 mod monitoring;
+mod moves;
 mod placements;
 mod policies;
 mod rabbitmq_metrics;

@@ -23,6 +23,7 @@ mod access;
 mod drivers;
 mod liveness;
 mod memory;
+mod moves;
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -41,7 +42,7 @@ use crate::placements::same_behaviour::partitions;
 /// Rules, the protocols to which they do not apply, and why.
 #[rustfmt::skip]
 const EXEMPT: &[(&[&str], &[&str], &str)] = &[
-    (&["private_queues_take_only_publishes", "silent_worker_loses_its_messages", "blocked_worker_that_exits_is_noticed"],
+    (&["private_queues_take_only_publishes", "silent_worker_loses_its_messages", "blocked_worker_that_exits_is_noticed", "a_move_delivers_nothing_again"],
         &["Redis", "ZeroMq"], "pub/sub has no queues and holds no messages"),
     (&["private_queues_cannot_be_managed", "default_exchange_is_fixed", "listings_omit_hidden_destinations"],
         &["GrpcStream", "Events", "WebSocket", "Line", "Redis", "ZeroMq"], "it only carries messages"),
