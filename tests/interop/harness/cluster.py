@@ -7,6 +7,7 @@ import signal
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 from .broker import HOST, PORT, amqp_url, is_listening, management_port, metrics_port
@@ -78,7 +79,8 @@ class Node:
 class Cluster:
     def __init__(self, data: Path, logs: Path, management: bool = False) -> None:
         """With `management`, nodes have the names and the ports that RabbitMQ's tools expect."""
-        self.nodes = [Node(index, data, logs, management) for index in range(3)]
+        self._new_node = partial(Node, data=data, logs=logs, management=management)
+        self.nodes = [self._new_node(index) for index in range(3)]
 
     def start(self, *nodes: Node, until_ready: bool = True) -> None:
         """Starts the nodes, and by default waits until all running nodes are ready."""
@@ -88,6 +90,13 @@ class Cluster:
         if until_ready:
             self.leader()
         wait_for("the AMQP ports", lambda: all(is_listening(node.amqp_port) for node in nodes))
+
+    def start_spare(self) -> Node:
+        """Starts a further node, which waits for `cluster add`."""
+        node = self._new_node(len(self.nodes))
+        self.nodes.append(node)
+        self.start(node, until_ready=False)
+        return node
 
     def leader(self) -> Node:
         """Waits until all running nodes are ready and name the same running leader."""

@@ -7,6 +7,7 @@ from .java import JAVA_FUNCTIONAL, JAVA_SERVER
 from .project import (
     CELERY_CRASHES,
     CELERY_FINDINGS,
+    CELERY_SCALE_OUT,
     CHART,
     CHAT,
     DASHBOARD,
@@ -37,6 +38,7 @@ PROJECT = (
     MOVING_IN,
     CELERY_CRASHES,
     CELERY_FINDINGS,
+    CELERY_SCALE_OUT,
     EXAMPLES,
     FAILOVER,
     TLS,

@@ -48,6 +48,7 @@ TOOLS = _suite("tools", 4, download=lambda: (tools.rabbitmqadmin(), tools.ansibl
 ZEROMQ = _suite("zeromq", 3)
 CELERY_CRASHES = _suite("celery-crashes", 2)
 CELERY_FINDINGS = _suite("celery-findings", 2, download=prometheus.programs)
+CELERY_SCALE_OUT = _suite("celery-scale-out", 2)
 EXAMPLES = _suite("examples", 3)
 FAILOVER = _suite("failover", 2)
 TLS = _suite("tls", 2)
