@@ -45,7 +45,7 @@ export async function eventsView() {
 /** @returns {Promise<HTMLElement>} For the overview, which works without it. */
 export async function recentEvents() {
   /** @type {Events | string} */
-  const answer = await get(["events"], { kind: "election,alarm,member", limit: RECENT_MAX }).catch(errorText);
+  const answer = await get(["events"], { kind: "election,alarm,member,move", limit: RECENT_MAX }).catch(errorText);
   return section(
     "Recent events",
     typeof answer === "string" ? note(answer) : timeline(answer.events),

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_core::ids::{Millis, NodeId, ShardId};
+use quorate_core::ids::{Millis, NodeId, ShardId, Timestamp};
 use quorate_raft::Status;
 use tokio::time::Instant;
 
@@ -143,7 +143,11 @@ fn report_shards(
 /// Reports the steps of moves after `seen`: the id of a move, and whether it has ended. Every user sees events, so they name
 /// neither queues nor vhosts.
 fn report_moves(broker: &Broker, seen: &mut (u64, bool), report: impl Fn(EventKind, String)) {
-    let (status, now) = (broker.known_move_status(), broker.wall_time());
+    // Cluster time stands still while the cluster is down, so only the node's clock shows that a replayed step is old.
+    let (status, now) = (
+        broker.known_move_status(),
+        Timestamp(broker.consensus().clock().wall_ms()),
+    );
     let mut step = |step: (u64, bool), age: Millis, to: &str, what: &str| {
         if step > *seen && age < MOVE_NEWS_WITHIN {
             report(
@@ -169,9 +173,10 @@ fn report_moves(broker: &Broker, seen: &mut (u64, bool), report: impl Fn(EventKi
         );
     }
     if let Some(running) = &status.running {
+        let began_at = Timestamp(broker.wall_time().0.saturating_sub(running.paused.0));
         step(
             (running.id, false),
-            running.paused,
+            now.since(began_at),
             running.request.to.as_str(),
             "began",
         );
