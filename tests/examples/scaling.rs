@@ -1,20 +1,22 @@
 //! Measures what placements give and cost. `docs/performance.md` has the results.
 //!
 //! ```text
-//! cargo run --release -p quorate-tests --example scaling -- rate | space | purge | idle
+//! cargo run --release -p quorate-tests --example scaling -- rate | space | purge | move | idle
 //! ```
 
 #![allow(clippy::print_stdout, reason = "it talks to a person")]
 
+use std::cell::Cell;
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use clap::Parser;
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use quorate_client::placement::MoveOutcome;
 use quorate_client::{Client, Message, Publisher};
 use quorate_test_cluster::Cluster;
 use quorate_tests::program;
@@ -49,6 +51,11 @@ enum Measure {
         #[arg(long, default_value_t = 1_000_000)]
         messages: usize,
     },
+    /// The pause of a move, beside the time that publishing its messages of 1 KiB took
+    Move {
+        #[arg(long, default_value_t = 100_000)]
+        messages: usize,
+    },
     /// What an idle replica costs a node
     Idle,
 }
@@ -59,6 +66,7 @@ async fn main() -> Result<()> {
         Measure::Rate { quota, load } => rate(quota, &load).await,
         Measure::Space { messages } => space(messages).await,
         Measure::Purge { messages } => purge(messages).await,
+        Measure::Move { messages } => pause(messages).await,
         Measure::Idle => idle().await,
     }
 }
@@ -87,7 +95,7 @@ async fn space(messages: usize) -> Result<()> {
     for (nodes, partitions) in SHAPES {
         let cluster = Cluster::start(nodes).await?;
         let client = declare(&cluster, "q", partitions).await?;
-        fill(&client, "q", messages).await?;
+        fill(&client, "q", messages, BODY).await?;
         let mut most = 0;
         for node in 0..nodes {
             most = most.max(disk_bytes(&cluster.node_dir(node))?);
@@ -105,7 +113,7 @@ async fn purge(messages: usize) -> Result<()> {
         let cluster = Cluster::start(nodes).await?;
         declare(&cluster, "full", partitions).await?;
         let client = declare(&cluster, "other", partitions).await?;
-        fill(&client, "full", messages).await?;
+        fill(&client, "full", messages, BODY).await?;
         // The snapshots that the fill has caused are not usual.
         sleep(Duration::from_secs(15)).await;
         let publisher = client.publisher("other").start();
@@ -120,13 +128,73 @@ async fn purge(messages: usize) -> Result<()> {
     Ok(())
 }
 
+async fn pause(messages: usize) -> Result<()> {
+    let cluster = Cluster::start(3).await?;
+    for (placement, partitions) in [("one", 1), ("three", 3)] {
+        declare(&cluster, placement, partitions).await?;
+    }
+    declare(&cluster, "other", 0).await?;
+    let client = declare(&cluster, "moving", 0).await?;
+    let began = Instant::now();
+    fill(&client, "moving", messages, &[b'x'; 1_024]).await?;
+    let publishing = began.elapsed();
+    println!("publishing {messages} messages took {publishing:.2?}");
+    let [moving, other] = ["moving", "other"].map(|queue| client.publisher(queue).start());
+    for (to, way) in [
+        ("one", "root to 1 partition"),
+        ("three", "1 to 3 partitions"),
+        ("root", "3 partitions to root"),
+    ] {
+        // Lets the snapshots of the last step finish.
+        sleep(Duration::from_secs(5)).await;
+        let request = || {
+            client
+                .move_queues(to)
+                .queue("moving")
+                .max_pause(Duration::from_secs(3_600))
+        };
+        let (estimate, has_ended) = (request().dry_run().await?.estimated_pause, Cell::new(false));
+        let run = async {
+            let id = request().start().await?.id.context("nothing was moved")?;
+            let outcome = client.wait_for_move(id).await?;
+            ensure!(matches!(outcome, MoveOutcome::Done), "{outcome:?}");
+            // The source drops its messages afterwards.
+            sleep(Duration::from_secs(1)).await;
+            has_ended.set(true);
+            Ok(())
+        };
+        let (gap, latency, ()) = tokio::try_join!(
+            worst_latency(&moving, &has_ended),
+            worst_latency(&other, &has_ended),
+            Box::pin(run)
+        )?;
+        println!(
+            "{way}: paused for {gap:.2?}, {:.2} times the publishing; estimated {estimate:.2?}; another queue waited at most {latency:.1?}",
+            gap.div_duration_f64(publishing)
+        );
+    }
+    Ok(())
+}
+
+/// The longest wait for a confirm, of one publish at a time.
+async fn worst_latency(publisher: &Publisher, has_ended: &Cell<bool>) -> Result<Duration> {
+    let mut worst = Duration::ZERO;
+    while !has_ended.get() {
+        let began = Instant::now();
+        publisher.send(BODY).await.await?;
+        worst = worst.max(began.elapsed());
+        sleep(Duration::from_millis(5)).await;
+    }
+    Ok(worst)
+}
+
 async fn idle() -> Result<()> {
     const SHARDS: u32 = 12;
     const SPAN: Duration = Duration::from_secs(20);
     let cluster = Cluster::start(3).await?;
     let mut costs = Vec::new();
     for (queue, partitions) in [("plain", 0), ("placed", SHARDS)] {
-        fill(&declare(&cluster, queue, partitions).await?, queue, 100).await?;
+        fill(&declare(&cluster, queue, partitions).await?, queue, 100, BODY).await?;
         sleep(SPAN / 4).await;
         let before = cluster.usage().await?;
         sleep(SPAN).await;
@@ -173,9 +241,9 @@ async fn declare(cluster: &Cluster, name: &str, partitions: u32) -> Result<Clien
 }
 
 /// A thousand groups spread the messages evenly over the partitions.
-async fn fill(client: &Client, queue: &str, messages: usize) -> Result<()> {
+async fn fill(client: &Client, queue: &str, messages: usize, body: &'static [u8]) -> Result<()> {
     let publisher = client.publisher(queue).start();
-    let send = |number: usize| publisher.send(Message::new(BODY).group((number % 1_000).to_string()));
+    let send = |number: usize| publisher.send(Message::new(body).group((number % 1_000).to_string()));
     let confirms = stream::iter(0..messages).then(send).buffered(1_000);
     Ok(confirms.try_for_each(async |_| Ok(())).await?)
 }
