@@ -29,8 +29,8 @@ const RESULTS: &str = "results";
 struct Flow {
     queue: &'static str,
     groups: &'static [&'static str],
-    is_stopping: Cell<bool>,
     sent: Cell<usize>,
+    sent_max: Cell<usize>,
     received: RefCell<BTreeSet<(String, u64)>>,
 }
 
@@ -53,8 +53,8 @@ async fn connected_clients_get_every_message_once_and_no_error() -> Result<()> {
     .map(|(queue, groups)| Flow {
         queue,
         groups,
-        is_stopping: Cell::default(),
         sent: Cell::default(),
+        sent_max: Cell::default(),
         received: RefCell::default(),
     });
     for queue in flows.iter().map(|flow| flow.queue).chain([RESULTS]) {
@@ -81,30 +81,30 @@ async fn connected_clients_get_every_message_once_and_no_error() -> Result<()> {
 }
 
 async fn operate(nodes: &Nodes, client: &Client, flows: &[Flow]) -> Result<()> {
-    let receive_more = async |more: usize, step: &str| {
-        let counts = Vec::from_iter(flows.iter().map(|flow| flow.sent.get() + more));
-        for (flow, count) in flows.iter().zip(counts) {
-            let has_received = async || (flow.received.borrow().len() >= count).then_some(());
-            let what = format!("{count} messages of {} after {step}", flow.queue);
-            let waited = nodes.cluster().wait_until(&what, has_received).await;
-            waited
-                .with_context(|| format!("{} of {} came", flow.received.borrow().len(), flow.sent.get()))?;
+    let receive_more = async |step: &str| {
+        (flows.iter()).for_each(|flow| flow.sent_max.set(flow.sent.get() + usize::from(PREFETCH)));
+        for flow in flows {
+            let has_received = async || (flow.received.borrow().len() == flow.sent_max.get()).then_some(());
+            let what = format!("the messages of {} after {step}", flow.queue);
+            nodes.cluster().wait_until(&what, has_received).await?;
         }
         anyhow::Ok(())
     };
-    receive_more(PREFETCH.into(), "the start").await?;
+    receive_more("the start").await?;
     for _ in 0..quorate_tests::rounds(1) {
         for to in TARGETS {
+            flows.iter().for_each(|flow| flow.sent_max.set(usize::MAX));
+            let count = flows[0].sent.get() + usize::from(PREFETCH);
+            let is_busy = async || (flows[0].sent.get() >= count).then_some(());
+            nodes.cluster().wait_until("the load", is_busy).await?;
             move_all(client, to).await?;
-            receive_more(PREFETCH.into(), &format!("the move to {to}")).await?;
+            receive_more(&format!("the move to {to}")).await?;
         }
     }
     for placement in ["one", "three"] {
         client.cluster().delete_placement(placement).await?;
     }
-    receive_more(BACKLOG_MAX, "the delete of the placements").await?;
-    flows.iter().for_each(|flow| flow.is_stopping.set(true));
-    receive_more(0, "the last publish").await?;
+    receive_more("the delete of the placements").await?;
 
     let mut results = 0;
     for flow in flows {
@@ -132,7 +132,8 @@ impl Flow {
         let publishing = async {
             let mut round = 0;
             loop {
-                if !self.is_stopping.get() && self.sent.get() < self.received.borrow().len() + BACKLOG_MAX {
+                let unreceived = self.sent.get().saturating_sub(self.received.borrow().len());
+                if self.sent.get() < self.sent_max.get() && unreceived < BACKLOG_MAX {
                     self.sent.set(self.sent.get() + self.groups.len());
                     let bodies = self.groups.iter().map(|group| format!("{group}:{round}"));
                     publish(bodies.collect()).await.context("publish")?;
