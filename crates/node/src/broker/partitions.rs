@@ -172,11 +172,11 @@ impl Broker {
     ) -> Answered<Reply> {
         let publisher = self.publisher_of(id);
         let shard = self.group_of(&command, publisher).await?;
-        let first = self
+        let mut first = self
             .propose_in(shard, id, command.clone(), contents.clone())
             .await;
         match self
-            .rerouted(shard, &command, publisher, &first, &mut false)
+            .rerouted(shard, &command, publisher, &mut first, &mut false)
             .await
         {
             Some(current) => self.propose_in(current, id, command, contents).await,

@@ -64,20 +64,21 @@ impl Broker {
         }
     }
 
-    /// [`group_of`](Self::group_of) in this node's state as it is. None if the publish would be refused.
-    pub(crate) fn known_group_of(&self, command: &Command, publisher: u64) -> Option<ShardId> {
+    /// [`group_of`](Self::group_of) in this node's state as it is.
+    pub(crate) fn known_group_of(&self, command: &Command, publisher: u64) -> Result<ShardId, Rejection> {
         let found = self.look_for_placement(|state| route(state, command, publisher));
-        found.map_or(Some(ShardId::ROOT), |found| Some(found.ok()?.0))
+        found.map_or(Ok(ShardId::ROOT), |found| Ok(found?.0))
     }
 
     /// The group in which to repeat a publish that `shard` has not taken. This node's root can lack a delete and a new
     /// declare of the target, so it catches up first, unless it has since the answer. None if the answer stands.
+    /// A refusal is replaced if the publish no longer fits into one group.
     pub(crate) async fn rerouted(
         &self,
         shard: ShardId,
         command: &Command,
         publisher: u64,
-        answer: &Answered<Reply>,
+        answer: &mut Answered<Reply>,
         has_caught_up: &mut bool,
     ) -> Option<ShardId> {
         if !may_be_misrouted(shard, command, answer) {
@@ -86,8 +87,15 @@ impl Broker {
         if !std::mem::replace(has_caught_up, true) {
             Box::pin(self.catch_up_if_possible()).await;
         }
-        let (current, has_unknown) = self.look_at_root(|state| route(state, command, publisher)).ok()?;
-        (current != shard && !has_unknown).then_some(current)
+        match self.look_at_root(|state| route(state, command, publisher)) {
+            Ok((current, has_unknown)) => (current != shard && !has_unknown).then_some(current),
+            Err(rejection) => {
+                if let Err(refusal) = answer {
+                    *refusal = rejection.into();
+                }
+                None
+            }
+        }
     }
 
     /// Whether a publish that was routed to `shard` no longer belongs there, because its target was deleted.

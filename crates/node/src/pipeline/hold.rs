@@ -31,15 +31,16 @@ impl Item {
         self.sender.routed.is_some() || self.caller.is_none() && matches!(self.source, Source::Connection(_))
     }
 
-    /// Its parts, by the groups that they belong to now.
+    /// Its parts, by the groups that they belong to now. A publish that no longer fits into one is refused.
     fn route(mut self, broker: &Broker, shard: ShardId) -> Vec<(ShardId, Self)> {
         match (&mut self.command, &self.sender.routed) {
-            (Some(command), Some(routed)) => {
-                vec![(
-                    broker.known_group_of(command, routed.number).unwrap_or(shard),
-                    self,
-                )]
-            }
+            (Some(command), Some(routed)) => match broker.known_group_of(command, routed.number) {
+                Ok(group) => vec![(group, self)],
+                Err(rejection) => {
+                    self.respond(Err(rejection.into()));
+                    Vec::new()
+                }
+            },
             (Some(Command::Settle { settlements }), _) => {
                 let (source, weight) = (self.source, self.weight);
                 let parts = broker.split_settlements(std::mem::take(settlements));

@@ -184,7 +184,7 @@ impl<'a> Slot<'a> {
     async fn respond_or_reroute(
         &self,
         item: Item,
-        answer: Answer,
+        mut answer: Answer,
         has_caught_up: &mut bool,
         holds: &mut Holds,
     ) {
@@ -203,7 +203,7 @@ impl<'a> Slot<'a> {
             Some((command, routed)) => {
                 let current =
                     self.broker
-                        .rerouted(self.shard, command, routed.number, &answer, has_caught_up);
+                        .rerouted(self.shard, command, routed.number, &mut answer, has_caught_up);
                 current.await
             }
             None => None,

@@ -40,7 +40,9 @@ impl Broker {
     pub(crate) fn awaited_shard(&self, schedule: &Schedule) -> Option<ShardId> {
         let is_due = matches!(schedule.next, Next::At(due) if due <= self.wall_time());
         let command = is_due.then(|| Command::Publish(schedule.definition.publish.clone()))?;
-        let shard = self.known_group_of(&command, self.occurrence_id(schedule).client.0)?;
+        let shard = self
+            .known_group_of(&command, self.occurrence_id(schedule).client.0)
+            .ok()?;
         (shard != ShardId::ROOT && self.link(shard).leader().is_none()).then_some(shard)
     }
 
@@ -106,12 +108,12 @@ impl Broker {
                 Ok(None) | Err(_) => {}
             }
         }
-        let (answer, publisher) = (
+        let (mut answer, publisher) = (
             self.propose_in(shard, id, command.clone(), vec![content]).await,
             self.occurrence_id(schedule).client.0,
         );
         if (self
-            .rerouted(shard, &command, publisher, &answer, &mut false)
+            .rerouted(shard, &command, publisher, &mut answer, &mut false)
             .await)
             .is_some()
         {
