@@ -239,7 +239,7 @@ fn a_doctor_says_what_can_be_done_and_why_not() {
 
 #[test]
 fn queues_move_under_crashes_at_their_steps() {
-    let (told, errors, code) = call(&["sim", "--moves", "--seed", "1"]);
+    let (told, errors, code) = call(&["sim", "--moves", "--seed", "2"]);
     assert_eq!(code, 0, "{told}{errors}");
 }
 

@@ -349,7 +349,7 @@ fn of_moved_queues(run: &Run) -> Vec<Finding> {
         (
             "I40",
             "leases and delays last",
-            moves::leases_and_delays_last(history),
+            moves::leases_and_delays_last(history, &run.audit),
         ),
         ("I2", "no phantom", check::nothing_comes_from_nowhere(history)),
         ("I5", "attempts", attempts),

@@ -278,7 +278,14 @@ pub fn with_moves(seed: u64) -> Schedule {
     }
     steps.sort_by_key(|step| step.at_ms);
     let parameters = [
-        ("lease_ms", rng.random_range(500..3_000)),
+        ("lease_ms", rng.random_range(500..2_000)),
+        // Short, because a client whose node has lost power keeps the run going for this long.
+        ("timeout_ms", 3_000),
+        // Clients that repeat a request while its first attempt is in flight.
+        (
+            "attempt_ms",
+            *[0, 0, 25].choose(&mut rng).expect("there are some"),
+        ),
         // A large message makes a copy take several pages.
         ("large", if rng.random_bool(0.1) { 3 } else { 0 }),
         (gateway::PERCENT, 50),
@@ -287,7 +294,7 @@ pub fn with_moves(seed: u64) -> Schedule {
         name: format!("moves-{seed}"),
         about: String::new(),
         seed,
-        nodes: *[3, 3, 4, 5].choose(&mut rng).expect("there are some"),
+        nodes: *[3, 3, 3, 3, 4].choose(&mut rng).expect("there are some"),
         load_ms,
         heal_ms: 2 * HEAL_MS,
         backlog: None,

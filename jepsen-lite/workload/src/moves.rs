@@ -57,7 +57,7 @@ const PULLING_HOLDER: &str = "pulling holder";
 const CONSUMING_HOLDER: &str = "consuming holder";
 
 /// The lease of a holder, which acks after half of it at the latest.
-const HOLD_LEASE: Duration = Duration::from_secs(6);
+const HOLD_LEASE: Duration = Duration::from_secs(4);
 /// Between two polls of the mover, and after a holder's failed call.
 const POLL: Duration = Duration::from_millis(40);
 /// Between two publishes of the feeder.
@@ -119,6 +119,7 @@ impl Moves {
             ("consumers", 1),
             ("pullers", 0),
             ("lease_ms", millis(mix.lease)),
+            ("timeout_ms", millis(mix.timeout)),
             (gateway::PERCENT, mix.gateway_percent.into()),
         ];
         let orders = orders.map(|(name, value)| (name.to_owned(), value)).into();

@@ -110,8 +110,11 @@ pub fn fences_grow(history: &History) -> Vec<Violation> {
 }
 
 /// A pulled lease is not stale before its time unless it may have been settled, and no message comes before its delay ends.
+///
+/// A node releases the leases of a call whose client has gone, and a retry of that call still returns them. Only the logs show
+/// such retries.
 #[must_use]
-pub fn leases_and_delays_last(history: &History) -> Vec<Violation> {
+pub fn leases_and_delays_last(history: &History, audit: &Audit) -> Vec<Violation> {
     let mut finding = Finding::new("leases and delays outlast a move");
     let settles = history.settles_by_token();
     let pulled_at = |lease: &Delivery| {
@@ -119,7 +122,19 @@ pub fn leases_and_delays_last(history: &History) -> Vec<Violation> {
         let pulls = pulls.filter(|it| it.process == lease.process && it.answered <= lease.received);
         pulls.map(|it| it.invoked).max()
     };
-    for lease in history.leases().filter(|it| it.ends_by_time) {
+    let requests = audit
+        .groups()
+        .flat_map(Audit::entries)
+        .flat_map(|it| &it.requests);
+    let repeated = BTreeSet::from_iter(
+        requests
+            .filter(|it| it.repeats.is_some())
+            .flat_map(|it| &it.leased),
+    );
+    for lease in history
+        .leases()
+        .filter(|it| it.ends_by_time && !repeated.contains(&it.token))
+    {
         if let Some([settle]) = settles.get(lease.token.as_str()).map(Vec::as_slice)
             && matches!(&settle.outcome, Outcome::Refused(Some(reason)) if reason == STALE_LEASE)
             && let Some(since) = pulled_at(lease)
