@@ -14,7 +14,7 @@ use crate::exchange::ExchangeId;
 use crate::hash::encoded_len;
 use crate::history::History;
 use crate::ids::{ClientId, MessageId, QueueId, RequestId, ShardId, Timestamp};
-use crate::outcome::{Rejection, RemovalReason, Reply};
+use crate::outcome::{Outcome, Rejection, RemovalReason, Reply};
 use crate::queue::{Queue, Record, State, Totals, invalid};
 use crate::requests::{Admission, Executed};
 use crate::wall_time::DeliveryTime;
@@ -36,6 +36,8 @@ enum Piece {
     ExchangeDedupId(ExchangeId, DedupEntry),
     /// A request, so that its retry is not executed again. Without a reply, only the earlier ones are done with.
     Request(RequestId, Option<Reply>),
+    /// A request that may have been executed in parts. Its retry is refused as forgotten, so its outcome stays unknown.
+    Forgotten(RequestId),
 }
 
 /// A record with what a queue keeps beside it.
@@ -104,18 +106,19 @@ impl Item {
         }
     }
 
-    /// Whether it is a request that may have had parts in several partitions, under one id. No single reply is right for it.
+    /// For a source with several partitions. A request may have had parts in several of them under one id, and then no single reply
+    /// is right for it. A purge or an operation can be executed again, but a settlement would then be reported as stale.
     #[must_use]
-    pub fn may_be_partial(&self) -> bool {
+    pub fn without_partial_reply(self) -> Option<Self> {
         match &self.0 {
-            Piece::Request(_, Some(Reply::Transacted { published, .. })) => published.is_empty(),
-            Piece::Request(_, Some(reply)) => {
-                matches!(
-                    reply,
-                    Reply::Settled(_) | Reply::Purged { .. } | Reply::Operated { .. }
-                )
+            Piece::Request(_, Some(Reply::Purged { .. } | Reply::Operated { .. })) => None,
+            Piece::Request(_, Some(Reply::Transacted { published, .. })) if !published.is_empty() => {
+                Some(self)
             }
-            _ => false,
+            Piece::Request(id, Some(Reply::Settled(_) | Reply::Transacted { .. })) => {
+                Some(Self(Piece::Forgotten(*id)))
+            }
+            _ => Some(self),
         }
     }
 
@@ -220,7 +223,10 @@ impl Broker {
             .filter_map(move |(id, outcome)| {
                 let cursor = Cursor(4, id.client.0, id.sequence);
                 let reply = outcome.as_ref().ok().filter(|reply| reply.concerns_messages());
-                (cursor >= from).then(|| (cursor, Piece::Request(id, reply.cloned())))
+                (cursor >= from).then(|| match outcome {
+                    Err(Rejection::RequestForgotten) => (cursor, Piece::Forgotten(id)),
+                    _ => (cursor, Piece::Request(id, reply.cloned())),
+                })
             });
         (totals.chain(messages))
             .chain(queue_windows)
@@ -241,7 +247,7 @@ impl Broker {
                 let seal = self.queues.get(id).map(|queue| queue.head.settings.seal);
                 seal.is_some_and(|seal| !seal.is_some_and(|it| it.is_target && it.copy == import.copy))
             }
-            Piece::ExchangeDedupId(..) | Piece::Request(..) => false,
+            Piece::ExchangeDedupId(..) | Piece::Request(..) | Piece::Forgotten(_) => false,
         };
         if import.items.iter().any(is_outdated) {
             return Err(invalid("copy", "it has ended".to_owned()));
@@ -275,7 +281,8 @@ impl Broker {
                     self.change_exchange_window(id, |it| it.dedup.remember(entry, it.head.settings.dedup()));
                 }
                 Piece::ExchangeDedupId(..) => {}
-                Piece::Request(id, reply) => self.import_request(id, reply),
+                Piece::Request(id, reply) => self.import_request(id, reply.map(Ok)),
+                Piece::Forgotten(id) => self.import_request(id, Some(Err(Rejection::RequestForgotten))),
             }
         }
         Ok(())
@@ -328,13 +335,13 @@ impl Broker {
         }
     }
 
-    fn import_request(&mut self, id: RequestId, reply: Option<Reply>) {
+    fn import_request(&mut self, id: RequestId, outcome: Option<Outcome>) {
         let (admission, given_up) = self.requests.admit(id, self.now);
         for (client, sequence) in given_up {
             self.remove_waiter(client, sequence);
         }
-        if let (Admission::New, Some(reply)) = (admission, reply) {
-            let (outcome, index, at) = (Ok(reply), self.index, self.now);
+        if let (Admission::New, Some(outcome)) = (admission, outcome) {
+            let (index, at) = (self.index, self.now);
             self.requests.remember(id, Executed { outcome, index, at });
         }
     }
@@ -425,7 +432,7 @@ impl Piece {
                     }
                 }
             }
-            Self::Totals(..) | Self::Request(_, None) => {}
+            Self::Totals(..) | Self::Request(_, None) | Self::Forgotten(_) => {}
         }
     }
 }

@@ -92,7 +92,7 @@ impl Broker {
         let broker = self.clone();
         Ok(Box::pin(async move {
             let answers = broker.repeat_refused(id, join_all(answers).await, again).await;
-            Settling::Each.join(places, all_or_unknown(answers)?)
+            broker.join_settled(Settling::Each, places, answers)
         }))
     }
 
@@ -105,10 +105,20 @@ impl Broker {
         let (places, commands) = commands_of(self.route_settlements(settlements).await?, how);
         let again = self.kept_for_moves(&commands);
         let answers = self.answers_of_each(id, commands).await?;
-        how.join(
-            places,
-            all_or_unknown(self.repeat_refused(id, answers, again).await)?,
-        )
+        self.join_settled(how, places, self.repeat_refused(id, answers, again).await)
+    }
+
+    /// After a move, a retry can be split otherwise than the request whose reply is remembered. Its outcome is then unknown.
+    fn join_settled(
+        &self,
+        how: Settling,
+        places: Vec<Vec<usize>>,
+        answers: Vec<Answered<Reply>>,
+    ) -> Answered<Reply> {
+        match how.join(places, all_or_unknown(answers)?) {
+            Err(_) if self.has_moved_messages() => Err(Rejection::RequestForgotten.into()),
+            joined => joined,
+        }
     }
 
     fn kept_for_moves(&self, commands: &[(ShardId, Command)]) -> Vec<Command> {

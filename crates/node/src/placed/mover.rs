@@ -141,7 +141,8 @@ impl Broker {
                     continue;
                 }
                 if has_several {
-                    page.items.retain(|item| !item.may_be_partial());
+                    page.items =
+                        Vec::from_iter(page.items.into_iter().filter_map(Item::without_partial_reply));
                     dedup_ids.extend(page.items.extract_if(.., |item| item.dedup_time().is_some()));
                 }
                 let messages = contents.len() as u64;
