@@ -342,7 +342,7 @@ mod tests {
         for number in 1..=40 {
             assert!(promise(&format!("I{number}")).is_some(), "I{number}");
         }
-        assert_eq!(promise("I40"), None);
+        assert_eq!(promise("I41"), None);
     }
 
     #[test]
