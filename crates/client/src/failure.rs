@@ -121,7 +121,10 @@ impl Failure {
                 if may_have_applied
                     && matches!(
                         refusal.reason,
-                        Reason::LoginRefused | Reason::AccessRefused | Reason::UpgradePending
+                        Reason::LoginRefused
+                            | Reason::AccessRefused
+                            | Reason::UpgradePending
+                            | Reason::CrossPlacement
                     ) =>
             {
                 Self::Forgotten(refusal)
@@ -204,6 +207,18 @@ mod tests {
         };
         assert!(refusal.retryable);
         assert_eq!(refusal.retry_after, Some(Duration::from_millis(50)));
+    }
+
+    #[test]
+    fn a_batch_that_a_move_has_spread_may_have_applied_before() {
+        let refused = || {
+            Failure::from_detail(v1::ErrorDetail {
+                reason: v1::Reason::CrossPlacement.into(),
+                ..Default::default()
+            })
+        };
+        assert!(matches!(refused().after_attempt(false), Failure::Final(_)));
+        assert!(matches!(refused().after_attempt(true), Failure::Forgotten(_)));
     }
 
     #[test]

@@ -13,7 +13,7 @@ use quorate_core::effect::Leased;
 use quorate_core::ids::{ConsumerId, MessageId, Millis, ShardId, VhostName};
 use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::placement::{
-    CopiedLease, Cursor, Import, MoveRequest, MoveStep, PlacementChange, Selection, ShardChange,
+    CopiedLease, Cursor, Import, Item, MoveRequest, MoveStep, PlacementChange, Selection, ShardChange,
 };
 use quorate_core::version::MachineVersion;
 
@@ -87,7 +87,8 @@ impl Cluster {
         let to = root.moves().current.as_ref().unwrap().to.as_ref();
         let to = to.map(|name| root.placements().by_name[name].clone());
         let targets = to.as_ref().map_or(vec![ROOT], |to| to.shards.clone());
-        for source in root.sources_of_move() {
+        let sources = root.sources_of_move();
+        for &source in &sources {
             let mut cursor = Some(Cursor::default());
             while let Some(from) = cursor {
                 let page = self.group(source).broker.export(copy, source, from);
@@ -98,6 +99,9 @@ impl Cluster {
                     }
                     let mut items = page.items.clone();
                     items.retain(|item| item.shard(source, to.as_ref()).is_none_or(|it| it == shard));
+                    if sources.len() > 1 {
+                        items = Vec::from_iter(items.into_iter().filter_map(Item::without_partial_reply));
+                    }
                     leases.extend(items.iter().filter_map(|item| item.lease(source, shard)));
                     let import = Import {
                         copy,
@@ -249,7 +253,7 @@ fn random_moves_change_no_message_and_keep_groups_in_order() {
             match random.random_range(0..12) {
                 0..=4 => {
                     let group = ["", "a", "b", "c"][random.random_range(0..4)];
-                    let mut message = keyed(group, &["", &step.to_string()][random.random_range(0..2)]);
+                    let mut message = keyed(group, ["", &step.to_string()][random.random_range(0..2)]);
                     message.ttl = Millis([0, 0, 900][random.random_range(0..3)]);
                     message.delay = Millis(if group.is_empty() {
                         random.random_range(0..2) * 700
@@ -407,6 +411,24 @@ fn a_retry_is_refused_only_while_its_queue_moves_and_is_executed_once() {
     assert_eq!(again.first.in_shard(ONE).to_string(), first.first.to_string());
     assert!(cluster.group(ONE).request(6, publish).is_ok());
     assert_eq!(cluster.group(ONE).counts("jobs").ready, 2);
+}
+
+#[test]
+fn an_applied_ack_that_is_retried_after_a_move_is_never_stale() {
+    let mut cluster = with_jobs(patch!());
+    cluster.move_to("jobs", "three");
+    cluster.publish("jobs", NewMessage::default());
+    let leased = cluster.get("jobs").unwrap();
+    let (ack, shard) = (
+        settle(&leased, Verdict::Ack),
+        cluster.root().broker.group_of_token(leased.token),
+    );
+    assert!(cluster.group(shard).request(5, ack.clone()).is_ok());
+    for (to, group) in [("one", ONE), ("root", ROOT)] {
+        cluster.move_to("jobs", to);
+        let retried = cluster.group(group).request(5, ack.clone());
+        assert_eq!(retried, Err(Rejection::RequestForgotten), "{to}");
+    }
 }
 
 #[test]
