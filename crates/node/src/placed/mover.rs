@@ -13,6 +13,7 @@ use quorate_core::limits::MOVED_LEASES_MAX;
 use quorate_core::placement::{
     CopiedLease, Cursor, Export, Import, Item, Move, MoveStep, Placement, PlacementChange, ShardChange,
 };
+use tokio::time::Instant;
 
 use super::link::PATIENCE;
 use crate::broker::{Broker, Route};
@@ -20,8 +21,10 @@ use crate::error::BrokerError;
 use crate::pipeline::Pending;
 
 const CHECK_EVERY: Duration = Duration::from_millis(250);
-/// A move is undone after this many copies have failed. Together they outlast the restart of a node.
+/// A move is undone after this many copies have failed.
 const COPIES_MAX: u32 = 5;
+/// It is also undone when one of its shards has had no leader for this long. That outlasts a restart, but not a client's default timeout.
+const LEADERS_WITHIN: Duration = Duration::from_secs(20);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// How long a target may take to apply one import.
 const IMPORT_WITHIN: Duration = Duration::from_secs(10);
@@ -68,10 +71,12 @@ pub(super) async fn run(broker: Broker) {
             continue;
         };
         let (id, mut leadership) = (current.id, broker.leadership());
+        // Not `leading`, which lapses for a moment under load.
+        let term = leadership.borrow().term;
         let copied = tokio::select! {
             biased;
             () = broker.until_move_ends(id) => continue,
-            _ = leadership.wait_for(|now| !now.leading) => Err(Failure::Passing(BrokerError::NoLeader)),
+            _ = leadership.wait_for(|now| now.term != term) => Err(Failure::Passing(BrokerError::NoLeader)),
             copied = broker.copy(&current, last_error.take()) => copied,
         };
         let step = match copied {
@@ -108,10 +113,6 @@ impl Broker {
             )));
         }
         let (id, copy) = (current.id, rand::random::<u64>().max(1));
-        if !self.take_step(MoveStep::Copy { id, copy }).await {
-            return Err(BrokerError::NoLeader.into());
-        }
-        *self.shards().progress.lock() = Progress { id, messages: 0 };
         let (sources, to) = self.look_at_root(|state| {
             let to = current
                 .to
@@ -127,6 +128,12 @@ impl Broker {
             leases: Vec::new(),
             in_flight: VecDeque::new(),
         };
+        self.wait_for_leaders(sources.iter().copied().chain(transfer.targets()).collect())
+            .await?;
+        if !self.take_step(MoveStep::Copy { id, copy }).await {
+            return Err(BrokerError::NoLeader.into());
+        }
+        *self.shards().progress.lock() = Progress { id, messages: 0 };
         try_join_all(transfer.targets().into_iter().map(|it| self.wait_for_target(it))).await?;
         let (has_several, mut dedup_ids) = (sources.len() > 1, Vec::new());
         for source in sources {
@@ -155,6 +162,18 @@ impl Broker {
             transfer.send(ShardId::ROOT, items.to_vec(), Vec::new()).await?;
         }
         transfer.finish().await
+    }
+
+    async fn wait_for_leaders(&self, groups: Vec<ShardId>) -> Result<(), Failure> {
+        let until = Instant::now() + LEADERS_WITHIN;
+        for shard in groups.into_iter().filter(|it| *it != ShardId::ROOT) {
+            let mut leadership = self.link(shard).leadership.subscribe();
+            let is_led = leadership.wait_for(|now| now.leader.is_some());
+            if tokio::time::timeout_at(until, is_led).await.is_err() {
+                return Err(Failure::Final(format!("shard {shard} has no leader")));
+            }
+        }
+        Ok(())
     }
 
     /// Waits until a target has the definitions, and nothing of an earlier copy.
