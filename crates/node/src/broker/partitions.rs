@@ -36,7 +36,7 @@ impl Broker {
         self.across_moves(call).await
     }
 
-    async fn propose_once(
+    pub(super) async fn propose_once(
         &self,
         id: Option<RequestId>,
         command: Command,
@@ -80,19 +80,22 @@ impl Broker {
         id: Option<RequestId>,
         settlements: Vec<Settlement>,
     ) -> Result<BoxFuture<'static, Answered<Reply>>, BrokerError> {
+        let kept = self.kept_for_moves(&settlements);
         let (places, commands) = commands_of(self.route_settlements(settlements).await?, Settling::Each);
         for (shard, command) in &commands {
             self.check_in(*shard, command, true).await?;
         }
-        let (again, mut answers) = (self.kept_for_moves(&commands), Vec::with_capacity(commands.len()));
+        let mut answers = Vec::with_capacity(commands.len());
         // The root's part is the first, and only it can be refused now.
         for (shard, command) in commands {
             answers.push(self.submit_in(shard, id, command).await?);
         }
         let broker = self.clone();
         Ok(Box::pin(async move {
-            let answers = broker.repeat_refused(id, join_all(answers).await, again).await;
-            broker.join_settled(Settling::Each, places, answers)
+            let answers = join_all(answers).await;
+            broker
+                .finish_settling(id, Settling::Each, kept, places, answers)
+                .await
         }))
     }
 
@@ -102,48 +105,58 @@ impl Broker {
         settlements: Vec<Settlement>,
         how: Settling,
     ) -> Answered<Reply> {
+        let kept = self.kept_for_moves(&settlements);
         let (places, commands) = commands_of(self.route_settlements(settlements).await?, how);
-        let again = self.kept_for_moves(&commands);
         let answers = self.answers_of_each(id, commands).await?;
-        self.join_settled(how, places, self.repeat_refused(id, answers, again).await)
+        self.finish_settling(id, how, kept, places, answers).await
     }
 
-    /// After a move, a retry can be split otherwise than the request whose reply is remembered. Its outcome is then unknown.
-    fn join_settled(
-        &self,
-        how: Settling,
-        places: Vec<Vec<usize>>,
-        answers: Vec<Answered<Reply>>,
-    ) -> Answered<Reply> {
-        match how.join(places, all_or_unknown(answers)?) {
-            Err(_) if self.has_moved_messages() => Err(Rejection::RequestForgotten.into()),
-            joined => joined,
-        }
+    fn kept_for_moves(&self, settlements: &[Settlement]) -> Option<Vec<Settlement>> {
+        self.has_placements().then(|| settlements.to_vec())
     }
 
-    fn kept_for_moves(&self, commands: &[(ShardId, Command)]) -> Vec<Command> {
-        let kept = commands.iter().filter(|_| self.has_placements());
-        kept.map(|(_, command)| command.clone()).collect()
-    }
-
-    /// Proposes again those parts of a settlement that a move has refused. Several could meet in one group, where they must not
-    /// share a request id.
-    async fn repeat_refused(
+    /// Joins the answers to the parts of a settlement, and repeats those that a move has refused.
+    async fn finish_settling(
         &self,
         id: Option<RequestId>,
+        how: Settling,
+        kept: Option<Vec<Settlement>>,
+        places: Vec<Vec<usize>>,
         mut answers: Vec<Answered<Reply>>,
-        commands: Vec<Command>,
-    ) -> Vec<Answered<Reply>> {
-        let id = id.filter(|_| answers.len() == 1);
-        for (answer, command) in answers.iter_mut().zip(commands) {
-            if let Some(refusing) = answer.as_ref().err().and_then(BrokerError::refusing_move) {
-                *answer = match self.wait_for_move(refusing).await {
-                    Ok(()) => self.propose(id, command).await,
-                    Err(error) => Err(error),
-                };
+    ) -> Answered<Reply> {
+        let refusing = |answer: &Answered<Reply>| answer.as_ref().err()?.refusing_move();
+        let forgotten = || Err(Rejection::RequestForgotten.into());
+        if let (Some(all), Some(refused_by)) = (kept, answers.iter().find_map(refusing)) {
+            let has_ended = self.wait_for_move(refused_by).await;
+            // The client's own retry is the same request, so only one of them is executed.
+            if id.is_some() && has_ended.is_ok() {
+                match self.propose(id, how.command(all.clone())).await {
+                    Err(BrokerError::Rejected(Rejection::RequestForgotten)) => {}
+                    whole => return whole,
+                }
+            }
+            // The id is taken by a part that was applied before the seal.
+            for (answer, places) in answers.iter_mut().zip(&places) {
+                if has_ended.is_ok() && refusing(answer).is_some() {
+                    let part = places.iter().map(|place| all[*place].clone()).collect();
+                    *answer = match self.propose(None, how.command(part)).await {
+                        // Another attempt may have applied it.
+                        Ok((_, Reply::Settled(results)))
+                            if id.is_some() && results.iter().any(Result::is_err) =>
+                        {
+                            forgotten()
+                        }
+                        Err(BrokerError::Rejected(_)) if id.is_some() => forgotten(),
+                        repeated => repeated,
+                    };
+                }
             }
         }
-        answers
+        // After a move, a retry can be split otherwise than the request whose reply is remembered.
+        match how.join(places, all_or_unknown(answers)?) {
+            Err(_) if self.has_moved_messages() => forgotten(),
+            joined => joined,
+        }
     }
 
     /// Proposes the parts of one request under the same request id, and none if one of their shards is known to refuse.
@@ -374,6 +387,16 @@ enum Settling {
 }
 
 impl Settling {
+    fn command(self, settlements: Vec<Settlement>) -> Command {
+        match self {
+            Self::Each => Command::Settle { settlements },
+            Self::Atomic => Command::Transact {
+                settlements,
+                publishes: Vec::new(),
+            },
+        }
+    }
+
     fn join(self, places: Vec<Vec<usize>>, (position, replies): (Position, Vec<Reply>)) -> Answered<Reply> {
         let reply = match self {
             Self::Each => Reply::Settled(in_request_order(places, replies, |reply| match reply {
@@ -393,16 +416,9 @@ impl Settling {
 }
 
 fn commands_of(parts: Parts<Settlement>, how: Settling) -> (Vec<Vec<usize>>, Vec<(ShardId, Command)>) {
-    let command = |settlements| match how {
-        Settling::Each => Command::Settle { settlements },
-        Settling::Atomic => Command::Transact {
-            settlements,
-            publishes: Vec::new(),
-        },
-    };
     let parts = parts.into_iter();
     parts
-        .map(|(shard, places, items)| (places, (shard, command(items))))
+        .map(|(shard, places, items)| (places, (shard, how.command(items))))
         .unzip()
 }
 

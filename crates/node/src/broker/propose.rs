@@ -74,11 +74,15 @@ impl Broker {
     ) -> BoxFuture<'_, Answered<(u64, Option<Partial>)>> {
         Box::pin(async move {
             self.prepare(&command).await?;
-            let (placed, partial) = self.count_placed(&command).await?;
-            match self.propose_in_its_groups(id, command, Vec::new()).await? {
-                (position, Reply::Deleted { count }) => Ok((position, (count + placed, partial))),
-                (_, other) => Err(unexpected(&other)),
-            }
+            // A move changes which groups count the messages.
+            let delete = || async {
+                let (placed, partial) = self.count_placed(&command).await?;
+                match self.propose_once(id, command.clone(), Vec::new()).await? {
+                    (position, Reply::Deleted { count }) => Ok((position, (count + placed, partial))),
+                    (_, other) => Err(unexpected(&other)),
+                }
+            };
+            self.across_moves(delete).await
         })
     }
 
