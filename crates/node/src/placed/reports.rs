@@ -8,7 +8,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use quorate_core::Broker as State;
 use quorate_core::command::{Command, Publish, Target};
-use quorate_core::ids::{NodeId, QueueName, RequestId, ShardId};
+use quorate_core::ids::{Millis, NodeId, QueueName, RequestId, ShardId};
 use quorate_core::outcome::Rejection;
 use quorate_core::quota::QuotaOwner;
 use quorate_raft::{LeaderInfo, Leadership};
@@ -17,6 +17,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use super::moves::MoveStatus;
 use super::wire;
 use crate::broker::Broker;
 use crate::error::BrokerError;
@@ -26,6 +27,8 @@ const REPORT_EVERY: Duration = Duration::from_secs(1);
 const VALID_FOR: Duration = Duration::from_millis(3_500);
 /// The least time between two reports.
 const PAUSE: Duration = Duration::from_millis(10);
+/// For this long after a move, reports may count its messages in both the source and the target.
+const COUNTED_TWICE_FOR: Millis = Millis(10_000);
 
 #[derive(Default)]
 pub(super) struct Reports {
@@ -347,6 +350,20 @@ impl Broker {
     fn sum_quotas(&self) {
         let mut quotas = self.byte_quotas();
         if !quotas.is_empty() {
+            // The copy of a move fills no quota. Meanwhile each group still checks its own bytes.
+            let MoveStatus { running, last } = self.known_move_status();
+            let last = last.filter(|it| self.wall_time().since(it.ended_at) < COUNTED_TWICE_FOR);
+            for request in running
+                .map(|it| it.request)
+                .into_iter()
+                .chain(last.map(|it| it.request))
+            {
+                let full = self.shards().reports.full_quotas.read();
+                quotas.retain(|(owner, _)| {
+                    matches!(owner, QuotaOwner::Vhost(vhost) if *vhost != request.vhost)
+                        || full.iter().any(|(of, _)| of == owner)
+                });
+            }
             let shards = self.look_at_placements(|all| Vec::from_iter(all.shards.keys().copied()));
             let leaders = shards.into_iter().filter_map(|shard| self.leader_of(shard));
             let placed = Vec::from_iter(leaders.flat_map(|(_, report)| report.quota_bytes));
