@@ -32,7 +32,7 @@ pub enum TraceQuery {
 #[derive(Clone, Debug, Default)]
 #[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct Trace {
-    /// The events, grouped by message and in log order within each message.
+    /// The events, grouped by message, and in the order in which they happened within each.
     pub events: Vec<TraceEvent>,
     /// Ranges of log indexes that no responding node has in its journal, between the first and last index
     /// covered.
@@ -298,8 +298,11 @@ fn merge(node_traces: Vec<NodeTrace>, failed: Vec<(String, Error)>) -> Trace {
             events.entry(key).or_insert(event);
         }
     }
+    // Within a log, time follows the index. A message whose queue has moved has events in several logs.
+    let mut events = Vec::from_iter(events.into_values());
+    events.sort_by_cached_key(|event| (id_order(&event.message_id), event.at_ms));
     Trace {
-        events: events.into_values().collect(),
+        events,
         gaps,
         truncated,
         nodes,
