@@ -224,8 +224,8 @@ fn advice(error: &Error, subject: Option<&Subject>) -> Option<String> {
             Some("--endpoint takes the addresses of all nodes, as this machine reaches them: host:port,…".to_owned())
         }
         Error::Unreachable { cause, .. } if cause.contains("shard ") => Some(
-            "`quorate cluster status` names the shard and its repair. `quorate browse --at` a node with a replica of it still \
-             shows its messages."
+            "`quorate cluster status` names the shard and its repair. A node with a replica of it still shows its messages: \
+             `quorate browse QUEUE --at NODE`."
                 .to_owned(),
         ),
         Error::Unreachable {

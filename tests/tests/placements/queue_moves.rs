@@ -9,7 +9,8 @@ use lapin::options::QueueDeclareOptions;
 use quorate_client::placement::MoveOutcome;
 use quorate_client::schedule::Schedule;
 use quorate_client::{
-    Binding, Client, Delivery, Destination, ExchangeKind, Message, MessageInfo, Overflow, QueueCounts, Target,
+    Binding, Client, Delivery, Destination, ExchangeKind, Message, MessageInfo, Overflow, QueueCounts, Quota,
+    QuotaOwner, Target,
 };
 use quorate_test_cluster::Cluster;
 use quorate_tests::{harm, program, trial};
@@ -189,7 +190,8 @@ async fn messages_keep_their_state_and_their_ids_through_moves_restarts_and_a_ba
         let changes = BTreeSet::from_iter(events.iter().map(|it| it.change.as_str()));
         ensure!(
             changes.is_superset(&["published", "deleted"].into())
-                && events.iter().all(|it| it.message_id == *id),
+                && events.iter().all(|it| it.message_id == *id)
+                && events.is_sorted_by_key(|it| it.at_ms),
             "{to}: {events:?}"
         );
     }
@@ -235,7 +237,43 @@ async fn schedules_active_consumers_and_new_bindings_follow_a_move() -> Result<(
     let client = create_targets(&cluster.nodes).await?;
     a_schedule_publishes_each_occurrence_once(&client).await?;
     the_active_consumer_stays_active(&cluster, &client).await?;
+    a_delete_that_waits_for_a_move_counts_its_messages(&client).await?;
+    a_copy_fills_no_quota(&client).await?;
     a_new_exclusive_queue_follows_its_exchange(&cluster, &client).await
+}
+
+async fn a_copy_fills_no_quota(client: &Client) -> Result<()> {
+    let (vhost, bytes) = (QuotaOwner::Vhost("/".to_owned()), Some(1_500_000));
+    for queue in ["large", "small"] {
+        client.declare_queue(queue).send().await?;
+    }
+    client.publish("large", vec![0; 1_000_000]).await?;
+    client
+        .set_quota(
+            vhost.clone(),
+            Quota {
+                bytes,
+                ..Quota::default()
+            },
+        )
+        .await?;
+    for to in TARGETS.repeat(4) {
+        move_queue(client, "large", to).await?;
+        for _ in 0..10 {
+            client.publish("small", to).await.context(to)?;
+        }
+    }
+    client.set_quota(vhost, Quota::default()).await?;
+    Ok(())
+}
+
+async fn a_delete_that_waits_for_a_move_counts_its_messages(client: &Client) -> Result<()> {
+    client.declare_queue("doomed").send().await?;
+    spread(client, "doomed", 5).await?;
+    client.move_queues("one").queue("doomed").start().await?;
+    let deleted = client.delete_queue("doomed").send().await?;
+    ensure!(deleted.count == 5, "{deleted:?}");
+    Ok(())
 }
 
 /// An occurrence is missed if a pause lasts until the next is due, as in any outage.

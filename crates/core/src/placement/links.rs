@@ -123,7 +123,9 @@ impl Broker {
                 format!("is in placement {it}")
             })
         };
-        let command = match other.is_fixed_in_root() {
+        // A move out of the root is preferred, because the other way undoes an earlier one.
+        let can_leave_root = placement.is_none() && !own.is_fixed_in_root() && self.node(own).is_ok();
+        let command = match other.is_fixed_in_root() || can_leave_root {
             true => own.move_command(of_other),
             false => other.move_command(placement),
         };
@@ -169,6 +171,11 @@ impl Settings {
         let exchange = exchange.filter(|name| name.as_str() != DEFAULT_EXCHANGE);
         (self.fixed_dead_letter_queue().map(Destination::Queue))
             .or_else(|| exchange.cloned().map(Destination::Exchange))
+    }
+
+    /// Whether each dead letter goes to the queue that its own routing key names.
+    pub(super) fn routes_dead_letters_by_own_key(&self) -> bool {
+        self.dead_letter_exchange.is_some() && self.dead_letter_target().is_none()
     }
 
     /// It compares texts first, because a declare asks this of every queue.

@@ -22,8 +22,11 @@ use crate::version::MachineVersion;
 pub enum PlacedBy {
     /// A link, a policy or its vhost's default. Until it has held a message, it follows what it is bound to.
     Default,
-    /// An operator's move. A declare may still name the former placement.
-    Move,
+    /// An operator's move. A declare may still name the placement that it was in first, which has this first shard.
+    /// What is new, is declared there and is linked to it, follows it.
+    Move(ShardId),
+    /// It has held a message, and so does not follow what it is bound to.
+    Use,
 }
 
 /// What a group keeps of moves. Persisted in snapshots.
@@ -258,7 +261,7 @@ impl Broker {
         Ok(())
     }
 
-    /// Moves one end of a new binding to the placement of the other, if no declare chose its own and it has held no message.
+    /// Moves one end of a new binding to the placement of the other, if it [may follow](PlacedBy) and has held no message.
     /// Only a shard knows the latter of its queues, so those take a whole move, which the bind waits for.
     pub(crate) fn follow_binding(
         &mut self,
@@ -271,15 +274,18 @@ impl Broker {
         }
         let vhost = VhostName::new(binding.source.vhost()).expect("it was checked with the name");
         let links = self.links(&vhost);
-        let plan = [(to, source), (source, to)]
-            .into_iter()
-            .find_map(|(follower, leader)| {
-                let (members, placement) = (links.component([follower]), self.placement_of_node(leader));
-                let may_follow = members.iter().all(|member| self.may_follow(*member));
-                may_follow.then(|| self.plan_of(&members, placement.cloned()).ok())?
-            });
-        let Some(plan) = plan else {
-            return Ok(());
+        let plan_of = |follower, leader| {
+            let (members, placement) = (links.component([follower]), self.placement_of_node(leader));
+            let may_follow = members.iter().all(|member| self.may_follow(*member, leader));
+            may_follow.then(|| self.plan_of(&members, placement.cloned()))
+        };
+        let plan = match plan_of(to, source) {
+            Some(Ok(plan)) => plan,
+            // The reason why the destination cannot follow says more than the refusal of the link.
+            refused => match plan_of(source, to) {
+                Some(Ok(plan)) => plan,
+                _ => return refused.transpose().map(drop),
+            },
         };
         let begun = self.new_move(&vhost, &plan, None);
         let is_placed = |id: &QueueId| self.held(*id).head.settings.placement.is_some();
@@ -297,13 +303,35 @@ impl Broker {
         Ok(())
     }
 
-    fn may_follow(&self, node: Node) -> bool {
-        let placed_by = match node {
-            Node::Queue(id) if self.held(id).head.totals.published > 0 => return false,
+    fn may_follow(&self, node: Node, leader: Node) -> bool {
+        let is_used = matches!(node, Node::Queue(id) if self.held(id).head.totals.published > 0);
+        !is_used
+            && match self.placed_by(node) {
+                None => self.has_left(leader, self.placement_of_node(node)),
+                Some(by) => by == PlacedBy::Default,
+            }
+    }
+
+    pub(super) fn placed_by(&self, node: Node) -> Option<PlacedBy> {
+        match node {
             Node::Queue(id) => self.held(id).head.settings.placed_by,
             Node::Exchange(id) => self.exchanges.held(id).head.settings.placed_by,
-        };
-        placed_by == Some(PlacedBy::Default)
+        }
+    }
+
+    /// Whether its first move took it out of this placement, which its application may still name.
+    pub(super) fn has_left(&self, node: Node, placement: Option<&PlacementName>) -> bool {
+        (self.moved_from(placement)).is_some_and(|by| self.placed_by(node) == Some(by))
+    }
+
+    /// None if there is no such placement.
+    fn moved_from(&self, placement: Option<&PlacementName>) -> Option<PlacedBy> {
+        match placement.filter(|name| name.as_str() != ROOT) {
+            None => Some(PlacedBy::Move(ShardId::ROOT)),
+            Some(name) => Some(PlacedBy::Move(
+                *self.placements.by_name.get(name)?.shards.first()?,
+            )),
+        }
     }
 
     fn new_move(&self, vhost: &VhostName, plan: &MovePlan, request: Option<MoveRequest>) -> Move {
@@ -352,12 +380,12 @@ impl Broker {
         for node in ended.members(self) {
             self.revise(self.placement_of_node(node).cloned().as_ref(), node);
             let was_here = self.placement_of_node(node).is_none();
-            let placed_by = if is_requested {
-                PlacedBy::Move
-            } else {
-                PlacedBy::Default
+            let placed_by = match self.placed_by(node) {
+                by @ Some(PlacedBy::Move(_)) => by,
+                by @ Some(PlacedBy::Default) if !is_requested => by,
+                _ => self.moved_from(self.placement_of_node(node)),
             };
-            self.set_placement(node, ended.to.clone(), Some(placed_by));
+            self.set_placement(node, ended.to.clone(), placed_by);
             self.revisions.remove(&node);
             self.revise(ended.to.as_ref(), node);
             let Node::Queue(id) = node else { continue };
@@ -424,7 +452,7 @@ impl Broker {
             self.revise(placement.as_ref(), node);
             // The bind is repeated, and must not begin the same move again.
             if self.moves.current.as_ref().is_some_and(|it| it.request.is_none()) {
-                self.set_placement(node, placement.clone(), None);
+                self.set_placement(node, placement.clone(), Some(PlacedBy::Use));
             }
             if let Node::Queue(id) = node {
                 if placement.is_some() {

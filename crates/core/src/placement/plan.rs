@@ -11,6 +11,7 @@ use crate::command::{Destination, Settings};
 use crate::exchange::Node;
 use crate::ids::{PlacementName, VhostName};
 use crate::outcome::Rejection;
+use crate::policy::PolicyId;
 
 /// What an operator asks to move. Persisted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,6 +31,10 @@ pub struct MovePlan {
     pub members: Vec<(Destination, Option<PlacementName>)>,
     /// Those of [a whole vhost](Selection::All) that stay in the root, because they are linked to a built-in object.
     pub staying: Vec<Destination>,
+    /// For a whole vhost: its policies that go on placing new queues or exchanges elsewhere.
+    pub other_policies: Vec<PolicyId>,
+    /// For a move of [some](Selection::Named): the vhost's queues whose dead letters go where their own routing keys say.
+    pub unlinked_sources: Vec<Destination>,
     pub(super) nodes: BTreeSet<Node>,
 }
 
@@ -55,12 +60,31 @@ impl Broker {
             let plan = self.plan_of(&members.collect(), to.clone())?;
             let staying = staying.into_iter().filter(|node| !is_fixed(node));
             let staying = staying.map(|node| self.name_of_node(node)).collect();
-            return Ok(MovePlan { staying, ..plan });
+            let others = self.policies().filter(|policy| {
+                let mut named = policy.queue.placement.iter().chain(&policy.exchange.placement);
+                policy.id.vhost == *vhost && named.any(|name| name.as_str() != plan.target())
+            });
+            let other_policies = others.map(|policy| policy.id.clone()).collect();
+            return Ok(MovePlan {
+                staying,
+                other_policies,
+                ..plan
+            });
         };
         let vhosts = Vec::from_iter(names.iter().map(|name| Some(name.vhost())));
         self.check_scope(vhost.as_str(), &vhosts)?;
         let named = names.iter().map(|name| self.node(name));
-        self.plan_of(&links.component(named.collect::<Result<Vec<_>, _>>()?), to)
+        let plan = self.plan_of(&links.component(named.collect::<Result<Vec<_>, _>>()?), to)?;
+        let is_unlinked = |node: &Node| matches!(node, Node::Queue(id) if self.held(*id).head.settings.routes_dead_letters_by_own_key());
+        let unlinked_sources = self
+            .nodes_in(vhost)
+            .filter(is_unlinked)
+            .map(|node| self.name_of_node(node))
+            .collect();
+        Ok(MovePlan {
+            unlinked_sources,
+            ..plan
+        })
     }
 
     pub(super) fn plan_of(

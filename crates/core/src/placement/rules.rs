@@ -68,13 +68,18 @@ impl Broker {
         let links = Vec::from_iter(link.into_iter().chain(self.links_to(own)));
         let is_free = asked.is_none() && !own.is_fixed_in_root();
         let follows = is_free && self.version >= MachineVersion::V4;
-        let placement = match links.first() {
-            Some(link) if follows => self.placement_of_node(link.other).cloned(),
+        let mut placed_by = follows.then_some(PlacedBy::Default);
+        let placement = match links.first().map(|link| link.other) {
+            Some(other) if follows => self.placement_of_node(other).cloned(),
             _ if asked.is_none() && !is_free => None,
+            Some(other) if !own.is_fixed_in_root() && self.has_left(other, asked.as_ref()) => {
+                placed_by = self.placed_by(other);
+                self.placement_of_node(other).cloned()
+            }
             _ => self.choose_placement(own.vhost(), asked.or(by_policy))?,
         };
         (links.iter()).try_for_each(|link| self.check_link(own, placement.as_ref(), link))?;
-        Ok((placement, follows.then_some(PlacedBy::Default)))
+        Ok((placement, placed_by))
     }
 
     pub(super) fn choose_placement(
@@ -235,7 +240,8 @@ pub(crate) fn differing(
     asked: Option<&PlacementName>,
 ) -> Option<String> {
     let (is, asked) = (is.map_or(ROOT, PlacementName::as_str), asked?.as_str());
-    (is != asked && placed_by != Some(PlacedBy::Move)).then(|| format!("placement: is {is}, asked {asked}"))
+    (is != asked && !matches!(placed_by, Some(PlacedBy::Move(_))))
+        .then(|| format!("placement: is {is}, asked {asked}"))
 }
 
 /// Refuses an update that names another placement.

@@ -177,7 +177,12 @@ impl Broker {
                     self.discard_messages(id);
                 }
             }
-            (Some(before), None) => self.unseal(id, self.wall_offset.to_cluster(before.began_at)),
+            (Some(before), None) => {
+                if before.is_target {
+                    self.give_up_lease_share(id);
+                }
+                self.unseal(id, self.wall_offset.to_cluster(before.began_at));
+            }
             _ => {}
         }
     }

@@ -213,6 +213,15 @@ impl Broker {
         }
     }
 
+    /// The leases that a move has brought are not in equal parts, so a partition grants none before the limit is divided again.
+    pub(super) fn give_up_lease_share(&mut self, id: QueueId) {
+        let settings = &self.held(id).head.settings;
+        if settings.leased_max != 0 && self.shard_role.is_some_and(|role| role.is_one_of_several) {
+            let (share, leased) = (settings.share.unwrap_or_default(), Some(0));
+            self.set_share(id, Share { leased, ..share });
+        }
+    }
+
     fn set_share(&mut self, id: QueueId, mut share: Share) {
         share.version += 1;
         let mut settings = Settings::clone(&self.held(id).head.settings);

@@ -298,7 +298,7 @@ impl<'a> Route<'a> {
         match (name(*self.placement.get_or_insert(placement)), name(placement)) {
             (one, other) if one != other => Err(Rejection::CrossPlacement(format!(
                 "the request is atomic, and its parts are in the placements {one} and {other}; send them separately, or \
-                 declare them in the same placement"
+                 bring their queues into one with `quorate placement move`"
             ))),
             _ => Ok(()),
         }

@@ -170,7 +170,9 @@ impl Broker {
             let mut leadership = self.link(shard).leadership.subscribe();
             let is_led = leadership.wait_for(|now| now.leader.is_some());
             if tokio::time::timeout_at(until, is_led).await.is_err() {
-                return Err(Failure::Final(format!("shard {shard} has no leader")));
+                return Err(Failure::Final(format!(
+                    "shard {shard} has no leader; see `quorate cluster status`"
+                )));
             }
         }
         Ok(())

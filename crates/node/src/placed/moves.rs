@@ -23,6 +23,8 @@ pub const PAUSE_MAX_DEFAULT: Millis = Millis(10_000);
 const MESSAGES_PER_MS: u64 = 50;
 const BYTES_PER_MS: u64 = 25_000;
 const STEPS_TAKE: Millis = Millis(200);
+/// Most queues that a warning about dead letters names.
+const NAMED_SOURCES_MAX: usize = 20;
 
 /// What an operator asks of a move.
 #[derive(Clone, Debug)]
@@ -289,10 +291,15 @@ fn changes(
         ));
     } else if !queues.is_empty() {
         changes.push(
-            "A transaction, a batch or a redrive cannot span these queues and those of another placement. Name such partners \
+            "A transaction, a batch, a CC header or a redrive cannot span these queues and those of another placement. Name such partners \
              in the move, because no definition shows them."
                 .to_owned(),
         );
+    }
+    for policy in &plan.other_policies {
+        changes.push(format!(
+            "The {policy} still puts new queues or exchanges into another placement. Change it after the move."
+        ));
     }
     for it in &plan.staying {
         let (kind, name) = (it.kind(), it.name());
@@ -321,14 +328,24 @@ fn changes(
                 "The partitions share the limits of queue {name}, and can exceed a length for a moment."
             ));
         }
-        let by_own_key = settings.dead_letter_routing_key.is_none()
-            && (settings.dead_letter_exchange.as_ref())
-                .is_some_and(|it| it.as_str() == quorate_core::command::DEFAULT_EXCHANGE);
-        if by_own_key && *selection != Selection::All {
-            changes.push(format!(
-                "Queue {name} sends dead letters to the queues that their routing keys name. Name those in the move."
-            ));
-        }
+    }
+    if !plan.unlinked_sources.is_empty() && !queues.is_empty() {
+        let names = Vec::from_iter(
+            plan.unlinked_sources
+                .iter()
+                .take(NAMED_SOURCES_MAX)
+                .map(Destination::name),
+        );
+        let more = if names.len() < plan.unlinked_sources.len() {
+            " and others"
+        } else {
+            ""
+        };
+        changes.push(format!(
+            "The dead letters of {}{more} go to the queues that their routing keys name, and stay in the dead set if those \
+             are in another placement. Name both sides in the move.",
+            names.join(", ")
+        ));
     }
     changes
 }

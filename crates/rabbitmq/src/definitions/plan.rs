@@ -259,7 +259,7 @@ impl Planner {
             differences.extend(known.conflicts(&own_patch));
             let is = known.placement.as_ref().map_or(ROOT, PlacementName::as_str);
             // As a redeclare, a file may still name the placement from before a move.
-            let is_moved = known.placed_by == Some(PlacedBy::Move);
+            let is_moved = matches!(known.placed_by, Some(PlacedBy::Move(_)));
             let other = patch
                 .placement
                 .iter()

@@ -576,6 +576,90 @@ fn a_new_queue_follows_the_exchange_that_it_is_bound_to() {
 }
 
 #[test]
+fn what_names_the_original_placement_follows_what_has_left_it() {
+    let mut cluster = Cluster::new();
+    cluster.root().run(declare_exchange("x", placed_exchange("one")));
+    cluster.root().declare("failed", placed("one", patch!()));
+    cluster.follow();
+    cluster.move_to("*", "root");
+    cluster.move_to("*", "three");
+
+    cluster.root().declare("bound", placed("one", patch!()));
+    let bind = Command::Bind(binding("x", "bound", ""));
+    let Rejection::Moving(id) = cluster.root().refusal(bind.clone()) else {
+        panic!()
+    };
+    let switch = cluster.copy(id);
+    cluster.step(switch);
+    cluster.root().run(bind);
+    let to_failed = patch!(dead_letter_queue: Some(queue("failed")));
+    for _ in 0..2 {
+        cluster.root().declare("bound", placed("one", patch!()));
+        cluster.root().declare("source", placed("one", to_failed.clone()));
+    }
+    assert_eq!(["bound", "source"].map(|it| cluster.groups_of(it)), [THREE; 2]);
+
+    let root = cluster.root();
+    root.assert_refused(declare("other", placed("root", to_failed)), "placement move");
+    root.declare("other", placed("root", patch!()));
+    root.assert_refused(Command::Bind(binding("x", "other", "")), "placement move");
+}
+
+#[test]
+fn a_queue_that_cannot_follow_is_told_why() {
+    let mut root = Log::root();
+    root.run(declare_exchange("x", placed_exchange("three")));
+    root.declare("ledger", patch!(single_active_consumer: true));
+    root.assert_refused(
+        Command::Bind(binding("x", "ledger", "")),
+        "single active consumer",
+    );
+}
+
+#[test]
+fn moved_leases_count_against_max_leased_in_all_partitions() {
+    let mut cluster = with_jobs(patch!(leased_max: 3));
+    // The leased ones have no key, and so end up in one partition.
+    for group in ["", "", "", "a", "b", "c", "d", "e", "f"] {
+        cluster.publish("jobs", keyed(group, ""));
+    }
+    while cluster.get("jobs").is_some() {}
+    cluster.move_to("jobs", "three");
+    assert!(cluster.get("jobs").is_none());
+}
+
+#[test]
+fn a_plan_names_the_links_and_policies_that_it_cannot_take_along() {
+    let mut root = Log::root();
+    root.run(default_exchange());
+    root.declare("work", patch!());
+    root.declare(
+        "wait",
+        patch!(dead_letter_exchange: Some(exchange(DEFAULT_EXCHANGE))),
+    );
+    root.run(set_policy(
+        "^new$",
+        placed("one", patch!()),
+        ExchangeSettingsPatch::default(),
+    ));
+    let plan = |selection, to| {
+        (root
+            .broker
+            .plan_move(&VhostName::default(), &selection, &name(to)))
+        .unwrap()
+    };
+    let work = Selection::Named(vec![Destination::Queue(queue("work"))]);
+    assert_eq!(
+        plan(work, "one").unlinked_sources,
+        [Destination::Queue(queue("wait"))]
+    );
+    assert_eq!(
+        ["one", "three"].map(|to| plan(Selection::All, to).other_policies.len()),
+        [0, 1]
+    );
+}
+
+#[test]
 fn a_queue_that_has_held_a_message_does_not_follow() {
     let mut root = Log::root();
     root.run(declare_exchange("x", placed_exchange("one")));
@@ -611,10 +695,7 @@ fn no_declare_and_no_policy_strands_dead_letters() {
         let queue = patch!(dead_letter_exchange: Some(exchange("dlx")));
         set_policy(pattern, queue, ExchangeSettingsPatch::default())
     };
-    root.assert_refused(
-        policy("^local$"),
-        "quorate placement move --exchange=dlx --to root",
-    );
+    root.assert_refused(policy("^local$"), "quorate placement move local --to one");
     root.run(policy("^new$"));
     root.declare("new", patch!());
     assert_eq!(
