@@ -13,6 +13,8 @@ use crate::placed::Task;
 
 /// How long the standbys of a single active consumer wait after a move, so that the active one stays so.
 const STANDBY_DELAY: Duration = Duration::from_secs(1);
+/// Between attempts to set a prefetch. The pipeline of a node that stops fails each at once.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// The Raft groups of a queue, and its last move.
 pub(crate) fn locate(state: &State, queue: &QueueName) -> (Vec<ShardId>, Option<Arc<Arrival>>) {
@@ -84,7 +86,9 @@ impl Session {
                 };
                 let is_unknown =
                     (broker.submit_own(ShardId::ROOT, Some(set)).await).is_err_and(|it| it.is_retryable());
-                if !is_unknown && changes.changed().await.is_err() {
+                if is_unknown {
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                } else if changes.changed().await.is_err() {
                     return;
                 }
             }
