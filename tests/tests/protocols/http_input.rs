@@ -219,6 +219,7 @@ async fn a_vhost_is_refused_only_where_an_operation_would_act_on_more() -> Resul
     assert_eq!(
         refusing,
         [
+            "DELETE /api/v1/placement-move",
             "DELETE /api/v1/users/x",
             "GET /api/v1/definitions",
             "POST /api/v1/definitions",
