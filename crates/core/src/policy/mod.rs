@@ -4,6 +4,7 @@
 //! among those the first by name. `precedence` combines them with the declared settings, and the result is stored as the
 //! settings, so that no rule about messages knows of policies. `sweep` applies a change to what exists.
 
+mod links;
 mod precedence;
 mod sweep;
 
@@ -191,7 +192,7 @@ impl Broker {
         let compiled = Compiled::new(policy.clone())?;
         self.check_pattern_states(&compiled)?;
         self.check_partitioned_queues(&compiled)?;
-        self.check_links_of_policy(&compiled)?;
+        self.check_links_after(&policy.id, Some(&compiled))?;
         let is_new = self.policies.insert_compiled(compiled);
         self.policies.start_sweep(&policy.id);
         Ok(Reply::Created(is_new))
@@ -243,70 +244,9 @@ impl Broker {
         Ok(())
     }
 
-    /// Refuses a policy that would give a queue or an exchange a target in another placement.
-    fn check_links_of_policy(&self, compiled: &Compiled) -> Result<(), Rejection> {
-        let Policy {
-            id, queue, exchange, ..
-        } = &*compiled.policy;
-        let has_target = queue.dead_letter_queue.is_some()
-            || queue.dead_letter_exchange.is_some()
-            || queue.dead_letter_routing_key.is_some()
-            || exchange.alternate.is_some();
-        if !has_target || self.placements.by_name.is_empty() || self.version < MachineVersion::V4 {
-            return Ok(());
-        }
-        let steps = &mut Steps::under(self.version);
-        for name in self.queue_names_in(&id.vhost, None) {
-            let settings = &*self.held(self.names[name]).head.settings;
-            let check = |it: &Settings| self.check_dead_letter_link(name, it);
-            self.check_under(
-                compiled,
-                name.as_str(),
-                (settings, &*settings.declared()),
-                steps,
-                check,
-            )?;
-        }
-        for name in self.exchange_names_in(&id.vhost, None) {
-            let settings = &self.exchanges.held(self.exchanges.names[name]).head.settings;
-            let check = |it: &ExchangeSettings| self.check_alternate(name, it);
-            self.check_under(
-                compiled,
-                name.as_str(),
-                (settings, &*settings.declared()),
-                steps,
-                check,
-            )?;
-        }
-        Ok(())
-    }
-
-    /// Fails if a new policy would apply to these settings, and they pass a check only without it.
-    fn check_under<S: Subject>(
-        &self,
-        new: &Compiled,
-        name: &str,
-        (settings, declared): (&S, &S),
-        steps: &mut Steps,
-        check: impl Fn(&S) -> Result<(), Rejection>,
-    ) -> Result<(), Rejection> {
-        let (id, priority) = (&new.policy.id, new.policy.priority);
-        let Policies { regular, operator } = self.policies.applied(id.vhost.as_str(), settings);
-        let mut policies = [regular.as_deref(), operator.as_deref()];
-        let is_outranked = (policies[id.kind as usize].replace(&new.policy))
-            .is_some_and(|it| it.id != *id && (it.priority, &id.name) > (priority, &it.id.name));
-        match check(&declared.under(policies)) {
-            Err(refused)
-                if !is_outranked && check(settings).is_ok() && new.matches(name, settings, steps) =>
-            {
-                Err(refused)
-            }
-            _ => Ok(()),
-        }
-    }
-
     pub(crate) fn clear_policy(&mut self, id: &PolicyId) -> Outcome {
         self.check_vhost(&id.vhost)?;
+        self.check_links_after(id, None)?;
         let policies = self.policies.by_vhost.get_mut(&id.vhost);
         let existed = policies.is_some_and(|policies| policies.remove(&(id.kind, id.name.clone())).is_some());
         if existed {

@@ -15,10 +15,11 @@ use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::placement::{
     CopiedLease, Cursor, Import, Item, MoveRequest, MoveStep, PlacementChange, Selection, ShardChange,
 };
+use quorate_core::policy::Policy;
 use quorate_core::version::MachineVersion;
 
 use super::{
-    ONE, THREE, change, declare, default_exchange, delete, name, placed, placed_exchange, set_default,
+    ONE, THREE, change, declare, default_exchange, delete, name, placed, placed_exchange, policy, set_default,
     set_policy, update,
 };
 use crate::log::{Log, SESSION, attach, binding, declare_exchange, exchange, get, patch, queue, subscribe};
@@ -704,4 +705,25 @@ fn no_declare_and_no_policy_strands_dead_letters() {
             .map(|it| it.shards[0]),
         Some(ONE)
     );
+}
+
+#[test]
+fn no_change_of_a_policy_puts_one_in_force_that_strands_dead_letters() {
+    let mut root = Log::root();
+    root.declare("local", patch!());
+    root.run(declare_exchange("dlx", placed_exchange("one")));
+    let shield = |pattern| Policy {
+        priority: 1,
+        ..policy("shield", pattern, patch!(length_max: 9))
+    };
+    root.run(Command::SetPolicy(shield("^local$").into()));
+    let outranked = policy("p", "^local$", patch!(dead_letter_exchange: Some(exchange("dlx"))));
+    root.run(Command::SetPolicy(outranked.clone().into()));
+
+    let advice = "quorate placement move local --to one";
+    root.assert_refused(Command::ClearPolicy(shield("").id), advice);
+    root.assert_refused(Command::SetPolicy(shield("^other$").into()), advice);
+    root.run(Command::SetPolicy(shield("^loc").into()));
+    root.run(Command::ClearPolicy(outranked.id));
+    root.run(Command::ClearPolicy(shield("").id));
 }
