@@ -34,6 +34,7 @@ mod routing;
 mod security;
 mod shared_connection;
 mod single_active;
+mod sites;
 mod standalone;
 mod state;
 mod trace;

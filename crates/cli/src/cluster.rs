@@ -2,6 +2,7 @@
 
 pub(crate) mod history;
 mod safe_to_stop;
+mod switch;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -42,11 +43,26 @@ enum ClusterCommand {
     #[command(after_help = "Example:\n  quorate cluster events --kind election,alarm")]
     Events(history::EventsArgs),
     /// Add a node that is waiting to join, and wait until it has caught up and all shards have their replicas
-    #[command(after_help = "Example:\n  quorate cluster add 10.0.0.4:7401")]
+    #[command(
+        after_help = "Examples:\n  quorate cluster add 10.0.0.4:7401\n  quorate cluster add dr-1:7401 --standby"
+    )]
     Add {
         /// Peer address of the new node, as host:port
         #[arg(value_parser = peer_address)]
         peer_address: String,
+        /// Add it as a standby, which has all data, never votes and serves no clients
+        #[arg(long)]
+        standby: bool,
+    },
+    /// Make these members the voters and all others standbys, without losing a message, and wait until that is done
+    #[command(after_help = "Example:\n  quorate cluster switch dr-1 dr-2 dr-3")]
+    Switch {
+        /// Ids, names or client addresses of the new voters
+        #[arg(required = true, value_name = "NODE")]
+        nodes: Vec<String>,
+        /// Return once it has started
+        #[arg(long)]
+        no_wait: bool,
     },
     /// Move the shard replicas of a member to other nodes, and remove it permanently; its id is never reused
     #[command(after_help = "Example:\n  quorate cluster remove node-4")]
@@ -77,10 +93,15 @@ enum ClusterCommand {
         node: Option<String>,
     },
     /// Write all queues and messages to a file, for `quorate serve --restore`
-    #[command(after_help = "Example:\n  quorate cluster backup quorate.backup")]
+    #[command(
+        after_help = "Examples:\n  quorate cluster backup quorate.backup\n  quorate cluster backup - --from dr-1"
+    )]
     Backup {
-        /// File to write; an existing file is replaced only when the new backup is complete
+        /// File to write, or - for standard output; an existing file is replaced only when the new backup is complete
         file: PathBuf,
+        /// Id, name or client address of a standby that serves the backup [default: the leader serves it]
+        #[arg(long, value_name = "STANDBY")]
+        from: Option<String>,
         /// Leave out the shards that have no leader, with their messages, rather than wait for them
         #[arg(long)]
         skip_unavailable: bool,
@@ -102,25 +123,44 @@ pub(crate) async fn run(args: ClusterArgs, context: &Context) -> Result<(), Fail
         ClusterCommand::Status { details } => status::run(details, context).await,
         ClusterCommand::History(args) => history::history(None, args, context).await,
         ClusterCommand::Events(args) => history::events(args, context).await,
-        ClusterCommand::Add { peer_address } => add(&peer_address, context).await,
+        ClusterCommand::Add {
+            peer_address,
+            standby,
+        } => add(&peer_address, standby, context).await,
+        ClusterCommand::Switch { nodes, no_wait } => switch::run(&nodes, no_wait, context).await,
         ClusterCommand::Remove { node } => remove(&node, context).await,
         ClusterCommand::SafeToStop { node, wait } => safe_to_stop::run(&node, wait, context).await,
         ClusterCommand::Rebalance { no_wait } => rebalance(no_wait, context).await,
         ClusterCommand::TransferLeader { node } => transfer_leader(node.as_deref(), context).await,
         ClusterCommand::Backup {
             file,
+            from,
             skip_unavailable,
-        } => backup::run(&file, skip_unavailable, &context.patient_client(PATIENT), context).await,
+        } => {
+            let standby = match from {
+                Some(node) => Some(address_of(&node, context).await?),
+                None => None,
+            };
+            let source = backup::Source {
+                client: context.patient_client(PATIENT),
+                standby,
+                skip_unavailable,
+            };
+            backup::run(&file, &source, context).await
+        }
         ClusterCommand::Snapshot { address } => snapshot(address, context).await,
     }
 }
 
-async fn add(peer_address: &str, context: &Context) -> Result<(), Failure> {
-    let client = context.patient_client(PATIENT);
-    let node_id = client.cluster().add(peer_address).await?;
+async fn add(peer_address: &str, is_standby: bool, context: &Context) -> Result<(), Failure> {
+    let cluster = context.patient_client(PATIENT).cluster();
+    let (node_id, role) = match is_standby {
+        true => (cluster.add_standby(peer_address).await?, "standby"),
+        false => (cluster.add(peer_address).await?, "voter"),
+    };
     context.output.show(
         || json!({ "node_id": node_id.to_string(), "peer_address": peer_address }),
-        || format!("node {node_id} at {peer_address} is a voter now\n"),
+        || format!("node {node_id} at {peer_address} is a {role} now\n"),
     )
 }
 
@@ -189,6 +229,22 @@ async fn transfer_leader(node: Option<&str>, context: &Context) -> Result<(), Fa
 /// The id of a member that is named by id, name or client address.
 pub(crate) async fn resolve(node: &str, context: &Context) -> Result<u64, Failure> {
     find_member(node, &context.client.cluster().status().await?)
+}
+
+/// The address at which a member answers. It needs no leader.
+async fn address_of(node: &str, context: &Context) -> Result<String, Failure> {
+    let answers = status::answers(context).await?;
+    let node_id = find_member(node, &crate::json::latest_status(answers.clone())?)?;
+    let mut found = answers
+        .into_iter()
+        .filter(|(_, it)| it.as_ref().is_ok_and(|it| it.node_id == node_id));
+    found
+        .next()
+        .map(|(address, _)| address)
+        .ok_or_else(|| Failure::Partly {
+            class: Class::Unreachable,
+            message: format!("{node} does not answer; see `quorate cluster status`"),
+        })
 }
 
 fn find_member(node: &str, status: &NodeStatus) -> Result<u64, Failure> {

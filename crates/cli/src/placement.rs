@@ -6,7 +6,7 @@ pub(crate) mod progress;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use clap::builder::NonEmptyStringValueParser;
+use clap::builder::{NonEmptyStringValueParser, PossibleValuesParser, TypedValueParser as _};
 use clap::{Args, Subcommand};
 use quorate_client::Client;
 use quorate_client::placement::{Placement, Recovery, Replica, Shard};
@@ -37,9 +37,12 @@ enum PlacementCommand {
     Create {
         /// Name of the placement: 1 to 255 bytes
         name: String,
-        /// Number of partitions, each a Raft group on three nodes: 1 to 64; for another number later, move the queues to another placement
+        /// Number of partitions, each a Raft group: 1 to 64; for another number later, move the queues to another placement
         #[arg(long, value_name = "N", default_value_t = 1, value_parser = partitions)]
         partitions: u32,
+        /// Replicas of each partition: 3 survive the loss of one node, and 5 that of two [default: 3]
+        #[arg(long, value_name = "N", value_parser = PossibleValuesParser::new(["3", "5"]).try_map(|it| it.parse::<u32>()))]
+        replicas: Option<u32>,
     },
     /// List all placements
     #[command(after_help = "Example:\n  quorate placement list")]
@@ -94,7 +97,11 @@ const READY_WITHIN: Duration = Duration::from_secs(30);
 
 pub(crate) async fn run(args: PlacementArgs, context: &Context) -> Result<(), Failure> {
     match args.command {
-        PlacementCommand::Create { name, partitions } => create(&name, partitions, context).await,
+        PlacementCommand::Create {
+            name,
+            partitions,
+            replicas,
+        } => create(&name, partitions, replicas, context).await,
         PlacementCommand::List => list(context).await,
         PlacementCommand::Show { name } => {
             let all = context.client.cluster().placements().await?;
@@ -194,12 +201,17 @@ pub(crate) async fn is_partitioned(queue: &str, context: &Context) -> bool {
     partitions.await > Some(1)
 }
 
-async fn create(name: &str, partitions: u32, context: &Context) -> Result<(), Failure> {
+async fn create(
+    name: &str,
+    partitions: u32,
+    replicas: Option<u32>,
+    context: &Context,
+) -> Result<(), Failure> {
     let mut progress = Progress::new(context, Some(READY_WITHIN));
     let mut created = context
         .client
         .cluster()
-        .create_placement(name, partitions)
+        .create_placement_with_replicas(name, partitions, replicas.unwrap_or(0))
         .await?;
     while !created.placement.ready {
         let Some(all) = progress.poll().await? else {
@@ -215,6 +227,16 @@ async fn create(name: &str, partitions: u32, context: &Context) -> Result<(), Fa
         if let Some(placement) = all.get(name) {
             created.placement.clone_from(placement);
         }
+    }
+    let has = created
+        .placement
+        .shards
+        .iter()
+        .map(|it| it.replicas.len())
+        .min()
+        .unwrap_or(0);
+    if replicas.is_some_and(|asked| has < asked as usize) {
+        note!("its shards have {has} replicas, and get the others when nodes are added");
     }
     let done = if created.created {
         "created"
@@ -285,6 +307,7 @@ fn show_text(placement: &Placement) -> String {
     let mut about = vec![
         ("placement", placement.name.clone()),
         ("ready", placement.ready.to_string()),
+        ("replicas", placement.replicas.to_string()),
         ("queues", placement.queues.to_string()),
         ("exchanges", placement.exchanges.to_string()),
     ];
@@ -329,7 +352,13 @@ fn replicas_text(shard: &Shard) -> String {
             role => format!("{node} ({role})"),
         }
     };
-    shard.replicas.iter().map(text).collect::<Vec<_>>().join(", ")
+    shard
+        .replicas
+        .iter()
+        .chain(&shard.standbys)
+        .map(text)
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 pub(crate) fn node_text(replica: &Replica) -> String {
@@ -457,11 +486,12 @@ pub(crate) mod tests {
     #[test]
     fn a_placement_is_shown_with_its_replicas_and_repairs() {
         let mut placement = Placement::default();
-        (placement.name, placement.ready) = ("orders".to_owned(), true);
+        (placement.name, placement.ready, placement.replicas) = ("orders".to_owned(), true, 3);
         (placement.default_of, placement.shards) = (vec!["shop".to_owned()], vec![sick_shard("degraded")]);
         let expected = "\
 placement   orders
 ready       true
+replicas    3
 queues      0
 exchanges   0
 default of  vhost shop

@@ -1,6 +1,7 @@
 //! `quorate cluster status`
 
 mod findings;
+mod sites;
 
 use std::time::Duration;
 
@@ -174,7 +175,12 @@ shards: the replicas of placements, if the node has any.
 fn status_text(answers: &Answers, shards: &[Shard], queues: &str, details: bool) -> String {
     let (answers, strangers) = &without_strangers(answers);
     let problems = problems_text(answers, shards) + &placement::problems_text(shards);
-    let health = match (leader(answers), problems.is_empty()) {
+    let leading = leader(answers).and_then(|(_, leader)| leader.as_ref().ok());
+    let sites = leading.map(sites::sites_text).unwrap_or_default();
+    let health = match (
+        leader(answers),
+        problems.is_empty() && leading.is_none_or(sites::standbys_keep_up),
+    ) {
         (None, _) if unreachable_leader(answers).is_some() => {
             "Unavailable: the leader cannot be reached from here".to_owned()
         }
@@ -190,7 +196,7 @@ fn status_text(answers: &Answers, shards: &[Shard], queues: &str, details: bool)
         answering(answers).count(),
         answers.len()
     );
-    let mut text = wrapped(&(summary + &problems + strangers + queues))
+    let mut text = wrapped(&(summary + &problems + &sites + strangers + queues))
         + "\n"
         + &nodes_table(answers)
         + &wrapped(&version_text(answers));
@@ -268,6 +274,7 @@ fn indexes_table(answers: &Answers) -> String {
     let columns = [
         ("ADDRESS", Align::Left),
         ("ID", Align::Right),
+        ("ZONE", Align::Left),
         ("LAST INDEX", Align::Right),
         ("SNAPSHOT", Align::Right),
         ("LOG", Align::Right),
@@ -280,6 +287,7 @@ fn indexes_table(answers: &Answers) -> String {
                 || cell(|node| node.node_id.to_string()),
                 |member| member.node_id.to_string(),
             ),
+            cell(|node| node.zone.clone().unwrap_or_else(|| "-".to_owned())),
             cell(|node| node.last_log_index.to_string()),
             cell(|node| node.snapshot_index.to_string()),
             cell(|node| bytes(node.log_bytes)),
@@ -311,6 +319,8 @@ fn disk_table(answers: &Answers) -> String {
 /// A paragraph for each problem, with its repair.
 fn problems_text(answers: &Answers, shards: &[Shard]) -> String {
     let mut text = String::new();
+    let standbys = Vec::from_iter(answering(answers).flat_map(|(_, node)| &node.standbys));
+    let is_standby = |member: &Member| standbys.iter().any(|it| it.node_id == member.node_id);
     for (address, answer) in answers {
         let member = members(answers).find(|member| member.client_address == *address);
         if let (Err(error), Some(leader)) = (answer, unreachable_leader(answers)) {
@@ -319,7 +329,7 @@ fn problems_text(answers: &Answers, shards: &[Shard]) -> String {
                 text += "It is the leader, and other nodes hear from it, but its advertised address cannot be reached from here. \
                          Give --endpoint an address of every node, or correct the node's advertise-client or client-alias.\n";
             }
-        } else if let Some(problem) = problem_text(address, answer, member) {
+        } else if let Some(problem) = problem_text(address, answer, member, member.is_some_and(is_standby)) {
             text.push_str(&format!("\n{problem}\n"));
         }
     }
@@ -372,11 +382,19 @@ fn lost_majority_text(answers: &Answers, shards: &[Shard]) -> Option<String> {
 
 /// Names the replicas that must be copied to the survivor of a lost majority, because it has none of their shards.
 fn copies_text(shards: &[Shard], survivor: u64) -> String {
-    let lacking = shards
-        .iter()
-        .filter(|shard| shard.replicas.iter().all(|it| it.node_id != survivor));
+    let lacking = shards.iter().filter(|shard| {
+        shard
+            .replicas
+            .iter()
+            .chain(&shard.standbys)
+            .all(|it| it.node_id != survivor)
+    });
     let copies = Vec::from_iter(lacking.filter_map(|shard| {
-        let running = shard.replicas.iter().filter(|replica| replica.role != "down");
+        let running = shard
+            .replicas
+            .iter()
+            .chain(&shard.standbys)
+            .filter(|replica| replica.role != "down");
         let source = running.max_by_key(|replica| replica.applied_index)?;
         Some(format!(
             "shards/{}-* from {}",
@@ -398,9 +416,11 @@ fn problem_text(
     address: &str,
     answer: &Result<NodeDetails, Error>,
     member: Option<&Member>,
+    is_standby: bool,
 ) -> Option<String> {
     let peer = member.map_or("PEER_ADDRESS", |member| &member.peer_address);
-    let add = format!("`quorate cluster add {}`", quoted(peer));
+    let flag = if is_standby { " --standby" } else { "" };
+    let add = format!("`quorate cluster add {}{flag}`", quoted(peer));
     let node = match (answer, member) {
         (Ok(node), _) => node,
         (Err(error), None) => return Some(silence_text(address, error)),
@@ -424,6 +444,7 @@ fn problem_text(
         ))
     } else {
         node.why_not_ready()
+            .filter(|_| node.role != "standby")
             .map(|why| format!("{address} is not ready: {why}."))
     }
 }

@@ -58,10 +58,35 @@ impl Cluster {
         self.start_backup(true).await
     }
 
+    /// Like [`backup`](Self::backup), but the standby at `endpoint` (`host:port`) serves it from its own data. While it hears from
+    /// no leader, the backup has only what had reached it. `skip_unavailable` leaves out the shards that it lacks.
+    ///
+    /// # Errors
+    ///
+    /// As for `backup`, and [`Refused`](crate::Error::Refused) if the node is not a standby.
+    pub async fn backup_from_standby(&self, endpoint: &str, skip_unavailable: bool) -> Result<Backup> {
+        let (request, timeout) = (
+            v1::BackupRequest {
+                skip_unavailable,
+                from_standby: true,
+            },
+            self.client.timeout(),
+        );
+        let parts = self
+            .client
+            .caller
+            .call_node(crate::config::bare(endpoint), request, timeout)
+            .await?;
+        Ok(Backup { parts, timeout })
+    }
+
     async fn start_backup(&self, skip_unavailable: bool) -> Result<Backup> {
         let parts = self
             .client
-            .call_slow(v1::BackupRequest { skip_unavailable })
+            .call_slow(v1::BackupRequest {
+                skip_unavailable,
+                from_standby: false,
+            })
             .await?;
         let timeout = self.client.timeout();
         Ok(Backup { parts, timeout })

@@ -8,6 +8,8 @@ use quorate_proto::v1;
 use crate::client::Client;
 use crate::config::bare;
 use crate::error::Result;
+use crate::message::given;
+use crate::sites::{Standby, ZoneRisk};
 use crate::wire::from_wire;
 
 /// How long the status of all nodes waits for a busy one. Keepalives detect a frozen one sooner.
@@ -28,7 +30,7 @@ pub struct NodeStatus {
     /// The node id.
     #[cfg_attr(feature = "json", serde(serialize_with = "crate::json::id"), schema(value_type = String))]
     pub node_id: u64,
-    /// `leader`, `follower`, `candidate`, `learner`, `waiting` (not yet in a cluster) or `removed`.
+    /// `leader`, `follower`, `candidate`, `learner`, `standby`, `waiting` (not yet in a cluster) or `removed`.
     pub role: String,
     /// The highest term that the node has seen.
     pub term: u64,
@@ -96,6 +98,15 @@ pub struct NodeDetails {
     /// The term of the last log entry. 0 if the node's release does not report it.
     #[cfg_attr(feature = "json", serde(skip))]
     pub last_log_term: u64,
+    /// The node's zone, as the cluster has recorded it.
+    pub zone: Option<String>,
+    /// The zones whose loss would stop a Raft group. Empty if no voter has a zone.
+    pub zone_risks: Vec<ZoneRisk>,
+    /// Only the leader reports them.
+    pub standbys: Vec<Standby>,
+    /// The voters that a running switch leads to.
+    #[cfg_attr(feature = "json", serde(serialize_with = "crate::json::ids"), schema(value_type = Vec<String>))]
+    pub switching_to_node_ids: Vec<u64>,
 }
 
 impl NodeDetails {
@@ -398,6 +409,10 @@ impl From<v1::StatusResponse> for NodeDetails {
             alarm: wire.alarm.take(),
             catching_up: wire.catching_up.take(),
             findings: wire.findings.drain(..).map(Into::into).collect(),
+            zone: given(std::mem::take(&mut wire.zone)),
+            zone_risks: wire.zone_risks.drain(..).map(Into::into).collect(),
+            standbys: wire.standbys.drain(..).map(Into::into).collect(),
+            switching_to_node_ids: std::mem::take(&mut wire.switching_to_node_ids),
             status: wire.into(),
         }
     }

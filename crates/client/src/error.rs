@@ -188,6 +188,18 @@ impl fmt::Display for Refusal {
 impl std::error::Error for Refusal {}
 
 impl Refusal {
+    /// A final refusal without details.
+    pub(crate) fn of(reason: Reason, message: String) -> Self {
+        Self {
+            reason,
+            message,
+            retryable: false,
+            retry_after: None,
+            context: BTreeMap::new(),
+            request_id: None,
+        }
+    }
+
     /// Returns the part that caused a [transaction](crate::Transaction) to be refused, and its reason.
     #[must_use]
     pub fn refused_part(&self) -> Option<RefusedPart> {

@@ -94,22 +94,18 @@ impl Failure {
             | Code::Ok => Self::lost(describe(status), !is_connect_error(status)),
             // The request was rejected before the broker's own checks: by the frame size limit, as an unknown
             // method, or by a proxy.
-            code => Failure::Final(Refusal {
-                reason: match code {
+            code => Failure::Final(Refusal::of(
+                match code {
                     Code::InvalidArgument | Code::OutOfRange => Reason::InvalidArgument,
                     _ => Reason::Other,
                 },
-                message: match code {
+                match code {
                     Code::Unimplemented => {
                         "the node runs an older release, which lacks this operation; upgrade it".to_owned()
                     }
                     _ => describe(status),
                 },
-                retryable: false,
-                retry_after: None,
-                context: Default::default(),
-                request_id: None,
-            }),
+            )),
         }
     }
 

@@ -156,6 +156,8 @@ methods! {
     Cluster:
     StatusRequest => StatusResponse, "status", None;
     AddNodeRequest => AddNodeResponse, "add node", Once;
+    AddStandbyRequest => AddStandbyResponse, "add standby", Idempotent;
+    SwitchVotersRequest => SwitchVotersResponse, "switch voters", Idempotent;
     RemoveNodeRequest => RemoveNodeResponse, "remove node", Once;
     SafeToStopRequest => SafeToStopResponse, "safe to stop", None;
     TransferLeaderRequest => TransferLeaderResponse, "transfer leader", Once;

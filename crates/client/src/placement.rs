@@ -1,4 +1,4 @@
-//! Placements: queues and exchanges whose messages live in Raft groups of their own, on three nodes each.
+//! Placements: queues and exchanges whose messages live in Raft groups of their own, on three or five nodes each.
 //!
 //! A placement has one or more partitions, and each partition is a [`Shard`]. Publishing and consuming need no
 //! change. With several partitions, order holds within a message group, and fences and log indexes can be compared
@@ -16,8 +16,9 @@
 use quorate_proto::v1;
 
 use crate::cluster::Cluster;
-use crate::error::{Error, Result};
+use crate::error::{Error, Refusal, Result};
 pub use crate::moves::{EndedMove, MoveBuilder, MoveMember, MoveOutcome, MovePlan, MoveStatus, RunningMove};
+use crate::reason::Reason;
 use crate::wire::from_wire;
 
 /// All placements, and the moves of their replicas.
@@ -55,6 +56,8 @@ pub struct Placement {
     pub exchanges: u64,
     /// The vhosts whose default it is.
     pub default_of: Vec<String>,
+    /// How many replicas each shard has, if there are that many voters.
+    pub replicas: u32,
 }
 
 /// The Raft group of one partition.
@@ -77,6 +80,8 @@ pub struct Shard {
     pub repair: Option<String>,
     /// The preferred leader first.
     pub replicas: Vec<Replica>,
+    /// The copies on standbys.
+    pub standbys: Vec<Replica>,
     /// Messages in any state. While it is `unavailable` they are those of the best running replica, or 0.
     pub messages: u64,
     /// The bytes of those messages.
@@ -93,7 +98,7 @@ pub struct Replica {
     pub node_id: u64,
     /// The node name. `None` if the node is no longer a member.
     pub node_name: Option<String>,
-    /// `leader`, `follower`, `joining`, `leaving` or `down`.
+    /// `leader`, `follower`, `joining`, `leaving`, `standby` or `down`.
     pub role: String,
     /// The highest index of the shard's log that it has applied.
     pub applied_index: u64,
@@ -134,10 +139,34 @@ impl Cluster {
     /// `INVALID_ARGUMENT`, `LIMIT_EXCEEDED` or `UPGRADE_PENDING`. [`Unknown`](Error::Unknown) or
     /// [`Unreachable`](Error::Unreachable) if no response arrives.
     pub async fn create_placement(&self, name: impl Into<String>, partitions: u32) -> Result<Created> {
+        self.create_placement_with_replicas(name, partitions, 0).await
+    }
+
+    /// Like [`create_placement`](Self::create_placement), with 3 or 5 replicas of each shard. 0 creates a placement with 3, and
+    /// accepts an existing one with any number.
+    ///
+    /// # Errors
+    ///
+    /// As for `create_placement`, also if it exists with another number of replicas.
+    pub async fn create_placement_with_replicas(
+        &self,
+        name: impl Into<String>,
+        partitions: u32,
+        replicas: u32,
+    ) -> Result<Created> {
+        // An older release would ignore the number.
+        if replicas > 3 && self.client.call(v1::StatusRequest {}).await?.machine_version_max < 4 {
+            return Err(Refusal::of(
+                Reason::UpgradePending,
+                "five replicas need machine version 4; upgrade every node first".to_owned(),
+            )
+            .into());
+        }
         let request = v1::CreatePlacementRequest {
             request_id: None,
             name: name.into(),
             partitions,
+            replicas,
         };
         let answer = self.client.call_slow(request).await?;
         Ok(Created {
@@ -269,6 +298,8 @@ impl From<v1::PlacementInfo> for Placement {
             shards: shards.collect(),
             name: wire.name,
             ready: wire.ready,
+            // Release 0.3.0 names no number.
+            replicas: wire.replicas.max(3),
             queues: wire.queues,
             exchanges: wire.exchanges,
             default_of: wire.default_of,
@@ -277,6 +308,6 @@ impl From<v1::PlacementInfo> for Placement {
 }
 
 from_wire! {
-    ShardInfo => Shard { id = shard, partition, state, problem, repair, replicas, messages, bytes; placement }
+    ShardInfo => Shard { id = shard, partition, state, problem, repair, replicas, standbys, messages, bytes; placement }
     ReplicaInfo => Replica { node_id, node_name, role, applied_index, disk_bytes }
 }

@@ -28,6 +28,7 @@ use crate::queue::{Garbage, Queue, State, check_lease};
 use crate::requests::{Admission, Executed, Requests};
 use crate::schedule::Schedules;
 use crate::session::{ConsumerOptions, Ending, Sessions, check_credit};
+use crate::sites::Sites;
 use crate::usage::{Sums, Usage};
 use crate::version::MachineVersion;
 use crate::wall_time::WallOffset;
@@ -100,6 +101,7 @@ pub struct Broker {
     pub(crate) schedules: Schedules,
     pub(crate) placements: Placements,
     pub(crate) moves: Moves,
+    pub(crate) sites: Sites,
     /// Index: for each placed queue and exchange, a revision of its placement that includes its last change and that of the
     /// bindings to it. No rule of apply reads it, so a restore may set a later one.
     pub(crate) revisions: BTreeMap<crate::exchange::Node, u64>,
@@ -473,6 +475,7 @@ impl Broker {
             Command::BeginLeadership => self.record_leadership(),
             Command::SetWallOffset(offset) => self.set_wall_offset(*offset),
             Command::RouteLetters { queue, letters } => self.route_letters(*queue, letters),
+            Command::ChangeSites(change) => self.change_sites(change),
             Command::ChangeShard(change) => self.change_shard(change, contents),
             Command::SetCopyLimits(limits) => self.set_copy_limits(limits),
             Command::Tick => Ok(Reply::Done),

@@ -389,6 +389,8 @@ pub enum Command {
         /// A JSON object. A binding that has such arguments already keeps them.
         arguments: String,
     },
+    /// Records zones and standbys.
+    ChangeSites(Box<crate::sites::SiteChange>),
 }
 
 impl Command {

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::names::{
     ExchangeName, NAME_BYTES_MAX, PlacementName, PolicyName, QueueName, ScheduleName, TokenName, UserName,
-    VhostName,
+    VhostName, ZoneName,
 };
 
 /// Cluster time: milliseconds since the Unix epoch, as stamped by a leader and

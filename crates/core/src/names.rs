@@ -161,6 +161,11 @@ name! {
     PlacementName, "a placement name", new
 }
 
+name! {
+    /// Name of a zone, a set of nodes that can fail together; the same rules as for queues.
+    ZoneName, "a zone name", new
+}
+
 impl std::borrow::Borrow<str> for VhostName {
     fn borrow(&self) -> &str {
         &self.0

@@ -38,6 +38,7 @@ use crate::requests::Client;
 use crate::schedule::Schedule;
 use crate::session::{Consumer, SessionHead};
 use crate::shared_credit::SharedCredit;
+use crate::sites::Sites;
 use crate::version::MachineVersion;
 use crate::wall_time::{DeliveryTime, WallOffset};
 
@@ -61,6 +62,7 @@ pub struct Snapshot {
     schedules: Vec<Arc<Schedule>>,
     placements: Placements,
     moves: Moves,
+    sites: Sites,
     moved_contents: Pages<MovedContent>,
     shard_role: Option<ShardRole>,
     evicted: Option<VecDeque<(ClientId, u64)>>,
@@ -180,6 +182,7 @@ impl Broker {
             schedules: self.schedules(None).cloned().collect(),
             placements: self.placements.clone(),
             moves: self.moves.clone(),
+            sites: self.sites.clone(),
             moved_contents: self.moved_contents.entries.clone(),
             shard_role: self.shard_role,
             evicted: self.requests.evicted.clone(),

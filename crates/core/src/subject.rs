@@ -76,6 +76,7 @@ impl Command {
             | Self::RouteLetters { .. }
             | Self::SetCopyLimits(_)
             | Self::ChangeShard(_)
+            | Self::ChangeSites(_)
             | Self::Upgrade { .. }
             | Self::BeginLeadership => Subject::Other,
         }

@@ -34,7 +34,7 @@
 //! | 4 | each partition has the whole of a limit on length or bytes | `placement` |
 //! | 4 | no lifetime rule deletes a placed queue while one of its shards is unavailable | `lifetime` |
 //! | 4 | a deleted placed queue with a dead-letter target becomes a backlog queue | `dead_letter` |
-//! | 4 | a new queue or exchange takes the placement of what it is linked to, and no declare or policy links two placements | `placement`, `policy` |
+//! | 4 | a new queue or exchange takes the placement of what it is linked to, and no declare or change of policies links two placements | `placement`, `policy` |
 //! | 4 | the delete of a placement makes sessions check their groups | `placement` |
 //! | 4 | schedules count toward byte quotas | `quota` |
 //! | 4 | in a quorum queue, a new consumer of higher priority displaces the single active one | `single_active` |
@@ -121,6 +121,7 @@ impl Command {
             | Self::RouteLetters { .. }
             | Self::SetCopyLimits(_)
             | Self::BindAsDeclared { .. }
+            | Self::ChangeSites(_)
             | Self::ChangeShard(_) => MachineVersion::V4,
             Self::ChangePlacement(change)
                 if matches!(
@@ -128,6 +129,7 @@ impl Command {
                     PlacementChange::SetUnavailable(_)
                         | PlacementChange::Restart(..)
                         | PlacementChange::Move(_)
+                        | PlacementChange::CreateReplicated { .. }
                 ) =>
             {
                 MachineVersion::V4

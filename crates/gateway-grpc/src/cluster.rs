@@ -61,7 +61,27 @@ impl v1::cluster_server::Cluster for Service {
                 problem: finding.problem,
                 repair: finding.kind.repair().to_owned(),
             });
+        let sites = broker.sites();
+        let zone_risks = sites.zone_risks.into_iter().map(|risk| v1::ZoneRisk {
+            zone: risk.zone,
+            shards: risk.shards.iter().map(|shard| shard.0.into()).collect(),
+            problem: risk.problem,
+            repair: risk.repair.to_owned(),
+        });
+        let standbys = sites.standbys.into_iter().map(|standby| v1::StandbyInfo {
+            node_id: standby.node.0,
+            name: standby.name,
+            up: standby.is_up,
+            behind_ms: standby
+                .behind
+                .map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
+            behind_bytes: standby.behind_bytes,
+        });
         Ok(Response::new(v1::StatusResponse {
+            zone: sites.zone.map(|zone| zone.to_string()).unwrap_or_default(),
+            zone_risks: zone_risks.collect(),
+            standbys: standbys.collect(),
+            switching_to_node_ids: sites.switching_to.iter().map(|node| node.0).collect(),
             cluster_id: status.cluster_id.map_or_else(String::new, |id| hex(&id)),
             node_id: status.node_id.0,
             role: status.role.to_string(),
@@ -116,6 +136,29 @@ impl v1::cluster_server::Cluster for Service {
             .map_err(|error| error::status(&error, &addresses))?
             .map_err(|error| error::membership(&error, &addresses))?;
         Ok(Response::new(v1::AddNodeResponse { node_id: node.0 }))
+    }
+
+    async fn add_standby(&self, request: Request<v1::AddStandbyRequest>) -> Answer<v1::AddStandbyResponse> {
+        let (addresses, broker) = (Addresses::of(&request), Caller::broker(&request)?);
+        let node = broker
+            .add_standby(&request.into_inner().peer_address)
+            .await
+            .map_err(|error| error::status(&error, &addresses))?
+            .map_err(|error| error::membership(&error, &addresses))?;
+        Ok(Response::new(v1::AddStandbyResponse { node_id: node.0 }))
+    }
+
+    async fn switch_voters(
+        &self,
+        request: Request<v1::SwitchVotersRequest>,
+    ) -> Answer<v1::SwitchVotersResponse> {
+        self.answer_without_vhost(request, |broker, request| async move {
+            broker
+                .switch_voters(request.node_ids.into_iter().map(NodeId).collect())
+                .await?;
+            Ok(v1::SwitchVotersResponse {})
+        })
+        .await
     }
 
     async fn remove_node(&self, request: Request<v1::RemoveNodeRequest>) -> Answer<v1::RemoveNodeResponse> {
@@ -178,7 +221,9 @@ impl v1::cluster_server::Cluster for Service {
 
     async fn backup(&self, request: Request<v1::BackupRequest>) -> Answer<Self::BackupStream> {
         let broker = Caller::broker(&request)?;
-        let backup = broker.backup(request.get_ref().skip_unavailable).await;
+        let backup = broker
+            .backup(request.get_ref().skip_unavailable, request.get_ref().from_standby)
+            .await;
         let backup = backup.map_err(|error| error::status(&error, &Addresses::of(&request)))?;
         let (answers, stream) = mpsc::channel(2);
         tokio::spawn(async move {

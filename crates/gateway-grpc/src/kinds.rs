@@ -36,6 +36,8 @@ pub(crate) fn of(method: &str) -> (Kind, &'static str) {
         "SetQuota" => (AdminChange, "set a quota"),
         "SetAuth" => (AdminChange, "enable or disable authentication"),
         "AddNode" => (AdminChange, "add a node"),
+        "AddStandby" => (AdminChange, "add a standby"),
+        "SwitchVoters" => (AdminChange, "switch the voters"),
         "RemoveNode" => (AdminChange, "remove a node"),
         "TransferLeader" => (AdminChange, "transfer the leadership"),
         "Snapshot" => (AdminChange, "write a snapshot"),

@@ -19,7 +19,12 @@ pub(crate) async fn create(
         name("name", &request.name)?,
     );
     let (_, created) = broker
-        .create_placement(id, name.clone(), request.partitions as usize)
+        .create_placement(
+            id,
+            name.clone(),
+            request.partitions as usize,
+            (request.replicas != 0).then_some(request.replicas as usize),
+        )
         .await?;
     let mut all = broker.placements().await?.placements.into_iter();
     let placement = all
@@ -100,6 +105,7 @@ fn placement_info(placement: PlacementView) -> v1::PlacementInfo {
         name: placement.name.to_string(),
         shards: (0..).zip(placement.shards).map(shard_info).collect(),
         ready: placement.is_ready,
+        replicas: placement.replicas as u32,
         queues: placement.queues,
         exchanges: placement.exchanges,
         default_of: placement.default_of.iter().map(ToString::to_string).collect(),
@@ -122,6 +128,7 @@ fn shard_info((partition, shard): (u32, ShardView)) -> v1::ShardInfo {
         problem,
         repair,
         replicas: shard.replicas.into_iter().map(replica).collect(),
+        standbys: shard.standbys.into_iter().map(replica).collect(),
         messages: shard.messages,
         bytes: shard.bytes,
     }

@@ -90,6 +90,10 @@
  * @property {string | null} alarm
  * @property {string | null} [catching_up]
  * @property {{ kind: string, problem: string, repair: string }[]} [findings]
+ * @property {string | null} [zone]
+ * @property {{ problem: string, repair: string }[]} [zone_risks]
+ * @property {{ node_id: string, name: string, up: boolean, behind_ms: number | null }[]} [standbys]
+ * @property {string[]} [switching_to_node_ids]
  * @property {Member[]} members
  *
  * @typedef {{ leader: string | null, nodes: NodeStatus[] }} Cluster

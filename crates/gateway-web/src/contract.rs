@@ -57,6 +57,7 @@ pub(crate) async fn enforce(
         .ok_or_else(|| Problem::new(Reason::Internal, "the operation is not in the OpenAPI document"))?;
     let (kind, contract) = (contract.kind, contract.clone());
     if kind == Kind::Messages {
+        web.broker.check_not_standby()?;
         return check(contract, request, next).await;
     }
     let (mut head, body) = request.into_parts();

@@ -53,6 +53,8 @@ pub struct Config {
     pub is_standalone: bool,
     /// A node without data asks the cluster at `peers` to add it, in place of a member that had its address.
     pub auto_join: bool,
+    /// The nodes that can fail together with this one. The replicas of a shard are spread over the zones.
+    pub zone: Option<quorate_core::ids::ZoneName>,
     /// Overrides the address that is dialled for a peer: `advertised -> dialled`.
     pub peer_dial: BTreeMap<String, String>,
     /// Interval between a leader's heartbeats.
@@ -181,6 +183,7 @@ impl Default for Config {
             peers: Vec::new(),
             is_standalone: false,
             auto_join: false,
+            zone: None,
             amqp_routing: |_| AmqpRouting::default(),
             peer_dial: BTreeMap::new(),
             heartbeat: raft.heartbeat,

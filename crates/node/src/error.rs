@@ -72,6 +72,9 @@ pub enum BrokerError {
     /// The state of this node differs from the cluster's.
     #[error("this node serves no clients: {0}; use another one")]
     Diverged(Divergence),
+    /// This node is a standby.
+    #[error("this node is a standby, and serves no clients; use a node of the active site")]
+    Standby,
     /// The command needs a newer machine version than the one in force.
     #[error("{0}; try again when all nodes run the new release")]
     UpgradePending(String),

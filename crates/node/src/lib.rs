@@ -17,6 +17,7 @@
 //! | routing | [`connection`] | a client connection, for the protocols that every node serves |
 //! | routing | [`session`] | the consumers and leases of a connection, and the delivery loop |
 //! | routing | `pipeline` | sends commands to a group's leader, in order and exactly once |
+//! | routing | `sites` | zones, standbys and the switch to them |
 //! | routing | `placed` | the shards of placed queues: links, queries, replicas and their moves |
 //! | routing | [`pubsub`] | pub/sub channels without consensus, and their bridge to queues |
 //! | routing | [`relay`] | connections to the native API of any node, for administration over HTTP |
@@ -74,6 +75,7 @@ mod placed;
 mod position;
 mod reason;
 mod shard;
+mod sites;
 mod watermarks;
 mod words;
 
@@ -85,7 +87,9 @@ pub use shard::stats::{activity, rates};
 pub use config::Config;
 pub use error::BrokerError;
 pub use node::{Failure, Node, StartError};
-pub use quorate_raft::{Backup, ENGINE_LOG_FILTER, LogEngine, Recovery, panic_is_caught};
+pub use quorate_raft::{
+    Backup, BackupSection, ENGINE_LOG_FILTER, LogEngine, RESTORE_FILE, Recovery, panic_is_caught,
+};
 pub use reason::{Class, Reason};
 pub use watermarks::memory_limit;
 
@@ -114,7 +118,7 @@ pub mod types {
     pub use quorate_core::ids::{
         ClientId, ConsumerId, ExchangeName, MessageId, Millis, NodeId, ParseError, PlacementName, PolicyName,
         QueueId, QueueName, RequestId, ScheduleName, SessionId, ShardId, Timestamp, Token, TokenName,
-        UserName, VhostName,
+        UserName, VhostName, ZoneName,
     };
     pub use quorate_core::limits::{
         ARGUMENT_BYTES_MAX, CREDIT_MAX, DELIVERIES_MAX, LABEL_BYTES_MAX, METADATA_BYTES_MAX, PARTITIONS_MAX,
@@ -122,7 +126,9 @@ pub mod types {
     };
     pub use quorate_core::outcome::{Duplicate, MessageState, Rejection, RemovalReason, Reply, Settled};
     pub use quorate_core::pattern::Pattern;
-    pub use quorate_core::placement::{EndedMove, MoveRequest, PlacedBy, Selection};
+    pub use quorate_core::placement::{
+        EndedMove, MoveRequest, PlacedBy, REPLICA_COUNTS, REPLICAS_DEFAULT, Selection,
+    };
     pub use quorate_core::policy::{ApplyTo, Policies, Policy, PolicyId, PolicyKind, QueueType, Source};
     pub use quorate_core::quota::{Quota, QuotaOwner};
     pub use quorate_core::rate_limit::{Rate, RateLimit};

@@ -96,7 +96,7 @@ impl Node {
         let machine = memory_limit().and_then(|bytes| bytes.try_into().ok());
         limits.fit(watermarks.memory_max(), machine.unwrap_or(usize::MAX));
         let root = Shard::start(consensus, observers, &limits);
-        let broker = Broker::new(root.clone(), pipeline, subscriptions, limits);
+        let broker = Broker::new(root.clone(), pipeline, subscriptions, limits, config.zone);
         let replicas = match placed::Replicas::new(broker.clone(), &settings, has_resources).await {
             Ok(replicas) => replicas,
             Err(error) => {
@@ -120,6 +120,7 @@ impl Node {
         tasks.extend([
             tokio::spawn(crate::dead_letters::run(broker.clone(), config.amqp_routing)),
             tokio::spawn(scheduler::run(broker.clone())),
+            tokio::spawn(crate::sites::run(broker.clone())),
             tokio::spawn(commands.run(broker.clone(), None)),
             tokio::spawn(broker.sockets().clone().supervise()),
             tokio::spawn(connection::supervise(broker.clone(), down_after)),

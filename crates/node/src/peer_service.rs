@@ -60,7 +60,7 @@ impl Service {
                 request.command = Command::Tick;
             }
         }
-        let result = match broker.check_serving() {
+        let result = match broker.check_running() {
             Ok(()) if shard != ShardId::ROOT => broker.decide_in_shard(shard, revision, submission).await,
             Ok(()) => broker.decide(submission, broker.deadline()).await,
             Err(error) => Err(error),

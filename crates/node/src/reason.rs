@@ -141,7 +141,7 @@ impl BrokerError {
             }
             Self::Overloaded | Self::Busy(_) => Reason::Overloaded,
             Self::ResourcesLow(_) => Reason::ResourcesLow,
-            Self::ShuttingDown => Reason::ShuttingDown,
+            Self::ShuttingDown | Self::Standby => Reason::ShuttingDown,
             Self::UpgradePending(_) => Reason::UpgradePending,
             Self::SessionLost | Self::ClientGone => Reason::SessionLost,
             Self::ConsumerCancelled(_) => Reason::ConsumerCancelled,

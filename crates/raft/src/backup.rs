@@ -10,6 +10,7 @@
 //! The file of a cluster with placements begins with `QUORATE BACKUP 2`, and has such a section of frames for each
 //! shard, and then the root's. The envelope in `Begin` names the shard.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::future::ready;
 use std::io::{self, BufReader, ErrorKind, Read};
@@ -42,7 +43,66 @@ pub struct Backup {
     pub parts: BoxStream<'static, io::Result<Bytes>>,
 }
 
+/// What a backup holds of one Raft group.
+#[derive(Clone, Debug)]
+pub struct BackupSection {
+    /// The root or a shard.
+    pub shard: ShardId,
+    /// Of its last entry.
+    pub index: u64,
+    /// The wall time of that entry.
+    pub at: jiff::Timestamp,
+    /// In any state.
+    pub messages: u64,
+    /// The shards that the root has, and the file lacks. Empty for a shard.
+    pub lacks: Vec<ShardId>,
+}
+
 impl Backup {
+    /// Reads a whole file as a restore does, but writes nothing: it checks all checksums, builds each group's state, and finds
+    /// the content of every message. Blocks on `file`.
+    ///
+    /// # Errors
+    ///
+    /// With the problem as a text.
+    pub fn verify(file: Box<dyn Read + Send>) -> Result<Vec<BackupSection>, String> {
+        let (mut reader, mut sections) = (Reader::new(file)?, Vec::<BackupSection>::new());
+        while sections.last().is_none_or(|it| it.shard != ShardId::ROOT) {
+            let (shard, begin) = reader.begin()?;
+            let meta = codec::decode_snapshot_meta(&begin.meta).map_err(|error| error.to_string())?;
+            let mut stored = BTreeSet::new();
+            let note = |contents: Vec<wire::Content>| {
+                stored.extend(contents.iter().map(|it| (it.index, it.number)));
+                Ok(())
+            };
+            let state = snapshot::read_frames(|| reader.next_in_section(), |_| Ok(()), note);
+            let state = state.map_err(|error| reader.problem.take().unwrap_or(error.to_string()))?;
+            let view = state.snapshot();
+            if let Some((id, _)) = view
+                .contents()
+                .find(|(id, _)| !stored.contains(&(id.index, id.number)))
+            {
+                return Err(format!(
+                    "the content of message {} is missing; use another backup",
+                    id.in_shard(shard)
+                ));
+            }
+            let counts = state.totals().counts;
+            let ready = state.placements().shards.iter().filter(|(_, it)| it.is_ready);
+            let lacks = ready
+                .map(|(id, _)| *id)
+                .filter(|id| sections.iter().all(|it| it.shard != *id));
+            sections.push(BackupSection {
+                shard,
+                index: meta.last_log_id.map_or(0, |id| id.index),
+                at: crate::recovery::wall_time(&state).map_err(|error| error.to_string())?,
+                messages: counts.ready + counts.delayed + counts.leased + counts.dead,
+                lacks: lacks.collect(),
+            });
+        }
+        reader.take(1).map_or(Ok(sections), |_| Err(reader.damaged()))
+    }
+
     /// The parts of a file that has these backups of the shards and the root, each as its [`parts`](Self::parts).
     pub fn join(
         backups: BoxStream<'static, io::Result<BoxStream<'static, io::Result<Bytes>>>>,
@@ -97,15 +157,17 @@ fn encode(frame: &wire::SnapshotFrame) -> Bytes {
 
 /// Reads a backup file. Blocks on the disk. Errors are human-readable texts.
 pub(crate) struct Reader {
-    file: BufReader<File>,
+    file: BufReader<Box<dyn Read + Send>>,
     offset: usize,
     has_ended: bool,
+    /// Why [`next_in_section`](Self::next_in_section) has ended early.
+    problem: Option<String>,
 }
 
 impl Reader {
     /// Opens the section of one Raft group, and returns its first frame too.
     pub(crate) fn open(path: &Path, shard: ShardId) -> Result<(Self, wire::SnapshotBegin), String> {
-        let mut reader = Self::new(path)?;
+        let mut reader = Self::of_file(path)?;
         loop {
             match reader.begin()? {
                 (found, begin) if found == shard => return Ok((reader, begin)),
@@ -116,7 +178,7 @@ impl Reader {
 
     /// Reads a whole file, and checks the checksum of each frame. Returns its shards.
     pub(crate) fn verify(path: &Path) -> Result<Vec<ShardId>, String> {
-        let (mut reader, mut shards) = (Self::new(path)?, Vec::new());
+        let (mut reader, mut shards) = (Self::of_file(path)?, Vec::new());
         loop {
             let (shard, _) = reader.begin()?;
             reader.skip_section()?;
@@ -127,10 +189,14 @@ impl Reader {
         }
     }
 
-    fn new(path: &Path) -> Result<Self, String> {
-        let file = BufReader::new(File::open(path).map_err(|error| error.to_string())?);
+    fn of_file(path: &Path) -> Result<Self, String> {
+        Self::new(Box::new(File::open(path).map_err(|error| error.to_string())?))
+    }
+
+    fn new(file: Box<dyn Read + Send>) -> Result<Self, String> {
         let mut reader = Self {
-            file,
+            file: BufReader::new(file),
+            problem: None,
             offset: 0,
             has_ended: false,
         };
@@ -144,6 +210,7 @@ impl Reader {
         let Frame::Begin(begin) = self.frame()? else {
             return Err(self.damaged());
         };
+        self.has_ended = false;
         let shard = begin.envelope.as_ref().map_or(0, |envelope| envelope.shard);
         Ok((ShardId(shard.try_into().map_err(|_| self.damaged())?), begin))
     }
@@ -155,7 +222,8 @@ impl Reader {
 
     /// None after the section's last frame, and after an error.
     pub(crate) fn next_in_section(&mut self) -> Option<Frame> {
-        let frame = (!self.has_ended).then(|| self.frame().ok())?;
+        let frame = (!self.has_ended).then(|| self.frame())?;
+        let frame = frame.map_err(|problem| self.problem = Some(problem)).ok();
         self.has_ended = matches!(frame, None | Some(Frame::End(_)));
         frame
     }

@@ -30,6 +30,7 @@ use tonic::Code;
 use crate::config::Config;
 use crate::identity::{ClusterId, Identity};
 use crate::network::pool::{ChannelKind, Pool};
+use crate::state_machine::Shared;
 use crate::types::{Member, Raft};
 
 /// The peers that this node has seen, as reported in its `Hello` responses.
@@ -55,11 +56,12 @@ pub(crate) struct Bootstrap {
     pub(crate) raft: Raft,
     pub(crate) pool: Pool,
     pub(crate) seen: Arc<Mutex<SeenPeers>>,
+    pub(crate) state: Arc<Shared>,
     pub(crate) config: Config,
 }
 
 impl Bootstrap {
-    /// Runs until the node is a member of a cluster, and with `auto_join` until it is a voter.
+    /// Runs until the node is a member of a cluster, and with `auto_join` until it is a voter or a standby.
     pub(crate) async fn run(self) {
         if self.config.peers.is_empty() && !self.is_member() {
             tracing::info!(
@@ -72,7 +74,7 @@ impl Bootstrap {
             tokio::time::sleep(LISTEN_FOR).await;
         }
         let mut said = String::new();
-        while !self.is_member() || (self.config.auto_join && !self.is_voter()) {
+        while !self.is_member() || (self.config.auto_join && !self.is_voter() && !self.is_standby()) {
             if !self.config.peers.is_empty() {
                 let state = self.look_around().await;
                 if said != state {
@@ -95,6 +97,11 @@ impl Bootstrap {
         let metrics = metrics.borrow_watched();
         let mut voters = metrics.membership_config.voter_ids();
         voters.any(|id| id == self.identity.node_id)
+    }
+
+    fn is_standby(&self) -> bool {
+        let own = quorate_core::ids::NodeId(self.identity.node_id);
+        self.state.broker.read().sites().standbys.contains(&own)
     }
 
     fn is_member(&self) -> bool {
@@ -327,6 +334,7 @@ pub(crate) async fn hello_with(
     let request = wire::HelloRequest {
         envelope: Some(envelope),
         peer_address,
+        superseded: Vec::new(),
     };
     match tokio::time::timeout(within, client.hello(request)).await {
         Err(_) => Err(format!("no answer from {address} within {within:?}")),

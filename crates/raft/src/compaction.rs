@@ -26,6 +26,7 @@ use tokio::time::Instant;
 
 use crate::blocking;
 use crate::config::Config;
+use crate::membership::Membership;
 use crate::state_machine::Shared;
 use crate::types::Raft;
 
@@ -40,7 +41,9 @@ const LOG_BYTES_WHEN_LOW: u64 = 8 << 20;
 /// Extra bytes of log kept for a follower that is catching up, or twice the snapshot's contents if that is
 /// more.
 const CATCH_UP_BYTES: u64 = 1 << 30;
-/// The log is not kept for a follower that has not answered for this long.
+/// The log is kept for a standby, also a silent one, up to this many times the bytes that make a snapshot due.
+const STANDBY_SNAPSHOTS: u64 = 4;
+/// The log is not kept for another follower that has not answered for this long.
 const FOLLOWER_SILENT_AFTER: Duration = Duration::from_secs(3);
 /// Retry interval for a requested snapshot, which openraft may have deferred.
 const ASK_AGAIN_AFTER: Duration = Duration::from_secs(1);
@@ -60,7 +63,8 @@ const DEAD_BYTES: u64 = 64 << 20;
 const MEASURE_EVERY: Duration = Duration::from_secs(5);
 
 /// Runs until the node stops.
-pub(crate) async fn run(raft: Raft, shared: Arc<Shared>, config: Config) {
+pub(crate) async fn run(cluster: Membership, config: Config) {
+    let (raft, shared) = (cluster.raft.clone(), Arc::clone(&cluster.state));
     let reduced = Config {
         snapshot_log_bytes: config.snapshot_log_bytes.min(LOG_BYTES_WHEN_LOW),
         replay_bytes_max: config.replay_bytes_max.min(LOG_BYTES_WHEN_LOW),
@@ -106,7 +110,7 @@ pub(crate) async fn run(raft: Raft, shared: Arc<Shared>, config: Config) {
             continue;
         }
         let wanted = purge_point(&shared, config, index);
-        let needed_after = slowest_follower(&raft, &shared, config).filter(|_| !is_disk_low);
+        let needed_after = slowest_follower(&cluster, config).filter(|_| !is_disk_low);
         if needed_after.is_some_and(|matched| wanted.is_some_and(|upto| matched < upto)) {
             continue;
         }
@@ -119,23 +123,39 @@ pub(crate) async fn run(raft: Raft, shared: Arc<Shared>, config: Config) {
     }
 }
 
-/// The matched index of the slowest responsive follower for which the log is still kept. Without keeping that
+/// The matched index of the slowest responsive follower or standby for which the log is still kept. Without keeping that
 /// log, a follower that receives a snapshot under load would need another one right away.
-fn slowest_follower(raft: &Raft, shared: &Shared, config: &Config) -> Option<u64> {
+fn slowest_follower(cluster: &Membership, config: &Config) -> Option<u64> {
+    let (shared, standbys) = (&cluster.state, cluster.standbys());
     let contents = shared.snapshot_content_bytes.load(Ordering::Acquire);
-    let kept_max = config
+    let catch_up_bytes = config
         .log_keep_bytes
         .saturating_add(CATCH_UP_BYTES.max(2 * contents));
-    let metrics = raft.data_metrics();
+    let is_under_pressure = shared.is_under_pressure.load(Ordering::Relaxed);
+    let metrics = cluster.raft.data_metrics();
     let metrics = metrics.borrow_watched();
-    let answers = |id: &u64| {
+    let kept_max = |id: &u64| {
         let heard = metrics.heartbeat.as_ref().and_then(|all| *all.get(id)?);
-        *id != shared.node_id && heard.is_some_and(|at| at.elapsed() < FOLLOWER_SILENT_AFTER)
+        let answers = heard.is_some_and(|at| at.elapsed() < FOLLOWER_SILENT_AFTER);
+        match (standbys.contains(id), answers) {
+            // A slow standby must not take the leader past a watermark.
+            (true, _) if is_under_pressure || !answers => {
+                Some(config.snapshot_log_bytes.saturating_mul(STANDBY_SNAPSHOTS))
+            }
+            _ => answers.then_some(catch_up_bytes),
+        }
     };
-    let followers = metrics.replication.as_ref()?.iter().filter(|(id, _)| answers(id));
+    let followers = metrics
+        .replication
+        .as_ref()?
+        .iter()
+        .filter(|(id, _)| **id != shared.node_id);
     followers
-        .map(|(_, matched)| matched.map_or(0, |id| id.index))
-        .filter(|matched| shared.store.log.log_bytes(matched + 1) <= kept_max)
+        .map(|(id, matched)| (id, matched.map_or(0, |id| id.index)))
+        .filter(|(id, matched)| {
+            kept_max(id).is_some_and(|max| shared.store.log.log_bytes(matched + 1) <= max)
+        })
+        .map(|(_, matched)| matched)
         .min()
 }
 

@@ -71,6 +71,12 @@ pub enum Failure {
         /// The last entry that is applied here.
         applied: u64,
     },
+    /// Another member has become a new cluster. The number is the last entry of the root that it took along.
+    #[error(
+        "a new cluster has superseded this node's, with its log up to index {0}. This directory is intact, and may hold \
+         later messages; see \"An old site returns\" in docs/sites.md before you empty it"
+    )]
+    Superseded(u64),
     /// The cluster has removed this node.
     #[error(
         "the cluster has removed this node; to bring this machine back, empty its data directory, start it, and run \

@@ -80,6 +80,7 @@ pub(crate) fn check(
         }));
     }
     match *state.forked.borrow() {
+        Some(Failure::Superseded(_)) => Err(Status::unavailable("a new cluster has superseded this one")),
         Some(_) => Err(Status::unavailable(
             "this node has applied entries that the leader lacks",
         )),

@@ -46,6 +46,8 @@
 //! | `long_apply` | keeps heartbeats going while a slow entry is applied |
 //! | `backup` | the backup file |
 //! | `recovery` | starts a new cluster from a backup or from one surviving node |
+//! | `superseded` | stops the nodes of a cluster that a recovery has replaced |
+//! | `standby` | finds the learners that are standbys, and measures their lag |
 //!
 //! # Replaceable environment
 //!
@@ -109,15 +111,17 @@ mod second_cluster;
 pub mod simulation;
 mod sizing;
 pub mod snapshot;
+mod standby;
 pub mod state_machine;
 mod status;
+mod superseded;
 mod survey;
 mod time;
 pub mod transport;
 pub mod types;
 mod versions;
 
-pub use backup::Backup;
+pub use backup::{Backup, BackupSection};
 pub use clock::Clock;
 pub use config::Config;
 pub use consensus::{Consensus, Proposed, SnapshotError};
@@ -130,10 +134,12 @@ pub use identity::ClusterId;
 pub use leadership::Leadership;
 pub use log_store::Appended;
 pub use quorate_storage::{
-    Coverage, DiskSpace, DiskUse, Journal, JournalStats, LogEngine, OpenError, ShardDirs, panic_is_caught,
+    Coverage, DiskSpace, DiskUse, Journal, JournalStats, LogEngine, OpenError, RESTORE_FILE, ShardDirs,
+    panic_is_caught,
 };
 pub use recovery::Recovery;
 pub use redundancy::Redundancy;
+pub use standby::Lag;
 pub use state_machine::{BeforeReply, Observed, Observer, Payload};
 pub use status::{Alarm, MemberStatus, Role, Status};
 pub use time::{CLOCK_TOLERANCE, QuorumClock, RunningTime};

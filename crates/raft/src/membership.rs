@@ -40,6 +40,14 @@ const HELLO_WITHIN: Duration = Duration::from_secs(3);
 /// A running voter responds to its leader many times within this time.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
+/// What a learner is added for.
+#[derive(Clone, Copy)]
+pub(crate) enum Joining {
+    /// With the id that the node must have, if any.
+    Voter(Option<u64>),
+    Standby,
+}
+
 #[derive(Clone)]
 pub(crate) struct Membership {
     pub(crate) raft: Raft,
@@ -107,7 +115,11 @@ impl Membership {
             last_membership_log_id: based_on,
         };
         let text = change.to_string();
-        let changed = self.raft.change_membership_if(change, false, [unchanged]);
+        // A voter on a standby stays as a learner.
+        let (standbys, membership) = (self.standbys(), self.effective());
+        let retain = matches!(&change, ChangeMembers::ReplaceAllVoters(new)
+            if membership.voter_ids().any(|old| !new.contains(&old) && standbys.contains(&old)));
+        let changed = self.raft.change_membership_if(change, retain, [unchanged]);
         match self.within(COMMIT_WITHIN, changed).await {
             Ok(result) => result.map(drop).map_err(|error| self.failed(error)),
             Err(limit) => Err(MembershipError::Unknown(format!(
@@ -135,9 +147,34 @@ impl Membership {
         }
     }
 
-    /// Adds the node at an address. With `expected`, it must be that node: behind a stale name, another one would replace the
-    /// member there.
+    /// Adds the node at an address as a voter. With `expected`, it must be that node: behind a stale name, another one would
+    /// replace the member there.
     pub(crate) async fn add(&self, address: &str, expected: Option<u64>) -> Result<NodeId, MembershipError> {
+        let (id, replaced) = self.add_learner(address, Joining::Voter(expected)).await?;
+        self.caught_up(id).await?;
+        let membership = self.lead()?;
+        let others = membership.voter_ids().filter(|old| !replaced.contains(old));
+        self.set_voters(others.chain([id]).collect(), &membership).await?;
+        tracing::info!(node = id, address, ?replaced, "a node is a voter now");
+        Ok(NodeId(id))
+    }
+
+    pub(crate) async fn set_voters(
+        &self,
+        voters: BTreeSet<u64>,
+        based_on: &StoredMembership,
+    ) -> Result<(), MembershipError> {
+        self.quorum_answers(&voters).await?;
+        self.change(ChangeMembers::ReplaceAllVoters(voters), *based_on.log_id())
+            .await
+    }
+
+    /// Makes the node at an address a learner, unless it is one. Returns its id, and the members that had its address.
+    pub(crate) async fn add_learner(
+        &self,
+        address: &str,
+        joining: Joining,
+    ) -> Result<(u64, BTreeSet<u64>), MembershipError> {
         let refused = |text: String| Err(MembershipError::Refused(text));
         self.lead()?;
         let mut is_held = self.state.holds_additions.subscribe();
@@ -165,7 +202,7 @@ impl Membership {
             })?;
         let node = hello.node.clone().unwrap_or_default();
         let id = node.node_id;
-        if expected.is_some_and(|expected| expected != id) {
+        if matches!(joining, Joining::Voter(Some(expected)) if expected != id) {
             return refused(format!("the leader reaches another node at {address}"));
         }
 
@@ -193,6 +230,26 @@ impl Membership {
             .map(|(old, _)| *old)
             .collect();
 
+        let standbys = self.standbys();
+        match joining {
+            _ if self.identity.shard != ShardId::ROOT => {}
+            Joining::Standby if !replaced.is_disjoint(&voters) => {
+                return refused(format!(
+                    "a voter had the address {address}; replace it with `quorate cluster add` without --standby, or remove it first"
+                ));
+            }
+            Joining::Voter(_) if standbys.contains(&id) => {
+                return refused(format!(
+                    "node {id} at {address} is a standby; `quorate cluster switch` makes it a voter"
+                ));
+            }
+            Joining::Voter(_) if !replaced.is_disjoint(&standbys) => {
+                return refused(format!(
+                    "a standby had the address {address}; replace it with `quorate cluster add --standby`, or remove it first"
+                ));
+            }
+            _ => {}
+        }
         let lost_learners = &replaced - &voters;
         if !lost_learners.is_empty() {
             self.change(ChangeMembers::RemoveNodes(lost_learners), *membership.log_id())
@@ -214,24 +271,12 @@ impl Membership {
         }
         drop(no_upgrade);
         tracing::info!(node = id, address, ?replaced, "a node is joining as a learner");
-        self.caught_up(id).await?;
-
-        let membership = self.lead()?;
-        let mut voters: BTreeSet<u64> = membership
-            .voter_ids()
-            .filter(|old| !replaced.contains(old))
-            .collect();
-        voters.insert(id);
-        self.quorum_answers(&voters).await?;
-        self.change(ChangeMembers::ReplaceAllVoters(voters), *membership.log_id())
-            .await?;
-        tracing::info!(node = id, address, ?replaced, "a node is a voter now");
-        Ok(NodeId(id))
+        Ok((id, replaced))
     }
 
     /// Waits until a learner has nearly all of the log, and at least the entry that added it: if it is
     /// removed soon, it must know that it was a member.
-    async fn caught_up(&self, id: u64) -> Result<(), MembershipError> {
+    pub(crate) async fn caught_up(&self, id: u64) -> Result<(), MembershipError> {
         let member_at = self.lead()?.log_id().map_or(0, |id| id.index);
         let mut metrics = self.raft.data_metrics();
         let (mut best, mut moved) = (None, Instant::now());
@@ -276,19 +321,21 @@ impl Membership {
             return Err(MembershipError::Refused(format!("node {id} is not a member")));
         }
         let mut voters: BTreeSet<u64> = membership.voter_ids().collect();
-        let change = if voters.remove(&id) {
+        if voters.remove(&id) {
             if voters.is_empty() {
                 return Err(MembershipError::Refused(
                     "the last node cannot be removed".to_owned(),
                 ));
             }
-            self.quorum_answers(&voters).await?;
-            ChangeMembers::ReplaceAllVoters(voters)
-        } else {
-            ChangeMembers::RemoveNodes(BTreeSet::from([id]))
-        };
-        self.change(change, *membership.log_id()).await?;
-        tracing::info!(node = id, "a node was removed");
+            self.set_voters(voters, &membership).await?;
+            if !self.standbys().contains(&id) {
+                tracing::info!(node = id, "a voter was removed");
+                return Ok(());
+            }
+        }
+        let change = ChangeMembers::RemoveNodes(BTreeSet::from([id]));
+        self.change(change, *self.lead()?.log_id()).await?;
+        tracing::info!(node = id, "a learner was removed");
         Ok(())
     }
 

@@ -91,7 +91,11 @@ pub(crate) async fn run(
         let has_alarm = cluster.state.alarm.lock().is_some();
         let with_room = voters_with_room(&survey);
         let majority_has_room = with_room.len() + usize::from(!has_alarm) > survey.voters.len() / 2;
-        let hellos = survey.peers.iter().filter_map(|peer| peer.hello.as_ref());
+        let voters = survey
+            .peers
+            .iter()
+            .filter(|peer| survey.voters.contains(&peer.id));
+        let hellos = voters.filter_map(|peer| peer.hello.as_ref());
         let mut alarms = hellos.map(|hello| &hello.alarm).filter(|alarm| !alarm.is_empty());
         let silent = survey.peers.iter().filter(|peer| peer.hello.is_none());
         findings.send_replace(Findings {

@@ -1,29 +1,37 @@
 //! Starts a new single-node cluster from a surviving node's directory or from a backup.
 //!
 //! Both kinds of recovery run before openraft starts, and both generate a new cluster id, so that nodes of
-//! the old cluster are refused if they return. Either can be repeated after a crash.
+//! the old cluster are refused if they return. The new log begins with a snapshot at a
+//! [much higher index](quorate_core::recovery). Either kind can be repeated after a crash.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use futures_util::TryStreamExt as _;
 use futures_util::future::join_all;
+use futures_util::{TryStreamExt as _, stream};
 use openraft::entry::RaftEntry as _;
-use openraft::storage::RaftLogStorage as _;
+use openraft::storage::{RaftLogStorage as _, RaftStateMachine as _};
 use openraft::vote::RaftLeaderId as _;
-use openraft::{EntryPayload, RaftLogReader as _};
-use quorate_core::ids::ShardId;
+use openraft::{EntryPayload, RaftLogReader as _, RaftSnapshotBuilder as _};
+use quorate_core::command::{Command, Request};
+use quorate_core::ids::{NodeId, ShardId, Timestamp};
+use quorate_core::placement::ShardChange;
+use quorate_core::sites::{SiteChange, Superseded};
+use quorate_core::{MachineVersion, batch};
+use quorate_mutants::mutant;
 use quorate_proto::internal as wire;
-use quorate_storage::{Record, Store};
+use quorate_storage::Store;
 
+use crate::clock::Clock;
 use crate::config::Config;
 use crate::error::StartError;
 use crate::identity::Identity;
-use crate::log_store::{self, LogStore};
+use crate::log_store::LogStore;
 use crate::network::pool::Pool;
-use crate::types::{Entry, LeaderId, LogId, Member, Membership, SnapshotMeta, StoredMembership, Vote};
+use crate::state_machine::{Shared, StateMachine};
+use crate::types::{Batch, Entry, LeaderId, LogId, Member, Membership, SnapshotMeta, StoredMembership, Vote};
 use crate::{backup, blocking, bootstrap, codec, snapshot};
 
 /// Where a new cluster takes its data from.
@@ -50,17 +58,23 @@ impl Recovery {
             .map_err(|problem| bad_backup(path, problem))
     }
 
+    /// Leaves the recovered state in `machine`, which must be empty.
     pub(crate) async fn run(
         &self,
-        store: &Arc<Store>,
+        machine: &StateMachine,
         member: &Member,
         config: &Config,
     ) -> Result<(), StartError> {
+        let state = machine.shared();
+        let store = Arc::clone(&state.store);
         let mut node = Stopped {
-            identity: Identity::new(Arc::clone(store), config.shard, member.clone(), false),
-            store: Arc::clone(store),
+            identity: Identity::new(Arc::clone(&store), config.shard, member.clone(), false),
             log: LogStore::new(store.log.clone()),
             pool: Pool::new(config),
+            clock: config.clock.clone(),
+            machine: machine.clone(),
+            state,
+            store,
         };
         match self {
             Self::ForceNewCluster => node.force_new_cluster().await,
@@ -75,28 +89,36 @@ struct Stopped {
     store: Arc<Store>,
     log: LogStore,
     pool: Pool,
+    clock: Clock,
+    machine: StateMachine,
+    state: Arc<Shared>,
 }
 
 impl Stopped {
     /// Keeps the whole log: an entry that this node does not know to be committed may have been confirmed.
     async fn force_new_cluster(&mut self) -> Result<(), StartError> {
-        let own = self.identity.node_id;
-        let last = self.log.get_log_state().await?.last_log_id;
-        let Some((last, membership)) = last.zip(self.membership().await?) else {
+        let (own, is_root) = (self.identity.node_id, self.identity.shard == ShardId::ROOT);
+        let membership = match self.membership().await? {
+            Some(membership) => membership,
             // A shard can be started again without messages.
-            if self.identity.shard != ShardId::ROOT {
-                return Ok(());
+            None if !is_root => Membership::default(),
+            None => {
+                return Err(StartError::RecoveryRefused(
+                    "--force-new-cluster: the data directory holds no data of a cluster; check --data"
+                        .to_owned(),
+                ));
             }
-            return Err(StartError::RecoveryRefused(
-                "--force-new-cluster: the data directory holds no data of a cluster; check --data".to_owned(),
-            ));
         };
         let others: Vec<_> = membership.nodes().filter(|(id, _)| **id != own).collect();
         if others.is_empty() && membership.get_node(&own).is_some() {
             tracing::warn!("--force-new-cluster has no effect: this node is the only member already");
             return Ok(());
         }
-        let addresses = others.iter().map(|(_, member)| &member.peer_address);
+        // A learner elects no leader, so other standbys may keep running.
+        let voters = others
+            .iter()
+            .filter(|(id, _)| membership.voter_ids().any(|voter| voter == **id));
+        let addresses = voters.map(|(_, member)| &member.peer_address);
         let is_member = |hello: &wire::HelloResponse| self.identity.is_own_cluster(&hello.cluster_id);
         if let Some(address) = self.first_running(addresses, is_member).await {
             return Err(StartError::RecoveryRefused(format!(
@@ -106,23 +128,24 @@ impl Stopped {
             )));
         }
 
+        let last = self.replay().await?;
+        let superseded = self.identity.cluster().map(|cluster| Superseded {
+            cluster: cluster.0,
+            by: NodeId(own),
+            index: last.index,
+            addresses: others.iter().map(|(_, it)| it.peer_address.clone()).collect(),
+        });
         let term = self.log.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
-        let leader_id = LeaderId::new(term.max(last.leader_id.term) + 1, own);
-        self.begin_cluster(leader_id.term).await?;
-        let entry = Entry::new(
-            LogId::new(leader_id, last.index + 1),
-            EntryPayload::Membership(self.alone()),
-        );
-        let record = Record {
-            index: entry.log_id.index,
-            bytes: codec::encode_record(&entry),
-        };
-        log_store::ordered(&self.store.log, |log, done| log.append(vec![record], done)).await?;
-        tracing::warn!(
-            dropped = others.len(),
-            "this node is a new cluster of one; start it without --force-new-cluster from now on, and add empty nodes \
-             with `quorate cluster add`"
-        );
+        let term = term.max(last.leader_id.term) + 1;
+        self.begin_cluster(term).await?;
+        self.begin_log(term, last.index, superseded).await?;
+        if is_root {
+            tracing::warn!(
+                dropped = others.len(),
+                "this node is a new cluster of one; start it without --force-new-cluster from now on, and add empty nodes \
+                 with `quorate cluster add`"
+            );
+        }
         Ok(())
     }
 
@@ -148,23 +171,81 @@ impl Stopped {
         let last = saved
             .last_log_id
             .ok_or_else(|| bad_backup(path, "it holds no state".to_owned()))?;
-        let meta = SnapshotMeta {
-            last_log_id: Some(last),
-            last_membership: StoredMembership::new(Some(last), self.alone()),
-        };
         // First: with a vote, a directory that was restored in part cannot form or join a cluster.
-        self.begin_cluster(last.leader_id.term + 1).await?;
-        let store = Arc::clone(&self.store);
-        let import = move || snapshot::import(&store, &meta, || reader.next_in_section());
+        let term = last.leader_id.term + 1;
+        self.begin_cluster(term).await?;
+        let state = Arc::clone(&self.state);
+        let import = move || snapshot::import(&state, &saved, || reader.next_in_section());
         let imported = blocking::run(&self.store.log, import)
             .await
             .map_err(io::Error::from)?;
         imported?;
+        self.begin_log(term, last.index, None).await?;
         tracing::warn!(
             index = last.index,
             "restored as a new cluster of one; start this node without --restore from now on, and add empty nodes with \
              `quorate cluster add`"
         );
+        Ok(())
+    }
+
+    /// Applies the snapshot and the whole log, and returns the last entry.
+    async fn replay(&mut self) -> io::Result<LogId> {
+        if let Some(stored) = self.machine.get_current_snapshot().await? {
+            self.machine
+                .install_snapshot(&stored.meta, stored.snapshot)
+                .await?;
+        }
+        let from = self.state.applied().map_or(0, |id| id.index + 1);
+        let skipped = mutant!("recovery-skips-entry").then(|| self.store.log.last_index()?.checked_sub(1));
+        let entries = self.log.entries_stream(from..).await;
+        let entries = entries.try_filter(|it| std::future::ready(Some(it.log_id.index) != skipped.flatten()));
+        self.machine
+            .apply(Box::pin(entries.map_ok(|entry| (entry, None))))
+            .await?;
+        Ok(self.state.applied().unwrap_or(LogId::new(LeaderId::new(0, 0), 0)))
+    }
+
+    /// Continues the state in a log whose only member is this node. The snapshot makes the recovery durable as a whole.
+    async fn begin_log(&mut self, term: u64, last: u64, superseded: Option<Superseded>) -> io::Result<()> {
+        let index = match mutant!("recovery-reuses-ids") {
+            true => last + 1,
+            false => quorate_core::recovery::index_after(last, Timestamp(self.clock.wall_ms())),
+        };
+        let log_id = |index| LogId::new(LeaderId::new(term, self.identity.node_id), index);
+        let mut state = std::mem::take(&mut *self.state.broker.write());
+        if let (1.., Ok(at)) = (state.index(), wall_time(&state)) {
+            tracing::warn!(
+                index = last,
+                "the last entry is of {at}; what was confirmed later is lost"
+            );
+        }
+        if !mutant!("recovery-reuses-ids") {
+            state.skip_fences(index);
+        }
+        let mut entries = Vec::new();
+        if state.machine_version() >= MachineVersion::V4 {
+            let mut commands = vec![Command::ChangeShard(ShardChange::Recovered)];
+            if self.identity.shard == ShardId::ROOT {
+                commands.push(Command::ChangeSites(Box::new(SiteChange::Recovered(superseded))));
+            }
+            let requests = Vec::from_iter(commands.into_iter().map(|command| Request { id: None, command }));
+            let batch = batch::encode(state.machine_version(), state.now(), &requests, &[]);
+            entries.push(Ok((
+                Entry::new(log_id(index + 1), EntryPayload::Normal(Batch(batch))),
+                None,
+            )));
+        }
+        let meta = SnapshotMeta {
+            last_log_id: Some(log_id(index)),
+            last_membership: StoredMembership::new(Some(log_id(index)), self.alone()),
+        };
+        self.state.set_removed(false);
+        self.state.replace_unsaved(state, &meta);
+        self.machine.apply(stream::iter(entries)).await?;
+        let written = self.machine.get_snapshot_builder().await.build_snapshot().await?;
+        // openraft purges the old log when it starts.
+        tracing::info!(last = ?written.meta.last_log_id, "the log continues");
         Ok(())
     }
 
@@ -217,6 +298,12 @@ impl Stopped {
         let nodes = BTreeMap::from([(own, self.identity.member.clone())]);
         Membership::new(vec![BTreeSet::from([own])], nodes).expect("its one voter is among its nodes")
     }
+}
+
+/// The wall time of a state's last entry.
+pub(crate) fn wall_time(state: &quorate_core::Broker) -> Result<jiff::Timestamp, jiff::Error> {
+    let at = state.wall_offset().to_wall(state.now());
+    jiff::Timestamp::from_millisecond(at.0.cast_signed())
 }
 
 fn bad_backup(path: &Path, problem: String) -> StartError {

@@ -586,27 +586,58 @@ impl Receiver {
     }
 }
 
-/// Makes the frames after a `Begin` the snapshot of a store that no node runs on.
+/// Makes the frames after a `Begin` the state of a node that does not run yet, and stores their contents. The image is not
+/// kept, so the data counts only from the next snapshot on.
 pub(crate) fn import(
-    store: &Store,
+    shared: &Shared,
     meta: &SnapshotMeta,
     next: impl FnMut() -> Option<wire::snapshot_frame::Frame>,
 ) -> io::Result<()> {
-    let Received { writer, volume, .. } = store_all(store, next)?;
+    let store = &shared.store;
+    let volume = store.contents.begin_volume().map_err(io::Error::other)?;
+    let broker = read_frames(next, |_| Ok(()), |contents| store_contents(store, contents))?;
+    store.contents.flush().map_err(io::Error::other)?;
     store.contents.drop_before(volume).map_err(io::Error::other)?;
-    let meta = codec::encode_snapshot_meta(meta).into();
-    writer.finish(meta).map(drop).map_err(io::Error::other)
+    shared.replace(broker, meta);
+    Ok(())
 }
 
 /// Writes frames as they come, and builds the state that they describe.
 fn store_all(
     store: &Store,
-    mut next: impl FnMut() -> Option<wire::snapshot_frame::Frame>,
+    next: impl FnMut() -> Option<wire::snapshot_frame::Frame>,
 ) -> io::Result<Received> {
-    use wire::snapshot_frame::Frame;
     let volume = store.contents.begin_volume().map_err(io::Error::other)?;
     let mut writer = store.snapshots.create().map_err(io::Error::other)?;
+    let broker = read_frames(
+        next,
+        |piece| writer.write(piece),
+        |contents| store_contents(store, contents),
+    )?;
+    store.contents.flush().map_err(io::Error::other)?;
+    Ok(Received {
+        broker,
+        writer,
+        volume,
+    })
+}
 
+fn store_contents(store: &Store, contents: Vec<wire::Content>) -> io::Result<()> {
+    let mut items = contents.into_iter().map(|it| (it.index, it.number, it.bytes));
+    store
+        .contents
+        .put_all(&mut items)
+        .map(drop)
+        .map_err(io::Error::other)
+}
+
+/// Builds the state from the frames after a `Begin`, passes their parts on, and checks their lengths and hashes.
+pub(crate) fn read_frames(
+    mut next: impl FnMut() -> Option<wire::snapshot_frame::Frame>,
+    mut put_image: impl FnMut(&[u8]) -> Result<(), StorageError>,
+    mut put_contents: impl FnMut(Vec<wire::Content>) -> io::Result<()>,
+) -> io::Result<Broker> {
+    use wire::snapshot_frame::Frame;
     let mut checksums = Checksums::default();
     let mut end = None;
     let mut take_contents = |frame, checksums: &mut Checksums| -> io::Result<()> {
@@ -616,15 +647,7 @@ fn store_all(
                     .contents
                     .iter()
                     .for_each(|content| checksums.content(content));
-                let mut items = contents
-                    .contents
-                    .into_iter()
-                    .map(|c| (c.index, c.number, c.bytes));
-                store
-                    .contents
-                    .put_all(&mut items)
-                    .map(drop)
-                    .map_err(io::Error::other)
+                put_contents(contents.contents)
             }
             Frame::End(sent) => {
                 end = Some(sent);
@@ -639,7 +662,7 @@ fn store_all(
     let pieces = std::iter::from_fn(|| match next() {
         Some(Frame::Image(piece)) => {
             checksums.image(&piece);
-            Some(writer.write(&piece).map(|()| piece))
+            Some(put_image(&piece).map(|()| piece))
         }
         other => {
             after = other;
@@ -659,10 +682,5 @@ fn store_all(
             "the snapshot does not match its lengths and checksums",
         ));
     }
-    store.contents.flush().map_err(io::Error::other)?;
-    Ok(Received {
-        broker,
-        writer,
-        volume,
-    })
+    Ok(broker)
 }

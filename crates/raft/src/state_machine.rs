@@ -137,7 +137,7 @@ pub(crate) struct Shared {
     pub(crate) broken: OnceLock<Failure>,
     pub(crate) hashes: Mutex<RecentHashes>,
     pub(crate) history: Mutex<History>,
-    /// Set when a leader's log has turned out to lack entries that are applied here.
+    /// Set when a leader's log has turned out to lack entries that are applied here, or a new cluster has superseded this one.
     pub(crate) forked: watch::Sender<Option<Failure>>,
     pub(crate) applying: Applying,
     /// What was committed when this process first heard from a leader.
@@ -218,8 +218,8 @@ impl Shared {
         self.removed.subscribe()
     }
 
-    pub(crate) fn mark_removed(&self) {
-        self.removed.send_replace(true);
+    pub(crate) fn set_removed(&self, is_removed: bool) {
+        self.removed.send_replace(is_removed);
     }
 
     /// The view of the state for the next snapshot.
@@ -248,6 +248,12 @@ impl Shared {
         self.snapshot_at.store(broker.now().0, Ordering::Release);
         self.snapshot_content_bytes
             .store(broker.content_bytes(), Ordering::Release);
+        self.replace_unsaved(broker, meta);
+    }
+
+    /// Replaces the state with one that no stored snapshot has.
+    pub(crate) fn replace_unsaved(&self, broker: Broker, meta: &SnapshotMeta) {
+        let index = meta.last_log_id.map_or(0, |id| id.index);
         let mut hashes = RecentHashes::default();
         hashes.record(&broker);
         *self.hashes.lock() = hashes;

@@ -102,6 +102,8 @@ pub enum Role {
     Candidate,
     /// Follows, and is to become a voter.
     Learner,
+    /// Follows, and becomes a voter only by an operator's command.
+    Standby,
     /// Belongs to no cluster yet.
     Waiting,
     /// Was removed from its cluster.
@@ -116,6 +118,7 @@ impl fmt::Display for Role {
             Self::Follower => "follower",
             Self::Candidate => "candidate",
             Self::Learner => "learner",
+            Self::Standby => "standby",
             Self::Waiting => "waiting",
             Self::Removed => "removed",
         })
@@ -135,6 +138,8 @@ pub struct MemberStatus {
     pub peer_address: String,
     /// False: a learner.
     pub voter: bool,
+    /// It is on a standby. During a switch it may still vote.
+    pub standby: bool,
     /// Highest index known to be in its log; from a leader only.
     pub matched_index: Option<u64>,
     /// Time since it last responded to the leader. Reported by a leader only.

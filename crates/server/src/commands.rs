@@ -49,6 +49,8 @@ pub(crate) enum Command {
     /// Create TLS certificates for a cluster and its clients
     #[command(subcommand)]
     Tls(TlsCommand),
+    /// Check that a backup can be restored, without restoring it
+    VerifyBackup(crate::recovery::VerifyArgs),
     /// Print a completion script for a shell
     Completions(CompletionsArgs),
     /// Print the man page, or write the pages of all commands
@@ -74,7 +76,10 @@ impl Cli {
 }
 
 /// The help group of this crate's commands.
-const NODE_COMMANDS: (&str, &[&str]) = ("Run nodes", &["serve", "dev", "demo", "bench", "tls"]);
+const NODE_COMMANDS: (&str, &[&str]) = (
+    "Run nodes",
+    &["serve", "dev", "demo", "bench", "tls", "verify-backup"],
+);
 
 const SHELL_COMMANDS: (&str, &[&str]) = ("Shell", &["completions", "man"]);
 
@@ -227,7 +232,7 @@ mod tests {
         assert_eq!(grouped_names, names);
 
         let help = grouped(program.clone()).render_help().to_string();
-        let line = "  trace        Show the history of a message";
+        let line = "  trace          Show the history of a message";
         let heading = help
             .find("\nInspect and manage messages:\n")
             .expect("there is a heading");

@@ -27,6 +27,7 @@ use crate::exit::Fatal;
 use crate::first_user::FirstUser;
 use crate::gateways::{Endpoint, Protocol};
 use crate::rabbitmq::{self, CONFIG_DIR, Translated, Variables};
+use crate::recovery;
 use crate::settings::{Overrides, Settings, host_name};
 use crate::telemetry::LogFormat;
 
@@ -49,8 +50,8 @@ pub(crate) struct ServeArgs {
     /// data, a new cluster of one. Give it once; see docs/operations.md
     #[arg(long, conflicts_with = "restore")]
     force_new_cluster: bool,
-    /// Start a new cluster of one from a file of `quorate cluster backup`. The data
-    /// directory must be empty
+    /// Start a new cluster of one from a file of `quorate cluster backup`, or with - from standard
+    /// input. The data directory must be empty
     #[arg(long, value_name = "FILE")]
     restore: Option<PathBuf>,
     /// For an operator who is locked out: make this user an administrator, with the
@@ -287,6 +288,16 @@ impl Config {
             }
             make_standalone(&mut node)?;
         }
+        // An empty variable is what a template gives for a machine without a zone.
+        let zone = settings
+            .zone
+            .as_deref()
+            .map(str::trim)
+            .filter(|zone| !zone.is_empty());
+        node.zone = match zone.map(quorate_node::types::ZoneName::new).transpose() {
+            Ok(zone) => zone,
+            Err(problem) => return refuse("zone", problem.to_string()),
+        };
         node.auto_join = known(settings.auto_join, "auto-join")?;
         if node.auto_join && node.peers.is_empty() {
             return refuse("auto-join", "needs peers, at which the node finds its cluster");
@@ -424,6 +435,11 @@ impl Config {
     /// Where the node keeps its data.
     pub(crate) fn data(&self) -> &Path {
         &self.node.data_dir
+    }
+
+    /// See [`recovery::prepare`].
+    pub(crate) fn prepare_recovery(&mut self) -> Result<Option<recovery::PipeCopy>, Fatal> {
+        recovery::prepare(&self.node.data_dir, &mut self.node.recovery)
     }
 
     /// The settings as a file.

@@ -8,7 +8,7 @@
 //! | 3 | an operator command has an unknown outcome | check whether it was applied, then retry |
 //! | 4 | no node is reachable | |
 //! | 10 | a disk write or sync failed, or the disk is full | check the disk, then restart |
-//! | 11 | data is damaged, too new, another node's or ahead of the leader's; unreadable backup | do not restart |
+//! | 11 | data is damaged, too new, another node's, superseded or ahead of the leader's; unreadable backup | do not restart |
 //! | 12 | the node was removed from its cluster | wipe it and add it as a new node |
 //! | 13 | an address is in use or cannot be bound | |
 //! | 14 | a bug: a broken invariant | report it; a restart is safe |
@@ -129,7 +129,9 @@ pub(crate) fn not_started(error: &StartError) -> Fatal {
 pub(crate) fn stopped(failure: &Failure) -> Fatal {
     let exit = match failure {
         Failure::Storage(_) | Failure::Replica { .. } => Exit::Storage,
-        Failure::Version(_) | Failure::Damaged(_) | Failure::Forked { .. } => Exit::Data,
+        Failure::Version(_) | Failure::Damaged(_) | Failure::Forked { .. } | Failure::Superseded(_) => {
+            Exit::Data
+        }
         Failure::Removed => Exit::Identity,
         Failure::Consensus(_) => Exit::Node,
     };

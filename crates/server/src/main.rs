@@ -27,6 +27,7 @@ mod hyphens;
 mod log_engine;
 mod rabbitmq;
 mod ready_file;
+mod recovery;
 mod runtime;
 mod security;
 mod settings;
@@ -58,6 +59,7 @@ fn main() -> ExitCode {
         Command::Dev(args) => runtime::run(threads, async { exit::report(dev::run(args).await) }),
         Command::Demo(args) => runtime::run(threads, async { exit::report(demo::run(args).await) }),
         Command::Tls(command) => exit::report(tls_init::run(command)),
+        Command::VerifyBackup(args) => exit::report(recovery::verify(&args)),
         Command::Completions(args) => exit::report(completions::completions(&args)),
         Command::Man(args) => exit::report(completions::man(&args)),
         Command::Bench { args, engine, login } => runtime::run(threads, async {
@@ -93,12 +95,14 @@ fn start(args: ServeArgs) -> Result<ExitCode, Fatal> {
         tracing::warn!("{warning}");
     }
     config.load_certificates()?;
+    // Before the signals are caught, so that Ctrl-C ends the wait for a pipe.
+    let backup = config.prepare_recovery()?;
     Ok(runtime::run(config.threads, async {
-        exit::report(serve(config).await)
+        exit::report(serve(config, backup).await)
     }))
 }
 
-async fn serve(config: Config) -> Result<(), Fatal> {
+async fn serve(config: Config, backup: Option<recovery::PipeCopy>) -> Result<(), Fatal> {
     let mut signals = Signals::listen()?;
     let hangups = signals::hangups()?;
     info!(version = build_info::VERSION, data = %config.data().display(), "starting");
@@ -109,6 +113,11 @@ async fn serve(config: Config) -> Result<(), Fatal> {
     let node = Node::start(config.node(client)?)
         .await
         .map_err(|error| exit::not_started(&error))?;
+    drop(backup);
+    recovery::finish(config.data());
+    if let Ok(failure) = tokio::time::timeout(std::time::Duration::ZERO, node.failed()).await {
+        return Err(recovery::stopped(config.data(), &failure));
+    }
     let ready = Ready {
         pid: std::process::id(),
         client,
@@ -134,7 +143,7 @@ async fn serve(config: Config) -> Result<(), Fatal> {
     tokio::select! {
         biased;
         set_up = Box::pin(first_user::set_up(&config, &broker)) => set_up?,
-        failure = node.failed() => return Err(exit::stopped(&failure)),
+        failure = node.failed() => return Err(recovery::stopped(config.data(), &failure)),
         at_once = signals.at_once() => return Err(at_once),
     }
 
@@ -142,7 +151,7 @@ async fn serve(config: Config) -> Result<(), Fatal> {
     gateways.serve_clients(for_clients, &broker);
     let signal = tokio::select! {
         signal = signals.next() => signal,
-        failure = node.failed() => return Err(exit::stopped(&failure)),
+        failure = node.failed() => return Err(recovery::stopped(config.data(), &failure)),
         failed = gateways.failed() => return Err(failed),
     };
 

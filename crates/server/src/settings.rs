@@ -25,6 +25,9 @@ pub(crate) struct Settings {
     /// Name of the node in status and logs [default: the host's name]
     #[arg(long)]
     pub(crate) name: Option<String>,
+    /// Availability zone or rack of the node. The replicas of a shard are spread over the zones [default: a zone of its own]
+    #[arg(long)]
+    pub(crate) zone: Option<String>,
     /// Data directory [default: quorate-data]
     #[arg(long, value_name = "DIR")]
     #[serde(deserialize_with = "path")]

@@ -35,8 +35,10 @@ pub(crate) const FORMAT_SLED: u32 = 6;
 const FORMAT_SEGMENTS: u32 = 5;
 
 const TITLE: &str = "quorate data directory";
-/// Names that do not make a directory foreign: the leftover of an interrupted creation, and the file system's own.
-const HARMLESS: [&str; 2] = ["CREATING.new", "lost+found"];
+/// Holds a backup from a pipe while it is restored.
+pub const RESTORE_FILE: &str = "RESTORE";
+/// Names that do not make a directory foreign: the leftover of an interrupted creation, a backup, and the file system's own.
+const HARMLESS: [&str; 3] = ["CREATING.new", RESTORE_FILE, "lost+found"];
 
 /// The files of one data directory.
 #[derive(Clone, Debug)]

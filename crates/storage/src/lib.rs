@@ -98,6 +98,7 @@ mod store;
 mod throttle;
 
 pub use contents::{Content, Contents};
+pub use data_dir::RESTORE_FILE;
 pub use error::{OpenError, StorageError};
 pub use files::DiskSpace;
 pub use journal::{Coverage, Journal, JournalStats};

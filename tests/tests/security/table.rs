@@ -191,6 +191,8 @@ fn rpcs(channel: &Channel, authorization: Option<String>, token: &str) -> Vec<Ro
         "ma" cluster.usage UsageRequest {};
         "ma" cluster.resources ResourcesRequest {};
         "a" cluster.add_node AddNodeRequest {};
+        "a" cluster.add_standby AddStandbyRequest {};
+        "a" cluster.switch_voters SwitchVotersRequest {};
         "a" cluster.remove_node RemoveNodeRequest { node_id: 1_u64 };
         "a" cluster.transfer_leader TransferLeaderRequest { to: 1_u64 };
         "a" cluster.snapshot SnapshotRequest {};

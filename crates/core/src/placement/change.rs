@@ -5,9 +5,10 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use quorate_mutants::mutant;
 use serde::{Deserialize, Serialize};
 
-use super::{MoveStep, Placement, ROOT, Replica, ShardRecord};
+use super::{MoveStep, Placement, REPLICAS_DEFAULT, ROOT, Replica, ShardRecord};
 use crate::broker::Broker;
 use crate::command::Destination;
 use crate::ids::{NodeId, PlacementName, ShardId, VhostName};
@@ -66,6 +67,15 @@ pub enum PlacementChange {
     Restart(ShardId, NodeId),
     /// A step of a move of queues and exchanges. From machine version 4 on.
     Move(MoveStep),
+    /// [`Create`](Self::Create) with a number of replicas, which an existing placement must have too. From machine version 4 on.
+    CreateReplicated {
+        /// Its name.
+        name: PlacementName,
+        /// As in `Create`. A small cluster gives a partition fewer nodes than `replicas`.
+        partitions: Vec<Vec<NodeId>>,
+        /// Of each shard.
+        replicas: u8,
+    },
 }
 
 impl Broker {
@@ -73,7 +83,14 @@ impl Broker {
         let (index, mut reply) = (self.index, Reply::Done);
         match change {
             PlacementChange::Create { name, partitions } => {
-                reply = Reply::Created(self.create_placement(name, partitions)?);
+                reply = Reply::Created(self.create_placement(name, partitions, None)?);
+            }
+            PlacementChange::CreateReplicated {
+                name,
+                partitions,
+                replicas,
+            } => {
+                reply = Reply::Created(self.create_placement(name, partitions, Some(*replicas))?);
             }
             PlacementChange::Delete(name) => self.delete_placement(name)?,
             PlacementChange::SetDefault(vhost, name) => {
@@ -86,7 +103,14 @@ impl Broker {
                     None => drop(self.placements.defaults.remove(vhost)),
                 }
             }
-            PlacementChange::Assign(shard, nodes) => self.shard_record(*shard)?.assign(nodes, index)?,
+            PlacementChange::Assign(shard, nodes) => {
+                let drops_old = mutant!("switch-drops-replicas") && self.sites.switching_to.is_some();
+                let record = self.shard_record(*shard)?;
+                record.assign(nodes, index)?;
+                record
+                    .replicas
+                    .retain(|replica| !(drops_old && replica.is_leaving));
+            }
             PlacementChange::Register {
                 shard,
                 node,
@@ -108,7 +132,12 @@ impl Broker {
                 if record.changed_at != *changed_at {
                     return Err(invalid("shard", "its replicas have changed".to_owned()));
                 }
-                record.replicas.retain(|replica| !replica.is_leaving);
+                // Only those on standbys remain, after `assign_standbys`.
+                let left = record.replicas.extract_if(.., |replica| replica.is_leaving);
+                record.standbys.extend(left.map(|it| Replica {
+                    is_leaving: false,
+                    ..it
+                }));
                 (record.is_settled, record.is_ready) = (true, true);
             }
             PlacementChange::Recover { shard, node, since } => {
@@ -124,8 +153,23 @@ impl Broker {
             PlacementChange::SetUnavailable(shards) => self.set_unavailable(shards),
             PlacementChange::Move(step) => self.take_step(step)?,
         }
+        self.assign_standbys();
         self.placements.changed_at = index;
         Ok(reply)
+    }
+
+    /// Gives every standby a replica of every shard. The replica of a former standby stays only if a switch will promote it.
+    pub(crate) fn assign_standbys(&mut self) {
+        let (standbys, promoted) = (&self.sites.standbys, &self.sites.switching_to);
+        for record in self.placements.shards.values_mut() {
+            let stays = |node| standbys.contains(&node) || promoted.iter().any(|all| all.contains(&node));
+            record.standbys.retain(|replica| stays(replica.node));
+            for &node in standbys {
+                if record.with_standbys().all(|replica| replica.node != node) {
+                    record.standbys.push(Replica::new(node, self.index));
+                }
+            }
+        }
     }
 
     /// Returns false if it exists.
@@ -133,6 +177,7 @@ impl Broker {
         &mut self,
         name: &PlacementName,
         partitions: &[Vec<NodeId>],
+        replicas: Option<u8>,
     ) -> Result<bool, Rejection> {
         let count = partitions.len();
         if name.as_str() == ROOT {
@@ -146,12 +191,17 @@ impl Broker {
             ));
         }
         if let Ok(existing) = self.placements.get(name) {
-            return match existing.shards.len() {
-                same if same == count => Ok(false),
-                other => Err(Rejection::PlacementConflict {
+            let has = self.placements.shards[&existing.shards[0]].replica_count();
+            let numbers = [
+                ("partitions", existing.shards.len(), count),
+                ("replicas", has, replicas.map_or(has, usize::from)),
+            ];
+            return match numbers.into_iter().find(|(_, is, asked)| is != asked) {
+                None => Ok(false),
+                Some((what, is, asked)) => Err(Rejection::PlacementConflict {
                     placement: name.clone(),
                     problem: format!(
-                        "exists with partitions: {other}, asked {count}; create another one, and move the queues there"
+                        "exists with {what}: {is}, asked {asked}; create another one, and move the queues there"
                     ),
                 }),
             };
@@ -188,6 +238,8 @@ impl Broker {
                 is_settled: false,
                 is_ready: false,
                 is_recovering: false,
+                replica_count: replicas.filter(|count| *count != REPLICAS_DEFAULT),
+                standbys: Vec::new(),
             };
             self.placements.shards.insert(*shard, record);
         }
@@ -259,9 +311,10 @@ impl ShardRecord {
         {
             return Err(invalid("nodes", format!("node {} is leaving the shard", node.0)));
         }
-        let wanted = nodes
-            .iter()
-            .map(|node| self.on(*node).copied().unwrap_or(Replica::new(*node, index)));
+        let wanted = nodes.iter().map(|node| {
+            let known = self.with_standbys().find(|replica| replica.node == *node);
+            known.copied().unwrap_or(Replica::new(*node, index))
+        });
         let leaving = self
             .replicas
             .iter()
@@ -271,17 +324,24 @@ impl ShardRecord {
             ..*replica
         });
         self.replicas = wanted.chain(leaving).collect();
+        self.standbys.retain(|replica| !nodes.contains(&replica.node));
         (self.changed_at, self.is_settled) = (index, false);
         Ok(())
     }
 
     fn recover(&mut self, node: NodeId, since: Option<u64>, index: u64) {
         self.replicas = vec![Replica::new(node, since.unwrap_or(index))];
+        self.standbys.clear();
         (self.founder, self.changed_at) = (None, index);
         (self.is_settled, self.is_recovering) = (false, true);
     }
 
     fn register(&mut self, node: NodeId, since: u64, id: NodeId, index: u64) -> Result<(), Rejection> {
+        let mut standbys = self.standbys.iter_mut();
+        if let Some(standby) = standbys.find(|replica| (replica.node, replica.since) == (node, since)) {
+            standby.id = Some(id);
+            return Ok(());
+        }
         let mut replicas = self.replicas.iter();
         let place = replicas.position(|replica| (replica.node, replica.since) == (node, since));
         let place = place.ok_or_else(|| invalid("node", "the shard is not assigned to it".to_owned()))?;
@@ -319,7 +379,7 @@ impl fmt::Display for PlacementChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let verb = |starts: &bool| if *starts { "start" } else { "end" };
         match self {
-            Self::Create { name, partitions } => {
+            Self::Create { name, partitions } | Self::CreateReplicated { name, partitions, .. } => {
                 write!(f, "create placement {name} with {} partitions", partitions.len())
             }
             Self::Delete(name) => write!(f, "delete placement {name}"),

@@ -52,6 +52,11 @@ use crate::outcome::Rejection;
 /// As the name of a placement, it keeps a queue or an exchange in the root despite a policy or a vhost's default.
 pub const ROOT: &str = "root";
 
+/// The replicas of a shard, unless its placement was created with another number.
+pub const REPLICAS_DEFAULT: u8 = 3;
+/// The numbers that a placement can be created with. An even one would survive no more failures than the next lower one.
+pub const REPLICA_COUNTS: [u8; 2] = [REPLICAS_DEFAULT, 5];
+
 /// The grants of a partition are its number plus multiples of 2 to this power, so no two partitions share a fence.
 pub(crate) const PARTITION_BITS: u32 = 8;
 
@@ -83,6 +88,12 @@ pub struct ShardRecord {
     pub is_ready: bool,
     /// Its only replica must drop all other members before it registers.
     pub is_recovering: bool,
+    /// How many replicas it should have, unless that is [`REPLICAS_DEFAULT`]. Persisted by itself.
+    #[serde(skip)]
+    pub(crate) replica_count: Option<u8>,
+    /// The learners on standbys. No node is both here and in `replicas`. Persisted by itself.
+    #[serde(skip)]
+    pub standbys: Vec<Replica>,
 }
 
 /// The assignment of a shard to a node.
@@ -137,6 +148,12 @@ impl Placements {
         records.any(|record| Some(&record.placement) == name)
     }
 
+    /// Whether no replica is moving, or about to leave a node.
+    #[must_use]
+    pub fn is_settled(&self) -> bool {
+        self.draining.is_empty() && self.shards.values().all(|record| record.is_settled)
+    }
+
     /// The placement that a shard belongs to.
     #[must_use]
     pub fn of_shard(&self, shard: ShardId) -> Option<&Placement> {
@@ -168,6 +185,17 @@ impl ShardRecord {
     #[must_use]
     pub fn on(&self, node: NodeId) -> Option<&Replica> {
         self.replicas.iter().find(|replica| replica.node == node)
+    }
+
+    /// The replicas, and then those of standbys.
+    pub fn with_standbys(&self) -> impl Iterator<Item = &Replica> + Clone {
+        self.replicas.iter().chain(&self.standbys)
+    }
+
+    /// How many replicas it should have, if the cluster has that many voters.
+    #[must_use]
+    pub fn replica_count(&self) -> usize {
+        self.replica_count.unwrap_or(REPLICAS_DEFAULT).into()
     }
 }
 

@@ -11,9 +11,6 @@ use crate::ids::QueueId;
 use crate::outcome::{Outcome, Reply};
 use crate::session::Ending;
 
-/// More grants than the entries that a recovery drops can have made. It keeps the partition's bits.
-const GRANTS_SKIPPED: u64 = 1 << 40;
-
 /// Persisted: new variants go to the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ShardChange {
@@ -21,8 +18,8 @@ pub enum ShardChange {
     SetShares(BTreeMap<QueueId, Share>),
     /// Drops those of the messages at these positions that are ready, because the partitions together exceed a limit.
     Trim(QueueId, Vec<u64>),
-    /// The shard continues from one replica, which may lack entries that clients have seen. Its sessions end, and its
-    /// fences skip those that may have been granted.
+    /// The group continues from one replica, which may lack entries that clients have seen, so its sessions end. The root
+    /// applies this too.
     Recovered,
     /// A part of the copy of a move. The root applies this too.
     Import(Box<Import>),
@@ -35,7 +32,6 @@ impl Broker {
             ShardChange::Trim(queue, positions) => self.trim(*queue, positions),
             ShardChange::Import(import) => self.import(import, contents)?,
             ShardChange::Recovered => {
-                self.grants += GRANTS_SKIPPED;
                 for session in Vec::from_iter(self.sessions.by_id.keys().copied()) {
                     self.end_session(session, Ending::Interrupted);
                 }

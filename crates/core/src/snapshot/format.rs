@@ -21,7 +21,7 @@ use crate::ids::{
 };
 use crate::leadership::LeadershipStart;
 use crate::pending_deletes::PendingDeleteHead;
-use crate::placement::{Moves, Placements, ShardRole};
+use crate::placement::{Moves, Placements, Replica, ShardRole};
 use crate::poison::{Period, Suspect, Trial};
 use crate::policy::{Policy, Sweep};
 use crate::quantum::Quantum;
@@ -30,6 +30,7 @@ use crate::rate_limit::Bucket;
 use crate::requests::{ClientHead, Executed};
 use crate::schedule::Schedule;
 use crate::session::{Consumer, SessionHead};
+use crate::sites::Sites;
 use crate::vhost::VhostInfo;
 use crate::wall_time::{DeliveryTime, WallOffset};
 
@@ -154,6 +155,10 @@ pub(super) enum Frame<'a> {
     TokenPosition(u64, u64),
     /// The messages of the pending delete before it have moved.
     Moved,
+    /// Unless they are empty.
+    Sites(Cow<'a, Sites>),
+    /// After `Placements`: a shard's number of replicas and the replicas of standbys, unless it has neither.
+    ShardReplicas(ShardId, Option<u8>, Cow<'a, [Replica]>),
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

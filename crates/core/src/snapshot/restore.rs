@@ -282,6 +282,13 @@ impl Restoring {
             Frame::UnavailableShards(shards) => {
                 std::mem::replace(&mut self.broker.placements.unavailable, shards.into_owned()).is_empty()
             }
+            Frame::ShardReplicas(shard, count, standbys) => (self.broker.placements.shards.get_mut(&shard))
+                .map(|record| (record.replica_count, record.standbys) = (count, standbys.into_owned()))
+                .is_some(),
+            Frame::Sites(sites) => {
+                self.broker.sites = sites.into_owned();
+                true
+            }
             Frame::Ceilings(ceilings) => {
                 std::mem::replace(&mut self.broker.ceilings, ceilings.into_owned()).is_empty()
             }

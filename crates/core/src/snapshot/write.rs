@@ -196,6 +196,15 @@ impl Snapshot {
                 &self.placements.unavailable,
             )))?;
         }
+        for (shard, record) in &self.placements.shards {
+            if record.replica_count.is_some() || !record.standbys.is_empty() {
+                let standbys = Cow::Borrowed(&record.standbys[..]);
+                writer.frame(&Frame::ShardReplicas(*shard, record.replica_count, standbys))?;
+            }
+        }
+        if self.sites != crate::sites::Sites::default() {
+            writer.frame(&Frame::Sites(Cow::Borrowed(&self.sites)))?;
+        }
         if !self.ceilings.is_empty() {
             writer.frame(&Frame::Ceilings(Cow::Borrowed(&self.ceilings)))?;
         }

@@ -15,6 +15,8 @@ import { alert, badge, section, table } from "../widgets.js";
 
 /** A follower that lacks more log entries than this is reported. */
 const LAG_MAX = 1_000;
+/** A standby that is further behind is reported, as by `cluster status`. */
+const STANDBY_BEHIND_MS_MAX = 30_000;
 
 /** @returns {Promise<Resources[]>} From the management API. None for a user without the role `monitor`. */
 export async function loadResources() {
@@ -37,7 +39,7 @@ export function nodesSection(cluster, resources) {
   return section(
     "Nodes",
     table(rows, ({ status }) => status.address, "No node has answered.", [
-      ["Name", ({ name }) => name],
+      ["Name", ({ name, status }) => [name, status.zone && h("small", {}, `zone ${status.zone}`)]],
       [
         "Role",
         ({ status }) =>
@@ -80,15 +82,31 @@ export function clusterProblems(cluster) {
     else if (status.diverged)
       problems.push(alert("danger", `Node ${name} has diverged and serves no clients. ${sentence(status.diverged)}`));
     else if (status.alarm) problems.push(alert("danger", `Node ${name} reports an alarm. ${sentence(status.alarm)}`));
-    else if (status.not_ready && cluster.leader)
+    else if (status.not_ready && cluster.leader && status.role !== "standby")
       problems.push(alert("warning", `Node ${name} is not ready. ${sentence(status.not_ready)}`));
     else if (status.catching_up) problems.push(alert("warning", `Node ${name} ${status.catching_up}.`));
-    else if (lag && lag > LAG_MAX)
+    else if (lag && lag > LAG_MAX && status.role !== "standby")
       problems.push(alert("warning", `Node ${name} is ${number(lag)} log entries behind the leader.`));
     for (const { problem, repair } of status.findings ?? [])
       problems.push(alert("warning", `Node ${name} ${problem}. ${sentence(repair)}`));
   }
-  return problems;
+  const leader = cluster.nodes.find(({ address }) => address === cluster.leader);
+  return [...problems, ...(leader ? siteProblems(leader) : [])];
+}
+
+/**
+ * @param {import("../types.js").NodeStatus} leader
+ * @returns {HTMLElement[]}
+ */
+function siteProblems({ standbys = [], zone_risks = [], switching_to_node_ids = [] }) {
+  const problems = [];
+  for (const { name, up, behind_ms } of standbys) {
+    const lag = behind_ms === null ? "behind for an unknown time" : `${duration(behind_ms, 2)} behind`;
+    if (!up || behind_ms === null || behind_ms > STANDBY_BEHIND_MS_MAX)
+      problems.push(alert("warning", `Standby ${name} ${up ? "" : "does not answer the leader, and "}is ${lag}.`));
+  }
+  if (switching_to_node_ids.length) problems.push(alert("warning", "A switch to other voters is running."));
+  return [...problems, ...zone_risks.map((it) => alert("warning", `${sentence(it.problem)} ${sentence(it.repair)}`))];
 }
 
 /**

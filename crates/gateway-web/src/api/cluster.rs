@@ -36,6 +36,22 @@ struct BackupInput {
 struct NewNode {
     /// `host:port` of the peer port of a node that waits.
     peer_address: String,
+    /// Add it as a standby, which has all data, never votes and serves no clients.
+    #[serde(default)]
+    standby: bool,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewVoters {
+    /// Ids, names or client addresses.
+    nodes: Vec<String>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct SwitchStarted {
+    /// Of the new voters.
+    node_ids: Vec<String>,
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -191,6 +207,7 @@ pub(super) fn routes() -> Routes {
     Routes::new()
         .routes(routes!(cluster_status))
         .routes(routes!(add_node))
+        .routes(routes!(switch_voters))
         .routes(routes!(remove_node))
         .routes(routes!(safe_to_stop))
         .routes(routes!(transfer_leader))
@@ -220,17 +237,36 @@ async fn cluster_status(ClusterCaller(client): ClusterCaller) -> Answer<ClusterS
 #[utoipa::path(post, path = "/api/v1/cluster/nodes", request_body = NewNode)]
 async fn add_node(
     ClusterCaller(client): ClusterCaller,
-    Input(NewNode { peer_address }): Input<NewNode>,
+    Input(NewNode {
+        peer_address,
+        standby,
+    }): Input<NewNode>,
 ) -> Answer<NodeAdded> {
-    let node_id = client
-        .with_timeout(COPY_WITHIN)
-        .cluster()
-        .add(&peer_address)
-        .await?;
+    let cluster = client.with_timeout(COPY_WITHIN).cluster();
+    let node_id = match standby {
+        true => cluster.add_standby(&peer_address).await?,
+        false => cluster.add(&peer_address).await?,
+    };
     Ok(Json(NodeAdded {
         node_id: node_id.to_string(),
         peer_address,
     }))
+}
+
+/// Begin to make these members the voters, and all others standbys. The cluster's status shows a running switch.
+#[utoipa::path(post, path = "/api/v1/cluster/switch", request_body = NewVoters)]
+async fn switch_voters(
+    ClusterCaller(client): ClusterCaller,
+    Input(NewVoters { nodes }): Input<NewVoters>,
+) -> Answer<SwitchStarted> {
+    let status = client.cluster().status().await?;
+    let ids = nodes
+        .iter()
+        .map(|node| find_member(node, &status))
+        .collect::<Result<Vec<_>>>()?;
+    client.cluster().switch(ids.iter().copied()).await?;
+    let node_ids = ids.iter().map(u64::to_string).collect();
+    Ok(Json(SwitchStarted { node_ids }))
 }
 
 /// Remove a member, by its id, its name or its client address. Its replicas of shards move first. If that takes more

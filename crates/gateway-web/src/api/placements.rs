@@ -24,6 +24,8 @@ use crate::problem::Problem;
 struct PlacementInput {
     /// 1 (the default) to 64. For another number later, move the queues to another placement.
     partitions: Option<u32>,
+    /// Of each shard: 3 or 5. Without it, a new placement gets 3, and an existing one may have either.
+    replicas: Option<u32>,
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -98,11 +100,11 @@ async fn show_placement(
 async fn create_placement(
     ClusterCaller(client): ClusterCaller,
     Path(name): Path<String>,
-    Input(PlacementInput { partitions }): Input<PlacementInput>,
+    Input(PlacementInput { partitions, replicas }): Input<PlacementInput>,
 ) -> Answer<PlacementCreated> {
     let created = client
         .cluster()
-        .create_placement(name, partitions.unwrap_or(1))
+        .create_placement_with_replicas(name, partitions.unwrap_or(1), replicas.unwrap_or(0))
         .await?;
     Ok(Json(created))
 }

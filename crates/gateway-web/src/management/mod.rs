@@ -77,7 +77,10 @@ async fn serve(visitor: Visitor, request: Request) -> Response {
         })
     });
     match kind {
-        Kind::Messages => handler(request).await,
+        Kind::Messages => match broker.check_not_standby() {
+            Ok(()) => handler(request).await,
+            Err(refused) => error(refused.into()),
+        },
         _ => first_step::run(&broker, kind, request, handler)
             .await
             .unwrap_or_else(error),

@@ -107,6 +107,7 @@ impl Members {
             leader: leader.map(|member| member.name.clone()).unwrap_or_default(),
             names: members
                 .into_iter()
+                .filter(|member| member.voter || !member.standby)
                 .map(|member| (member.node_id, member.name))
                 .collect(),
             unreachable: call.broker.unreachable_members(),

@@ -257,6 +257,8 @@ fn command(command: &Command, reply: Option<&Reply>, state: &State) -> (&'static
                 object! { copy: text(import.copy), count: messages.count() },
             )
         }
+        Command::ChangeShard(ShardChange::Recovered) => ("recover", object! {}),
+        Command::ChangeSites(change) => access(text(change)),
         Command::ChangeShard(change) => access(text(change)),
         Command::Define(_) => access(text("apply the root's definitions")),
         Command::ChangeSchedule { name, change } => {

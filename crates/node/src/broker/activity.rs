@@ -81,7 +81,9 @@ impl Broker {
                 self.unreachable_members().unwrap_or_default(),
             );
             let mut others = self.root().consensus.status().members;
-            others.retain(|it| it.node_id != self.node_id() && !unreachable.contains(&it.node_id));
+            others.retain(|it| {
+                it.node_id != self.node_id() && !it.standby && !unreachable.contains(&it.node_id)
+            });
             let answers = join_all(others.iter().map(async |member| {
                 let (mut client, message) = self
                     .call_node(member.node_id, ShardId::ROOT, request.clone())

@@ -101,7 +101,7 @@ impl Broker {
             .await
     }
 
-    async fn change_members<T>(
+    pub(crate) async fn change_members<T>(
         &self,
         what: &str,
         change: impl Future<Output = Result<T, MembershipError>>,
@@ -130,30 +130,62 @@ impl Broker {
     /// Starts a backup that includes everything confirmed before this call. Leader only, and one at a time,
     /// because the files that it reads stay on disk until it is dropped.
     /// Also returns the shards that it leaves out, which with `skip_unavailable` are those without a leader.
-    pub async fn backup(&self, skip_unavailable: bool) -> Result<(Backup, Vec<ShardId>), BrokerError> {
-        self.audited("start a backup", self.start_backup(skip_unavailable))
-            .await
+    ///
+    /// With `from_standby` this node must be a standby, and reads its own replicas. In a group whose leader it does not hear,
+    /// the backup then has only what has reached it.
+    pub async fn backup(
+        &self,
+        skip_unavailable: bool,
+        from_standby: bool,
+    ) -> Result<(Backup, Vec<ShardId>), BrokerError> {
+        self.audited(
+            "start a backup",
+            self.start_backup(skip_unavailable, from_standby),
+        )
+        .await
     }
 
-    async fn start_backup(&self, skip_unavailable: bool) -> Result<(Backup, Vec<ShardId>), BrokerError> {
+    async fn start_backup(
+        &self,
+        skip_unavailable: bool,
+        from_standby: bool,
+    ) -> Result<(Backup, Vec<ShardId>), BrokerError> {
         self.require_role(Role::Admin)?;
         let turn = self.shard().backup.clone().try_lock_owned();
         let turn = turn.map_err(|_| Rejection::LimitExceeded("1 backup at a time".to_owned()))?;
-        if let Some(current) = self.current_move() {
+        if from_standby && !self.is_standby() {
+            let problem =
+                "this node is not a standby; name one, or take the backup from the leader".to_owned();
+            return Err(BrokerError::Invalid {
+                field: "from_standby",
+                problem,
+            });
+        }
+        if let Some(current) = self
+            .current_move()
+            .filter(|_| !from_standby || self.consensus().hears_leader())
+        {
             self.until_move_ends(current.id).await;
         }
-        let index = self.read_barrier().await?;
+        let index = match from_standby {
+            true => self.catch_up_for_backup().await?,
+            false => self.read_barrier().await?,
+        };
         let (mut shards, mut skipped) = (Vec::new(), Vec::new());
         for shard in self.ready_shards() {
-            match self.wait_for_leader(shard).await {
-                Ok(_) => shards.push(shard),
+            let source = match from_standby {
+                true => self.copy_of(shard).map(drop),
+                false => self.wait_for_leader(shard).await.map(drop),
+            };
+            match source {
+                Ok(()) => shards.push(shard),
                 Err(_) if skip_unavailable => skipped.push(shard),
                 Err(unavailable) => return Err(unavailable),
             }
         }
         let mut backup = match shards.is_empty() {
             true => self.back_up_group().await?,
-            false => self.back_up_shards(index, shards),
+            false => self.back_up_shards(index, shards, from_standby),
         };
         backup.parts = backup
             .parts

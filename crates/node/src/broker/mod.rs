@@ -115,6 +115,8 @@ use crate::relay::Relays;
 use crate::shard::Shard;
 use crate::shard::dispatch::Dispatch;
 use crate::shard::journal::Journal;
+use crate::sites::Site;
+pub use crate::sites::{SitesView, StandbyView, ZoneRisk};
 use crate::watermarks::Levels;
 
 /// A handle on a node's broker that acts for [one caller](crate::access). Cheap to clone.
@@ -134,6 +136,7 @@ struct NodeState {
     /// To the root's leader.
     pipeline: Arc<Pipeline>,
     shards: Shards,
+    site: Site,
     /// Counts the connections that have published to placements.
     publishers: AtomicU64,
     limits: Limits,
@@ -160,6 +163,7 @@ impl Broker {
         pipeline: Arc<Pipeline>,
         subscriptions: Arc<Subscriptions>,
         limits: Limits,
+        zone: Option<quorate_core::ids::ZoneName>,
     ) -> Self {
         let consensus = root.consensus.clone();
         let checks = Checks::default();
@@ -173,6 +177,7 @@ impl Broker {
                 root,
                 pipeline,
                 shards: Shards::default(),
+                site: Site::new(zone),
                 publishers: AtomicU64::new(0),
                 limits,
                 has_caught_up: AtomicBool::new(false),
@@ -240,16 +245,26 @@ impl Broker {
     }
 
     /// Refuses, with a redirect if possible, while the node drains or has diverged.
-    pub(crate) fn check_serving(&self) -> Result<(), BrokerError> {
+    pub(crate) fn check_running(&self) -> Result<(), BrokerError> {
         if self.is_draining() {
             return Err(self.shard().redirect_or(BrokerError::ShuttingDown));
         }
         self.shard().check_not_diverged()
     }
 
+    /// [`check_running`](Self::check_running) for a client's request, which a standby refuses too.
+    pub(crate) fn check_serving(&self) -> Result<(), BrokerError> {
+        // During a switch, a standby's replica can still lead a shard.
+        if self.is_standby() && !self.is_bound_to_replica() {
+            return Err(self.shard().redirect_or(BrokerError::Standby));
+        }
+        self.check_running()
+    }
+
     /// [`check_serving`](Self::check_serving) for a client that cannot follow a redirect.
     pub(crate) fn check_open(&self) -> Result<(), BrokerError> {
         self.check_serving().map_err(|error| match error {
+            BrokerError::NotLeader(_) if self.is_standby() => BrokerError::Standby,
             BrokerError::NotLeader(_) => BrokerError::ShuttingDown,
             error => error,
         })
@@ -303,6 +318,10 @@ impl Broker {
     pub(crate) async fn until_closing(&self) {
         // The sender is in `self`, so this cannot fail.
         let _ = self.node.closing.subscribe().wait_for(|closing| *closing).await;
+    }
+
+    pub(crate) fn site(&self) -> &Site {
+        &self.node.site
     }
 
     pub(crate) fn shards(&self) -> &Shards {

@@ -32,6 +32,9 @@ impl Broker {
         if self.is_draining() {
             return Err("shutting down".to_owned());
         }
+        if self.is_standby() && !self.is_bound_to_replica() {
+            return Err("is a standby".to_owned());
+        }
         self.shard().check_current()
     }
 
@@ -41,6 +44,7 @@ impl Broker {
     pub fn caught_up(&self) -> Result<(), String> {
         if !self.node.has_caught_up.load(Ordering::Relaxed) {
             self.serves_as_voter()?;
+            self.check_zone_is_recorded()?;
             if !mutant!("ready-ignores-shards") {
                 self.replicas_caught_up()?;
             }
@@ -58,7 +62,9 @@ impl Broker {
             ..
         } = self.status();
         match role {
-            Role::Learner | Role::Waiting | Role::Removed => Err("is not a voter yet".to_owned()),
+            Role::Learner | Role::Standby | Role::Waiting | Role::Removed => {
+                Err("is not a voter yet".to_owned())
+            }
             _ if is_changing_voters => Err("waits for a change of the voters to end".to_owned()),
             _ => Ok(()),
         }
@@ -79,7 +85,14 @@ impl Broker {
                     problem,
                 });
             }
-            let mut groups = vec![(ShardId::ROOT, members)];
+            let voters = Vec::from_iter(
+                self.status()
+                    .members
+                    .iter()
+                    .filter(|it| it.voter || !it.standby)
+                    .map(|it| it.node_id),
+            );
+            let mut groups = Vec::from_iter(voters.contains(&node).then_some((ShardId::ROOT, voters)));
             self.look_at_placements(|all| {
                 let on_node = all.shards.iter().filter(|(_, record)| record.on(node).is_some());
                 groups.extend(

@@ -385,6 +385,8 @@ pub(crate) async fn supervise(broker: Broker, down_after: Duration) {
             (Err(_), _) => {
                 let why = if broker.is_draining() {
                     "is shutting down"
+                } else if broker.is_standby() {
+                    "is a standby"
                 } else {
                     "has diverged"
                 };

@@ -20,6 +20,7 @@ pub(super) fn collect(broker: &Broker, families: &mut Families) {
     let status = broker.status();
     node(broker, &status, families);
     consensus(&status, families);
+    standbys(broker, families);
     storage(&status, families);
     journal(broker, &status, families);
     watermarks(broker, families);
@@ -77,7 +78,7 @@ fn consensus(status: &Status, families: &mut Families) {
     if let Some(age) = status.quorum_ack_age {
         families.number(metric::QUORUM_ACK_AGE, &[], age.as_secs_f64());
     }
-    for member in &status.members {
+    for member in status.members.iter().filter(|it| !it.standby) {
         let id = member.node_id.0.to_string();
         let labels = [("node_id", id.as_str())];
         if let Some(matched) = member.matched_index {
@@ -96,6 +97,20 @@ fn consensus(status: &Status, families: &mut Families) {
         }
         if let Some(age) = member.ack_age {
             families.number(metric::FOLLOWER_ACK_AGE, &labels, age.as_secs_f64());
+        }
+    }
+}
+
+fn standbys(broker: &Broker, families: &mut Families) {
+    for standby in broker.standbys() {
+        let id = standby.node.0.to_string();
+        let labels = [("node", standby.name.as_str()), ("node_id", &id)];
+        families.count(metric::STANDBY_UP, &labels, standby.is_up.into());
+        if let Some(behind) = standby.behind {
+            families.number(metric::STANDBY_BEHIND, &labels, behind.as_secs_f64());
+        }
+        if let Some(bytes) = standby.behind_bytes {
+            families.count(metric::STANDBY_BEHIND_BYTES, &labels, bytes);
         }
     }
 }

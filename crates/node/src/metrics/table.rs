@@ -216,6 +216,12 @@ metrics! {
         "Bytes of the image of this node's snapshot.";
     SNAPSHOT_INDEX = Gauge "quorate_snapshot_index":
         "Index that this node's snapshot covers.";
+    STANDBY_BEHIND_BYTES = Gauge "quorate_standby_behind_bytes":
+        "Bytes that a standby lacks in all Raft groups. Absent while that is unknown.";
+    STANDBY_BEHIND = Gauge "quorate_standby_behind_seconds":
+        "Age of the oldest entry that a standby lacks in any Raft group. Absent while that is unknown.";
+    STANDBY_UP = Gauge "quorate_standby_up":
+        "1 while a standby answers the leader, which reports it.";
     STATE_HASH = Gauge "quorate_state_hash":
         "Low 52 bits of the state's hash: equal on all nodes with the same quorate_state_index.";
     STATE_INDEX = Gauge "quorate_state_index":

@@ -1,4 +1,4 @@
-//! A backup of a cluster with placements: a snapshot of each shard, from its leader, and then the root's.
+//! A backup of a cluster with placements: a snapshot of each shard, from its leader or a standby, and then the root's.
 //!
 //! The root's comes last, so it has every definition that a shard's has. Each is written when the file reaches it. A move that
 //! switches in between could leave its messages in no snapshot, so the backup then fails.
@@ -18,7 +18,7 @@ type Parts = BoxStream<'static, io::Result<Bytes>>;
 
 impl Broker {
     /// `index` is the root's read index.
-    pub(crate) fn back_up_shards(&self, index: u64, shards: Vec<ShardId>) -> Backup {
+    pub(crate) fn back_up_shards(&self, index: u64, shards: Vec<ShardId>, from_standby: bool) -> Backup {
         let in_shards = shards
             .iter()
             .filter_map(|shard| Some(self.leader_of(*shard)?.1.bytes));
@@ -30,7 +30,7 @@ impl Broker {
                 let broker = broker.clone();
                 async move {
                     broker
-                        .fetch_backup(shard, switched_at)
+                        .fetch_backup(shard, switched_at, from_standby)
                         .await
                         .map_err(|error| io::Error::other(format!("back up shard {shard}: {error}")))
                 }
@@ -46,9 +46,17 @@ impl Broker {
         self.look_at_root(|state| state.moves().switched_at)
     }
 
-    async fn fetch_backup(&self, shard: ShardId, switched_at: u64) -> Result<Parts, BrokerError> {
+    async fn fetch_backup(
+        &self,
+        shard: ShardId,
+        switched_at: u64,
+        from_standby: bool,
+    ) -> Result<Parts, BrokerError> {
         if shard == ShardId::ROOT {
-            self.root().catch_up().await?;
+            match from_standby {
+                true => self.catch_up_for_backup().await.map(drop)?,
+                false => self.root().catch_up().await?,
+            }
             let parts = self.back_up_group().await?.parts;
             return match self.switched_at() == switched_at {
                 true => Ok(parts),
@@ -56,6 +64,11 @@ impl Broker {
                     "queues were moved during the backup; take it again",
                 )),
             };
+        }
+        if from_standby {
+            let replica = self.copy_of(shard)?;
+            replica.catch_up_for_backup().await?;
+            return Ok(replica.back_up_group().await?.parts);
         }
         let leader = self.wait_for_leader(shard).await?;
         if leader == self.node_id() {
@@ -74,6 +87,25 @@ impl Broker {
         Ok(parts
             .try_take_while(|part| std::future::ready(Ok(!part.is_empty())))
             .boxed())
+    }
+
+    /// On a standby: its replica of a shard, unless that has received nothing yet.
+    pub(crate) fn copy_of(&self, shard: ShardId) -> Result<Self, BrokerError> {
+        let replica = self
+            .in_replica(shard)
+            .filter(|it| it.consensus().status().state_index > 0);
+        replica.ok_or(BrokerError::Busy(
+            "this standby has not received every shard yet; try again, or skip the unavailable ones",
+        ))
+    }
+
+    /// On a standby: applies all that this handle's group has committed, if it hears a leader. Returns the index of its state.
+    pub(crate) async fn catch_up_for_backup(&self) -> Result<u64, BrokerError> {
+        self.shard().check_not_diverged()?;
+        if self.consensus().hears_leader() {
+            self.shard().catch_up().await?;
+        }
+        Ok(self.consensus().with_state(quorate_core::Broker::index))
     }
 
     /// On a shard's leader.

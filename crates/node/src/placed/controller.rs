@@ -11,7 +11,7 @@ use quorate_core::command::Command;
 use quorate_core::ids::{NodeId, PlacementName, RequestId, ShardId, VhostName};
 use quorate_core::limits::PARTITIONS_MAX;
 use quorate_core::outcome::Reply;
-use quorate_core::placement::{PlacementChange, Placements};
+use quorate_core::placement::{PlacementChange, Placements, REPLICA_COUNTS, REPLICAS_DEFAULT};
 use quorate_raft::MembershipError;
 
 use super::link::PATIENCE;
@@ -46,13 +46,28 @@ pub(super) async fn run(broker: Broker) {
 }
 
 impl Broker {
-    /// Creates a placement, and waits briefly until it is ready. Returns true if it was created.
+    /// Creates a placement, and waits briefly until it is ready. Returns true if it was created. Without a number of
+    /// replicas, a new one gets the default, and an existing one may have any.
     pub async fn create_placement(
         &self,
         id: Option<RequestId>,
         name: PlacementName,
         partitions: usize,
+        replicas: Option<usize>,
     ) -> Answered<bool> {
+        let allowed = |asked| {
+            REPLICA_COUNTS
+                .into_iter()
+                .find(|count| usize::from(*count) == asked)
+                .ok_or(asked)
+        };
+        let replicas = replicas
+            .map(allowed)
+            .transpose()
+            .map_err(|asked| BrokerError::Invalid {
+                field: "replicas",
+                problem: format!("3 or 5, not {asked}"),
+            })?;
         if !(1..=PARTITIONS_MAX).contains(&partitions) {
             let problem = format!("1 to {PARTITIONS_MAX}, not {partitions}");
             return Err(BrokerError::Invalid {
@@ -65,12 +80,23 @@ impl Broker {
             Route::Redirect => self.rights_on_leader()?.role(Role::Admin)?,
             _ => self.require_role(Role::Admin)?,
         }
-        let partitions = self
-            .planner(&self.look_at_placements(Placements::clone))
-            .place(&name, partitions);
-        let create = PlacementChange::Create {
-            name: name.clone(),
+        let partitions = self.planner(&self.look_at_placements(Placements::clone)).place(
+            &name,
             partitions,
+            replicas.unwrap_or(REPLICAS_DEFAULT).into(),
+        );
+        // Before machine version 4, every placement has the default.
+        let can_differ = self.root().machine_version() >= MachineVersion::V4;
+        let create = match replicas.filter(|count| can_differ || *count != REPLICAS_DEFAULT) {
+            Some(replicas) => PlacementChange::CreateReplicated {
+                name: name.clone(),
+                partitions,
+                replicas,
+            },
+            None => PlacementChange::Create {
+                name: name.clone(),
+                partitions,
+            },
         };
         let (position, reply) = self.change_placement(id, create).await?;
         let is_ready = |all: &Placements| {
@@ -134,10 +160,15 @@ impl Broker {
                 format!("shard {shard} has a leader, and needs no recovery"),
             ));
         }
-        let running = record.replicas.iter().filter_map(|replica| {
-            let applied = self.report_of(replica.node)?.replicas.get(&shard)?.applied_index;
-            (applied > 0).then_some((applied, replica))
-        });
+        // Of equals, the last one is chosen.
+        let running = record
+            .standbys
+            .iter()
+            .chain(&record.replicas)
+            .filter_map(|replica| {
+                let applied = self.report_of(replica.node)?.replicas.get(&shard)?.applied_index;
+                (applied > 0).then_some((applied, replica))
+            });
         let (node, since) = match (
             running
                 .clone()
@@ -215,24 +246,22 @@ impl Broker {
         .await
     }
 
-    fn planner(&self, placements: &Placements) -> Planner {
+    pub(super) fn planner(&self, placements: &Placements) -> Planner {
         let is_up = |member: &quorate_raft::MemberStatus| {
             member.leader
                 || member.ack_age.is_some_and(|age| age < PATIENCE)
                 || self.report_of(member.node_id).is_some()
         };
-        let members = Vec::from_iter(
-            self.root()
-                .consensus
-                .status()
-                .members
-                .iter()
-                .map(|it| (it.node_id, is_up(it))),
-        );
-        Planner::new(placements, &members, |shard| self.leader_of(shard).is_some())
+        let (members, active) = (self.root().consensus.status().members, self.active_nodes());
+        let members = members.iter().filter(|it| active.contains(&it.node_id));
+        let members = Vec::from_iter(members.map(|it| (it.node_id, is_up(it))));
+        let zones = self.look_at_root(|state| state.sites().zones.clone());
+        Planner::new(placements, &members, zones, |shard| {
+            self.leader_of(shard).is_some()
+        })
     }
 
-    pub(super) fn moves_left(&self, placements: &Placements) -> usize {
+    pub(crate) fn moves_left(&self, placements: &Placements) -> usize {
         let running = placements
             .shards
             .values()
@@ -268,6 +297,10 @@ impl Broker {
             if may_restart && is_removed && self.leader_of(shard).is_none() {
                 return Some(PlacementChange::Restart(shard, self.node_id()));
             }
+        }
+        // A switch changes the root first, so that clients are not kept from a site while its shards move there.
+        if members.iter().any(|it| it.voter && it.standby) {
+            return None;
         }
         // A move that waits for a node that is down must not hold up the replacement of that node.
         let is_moving = placements.shards.iter().any(|(shard, record)| {

@@ -1,5 +1,5 @@
-//! What a shard's leader does besides serving: it applies the root's definitions, makes the wanted replicas the voters,
-//! returns the leadership to the preferred one, and ends the sessions that the root has ended.
+//! What a shard's leader does besides serving: it applies the root's definitions, makes the wanted replicas the voters and
+//! those of standbys learners, returns the leadership to the preferred one, and ends the sessions that the root has ended.
 
 use std::time::Duration;
 
@@ -110,7 +110,7 @@ impl Members<'_> {
         }
         if record.is_settled {
             self.return_leadership(&record).await?;
-            return Ok(false);
+            return self.step_learners(&record).await;
         }
         // An old state of the root could undo a move.
         if self.replica.root().catch_up().await.is_err() {
@@ -149,8 +149,20 @@ impl Members<'_> {
                 .await
                 .map(|()| false);
         }
-        if let Some(member) = status.members.iter().find(|member| !is_wanted(member.node_id)) {
-            return consensus.remove_node(member.node_id).await.map(|()| true);
+        let mut unwanted = status.members.iter().filter(|member| !is_wanted(member.node_id));
+        match unwanted.find(|member| member.voter || !member.standby) {
+            Some(member) if member.standby => {
+                let others = status
+                    .members
+                    .iter()
+                    .filter(|it| it.voter && it.node_id != member.node_id);
+                return consensus
+                    .set_voters(others.map(|it| it.node_id).collect())
+                    .await
+                    .map(|()| true);
+            }
+            Some(member) => return consensus.remove_node(member.node_id).await.map(|()| true),
+            None => {}
         }
         if let Some(preferred) = self.other_preferred(&record, &status)
             && self.transferred_for.replace(record.changed_at) != Some(record.changed_at)
@@ -163,6 +175,35 @@ impl Members<'_> {
             .propose_own(Command::ChangePlacement(Box::new(settle)), PATIENCE)
             .await;
         Ok(false)
+    }
+
+    /// In a settled shard: makes the replicas of standbys the learners. Nothing waits for them to catch up.
+    async fn step_learners(&self, record: &ShardRecord) -> Result<bool, MembershipError> {
+        let (consensus, members) = (self.replica.consensus(), self.replica.status().members);
+        let is_listed = |id| record.with_standbys().any(|it| it.id == Some(id));
+        let surplus = members.iter().find(|it| !it.voter && !is_listed(it.node_id));
+        let is_missing = |replica: &&Replica| members.iter().all(|it| Some(it.node_id) != replica.id);
+        let missing = record
+            .standbys
+            .iter()
+            .filter(is_missing)
+            .find(|it| self.is_running(it));
+        // An old state of the root could remove a replica that is about to become a voter.
+        if surplus.is_none() && missing.is_none()
+            || self.replica.root().catch_up().await.is_err()
+            || self.record().as_ref() != Some(record)
+        {
+            return Ok(false);
+        }
+        let nodes = self.replica.root().consensus.status().members;
+        match (
+            surplus,
+            missing.and_then(|it| nodes.iter().find(|node| node.node_id == it.node)),
+        ) {
+            (Some(member), _) => consensus.remove_node(member.node_id).await.map(|()| true),
+            (None, Some(node)) => consensus.add_learner(&node.peer_address).await.map(|_| true),
+            (None, None) => Ok(false),
+        }
     }
 
     async fn return_leadership(&mut self, record: &ShardRecord) -> Result<(), MembershipError> {

@@ -58,6 +58,7 @@ use tokio::task::JoinHandle;
 pub(crate) use self::ids::Partition;
 pub(crate) use self::link::{Link, PATIENCE};
 pub use self::moves::{MoveMember, MoveOptions, MoveStatus, MoveView, PAUSE_MAX_DEFAULT, RunningMove};
+pub(crate) use self::planner::Zone;
 pub(crate) use self::queues::nonzero_if_partial;
 pub(crate) use self::replicas::Replicas;
 pub use self::status::{PlacementView, PlacementsView, ReplicaRole, ReplicaView, ShardState, ShardView};

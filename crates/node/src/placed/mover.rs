@@ -13,6 +13,7 @@ use quorate_core::limits::MOVED_LEASES_MAX;
 use quorate_core::placement::{
     CopiedLease, Cursor, Export, Import, Item, Move, MoveStep, Placement, PlacementChange, ShardChange,
 };
+use quorate_raft::MemberStatus;
 use tokio::time::Instant;
 
 use super::link::PATIENCE;
@@ -28,6 +29,9 @@ const LEADERS_WITHIN: Duration = Duration::from_secs(20);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// How long a target may take to apply one import.
 const IMPORT_WITHIN: Duration = Duration::from_secs(10);
+/// How long a move waits for the standbys to have its copy. A promoted one with the switch and without the copy would lack
+/// the whole backlog.
+const STANDBYS_WITHIN: Duration = Duration::from_secs(10);
 /// The imports that are on their way while the next page is read.
 const IMPORTS_IN_FLIGHT_MAX: usize = 8;
 /// Most dedup ids in one import.
@@ -161,7 +165,35 @@ impl Broker {
         for items in dedup_ids.chunks(DEDUP_IDS_AT_ONCE) {
             transfer.send(ShardId::ROOT, items.to_vec(), Vec::new()).await?;
         }
-        transfer.finish().await
+        let ends = transfer.finish().await?;
+        if current.request.is_some() {
+            let _ = tokio::time::timeout(STANDBYS_WITHIN, self.wait_for_standbys(&ends)).await;
+        }
+        Ok(MoveStep::Switch {
+            copy,
+            leases: transfer.leases,
+        })
+    }
+
+    /// Waits until each standby that is up has these groups up to these indexes.
+    async fn wait_for_standbys(&self, ends: &[(ShardId, u64)]) {
+        let lacks = |standby: &MemberStatus, &(shard, index): &(ShardId, u64)| match shard {
+            ShardId::ROOT => standby.matched_index < Some(index),
+            _ => (self.report_of(standby.node_id)).is_some_and(|report| {
+                report
+                    .replicas
+                    .get(&shard)
+                    .is_none_or(|it| it.applied_index < index)
+            }),
+        };
+        let is_awaited = |it: &MemberStatus| {
+            it.standby
+                && it.ack_age.is_some_and(|age| age < PATIENCE)
+                && ends.iter().any(|end| lacks(it, end))
+        };
+        while self.status().members.iter().any(is_awaited) {
+            tokio::time::sleep(CHECK_EVERY / 5).await;
+        }
     }
 
     async fn wait_for_leaders(&self, groups: Vec<ShardId>) -> Result<(), Failure> {
@@ -236,7 +268,7 @@ impl Transfer {
         for (shard, (items, contents)) in parts {
             self.import(shard, items, contents)?;
         }
-        self.wait_for_imports(IMPORTS_IN_FLIGHT_MAX).await
+        self.wait_for_imports(IMPORTS_IN_FLIGHT_MAX).await.map(drop)
     }
 
     fn import(&mut self, shard: ShardId, items: Vec<Item>, contents: Vec<Bytes>) -> Result<(), Failure> {
@@ -258,28 +290,32 @@ impl Transfer {
         Ok(())
     }
 
-    async fn wait_for_imports(&mut self, left_max: usize) -> Result<(), Failure> {
+    /// Returns the log index of the last one that it has waited for.
+    async fn wait_for_imports(&mut self, left_max: usize) -> Result<u64, Failure> {
+        let mut index = 0;
         while self.in_flight.len() > left_max
             && let Some(import) = self.in_flight.pop_front()
         {
             let late = |_| BrokerError::Unknown("a target has not answered".to_owned());
-            tokio::time::timeout(IMPORT_WITHIN, import)
+            let (position, _) = tokio::time::timeout(IMPORT_WITHIN, import.with_position())
                 .await
                 .map_err(late)??;
+            index = position.index;
         }
-        Ok(())
+        Ok(index)
     }
 
-    /// Every target raises its fences, also one that has got no message.
-    async fn finish(mut self) -> Result<MoveStep, Failure> {
+    /// Every target raises its fences, also one that has got no message. Returns the last entry of the copy in each.
+    async fn finish(&mut self) -> Result<Vec<(ShardId, u64)>, Failure> {
+        let mut ends = Vec::new();
         for shard in self.targets() {
             self.import(shard, Vec::new(), Vec::new())?;
         }
-        self.wait_for_imports(0).await?;
-        Ok(MoveStep::Switch {
-            copy: self.id,
-            leases: self.leases,
-        })
+        self.wait_for_imports(self.targets().len()).await?;
+        for shard in self.targets() {
+            ends.push((shard, self.wait_for_imports(self.in_flight.len() - 1).await?));
+        }
+        Ok(ends)
     }
 }
 

@@ -1,12 +1,26 @@
 //! Decides which nodes hold the replicas of each shard. Pure, so every node can tell how many moves are left.
+//!
+//! One rule holds for every choice: a replica goes to a zone that has the fewest replicas of its shard, and within those to the
+//! node with the least load. Nodes that are down count for the first part, so that the outage of a zone doubles up in no other.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use quorate_core::ids::{NodeId, PlacementName, ShardId};
+use quorate_core::ids::{NodeId, PlacementName, ShardId, ZoneName};
 use quorate_core::placement::Placements;
 
-/// The replicas of a shard, if the cluster has that many nodes.
-pub(super) const REPLICAS: usize = 3;
+/// Nodes that can fail together.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Zone<'a> {
+    Named(&'a ZoneName),
+    /// A node without a zone is one of its own.
+    Unnamed(NodeId),
+}
+
+impl<'a> Zone<'a> {
+    pub(crate) fn of(node: NodeId, zones: &'a BTreeMap<NodeId, ZoneName>) -> Self {
+        zones.get(&node).map_or(Self::Unnamed(node), Self::Named)
+    }
+}
 
 /// A shard and its new nodes, the preferred leader first.
 pub(super) type Step = (ShardId, Vec<NodeId>);
@@ -17,16 +31,28 @@ pub(super) struct Planner {
     staying: BTreeSet<NodeId>,
     /// Those of them that are up, and may get more.
     up: BTreeSet<NodeId>,
+    zones: BTreeMap<NodeId, ZoneName>,
     is_rebalancing: bool,
 }
 
 struct Shard {
     placement: PlacementName,
     nodes: Vec<NodeId>,
+    /// How many it should have, if the cluster has that many.
+    count: usize,
     /// The nodes that it is leaving, and cannot return to yet.
     leaving: Vec<NodeId>,
     /// It has a leader, which every change needs.
     can_change: bool,
+}
+
+/// One replica goes to another node.
+struct Move {
+    step: Step,
+    /// By how many replicas of the shard its new zone has fewer.
+    zone_gain: i64,
+    /// Positive if the two nodes' [loads](Planner::load) differ less afterwards.
+    load_gain: (i64, i64),
 }
 
 impl Planner {
@@ -34,6 +60,7 @@ impl Planner {
     pub(super) fn new(
         placements: &Placements,
         members: &[(NodeId, bool)],
+        zones: BTreeMap<NodeId, ZoneName>,
         has_leader: impl Fn(ShardId) -> bool,
     ) -> Self {
         let shards = placements.shards.iter().map(|(id, record)| {
@@ -47,6 +74,7 @@ impl Planner {
             let shard = Shard {
                 placement: record.placement.clone(),
                 nodes: nodes(false).collect(),
+                count: record.replica_count(),
                 leaving: nodes(true).collect(),
                 can_change: has_leader(*id) && !record.is_recovering,
             };
@@ -62,37 +90,51 @@ impl Planner {
                 .filter(|(_, is_up)| *is_up)
                 .map(|(node, _)| *node)
                 .collect(),
+            zones,
             is_rebalancing: placements.is_rebalancing,
         }
     }
 
-    /// The nodes of each partition of a new placement. Nodes that are down are used only if too few are up.
-    pub(super) fn place(mut self, placement: &PlacementName, partitions: usize) -> Vec<Vec<NodeId>> {
-        let count = REPLICAS.min(self.staying.len());
-        let candidates = if self.up.len() >= count {
-            self.up.clone()
-        } else {
-            self.staying.clone()
-        };
+    /// The nodes of each partition of a new placement. A node that is down is used only if too few are up, or its zone is needed.
+    pub(super) fn place(
+        mut self,
+        placement: &PlacementName,
+        partitions: usize,
+        count: usize,
+    ) -> Vec<Vec<NodeId>> {
         let mut placed = Vec::new();
         for id in (0..=u16::MAX).rev().take(partitions).map(ShardId) {
-            let mut others = Vec::from_iter(candidates.iter().copied());
-            others.sort_by_key(|node| (self.leaderships(*node), self.load(*node, placement)));
-            // Leaderships are spread already, so the followers are spread by themselves.
-            others[1..].sort_by_key(|node| {
-                self.load(*node, placement).0 - i64::try_from(self.leaderships(*node)).unwrap_or(0)
-            });
-            others.truncate(count);
-            placed.push(others.clone());
-            self.shards.insert(
-                id,
-                Shard {
-                    placement: placement.clone(),
-                    nodes: others,
-                    leaving: Vec::new(),
-                    can_change: false,
-                },
-            );
+            let mut nodes = Vec::new();
+            while nodes.len() < count.min(self.staying.len()) {
+                let rank = |node: &NodeId| {
+                    let (leaderships, load) = (self.leaderships(*node), self.load(*node, placement));
+                    // Leaderships are spread by the first choice, so the followers are spread by themselves.
+                    let followed = if nodes.is_empty() {
+                        0
+                    } else {
+                        load.0 - i64::try_from(leaderships).unwrap_or(0)
+                    };
+                    (
+                        self.sharing_zone(*node, &nodes),
+                        !self.up.contains(node),
+                        followed,
+                        leaderships,
+                        load,
+                    )
+                };
+                let free = self.staying.iter().copied().filter(|node| !nodes.contains(node));
+                let next = free.min_by_key(rank);
+                nodes.extend(next);
+            }
+            placed.push(nodes.clone());
+            let shard = Shard {
+                placement: placement.clone(),
+                nodes,
+                count,
+                leaving: Vec::new(),
+                can_change: false,
+            };
+            self.shards.insert(id, shard);
         }
         placed
     }
@@ -101,8 +143,11 @@ impl Planner {
     pub(super) fn steps(mut self) -> impl Iterator<Item = Step> {
         std::iter::from_fn(move || {
             let rebalance = || {
-                self.is_rebalancing
-                    .then(|| self.even_replicas().or_else(|| self.even_leaders()))
+                self.is_rebalancing.then(|| {
+                    self.spread_zones()
+                        .or_else(|| self.even_replicas())
+                        .or_else(|| self.even_leaders())
+                })
             };
             let (id, nodes) = self.repair().or_else(|| rebalance()?)?;
             let shard = self.shards.get_mut(&id)?;
@@ -116,45 +161,65 @@ impl Planner {
     /// shard, the replica is dropped first: that move may be waiting for it, and the other node can return only afterwards.
     fn repair(&self) -> Option<Step> {
         self.changeable().find_map(|(id, shard)| {
-            let spare = self
-                .spare_nodes(shard)
-                .min_by_key(|node| self.load(*node, &shard.placement));
+            let spare = self.best_spare(shard, &self.kept(shard));
             let mut nodes = shard.nodes.clone();
             let returning = shard.leaving.iter().filter(|node| self.staying.contains(node));
             let can_drop = nodes.len() > 1 && nodes.len() + returning.count() > self.staying.len();
             match (nodes.iter().position(|node| !self.staying.contains(node)), spare) {
                 (Some(place), Some(spare)) => nodes[place] = spare,
                 (Some(place), None) if can_drop => drop(nodes.remove(place)),
-                (None, Some(spare)) if nodes.len() < REPLICAS => nodes.push(spare),
+                (None, Some(spare)) if nodes.len() < shard.count => nodes.push(spare),
                 _ => return None,
             }
             Some((id, nodes))
         })
     }
 
+    /// Whether a shard can get its next replica only in a zone that is down.
+    pub(super) fn waits_for_zone(&self, shard: ShardId) -> bool {
+        self.shards.get(&shard).is_some_and(|shard| {
+            let (kept, has_spare) = (
+                self.kept(shard),
+                self.spare_nodes(shard).any(|node| self.up.contains(&node)),
+            );
+            kept.len() < shard.count && has_spare && self.best_spare(shard, &kept).is_none()
+        })
+    }
+
+    /// Moves a replica to a zone that has fewer of its shard.
+    fn spread_zones(&self) -> Option<Step> {
+        let better = self.moves().filter(|it| it.zone_gain > 0);
+        better
+            .max_by_key(|it| (it.zone_gain, it.load_gain))
+            .map(|it| it.step)
+    }
+
     /// The move that evens out most: the replicas of each node, and then those of each placement.
     fn even_replicas(&self) -> Option<Step> {
-        let mut best = None;
-        for (id, shard) in self.changeable() {
-            let load = |node| self.load(node, &shard.placement);
-            let Some(to) = self.spare_nodes(shard).min_by_key(|node| load(*node)) else {
-                continue;
-            };
-            for (place, from) in shard
-                .nodes
-                .iter()
-                .enumerate()
-                .filter(|(_, node)| self.up.contains(node))
-            {
-                let gain = (load(*from).0 - load(to).0 - 1, load(*from).1 - load(to).1 - 1);
-                if gain > (0, 0) && best.as_ref().is_none_or(|(most, _)| gain >= *most) {
-                    let mut nodes = shard.nodes.clone();
-                    nodes[place] = to;
-                    best = Some((gain, (id, nodes)));
-                }
-            }
-        }
-        best.map(|(_, step)| step)
+        let better = self
+            .moves()
+            .filter(|it| it.zone_gain >= 0 && it.load_gain > (0, 0));
+        better.max_by_key(|it| it.load_gain).map(|it| it.step)
+    }
+
+    /// The best move of each replica whose node is up.
+    fn moves(&self) -> impl Iterator<Item = Move> {
+        let replicas = self
+            .changeable()
+            .flat_map(|(id, shard)| (0..shard.nodes.len()).map(move |place| (id, shard, place)));
+        replicas.filter_map(|(id, shard, place)| {
+            let mut nodes = shard.nodes.clone();
+            let from = Some(nodes.remove(place)).filter(|node| self.up.contains(node))?;
+            let to = self.best_spare(shard, &nodes)?;
+            let zone_gain = self.sharing_zone(from, &nodes) - self.sharing_zone(to, &nodes);
+            let (from_load, to_load) = (self.load(from, &shard.placement), self.load(to, &shard.placement));
+            nodes.insert(place, to);
+            Some(Move {
+                step: (id, nodes),
+                zone_gain,
+                load_gain: (from_load.0 - to_load.0 - 1, from_load.1 - to_load.1 - 1),
+            })
+        })
     }
 
     /// Searches from a node with few leaderships for the nearest one with at least two more, through the shards that
@@ -190,8 +255,38 @@ impl Planner {
             .map(|(id, shard)| (*id, shard))
     }
 
+    /// The nodes of a shard that stay.
+    fn kept(&self, shard: &Shard) -> Vec<NodeId> {
+        shard
+            .nodes
+            .iter()
+            .copied()
+            .filter(|node| self.staying.contains(node))
+            .collect()
+    }
+
+    /// The node for a further replica beside `others`. None if all nodes of the best zones are down.
+    fn best_spare(&self, shard: &Shard, others: &[NodeId]) -> Option<NodeId> {
+        let rank = |node: &NodeId| {
+            let load = self.load(*node, &shard.placement);
+            (self.sharing_zone(*node, others), !self.up.contains(node), load)
+        };
+        self.spare_nodes(shard)
+            .min_by_key(rank)
+            .filter(|node| self.up.contains(node))
+    }
+
+    /// How many of `others` are in a node's zone.
+    fn sharing_zone(&self, node: NodeId, others: &[NodeId]) -> i64 {
+        let zone = |node| Zone::of(node, &self.zones);
+        others
+            .iter()
+            .map(|other| i64::from(zone(*other) == zone(node)))
+            .sum()
+    }
+
     fn spare_nodes<'a>(&'a self, shard: &'a Shard) -> impl Iterator<Item = NodeId> + 'a {
-        self.up
+        self.staying
             .iter()
             .copied()
             .filter(|node| !shard.nodes.contains(node) && !shard.leaving.contains(node))
@@ -219,12 +314,15 @@ mod tests {
 
     use super::*;
 
+    const REPLICAS: usize = 3;
+
     fn planner(nodes: impl Iterator<Item = u64>, shards: BTreeMap<ShardId, Shard>) -> Planner {
         let staying = BTreeSet::from_iter(nodes.map(NodeId));
         Planner {
             shards,
             up: staying.clone(),
             staying,
+            zones: BTreeMap::new(),
             is_rebalancing: true,
         }
     }
@@ -233,6 +331,7 @@ mod tests {
         let shard = |(placement, nodes): &(PlacementName, Vec<NodeId>)| Shard {
             placement: placement.clone(),
             nodes: nodes.clone(),
+            count: REPLICAS,
             leaving: Vec::new(),
             can_change: true,
         };
@@ -241,7 +340,7 @@ mod tests {
 
     #[test]
     fn six_partitions_on_six_nodes_give_each_three_replicas_and_one_leadership() {
-        let placed = planner(0..6, BTreeMap::new()).place(&PlacementName::new("p").unwrap(), 6);
+        let placed = planner(0..6, BTreeMap::new()).place(&PlacementName::new("p").unwrap(), 6, REPLICAS);
         for node in (0..6).map(NodeId) {
             assert_eq!(placed.iter().filter(|nodes| nodes.contains(&node)).count(), 3);
             assert_eq!(placed.iter().filter(|nodes| nodes[0] == node).count(), 1);
@@ -257,6 +356,67 @@ mod tests {
         assert_eq!(steps, [vec![kept, new], vec![kept, new, leaving]]);
     }
 
+    /// Node `n` is in zone `n / 2`.
+    fn in_zones(nodes: impl Iterator<Item = u64>, shards: BTreeMap<ShardId, Shard>) -> Planner {
+        let zone = |node: u64| (NodeId(node), ZoneName::new(&(node / 2).to_string()).unwrap());
+        Planner {
+            zones: (0..8).map(zone).collect(),
+            ..planner(nodes, shards)
+        }
+    }
+
+    fn per_zone(nodes: &[NodeId]) -> Vec<usize> {
+        let mut counts =
+            Vec::from_iter((0..3).map(|zone| nodes.iter().filter(|it| it.0 / 2 == zone).count()));
+        counts.sort_unstable();
+        counts
+    }
+
+    #[test]
+    fn replicas_are_spread_over_the_zones_and_then_over_the_nodes() {
+        let name = PlacementName::new("p").unwrap();
+        for (count, spread) in [(3, [1, 1, 1]), (5, [1, 2, 2])] {
+            let placed = in_zones(0..6, BTreeMap::new()).place(&name, 6, count);
+            assert!(placed.iter().all(|nodes| per_zone(nodes) == spread), "{placed:?}");
+            for node in (0..6).map(NodeId) {
+                assert_eq!(
+                    placed.iter().filter(|nodes| nodes.contains(&node)).count(),
+                    count,
+                    "{placed:?}"
+                );
+                assert_eq!(placed.iter().filter(|nodes| nodes[0] == node).count(), 1);
+            }
+        }
+    }
+
+    #[test]
+    fn a_rebalance_repairs_a_layout_from_before_the_zones() {
+        let name = PlacementName::new("p").unwrap();
+        let mut placed = planner(0..6, BTreeMap::new()).place(&name, 6, REPLICAS);
+        assert!(placed.iter().any(|nodes| per_zone(nodes) != [1, 1, 1]));
+        let assigned = Vec::from_iter(placed.iter().map(|nodes| (name.clone(), nodes.clone())));
+        for (shard, nodes) in in_zones(0..6, shards_of(&assigned)).steps() {
+            placed[usize::from(shard.0) - 1] = nodes;
+        }
+        assert!(
+            placed.iter().all(|nodes| per_zone(nodes) == [1, 1, 1]),
+            "{placed:?}"
+        );
+        let loads = (0..6).map(|node| placed.iter().flatten().filter(|it| it.0 == node).count());
+        assert_eq!(Vec::from_iter(loads), [3; 6]);
+    }
+
+    #[test]
+    fn no_zone_gets_a_second_replica_until_the_nodes_of_one_that_is_down_are_removed() {
+        let shards = || shards_of(&[(PlacementName::new("p").unwrap(), [0, 2, 4].map(NodeId).to_vec())]);
+        let mut one_removed = in_zones([0, 1, 2, 3, 5].into_iter(), shards());
+        one_removed.up.remove(&NodeId(5));
+        assert!(one_removed.waits_for_zone(ShardId(1)));
+        assert_eq!(one_removed.repair(), None);
+        let (_, nodes) = in_zones(0..4, shards()).repair().unwrap();
+        assert_eq!(per_zone(&nodes), [0, 1, 2]);
+    }
+
     proptest! {
         #![proptest_config(ProptestConfig { cases: 64, rng_seed: proptest::test_runner::RngSeed::Fixed(36), ..ProptestConfig::default() })]
 
@@ -269,7 +429,7 @@ mod tests {
             let mut assigned = Vec::new();
             for (name, size) in sizes.into_iter().enumerate() {
                 let name = PlacementName::new(&name.to_string()).unwrap();
-                let placed = planner(0..before, shards_of(&assigned)).place(&name, size);
+                let placed = planner(0..before, shards_of(&assigned)).place(&name, size, REPLICAS);
                 assigned.extend(placed.into_iter().map(|nodes| (name.clone(), nodes)));
             }
             let after = first..first + count;

@@ -2,11 +2,9 @@
 
 use std::time::Duration;
 
-use quorate_core::ids::ShardId;
+use quorate_core::ids::{NodeId, ShardId};
 use quorate_core::placement::{Placements, ShardRecord};
-use quorate_raft::MemberStatus;
 
-use super::planner::REPLICAS;
 use crate::broker::Broker;
 
 /// A shard without a leader is waited for this long, and only while most of its voters run. It is twice the time of an
@@ -37,25 +35,24 @@ impl Broker {
 
     /// A shard that lacks a replica on a member, while enough members run to give it one.
     fn shard_under_repair(&self) -> Option<ShardId> {
-        let members = self.root().consensus.status().members;
-        let running = members
-            .iter()
-            .filter(|it| self.is_presumed_up(it.node_id))
-            .count();
-        let can_repair = running >= REPLICAS.min(members.len());
-        self.find_shard(|shard, record| can_repair && self.lacks_replica(shard, record, &members))
+        let active = self.active_nodes();
+        let running = active.iter().filter(|node| self.is_presumed_up(**node)).count();
+        self.find_shard(|shard, record| {
+            running >= record.replica_count().min(active.len())
+                && self.lacks_replica(shard, record, &active)
+                && !self
+                    .planner(&self.look_at_placements(Placements::clone))
+                    .waits_for_zone(shard)
+        })
     }
 
     /// Whether a shard has lost a replica with its node or its directory, or has fewer than the cluster's size allows, and
     /// the change that repairs this has not ended.
-    pub(super) fn lacks_replica(
-        &self,
-        shard: ShardId,
-        record: &ShardRecord,
-        members: &[MemberStatus],
-    ) -> bool {
-        let wanted = REPLICAS.min(members.len());
-        let is_member = |node| members.iter().any(|member| member.node_id == node);
+    pub(super) fn lacks_replica(&self, shard: ShardId, record: &ShardRecord, active: &[NodeId]) -> bool {
+        let wanted = record.replica_count().min(active.len());
+        // During a switch, a standby still has voters.
+        let is_member =
+            |node| active.contains(&node) || self.look_at_root(|it| it.sites().standbys.contains(&node));
         let is_voter = |node| {
             let report = self.report_of(node);
             // One that is down is not replaced.
@@ -85,7 +82,7 @@ impl Broker {
         };
         let nodes = record.replicas.iter().map(|replica| replica.node);
         let voters = nodes.filter(|node| is_running(*node) && may_vote(*node));
-        voters.count() > REPLICAS.min(record.replicas.len()) / 2
+        voters.count() > record.replica_count().min(record.replicas.len()) / 2
             && self.leaderless_since(shard).elapsed() < ELECTION_WITHIN
     }
 }

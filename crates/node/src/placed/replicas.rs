@@ -13,7 +13,8 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use quorate_core::Broker as State;
 use quorate_core::command::Command;
 use quorate_core::ids::ShardId;
-use quorate_core::placement::{PlacementChange, ShardChange, ShardRecord};
+use quorate_core::placement::{PlacementChange, Replica, ShardRecord};
+use quorate_core::recovery::RECOVERED_INDEX_MIN;
 use quorate_mutants::mutant;
 use quorate_raft::{Consensus, Failure, OpenError, Recovery, ShardDirs, StartError};
 use tracing::Instrument as _;
@@ -129,7 +130,7 @@ impl Replicas {
                 shards.extend(
                     all.shards
                         .iter()
-                        .filter(|(_, record)| record.on(own).is_some())
+                        .filter(|(_, record)| record.with_standbys().any(|it| it.node == own))
                         .map(|(shard, _)| *shard),
                 );
             });
@@ -195,21 +196,22 @@ impl Replicas {
             .await;
             return None;
         }
-        let assigned = record.as_ref().and_then(|record| record.on(node)).copied();
+        let assigned = record
+            .iter()
+            .flat_map(ShardRecord::with_standbys)
+            .find(|it| it.node == node)
+            .copied();
         let assigned = assigned.filter(|replica| !(mutant!("replica-deleted-early") && replica.is_leaving));
         let listed = assigned.map(|replica| Dir {
             shard,
             since: replica.since,
         });
         let newest = present.last().copied().filter(|dir| dir.since > index);
-        let wanted = listed
-            .filter(|_| record.as_ref().is_some_and(|it| it.is_recovering))
-            .or(newest)
-            .or(listed);
-        let recovery = record
+        let recovering = record
             .as_ref()
-            .filter(|record| record.is_recovering)
-            .map(|record| record.changed_at);
+            .filter(|it| it.is_recovering && it.on(node).is_some());
+        let recovery = recovering.map(|record| record.changed_at);
+        let wanted = listed.filter(|_| recovery.is_some()).or(newest).or(listed);
 
         let is_outdated =
             |open: &Open| Some(open.dir) != wanted || recovery.is_some() && open.recovered_at != recovery;
@@ -241,9 +243,6 @@ impl Replicas {
                     assigned.since,
                     replica.consensus().with_state(State::defined_revision),
                 );
-                if record.is_recovering && revision > 0 && !end_lost_sessions(&replica).await {
-                    return None;
-                }
                 self.propose(PlacementChange::Register {
                     shard,
                     node,
@@ -252,11 +251,16 @@ impl Replicas {
                     revision,
                 })
                 .await;
-            } else if record.founder == Some(id)
-                && !record.is_settled
-                && let Err(error) = replica.consensus().initialize().await
-            {
-                tracing::warn!(%shard, %error, "initialize a shard");
+            } else if record.founder == Some(id) && !record.is_settled {
+                // The cluster that this one was recovered from may have had a shard of this id, whose message ids must not recur.
+                if index >= RECOVERED_INDEX_MIN && replica.status().members.is_empty() {
+                    drop(replica);
+                    self.stop(shard).await;
+                    return wanted.map(|dir| (dir, Some(record.changed_at)));
+                }
+                if let Err(error) = replica.consensus().initialize().await {
+                    tracing::warn!(%shard, %error, "initialize a shard");
+                }
             }
         }
         None
@@ -272,11 +276,12 @@ impl Replicas {
     /// members. Both follow a restore or a forced new cluster, after which an operator can copy a replica's directory here.
     fn is_stranded(&self, record: &ShardRecord) -> bool {
         let members = Vec::from_iter(self.broker.status().members.iter().map(|member| member.node_id));
-        let mut is_gone = record.wanted().map(|replica| !members.contains(&replica.node));
+        let is_gone = |replica: &Replica| !members.contains(&replica.node);
         match members[..] {
             [] => false,
-            [only] if only == self.broker.node_id() => is_gone.any(|is_gone| is_gone),
-            _ => is_gone.all(|is_gone| is_gone),
+            [only] if only == self.broker.node_id() => record.replicas.iter().any(is_gone),
+            // Only an operator promotes the replica of a standby.
+            _ => record.wanted().all(is_gone) && !self.broker.is_standby(),
         }
     }
 
@@ -362,6 +367,7 @@ impl Replicas {
             Task::spawn(leader::define(bound.clone())),
             Task::spawn(leader::supervise(bound.clone(), self.leader_return_after)),
             Task::spawn(super::shares::run(bound.clone())),
+            Task::spawn(crate::sites::measure(bound.clone())),
             Task::spawn(watch(bound.clone())),
             Task::spawn(reports::describe(bound)),
         ]);
@@ -447,11 +453,4 @@ impl Dir {
             since: since.parse().ok()?,
         })
     }
-}
-
-/// Applies [`ShardChange::Recovered`] in a replica that has become its shard's only one. Returns false if it does not lead yet.
-async fn end_lost_sessions(replica: &Broker) -> bool {
-    let (shard, command) = (replica.shard(), Command::ChangeShard(ShardChange::Recovered));
-    shard.machine_version() < command.machine_version()
-        || shard.propose_own_as_leader(command, PROPOSE_WITHIN).await
 }

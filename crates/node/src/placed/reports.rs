@@ -11,7 +11,7 @@ use quorate_core::command::{Command, Publish, Target};
 use quorate_core::ids::{Millis, NodeId, QueueName, RequestId, ShardId};
 use quorate_core::outcome::Rejection;
 use quorate_core::quota::QuotaOwner;
-use quorate_raft::{LeaderInfo, Leadership};
+use quorate_raft::{Lag, LeaderInfo, Leadership};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -21,6 +21,7 @@ use super::moves::MoveStatus;
 use super::wire;
 use crate::broker::Broker;
 use crate::error::BrokerError;
+use crate::sites::Lags;
 
 const REPORT_EVERY: Duration = Duration::from_secs(1);
 /// A node whose last report is older counts as down.
@@ -40,6 +41,8 @@ pub(super) struct Reports {
     leaderless_since: Mutex<BTreeMap<ShardId, Instant>>,
     /// Of this node's replicas.
     own: Mutex<BTreeMap<ShardId, ReplicaReport>>,
+    /// Of the groups that this node leads, the root included.
+    lags: Mutex<BTreeMap<ShardId, Lags>>,
     /// The members that this node reports to, and since when.
     first_called_at: Mutex<BTreeMap<NodeId, Instant>>,
     /// This node's report has changed.
@@ -53,6 +56,20 @@ pub(super) struct NodeReport {
     /// The node is shutting down, has diverged or is past a watermark, so it should get no leadership.
     pub(super) is_unfit: bool,
     pub(super) replicas: BTreeMap<ShardId, ReplicaReport>,
+    /// Encoded after the rest, where release 0.3.0 ignores it.
+    #[serde(skip)]
+    lags: BTreeMap<ShardId, Lags>,
+}
+
+impl NodeReport {
+    fn encode(&self) -> Bytes {
+        wire::encode(&(self, &self.lags))
+    }
+
+    fn decode(payload: &[u8]) -> Result<Self, BrokerError> {
+        let with_lags = wire::decode(payload).map(|(report, lags)| Self { lags, ..report });
+        with_lags.or_else(|_| wire::decode(payload))
+    }
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -83,7 +100,7 @@ pub(super) async fn run(broker: Broker) {
     let (own, mut calls) = (broker.node_id(), JoinSet::new());
     for count in 0.. {
         let report = broker.own_report(count);
-        let payload = wire::encode(&report);
+        let payload = report.encode();
         broker.take_report(own, report);
         while calls.try_join_next().is_some() {}
         let members = Vec::from_iter(broker.status().members.iter().map(|member| member.node_id));
@@ -150,6 +167,7 @@ impl Reports {
     /// This node has stopped its replica of a shard.
     pub(super) fn forget(&self, shard: ShardId) {
         self.own.lock().remove(&shard);
+        self.lags.lock().remove(&shard);
         self.changed.notify_one();
     }
 }
@@ -225,13 +243,44 @@ impl Broker {
                 || levels.has_disk_alarm
                 || levels.has_memory_alarm,
             replicas,
+            lags: self.shards().reports.lags.lock().clone(),
         }
+    }
+
+    /// Sets what the standbys lack of a group, for this node's next report.
+    pub(crate) fn report_lags(&self, shard: ShardId, lags: Lags) {
+        let mut all = self.shards().reports.lags.lock();
+        if all.get(&shard).map_or(0, Lags::len) != lags.len() {
+            self.shards().reports.changed.notify_one();
+        }
+        match lags.is_empty() {
+            true => all.remove(&shard),
+            false => all.insert(shard, lags),
+        };
+    }
+
+    /// On the root's leader: what a standby lacks of each group, as far as the leaders know it.
+    pub(crate) fn reported_lags(&self, standby: NodeId) -> BTreeMap<ShardId, Lag> {
+        let own = self.shards().reports.lags.lock().clone();
+        let groups = self.ready_shards().into_iter().chain([ShardId::ROOT]);
+        let lags = groups.filter_map(|shard| {
+            let lag = match own.get(&shard) {
+                Some(lags) => *lags.get(&standby)?,
+                None => *self
+                    .report_of(self.leader_of(shard)?.0)?
+                    .lags
+                    .get(&shard)?
+                    .get(&standby)?,
+            };
+            Some((shard, lag))
+        });
+        lags.collect()
     }
 
     /// Takes another node's report, and returns this node's last one.
     pub(crate) fn receive_report(&self, node: NodeId, payload: &[u8]) -> Result<Bytes, BrokerError> {
-        self.take_report(node, wire::decode(payload)?);
-        Ok(wire::encode(&self.report_of(self.node_id()).unwrap_or_default()))
+        self.take_report(node, NodeReport::decode(payload)?);
+        Ok(self.report_of(self.node_id()).unwrap_or_default().encode())
     }
 
     fn take_report(&self, node: NodeId, report: NodeReport) {

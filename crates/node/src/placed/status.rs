@@ -39,6 +39,8 @@ pub struct PlacementView {
     pub exchanges: u64,
     /// The vhosts whose default it is.
     pub default_of: Vec<VhostName>,
+    /// Of each shard, if there are that many voters.
+    pub replicas: usize,
 }
 
 /// One shard.
@@ -52,6 +54,8 @@ pub struct ShardView {
     pub problem: Option<(String, String)>,
     /// The preferred leader first.
     pub replicas: Vec<ReplicaView>,
+    /// The replicas on standbys.
+    pub standbys: Vec<ReplicaView>,
     /// In any state. Without a leader, as the most advanced running replica has them.
     pub messages: u64,
     /// Of those messages.
@@ -101,6 +105,8 @@ pub enum ReplicaRole {
     Leaving,
     /// Its node does not report.
     Down,
+    /// It follows on a standby.
+    Standby,
 }
 
 impl ShardState {
@@ -124,7 +130,7 @@ impl ReplicaRole {
     /// As the API spells it.
     #[must_use]
     pub fn name(self) -> &'static str {
-        ["leader", "follower", "joining", "leaving", "down"][self as usize]
+        ["leader", "follower", "joining", "leaving", "down", "standby"][self as usize]
     }
 }
 
@@ -165,6 +171,7 @@ impl Broker {
                 is_ready: placement.shards.iter().all(|shard| all.shards[shard].is_ready),
                 queues,
                 exchanges,
+                replicas: all.shards[&placement.shards[0]].replica_count(),
                 default_of: defaults.map(|(vhost, _)| vhost.clone()).collect(),
             }
         });
@@ -180,7 +187,7 @@ impl Broker {
     fn shard_view(&self, shard: ShardId, record: &ShardRecord, members: &[MemberStatus]) -> ShardView {
         let leader = self.leader_of(shard);
         let (mut diverged, mut latest) = (None, (0, 0, 0));
-        let replicas = record.replicas.iter().map(|replica| {
+        let replicas = record.with_standbys().map(|replica| {
             let Replica { node, is_leaving, .. } = replica;
             let report = self.report_of(*node);
             let own = report.as_ref().and_then(|report| report.replicas.get(&shard));
@@ -198,6 +205,8 @@ impl Broker {
                 role: match own {
                     _ if report.is_none() => ReplicaRole::Down,
                     _ if leader.as_ref().is_some_and(|(leader, _)| leader == node) => ReplicaRole::Leader,
+                    Some(own) if record.on(*node).is_none() && own.applied_index > 0 => ReplicaRole::Standby,
+                    _ if record.on(*node).is_none() => ReplicaRole::Joining,
                     _ if *is_leaving => ReplicaRole::Leaving,
                     Some(own) if own.is_voter => ReplicaRole::Follower,
                     // Its report may be older than its promotion.
@@ -208,7 +217,8 @@ impl Broker {
                 disk_bytes: own.map_or(0, |own| own.disk_bytes),
             }
         });
-        let replicas: Vec<_> = replicas.collect();
+        let mut replicas: Vec<_> = replicas.collect();
+        let standbys = replicas.split_off(record.replicas.len());
         let down = replicas
             .iter()
             .zip(&record.replicas)
@@ -239,7 +249,7 @@ impl Broker {
                 )
             }
             None if lacks_majority => {
-                let how = if replicas.iter().any(|it| it.applied_index > 0) {
+                let how = if replicas.iter().chain(&standbys).any(|it| it.applied_index > 0) {
                     ""
                 } else {
                     " --empty"
@@ -268,7 +278,7 @@ impl Broker {
                 let repair = format!("{start}, or replace their replicas with `quorate cluster remove`");
                 (ShardState::Degraded, Some(("lacks a replica".to_owned(), repair)))
             }
-            Some(_) if self.lacks_replica(shard, record, members) => {
+            Some(_) if self.lacks_replica(shard, record, &self.active_nodes()) => {
                 let repair = "wait until it has one, and stop no node meanwhile".to_owned();
                 (
                     ShardState::Degraded,
@@ -304,6 +314,7 @@ impl Broker {
             state,
             problem,
             replicas,
+            standbys,
             messages,
             bytes,
         }

@@ -79,6 +79,7 @@ impl PubSub {
             .status()
             .members
             .into_iter()
+            .filter(|member| !member.standby)
             .map(|member| member.node_id);
         let mut answers: FuturesUnordered<_> = members
             .filter(|node| *node != consensus.node_id())

@@ -80,7 +80,7 @@ impl Members {
                 tokio::spawn(run(consensus.clone(), node, outgoing, self.dropped.clone()));
                 (queue, Arc::new(Semaphore::new(MAILBOX_BYTES_MAX)))
             };
-            if node != consensus.node_id() {
+            if node != consensus.node_id() && !member.standby {
                 self.queues
                     .insert(node, before.remove(&node).unwrap_or_else(start));
             }

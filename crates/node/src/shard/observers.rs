@@ -41,6 +41,9 @@ pub(crate) struct Observers {
     pub(crate) placements_changed_at: watch::Sender<u64>,
     /// There has been a placement.
     pub(crate) has_placements: AtomicBool,
+    /// The state lists this node as a standby.
+    pub(crate) is_standby: AtomicBool,
+    node: OnceLock<NodeId>,
     /// A copy of [`Moves::regrouped_at`](quorate_core::placement::Moves::regrouped_at).
     pub(crate) regrouped_at: AtomicU64,
     /// A copy of [`State::wall_offset`].
@@ -70,6 +73,8 @@ impl Observers {
             next_advance: watch::Sender::new(None),
             placements_changed_at: watch::Sender::new(0),
             has_placements: AtomicBool::new(false),
+            is_standby: AtomicBool::new(false),
+            node: OnceLock::new(),
             regrouped_at: AtomicU64::new(0),
             wall_offset: AtomicI64::new(0),
             audit,
@@ -89,6 +94,11 @@ impl Observers {
 
     /// Runs before an entry is answered, so that its caller's next request is routed by it.
     fn follow_placements(&self, state: &State) {
+        let is_standby = self
+            .node
+            .get()
+            .is_some_and(|own| state.sites().standbys.contains(own));
+        self.is_standby.store(is_standby, Ordering::Relaxed);
         let changed_at = state.placements().changed_at;
         if changed_at != 0 {
             self.has_placements.store(true, Ordering::Relaxed);
@@ -137,6 +147,7 @@ impl Observers {
 
 impl Observer for Observers {
     fn opened(&self, node: NodeId, journal: Chunks) {
+        self.node.get_or_init(|| node);
         self.audit.opened(node);
         self.journal.opened(journal);
     }

@@ -9,7 +9,8 @@ use quorate_node::admin::{JSON_DEPTH_MAX, check_nesting};
 use quorate_node::broker::undeclared;
 use quorate_node::types::{
     Binding, Destination, ExchangeKind, ExchangeName, ExchangeSettings, Pattern, PlacementName, Policy,
-    PolicyKind, QueueName, QueueType, Quota, QuotaOwner, Settings, User, UserName, VhostInfo, VhostName,
+    PolicyKind, QueueName, QueueType, Quota, QuotaOwner, REPLICAS_DEFAULT, Settings, User, UserName,
+    VhostInfo, VhostName,
 };
 use quorate_node::{Broker, BrokerError};
 use serde::Serialize;
@@ -206,11 +207,15 @@ fn vhost_limits((owner, quota): (&QuotaOwner, &Quota)) -> Option<format::Paramet
     })
 }
 
-fn placement((name, partitions): (&PlacementName, &usize), topology: &Topology) -> format::Placement {
+fn placement(
+    (name, &(partitions, replicas)): (&PlacementName, &(usize, usize)),
+    topology: &Topology,
+) -> format::Placement {
     let defaults = topology.default_placements.iter().filter(|(_, it)| *it == name);
     format::Placement {
         name: name.to_string(),
-        partitions: *partitions,
+        partitions,
+        replicas: (replicas != usize::from(REPLICAS_DEFAULT)).then_some(replicas),
         default_of: defaults.map(|(vhost, _)| vhost.to_string()).collect(),
     }
 }

@@ -58,6 +58,9 @@ pub(super) struct Vhost {
 pub(super) struct Placement {
     pub(super) name: String,
     pub(super) partitions: usize,
+    /// Of each shard. An export leaves out the default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) replicas: Option<usize>,
     /// The vhosts whose default it is.
     #[serde(default)]
     pub(super) default_of: Vec<String>,

@@ -431,9 +431,11 @@ impl Import<'_> {
                     .execute(Command::BindAsDeclared { binding, arguments })
                     .await
                     .map(drop),
-                Change::Placement(name, partitions, vhosts) => {
+                Change::Placement(name, (partitions, replicas), vhosts) => {
                     for _ in 0..PLACEMENT_WAITS_MAX {
-                        broker.create_placement(None, name.clone(), partitions).await?;
+                        broker
+                            .create_placement(None, name.clone(), partitions, Some(replicas))
+                            .await?;
                         let all = broker.placements().await?.placements;
                         if all.iter().any(|it| it.name == name && it.is_ready) {
                             break;

@@ -9,8 +9,8 @@ use quorate_node::broker::undeclared;
 use quorate_node::types::{
     Binding, Destination, ExchangeKind, ExchangeName, ExchangeSettings, ExchangeSettingsPatch,
     PARTITIONS_MAX, Permissions, PlacedBy, PlacementName, Policy, PolicyId, PolicyKind, PolicyName,
-    QueueName, Quota, QuotaOwner, Settings, SettingsPatch, TopicPermissions, User, UserName, VhostInfo,
-    VhostName,
+    QueueName, Quota, QuotaOwner, REPLICA_COUNTS, REPLICAS_DEFAULT, Settings, SettingsPatch,
+    TopicPermissions, User, UserName, VhostInfo, VhostName,
 };
 use serde::Deserialize as _;
 use serde_json::Value;
@@ -41,7 +41,7 @@ pub(super) enum Change {
     /// With the declared arguments that must be stored.
     Binding(Binding, Option<String>),
     /// With its partitions, and the vhosts that get it as their default.
-    Placement(PlacementName, usize, Vec<VhostName>),
+    Placement(PlacementName, (usize, usize), Vec<VhostName>),
 }
 
 /// The change that a definition needs, none if the cluster has it already, or why it cannot be imported.
@@ -107,16 +107,32 @@ impl Planner {
             .map(|vhost| self.existing_vhost(Some(vhost)));
         let mut vhosts = vhosts.collect::<Result<Vec<_>, _>>()?;
         let known = self.topology.placements.get(&name).copied();
-        if let Some(is) = known.filter(|is| *is != partitions) {
-            return equivalent(&[format!("partitions: is {is}, asked {partitions}")]);
+        let replicas = given
+            .replicas
+            .or(known.map(|it| it.1))
+            .unwrap_or(REPLICAS_DEFAULT.into());
+        if !REPLICA_COUNTS.map(usize::from).contains(&replicas) {
+            return Err(Invalid(format!(
+                "a placement has 3 or 5 replicas, not {replicas}"
+            )));
         }
-        self.topology.placements.insert(name.clone(), partitions);
+        match known {
+            Some((is, _)) if is != partitions => {
+                return equivalent(&[format!("partitions: is {is}, asked {partitions}")]);
+            }
+            Some((_, is)) if is != replicas => {
+                return equivalent(&[format!("replicas: is {is}, asked {replicas}")]);
+            }
+            _ => {}
+        }
+        let size = (partitions, replicas);
+        self.topology.placements.insert(name.clone(), size);
         let defaults = &mut self.topology.default_placements;
         vhosts.retain(|vhost| defaults.insert(vhost.clone(), name.clone()).as_ref() != Some(&name));
         Ok(match known {
-            None => Some(Step::Create(Change::Placement(name, partitions, vhosts))),
+            None => Some(Step::Create(Change::Placement(name, size, vhosts))),
             Some(_) if vhosts.is_empty() => None,
-            Some(_) => Some(Step::Update(Change::Placement(name, partitions, vhosts))),
+            Some(_) => Some(Step::Update(Change::Placement(name, size, vhosts))),
         })
     }
 

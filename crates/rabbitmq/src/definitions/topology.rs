@@ -21,7 +21,8 @@ pub(super) struct Topology {
     pub(super) parameters: BTreeMap<String, String>,
     pub(super) policies: BTreeMap<PolicyId, Policy>,
     /// Each with the number of its partitions.
-    pub(super) placements: BTreeMap<PlacementName, usize>,
+    /// The numbers of partitions and of replicas.
+    pub(super) placements: BTreeMap<PlacementName, (usize, usize)>,
     pub(super) default_placements: BTreeMap<VhostName, PlacementName>,
     pub(super) users: BTreeMap<UserName, User>,
     pub(super) queues: BTreeMap<QueueName, Settings>,
@@ -66,7 +67,9 @@ impl Topology {
                 .into_iter()
                 .map(|vhost| (vhost, placement.name.clone()));
             topology.default_placements.extend(defaults);
-            topology.placements.insert(placement.name, placement.shards.len());
+            topology
+                .placements
+                .insert(placement.name, (placement.shards.len(), placement.replicas));
         }
         let add = |queue: QueueView| {
             topology.paused.extend(queue.paused.then(|| queue.name.clone()));

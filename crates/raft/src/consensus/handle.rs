@@ -2,6 +2,7 @@
 //!
 //! An `async fn` is compiled again in each crate that awaits it, so the large ones return boxed futures.
 
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -35,9 +36,11 @@ use crate::error::{ContentError, Failure, MembershipError, ProposeError, ReadErr
 use crate::identity::ClusterId;
 use crate::leadership::{Leadership, describe};
 use crate::log_store::Appended;
+use crate::membership::Joining;
 use crate::network::pool::ChannelKind;
 use crate::reads;
 use crate::redundancy::Redundancy;
+use crate::standby::Lag;
 use crate::state_machine::members;
 use crate::status::{Alarm, Status};
 use crate::time::{QuorumClock, lower_median};
@@ -419,6 +422,36 @@ impl Consensus {
     #[inline(never)]
     pub fn add_node<'a>(&'a self, peer_address: &'a str) -> BoxFuture<'a, Result<NodeId, MembershipError>> {
         Box::pin(self.inner.membership.add(peer_address, None))
+    }
+
+    /// Adds the node at `peer_address` as a learner that stays one, in place of a learner that had this address. Leader only.
+    #[inline(never)]
+    pub fn add_learner<'a>(
+        &'a self,
+        peer_address: &'a str,
+    ) -> BoxFuture<'a, Result<NodeId, MembershipError>> {
+        let added = self.inner.membership.add_learner(peer_address, Joining::Standby);
+        Box::pin(async { Ok(NodeId(added.await?.0)) })
+    }
+
+    /// Waits until a learner has nearly all of the log. Fails if it makes no progress. Leader only.
+    #[inline(never)]
+    pub fn wait_for_learner(&self, node: NodeId) -> BoxFuture<'_, Result<(), MembershipError>> {
+        Box::pin(self.inner.membership.caught_up(node.0))
+    }
+
+    /// Makes these members the voters. The other voters are removed, unless one is on a standby: then they stay as learners.
+    /// Leader only.
+    #[inline(never)]
+    pub fn set_voters(&self, voters: BTreeSet<NodeId>) -> BoxFuture<'_, Result<(), MembershipError>> {
+        let (membership, voters) = (&self.inner.membership, voters.iter().map(|it| it.0).collect());
+        Box::pin(async move { membership.set_voters(voters, &membership.lead()?).await })
+    }
+
+    /// What a member lacks of this leader's log at cluster time `now`. None if that is unknown.
+    #[inline(never)]
+    pub fn lag(&self, member: NodeId, now: Timestamp) -> BoxFuture<'_, Option<Lag>> {
+        Box::pin(self.inner.membership.lag(member.0, now, &self.inner.contents))
     }
 
     /// While this is set, adding a node waits, also one that asks to join.

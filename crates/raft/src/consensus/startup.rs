@@ -141,8 +141,9 @@ impl Consensus {
 
         let (dir, options) = (config.data_dir.clone(), config.storage.clone());
         let store = Arc::new(open(dir, options).await?);
+        let machine = StateMachine::new(store.identity().node_id, Arc::clone(&store), observer);
         if let Some(recovery) = &config.recovery {
-            Box::pin(recovery.run(&store, &member, &config)).await?;
+            Box::pin(recovery.run(&machine, &member, &config)).await?;
         }
         let identity = Arc::new(Identity::new(
             Arc::clone(&store),
@@ -152,7 +153,6 @@ impl Consensus {
         ));
         let node_id = identity.node_id;
         let pool = Pool::new(&config);
-        let machine = StateMachine::new(node_id, Arc::clone(&store), observer);
         let shared = machine.shared();
         let log = LogStore::new(store.log.clone());
         let (appended, election_hold) = (log.appended(), log.election_hold.clone());
@@ -253,6 +253,7 @@ impl Consensus {
             raft: raft.clone(),
             pool: pool.clone(),
             seen,
+            state: Arc::clone(&shared),
             config: config.clone(),
         };
         let lease = config.election_timeout_max;
@@ -270,7 +271,7 @@ impl Consensus {
                 pool,
                 config.clone(),
             )),
-            spawn(compaction::run(raft.clone(), Arc::clone(&shared), config)),
+            spawn(compaction::run(membership.clone(), config)),
             spawn(compaction::measure(shared, Arc::clone(&inner.disk))),
             spawn(fail_with(Arc::downgrade(&inner), async {
                 Some(Failure::Version(monitor.await))
@@ -278,12 +279,21 @@ impl Consensus {
             spawn(fail_with(Arc::downgrade(&inner), async move {
                 forked.wait_for(Option::is_some).await.ok()?.clone()
             })),
-            spawn(membership.finish_changes()),
+            spawn(membership.clone().finish_changes()),
             spawn(watch_failures(Arc::downgrade(&inner))),
             spawn(watch_removal(Arc::downgrade(&inner), contact)),
         ];
         if is_root {
             inner.tasks.lock().push(spawn(bootstrap.run()));
+            inner
+                .tasks
+                .lock()
+                .push(spawn(membership.clone().tell_superseded()));
+            membership.ask_standbys().await;
+            let superseded = membership.state.forked.borrow().clone();
+            if let Some(failure) = superseded {
+                inner.fail(failure);
+            }
         }
         if store.log.blocks() {
             inner.tasks.lock().push(spawn(watchdog.run()));
@@ -388,7 +398,7 @@ async fn watch_removal(inner: std::sync::Weak<Inner>, contact: Arc<Contact>) {
     }
     tokio::time::sleep(LINGER).await;
     if let Some(inner) = inner.upgrade() {
-        inner.shared.mark_removed();
+        inner.shared.set_removed(true);
         inner.fail(Failure::Removed);
     }
 }

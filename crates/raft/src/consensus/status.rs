@@ -18,7 +18,7 @@ impl Inner {
         let membership = &metrics.membership_config;
         let own = self.identity.node_id;
         let voters: Vec<u64> = membership.voter_ids().collect();
-        let known = members(membership);
+        let (known, standbys) = (members(membership), self.membership.standbys());
         let matched = |id: &u64| {
             metrics
                 .replication
@@ -36,6 +36,7 @@ impl Inner {
             ServerState::Leader => Role::Leader,
             ServerState::Candidate => Role::Candidate,
             ServerState::Follower => Role::Follower,
+            ServerState::Learner if standbys.contains(&own) => Role::Standby,
             ServerState::Learner | ServerState::Shutdown if known.contains_key(&own) => Role::Learner,
             ServerState::Learner | ServerState::Shutdown => Role::Waiting,
         };
@@ -88,6 +89,7 @@ impl Inner {
                     client_address: member.client_address,
                     peer_address: member.peer_address,
                     voter: voters.contains(&id),
+                    standby: standbys.contains(&id),
                     matched_index: matched(&id).map(|at| at.index),
                     ack_age: acked(&id).map(|at| at.elapsed()),
                     leader: metrics.current_leader == Some(id),

@@ -1,6 +1,6 @@
 //! Routes the requests on the peer port to the Raft groups of this node, by the shard in their envelope.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -8,6 +8,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
 use parking_lot::RwLock;
 use quorate_core::ids::{ShardId, Timestamp};
+use quorate_core::placement::ShardRecord;
 use quorate_core::{MachineVersion, WallOffset};
 use quorate_proto::internal as wire;
 use quorate_proto::internal::peer_server::Peer;
@@ -51,6 +52,28 @@ impl Groups {
         })
     }
 
+    /// The Raft ids of a group's members that are on standbys, according to this node's root. During a switch that is any
+    /// replica of a shard, because the switch can be reversed.
+    pub(crate) fn standbys(&self, shard: ShardId) -> BTreeSet<u64> {
+        let Ok(root) = self.of(None) else {
+            return BTreeSet::new();
+        };
+        let state = root.state.broker.read();
+        let nodes = &state.sites().standbys;
+        if shard == ShardId::ROOT {
+            return nodes.iter().map(|node| node.0).collect();
+        }
+        let replicas = state
+            .placements()
+            .shards
+            .get(&shard)
+            .into_iter()
+            .flat_map(ShardRecord::with_standbys);
+        let on_standbys =
+            replicas.filter(|it| nodes.contains(&it.node) || state.sites().switching_to.is_some());
+        on_standbys.filter_map(|it| Some(it.id?.0)).collect()
+    }
+
     /// The cluster time of the root's last applied entry.
     pub(crate) fn root_time(&self) -> Option<Timestamp> {
         Some(self.of(None).ok()?.state.broker.read().now())
@@ -76,7 +99,7 @@ impl Groups {
         });
         let hello = wire::HelloRequest {
             envelope: envelope.clone(),
-            peer_address: String::new(),
+            ..wire::HelloRequest::default()
         };
         let hello = self.hello(Request::new(hello)).await.ok()?;
         let info = self.join_info(Request::new(wire::JoinInfoRequest { envelope }));

@@ -95,6 +95,7 @@ impl PeerService {
         host_node: u64,
     ) -> Result<Response<wire::HelloResponse>, Status> {
         let request = request.into_inner();
+        self.membership.stop_if_superseded(&request.superseded);
         let cluster = request.envelope.as_ref().map(|envelope| &envelope.cluster_id);
         let is_foreign = cluster.is_some_and(|id| !id.is_empty() && !self.identity.is_own_cluster(id));
         if is_foreign && !request.peer_address.is_empty() {
@@ -139,6 +140,7 @@ impl PeerService {
             clock: Some(self.membership.clocks()),
             stopping: self.membership.groups.is_stopping.load(Ordering::Relaxed),
             host_node,
+            superseded: crate::superseded::listed(&state),
             certificate_expired: self.membership.pool.transport().is_certificate_expired(),
         }))
     }

@@ -280,6 +280,17 @@ impl Cluster for Node {
         Ok(Response::new(v1::UsageResponse::default()))
     }
 
+    async fn add_standby(&self, request: Request<v1::AddStandbyRequest>) -> Answer<v1::AddStandbyResponse> {
+        self.reply(request)
+    }
+
+    async fn switch_voters(
+        &self,
+        request: Request<v1::SwitchVotersRequest>,
+    ) -> Answer<v1::SwitchVotersResponse> {
+        self.reply(request)
+    }
+
     async fn create_placement(
         &self,
         request: Request<v1::CreatePlacementRequest>,

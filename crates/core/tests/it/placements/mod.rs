@@ -8,6 +8,7 @@ mod replicas;
 mod rules;
 mod shards;
 mod shares;
+mod standbys;
 
 use quorate_core::command::{Command, ExchangeSettingsPatch, SettingsPatch};
 use quorate_core::ids::{NodeId, PlacementName, PolicyName, ShardId, VhostName};

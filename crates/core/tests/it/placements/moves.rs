@@ -19,8 +19,8 @@ use quorate_core::policy::Policy;
 use quorate_core::version::MachineVersion;
 
 use super::{
-    ONE, THREE, change, declare, default_exchange, delete, name, placed, placed_exchange, policy, set_default,
-    set_policy, update,
+    ONE, THREE, change, declare, default_exchange, delete, name, placed, placed_exchange, policy,
+    set_default, set_policy, update,
 };
 use crate::log::{Log, SESSION, attach, binding, declare_exchange, exchange, get, patch, queue, subscribe};
 
@@ -717,7 +717,11 @@ fn no_change_of_a_policy_puts_one_in_force_that_strands_dead_letters() {
         ..policy("shield", pattern, patch!(length_max: 9))
     };
     root.run(Command::SetPolicy(shield("^local$").into()));
-    let outranked = policy("p", "^local$", patch!(dead_letter_exchange: Some(exchange("dlx"))));
+    let outranked = policy(
+        "p",
+        "^local$",
+        patch!(dead_letter_exchange: Some(exchange("dlx"))),
+    );
     root.run(Command::SetPolicy(outranked.clone().into()));
 
     let advice = "quorate placement move local --to one";

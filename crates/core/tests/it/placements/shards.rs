@@ -74,6 +74,9 @@ fn a_recovery_ends_the_sessions_and_skips_the_fences_that_may_be_lost() {
     let mut shard = root_with_queue("three", patch!()).shard(THREE[1]);
     shard.run(subscribe(ConsumerId(1), "q", 1, false));
     let before = shard.run(publish()).remove(0).token.grant;
+    shard
+        .broker
+        .skip_fences(quorate_core::recovery::RECOVERED_INDEX_MIN + 1);
     shard.run(Command::ChangeShard(ShardChange::Recovered));
     assert!(shard.broker.session(SESSION).is_none());
     shard.run(attach());

@@ -592,6 +592,7 @@ impl Model {
             | Command::RouteLetters { .. }
             | Command::SetCopyLimits(_)
             | Command::BindAsDeclared { .. }
+            | Command::ChangeSites(_)
             | Command::ChangeShard(_)
             | Command::ChangeAccess(_) => unreachable!("random logs have none"),
             Command::PauseQueue { name, paused } => {

@@ -1,0 +1,69 @@
+//! Keeps a recovered group from reusing message ids and fences.
+//!
+//! A recovery does not know how far the lost log had come, and the same backup may be restored twice. So the log continues at
+//! an index that follows from the wall clock, and that no log can have reached yet. Message ids derive from the index, and the
+//! fences skip in proportion.
+
+use crate::broker::Broker;
+use crate::ids::Timestamp;
+use crate::placement::PARTITION_BITS;
+
+/// Every recovery continues at this index or above, which no log reaches otherwise.
+pub const RECOVERED_INDEX_MIN: u64 = 1 << 40;
+/// 2026-01-01, from when the indexes are counted.
+const EPOCH: Timestamp = Timestamp(1_767_225_600_000);
+/// More than a group writes. The 48 bits of an index last for 69 years at this rate.
+const ENTRIES_PER_MS: u64 = 128;
+/// A later time than this index stands for is taken for a wrong clock, which must not use up the indexes.
+const BY_CLOCK_MAX: u64 = 3 << 46;
+/// Entries that are skipped if the clock is wrong: those of nine hours at the rate above.
+const ENTRIES_SKIPPED: u64 = 1 << 32;
+/// That is 64,000 leases a second in a shard, and keeps fences below 2^53 for 17 years, so that JSON holds them exactly.
+const GRANTS_PER_ENTRY: u64 = 128;
+
+/// The index at which a log continues that is recovered at wall time `now`, and whose last entry has index `last`.
+#[must_use]
+pub fn index_after(last: u64, now: Timestamp) -> u64 {
+    let by_clock = (now.since(EPOCH).0.saturating_mul(ENTRIES_PER_MS)).saturating_add(RECOVERED_INDEX_MIN);
+    match now > EPOCH && (last + 1..BY_CLOCK_MAX).contains(&by_clock) {
+        true => by_clock,
+        false => (last + ENTRIES_SKIPPED).max(RECOVERED_INDEX_MIN),
+    }
+}
+
+impl Broker {
+    /// Skips the fences that the lost entries before `index` may have granted. No entry records this, so the recovered log
+    /// must begin with a snapshot.
+    pub fn skip_fences(&mut self, index: u64) {
+        let skipped = (index - self.index) * GRANTS_PER_ENTRY;
+        let skipped = skipped.max((index * GRANTS_PER_ENTRY).saturating_sub(self.grants));
+        self.grants += skipped.next_multiple_of(1 << PARTITION_BITS);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::Millis;
+
+    #[test]
+    fn a_later_recovery_continues_above_an_earlier_one_whatever_it_starts_from() {
+        let (now, later) = (
+            EPOCH.after(Millis(1 << 35)),
+            EPOCH.after(Millis((1 << 35) + 1_000)),
+        );
+        let first = index_after(500, now);
+        for last in [0, 500, first, first + 50_000] {
+            assert!(index_after(last, later) > first + 50_000, "from {last}");
+        }
+    }
+
+    #[test]
+    fn a_wrong_clock_skips_a_fixed_number_of_entries() {
+        let last = index_after(500, EPOCH.after(Millis(1 << 35)));
+        for now in [Timestamp(0), EPOCH.after(Millis(1)), Timestamp::NEVER] {
+            assert_eq!(index_after(last, now), last + ENTRIES_SKIPPED);
+        }
+        assert_eq!(index_after(500, Timestamp(0)), RECOVERED_INDEX_MIN);
+    }
+}

@@ -1,0 +1,171 @@
+//! Adds a standby, and sums up its lag.
+//!
+//! The leader of each Raft group measures what a standby lacks of its log, and [reports](crate::placed) that to all nodes.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use quorate_core::ids::{NodeId, ShardId, Timestamp};
+use quorate_core::sites::SiteChange;
+use quorate_raft::{Lag, MembershipError};
+
+use super::{CHECK_EVERY, command};
+use crate::broker::{Broker, MembershipChange};
+use crate::placed::PATIENCE;
+use crate::shard::upgrade;
+
+/// A standby that has not answered the leader for this long is down.
+const DOWN_AFTER: Duration = Duration::from_secs(3);
+/// A standby that is less far behind has caught up.
+const CAUGHT_UP: Duration = Duration::from_secs(5);
+
+/// What each standby lacks of one group, by its id in the root.
+pub(crate) type Lags = BTreeMap<NodeId, Lag>;
+
+/// A standby, as the root's leader knows it.
+#[derive(Clone, Debug)]
+pub struct StandbyView {
+    /// Its id.
+    pub node: NodeId,
+    /// Its name.
+    pub name: String,
+    /// It answers the leader.
+    pub is_up: bool,
+    /// The age of the oldest entry that it lacks in any group, if that is known for all.
+    pub behind: Option<Duration>,
+    /// What it lacks in all groups together, if that is known for all.
+    pub behind_bytes: Option<u64>,
+}
+
+impl StandbyView {
+    pub(super) fn has_caught_up(&self) -> bool {
+        self.is_up && self.behind.is_some_and(|behind| behind < CAUGHT_UP)
+    }
+}
+
+/// Keeps the lags of a group current while this node leads it.
+pub(crate) async fn measure(group: Broker) {
+    let shard = group.consensus().shard();
+    // The time of the oldest entry that each lacks, for when the log no longer has that entry.
+    let mut oldest = BTreeMap::<NodeId, Timestamp>::new();
+    loop {
+        let mut lags = Lags::new();
+        if let Some(now) = group.shard().clock.now() {
+            for (node, member) in group.standby_members(shard) {
+                let Some(mut lag) = group.consensus().lag(member, now).await else {
+                    continue;
+                };
+                if let Some(age) = lag.age {
+                    oldest.insert(node, Timestamp(now.0.saturating_sub(age.as_millis() as u64)));
+                }
+                lag.age = oldest
+                    .get(&node)
+                    .map(|at| Duration::from_millis(now.since(*at).0));
+                lags.insert(node, lag);
+            }
+        }
+        oldest.retain(|node, _| lags.contains_key(node));
+        group.report_lags(shard, lags);
+        tokio::time::sleep(2 * CHECK_EVERY).await;
+    }
+}
+
+impl Broker {
+    /// Adds the node at a peer address as a standby, and waits until it has caught up in the root and in every shard that has a
+    /// leader.
+    #[inline(never)]
+    pub fn add_standby<'a>(&'a self, peer_address: &'a str) -> BoxFuture<'a, MembershipChange<NodeId>> {
+        Box::pin(async move {
+            self.check_login_is_not_required("address")?;
+            upgrade::fitted(
+                command(SiteChange::AddStandby(self.node_id())),
+                self.root().machine_version(),
+            )?;
+            let add = async {
+                let node = self.consensus().add_learner(peer_address).await?;
+                if !self
+                    .root()
+                    .propose_own_as_leader(command(SiteChange::AddStandby(node)), PATIENCE)
+                    .await
+                {
+                    let problem = format!(
+                        "node {} is a learner, and may not be a standby yet; add it again",
+                        node.0
+                    );
+                    return Err(MembershipError::Unknown(problem));
+                }
+                self.consensus().wait_for_learner(node).await?;
+                self.wait_for_shards_of(node).await.map(|()| node)
+            };
+            self.change_members(&format!("add the standby at {peer_address}"), add)
+                .await
+        })
+    }
+
+    async fn wait_for_shards_of(&self, node: NodeId) -> Result<(), MembershipError> {
+        loop {
+            let lags = self.reported_lags(node);
+            let lacks = |shard: &ShardId| {
+                lags.get(shard)
+                    .and_then(|it| it.age)
+                    .is_none_or(|age| age >= CAUGHT_UP)
+            };
+            let mut led = self
+                .ready_shards()
+                .into_iter()
+                .filter(|it| self.leadership_of(*it).leader.is_some());
+            if !lacks(&ShardId::ROOT) && !led.any(|shard| lacks(&shard)) {
+                return Ok(());
+            }
+            if !self.standbys().iter().any(|it| it.node == node && it.is_up) {
+                let problem = format!(
+                    "node {} is a standby, and has not caught up; see `quorate cluster status`",
+                    node.0
+                );
+                return Err(MembershipError::Unknown(problem));
+            }
+            tokio::time::sleep(CHECK_EVERY).await;
+        }
+    }
+
+    /// Empty unless this node leads.
+    pub(crate) fn standbys(&self) -> Vec<StandbyView> {
+        if !self.root().is_leading() {
+            return Vec::new();
+        }
+        let members = self.root().consensus.status().members.into_iter();
+        let views = members.filter(|it| it.standby && !it.leader).map(|member| {
+            let reported = self.reported_lags(member.node_id);
+            let groups = self.ready_shards().into_iter().chain([ShardId::ROOT]);
+            let lags: Option<Vec<Lag>> = groups.map(|shard| reported.get(&shard).copied()).collect();
+            let oldest = |lags: &Vec<Lag>| {
+                lags.iter()
+                    .try_fold(Duration::ZERO, |max, it| Some(it.age?.max(max)))
+            };
+            StandbyView {
+                node: member.node_id,
+                name: member.name,
+                is_up: member.ack_age.is_some_and(|age| age < DOWN_AFTER),
+                behind: lags.as_ref().and_then(oldest),
+                behind_bytes: lags.map(|lags| lags.iter().map(|it| it.bytes).sum()),
+            }
+        });
+        views.collect()
+    }
+
+    /// Each standby's id in the root, and in a group.
+    fn standby_members(&self, shard: ShardId) -> Vec<(NodeId, NodeId)> {
+        self.look_at_root(|state| {
+            let record = state.placements().shards.get(&shard);
+            let member = |node: NodeId| match shard {
+                ShardId::ROOT => Some(node),
+                _ => record?.with_standbys().find(|it| it.node == node)?.id,
+            };
+            let standbys = state.sites().standbys.iter();
+            standbys
+                .filter_map(|node| Some((*node, member(*node)?)))
+                .collect()
+        })
+    }
+}

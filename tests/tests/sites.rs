@@ -1,0 +1,238 @@
+//! Zones and standbys, on real nodes. jepsen-lite has the runbooks under load.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::process::Command;
+
+use anyhow::{Context, Result};
+use quorate_test_cluster::Cluster;
+use quorate_tests::program::{self, Told};
+
+use crate::placements::{nodes_of, place, settled, spread};
+
+fn run(cluster: &Cluster, command: &str) -> Result<Told> {
+    program::run(cluster, &Vec::from_iter(command.split(' ')))
+}
+
+async fn add_standby(cluster: &mut Cluster) -> Result<usize> {
+    let node = cluster.start_spare().await?;
+    run(
+        cluster,
+        &format!("cluster add 127.0.0.1:{} --standby", cluster.ports(node).peer),
+    )?
+    .exits(0)?;
+    Ok(node)
+}
+
+async fn status_with(cluster: &Cluster, text: &str) -> Result<String> {
+    let status = async || {
+        let words = run(cluster, "cluster status").ok()?.output;
+        Some(Vec::from_iter(words.split_whitespace()).join(" ")).filter(|it| it.contains(text))
+    };
+    cluster.wait_until(text, status).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rebalance_spreads_replicas_over_zones_and_then_one_zone_can_be_lost() -> Result<()> {
+    let mut cluster = Cluster::start(6).await?;
+    let client = place(&cluster, "jobs", 2).await?;
+    let first = nodes_of(&settled(&cluster).await?[0])?;
+    let mut order = first.clone();
+    order.extend((0..6).filter(|node| !first.contains(node)));
+    cluster.terminate_all().await?;
+    for (place, node) in order.iter().enumerate() {
+        cluster.set_setting(*node, "zone", ["a", "b", "c"][place / 2]);
+    }
+    cluster.start_together(&order).await?;
+    cluster.ready().await?;
+    status_with(
+        &cluster,
+        "the loss of zone a would stop shard 1: run `quorate cluster rebalance`",
+    )
+    .await?;
+
+    run(&cluster, "cluster rebalance")?.exits(0)?;
+    run(&cluster, "placement create five --replicas 5")?.exits(0)?;
+    run(&cluster, "placement create five --replicas 3")?.exits(1)?;
+    assert_eq!(
+        settled(&cluster).await?.iter().map(|it| it.replicas.len()).max(),
+        Some(5)
+    );
+    assert!(!status_with(&cluster, "Healthy").await?.contains("the loss of"));
+    assert!(
+        run(&cluster, "definitions export")?
+            .exits(0)?
+            .output
+            .contains(r#""replicas":5"#)
+    );
+
+    cluster.kill_together(&order[..2]).await?;
+    assert_eq!(spread(&client, "jobs", 16).await?.len(), 16);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_serves_only_backups_and_reports_its_lag() -> Result<()> {
+    let mut cluster = Cluster::start(1).await?;
+    let client = place(&cluster, "jobs", 2).await?;
+    let standby = add_standby(&mut cluster).await?;
+    let peer = format!("127.0.0.1:{}", cluster.ports(standby).peer);
+    assert!(
+        run(&cluster, &format!("cluster add {peer}"))?
+            .exits(1)?
+            .error
+            .contains("cluster switch")
+    );
+    assert_eq!(cluster.http(standby, "/readyz").await?.0, 503);
+    assert!(status_with(&cluster, "0 B behind").await?.starts_with("Healthy"));
+
+    cluster.pause(standby)?;
+    spread(&client, "jobs", 16).await?;
+    assert!(
+        status_with(&cluster, "does not answer the leader")
+            .await?
+            .starts_with("Degraded")
+    );
+    let metrics = cluster.http(0, "/metrics").await?.1;
+    let value = |name| {
+        metrics
+            .lines()
+            .find(|it| it.starts_with(name))?
+            .rsplit(' ')
+            .next()?
+            .parse::<f64>()
+            .ok()
+    };
+    assert_eq!(value("quorate_standby_up"), Some(0.0));
+    assert!(value("quorate_standby_behind_seconds") > Some(0.0), "{metrics}");
+    cluster.resume(standby)?;
+    status_with(&cluster, "Healthy").await?;
+
+    let file = cluster.node_dir(0).with_extension("backup");
+    let backup = |from: &str| {
+        let mut command = Command::new(program::path()?);
+        command.args([
+            "cluster",
+            "backup",
+            "-",
+            "--from",
+            from,
+            "--endpoint",
+            &cluster.endpoint(standby),
+        ]);
+        anyhow::Ok(command.stdout(File::create(&file)?).output()?)
+    };
+    assert_eq!(backup("node-0")?.status.code(), Some(1));
+    assert!(backup("node-1")?.status.success());
+    let verify = || {
+        anyhow::Ok(
+            Command::new(program::path()?)
+                .args(["verify-backup", "-"])
+                .stdin(File::open(&file)?)
+                .output()?,
+        )
+    };
+    let told = String::from_utf8(verify()?.stdout)?;
+    let counts = told
+        .lines()
+        .filter_map(|it| it.split_once(": ")?.1.split(' ').next()?.parse::<u32>().ok());
+    assert_eq!(counts.sum::<u32>(), 16, "{told}");
+    let whole = fs::read(&file)?;
+    fs::write(&file, &whole[..whole.len() - 1])?;
+    assert_eq!(verify()?.status.code(), Some(11));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_switch_is_reversed_and_an_old_site_stops_for_a_promoted_standby() -> Result<()> {
+    let mut cluster = Cluster::start(1).await?;
+    let client = place(&cluster, "jobs", 2).await?;
+    let standby = add_standby(&mut cluster).await?;
+    for (node, name) in [(standby, "node-1"), (0, "node-0")] {
+        spread(&client, "jobs", 8).await?;
+        run(&cluster, &format!("cluster switch {name}"))?.exits(0)?;
+        assert_eq!(cluster.status(1 - node).await?.role, "standby");
+        assert!(
+            settled(&cluster)
+                .await?
+                .iter()
+                .all(|it| nodes_of(it).is_ok_and(|on| on == [node]))
+        );
+    }
+    status_with(&cluster, "0 B behind").await?;
+
+    cluster.terminate(standby).await?;
+    let lost = BTreeSet::from_iter(spread(&client, "jobs", 40).await?);
+    cluster.kill(0).await?;
+    cluster.start_with(standby, &["--force-new-cluster"]).await?;
+    assert!(fs::read_to_string(cluster.log_file(standby))?.contains("the last entry is of 20"));
+    cluster.ready().await?;
+    settled(&cluster).await?;
+    let client = cluster.client().await?;
+    assert_eq!(client.describe_queue("jobs").await?.counts.ready, 16);
+    assert!(
+        spread(&client, "jobs", 40)
+            .await?
+            .iter()
+            .all(|id| !lost.contains(id))
+    );
+
+    // The second time it cannot ask the new cluster.
+    for is_alone in [false, true] {
+        if is_alone {
+            cluster.kill(standby).await?;
+        }
+        assert!(cluster.restart(0).await.is_err());
+        assert_eq!(cluster.wait_exit(0).await?.code(), Some(11));
+    }
+    cluster.start_with(0, &["--force-new-cluster"]).await?;
+    cluster.ready().await?;
+    settled(&cluster).await?;
+    assert_eq!(
+        cluster.client().await?.describe_queue("jobs").await?.counts.ready,
+        56
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_restore_from_a_pipe_reuses_an_id_or_a_fence_even_in_a_later_placement() -> Result<()> {
+    let mut cluster = Cluster::start(1).await?;
+    cluster.client().await?.declare_queue("root").send().await?;
+    let (file, pipe) = (
+        cluster.node_dir(0).with_extension("backup"),
+        cluster.node_dir(0).with_extension("pipe"),
+    );
+    run(&cluster, &format!("cluster backup {}", file.display()))?.exits(0)?;
+    assert!(Command::new("mkfifo").arg(&pipe).status()?.success());
+    let (mut ids, mut fences) = (BTreeSet::new(), [0, 0]);
+    for _ in 0..3 {
+        let client = place(&cluster, "placed", 1).await?;
+        for (queue, highest) in ["root", "placed"].into_iter().zip(&mut fences) {
+            for id in spread(&client, queue, 20).await? {
+                let fence = client
+                    .lease(queue)
+                    .send()
+                    .await?
+                    .pop()
+                    .context("no message")?
+                    .fence();
+                assert!(
+                    ids.insert(id) && std::mem::replace(highest, fence) < fence,
+                    "{queue}: {ids:?}"
+                );
+            }
+        }
+        cluster.kill(0).await?;
+        cluster.wipe(0)?;
+        let (bytes, to) = (fs::read(&file)?, pipe.clone());
+        let writer = tokio::task::spawn_blocking(move || fs::write(to, bytes));
+        cluster
+            .start_with(0, &[&format!("--restore={}", pipe.display())])
+            .await?;
+        writer.await??;
+        cluster.ready().await?;
+        assert!(!cluster.node_dir(0).join("RESTORE").exists());
+    }
+    Ok(())
+}
