@@ -26,6 +26,8 @@ const DIFFERENCES_MAX: usize = 100;
 pub struct Audit {
     entries: BTreeMap<u64, Entry>,
     restored: BTreeMap<u64, Vec<(String, String)>>,
+    /// For the first entry of each recovered log: the last entry that the recovery kept. Those in between are lost, and left out.
+    recoveries: BTreeMap<u64, u64>,
     differences: Vec<String>,
     compared: u64,
     /// In the root's: those of the shards.
@@ -404,18 +406,28 @@ impl Audit {
     }
 
     fn add_lines(&mut self, node: &str, from: impl BufRead) -> Result<()> {
+        // The indexes of the last two records.
+        let mut last = [0, 0];
         for line in from.split(b'\n') {
             let line = line.with_context(|| format!("read the audit log of {node}"))?;
             let Ok(line) = serde_json::from_slice::<ParsedLine>(&line) else {
                 continue;
             };
             if let Some(entry) = line.entry {
+                if entry.does("recover") {
+                    self.recoveries.insert(entry.index, last[0]);
+                }
+                last = [last[1], entry.index];
                 self.applied(node, entry);
             }
             if let Some(restored) = line.restored {
+                last = [last[1], restored.index];
                 let of_index = self.restored.entry(restored.index).or_default();
                 of_index.push((node.to_owned(), restored.hash));
             }
+        }
+        for (first, kept) in &self.recoveries {
+            self.entries.retain(|index, _| index <= kept || index >= first);
         }
         Ok(())
     }
@@ -453,13 +465,14 @@ impl Audit {
         self.entries.values()
     }
 
-    /// There is an entry for each index from the first one of the cluster to the last one that is known.
+    /// There is an entry for each index from the first one of the cluster to the last one that is known, except for those that a
+    /// recovery has skipped.
     #[must_use]
     pub fn is_whole(&self) -> bool {
-        let ends = self.entries.first_key_value().zip(self.entries.last_key_value());
-        ends.is_some_and(|((&first, _), (&last, _))| {
-            first <= 1 && last - first + 1 == self.entries.len() as u64
-        })
+        let before = std::iter::once(&0).chain(self.entries.keys());
+        let mut pairs = before.zip(self.entries.keys());
+        !self.entries.is_empty()
+            && pairs.all(|(before, index)| *index <= before + 1 || self.recoveries.get(index) == Some(before))
     }
 
     /// How often an entry or a snapshot could be compared with that of another replica or life.
@@ -603,6 +616,10 @@ mod tests {
         assert!(of(&[&torn]).is_whole());
         assert!(!of(&[&entry(1), &entry(3)]).is_whole());
         assert!(!of(&[&entry(9)]).is_whole());
+        let recovery = r#"{"restored":{"index":90}}
+            {"entry":{"index":91,"requests":[{"kind":"recover"}]}}"#;
+        let recovered = of(&[&(entry(1) + "\n" + recovery), &entry(2)]);
+        assert!(recovered.is_whole() && recovered.entry(2).is_none());
         assert!(!Audit::default().is_whole());
     }
 }

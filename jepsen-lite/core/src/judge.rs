@@ -113,6 +113,21 @@ fn of_the_layer(run: &Run) -> Vec<Finding> {
         findings.extend(if_checked("I36", "progress under routine faults", confirmed));
     }
     findings.extend(if_checked("I39", "runbooks end", runbooks_end(run)));
+    for (invariant, name, counter) in [
+        ("I41", "a promoted standby has a prefix", "wrong_queues"),
+        ("I42", "no id or fence repeats", "repeated"),
+    ] {
+        let counts = Vec::from_iter(run.effects.iter().filter_map(|it| it.counters.get(counter)));
+        let violations = counts.iter().filter(|count| ***count > 0).map(|count| Violation {
+            promise: name,
+            evidence: format!("after a promotion, {counter} is {count}"),
+        });
+        findings.extend(if_checked(
+            invariant,
+            name,
+            (counts.len() as u64, violations.collect()),
+        ));
+    }
     findings
 }
 

@@ -237,6 +237,12 @@ pub enum Runbook {
     Watermark,
     /// A consumer holds messages without acks, and its connection is closed.
     HungConsumer,
+    /// The second half of the targets, which must be all nodes, become standbys, and one is replaced. The cluster switches to
+    /// them and back, and then all vote again.
+    Switch,
+    /// All targets but the first three become standbys. One is promoted with a log that lacks confirmed entries, the old site
+    /// returns, and the cluster fails back. Taken when the run has otherwise ended.
+    LostSite,
 }
 
 impl Fault {

@@ -402,6 +402,24 @@ pub const MUTANTS: &[Mutant] = &[
         hunts: &[simulation("runbook-replace-auto-join", 10, 240)],
     },
     Mutant {
+        name: "recovery-skips-entry",
+        does: "leaves an entry out when it promotes a standby",
+        breaks: &["I10", "I41"],
+        hunts: &[simulation("runbook-lost-site", 3, 240)],
+    },
+    Mutant {
+        name: "recovery-reuses-ids",
+        does: "continues a recovered log at its next index, and with its next fence",
+        breaks: &["I42"],
+        hunts: &[simulation("runbook-lost-site", 3, 240)],
+    },
+    Mutant {
+        name: "switch-drops-replicas",
+        does: "takes a shard from the old site before the new one votes",
+        breaks: &["I1", "I31"],
+        hunts: &[simulation("runbook-switch", 3, 240)],
+    },
+    Mutant {
         name: "move-without-seal",
         does: "takes publishes into a queue that a move has sealed",
         breaks: &["I40"],

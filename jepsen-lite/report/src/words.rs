@@ -43,6 +43,8 @@ pub(crate) fn promise(invariant: &str) -> Option<&'static str> {
         "I32" => "A consumer holds no more than its prefetch, and is served by every partition.",
         "I33" => "No two partitions grant the same fence, or accept each other's tokens.",
         "I34" => "A shard keeps confirming while another, or the root, has no majority.",
+        "I41" => "A promoted standby has exactly the unacked messages of its last entry.",
+        "I42" => "No recovery reuses a message id or a fence.",
         "I35" => "After the faults, definitions, replicas and leaders are where they belong.",
         "I36" => "Publishes are confirmed while disks are slow, clocks are stepped or addresses are swapped.",
         "I37" => "A corrected clock changes the times that are shown, and no duration.",
@@ -339,10 +341,10 @@ mod tests {
 
     #[test]
     fn every_invariant_of_the_plan_has_a_sentence() {
-        for number in 1..=40 {
+        for number in 1..=42 {
             assert!(promise(&format!("I{number}")).is_some(), "I{number}");
         }
-        assert_eq!(promise("I41"), None);
+        assert_eq!(promise("I43"), None);
     }
 
     #[test]

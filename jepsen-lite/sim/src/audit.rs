@@ -26,6 +26,8 @@ pub(crate) struct Entry {
 #[derive(Deserialize)]
 pub(crate) struct Members {
     pub(crate) voters: Vec<Vec<String>>,
+    #[serde(default)]
+    pub(crate) learners: Vec<String>,
 }
 
 #[derive(Deserialize)]

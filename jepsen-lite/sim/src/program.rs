@@ -41,7 +41,7 @@ enum State {
 pub struct End {
     /// What it said.
     pub why: String,
-    /// It was asked to, or removed from its cluster.
+    /// It was asked to, removed from its cluster, or superseded.
     pub in_order: bool,
 }
 
@@ -123,7 +123,7 @@ impl Program {
             biased;
             failure = node.failed() => return Ok(End {
                 why: failure.to_string(),
-                in_order: matches!(failure, Failure::Removed),
+                in_order: matches!(failure, Failure::Removed | Failure::Superseded(_)),
             }),
             ended = &mut clients => bail!("the gateway ended: {ended:?}"),
             () = self.stop.notified() => {}

@@ -126,7 +126,12 @@ impl ShardLog {
     pub(crate) fn apply(&mut self, entry: &Entry) -> Option<String> {
         self.committed = entry.index;
         self.has_held_messages |= !entry.events.is_empty();
-        let sets = entry.members.as_ref()?.voters.iter();
+        // The new membership is in a snapshot.
+        if entry.requests.iter().any(|it| it.kind == "recover") {
+            (self.voters, self.outgoing) = Default::default();
+        }
+        let members = entry.members.as_ref()?;
+        let sets = members.voters.iter();
         let mut sets = sets.map(|set| {
             set.iter()
                 .filter_map(|id| id.parse().ok())
@@ -134,7 +139,9 @@ impl ShardLog {
         });
         let (voters, outgoing) = (sets.next_back()?, sets.next().unwrap_or_default());
         let before = &self.voters | &self.outgoing;
-        self.former.extend(&before - &(&voters | &outgoing));
+        let learners = BTreeSet::from_iter(members.learners.iter().filter_map(|id| id.parse().ok()));
+        self.former
+            .extend(&(&before - &(&voters | &outgoing)) - &learners);
         (self.voters, self.outgoing) = (voters, outgoing);
         let returned = self.voters.intersection(&self.former).next()?;
         Some(format!(

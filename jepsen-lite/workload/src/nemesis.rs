@@ -456,7 +456,9 @@ fn moments(schedule: &Schedule) -> Vec<(u64, Moment)> {
 pub(crate) fn is_restore(step: &Step) -> bool {
     matches!(
         step.fault,
-        Fault::Runbook(Runbook::Restore | Runbook::KeepIntactHistory | Runbook::KeepOlderHistory)
+        Fault::Runbook(
+            Runbook::Restore | Runbook::KeepIntactHistory | Runbook::KeepOlderHistory | Runbook::LostSite
+        )
     )
 }
 

@@ -1,11 +1,11 @@
-//! The runbooks of `docs/operations.md` and `docs/upgrading.md`, on any layer that can control its nodes.
+//! The runbooks of `docs/operations.md`, `docs/sites.md` and `docs/upgrading.md`, on any layer that can control its nodes.
 //!
 //! Each takes the steps of its page in order, and waits only for what the page names. A wait that does not end, or a
 //! command that keeps failing, leaves the step's outcome unknown, which violates I39. So does a response that
 //! differs from what the page says.
 //!
-//! This file has the runbooks that restart or replace one node at a time. `recovery` has those for lost data, and
-//! `queues` those for queues that do not drain.
+//! This file has the runbooks that restart or replace one node at a time. `recovery` has those for lost data,
+//! `sites` those for standbys, and `queues` those for queues that do not drain.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,6 +21,7 @@ use crate::access::Access;
 
 mod queues;
 mod recovery;
+mod sites;
 
 /// How long one wait or command may take.
 const STEP_LIMIT: Duration = Duration::from_secs(60);
@@ -34,17 +35,15 @@ pub async fn follow(
     nodes: &[usize],
 ) -> (Done, BTreeMap<String, u64>) {
     let client = access.client(STEP_LIMIT);
-    match Box::pin(
-        Steps {
-            control,
-            access,
-            client,
-        }
-        .follow(runbook, nodes),
-    )
-    .await
-    {
-        Ok(()) => (Done::Yes, BTreeMap::from([("followed".to_owned(), 1)])),
+    let counters = BTreeMap::from([("followed".to_owned(), 1)]);
+    let mut steps = Steps {
+        control,
+        access,
+        client,
+        counters,
+    };
+    match Box::pin(steps.follow(runbook, nodes)).await {
+        Ok(()) => (Done::Yes, steps.counters),
         Err(error) => (Done::Unknown(format!("{error:#}")), BTreeMap::new()),
     }
 }
@@ -53,6 +52,8 @@ struct Steps<'a, C> {
     control: &'a mut C,
     access: &'a Access,
     client: Client,
+    /// What the runbook has found, for the judge.
+    counters: BTreeMap<String, u64>,
 }
 
 impl<C: NodeControl> Steps<'_, C> {
@@ -106,6 +107,8 @@ impl<C: NodeControl> Steps<'_, C> {
                 self.start_majority_from_copies(nodes).await?;
                 self.replace(nodes[0], Runbook::Replace).await
             }
+            Runbook::Switch => self.switch_and_return(nodes).await,
+            Runbook::LostSite => self.lose_site(nodes).await,
             Runbook::Watermark => self.fill_and_purge(nodes).await,
             Runbook::HungConsumer => self.close_hung_consumers().await,
         }

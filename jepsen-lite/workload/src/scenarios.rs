@@ -88,6 +88,8 @@ scenarios! {
     "runbook-lost-majority-of-five",
     "runbook-lost-shard",
     "runbook-empty-shard",
+    "runbook-switch",
+    "runbook-lost-site",
     "runbook-full-disk",
     "runbook-watermark",
     "runbook-hung-consumer",

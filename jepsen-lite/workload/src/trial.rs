@@ -132,7 +132,7 @@ pub async fn conduct_before<C: Cluster>(
 }
 
 /// The backlog was acked after the backup, and must be delivered again. Messages published since must be gone. If the
-/// history of an intact node is kept, the opposite holds.
+/// history of an intact node or a standby is kept, the opposite holds.
 async fn restore<C: Cluster>(
     schedule: &Schedule,
     nemesis: &mut Nemesis<'_, C>,
@@ -141,8 +141,8 @@ async fn restore<C: Cluster>(
     let count = schedule.backlog.context("the schedule has no backlog")?;
     backlog::publish(access, count..2 * count).await?;
     nemesis.finish(schedule).await?;
-    let intact = Fault::Runbook(Runbook::KeepIntactHistory);
-    let keys = match schedule.steps.iter().any(|step| step.fault == intact) {
+    let intact = [Runbook::KeepIntactHistory, Runbook::LostSite].map(Fault::Runbook);
+    let keys = match schedule.steps.iter().any(|step| intact.contains(&step.fault)) {
         true => count..2 * count,
         false => 0..count,
     };

@@ -35,14 +35,18 @@ impl<C: NodeControl> Steps<'_, C> {
     pub(super) async fn rebuild(&mut self, nodes: &[usize], start: Action) -> Result<()> {
         self.act(nodes[0], &[start, Action::Stop, Action::Start]).await?;
         if start == Action::StartForced {
-            self.retry("wait until no shard is unavailable", async |cluster| {
-                let listed = cluster.placements().await?;
-                ensure!(!listed.shards().any(is_unavailable), "{listed:?}");
-                Ok(())
-            })
-            .await?;
+            self.wait_for_shards().await?;
         }
         self.start_and_add(&nodes[1..]).await
+    }
+
+    pub(super) async fn wait_for_shards(&self) -> Result<()> {
+        self.retry("wait until no shard is unavailable", async |cluster| {
+            let listed = cluster.placements().await?;
+            ensure!(!listed.shards().any(is_unavailable), "{listed:?}");
+            Ok(())
+        })
+        .await
     }
 
     pub(super) async fn lose_and_recover_shard(&mut self, nodes: &[usize]) -> Result<()> {
