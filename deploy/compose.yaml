@@ -7,6 +7,9 @@
 # `docker compose --profile monitoring up` adds Prometheus on 127.0.0.1:9090 and Grafana on 127.0.0.1:3000
 # (docs/metrics.md). Give `down` the same option.
 #
+# `docker compose --profile standby up` adds dr-1, dr-2 and dr-3 on 127.0.0.1:7430, 7440 and 7450, with AMQP on 5675 to 5677.
+# They wait to be added as a standby site (docs/sites.md).
+#
 # With `-f deploy/compose.yaml` it is the same project, `deploy`, with the same volumes.
 #
 # For production put each node on a machine of its own: three nodes on one disk
@@ -34,13 +37,13 @@ x-node: &node
       QUORATE_BUILD: ${QUORATE_BUILD:-source}
       QUORATE_COMMIT: ${QUORATE_COMMIT:-unknown}
       BUILD_IMAGE: ${QUORATE_BUILD_IMAGE:-rust:1-slim-bookworm}
-  environment:
+  environment: &environment
     # The first members, the same list on each. A node with data looks there for members that have moved.
     QUORATE_PEERS: quorate-1:7401,quorate-2:7401,quorate-3:7401
     # A node whose volume was deleted takes its place again.
     QUORATE_AUTO_JOIN: "true"
     # Nodes advertise their ports on the host. A client that dials a service name is redirected to service names.
-    QUORATE_CLIENT_ALIAS: 127.0.0.1:7400=quorate-1:7400,127.0.0.1:7410=quorate-2:7400,127.0.0.1:7420=quorate-3:7400
+    QUORATE_CLIENT_ALIAS: 127.0.0.1:7400=quorate-1:7400,127.0.0.1:7410=quorate-2:7400,127.0.0.1:7420=quorate-3:7400,127.0.0.1:7430=dr-1:7400,127.0.0.1:7440=dr-2:7400,127.0.0.1:7450=dr-3:7400
     # An open dashboard switches to another of these when its node fails.
     QUORATE_WEB_NODES: http://localhost:7407,http://localhost:7417,http://localhost:7427,http://127.0.0.1:7407,http://127.0.0.1:7417,http://127.0.0.1:7427
     QUORATE_WEB_ORIGIN: http://localhost:${QUORATE_MANAGEMENT_PORT:-15672},http://127.0.0.1:${QUORATE_MANAGEMENT_PORT:-15672}
@@ -51,6 +54,16 @@ x-node: &node
   logging: &logging
     driver: json-file
     options: { max-size: 10m, max-file: "3" }
+
+x-standby: &standby
+  <<: *node
+  profiles: [standby]
+  environment:
+    <<: *environment
+    # It would join as a voter.
+    QUORATE_AUTO_JOIN: "false"
+  # The image's check asks whether the node serves clients, which a standby does not.
+  healthcheck: { disable: true }
 
 x-monitoring: &monitoring
   profiles: [monitoring]
@@ -79,6 +92,22 @@ services:
     ports: ["127.0.0.1:7420:7400", "127.0.0.1:7500:7480", "127.0.0.1:5674:5672",
       "127.0.0.1:7422:7402", "127.0.0.1:7424:6379", "127.0.0.1:7425-7427:7405-7407"]
 
+  dr-1:
+    <<: *standby
+    command: serve --name dr-1 --advertise-peer dr-1:7401 --advertise-client 127.0.0.1:7430
+    volumes: ["dr-1:/var/lib/quorate"]
+    ports: ["127.0.0.1:7430:7400", "127.0.0.1:5675:5672"]
+  dr-2:
+    <<: *standby
+    command: serve --name dr-2 --advertise-peer dr-2:7401 --advertise-client 127.0.0.1:7440
+    volumes: ["dr-2:/var/lib/quorate"]
+    ports: ["127.0.0.1:7440:7400", "127.0.0.1:5676:5672"]
+  dr-3:
+    <<: *standby
+    command: serve --name dr-3 --advertise-peer dr-3:7401 --advertise-client 127.0.0.1:7450
+    volumes: ["dr-3:/var/lib/quorate"]
+    ports: ["127.0.0.1:7450:7400", "127.0.0.1:5677:5672"]
+
   prometheus:
     <<: *monitoring
     image: prom/prometheus:v3.5.0
@@ -104,3 +133,6 @@ volumes:
   quorate-1:
   quorate-2:
   quorate-3:
+  dr-1:
+  dr-2:
+  dr-3:

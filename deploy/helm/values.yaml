@@ -77,6 +77,9 @@ resources:
 
 # No two pods run on Kubernetes nodes with the same value of this label. Empty allows it, for a cluster of one machine.
 antiAffinityKey: kubernetes.io/hostname
+# Pods are spread over the values of this label of the Kubernetes nodes, as far as that is possible. A pod's own label of this
+# name is its node's zone: Kubernetes 1.35 and later copy the default one to pods. Empty does neither.
+zoneKey: topology.kubernetes.io/zone
 nodeSelector: {}
 tolerations: []
 podAnnotations: {}

@@ -28,6 +28,15 @@ spec:
               labelSelector:
                 matchLabels: {{- include "quorate.selector" $ | nindent 18 }}
       {{- end }}
+      {{- with .Values.zoneKey }}
+      topologySpreadConstraints:
+        - topologyKey: {{ quote . }}
+          maxSkew: 1
+          # DoNotSchedule would start no pod on machines without the label.
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {{- include "quorate.selector" $ | nindent 14 }}
+      {{- end }}
       containers:
         - name: quorate
           {{- include "quorate.container" . | nindent 10 }}
@@ -38,6 +47,11 @@ spec:
             - name: POD_NAME
               valueFrom:
                 fieldRef: { fieldPath: metadata.name }
+            {{- with .Values.zoneKey }}
+            - name: QUORATE_ZONE
+              valueFrom:
+                fieldRef: { fieldPath: {{ printf "metadata.labels['%s']" . | quote }} }
+            {{- end }}
             {{- with (.Values.admin).existingSecret }}
             - name: QUORATE_INITIAL_ADMIN
               valueFrom:

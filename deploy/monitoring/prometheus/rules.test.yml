@@ -25,6 +25,23 @@ tests:
           - { labels: 'quorate:queue_source{instance="a", queue="jobs", vhost_name="/"}', value: 0 }
           - { labels: 'quorate:queue_source{instance="a", queue="jobs", vhost="shop", vhost_name="shop"}', value: 0 }
 
+  - name: a standby that is behind, down or of unknown lag
+    interval: 1m
+    input_series:
+      - { series: 'quorate_standby_up{instance="a", node="dr"}', values: 1x2 1x2 1 0x2 1 1x2 }
+      - { series: 'quorate_standby_behind_seconds{instance="a", node="dr"}', values: 1x2 40x2 0 0x2 0 stale }
+    alert_rule_test:
+      - { alertname: QuorateStandbyBehind, eval_time: 2m }
+      - &standby_behind
+        alertname: QuorateStandbyBehind
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { severity: warning, node: dr }
+            exp_annotations: { summary: Standby dr is down or more than 30 s behind. Run `quorate cluster status`. }
+      - { alertname: QuorateStandbyBehind, eval_time: 6m }
+      - { <<: *standby_behind, eval_time: 9m }
+      - { <<: *standby_behind, eval_time: 13m }
+
   - name: no leader, but not during an election
     interval: 1m
     input_series:

@@ -72,6 +72,16 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is more than a minute behind. Check its disk and network."
 
+      # Also if the lag is unknown.
+      - alert: QuorateStandbyBehind
+        expr: |
+          max by (node) (quorate_standby_up)
+          unless max by (node) (quorate_standby_behind_seconds <= 30 and quorate_standby_up == 1)
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: Standby {{ $labels.node }} is down or more than 30 s behind. Run `quorate cluster status`.
+
       # The log grows and shrinks with each snapshot, so the trend needs a long window, and data for all of it.
       - alert: QuorateDiskFilling
         expr: |
