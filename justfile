@@ -56,6 +56,16 @@ runbooks *ARGS:
 soak TIME="20m":
     cargo run --release -p jepsen-lite -- soak --for {{TIME}}
 
+# Runs one cluster with TLS, churn and faults, and checks that memory, descriptors and disk level off (needs root)
+soak-resources MINUTES="120" *SEED:
+    cargo build --release
+    bash -c '. tests/interop/venv.sh && python -u -m harness.soak {{MINUTES}} {{SEED}}'
+
+# Measures a standby: its lag, its effect on confirms, an outage and its promotion
+bench-standby:
+    cargo build --release
+    bash -c '. tests/interop/venv.sh && python -u -m harness.standby'
+
 # Benchmarks three temporary nodes, or a running cluster (`--endpoint`)
 bench *ARGS:
     cargo run --release -- bench {{ARGS}}

@@ -5,7 +5,7 @@ import os
 import re
 import signal
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -36,6 +36,8 @@ class Node:
         self.data = data / self.name
         self.log = logs / f"{self.name}.log"
         self.process: Process | None = None
+        # Further flags of the next start, without the dashes.
+        self.flags: list[str] = []
 
     def port(self, name: str) -> int:
         return self.client_port + PORT_OFFSETS[name]
@@ -57,12 +59,16 @@ class Node:
             flags["extra-web-port"] = management_port(self.amqp_port)
             flags["rabbitmq-metrics-port"] = metrics_port(self.amqp_port)
         command = [str(binary()), "serve", *(f"--{flag}={value}" for flag, value in flags.items())]
-        self.process = Process(command, self.log)
+        self.process = Process([*command, *(f"--{flag}" for flag in self.flags)], self.log)
 
     def stop(self, how: signal.Signals) -> None:
         if self.process:
             self.process.stop(how)
             self.process = None
+
+    def send(self, number: signal.Signals) -> None:
+        assert self.process, "the node runs"
+        os.kill(self.process.pid, number)
 
     def check(self) -> None:
         """Raises if the node exited without being stopped."""
@@ -91,9 +97,10 @@ class Cluster:
             self.leader()
         wait_for("the AMQP ports", lambda: all(is_listening(node.amqp_port) for node in nodes))
 
-    def start_spare(self) -> Node:
+    def start_spare(self, *flags: str) -> Node:
         """Starts a further node, which waits for `cluster add`."""
         node = self._new_node(len(self.nodes))
+        node.flags += flags
         self.nodes.append(node)
         self.start(node, until_ready=False)
         return node
@@ -154,10 +161,12 @@ class Cluster:
 
 
 @contextmanager
-def running_cluster(logs: Path, management: bool = False) -> Iterator[Cluster]:
+def running_cluster(logs: Path, management: bool = False, flags: Sequence[str] = ()) -> Iterator[Cluster]:
     """A new cluster. On exit it is killed and its data removed; a node that crashed is an error."""
     with tempfile.TemporaryDirectory(prefix="data-", dir=CACHE) as data:
         cluster = Cluster(Path(data), logs, management)
+        for node in cluster.nodes:
+            node.flags += flags
         try:
             cluster.start(*cluster.nodes)
             yield cluster

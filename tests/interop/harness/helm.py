@@ -129,6 +129,8 @@ class Release:
         for variable in container["env"]:
             if key := variable.get("valueFrom", {}).get("secretKeyRef"):
                 env[variable["name"]] = (self.secret(key["name"]) / key["key"]).read_text()
+            elif variable["name"] == "QUORATE_ZONE" and pod is not None:
+                env["QUORATE_ZONE"] = f"zone-{pod % 3}"
             elif "value" in variable:
                 env[variable["name"]] = local(variable["value"])
         return [*container.get("command", [str(binary())]), *map(local, container["args"])], env
