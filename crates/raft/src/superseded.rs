@@ -43,8 +43,12 @@ impl Membership {
 
     /// At a start: one of the standbys may have been promoted while this node was down.
     pub(crate) async fn ask_standbys(&self) {
-        let (standbys, mut members) = (self.standbys(), members(&self.effective()));
-        members.retain(|id, _| standbys.contains(id) && *id != self.identity.node_id);
+        // openraft publishes its membership before it answers a call. The state may not list the standbys yet.
+        let _ = self.raft.is_initialized().await;
+        let membership = self.effective();
+        let mut members = members(&membership);
+        members
+            .retain(|id, _| *id != self.identity.node_id && membership.voter_ids().all(|voter| voter != *id));
         join_all(
             members
                 .iter()

@@ -232,6 +232,7 @@ sample 'user delete' ann
 
 # Members
 sample 'cluster add' "$spare"
+sample 'cluster switch' node-0 node-1
 # One of two nodes is not safe to stop, so the command fails after its output.
 sample 'cluster safe-to-stop' node-0 || show 'cluster safe-to-stop'
 await node_id sample 'cluster transfer-leader' node-1

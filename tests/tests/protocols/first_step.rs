@@ -33,7 +33,7 @@ const CLASSES: [(Class, &str); 5] = [
         Class::Admin,
         "definitions user permissions /vhost limits /api/parameters PUT_/api/global DELETE_/api/global cluster rebalance \
          placement shards tokens /auth quotas Vhost User Permissions Token Quota Auth Access Definitions Node Leader Snapshot \
-         Backup Placement Rebalance Shard MoveQueues CancelMove",
+         Backup Placement Rebalance Shard MoveQueues CancelMove Standby Voters",
     ),
 ];
 /// Reads in an `Admin` class that every role, or a monitor, may make.
