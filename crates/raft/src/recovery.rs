@@ -39,6 +39,8 @@ use crate::{backup, blocking, bootstrap, codec, snapshot};
 pub enum Recovery {
     /// From this node's directory. All other members are dropped.
     ForceNewCluster,
+    /// As `ForceNewCluster`, but an empty directory starts a shard without messages.
+    StartEmpty,
     /// From a backup file. The directory must hold no data.
     Restore(PathBuf),
 }
@@ -77,7 +79,9 @@ impl Recovery {
             store,
         };
         match self {
-            Self::ForceNewCluster => node.force_new_cluster().await,
+            Self::ForceNewCluster | Self::StartEmpty => {
+                node.force_new_cluster(*self == Self::StartEmpty).await
+            }
             Self::Restore(path) => node.restore(path, &config.peers).await,
         }
     }
@@ -96,12 +100,16 @@ struct Stopped {
 
 impl Stopped {
     /// Keeps the whole log: an entry that this node does not know to be committed may have been confirmed.
-    async fn force_new_cluster(&mut self) -> Result<(), StartError> {
+    async fn force_new_cluster(&mut self, may_be_empty: bool) -> Result<(), StartError> {
         let (own, is_root) = (self.identity.node_id, self.identity.shard == ShardId::ROOT);
         let membership = match self.membership().await? {
             Some(membership) => membership,
-            // A shard can be started again without messages.
-            None if !is_root => Membership::default(),
+            None if may_be_empty => Membership::default(),
+            None if !is_root => {
+                return Err(StartError::RecoveryRefused(
+                    "it has received nothing of its shard".to_owned(),
+                ));
+            }
             None => {
                 return Err(StartError::RecoveryRefused(
                     "--force-new-cluster: the data directory holds no data of a cluster; check --data"

@@ -138,7 +138,12 @@ impl Replicas {
             let mut opening = FuturesUnordered::new();
             for shard in shards {
                 if let Some((dir, recovered_at)) = self.follow(shard).await {
-                    let recovery = recovered_at.map(|_| Recovery::ForceNewCluster);
+                    // A recovery that keeps an older directory must not lose the shard's messages unnoticed if that is empty.
+                    let has_messages = self.record(shard).1.is_some_and(|it| it.is_ready);
+                    let recovery = recovered_at.map(|at| match has_messages && dir.since != at {
+                        true => Recovery::ForceNewCluster,
+                        false => Recovery::StartEmpty,
+                    });
                     opening.push(self.open(dir, recovery, recovered_at).map(move |it| (shard, it)));
                 }
             }
@@ -253,7 +258,9 @@ impl Replicas {
                 .await;
             } else if record.founder == Some(id) && !record.is_settled {
                 // The cluster that this one was recovered from may have had a shard of this id, whose message ids must not recur.
-                if index >= RECOVERED_INDEX_MIN && replica.status().members.is_empty() {
+                let status = replica.consensus().status();
+                let is_new = !record.is_ready && status.log_bytes == 0 && status.snapshot_index == 0;
+                if index >= RECOVERED_INDEX_MIN && is_new {
                     drop(replica);
                     self.stop(shard).await;
                     return wanted.map(|dir| (dir, Some(record.changed_at)));

@@ -9,6 +9,9 @@ use quorate_raft::MemberStatus;
 use crate::broker::Broker;
 use crate::error::BrokerError;
 
+/// A recovery of a shard that takes longer needs attention.
+const RECOVERY_WITHIN: std::time::Duration = std::time::Duration::from_secs(10);
+
 /// All placements.
 #[derive(Clone, Debug, Default)]
 pub struct PlacementsView {
@@ -232,6 +235,20 @@ impl Broker {
             format!("start the nodes that are down ({startable})"),
         );
         let (state, problem) = match &leader {
+            None if record.is_recovering
+                && !is_any_down
+                && self.leaderless_since(shard).elapsed() > RECOVERY_WITHIN
+                && replicas[0].applied_index == 0 =>
+            {
+                let repair = format!(
+                    "see the log of its node; if that has received nothing of the shard, recover the cluster from another node, \
+                     or run `quorate placement recover {shard} --empty`"
+                );
+                (
+                    ShardState::Unavailable,
+                    Some(("is not recovered yet".to_owned(), repair)),
+                )
+            }
             None if (!record.is_ready || record.is_recovering) && !is_any_down => {
                 (ShardState::Starting, None)
             }
