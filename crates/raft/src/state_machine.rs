@@ -209,6 +209,13 @@ impl Shared {
         self.position.lock().applied
     }
 
+    /// By the last applied membership.
+    pub(crate) fn is_learner(&self, node: u64) -> bool {
+        let position = self.position.lock();
+        let members = position.membership.membership();
+        members.get_node(&node).is_some() && members.voter_ids().all(|voter| voter != node)
+    }
+
     /// Lets the observer persist its data up to `index`, where the next start will begin. Blocks on the disk.
     pub(crate) fn let_keep(&self, index: u64) {
         self.observer.keep(index);

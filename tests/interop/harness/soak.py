@@ -151,7 +151,7 @@ def main() -> None:
             cluster.cli("cluster", "add", f"{HOST}:{cluster.start_spare(*flags).peer_port}", *role)
         cluster.cli("placement", "create", "placed", "--partitions=3")
         for queue in ("root", "placed"):
-            cluster.cli("queue", "declare", queue, f"--placement={queue}")
+            cluster.cli("queue", "declare", queue, f"--placement={queue}", "--max-deliveries=0")
         if not soak(cluster, ca, minutes, seed):
             raise HarnessError("a resource does not level off")
 

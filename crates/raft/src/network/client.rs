@@ -50,6 +50,9 @@ type RpcError = RPCError<TypeConfig>;
 
 /// A response may wait for a flush in progress, the vote of a new leader, and the entries.
 const STALL_FLUSHES: u32 = 3;
+/// A learner's stream has this many times as long. No commit waits for it, and on a distant link TCP takes seconds to speed up,
+/// which a new stream with the same entries would only delay.
+const LEARNER_TIMEOUT_FACTOR: u32 = 4;
 
 /// Makes [`Peer`]s.
 #[derive(Clone)]
@@ -151,6 +154,13 @@ impl Peer {
 
     fn envelope(&self) -> wire::Envelope {
         self.network.identity.envelope(self.target)
+    }
+
+    fn stream_timeout(&self, of_voter: Duration) -> Duration {
+        match self.network.state.is_learner(self.target) {
+            true => of_voter * LEARNER_TIMEOUT_FACTOR,
+            false => of_voter,
+        }
     }
 
     fn late(&self, action: RPCTypes, timeout: Duration) -> RpcError {
@@ -347,7 +357,7 @@ impl NetStreamAppend<TypeConfig> for Peer {
                 });
                 convert::append(request, identity.envelope(target), leaderships, lacks_quorum)
             });
-            let limit = self.network.connect;
+            let limit = self.stream_timeout(self.network.connect);
             let mut client = self.client()?;
             let responses = self
                 .call(RPCTypes::AppendEntries, limit, client.stream_append(requests))
@@ -376,7 +386,8 @@ impl Peer {
                     Err(_) => {
                         let unanswered = unanswered.lock();
                         // A response follows the follower's flush, which is often as slow as the leader's.
-                        let limit = stall + STALL_FLUSHES * self.network.log.stats().flush_last;
+                        let limit =
+                            self.stream_timeout(stall) + STALL_FLUSHES * self.network.log.stats().flush_last;
                         match unanswered.sent.front() {
                             Some(sent) if heard.max(*sent).elapsed() >= limit => {
                                 return Some((Err(self.late(RPCTypes::AppendEntries, limit)), None));
