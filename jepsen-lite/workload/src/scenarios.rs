@@ -89,6 +89,7 @@ scenarios! {
     "runbook-lost-shard",
     "runbook-empty-shard",
     "runbook-switch",
+    "runbook-switch-at-steps",
     "runbook-lost-site",
     "runbook-full-disk",
     "runbook-watermark",
