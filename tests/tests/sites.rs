@@ -68,6 +68,8 @@ async fn a_rebalance_spreads_replicas_over_zones_and_then_one_zone_can_be_lost()
 
     cluster.kill_together(&order[..2]).await?;
     assert_eq!(spread(&client, "jobs", 16).await?.len(), 16);
+    status_with(&cluster, "lacks a replica").await?;
+    run(&cluster, "placement create during")?.exits(0)?;
     Ok(())
 }
 
@@ -93,6 +95,12 @@ async fn a_standby_serves_only_backups_and_reports_its_lag() -> Result<()> {
             .await?
             .starts_with("Degraded")
     );
+    assert!(
+        run(&cluster, "placement move jobs --to root")?
+            .exits(1)?
+            .error
+            .contains("standby node-1 is down")
+    );
     let metrics = cluster.http(0, "/metrics").await?.1;
     let value = |name| {
         metrics
@@ -107,6 +115,10 @@ async fn a_standby_serves_only_backups_and_reports_its_lag() -> Result<()> {
     assert!(value("quorate_standby_behind_seconds") > Some(0.0), "{metrics}");
     cluster.resume(standby)?;
     status_with(&cluster, "Healthy").await?;
+
+    for target in ["root", "jobs"] {
+        run(&cluster, &format!("placement move jobs --to {target}"))?.exits(0)?;
+    }
 
     let file = cluster.node_dir(0).with_extension("backup");
     let backup = |from: &str| {

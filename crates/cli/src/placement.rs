@@ -236,7 +236,7 @@ async fn create(
         .min()
         .unwrap_or(0);
     if replicas.is_some_and(|asked| has < asked as usize) {
-        note!("its shards have {has} replicas, and get the others when nodes are added");
+        note!("its shards have {has} replicas, and get the others when more nodes run");
     }
     let done = if created.created {
         "created"
@@ -352,11 +352,12 @@ fn replicas_text(shard: &Shard) -> String {
             role => format!("{node} ({role})"),
         }
     };
-    shard
-        .replicas
-        .iter()
-        .chain(&shard.standbys)
-        .map(text)
+    let of_standby = |replica: &Replica| match replica.role.as_str() {
+        "standby" => text(replica),
+        role => format!("{} (standby, {role})", node_text(replica)),
+    };
+    (shard.replicas.iter().map(text))
+        .chain(shard.standbys.iter().map(of_standby))
         .collect::<Vec<_>>()
         .join(", ")
 }

@@ -46,6 +46,14 @@ pub(crate) async fn run(details: bool, context: &Context) -> Result<(), Failure>
     if let Some(running) = running_move {
         queues = format!("\n{}\n{queues}", placement::moves::running_text(running));
     }
+    let draining = placements.iter().flat_map(|all| &all.draining_node_ids);
+    for member in draining.filter_map(|id| members(&answers).find(|it| it.node_id == *id)) {
+        let text = format!(
+            "Node {} is removed once its replicas have moved, which waits for zones that are down.",
+            member.name
+        );
+        queues = format!("\n{}\n{queues}", escaped_line(&text));
+    }
     let findings = findings.iter().flatten().next();
     let shard_problems = placements
         .is_ok()
@@ -176,7 +184,10 @@ fn status_text(answers: &Answers, shards: &[Shard], queues: &str, details: bool)
     let (answers, strangers) = &without_strangers(answers);
     let problems = problems_text(answers, shards) + &placement::problems_text(shards);
     let leading = leader(answers).and_then(|(_, leader)| leader.as_ref().ok());
-    let sites = leading.map(sites::sites_text).unwrap_or_default();
+    let latest = answering(answers)
+        .map(|(_, node)| node)
+        .max_by_key(|node| node.applied_index);
+    let sites = leading.or(latest).map(sites::sites_text).unwrap_or_default();
     let health = match (
         leader(answers),
         problems.is_empty() && leading.is_none_or(sites::standbys_keep_up),

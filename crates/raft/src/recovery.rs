@@ -119,7 +119,9 @@ impl Stopped {
         };
         let others: Vec<_> = membership.nodes().filter(|(id, _)| **id != own).collect();
         if others.is_empty() && membership.get_node(&own).is_some() {
-            tracing::warn!("--force-new-cluster has no effect: this node is the only member already");
+            if is_root {
+                tracing::warn!("--force-new-cluster has no effect: this node is the only member already");
+            }
             return Ok(());
         }
         // A learner elects no leader, so other standbys may keep running.

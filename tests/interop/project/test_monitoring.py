@@ -31,8 +31,8 @@ DELAY_QUEUE = "wait"
 FINDING_ALERTS = {"QuorateQueueFull", "QuorateConsumerStuck", "QuorateQueuePaused", "QuorateNoConsumer"}
 LOSS_ALERTS = {"QuorateScheduleRefused", "QuorateScheduleUnroutable", "QuorateUnroutableMessages"}
 ALERTS = FINDING_ALERTS | LOSS_ALERTS
-# A healthy node without TLS has no such series. The Rust tests check their names.
-ABSENT = ("quorate_node_finding", "quorate_certificate_expiry_seconds")
+# A healthy cluster without TLS and standbys has no such series. The Rust tests check their names.
+ABSENT = ("quorate_node_finding", "quorate_certificate_expiry_seconds", "quorate_standby_")
 
 
 def test_promtool_accepts_the_configuration() -> None:

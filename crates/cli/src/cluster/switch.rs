@@ -1,5 +1,6 @@
 //! `quorate cluster switch`
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
@@ -19,6 +20,11 @@ pub(super) async fn run(nodes: &[String], no_wait: bool, context: &Context) -> R
     );
     let ids = names.iter().map(|node| find_member(node, &status));
     let ids = ids.collect::<Result<Vec<_>, _>>()?;
+    if BTreeSet::from_iter(&ids).len() < ids.len() {
+        return Err(Failure::Usage(
+            "a node is named twice; name each new voter once".to_owned(),
+        ));
+    }
     cluster.switch(ids.iter().copied()).await?;
     let (began, limit) = (Instant::now(), context.timeout.unwrap_or(PATIENT));
     if !no_wait {

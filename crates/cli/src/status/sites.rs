@@ -16,18 +16,21 @@ pub(super) fn standbys_keep_up(leader: &NodeDetails) -> bool {
     leader.standbys.iter().all(keeps_up)
 }
 
-/// The lag of each standby, a running switch, and the zones whose loss would stop a group.
-pub(super) fn sites_text(leader: &NodeDetails) -> String {
-    let mut lines = Vec::from_iter(leader.standbys.iter().map(standby_text));
-    let promoted = leader
+/// The lag of each standby, a running switch, and the zones whose loss would stop a group. `node` is the leader, if there is one.
+pub(super) fn sites_text(node: &NodeDetails) -> String {
+    let mut lines = Vec::from_iter(node.standbys.iter().map(standby_text));
+    let promoted = node
         .members
         .iter()
-        .filter(|it| leader.switching_to_node_ids.contains(&it.node_id));
+        .filter(|it| node.switching_to_node_ids.contains(&it.node_id));
     let promoted = Vec::from_iter(promoted.map(|it| it.name.as_str()));
     if !promoted.is_empty() {
-        lines.push(format!("A switch to {} is running.", promoted.join(", ")));
+        lines.push(format!(
+            "A switch to {} is running. Until it ends, the old and the new voters are needed, and the old ones count as standbys.",
+            promoted.join(", ")
+        ));
     }
-    let risks = leader.zone_risks.iter();
+    let risks = node.zone_risks.iter();
     lines.extend(risks.map(|risk| format!("Warning: {}: {}.", risk.problem, risk.repair)));
     let text = String::from_iter(lines.iter().map(|line| escaped_line(line) + "\n"));
     if text.is_empty() {

@@ -73,7 +73,14 @@ impl Broker {
         let matching = candidates
             .into_iter()
             .filter(|it| it.matches(name, settings, steps));
-        check_with(matching.min_by_key(|it| (Reverse(it.policy.priority), &it.policy.id.name)))
+        let winner = matching.min_by_key(|it| (Reverse(it.policy.priority), &it.policy.id.name));
+        match (check_with(winner), winner.filter(|it| it.policy.id != **id)) {
+            (Err(Rejection::CrossPlacement(link)), Some(other)) => Err(Rejection::CrossPlacement(format!(
+                "{} would take effect, unless you change or clear it first. Under it, {link}",
+                other.policy.id
+            ))),
+            (result, _) => result,
+        }
     }
 }
 

@@ -104,6 +104,7 @@ pub(super) async fn certificate_expiration(call: &Call) -> Answer {
 
 /// A linearizable read shows that this node reaches a leader with a majority.
 pub(super) async fn aliveness(call: &Call) -> Answer {
+    call.broker.check_not_standby()?;
     call.broker.vhosts().await?;
     call.vhost().await?;
     verdict(None)

@@ -256,7 +256,7 @@ impl Broker {
     pub(crate) fn check_serving(&self) -> Result<(), BrokerError> {
         // During a switch, a standby's replica can still lead a shard.
         if self.is_standby() && !self.is_bound_to_replica() {
-            return Err(self.shard().redirect_or(BrokerError::Standby));
+            return Err(self.shard().redirect_or(BrokerError::NoLeader));
         }
         self.check_running()
     }
@@ -264,7 +264,7 @@ impl Broker {
     /// [`check_serving`](Self::check_serving) for a client that cannot follow a redirect.
     pub(crate) fn check_open(&self) -> Result<(), BrokerError> {
         self.check_serving().map_err(|error| match error {
-            BrokerError::NotLeader(_) if self.is_standby() => BrokerError::Standby,
+            BrokerError::NotLeader(_) | BrokerError::NoLeader if self.is_standby() => BrokerError::Standby,
             BrokerError::NotLeader(_) => BrokerError::ShuttingDown,
             error => error,
         })

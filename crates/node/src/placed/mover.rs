@@ -29,9 +29,8 @@ const LEADERS_WITHIN: Duration = Duration::from_secs(20);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// How long a target may take to apply one import.
 const IMPORT_WITHIN: Duration = Duration::from_secs(10);
-/// How long a move waits for the standbys to have its copy. A promoted one with the switch and without the copy would lack
-/// the whole backlog.
-const STANDBYS_WITHIN: Duration = Duration::from_secs(10);
+/// How long a move waits for the standbys to have its copy.
+const STANDBYS_WITHIN: Duration = Duration::from_secs(60);
 /// The imports that are on their way while the next page is read.
 const IMPORTS_IN_FLIGHT_MAX: usize = 8;
 /// Most dedup ids in one import.
@@ -167,7 +166,7 @@ impl Broker {
         }
         let ends = transfer.finish().await?;
         if current.request.is_some() {
-            let _ = tokio::time::timeout(STANDBYS_WITHIN, self.wait_for_standbys(&ends)).await;
+            self.wait_for_standbys(&ends).await?;
         }
         Ok(MoveStep::Switch {
             copy,
@@ -175,25 +174,30 @@ impl Broker {
         })
     }
 
-    /// Waits until each standby that is up has these groups up to these indexes.
-    async fn wait_for_standbys(&self, ends: &[(ShardId, u64)]) {
+    /// Waits until each standby has these groups up to these indexes. One that is promoted with the end of a move, and without its
+    /// copy, would lack the whole backlog.
+    async fn wait_for_standbys(&self, ends: &[(ShardId, u64)]) -> Result<(), Failure> {
         let lacks = |standby: &MemberStatus, &(shard, index): &(ShardId, u64)| match shard {
             ShardId::ROOT => standby.matched_index < Some(index),
-            _ => (self.report_of(standby.node_id)).is_some_and(|report| {
-                report
-                    .replicas
-                    .get(&shard)
-                    .is_none_or(|it| it.applied_index < index)
-            }),
+            _ => {
+                (self.report_of(standby.node_id)).and_then(|it| Some(it.replicas.get(&shard)?.applied_index))
+                    < Some(index)
+            }
         };
-        let is_awaited = |it: &MemberStatus| {
-            it.standby
-                && it.ack_age.is_some_and(|age| age < PATIENCE)
-                && ends.iter().any(|end| lacks(it, end))
-        };
-        while self.status().members.iter().any(is_awaited) {
+        let began = Instant::now();
+        while let Some(standby) =
+            (self.status().members.into_iter()).find(|it| it.standby && ends.iter().any(|end| lacks(it, end)))
+        {
+            let is_silent = standby.ack_age.unwrap_or(began.elapsed()) > IMPORT_WITHIN;
+            if is_silent || began.elapsed() > STANDBYS_WITHIN {
+                return Err(Failure::Final(format!(
+                    "standby {} has not received the copy; see `quorate cluster status`",
+                    standby.name
+                )));
+            }
             tokio::time::sleep(CHECK_EVERY / 5).await;
         }
+        Ok(())
     }
 
     async fn wait_for_leaders(&self, groups: Vec<ShardId>) -> Result<(), Failure> {

@@ -111,6 +111,16 @@ impl Broker {
             })
             .await?;
         let mut view = self.describe(&vhost, &selection, &plan).await?;
+        if !plan.members.is_empty() && self.current_move().is_none() {
+            self.wait_for_lags().await;
+            if let Some(standby) = self.standbys().iter().find(|it| !it.has_caught_up()) {
+                let problem = format!(
+                    "standby {} is down or behind, and its promotion could lose the moved messages; wait for it, or remove it",
+                    standby.name
+                );
+                return Err(BrokerError::Invalid { field: "to", problem });
+            }
+        }
         if options.is_dry_run || plan.members.is_empty() && selection != Selection::All {
             return Ok(view);
         }

@@ -95,7 +95,8 @@ impl Planner {
         }
     }
 
-    /// The nodes of each partition of a new placement. A node that is down is used only if too few are up, or its zone is needed.
+    /// The nodes of each partition of a new placement. A replica that belongs on a node that is down is left to a later repair if the others
+    /// are a majority, because a shard starts only with all its nodes.
     pub(super) fn place(
         mut self,
         placement: &PlacementName,
@@ -125,6 +126,9 @@ impl Planner {
                 let free = self.staying.iter().copied().filter(|node| !nodes.contains(node));
                 let next = free.min_by_key(rank);
                 nodes.extend(next);
+            }
+            if nodes.iter().filter(|node| self.up.contains(node)).count() > nodes.len() / 2 {
+                nodes.retain(|node| self.up.contains(node));
             }
             placed.push(nodes.clone());
             let shard = Shard {
@@ -387,6 +391,19 @@ mod tests {
                 assert_eq!(placed.iter().filter(|nodes| nodes[0] == node).count(), 1);
             }
         }
+    }
+
+    #[test]
+    fn a_new_shard_leaves_out_a_zone_that_is_down() {
+        let mut planner = in_zones(0..6, BTreeMap::new());
+        planner.up.retain(|node| node.0 >= 2);
+        let placed = planner.place(&PlacementName::new("p").unwrap(), 2, REPLICAS);
+        assert!(
+            placed
+                .iter()
+                .all(|nodes| per_zone(nodes) == [0, 1, 1] && nodes.iter().all(|it| it.0 >= 2)),
+            "{placed:?}"
+        );
     }
 
     #[test]

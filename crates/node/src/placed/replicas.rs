@@ -56,6 +56,8 @@ pub(crate) struct Replicas {
     has_resources: bool,
     dirs: BTreeSet<Dir>,
     open: BTreeMap<ShardId, Open>,
+    /// Why each replica could not start the last time, so that only changes are logged.
+    refused: BTreeMap<ShardId, String>,
 }
 
 struct Open {
@@ -94,6 +96,7 @@ impl Replicas {
             has_resources,
             dirs: BTreeSet::new(),
             open: BTreeMap::new(),
+            refused: BTreeMap::new(),
         };
         replicas.dirs = replicas
             .names()?
@@ -150,6 +153,7 @@ impl Replicas {
             while let Some((shard, opened)) = opening.next().await {
                 match opened {
                     Ok(opened) => {
+                        self.refused.remove(&shard);
                         self.start(opened);
                         // It registers in the next round.
                         changes.mark_changed();
@@ -158,7 +162,9 @@ impl Replicas {
                     Err(
                         error @ (StartError::Open(OpenError::Locked { .. }) | StartError::RecoveryRefused(_)),
                     ) => {
-                        tracing::info!(%shard, %error, "a replica cannot start yet");
+                        if self.refused.insert(shard, error.to_string()) != Some(error.to_string()) {
+                            tracing::warn!(%shard, %error, "a replica cannot start yet");
+                        }
                     }
                     Err(error) => {
                         let failure = Failure::Replica {

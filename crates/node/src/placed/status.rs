@@ -10,7 +10,7 @@ use crate::broker::Broker;
 use crate::error::BrokerError;
 
 /// A recovery of a shard that takes longer needs attention.
-const RECOVERY_WITHIN: std::time::Duration = std::time::Duration::from_secs(10);
+const RECOVERY_WITHIN: std::time::Duration = std::time::Duration::from_secs(3);
 
 /// All placements.
 #[derive(Clone, Debug, Default)]

@@ -9,6 +9,7 @@ use futures_util::future::BoxFuture;
 use quorate_core::ids::{NodeId, ShardId, Timestamp};
 use quorate_core::sites::SiteChange;
 use quorate_raft::{Lag, MembershipError};
+use tokio::time::Instant;
 
 use super::{CHECK_EVERY, command};
 use crate::broker::{Broker, MembershipChange};
@@ -39,7 +40,7 @@ pub struct StandbyView {
 }
 
 impl StandbyView {
-    pub(super) fn has_caught_up(&self) -> bool {
+    pub(crate) fn has_caught_up(&self) -> bool {
         self.is_up && self.behind.is_some_and(|behind| behind < CAUGHT_UP)
     }
 }
@@ -126,6 +127,19 @@ impl Broker {
                 return Err(MembershipError::Unknown(problem));
             }
             tokio::time::sleep(CHECK_EVERY).await;
+        }
+    }
+
+    /// After a change of a group's leader, the lag of standbys is unknown for a moment.
+    pub(crate) async fn wait_for_lags(&self) {
+        let until = Instant::now() + PATIENCE;
+        while Instant::now() < until
+            && self
+                .standbys()
+                .iter()
+                .any(|it| it.is_up && it.behind_bytes.is_none())
+        {
+            tokio::time::sleep(CHECK_EVERY / 5).await;
         }
     }
 

@@ -10,12 +10,10 @@ use quorate_core::access::Role;
 use quorate_core::ids::NodeId;
 use quorate_core::sites::SiteChange;
 use quorate_raft::MembershipError;
-use tokio::time::Instant;
 
-use super::{CHECK_EVERY, command};
+use super::command;
 use crate::broker::Broker;
 use crate::error::BrokerError;
-use crate::placed::PATIENCE;
 
 impl Broker {
     /// Begins to make these members the voters, and all others standbys. Leader only.
@@ -38,19 +36,6 @@ impl Broker {
             };
             self.audited(&what, begin).await
         })
-    }
-
-    /// After a change of a group's leader, the lag of standbys is unknown for a moment.
-    async fn wait_for_lags(&self) {
-        let until = Instant::now() + PATIENCE;
-        while Instant::now() < until
-            && self
-                .standbys()
-                .iter()
-                .any(|it| it.is_up && it.behind_bytes.is_none())
-        {
-            tokio::time::sleep(CHECK_EVERY / 5).await;
-        }
     }
 
     /// Returns the members that become standbys.

@@ -724,7 +724,7 @@ fn no_change_of_a_policy_puts_one_in_force_that_strands_dead_letters() {
     );
     root.run(Command::SetPolicy(outranked.clone().into()));
 
-    let advice = "quorate placement move local --to one";
+    let advice = "policy 'p' in vhost '/' would take effect";
     root.assert_refused(Command::ClearPolicy(shield("").id), advice);
     root.assert_refused(Command::SetPolicy(shield("^other$").into()), advice);
     root.run(Command::SetPolicy(shield("^loc").into()));
