@@ -66,6 +66,7 @@ use parking_lot::Mutex;
 use quorate_core::Broker as State;
 pub use quorate_core::browse::ErrorPattern;
 pub use quorate_core::command::CopyId;
+use quorate_core::ids::ZoneName;
 use quorate_core::outcome::Reply;
 use quorate_raft::Consensus;
 use tokio::sync::watch;
@@ -115,7 +116,6 @@ use crate::relay::Relays;
 use crate::shard::Shard;
 use crate::shard::dispatch::Dispatch;
 use crate::shard::journal::Journal;
-use crate::sites::Site;
 pub use crate::sites::{SitesView, StandbyView, ZoneRisk};
 use crate::watermarks::Levels;
 
@@ -136,7 +136,8 @@ struct NodeState {
     /// To the root's leader.
     pipeline: Arc<Pipeline>,
     shards: Shards,
-    site: Site,
+    /// From the settings.
+    zone: Option<ZoneName>,
     /// Counts the connections that have published to placements.
     publishers: AtomicU64,
     limits: Limits,
@@ -163,7 +164,7 @@ impl Broker {
         pipeline: Arc<Pipeline>,
         subscriptions: Arc<Subscriptions>,
         limits: Limits,
-        zone: Option<quorate_core::ids::ZoneName>,
+        zone: Option<ZoneName>,
     ) -> Self {
         let consensus = root.consensus.clone();
         let checks = Checks::default();
@@ -177,7 +178,7 @@ impl Broker {
                 root,
                 pipeline,
                 shards: Shards::default(),
-                site: Site::new(zone),
+                zone,
                 publishers: AtomicU64::new(0),
                 limits,
                 has_caught_up: AtomicBool::new(false),
@@ -320,8 +321,8 @@ impl Broker {
         let _ = self.node.closing.subscribe().wait_for(|closing| *closing).await;
     }
 
-    pub(crate) fn site(&self) -> &Site {
-        &self.node.site
+    pub(crate) fn zone(&self) -> Option<&ZoneName> {
+        self.node.zone.as_ref()
     }
 
     pub(crate) fn shards(&self) -> &Shards {

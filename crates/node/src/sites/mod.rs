@@ -26,12 +26,6 @@ use crate::placed::PATIENCE;
 
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 
-/// What a node knows of its own site.
-pub(crate) struct Site {
-    /// From its settings.
-    zone: Option<ZoneName>,
-}
-
 /// Zones and standbys, as one node knows them.
 #[derive(Clone, Debug)]
 pub struct SitesView {
@@ -43,12 +37,6 @@ pub struct SitesView {
     pub standbys: Vec<StandbyView>,
     /// The voters that a running switch leads to.
     pub switching_to: Vec<NodeId>,
-}
-
-impl Site {
-    pub(crate) fn new(zone: Option<ZoneName>) -> Self {
-        Self { zone }
-    }
 }
 
 /// Records this node's zone. On the leader, it forgets removed nodes, takes the steps of a switch and measures the root's lag.

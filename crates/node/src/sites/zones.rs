@@ -28,7 +28,7 @@ pub struct ZoneRisk {
 
 /// Ends once a current state of the root has the zone of this node's settings.
 pub(super) async fn announce(broker: &Broker) {
-    let (root, zone) = (broker.root(), &broker.site().zone);
+    let (root, zone) = (broker.root(), broker.zone());
     let _ = root
         .announced
         .subscribe()
@@ -39,7 +39,7 @@ pub(super) async fn announce(broker: &Broker) {
     }
     while !broker.is_zone_recorded() {
         if root.machine_version() >= MachineVersion::V4 {
-            let set = command(SiteChange::SetZone(broker.node_id(), zone.clone()));
+            let set = command(SiteChange::SetZone(broker.node_id(), zone.cloned()));
             root.propose_own(set, PATIENCE).await;
         }
         tokio::time::sleep(CHECK_EVERY).await;
@@ -56,7 +56,7 @@ impl Broker {
     }
 
     fn is_zone_recorded(&self) -> bool {
-        self.look_at_root(|state| state.sites().zones.get(&self.node_id()) == self.site().zone.as_ref())
+        self.look_at_root(|state| state.sites().zones.get(&self.node_id()) == self.zone())
     }
 
     pub(super) fn zone_risks(&self, sites: &Sites) -> Vec<ZoneRisk> {

@@ -40,7 +40,7 @@ pub(super) enum Change {
     },
     /// With the declared arguments that must be stored.
     Binding(Binding, Option<String>),
-    /// With its partitions, and the vhosts that get it as their default.
+    /// With its numbers of partitions and of replicas, and the vhosts that get it as their default.
     Placement(PlacementName, (usize, usize), Vec<VhostName>),
 }
 

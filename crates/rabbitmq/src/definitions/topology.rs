@@ -20,8 +20,7 @@ pub(super) struct Topology {
     pub(super) quotas: BTreeMap<QuotaOwner, Quota>,
     pub(super) parameters: BTreeMap<String, String>,
     pub(super) policies: BTreeMap<PolicyId, Policy>,
-    /// Each with the number of its partitions.
-    /// The numbers of partitions and of replicas.
+    /// Each with its numbers of partitions and of replicas.
     pub(super) placements: BTreeMap<PlacementName, (usize, usize)>,
     pub(super) default_placements: BTreeMap<VhostName, PlacementName>,
     pub(super) users: BTreeMap<UserName, User>,
