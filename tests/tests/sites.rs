@@ -113,8 +113,9 @@ async fn a_standby_serves_only_backups_and_reports_its_lag() -> Result<()> {
     };
     assert_eq!(value("quorate_standby_up"), Some(0.0));
     assert!(value("quorate_standby_behind_seconds") > Some(0.0), "{metrics}");
+    assert!(value("quorate_standby_behind_bytes") > Some(0.0), "{metrics}");
     cluster.resume(standby)?;
-    status_with(&cluster, "Healthy").await?;
+    status_with(&cluster, "Standby node-1 is 0.0 s and 0 B behind").await?;
 
     for target in ["root", "jobs"] {
         run(&cluster, &format!("placement move jobs --to {target}"))?.exits(0)?;

@@ -11,8 +11,11 @@ from harness.broker import HOST
 from harness.cluster import Cluster
 from harness.process import Process
 
-# These dial a given address, lock the caller out, end a node, or wait by design.
-LEFT_OUT = ("add_node", "set_auth", "remove_node", "transfer_leader", "events", "websocket", "lease")
+# These dial a given address, lock the caller out, end a node's service, or wait by design.
+LEFT_OUT = (
+    *("add_node", "set_auth", "remove_node", "switch_voters", "transfer_leader"),
+    *("events", "websocket", "lease"),
+)
 CHECKS = "not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance"
 
 
@@ -71,6 +74,7 @@ def test_every_operation_succeeds_within_its_schema(cluster: Cluster) -> None:
         *("close_connection", "delete_placement", "rebalance", "snapshot", "transfer_leader"),
     ):
         api(name)
+    api("switch_voters", {"nodes": [node["node_id"] for node in api("cluster_status")["nodes"]]})
     api("remove_node", node=api("cluster_status")["nodes"][-1]["node_id"])
     assert set(api.uncalled) == {"add_node", "backup", "events", "recover_shard", "websocket"}
 

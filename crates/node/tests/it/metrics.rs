@@ -170,8 +170,9 @@ async fn every_metric_is_there_and_says_what_happened() {
     let missing: Vec<_> = METRICS
         .iter()
         .map(|metric| metric.name)
-        // Only a cluster with placements has those of shards.
+        // Only a cluster with shards and standbys has their metrics.
         .filter(|name| !said.contains(name) && !name.starts_with("quorate_shard_"))
+        .filter(|name| !name.starts_with("quorate_standby_"))
         // Other tests check these, which need a finding, a placement, a survey of the peers, TLS or a shard's outage.
         .filter(|name| {
             let conditional = [
