@@ -79,6 +79,7 @@ pub(crate) async fn run(
     let mut addresses = Addresses::new(cluster.clone(), peer_list);
     let mut leader_indexes = VecDeque::new();
     let (mut alarm_rounds, mut disk, mut flushes) = (0, DiskWatch::default(), FlushTimes::default());
+    let mut flushed_at = 0;
     loop {
         tokio::time::sleep(ASK_EVERY).await;
         let survey = cluster.survey().await;
@@ -86,6 +87,13 @@ pub(crate) async fn run(
         leader_indexes.push_back(leader_index(&survey));
         let earlier = (leader_indexes.len() > BEHIND_AFTER_ROUNDS).then(|| leader_indexes.pop_front());
         let applied = cluster.state.applied().map_or(0, |id| id.index);
+        // The commit index becomes durable only with a flush. A standby that restarts without a leader would leave the last
+        // entry out of its backups.
+        if cluster.state.is_learner(cluster.identity.node_id)
+            && std::mem::replace(&mut flushed_at, applied) != applied
+        {
+            cluster.state.store.log.append(Vec::new(), Box::new(drop));
+        }
         let is_behind = earlier.flatten().is_some_and(|index| applied < index);
         let latest = leader_indexes.iter().copied().max().unwrap_or(0);
         let has_alarm = cluster.state.alarm.lock().is_some();

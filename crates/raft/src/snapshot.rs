@@ -39,12 +39,12 @@ use crate::blocking;
 use crate::codec;
 use crate::duty_cycle::DutyCycle;
 use crate::history;
-use crate::identity::Identity;
 use crate::log_store::entry_of;
+use crate::membership::Membership;
 use crate::network::convert;
 use crate::network::groups::Frames;
 use crate::state_machine::Shared;
-use crate::types::{Batch, Raft, Snapshot, SnapshotMeta, TypeConfig, Vote};
+use crate::types::{Batch, Snapshot, SnapshotMeta, TypeConfig, Vote};
 
 /// What openraft passes around as a snapshot: a handle.
 pub enum SnapshotData {
@@ -492,11 +492,11 @@ impl Receiver {
     /// Receives, checks and installs one snapshot. Returns this node's vote.
     pub(crate) async fn receive(
         &self,
-        identity: &Identity,
-        raft: &Raft,
+        membership: &Membership,
         mut frames: Frames<wire::SnapshotFrame>,
     ) -> Result<Vote, Status> {
         use wire::snapshot_frame::Frame;
+        let Membership { identity, raft, .. } = membership;
         let Some(Frame::Begin(begin)) = self.next(&mut frames).await? else {
             return Err(Status::invalid_argument(
                 "a snapshot must begin with its metadata",
@@ -527,6 +527,9 @@ impl Receiver {
             tracing::warn!(%error, index = last.index, "a snapshot was received and not accepted");
             Status::data_loss(error.to_string())
         })?;
+        membership
+            .wait_for_root(received.broker.defined_revision())
+            .await?;
         let data = SnapshotData::Received(Box::new(received));
         let response = raft
             .install_full_snapshot(vote, Snapshot { meta, snapshot: data })

@@ -216,6 +216,11 @@ impl Shared {
         members.get_node(&node).is_some() && members.voter_ids().all(|voter| voter != node)
     }
 
+    /// By the last applied membership.
+    pub(crate) fn is_voter(&self, node: u64) -> bool {
+        (self.position.lock().membership.voter_ids()).any(|voter| voter == node)
+    }
+
     /// Lets the observer persist its data up to `index`, where the next start will begin. Blocks on the disk.
     pub(crate) fn let_keep(&self, index: u64) {
         self.observer.keep(index);

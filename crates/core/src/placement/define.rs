@@ -47,6 +47,14 @@ pub struct Define {
     changes: Vec<Change>,
 }
 
+impl Define {
+    /// The revision of its placement in the root that it follows from.
+    #[must_use]
+    pub fn revision(&self) -> u64 {
+        self.revision
+    }
+}
+
 /// The state of a broker that is a shard. Persisted in snapshots.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ShardRole {

@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicBool;
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
 use parking_lot::RwLock;
-use quorate_core::ids::{ShardId, Timestamp};
+use quorate_core::ids::{NodeId, ShardId, Timestamp};
 use quorate_core::placement::ShardRecord;
 use quorate_core::{MachineVersion, WallOffset};
 use quorate_proto::internal as wire;
@@ -72,6 +72,15 @@ impl Groups {
         let on_standbys =
             replicas.filter(|it| nodes.contains(&it.node) || state.sites().switching_to.is_some());
         on_standbys.filter_map(|it| Some(it.id?.0)).collect()
+    }
+
+    /// Whether this node is a standby whose root lacks this revision of a shard's definitions.
+    pub(crate) fn standby_lacks(&self, shard: ShardId, revision: u64) -> bool {
+        self.of(None).is_ok_and(|root| {
+            let state = root.state.broker.read();
+            state.sites().standbys.contains(&NodeId(root.identity.node_id))
+                && (state.placements().of_shard(shard)).is_some_and(|it| it.revision < revision)
+        })
     }
 
     /// The cluster time of the root's last applied entry.

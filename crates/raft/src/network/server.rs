@@ -282,7 +282,7 @@ impl PeerService {
         &self,
         frames: Frames<wire::SnapshotFrame>,
     ) -> Result<Response<wire::SnapshotResponse>, Status> {
-        let vote = self.receiver.receive(&self.identity, &self.raft, frames).await?;
+        let vote = self.receiver.receive(&self.membership, frames).await?;
         Ok(Response::new(wire::SnapshotResponse {
             vote: Some(convert::vote(&vote)),
         }))
@@ -368,6 +368,7 @@ impl PeerService {
         if let Some(committed) = request.leader_commit {
             self.state.committed_at_start.get_or_init(|| committed.index);
         }
+        self.membership.wait_for_root_of(&request.entries).await?;
         Ok((from, request))
     }
 }

@@ -7,4 +7,5 @@ mod long_apply;
 mod membership;
 mod peers;
 mod replication;
+mod standby;
 mod suite;
