@@ -24,11 +24,15 @@ const GRANTS_PER_ENTRY: u64 = 128;
 /// The index at which a log continues that is recovered at wall time `now`, and whose last entry has index `last`.
 #[must_use]
 pub fn index_after(last: u64, now: Timestamp) -> u64 {
-    let by_clock = (now.since(EPOCH).0.saturating_mul(ENTRIES_PER_MS)).saturating_add(RECOVERED_INDEX_MIN);
-    match now > EPOCH && (last + 1..BY_CLOCK_MAX).contains(&by_clock) {
-        true => by_clock,
-        false => (last + ENTRIES_SKIPPED).max(RECOVERED_INDEX_MIN),
-    }
+    let by_clock = index_by_clock(now).filter(|index| *index > last);
+    by_clock.unwrap_or((last + ENTRIES_SKIPPED).max(RECOVERED_INDEX_MIN))
+}
+
+/// The index that a wall time stands for. None if the clock that shows it must be wrong.
+#[must_use]
+pub fn index_by_clock(now: Timestamp) -> Option<u64> {
+    let index = (now.since(EPOCH).0.saturating_mul(ENTRIES_PER_MS)).saturating_add(RECOVERED_INDEX_MIN);
+    (now > EPOCH && index < BY_CLOCK_MAX).then_some(index)
 }
 
 impl Broker {

@@ -127,11 +127,12 @@ pub mod types {
     pub use quorate_core::outcome::{Duplicate, MessageState, Rejection, RemovalReason, Reply, Settled};
     pub use quorate_core::pattern::Pattern;
     pub use quorate_core::placement::{
-        EndedMove, MoveRequest, PlacedBy, REPLICA_COUNTS, REPLICAS_DEFAULT, Selection,
+        EndedMove, MoveRequest, PlacedBy, REPLICAS_DEFAULT, Selection, replica_count,
     };
     pub use quorate_core::policy::{ApplyTo, Policies, Policy, PolicyId, PolicyKind, QueueType, Source};
     pub use quorate_core::quota::{Quota, QuotaOwner};
     pub use quorate_core::rate_limit::{Rate, RateLimit};
+    pub use quorate_core::recovery::index_by_clock;
     pub use quorate_core::schedule::{Next, Occurrence, OccurrenceResult, Schedule, ScheduleCounts, Timing};
     pub use quorate_core::vhost::VhostInfo;
     pub use quorate_core::{

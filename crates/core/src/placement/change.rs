@@ -105,8 +105,13 @@ impl Broker {
             }
             PlacementChange::Assign(shard, nodes) => {
                 let drops_old = mutant!("switch-drops-replicas") && self.sites.switching_to.is_some();
+                let can_found = self.version >= MachineVersion::V4;
                 let record = self.shard_record(*shard)?;
                 record.assign(nodes, index)?;
+                // The first replica may have registered already.
+                if can_found && !record.is_ready && !record.is_recovering {
+                    record.founder = record.founder.or(record.replicas[0].id);
+                }
                 record
                     .replicas
                     .retain(|replica| !(drops_old && replica.is_leaving));

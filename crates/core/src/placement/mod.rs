@@ -54,8 +54,18 @@ pub const ROOT: &str = "root";
 
 /// The replicas of a shard, unless its placement was created with another number.
 pub const REPLICAS_DEFAULT: u8 = 3;
-/// The numbers that a placement can be created with. An even one would survive no more failures than the next lower one.
-pub const REPLICA_COUNTS: [u8; 2] = [REPLICAS_DEFAULT, 5];
+
+/// Checks the number of replicas of a new placement. An even one would survive no more failures than the next lower one.
+///
+/// # Errors
+///
+/// Unless it is 3 or 5.
+pub fn replica_count(asked: usize) -> Result<u8, Rejection> {
+    match asked {
+        3 | 5 => Ok(asked as u8),
+        _ => Err(crate::queue::invalid("replicas", format!("3 or 5, not {asked}"))),
+    }
+}
 
 /// The grants of a partition are its number plus multiples of 2 to this power, so no two partitions share a fence.
 pub(crate) const PARTITION_BITS: u32 = 8;

@@ -1,7 +1,7 @@
 //! The operator's calls for placements, and the task of the root's leader that moves replicas.
 //!
-//! The task keeps no state. It records one move in the root, and the next when the shard's leader has settled that. It
-//! replaces only the replicas of nodes that an operator has removed, never those of a node that is merely silent.
+//! The task keeps no state. It records one move in the root, and the next when the shard's leader has settled that. In
+//! a shard that has started, it replaces only the replicas of nodes that an operator has removed, never those of a silent node.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use quorate_core::command::Command;
 use quorate_core::ids::{NodeId, PlacementName, RequestId, ShardId, VhostName};
 use quorate_core::limits::PARTITIONS_MAX;
 use quorate_core::outcome::Reply;
-use quorate_core::placement::{PlacementChange, Placements, REPLICA_COUNTS, REPLICAS_DEFAULT};
+use quorate_core::placement::{PlacementChange, Placements, REPLICAS_DEFAULT, replica_count};
 use quorate_raft::MembershipError;
 
 use super::link::PATIENCE;
@@ -55,19 +55,7 @@ impl Broker {
         partitions: usize,
         replicas: Option<usize>,
     ) -> Answered<bool> {
-        let allowed = |asked| {
-            REPLICA_COUNTS
-                .into_iter()
-                .find(|count| usize::from(*count) == asked)
-                .ok_or(asked)
-        };
-        let replicas = replicas
-            .map(allowed)
-            .transpose()
-            .map_err(|asked| BrokerError::Invalid {
-                field: "replicas",
-                problem: format!("3 or 5, not {asked}"),
-            })?;
+        let replicas = replicas.map(replica_count).transpose()?;
         if !(1..=PARTITIONS_MAX).contains(&partitions) {
             let problem = format!("1 to {PARTITIONS_MAX}, not {partitions}");
             return Err(BrokerError::Invalid {
@@ -270,6 +258,20 @@ impl Broker {
         running + self.planner(placements).steps().count()
     }
 
+    /// The change that lets a new shard start although one of its nodes has failed, or was removed, since its creation.
+    fn unblock_start(&self, shard: ShardId, placements: &Placements) -> Option<PlacementChange> {
+        if self.root().machine_version() < MachineVersion::V4 {
+            return None;
+        }
+        let (record, has_leader) = (&placements.shards[&shard], self.leader_of(shard).is_some());
+        let is_removed = (self.status().members.iter()).all(|it| it.node_id != record.replicas[0].node);
+        if is_removed && !has_leader {
+            return Some(PlacementChange::Restart(shard, self.node_id()));
+        }
+        let nodes = self.planner(placements).replace_failed(shard)?;
+        (has_leader || record.founder.is_none()).then_some(PlacementChange::Assign(shard, nodes))
+    }
+
     async fn next_change(&self) -> Option<PlacementChange> {
         let placements = self.look_at_placements(Placements::clone);
         let has_replicas = |node| placements.shards.values().any(|shard| shard.on(node).is_some());
@@ -289,15 +291,11 @@ impl Broker {
                 }
             }
         }
-        // A new shard never starts if the node that should found it was removed meanwhile.
-        let members = self.status().members;
-        let may_restart = self.root().machine_version() >= MachineVersion::V4;
-        for (&shard, record) in placements.shards.iter().filter(|(_, it)| !it.is_ready) {
-            let is_removed = members.iter().all(|it| it.node_id != record.replicas[0].node);
-            if may_restart && is_removed && self.leader_of(shard).is_none() {
-                return Some(PlacementChange::Restart(shard, self.node_id()));
-            }
+        let mut new_shards = placements.shards.iter().filter(|(_, it)| !it.is_ready);
+        if let Some(change) = new_shards.find_map(|(shard, _)| self.unblock_start(*shard, &placements)) {
+            return Some(change);
         }
+        let members = self.status().members;
         // A switch changes the root first, so that clients are not kept from a site while its shards move there.
         if members.iter().any(|it| it.voter && it.standby) {
             return None;

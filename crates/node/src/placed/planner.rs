@@ -95,8 +95,31 @@ impl Planner {
         }
     }
 
-    /// The nodes of each partition of a new placement. A replica that belongs on a node that is down is left to a later repair if the others
-    /// are a majority, because a shard starts only with all its nodes.
+    /// A shard starts only with all its nodes. So those that are down are left to a later repair, if the others are a majority of
+    /// `count` replicas.
+    fn nodes_to_start(&self, mut nodes: Vec<NodeId>, count: usize) -> Vec<NodeId> {
+        let is_up = |node: &NodeId| self.up.contains(node);
+        if nodes.iter().copied().filter(is_up).count() > count.min(self.staying.len()) / 2 {
+            nodes.retain(is_up);
+        }
+        nodes
+    }
+
+    /// Other nodes for a shard that has not started, if some of its own have failed since they were chosen.
+    pub(super) fn replace_failed(&self, id: ShardId) -> Option<Vec<NodeId>> {
+        let shard = self.shards.get(&id)?;
+        let (mut nodes, failed): (Vec<_>, Vec<_>) = shard.nodes.iter().partition(|it| self.up.contains(it));
+        let wanted = shard.nodes.len();
+        while nodes.len() < wanted
+            && let Some(spare) = self.best_spare(shard, &nodes)
+        {
+            nodes.push(spare);
+        }
+        nodes.extend(failed.into_iter().take(wanted - nodes.len()));
+        Some(self.nodes_to_start(nodes, shard.count)).filter(|nodes| *nodes != shard.nodes)
+    }
+
+    /// The nodes of each partition of a new placement.
     pub(super) fn place(
         mut self,
         placement: &PlacementName,
@@ -127,9 +150,7 @@ impl Planner {
                 let next = free.min_by_key(rank);
                 nodes.extend(next);
             }
-            if nodes.iter().filter(|node| self.up.contains(node)).count() > nodes.len() / 2 {
-                nodes.retain(|node| self.up.contains(node));
-            }
+            let nodes = self.nodes_to_start(nodes, count);
             placed.push(nodes.clone());
             let shard = Shard {
                 placement: placement.clone(),
@@ -276,6 +297,7 @@ impl Planner {
             (self.sharing_zone(*node, others), !self.up.contains(node), load)
         };
         self.spare_nodes(shard)
+            .filter(|node| !others.contains(node))
             .min_by_key(rank)
             .filter(|node| self.up.contains(node))
     }
@@ -404,6 +426,31 @@ mod tests {
                 .all(|nodes| per_zone(nodes) == [0, 1, 1] && nodes.iter().all(|it| it.0 >= 2)),
             "{placed:?}"
         );
+    }
+
+    #[test]
+    fn a_new_shard_replaces_the_nodes_that_have_failed_since_its_creation() {
+        let shard = || Shard {
+            placement: PlacementName::new("p").unwrap(),
+            nodes: [0, 2, 4].map(NodeId).to_vec(),
+            count: REPLICAS,
+            leaving: Vec::new(),
+            can_change: false,
+        };
+        for (down, expected) in [
+            (&[][..], None),
+            (&[0, 4], Some(vec![2, 1, 5])),
+            (&[0, 1], Some(vec![2, 4])),
+        ] {
+            let mut planner = in_zones(0..6, BTreeMap::from([(ShardId(1), shard())]));
+            planner.up.retain(|node| !down.contains(&node.0));
+            let nodes = planner.replace_failed(ShardId(1));
+            assert_eq!(
+                nodes.map(|all| Vec::from_iter(all.iter().map(|it| it.0))),
+                expected,
+                "{down:?}"
+            );
+        }
     }
 
     #[test]

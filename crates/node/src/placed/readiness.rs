@@ -40,10 +40,14 @@ impl Broker {
         self.find_shard(|shard, record| {
             running >= record.replica_count().min(active.len())
                 && self.lacks_replica(shard, record, &active)
-                && !self
-                    .planner(&self.look_at_placements(Placements::clone))
-                    .waits_for_zone(shard)
+                && !self.waits_for_zone(shard)
         })
+    }
+
+    /// Whether a shard can get its next replica only in a zone that is down.
+    pub(super) fn waits_for_zone(&self, shard: ShardId) -> bool {
+        self.planner(&self.look_at_placements(Placements::clone))
+            .waits_for_zone(shard)
     }
 
     /// Whether a shard has lost a replica with its node or its directory, or has fewer than the cluster's size allows, and

@@ -296,10 +296,19 @@ impl Broker {
                 (ShardState::Degraded, Some(("lacks a replica".to_owned(), repair)))
             }
             Some(_) if self.lacks_replica(shard, record, &self.active_nodes()) => {
-                let repair = "wait until it has one, and stop no node meanwhile".to_owned();
+                let (problem, repair) = match self.waits_for_zone(shard) {
+                    true => (
+                        "lacks a replica",
+                        "start a node in the zone that is down, or remove that zone's nodes",
+                    ),
+                    false => (
+                        "is getting a new replica",
+                        "wait until it has one, and stop no node meanwhile",
+                    ),
+                };
                 (
                     ShardState::Degraded,
-                    Some(("is getting a new replica".to_owned(), repair)),
+                    Some((problem.to_owned(), repair.to_owned())),
                 )
             }
             Some(_) if let Some((node, found)) = diverged => {

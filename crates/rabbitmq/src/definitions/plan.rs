@@ -9,8 +9,8 @@ use quorate_node::broker::undeclared;
 use quorate_node::types::{
     Binding, Destination, ExchangeKind, ExchangeName, ExchangeSettings, ExchangeSettingsPatch,
     PARTITIONS_MAX, Permissions, PlacedBy, PlacementName, Policy, PolicyId, PolicyKind, PolicyName,
-    QueueName, Quota, QuotaOwner, REPLICA_COUNTS, REPLICAS_DEFAULT, Settings, SettingsPatch,
-    TopicPermissions, User, UserName, VhostInfo, VhostName,
+    QueueName, Quota, QuotaOwner, REPLICAS_DEFAULT, Settings, SettingsPatch, TopicPermissions, User,
+    UserName, VhostInfo, VhostName, replica_count,
 };
 use serde::Deserialize as _;
 use serde_json::Value;
@@ -111,11 +111,7 @@ impl Planner {
             .replicas
             .or(known.map(|it| it.1))
             .unwrap_or(REPLICAS_DEFAULT.into());
-        if !REPLICA_COUNTS.map(usize::from).contains(&replicas) {
-            return Err(Invalid(format!(
-                "a placement has 3 or 5 replicas, not {replicas}"
-            )));
-        }
+        replica_count(replicas).map_err(|error| Invalid(error.to_string()))?;
         match known {
             Some((is, _)) if is != partitions => {
                 return equivalent(&[format!("partitions: is {is}, asked {partitions}")]);
