@@ -188,3 +188,13 @@ fn clock_is_bent(cluster: &Cluster, node: usize) -> Result<()> {
     );
     Ok(())
 }
+
+#[tokio::test]
+async fn a_recovery_is_refused_with_a_clock_that_could_repeat_ids() -> Result<()> {
+    let clock = WrongClock::build()?;
+    let mut cluster = clock.ahead(Cluster::builder(1), 0, 60 * YEAR)?.start().await?;
+    cluster.kill(0).await?;
+    assert!(cluster.start_with(0, &["--force-new-cluster"]).await.is_err());
+    assert!(cluster.logs().contains("set the clock first"));
+    Ok(())
+}
