@@ -182,7 +182,11 @@ shards: the replicas of placements, if the node has any.
 /// Health first, then the nodes.
 fn status_text(answers: &Answers, shards: &[Shard], queues: &str, details: bool) -> String {
     let (answers, strangers) = &without_strangers(answers);
-    let problems = problems_text(answers, shards) + &placement::problems_text(shards);
+    let mut problems = problems_text(answers, shards);
+    // The repairs of shards need the root.
+    if lost_majority_text(answers, shards).is_none() {
+        problems += &placement::problems_text(shards);
+    }
     let leading = leader(answers).and_then(|(_, leader)| leader.as_ref().ok());
     let latest = answering(answers)
         .map(|(_, node)| node)
@@ -375,8 +379,15 @@ fn problems_text(answers: &Answers, shards: &[Shard]) -> String {
 fn lost_majority_text(answers: &Answers, shards: &[Shard]) -> Option<String> {
     // As in an election: a deposed leader may have a longer log that lacks confirmed entries. Older releases report no term.
     let has_terms = answering(answers).all(|(_, node)| node.last_log_term > 0 || node.last_log_index == 0);
-    let (address, best) = answering(answers)
-        .max_by_key(|(_, node)| (has_terms.then_some(node.last_log_term), node.last_log_index))?;
+    let (address, best) = answering(answers).max_by_key(|(_, node)| {
+        // An idle root is the same on all of them.
+        let in_shards: u64 = shards.iter().filter_map(|it| applied_on(it, node.node_id)).sum();
+        (
+            has_terms.then_some(node.last_log_term),
+            node.last_log_index,
+            in_shards,
+        )
+    })?;
     let voters: Vec<_> = best.members.iter().filter(|member| member.voter).collect();
     let answers_as = |member: &&&Member| answering(answers).any(|(_, node)| node.node_id == member.node_id);
     let present = voters.iter().filter(answers_as).count();
@@ -391,32 +402,25 @@ fn lost_majority_text(answers: &Answers, shards: &[Shard]) -> Option<String> {
     })
 }
 
-/// Names the replicas that must be copied to the survivor of a lost majority, because it has none of their shards.
+/// None if the node has no replica of the shard.
+fn applied_on(shard: &Shard, node: u64) -> Option<u64> {
+    let mut replicas = shard.replicas.iter().chain(&shard.standbys);
+    replicas.find(|it| it.node_id == node).map(|it| it.applied_index)
+}
+
+/// Names the replicas that must be copied to the survivor of a lost majority, because it has none of their shards, or an older one.
 fn copies_text(shards: &[Shard], survivor: u64) -> String {
-    let lacking = shards.iter().filter(|shard| {
-        shard
-            .replicas
-            .iter()
-            .chain(&shard.standbys)
-            .all(|it| it.node_id != survivor)
-    });
-    let copies = Vec::from_iter(lacking.filter_map(|shard| {
-        let running = shard
-            .replicas
-            .iter()
-            .chain(&shard.standbys)
-            .filter(|replica| replica.role != "down");
+    let copies = Vec::from_iter(shards.iter().filter_map(|shard| {
+        let running = (shard.replicas.iter().chain(&shard.standbys)).filter(|replica| replica.role != "down");
         let source = running.max_by_key(|replica| replica.applied_index)?;
-        Some(format!(
-            "shards/{}-* from {}",
-            shard.id,
-            placement::node_text(source)
-        ))
+        (applied_on(shard, survivor) < Some(source.applied_index))
+            .then(|| format!("shards/{}-* from {}", shard.id, placement::node_text(source)))
     }));
     match copies.is_empty() {
         true => String::new(),
         false => escaped_line(&format!(
-            " That node lacks some shards. Before you start it, copy into its data directory: {}.",
+            " That node lacks some shards, or is behind in them. Before you start it, move its own directories of those away, and \
+             copy into its data directory: {}.",
             copies.join(", ")
         )),
     }
@@ -552,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn the_survivor_with_the_latest_term_is_named_before_a_longer_log() {
+    fn the_survivor_is_chosen_by_term_then_by_the_root_and_then_by_its_shards() {
         let survivor = |node_id: u64, last_log_term, last_log_index| {
             let mut node = NodeDetails::default();
             node.last_log_term = last_log_term;
@@ -566,6 +570,14 @@ mod tests {
         };
         let text = lost_majority_text(&vec![survivor(1, 3, 10), survivor(2, 2, 99)], &[]).unwrap();
         assert!(text.contains("start h:1 once"), "{text}");
+
+        let mut shard = placement::tests::sick_shard("degraded");
+        (shard.replicas[0].node_id, shard.replicas[0].applied_index) = (1, 9);
+        let text = lost_majority_text(&vec![survivor(1, 3, 10), survivor(2, 3, 10)], &[shard]).unwrap();
+        assert!(
+            text.contains("start h:1 once") && !text.contains("copy"),
+            "{text}"
+        );
     }
 
     #[test]
@@ -611,7 +623,8 @@ mod tests {
         shard.replicas[0].applied_index = 9;
         let shards = [shard];
         assert!(copies_text(&shards, 44).ends_with("shards/3-* from a."));
-        assert_eq!(copies_text(&shards, 22), "");
+        assert!(copies_text(&shards, 22).ends_with("shards/3-* from a."));
+        assert_eq!(copies_text(&shards, 11), "");
     }
 
     #[test]
