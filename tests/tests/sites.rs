@@ -73,6 +73,21 @@ async fn a_rebalance_spreads_replicas_over_zones_and_then_one_zone_can_be_lost()
     Ok(())
 }
 
+/// The leader has not noticed the failure yet, so it plans with that node: as the founder of one shard, and a follower of two.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_placement_starts_without_a_node_that_has_just_failed() -> Result<()> {
+    let mut cluster = Cluster::start(3).await?;
+    let failed = (cluster.leader().await? + 1) % 3;
+    let client = cluster.client().await?;
+    cluster.kill(failed).await?;
+    client.cluster().create_placement("jobs", 3).await?;
+    run(&cluster, "placement create jobs --partitions 3")?.exits(0)?;
+
+    cluster.restart(failed).await?;
+    assert!(settled(&cluster).await?.iter().all(|it| it.replicas.len() == 3));
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_serves_only_backups_and_reports_its_lag() -> Result<()> {
     let mut cluster = Cluster::start(1).await?;
@@ -89,6 +104,12 @@ async fn a_standby_serves_only_backups_and_reports_its_lag() -> Result<()> {
     assert!(status_with(&cluster, "0 B behind").await?.starts_with("Healthy"));
 
     cluster.pause(standby)?;
+    assert!(
+        run(&cluster, "cluster switch node-1")?
+            .exits(1)?
+            .error
+            .contains("node-1 is down")
+    );
     spread(&client, "jobs", 16).await?;
     assert!(
         status_with(&cluster, "does not answer the leader")
@@ -122,20 +143,15 @@ async fn a_standby_serves_only_backups_and_reports_its_lag() -> Result<()> {
     }
 
     let file = cluster.node_dir(0).with_extension("backup");
+    let endpoint = cluster.endpoint(standby);
     let backup = |from: &str| {
         let mut command = Command::new(program::path()?);
-        command.args([
-            "cluster",
-            "backup",
-            "-",
-            "--from",
-            from,
-            "--endpoint",
-            &cluster.endpoint(standby),
-        ]);
+        command.args(["cluster", "backup", "-", "--from", from, "--endpoint", &endpoint]);
         anyhow::Ok(command.stdout(File::create(&file)?).output()?)
     };
     assert_eq!(backup("node-0")?.status.code(), Some(1));
+    assert!(backup("node-1")?.status.success());
+    cluster.kill(0).await?;
     assert!(backup("node-1")?.status.success());
     let verify = || {
         anyhow::Ok(
@@ -161,6 +177,11 @@ async fn a_switch_is_reversed_and_an_old_site_stops_for_a_promoted_standby() -> 
     let mut cluster = Cluster::start(1).await?;
     let client = place(&cluster, "jobs", 2).await?;
     let standby = add_standby(&mut cluster).await?;
+    assert!(
+        run(&cluster, "cluster switch node-1 node-1")?
+            .error
+            .contains("named twice")
+    );
     for (node, name) in [(standby, "node-1"), (0, "node-0")] {
         spread(&client, "jobs", 8).await?;
         run(&cluster, &format!("cluster switch {name}"))?.exits(0)?;

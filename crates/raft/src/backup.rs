@@ -201,7 +201,10 @@ impl Reader {
             has_ended: false,
         };
         if !matches!(reader.take(MAGIC.len()).as_deref(), Ok(MAGIC | MAGIC_WITH_SHARDS)) {
-            return Err("it is not a file of `quorate cluster backup`, or is of a newer release".to_owned());
+            return Err(
+                "it is not a file of `quorate cluster backup`, or is compressed, or of a newer release"
+                    .to_owned(),
+            );
         }
         Ok(reader)
     }

@@ -261,7 +261,7 @@ impl Bootstrap {
         }
         let mut text = format!(
             "cluster {cluster} exists and this node ({own}) is not a member of it: add it with `quorate cluster add \
-             {here}`"
+             {here}` (with --standby in a standby site)"
         );
         if let Some(old) = info.members.iter().find(|member| member.peer_address == *here) {
             text += &format!(

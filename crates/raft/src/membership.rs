@@ -347,6 +347,11 @@ impl Membership {
 
     /// Refuses a set of voters unless a quorum of them responds.
     async fn quorum_answers(&self, voters: &BTreeSet<u64>) -> Result<(), MembershipError> {
+        if voters.is_empty() {
+            return Err(MembershipError::Refused(
+                "it is the only voter; add another first, or switch to a standby".to_owned(),
+            ));
+        }
         let asked = Instant::now();
         let needed = voters.len() / 2 + 1;
         let mut metrics = self.raft.data_metrics();

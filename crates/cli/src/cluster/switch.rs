@@ -1,6 +1,5 @@
 //! `quorate cluster switch`
 
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
@@ -20,11 +19,6 @@ pub(super) async fn run(nodes: &[String], no_wait: bool, context: &Context) -> R
     );
     let ids = names.iter().map(|node| find_member(node, &status));
     let ids = ids.collect::<Result<Vec<_>, _>>()?;
-    if BTreeSet::from_iter(&ids).len() < ids.len() {
-        return Err(Failure::Usage(
-            "a node is named twice; name each new voter once".to_owned(),
-        ));
-    }
     cluster.switch(ids.iter().copied()).await?;
     let (began, limit) = (Instant::now(), context.timeout.unwrap_or(PATIENT));
     if !no_wait {
@@ -34,7 +28,7 @@ pub(super) async fn run(nodes: &[String], no_wait: bool, context: &Context) -> R
         if began.elapsed() > limit {
             return Err(Failure::Partly {
                 class: Class::Unknown,
-                message: "the switch is not done yet; see `quorate cluster status`, and repeat the command to wait again".to_owned(),
+                message: "the switch is not done yet; see `quorate cluster status`. Repeat the command to wait again, or switch back to the former voters".to_owned(),
             });
         }
         tokio::time::sleep(ASK_EVERY).await;

@@ -102,8 +102,12 @@ impl Broker {
     /// On a standby: applies all that this handle's group has committed, if it hears a leader. Returns the index of its state.
     pub(crate) async fn catch_up_for_backup(&self) -> Result<u64, BrokerError> {
         self.shard().check_not_diverged()?;
-        if self.consensus().hears_leader() {
-            self.shard().catch_up().await?;
+        // The leader may have been lost just now.
+        if self.consensus().hears_leader()
+            && let Err(error) = self.shard().catch_up().await
+            && self.consensus().hears_leader()
+        {
+            return Err(error);
         }
         Ok(self.consensus().with_state(quorate_core::Broker::index))
     }

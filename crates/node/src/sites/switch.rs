@@ -10,25 +10,34 @@ use quorate_core::access::Role;
 use quorate_core::ids::NodeId;
 use quorate_core::sites::SiteChange;
 use quorate_raft::MembershipError;
+use tokio::time::Instant;
 
-use super::command;
+use super::standbys::DOWN_AFTER;
+use super::{CHECK_EVERY, command};
 use crate::broker::Broker;
 use crate::error::BrokerError;
 
 impl Broker {
     /// Begins to make these members the voters, and all others standbys. Leader only.
     #[inline(never)]
-    pub fn switch_voters(&self, voters: BTreeSet<NodeId>) -> BoxFuture<'_, Result<(), BrokerError>> {
+    pub fn switch_voters(&self, nodes: Vec<NodeId>) -> BoxFuture<'_, Result<(), BrokerError>> {
         Box::pin(async move {
             let what = format!(
                 "switch to the nodes {:?}",
-                Vec::from_iter(voters.iter().map(|it| it.0))
+                Vec::from_iter(nodes.iter().map(|it| it.0))
             );
             let begin = async {
                 self.rights_on_leader()?.role(Role::Admin)?;
+                let voters = BTreeSet::from_iter(nodes.iter().copied());
+                if voters.len() < nodes.len() {
+                    return Err(invalid(
+                        "a node is named twice; name each new voter once".to_owned(),
+                    ));
+                }
                 if voters.is_empty() || voters != BTreeSet::from_iter(self.active_nodes()) {
+                    let silent = self.silent_among(&voters).await;
                     self.wait_for_lags().await;
-                    let standbys = self.check_switch(&voters)?;
+                    let standbys = self.check_switch(&voters, &silent)?;
                     self.propose(None, command(SiteChange::Switch { voters, standbys }))
                         .await?;
                 }
@@ -38,12 +47,26 @@ impl Broker {
         })
     }
 
+    /// The members among these that give no answer from now on. One that has just failed still counts as up.
+    async fn silent_among(&self, nodes: &BTreeSet<NodeId>) -> Vec<NodeId> {
+        let asked = Instant::now();
+        loop {
+            let (waited, members) = (asked.elapsed(), self.status().members.into_iter());
+            let silent = members.filter(|it| !it.leader && it.ack_age.is_none_or(|age| age > waited));
+            let silent = Vec::from_iter(silent.map(|it| it.node_id).filter(|it| nodes.contains(it)));
+            if silent.is_empty() || waited > DOWN_AFTER {
+                return silent;
+            }
+            tokio::time::sleep(CHECK_EVERY / 5).await;
+        }
+    }
+
     /// Returns the members that become standbys.
-    fn check_switch(&self, voters: &BTreeSet<NodeId>) -> Result<BTreeSet<NodeId>, BrokerError> {
-        let invalid = |problem| BrokerError::Invalid {
-            field: "nodes",
-            problem,
-        };
+    fn check_switch(
+        &self,
+        voters: &BTreeSet<NodeId>,
+        silent: &[NodeId],
+    ) -> Result<BTreeSet<NodeId>, BrokerError> {
         let (members, standbys) = (self.status().members, self.standbys());
         if voters.is_empty() {
             return Err(invalid("name the new voters".to_owned()));
@@ -62,11 +85,8 @@ impl Broker {
         for node in voters {
             let member = members.iter().find(|it| it.node_id == *node);
             let member = member.ok_or_else(|| invalid(format!("node {} is not a member", node.0)))?;
-            let is_fit = match standbys.iter().find(|it| it.node == *node) {
-                Some(standby) => standby.has_caught_up() || is_switching && standby.is_up,
-                None => !self.consensus().unreachable().unwrap_or_default().contains(node),
-            };
-            if !is_fit {
+            let is_behind = standbys.iter().any(|it| it.node == *node && !it.has_caught_up());
+            if silent.contains(node) || is_behind && !is_switching {
                 return Err(invalid(format!(
                     "node {} is down or has not caught up; see `quorate cluster status`",
                     member.name
@@ -116,5 +136,12 @@ impl Broker {
         let (active, all) = (self.active_nodes(), self.look_at_placements(Clone::clone));
         let mut replicas = all.shards.values().flat_map(|record| &record.replicas);
         replicas.all(|it| active.contains(&it.node)) && self.moves_left(&all) == 0
+    }
+}
+
+fn invalid(problem: String) -> BrokerError {
+    BrokerError::Invalid {
+        field: "nodes",
+        problem,
     }
 }
