@@ -1,7 +1,7 @@
 """Runs one cluster for hours, and checks that memory, file descriptors and disk use level off.
 
-Run it with `just soak-resources MINUTES [SEED]`. Five voters and a standby have TLS and a placement. Steady
-load checks that nothing is lost, while connections and queues come and go, and one node after another has a
+Run it with `just soak-resources MINUTES [SEED]`. Five voters and a standby have TLS and a placement. Bursts of
+load check that nothing is lost, while connections and queues come and go, and one node after another has a
 fault. A restart would hide a leak, so the first two nodes and the standby are only ever frozen, and theirs
 are the figures that count.
 """
@@ -29,6 +29,8 @@ from .process import HarnessError, call
 
 SAMPLE_EVERY_S = 5
 FAULT_EVERY_S = 40
+# Steady load on six nodes would take two cores.
+LOAD_EVERY_S = 25
 # Small, so that the log and the journal reach their limits in the first quarter of a run.
 LIMITS = ["snapshot-log-bytes=16MiB", "log-keep-bytes=8MiB", "journal-bytes=8MiB"]
 # The peak of the last quarter may exceed that of the two before by this factor, plus the resource's slack.
@@ -39,14 +41,14 @@ SLACK = {"memory, MiB": 8, "descriptors": 8, "disk, MiB": 16}
 def load(cluster: Cluster, queue: str, done: threading.Event) -> int:
     """Returns the rounds. `bench` fails if it loses a message."""
     rounds, endpoints = 0, ",".join(node.address for node in cluster.nodes)
-    while not done.is_set():
+    while not done.wait(LOAD_EVERY_S):
         cluster.cli(
             "bench",
             f"--endpoint={endpoints}",
             f"--queue={queue}",
-            "--rate=250",
+            "--rate=1000",
             "--size=1KiB",
-            "--duration=1m",
+            "--duration=4s",
         )
         rounds += 1
     return rounds
@@ -56,7 +58,7 @@ def churn(cluster: Cluster, ca: Path, done: threading.Event) -> int:
     """Returns the connections that have used a queue of their own. Every other one leaves without closing."""
     options, count = pika.SSLOptions(ssl.create_default_context(cafile=ca), HOST), 0
     for turn, node in enumerate(itertools.cycle(cluster.nodes[:5])):
-        if done.wait(0.1):
+        if done.wait(0.4):
             break
         parameters = pika.ConnectionParameters(HOST, node.amqp_port, ssl_options=options, heartbeat=5)
         # Its node may have a fault.
