@@ -182,11 +182,7 @@ shards: the replicas of placements, if the node has any.
 /// Health first, then the nodes.
 fn status_text(answers: &Answers, shards: &[Shard], queues: &str, details: bool) -> String {
     let (answers, strangers) = &without_strangers(answers);
-    let mut problems = problems_text(answers, shards);
-    // The repairs of shards need the root.
-    if lost_majority_text(answers, shards).is_none() {
-        problems += &placement::problems_text(shards);
-    }
+    let problems = problems_text(answers, shards) + &placement::problems_text(shards);
     let leading = leader(answers).and_then(|(_, leader)| leader.as_ref().ok());
     let latest = answering(answers)
         .map(|(_, node)| node)
