@@ -1,7 +1,7 @@
 """Runs one cluster for hours, and checks that memory, file descriptors and disk use level off.
 
-Run it with `just soak-resources MINUTES [SEED]`. Five voters and a standby have TLS and a placement. Bursts of
-load check that nothing is lost, while connections and queues come and go, and one node after another has a
+Run it with `just soak-resources MINUTES [SEED]`. Five voters and a standby have TLS and a placement. Bursts
+of load check that nothing is lost, while connections and queues come and go, and one node after another has a
 fault. A restart would hide a leak, so the first two nodes and the standby are only ever frozen, and theirs
 are the figures that count.
 """
@@ -99,9 +99,11 @@ def sample(node: Node) -> list[int]:
     """In the order of `SLACK`."""
     assert node.process, "the node runs"
     disk, descriptors = 0, len(list(Path(f"/proc/{node.process.pid}/fd").iterdir()))
-    for file in node.data.rglob("*"):
-        with suppress(FileNotFoundError):
-            disk += file.stat().st_blocks * 512
+    # Unlike `rglob`, this skips a directory that the node deletes meanwhile.
+    for directory, _, files in os.walk(node.data):
+        for file in files:
+            with suppress(FileNotFoundError):
+                disk += Path(directory, file).stat().st_blocks * 512
     return [node.resident_bytes() >> 20, descriptors, disk >> 20]
 
 
