@@ -31,9 +31,9 @@ SAMPLE_EVERY_S = 5
 FAULT_EVERY_S = 40
 # Steady load on six nodes would take two cores.
 LOAD_EVERY_S = 25
-# Small, so that the log and the journal reach their limits in the first quarter of a run.
+# Small, so that the log and the journal reach their limits in the first half of a run.
 LIMITS = ["snapshot-log-bytes=16MiB", "log-keep-bytes=8MiB", "journal-bytes=8MiB"]
-# The peak of the last quarter may exceed that of the two before by this factor, plus the resource's slack.
+# The peak of the last quarter may exceed that of the second by this factor, plus the resource's slack.
 GROWTH_MAX = 1.1
 SLACK = {"memory, MiB": 8, "descriptors": 8, "disk, MiB": 16}
 
@@ -112,7 +112,7 @@ def levels_off(node: Node, samples: list[list[int]]) -> bool:
     is_level, quarter = True, len(samples) // 4
     for (resource, slack), values in zip(SLACK.items(), zip(*samples, strict=True), strict=True):
         peaks = [max(values[start * quarter : (start + 1) * quarter]) for start in range(4)]
-        grows = peaks[3] > max(peaks[1:3]) * GROWTH_MAX + slack
+        grows = peaks[3] > peaks[1] * GROWTH_MAX + slack
         print(f"{node.name} {resource}: {peaks}{' GROWS' if grows else ''}")
         is_level &= not grows
     return is_level
