@@ -527,9 +527,7 @@ impl Receiver {
             tracing::warn!(%error, index = last.index, "a snapshot was received and not accepted");
             Status::data_loss(error.to_string())
         })?;
-        membership
-            .wait_for_root(received.broker.defined_revision())
-            .await?;
+        membership.wait_for_root(received.broker.begun_revision()).await?;
         let data = SnapshotData::Received(Box::new(received));
         let response = raft
             .install_full_snapshot(vote, Snapshot { meta, snapshot: data })

@@ -42,7 +42,7 @@ impl Membership {
 
     /// [`wait_for_root`](Self::wait_for_root) for the definitions in these entries.
     pub(crate) async fn wait_for_root_of(&self, entries: &[Entry]) -> Result<(), Status> {
-        if entries.is_empty() || !self.is_learner_of_shard() {
+        if entries.is_empty() || self.revision_max().is_none() {
             return Ok(());
         }
         let batches = entries.iter().filter_map(|entry| match &entry.payload {
@@ -63,7 +63,7 @@ impl Membership {
     /// definitions win: with a move that has ended only in its source, the root would copy the emptied queue again.
     pub(crate) async fn wait_for_root(&self, revision: u64) -> Result<(), Status> {
         let until = Instant::now() + ROOT_WITHIN;
-        while self.is_learner_of_shard() && self.groups.standby_lacks(self.identity.shard, revision) {
+        while self.revision_max().is_some_and(|max| max < revision) {
             if Instant::now() >= until {
                 return Err(Status::unavailable("this standby's root is behind the shard"));
             }
@@ -72,9 +72,11 @@ impl Membership {
         Ok(())
     }
 
-    /// A voter never waits for the root, because commits may need it.
-    fn is_learner_of_shard(&self) -> bool {
-        self.identity.shard != ShardId::ROOT && !self.state.is_voter(self.identity.node_id)
+    /// The highest revision that this replica may take now. None for a voter, because commits may need it, and off standbys.
+    fn revision_max(&self) -> Option<u64> {
+        let shard = self.identity.shard;
+        let is_learner = shard != ShardId::ROOT && !self.state.is_voter(self.identity.node_id);
+        is_learner.then(|| self.groups.revision_on_standby(shard))?
     }
 
     /// None unless this node leads, and the member has answered it. `now` is the cluster time.

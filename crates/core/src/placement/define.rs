@@ -64,6 +64,9 @@ pub(crate) struct ShardRole {
     defines: u64,
     /// Its placement has further partitions.
     pub(crate) is_one_of_several: bool,
+    /// The revision of its last [`Define`], unless that was complete. Since machine version 4, in a frame of its own.
+    #[serde(skip)]
+    pub(crate) partial_revision: Option<u64>,
 }
 
 /// Persisted: new variants go to the end.
@@ -203,6 +206,12 @@ impl Broker {
         self.shard_role.map_or(0, |role| role.revision)
     }
 
+    /// In a shard: the revision of its last definitions, of which it may have only a part.
+    #[must_use]
+    pub fn begun_revision(&self) -> u64 {
+        (self.shard_role).map_or(0, |role| role.partial_revision.unwrap_or(role.revision))
+    }
+
     /// In a shard: the next command that brings it to these definitions. None if it has them, or later ones.
     #[must_use]
     pub fn next_define(&self, wanted: &Definitions) -> Option<Define> {
@@ -325,6 +334,8 @@ impl Broker {
         if define.is_complete {
             role.revision = define.revision;
         }
+        role.partial_revision =
+            (!define.is_complete && self.version >= MachineVersion::V4).then_some(define.revision);
         self.requests.accept_unknown_clients();
         // A queue that was drained in the root and declared again here goes on with higher fences.
         let rounds = (self.grants.max(define.root_grants) >> PARTITION_BITS) + 1;

@@ -159,6 +159,8 @@ pub(super) enum Frame<'a> {
     Sites(Cow<'a, Sites>),
     /// After `Placements`: a shard's number of replicas and the replicas of standbys, unless it has neither.
     ShardReplicas(ShardId, Option<u8>, Cow<'a, [Replica]>),
+    /// After `ShardRole`, unless the shard has all of its last definitions.
+    PartialRevision(u64),
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -320,6 +320,8 @@ impl Restoring {
                 last.is_some_and(|it| !std::mem::replace(&mut it.head.is_moved, true))
             }
             Frame::ShardRole(role) => self.broker.shard_role.replace(role).is_none(),
+            Frame::PartialRevision(revision) => (self.broker.shard_role.as_mut())
+                .is_some_and(|role| role.partial_revision.replace(revision).is_none()),
             Frame::Evicted(evicted) => self
                 .broker
                 .requests

@@ -178,6 +178,9 @@ impl Snapshot {
         }
         if let Some(role) = self.shard_role {
             writer.frame(&Frame::ShardRole(role))?;
+            if let Some(revision) = role.partial_revision {
+                writer.frame(&Frame::PartialRevision(revision))?;
+            }
         }
         if let Some(evicted) = &self.evicted {
             writer.frame(&Frame::Evicted(Cow::Borrowed(evicted)))?;

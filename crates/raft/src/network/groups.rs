@@ -74,13 +74,13 @@ impl Groups {
         on_standbys.filter_map(|it| Some(it.id?.0)).collect()
     }
 
-    /// Whether this node is a standby whose root lacks this revision of a shard's definitions.
-    pub(crate) fn standby_lacks(&self, shard: ShardId, revision: u64) -> bool {
-        self.of(None).is_ok_and(|root| {
-            let state = root.state.broker.read();
-            state.sites().standbys.contains(&NodeId(root.identity.node_id))
-                && (state.placements().of_shard(shard)).is_some_and(|it| it.revision < revision)
-        })
+    /// The revision of a shard's placement in this node's root. None unless this node is a standby.
+    pub(crate) fn revision_on_standby(&self, shard: ShardId) -> Option<u64> {
+        let root = self.of(None).ok()?;
+        let state = root.state.broker.read();
+        let is_standby = state.sites().standbys.contains(&NodeId(root.identity.node_id));
+        let placement = state.placements().of_shard(shard)?;
+        is_standby.then_some(placement.revision)
     }
 
     /// The cluster time of the root's last applied entry.

@@ -255,8 +255,11 @@ fn a_revision_counts_only_after_its_last_entry() {
     }
     let mut shard = Log::new();
     shard.run(shard.define_from(&root));
-    assert_eq!(shard.broker.defined_revision(), 0);
+    let revision = root.broker.placements().of_shard(ONE).unwrap().revision;
+    let revisions = |it: &Log| (it.broker.defined_revision(), it.broker.begun_revision());
+    assert_eq!(revisions(&shard), (0, revision));
     assert_eq!(shard.follow(&root, ONE), 1);
+    assert_eq!(revisions(&shard), (revision, revision));
     assert_eq!(
         shard.broker.queues(None, usize::MAX).len(),
         DEFINITIONS_PER_ENTRY_MAX + 1
