@@ -3,13 +3,14 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
+use quorate_client::placement::Recovery;
 use quorate_client::{Client, Message};
 use quorate_test_cluster::{Builder, Cluster};
 use quorate_tests::converge::Hashes;
 use quorate_tests::harm;
 use quorate_tests::wrong_clock::{Clock, FILE_VARIABLE, WrongClock};
 
-use crate::placements::{place, settled};
+use crate::placements::{nodes_of, place, settled};
 use crate::upgrade::HOLD;
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
@@ -104,11 +105,7 @@ async fn a_correction_of_all_clocks_changes_no_duration_and_moves_delivery_times
     const HOUR_MS: u64 = 3_600_000;
     let (library, folder) = (WrongClock::build()?, tempfile::tempdir()?);
     let clock = Clock::create(&folder.path().join("clock"))?;
-    let builder = (0..3).fold(Cluster::builder(3), |builder, node| {
-        let builder = builder.env_of(node, "LD_PRELOAD", library.library());
-        builder.env_of(node, FILE_VARIABLE, clock.path())
-    });
-    let mut cluster = builder.start().await?;
+    let mut cluster = sharing(&library, &clock, 3).start().await?;
     let client = cluster.client().await?;
     client.declare_queue("plain").send().await?;
     // Its shard is created while wall time differs from cluster time.
@@ -150,6 +147,14 @@ async fn a_correction_of_all_clocks_changes_no_duration_and_moves_delivery_times
         lease.extend(10 * MINUTE).await?;
     }
     have(&cluster, (1, 2, 0)).await
+}
+
+/// Nodes that all have this clock.
+fn sharing(library: &WrongClock, clock: &Clock, nodes: usize) -> Builder {
+    (0..nodes).fold(Cluster::builder(nodes), |builder, node| {
+        let builder = builder.env_of(node, "LD_PRELOAD", library.library());
+        builder.env_of(node, FILE_VARIABLE, clock.path())
+    })
 }
 
 fn wall_ms() -> Result<u64> {
@@ -196,5 +201,33 @@ async fn a_recovery_is_refused_with_a_clock_that_could_repeat_ids() -> Result<()
     cluster.kill(0).await?;
     assert!(cluster.start_with(0, &["--force-new-cluster"]).await.is_err());
     assert!(cluster.logs().contains("set the clock first"));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_recovery_of_a_shard_waits_until_the_clock_is_set() -> Result<()> {
+    let (library, folder) = (WrongClock::build()?, tempfile::tempdir()?);
+    let clock = Clock::create(&folder.path().join("clock"))?;
+    let mut cluster = sharing(&library, &clock, 5).start().await?;
+    let client = place(&cluster, "orders", 1).await?;
+    client.publish("orders", "kept").await?;
+    let shard = settled(&cluster).await?.remove(0);
+    cluster.kill_together(&nodes_of(&shard)?[1..]).await?;
+
+    clock.set_wall(-i64::try_from((30 * YEAR).as_millis())?)?;
+    let recover = async || {
+        let admin = client.cluster();
+        admin
+            .recover_shard(shard.id, Recovery::FromBestReplica)
+            .await
+            .ok()
+    };
+    cluster.wait_until("the recovery to be accepted", recover).await?;
+    let is_refused = async || cluster.logs().contains("set the clock first").then_some(());
+    cluster.wait_until("the replica's refusal", is_refused).await?;
+
+    clock.set_wall(0)?;
+    settled(&cluster).await?;
+    ensure!(client.describe_queue("orders").await?.counts.ready == 1);
     Ok(())
 }

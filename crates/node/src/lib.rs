@@ -132,7 +132,6 @@ pub mod types {
     pub use quorate_core::policy::{ApplyTo, Policies, Policy, PolicyId, PolicyKind, QueueType, Source};
     pub use quorate_core::quota::{Quota, QuotaOwner};
     pub use quorate_core::rate_limit::{Rate, RateLimit};
-    pub use quorate_core::recovery::index_by_clock;
     pub use quorate_core::schedule::{Next, Occurrence, OccurrenceResult, Schedule, ScheduleCounts, Timing};
     pub use quorate_core::vhost::VhostInfo;
     pub use quorate_core::{

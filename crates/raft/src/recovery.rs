@@ -18,6 +18,7 @@ use openraft::{EntryPayload, RaftLogReader as _, RaftSnapshotBuilder as _};
 use quorate_core::command::{Command, Request};
 use quorate_core::ids::{NodeId, ShardId, Timestamp};
 use quorate_core::placement::ShardChange;
+use quorate_core::recovery::{index_after, index_by_clock};
 use quorate_core::sites::{SiteChange, Superseded};
 use quorate_core::{MachineVersion, batch};
 use quorate_mutants::mutant;
@@ -220,7 +221,7 @@ impl Stopped {
     async fn begin_log(&mut self, term: u64, last: u64, superseded: Option<Superseded>) -> io::Result<()> {
         let index = match mutant!("recovery-reuses-ids") {
             true => last + 1,
-            false => quorate_core::recovery::index_after(last, Timestamp(self.clock.wall_ms())),
+            false => index_after(last, Timestamp(self.clock.wall_ms())),
         };
         let log_id = |index| LogId::new(LeaderId::new(term, self.identity.node_id), index);
         let mut state = std::mem::take(&mut *self.state.broker.write());
@@ -292,15 +293,20 @@ impl Stopped {
         found.map(|at| addresses[at])
     }
 
-    /// Writes a vote for a term, and a new cluster id.
-    async fn begin_cluster(&mut self, term: u64) -> io::Result<()> {
+    /// Writes a vote for a term, and a new cluster id. It is the first write of every recovery, so it checks the clock.
+    async fn begin_cluster(&mut self, term: u64) -> Result<(), StartError> {
+        if index_by_clock(Timestamp(self.clock.wall_ms())).is_none() {
+            return Err(StartError::RecoveryRefused(
+                "this machine's clock is wrong by years, and a recovery takes new message ids from it; set the clock first"
+                    .to_owned(),
+            ));
+        }
         self.log
             .save_vote(&Vote::new(term, self.identity.node_id))
             .await?;
         let store = Arc::clone(&self.store);
-        let replaced =
-            blocking::run(&self.store.log, move || store.replace_cluster_id(rand::random())).await?;
-        replaced.map_err(io::Error::other)
+        let replaced = blocking::run(&self.store.log, move || store.replace_cluster_id(rand::random())).await;
+        Ok(replaced.map_err(io::Error::from)?.map_err(io::Error::other)?)
     }
 
     fn alone(&self) -> Membership {

@@ -4,11 +4,10 @@ use std::fs::{self, File};
 use std::io::{self, IsTerminal as _, Read};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::time::UNIX_EPOCH;
 
 use anstream::println;
 use clap::Args;
-use quorate_node::types::{ShardId, Timestamp, index_by_clock};
+use quorate_node::types::ShardId;
 use quorate_node::{Backup, Failure, RESTORE_FILE, Recovery};
 
 use crate::exit::{self, Exit, Fatal};
@@ -56,16 +55,10 @@ pub(crate) fn verify(VerifyArgs { file }: &VerifyArgs) -> Result<(), Fatal> {
     Ok(())
 }
 
-/// Refuses a superseded directory unless it is recovered, and a recovery with a clock that must be wrong. Copies a backup that is
-/// not a regular file into the directory.
+/// Refuses a superseded directory unless it is recovered. Copies a backup that is not a regular file into the directory.
 pub(crate) fn prepare(data: &Path, recovery: &mut Option<Recovery>) -> Result<Option<PipeCopy>, Fatal> {
     let (marker, copy) = (data.join(SUPERSEDED_FILE), data.join(RESTORE_FILE));
-    let now = Timestamp(UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64));
     match recovery {
-        Some(_) if index_by_clock(now).is_none() => Err(Fatal::new(
-            Exit::Usage,
-            "this machine's clock is wrong by years, and a recovery takes new message ids from it; set the clock first".to_owned(),
-        )),
         None => match fs::read_to_string(&marker) {
             Ok(why) => Err(Fatal::new(
                 Exit::Data,

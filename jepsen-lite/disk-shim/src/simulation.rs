@@ -16,8 +16,8 @@ pub const SEED_VARIABLE: &str = "JEPSEN_LITE_WORLD";
 /// What monotonic clocks show before they are set: one day.
 pub const MONOTONIC_START: Duration = Duration::from_secs(86_400);
 
-/// What wall clocks show before they are set, since 1970: 2001-09-09 01:46:40 UTC.
-pub const WALL_START: Duration = Duration::from_secs(1_000_000_000);
+/// What wall clocks show before they are set, since 1970: 2027-01-16 01:46:40 UTC. A recovery needs 2026 or later.
+pub const WALL_START: Duration = Duration::from_secs(1_800_064_000);
 
 /// Whether this process lives in a simulated world.
 #[must_use]
