@@ -352,30 +352,39 @@ impl Membership {
                 "it is the only voter; add another first, or switch to a standby".to_owned(),
             ));
         }
-        let asked = Instant::now();
         let needed = voters.len() / 2 + 1;
+        match self.answering(voters, needed).await?.len() {
+            answer if answer < needed => Err(MembershipError::Refused(format!(
+                "the change would leave no quorum: of the {} voters after it, {needed} must answer and only {answer} \
+                 do; bring back an unreachable voter, or remove that one instead",
+                voters.len()
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Those of `members` that answer this leader from now on, as soon as `enough` have, or after [`ANSWER_WITHIN`].
+    pub(crate) async fn answering(
+        &self,
+        members: &BTreeSet<u64>,
+        enough: usize,
+    ) -> Result<BTreeSet<u64>, MembershipError> {
+        let asked = Instant::now();
         let mut metrics = self.raft.data_metrics();
         loop {
-            let answer = {
+            let answering = {
                 let metrics = metrics.borrow_and_update();
-                let has_answered = |id: &&u64| {
+                let has_answered = |id: &u64| {
                     let heard = metrics
                         .heartbeat
                         .as_ref()
                         .and_then(|all| all.get(id).copied().flatten());
-                    **id == self.own() || heard.is_some_and(|at| at.elapsed() <= asked.elapsed())
+                    *id == self.own() || heard.is_some_and(|at| at.elapsed() <= asked.elapsed())
                 };
-                voters.iter().filter(has_answered).count()
+                BTreeSet::from_iter(members.iter().copied().filter(has_answered))
             };
-            if answer >= needed {
-                return Ok(());
-            }
-            if asked.elapsed() > ANSWER_WITHIN {
-                return Err(MembershipError::Refused(format!(
-                    "the change would leave no quorum: of the {} voters after it, {needed} must answer and only {answer} \
-                     do; bring back an unreachable voter, or remove that one instead",
-                    voters.len()
-                )));
+            if answering.len() >= enough || asked.elapsed() > ANSWER_WITHIN {
+                return Ok(answering);
             }
             let changed = tokio::time::timeout(Duration::from_millis(50), metrics.changed()).await;
             if let Ok(Err(error)) = changed {

@@ -105,11 +105,11 @@ impl Broker {
             }
             PlacementChange::Assign(shard, nodes) => {
                 let drops_old = mutant!("switch-drops-replicas") && self.sites.switching_to.is_some();
-                let can_found = self.version >= MachineVersion::V4;
+                let may_choose_founder = self.version >= MachineVersion::V4;
                 let record = self.shard_record(*shard)?;
                 record.assign(nodes, index)?;
                 // The first replica may have registered already.
-                if can_found && !record.is_ready && !record.is_recovering {
+                if may_choose_founder && !record.is_ready && !record.is_recovering {
                     record.founder = record.founder.or(record.replicas[0].id);
                 }
                 record

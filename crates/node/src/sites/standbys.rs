@@ -17,7 +17,7 @@ use crate::placed::PATIENCE;
 use crate::shard::upgrade;
 
 /// A standby that has not answered the leader for this long is down.
-pub(super) const DOWN_AFTER: Duration = Duration::from_secs(3);
+const DOWN_AFTER: Duration = Duration::from_secs(3);
 /// A standby that is less far behind has caught up.
 const CAUGHT_UP: Duration = Duration::from_secs(5);
 

@@ -10,10 +10,8 @@ use quorate_core::access::Role;
 use quorate_core::ids::NodeId;
 use quorate_core::sites::SiteChange;
 use quorate_raft::MembershipError;
-use tokio::time::Instant;
 
-use super::standbys::DOWN_AFTER;
-use super::{CHECK_EVERY, command};
+use super::command;
 use crate::broker::Broker;
 use crate::error::BrokerError;
 
@@ -35,7 +33,7 @@ impl Broker {
                     ));
                 }
                 if voters.is_empty() || voters != BTreeSet::from_iter(self.active_nodes()) {
-                    let silent = self.silent_among(&voters).await;
+                    let silent = self.consensus().silent_among(&voters).await;
                     self.wait_for_lags().await;
                     let standbys = self.check_switch(&voters, &silent)?;
                     self.propose(None, command(SiteChange::Switch { voters, standbys }))
@@ -45,20 +43,6 @@ impl Broker {
             };
             self.audited(&what, begin).await
         })
-    }
-
-    /// The members among these that give no answer from now on. One that has just failed still counts as up.
-    async fn silent_among(&self, nodes: &BTreeSet<NodeId>) -> Vec<NodeId> {
-        let asked = Instant::now();
-        loop {
-            let (waited, members) = (asked.elapsed(), self.status().members.into_iter());
-            let silent = members.filter(|it| !it.leader && it.ack_age.is_none_or(|age| age > waited));
-            let silent = Vec::from_iter(silent.map(|it| it.node_id).filter(|it| nodes.contains(it)));
-            if silent.is_empty() || waited > DOWN_AFTER {
-                return silent;
-            }
-            tokio::time::sleep(CHECK_EVERY / 5).await;
-        }
     }
 
     /// Returns the members that become standbys.

@@ -471,6 +471,18 @@ impl Consensus {
         Box::pin(self.inner.membership.check_quorum_without(node))
     }
 
+    /// Those of `members` that do not answer from now on. Unlike [`status`](Self::status), it notices one that has just
+    /// failed. Leader only.
+    #[inline(never)]
+    pub fn silent_among(&self, members: &BTreeSet<NodeId>) -> BoxFuture<'_, Vec<NodeId>> {
+        let members = BTreeSet::from_iter(members.iter().map(|node| node.0));
+        Box::pin(async move {
+            let answering = self.inner.membership.answering(&members, members.len()).await;
+            let silent = &members - &answering.unwrap_or_default();
+            silent.into_iter().map(NodeId).collect()
+        })
+    }
+
     /// Hands leadership to a voter, the most advanced if none is named, and
     /// waits until it has taken over. Leader only.
     #[inline(never)]
