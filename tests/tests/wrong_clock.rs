@@ -197,8 +197,9 @@ fn clock_is_bent(cluster: &Cluster, node: usize) -> Result<()> {
 #[tokio::test]
 async fn a_recovery_is_refused_with_a_clock_that_could_repeat_ids() -> Result<()> {
     let clock = WrongClock::build()?;
-    let mut cluster = clock.ahead(Cluster::builder(1), 0, 60 * YEAR)?.start().await?;
-    cluster.kill(0).await?;
+    let mut cluster = clock.ahead(Cluster::builder(3), 0, 60 * YEAR)?.start().await?;
+    Hashes::default().converge(&cluster).await?;
+    cluster.kill_together(&[0, 1, 2]).await?;
     assert!(cluster.start_with(0, &["--force-new-cluster"]).await.is_err());
     assert!(cluster.logs().contains("set the clock first"));
     Ok(())
@@ -227,7 +228,6 @@ async fn the_recovery_of_a_shard_waits_until_the_clock_is_set() -> Result<()> {
     cluster.wait_until("the replica's refusal", is_refused).await?;
 
     clock.set_wall(0)?;
-    settled(&cluster).await?;
-    ensure!(client.describe_queue("orders").await?.counts.ready == 1);
-    Ok(())
+    let has_message = async || (client.describe_queue("orders").await.ok()?.counts.ready == 1).then_some(());
+    cluster.wait_until("the shard to serve", has_message).await
 }
