@@ -3,6 +3,7 @@
 //! Each has a queue of the root and a placed queue of its own. Their requests are not in the run's history.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -95,11 +96,19 @@ impl<C: NodeControl> Steps<'_, C> {
 
     async fn close_hung_consumer(&self, queue: &str) -> Result<()> {
         let (client, worker) = (&self.client, self.access.client(STEP_LIMIT));
+        let mut messages = Vec::new();
         for group in 0..MESSAGES {
-            client
-                .publish(queue, Message::new("").group(group.to_string()))
-                .await?;
+            let message = Message::new("").group(group.to_string());
+            messages.push(client.publish(queue, message).await?.message_id().to_owned());
         }
+        let fences = async || {
+            let mut fences = BTreeSet::new();
+            for id in &messages {
+                let message = client.get_message(queue, id.as_str()).send().await?;
+                fences.extend(message.lease.map(|lease| lease.fence));
+            }
+            anyhow::Ok(fences)
+        };
         let hung = worker
             .consume(queue)
             .prefetch(PREFETCH)
@@ -124,13 +133,14 @@ impl<C: NodeControl> Steps<'_, C> {
             .find(|it| it.in_flight > 0)
             .context("no consumer holds a message")?;
         let ids = [holder.connection.clone().context("no connection is listed")?.id];
+        let held = fences().await?;
+        ensure!(!held.is_empty(), "no message is leased");
         let closed = client.close_connections(&ids, "hung worker").await?;
         ensure!(closed == ids, "{closed:?} were closed");
-        // The worker may connect again and take the messages under new leases.
+        // The worker may connect again, and take these or other messages under new leases.
         self.retry("wait until the messages are requeued", async |_| {
-            let counts = client.describe_queue(queue).await?.counts;
-            let (again, held) = (counts.redelivered, u64::from(holder.in_flight));
-            ensure!(counts.leased == 0 || again >= held, "{counts:?}");
+            let now = fences().await?;
+            ensure!(now.is_disjoint(&held), "the fences were {held:?} and are {now:?}");
             Ok(())
         })
         .await?;
