@@ -116,15 +116,16 @@ async fn steps(cluster: &mut Containers) -> Result<()> {
         assert!(counters["packets_stopped"] > 0, "{counters:?}");
         follows(cluster, leader).await?;
 
-        step("clients do not reach a node that its peers reach");
-        inflict(cluster, &Fault::CutClients, &[0]).await?;
+        step("clients do not reach a follower that its peers reach");
+        let follower = (leads(cluster).await? + 1) % 3;
+        inflict(cluster, &Fault::CutClients, &[follower]).await?;
         ensure!(
-            cluster.status(0).await.is_err(),
+            cluster.status(follower).await.is_err(),
             "it was to be cut off from clients"
         );
         publish().await?;
-        cluster.undo(&Fault::CutClients, &[0]).await?;
-        follows(cluster, 0).await?;
+        cluster.undo(&Fault::CutClients, &[follower]).await?;
+        follows(cluster, follower).await?;
     }
 
     step("freeze the leader");
