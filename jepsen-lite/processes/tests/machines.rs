@@ -171,13 +171,17 @@ async fn power_is_lost_by_one_and_by_all() -> Result<()> {
             }
         });
     }
-    trial.load(Duration::from_secs(1)).await;
-    let leader = trial.leader().await?;
-    // There is always a write that is not yet synced.
-    let lost = ["ended", "pages_at_stake"];
-    trial.fault(Fault::PowerLoss, &[leader], &lost).await?;
-    trial.load(Duration::from_secs(1)).await;
-    trial.fault(Fault::PowerLoss, &[0, 1, 2], &lost).await?;
+    // A cut can fall between two writes, so it is repeated until it meets one that is not yet synced.
+    for nodes in [vec![trial.leader().await?], vec![0, 1, 2]] {
+        for cut in 1.. {
+            trial.load(Duration::from_secs(1)).await;
+            let counted = trial.fault(Fault::PowerLoss, &nodes, &["ended"]).await?;
+            if counted.get("pages_at_stake").is_some_and(|pages| *pages > 0) {
+                break;
+            }
+            ensure!(cut < 5, "no cut of {nodes:?} met an unsynced write");
+        }
+    }
     publishers.shutdown().await;
     trial.finish().await
 }
