@@ -379,6 +379,8 @@ impl Broker {
                     None => {
                         let (seal, settings) = (None, queue.settings.clone());
                         self.insert_queue(*id, &queue.name, Settings { seal, ..settings });
+                        // A bind can bring back a queue that has left, without a seal.
+                        self.moves.departed.remove(id);
                     }
                 }
                 self.set_seal(*id, queue.settings.seal);

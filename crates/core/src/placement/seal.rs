@@ -178,18 +178,24 @@ impl Broker {
                 }
             }
             (Some(before), None) => {
-                if before.is_target {
-                    self.give_up_lease_share(id);
-                }
-                self.unseal(id, self.wall_offset.to_cluster(before.began_at));
+                self.end_pause(id, before, self.now);
+                self.resume_after_move(id);
+            }
+            // A shard gets only the latest definitions, so the next move may be all that shows the end of one.
+            (Some(before), Some(next)) if next.id != before.id => {
+                self.end_pause(id, before, self.wall_offset.to_cluster(next.began_at));
             }
             _ => {}
         }
     }
 
-    /// Nobody could use the queue or extend a lease since `sealed_at`, so that time counts against neither.
-    fn unseal(&mut self, id: QueueId, sealed_at: Timestamp) {
-        let pause = self.now.since(sealed_at);
+    /// Extends the queue's leases by the pause of a move, during which no worker could extend them.
+    fn end_pause(&mut self, id: QueueId, seal: Seal, ended_at: Timestamp) {
+        if seal.is_target {
+            self.give_up_lease_share(id);
+        }
+        let sealed_at = self.wall_offset.to_cluster(seal.began_at);
+        let pause = ended_at.since(sealed_at);
         for position in Vec::from_iter(self.held(id).order.leased.values().copied()) {
             if let Some(lease) = self
                 .record(id, position)
@@ -199,6 +205,10 @@ impl Broker {
                 self.extend_until(id, position, lease.until.after(pause));
             }
         }
+    }
+
+    /// Restarts deliveries and dead letters. The pause does not count as idle time.
+    fn resume_after_move(&mut self, id: QueueId) {
         if !self.held(id).head.settings.auto_delete {
             self.note_use(id);
         }

@@ -1,5 +1,7 @@
 //! Moves between a root and its shards, with the steps that a node's mover takes.
 
+mod successive;
+
 use std::collections::BTreeMap;
 
 use proptest::prelude::RngExt as _;
@@ -69,8 +71,12 @@ impl Cluster {
     }
 
     fn step(&mut self, step: MoveStep) {
-        self.root().run(change(PlacementChange::Move(step)));
+        self.step_in_root(step);
         self.follow();
+    }
+
+    fn step_in_root(&mut self, step: MoveStep) {
+        self.root().run(change(PlacementChange::Move(step)));
     }
 
     fn begin(&mut self, of: &str, to: &str) -> u64 {
@@ -211,6 +217,16 @@ fn begin(of: &str, to: &str) -> Command {
     })))
 }
 
+fn lease_for(from: &str, ms: u64) -> Command {
+    Command::Lease {
+        queue: queue(from),
+        count_max: 1,
+        lease: Some(Millis(ms)),
+        wait: Millis(0),
+        node: quorate_core::ids::NodeId(1),
+    }
+}
+
 fn settle(leased: &Leased, verdict: Verdict) -> Command {
     let token = leased.token;
     let settlements = vec![Settlement { token, verdict }];
@@ -337,13 +353,7 @@ fn a_sealed_queue_holds_still_and_its_leases_outlast_the_pause() {
     for _ in 0..2 {
         cluster.publish("jobs", NewMessage::default());
     }
-    let lease = Command::Lease {
-        queue: queue("jobs"),
-        count_max: 1,
-        lease: Some(Millis(1_000)),
-        wait: Millis(0),
-        node: quorate_core::ids::NodeId(1),
-    };
+    let lease = lease_for("jobs", 1_000);
     let Ok(Reply::Leased(leased)) = cluster.root().outcome(lease.clone()) else {
         panic!()
     };
@@ -617,14 +627,19 @@ fn a_queue_that_cannot_follow_is_told_why() {
     );
 }
 
-#[test]
-fn moved_leases_count_against_max_leased_in_all_partitions() {
+fn with_leases_at_their_limit() -> Cluster {
     let mut cluster = with_jobs(patch!(leased_max: 3));
     // The leased ones have no key, and so end up in one partition.
     for group in ["", "", "", "a", "b", "c", "d", "e", "f"] {
         cluster.publish("jobs", keyed(group, ""));
     }
     while cluster.get("jobs").is_some() {}
+    cluster
+}
+
+#[test]
+fn moved_leases_count_against_max_leased_in_all_partitions() {
+    let mut cluster = with_leases_at_their_limit();
     cluster.move_to("jobs", "three");
     assert!(cluster.get("jobs").is_none());
 }
