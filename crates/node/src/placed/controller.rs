@@ -3,6 +3,7 @@
 //! The task keeps no state. It records one move in the root, and the next when the shard's leader has settled that. In
 //! a shard that has started, it replaces only the replicas of nodes that an operator has removed, never those of a silent node.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_core::MachineVersion;
@@ -309,8 +310,9 @@ impl Broker {
         if is_moving {
             return None;
         }
-        match self.planner(&placements).steps().next() {
-            Some((shard, nodes)) => Some(PlacementChange::Assign(shard, nodes)),
+        let step = self.planner(&placements).steps().next();
+        match step {
+            Some((shard, nodes)) => self.assign_if_answering(shard, nodes, &placements).await,
             None => {
                 let is_calm = |(shard, record): (&ShardId, &quorate_core::placement::ShardRecord)| {
                     record.is_settled && self.leader_of(*shard).is_some()
@@ -319,5 +321,20 @@ impl Broker {
                 is_done.then_some(PlacementChange::Rebalance(false))
             }
         }
+    }
+
+    /// The assignment, if the nodes that it adds answer now. A node counts as up for some seconds after its failure, and the shard
+    /// would wait for its return.
+    async fn assign_if_answering(
+        &self,
+        shard: ShardId,
+        nodes: Vec<NodeId>,
+        planned_from: &Placements,
+    ) -> Option<PlacementChange> {
+        let record = &planned_from.shards[&shard];
+        let added = BTreeSet::from_iter(nodes.iter().copied().filter(|node| record.on(*node).is_none()));
+        let silent = self.consensus().silent_among(&added).await.ok()?;
+        let is_current = self.look_at_placements(|all| all.shards.get(&shard) == Some(record));
+        (silent.is_empty() && is_current).then_some(PlacementChange::Assign(shard, nodes))
     }
 }

@@ -34,6 +34,9 @@ impl Broker {
                 }
                 if voters.is_empty() || voters != BTreeSet::from_iter(self.active_nodes()) {
                     let silent = self.consensus().silent_among(&voters).await;
+                    let silent = silent.map_err(|error| BrokerError::Internal(error.to_string()))?;
+                    // No member answers a node that has lost its leadership meanwhile.
+                    self.rights_on_leader()?;
                     self.wait_for_lags().await;
                     let standbys = self.check_switch(&voters, &silent)?;
                     self.propose(None, command(SiteChange::Switch { voters, standbys }))

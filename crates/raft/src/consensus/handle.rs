@@ -474,12 +474,14 @@ impl Consensus {
     /// Those of `members` that do not answer from now on. Unlike [`status`](Self::status), it notices one that has just
     /// failed. Leader only.
     #[inline(never)]
-    pub fn silent_among(&self, members: &BTreeSet<NodeId>) -> BoxFuture<'_, Vec<NodeId>> {
+    pub fn silent_among(
+        &self,
+        members: &BTreeSet<NodeId>,
+    ) -> BoxFuture<'_, Result<Vec<NodeId>, MembershipError>> {
         let members = BTreeSet::from_iter(members.iter().map(|node| node.0));
         Box::pin(async move {
-            let answering = self.inner.membership.answering(&members, members.len()).await;
-            let silent = &members - &answering.unwrap_or_default();
-            silent.into_iter().map(NodeId).collect()
+            let answering = self.inner.membership.answering(&members, members.len()).await?;
+            Ok(members.difference(&answering).copied().map(NodeId).collect())
         })
     }
 
