@@ -224,10 +224,17 @@ async fn the_recovery_of_a_shard_waits_until_the_clock_is_set() -> Result<()> {
             .ok()
     };
     cluster.wait_until("the recovery to be accepted", recover).await?;
-    let is_refused = async || cluster.logs().contains("set the clock first").then_some(());
-    cluster.wait_until("the replica's refusal", is_refused).await?;
+    let names_clock = async || {
+        let all = client.cluster().placements().await.ok()?;
+        let repair = all.shards().next()?.repair.clone()?;
+        repair.contains("set the clock first").then_some(())
+    };
+    cluster
+        .wait_until("the status to name the clock", names_clock)
+        .await?;
 
     clock.set_wall(0)?;
-    let has_message = async || (client.describe_queue("orders").await.ok()?.counts.ready == 1).then_some(());
-    cluster.wait_until("the shard to serve", has_message).await
+    settled(&cluster).await?;
+    ensure!(client.describe_queue("orders").await?.counts.ready == 1);
+    Ok(())
 }

@@ -107,9 +107,11 @@ impl Stopped {
             Some(membership) => membership,
             None if may_be_empty => Membership::default(),
             None if !is_root => {
-                return Err(StartError::RecoveryRefused(
-                    "it has received nothing of its shard".to_owned(),
-                ));
+                return Err(StartError::RecoveryRefused(format!(
+                    "this node has received nothing of the shard; recover the cluster from another node, or run `quorate \
+                     placement recover {} --empty`",
+                    self.identity.shard
+                )));
             }
             None => {
                 return Err(StartError::RecoveryRefused(
@@ -132,11 +134,16 @@ impl Stopped {
         let addresses = voters.map(|(_, member)| &member.peer_address);
         let is_member = |hello: &wire::HelloResponse| self.identity.is_own_cluster(&hello.cluster_id);
         if let Some(address) = self.first_running(addresses, is_member).await {
-            return Err(StartError::RecoveryRefused(format!(
-                "--force-new-cluster: the member at {address} is running, and there would be two clusters. Start this \
-                 node without the flag; or, if a majority is lost for good, stop all nodes and use it on the one that \
-                 has applied the most"
-            )));
+            return Err(StartError::RecoveryRefused(match is_root {
+                true => format!(
+                    "--force-new-cluster: the member at {address} is running, and there would be two clusters. Start this \
+                     node without the flag; or, if a majority is lost for good, stop all nodes and use it on the one that \
+                     has applied the most"
+                ),
+                false => format!(
+                    "the node at {address} still runs a former replica; if that lasts, stop that node"
+                ),
+            }));
         }
 
         let last = self.replay().await?;

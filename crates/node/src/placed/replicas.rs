@@ -56,8 +56,6 @@ pub(crate) struct Replicas {
     has_resources: bool,
     dirs: BTreeSet<Dir>,
     open: BTreeMap<ShardId, Open>,
-    /// Why each replica could not start the last time, so that only changes are logged.
-    refused: BTreeMap<ShardId, String>,
 }
 
 struct Open {
@@ -96,7 +94,6 @@ impl Replicas {
             has_resources,
             dirs: BTreeSet::new(),
             open: BTreeMap::new(),
-            refused: BTreeMap::new(),
         };
         replicas.dirs = replicas
             .names()?
@@ -150,10 +147,10 @@ impl Replicas {
                     opening.push(self.open(dir, recovery, recovered_at).map(move |it| (shard, it)));
                 }
             }
+            let mut start_errors = BTreeMap::new();
             while let Some((shard, opened)) = opening.next().await {
                 match opened {
                     Ok(opened) => {
-                        self.refused.remove(&shard);
                         self.start(opened);
                         // It registers in the next round.
                         changes.mark_changed();
@@ -162,9 +159,7 @@ impl Replicas {
                     Err(
                         error @ (StartError::Open(OpenError::Locked { .. }) | StartError::RecoveryRefused(_)),
                     ) => {
-                        if self.refused.insert(shard, error.to_string()) != Some(error.to_string()) {
-                            tracing::warn!(%shard, %error, "a replica cannot start yet");
-                        }
+                        start_errors.insert(shard, error.to_string());
                     }
                     Err(error) => {
                         let failure = Failure::Replica {
@@ -177,6 +172,7 @@ impl Replicas {
                     }
                 }
             }
+            self.broker.shards().reports.set_start_errors(start_errors);
             let _ = tokio::time::timeout(CHECK_EVERY, changes.changed()).await;
         }
     }

@@ -43,6 +43,8 @@ pub(super) struct Reports {
     own: Mutex<BTreeMap<ShardId, ReplicaReport>>,
     /// Of the groups that this node leads, the root included.
     lags: Mutex<BTreeMap<ShardId, Lags>>,
+    /// See [`NodeReport::start_errors`].
+    start_errors: Mutex<BTreeMap<ShardId, String>>,
     /// The members that this node reports to, and since when.
     first_called_at: Mutex<BTreeMap<NodeId, Instant>>,
     /// This node's report has changed.
@@ -56,19 +58,26 @@ pub(super) struct NodeReport {
     /// The node is shutting down, has diverged or is past a watermark, so it should get no leadership.
     pub(super) is_unfit: bool,
     pub(super) replicas: BTreeMap<ShardId, ReplicaReport>,
-    /// Encoded after the rest, where release 0.3.0 ignores it.
+    /// This field and the next are encoded after the rest, where release 0.3.0 ignores them.
     #[serde(skip)]
     lags: BTreeMap<ShardId, Lags>,
+    /// Why replicas that the node should have cannot start yet.
+    #[serde(skip)]
+    pub(super) start_errors: BTreeMap<ShardId, String>,
 }
 
 impl NodeReport {
     fn encode(&self) -> Bytes {
-        wire::encode(&(self, &self.lags))
+        wire::encode(&(self, &self.lags, &self.start_errors))
     }
 
     fn decode(payload: &[u8]) -> Result<Self, BrokerError> {
-        let with_lags = wire::decode(payload).map(|(report, lags)| Self { lags, ..report });
-        with_lags.or_else(|_| wire::decode(payload))
+        let whole = wire::decode(payload).map(|(report, lags, start_errors)| Self {
+            lags,
+            start_errors,
+            ..report
+        });
+        whole.or_else(|_| wire::decode(payload))
     }
 }
 
@@ -164,6 +173,18 @@ impl Reports {
         }
     }
 
+    /// Replaces this node's [`NodeReport::start_errors`], and logs the new ones.
+    pub(super) fn set_start_errors(&self, errors: BTreeMap<ShardId, String>) {
+        let mut known = self.start_errors.lock();
+        for (shard, error) in errors
+            .iter()
+            .filter(|(shard, error)| known.get(*shard) != Some(*error))
+        {
+            tracing::warn!(%shard, %error, "a replica cannot start yet");
+        }
+        *known = errors;
+    }
+
     /// This node has stopped its replica of a shard.
     pub(super) fn forget(&self, shard: ShardId) {
         self.own.lock().remove(&shard);
@@ -244,6 +265,7 @@ impl Broker {
                 || levels.has_memory_alarm,
             replicas,
             lags: self.shards().reports.lags.lock().clone(),
+            start_errors: self.shards().reports.start_errors.lock().clone(),
         }
     }
 

@@ -9,8 +9,8 @@ use quorate_raft::MemberStatus;
 use crate::broker::Broker;
 use crate::error::BrokerError;
 
-/// A recovery of a shard that takes longer needs attention.
-const RECOVERY_WITHIN: std::time::Duration = std::time::Duration::from_secs(3);
+/// A shard whose recovery lasts longer, or whose replica fails to start for longer, needs attention.
+const START_WITHIN: std::time::Duration = std::time::Duration::from_secs(3);
 
 /// All placements.
 #[derive(Clone, Debug, Default)]
@@ -189,7 +189,7 @@ impl Broker {
 
     fn shard_view(&self, shard: ShardId, record: &ShardRecord, members: &[MemberStatus]) -> ShardView {
         let leader = self.leader_of(shard);
-        let (mut diverged, mut latest) = (None, (0, 0, 0));
+        let (mut diverged, mut start_error, mut latest) = (None, None, (0, 0, 0));
         let replicas = record.with_standbys().map(|replica| {
             let Replica { node, is_leaving, .. } = replica;
             let report = self.report_of(*node);
@@ -198,6 +198,9 @@ impl Broker {
             let node_name = member.map(|member| member.name.clone()).unwrap_or_default();
             if let Some(found) = own.and_then(|own| own.diverged.clone()) {
                 diverged = Some((node_name.clone(), found));
+            }
+            if let Some(error) = report.as_ref().and_then(|it| it.start_errors.get(&shard)) {
+                start_error.get_or_insert((format!("cannot start on node {node_name}"), error.clone()));
             }
             latest = own.map_or(latest, |own| {
                 latest.max((own.applied_index, own.messages, own.bytes))
@@ -234,24 +237,18 @@ impl Broker {
             !down.is_empty(),
             format!("start the nodes that are down ({startable})"),
         );
+        let is_starting = (!record.is_ready || record.is_recovering) && !is_any_down;
+        let is_overdue = is_starting && self.leaderless_since(shard).elapsed() > START_WITHIN;
         let (state, problem) = match &leader {
-            None if record.is_recovering
-                && !is_any_down
-                && self.leaderless_since(shard).elapsed() > RECOVERY_WITHIN
-                && replicas[0].applied_index == 0 =>
-            {
-                let repair = format!(
-                    "see the log of its node; if that has received nothing of the shard, recover the cluster from another node, \
-                     or run `quorate placement recover {shard} --empty`"
-                );
+            None if is_overdue && start_error.is_some() => (ShardState::Unavailable, start_error),
+            None if is_overdue && record.is_recovering && replicas[0].applied_index == 0 => {
+                let repair = "if that lasts, see the log of its node".to_owned();
                 (
                     ShardState::Unavailable,
                     Some(("is not recovered yet".to_owned(), repair)),
                 )
             }
-            None if (!record.is_ready || record.is_recovering) && !is_any_down => {
-                (ShardState::Starting, None)
-            }
+            None if is_starting => (ShardState::Starting, None),
             None if replicas
                 .iter()
                 .all(|it| members.iter().all(|member| member.node_id != it.node)) =>
