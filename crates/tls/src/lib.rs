@@ -131,10 +131,12 @@ impl Connector {
             .connect(name, io)
             .await;
         connected.map_err(|error| match (tls_error(&error), error.kind()) {
+            // A plain-text port closes the connection, but so does a node that stops during the handshake.
             (Some(Error::InvalidMessage(_)), _)
             | (None, io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset) => io::Error::new(
                 io::ErrorKind::Unsupported,
-                "the port does not answer in TLS; connect in plain text, or give the node --tls-cert",
+                "the port does not answer in TLS; unless its node has just stopped, connect in plain text, or give \
+                 the node --tls-cert",
             ),
             _ => io::Error::new(error.kind(), format!("TLS failed: {}", cause(&error))),
         })
