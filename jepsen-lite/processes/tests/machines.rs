@@ -172,9 +172,13 @@ async fn power_is_lost_by_one_and_by_all() -> Result<()> {
         });
     }
     // A cut can fall between two writes, so it is repeated until it meets one that is not yet synced.
-    for nodes in [vec![trial.leader().await?], vec![0, 1, 2]] {
+    for cuts_all in [false, true] {
         for cut in 1.. {
             trial.load(Duration::from_secs(1)).await;
+            let nodes = match cuts_all {
+                true => vec![0, 1, 2],
+                false => vec![trial.leader().await?],
+            };
             let counted = trial.fault(Fault::PowerLoss, &nodes, &["ended"]).await?;
             if counted.get("pages_at_stake").is_some_and(|pages| *pages > 0) {
                 break;
