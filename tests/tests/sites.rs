@@ -70,6 +70,7 @@ async fn a_rebalance_spreads_replicas_over_zones_and_then_one_zone_can_be_lost()
     assert_eq!(spread(&client, "jobs", 16).await?.len(), 16);
     status_with(&cluster, "lacks a replica").await?;
     run(&cluster, "placement create during")?.exits(0)?;
+    status_with(&cluster, "would stop shard 4: start the nodes that are down").await?;
     Ok(())
 }
 

@@ -391,13 +391,17 @@ fn lost_majority_text(answers: &Answers, shards: &[Shard]) -> Option<String> {
         format!(
             "\nThere is no majority: {present} of {} voters answer with their data. Start the others. If their data is \
              lost forever, stop all nodes, start {address} once with `quorate serve --force-new-cluster` and its usual \
-             flags, and add empty nodes with `quorate cluster add`.{}{}\n",
+             flags, and add empty nodes with `quorate cluster add`.{}{}{}\n",
             voters.len(),
             match shards {
                 [] => "",
                 _ => " That recovers the shards too; `quorate placement recover` needs a majority.",
             },
             copies_text(shards, best.node_id),
+            match present {
+                0 => " First make sure that no client can reach the old voters if they return.",
+                _ => "",
+            },
         )
     })
 }

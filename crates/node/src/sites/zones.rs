@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use quorate_core::MachineVersion;
 use quorate_core::ids::{NodeId, ShardId};
+use quorate_core::placement::Placements;
 use quorate_core::sites::{SiteChange, Sites};
 
 use super::{CHECK_EVERY, command};
@@ -101,15 +102,25 @@ impl Broker {
                     (true, ShardId::ROOT) => {
                         "add or remove nodes until every zone has fewer than half of the voters"
                     }
-                    (true, _) => {
-                        "run `quorate cluster rebalance`; with five replicas, two zones need two nodes each"
-                    }
+                    (true, _) => self.look_at_placements(|all| repair_of(&shards, all, voters.len())),
                 },
                 zone,
                 shards,
             }
         });
         risks.collect()
+    }
+}
+
+/// What spreads these shards, in a cluster with enough zones.
+fn repair_of(shards: &[ShardId], all: &Placements, voter_count: usize) -> &'static str {
+    let records = || shards.iter().filter_map(|shard| all.shards.get(shard));
+    if records().all(|it| it.wanted().count() < it.replica_count().min(voter_count)) {
+        "start the nodes that are down, and wait for the missing replicas"
+    } else if records().any(|it| it.replica_count() > ZONES_NEEDED) {
+        "run `quorate cluster rebalance`; with five replicas, two zones need two nodes each"
+    } else {
+        "run `quorate cluster rebalance`"
     }
 }
 
