@@ -205,25 +205,17 @@ async fn a_recovery_is_refused_with_a_clock_that_could_repeat_ids() -> Result<()
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn the_recovery_of_a_shard_waits_until_the_clock_is_set() -> Result<()> {
-    let (library, folder) = (WrongClock::build()?, tempfile::tempdir()?);
-    let clock = Clock::create(&folder.path().join("clock"))?;
-    let mut cluster = sharing(&library, &clock, 5).start().await?;
-    let client = place(&cluster, "orders", 1).await?;
+/// Recovers shard 1 as soon as two of its nodes have failed, with a clock that holds the recovery back. Returns its nodes: the
+/// former leader, a follower that lacks the message, and the survivor.
+async fn begin_recovery(cluster: &mut Cluster, clock: &Clock) -> Result<Vec<usize>> {
+    let client = place(cluster, "orders", 1).await?;
+    let nodes = nodes_of(&settled(cluster).await?[0])?;
+    cluster.kill(nodes[1]).await?;
     client.publish("orders", "kept").await?;
-    let shard = settled(&cluster).await?.remove(0);
-    cluster.kill_together(&nodes_of(&shard)?[1..]).await?;
+    cluster.kill(nodes[0]).await?;
 
     clock.set_wall(-i64::try_from((30 * YEAR).as_millis())?)?;
-    let recover = async || {
-        let admin = client.cluster();
-        admin
-            .recover_shard(shard.id, Recovery::FromBestReplica)
-            .await
-            .ok()
-    };
-    cluster.wait_until("the recovery to be accepted", recover).await?;
+    recover(cluster).await?;
     let names_clock = async || {
         let all = client.cluster().placements().await.ok()?;
         let repair = all.shards().next()?.repair.clone()?;
@@ -232,9 +224,60 @@ async fn the_recovery_of_a_shard_waits_until_the_clock_is_set() -> Result<()> {
     cluster
         .wait_until("the status to name the clock", names_clock)
         .await?;
+    Ok(nodes)
+}
 
-    clock.set_wall(0)?;
-    settled(&cluster).await?;
-    ensure!(client.describe_queue("orders").await?.counts.ready == 1);
+async fn recover(cluster: &Cluster) -> Result<u64> {
+    let admin = cluster.client().await?.cluster();
+    let accepted = async || admin.recover_shard(1, Recovery::FromBestReplica).await.ok();
+    cluster.wait_until("the recovery to be accepted", accepted).await
+}
+
+async fn is_recovered(cluster: &Cluster) -> Result<()> {
+    settled(cluster).await?;
+    ensure!(
+        cluster
+            .client()
+            .await?
+            .describe_queue("orders")
+            .await?
+            .counts
+            .ready
+            == 1
+    );
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_recovery_of_a_shard_waits_until_the_clock_is_set() -> Result<()> {
+    let (library, folder) = (WrongClock::build()?, tempfile::tempdir()?);
+    let clock = Clock::create(&folder.path().join("clock"))?;
+    let mut cluster = sharing(&library, &clock, 5).start().await?;
+    begin_recovery(&mut cluster, &clock).await?;
+    for (recovery, reason) in [
+        (Recovery::FromBestReplica, "is being recovered"),
+        (Recovery::FromNode(1), "has a replica of shard 1"),
+        (Recovery::Empty, "has a replica of shard 1"),
+    ] {
+        let answer = cluster.client().await?.cluster().recover_shard(1, recovery).await;
+        ensure!(
+            answer.as_ref().is_err_and(|it| it.to_string().contains(reason)),
+            "{answer:?}"
+        );
+    }
+    clock.set_wall(0)?;
+    is_recovered(&cluster).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_recovery_whose_node_fails_is_repeated_from_a_replica_that_it_has_dropped() -> Result<()> {
+    let (library, folder) = (WrongClock::build()?, tempfile::tempdir()?);
+    let clock = Clock::create(&folder.path().join("clock"))?;
+    let mut cluster = sharing(&library, &clock, 5).start().await?;
+    let nodes = begin_recovery(&mut cluster, &clock).await?;
+    cluster.restart(nodes[0]).await?;
+    cluster.kill(nodes[2]).await?;
+    clock.set_wall(0)?;
+    recover(&cluster).await?;
+    is_recovered(&cluster).await
 }

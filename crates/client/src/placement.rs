@@ -125,7 +125,7 @@ pub enum Recovery {
     FromBestReplica,
     /// That of the running replica on this node.
     FromNode(u64),
-    /// None: all messages of the shard are lost. Refused while one of its replicas runs.
+    /// None: all messages of the shard are lost. Refused while a running node is known to have a replica.
     Empty,
 }
 

@@ -266,3 +266,29 @@ async fn a_backup_and_a_single_surviving_node_both_bring_back_every_partition() 
     ensure!(bodies.lines().count() == 20, "{bodies}");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_recovery_right_after_a_failure_uses_no_failed_node() -> Result<()> {
+    let mut cluster = Cluster::start(5).await?;
+    let client = place(&cluster, "orders", 1).await?;
+    client.publish("orders", "kept").await?;
+    let shard = settled(&cluster).await?.remove(0);
+    let (leader, followers): (Vec<_>, Vec<_>) = shard.replicas.iter().partition(|it| it.role == "leader");
+    cluster.kill_together(&nodes_of(&shard)?[1..]).await?;
+
+    let admin = client.cluster();
+    let recovered = async || match admin
+        .recover_shard(shard.id, Recovery::FromNode(followers[0].node_id))
+        .await
+    {
+        Err(error) if error.to_string().contains("is down") => admin
+            .recover_shard(shard.id, Recovery::FromBestReplica)
+            .await
+            .ok(),
+        answer => answer.ok(),
+    };
+    ensure!(cluster.wait_until("a recovery", recovered).await? == leader[0].node_id);
+    settled(&cluster).await?;
+    ensure!(ready_messages(&cluster, "orders").await? == 1);
+    Ok(())
+}

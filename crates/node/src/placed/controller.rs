@@ -132,60 +132,6 @@ impl Broker {
         Ok(self.moves_left(&self.look_at_placements(Placements::clone)))
     }
 
-    /// Makes one replica the only one of a shard that has no leader, or starts the shard without messages. Returns its node.
-    pub async fn recover_shard(
-        &self,
-        shard: ShardId,
-        node: Option<NodeId>,
-        is_empty: bool,
-    ) -> Result<NodeId, BrokerError> {
-        self.rights_on_leader()?.role(Role::Admin)?;
-        let invalid = |field, problem: String| BrokerError::Invalid { field, problem };
-        let record = self.look_at_placements(|all| all.shards.get(&shard).cloned());
-        let record = record.ok_or_else(|| invalid("shard", format!("there is no shard {shard}")))?;
-        if self.wait_for_leader(shard).await.is_ok() {
-            return Err(invalid(
-                "shard",
-                format!("shard {shard} has a leader, and needs no recovery"),
-            ));
-        }
-        // Of equals, the last one is chosen.
-        let running = record
-            .standbys
-            .iter()
-            .chain(&record.replicas)
-            .filter_map(|replica| {
-                let applied = self.report_of(replica.node)?.replicas.get(&shard)?.applied_index;
-                (applied > 0).then_some((applied, replica))
-            });
-        let (node, since) = match (
-            running
-                .clone()
-                .filter(|(_, it)| node.is_none_or(|node| node == it.node))
-                .max_by_key(|(applied, _)| *applied),
-            is_empty,
-        ) {
-            (Some((_, replica)), false) => (replica.node, Some(replica.since)),
-            (None, true) if running.count() == 0 => (self.node_id(), None),
-            (_, true) => {
-                return Err(invalid(
-                    "empty",
-                    format!("a replica of shard {shard} runs; recover from that instead"),
-                ));
-            }
-            (None, false) => {
-                let problem = format!(
-                    "no such replica of shard {shard} runs; start a node that has one, or start the shard empty, which \
-                     loses its messages"
-                );
-                return Err(invalid(if node.is_some() { "node_id" } else { "shard" }, problem));
-            }
-        };
-        self.change_placement(None, PlacementChange::Recover { shard, node, since })
-            .await?;
-        Ok(node)
-    }
-
     /// Removes a node that has replicas, after they have moved. None if it has none.
     pub(crate) async fn drain_node(&self, node: NodeId) -> Option<Result<(), MembershipError>> {
         // A node that is just becoming the leader must not fall through to the plain removal.

@@ -18,6 +18,7 @@
 //! | `leader` | replica | applies the root's definitions and its wanted members to a shard |
 //! | `shares` | replica | divides the limits of a queue among its partitions |
 //! | `planner`, `controller` | root's leader | decides where replicas go, one move at a time |
+//! | `recovery` | root's leader | chooses the replica from which a shard without a majority continues |
 //! | `moves`, `mover` | root's leader | the operator's calls for moves of queues, and the task that copies them |
 //! | `lifetimes` | root's leader | tells the root of outages, and deletes the backlog queues that have become empty |
 //! | `readiness` | any | tells whether this node's replicas have caught up, and whether a shard is being repaired |
@@ -36,6 +37,7 @@ mod planner;
 mod queries;
 mod queues;
 mod readiness;
+mod recovery;
 mod replicas;
 mod reports;
 mod shares;

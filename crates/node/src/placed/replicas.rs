@@ -17,6 +17,7 @@ use quorate_core::placement::{PlacementChange, Replica, ShardRecord};
 use quorate_core::recovery::RECOVERED_INDEX_MIN;
 use quorate_mutants::mutant;
 use quorate_raft::{Consensus, Failure, OpenError, Recovery, ShardDirs, StartError};
+use serde::{Deserialize, Serialize};
 use tracing::Instrument as _;
 
 use super::thread::Thread;
@@ -36,11 +37,11 @@ const PROPOSE_WITHIN: Duration = Duration::from_secs(2);
 /// A replica has this share of the node's buffer for proposals.
 const BUFFER_DIVISOR: usize = 8;
 
-/// A replica's directory.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Dir {
-    shard: ShardId,
-    since: u64,
+/// A replica's directory. Nodes exchange it in their reports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Dir {
+    pub(super) shard: ShardId,
+    pub(super) since: u64,
 }
 
 /// The task that owns this node's replicas.
@@ -100,6 +101,9 @@ impl Replicas {
             .iter()
             .filter_map(|name| Dir::parse(name))
             .collect();
+        for dir in &replicas.dirs {
+            replicas.broker.shards().reports.add_stopped(*dir);
+        }
         // A stranded shard is recovered only while this node is the only member, and empty nodes may be waiting to join.
         let may_be_stranded = !replicas.dirs.is_empty() || config.recovery.is_some();
         replicas.broker.consensus().hold_additions(may_be_stranded);
@@ -383,6 +387,7 @@ impl Replicas {
         if self.has_resources {
             tasks.push(Task::spawn(stats::follow_progress(replica)));
         }
+        self.broker.shards().reports.remove_stopped(dir);
         self.open.insert(
             shard,
             Open {
@@ -394,7 +399,9 @@ impl Replicas {
     }
 
     async fn stop(&mut self, shard: ShardId) {
-        self.open.remove(&shard);
+        if let Some(open) = self.open.remove(&shard) {
+            self.broker.shards().reports.add_stopped(open.dir);
+        }
         let replica = self.broker.shards().replicas.write().remove(&shard);
         if let Some(replica) = replica {
             replica
@@ -420,6 +427,7 @@ impl Replicas {
     }
 
     async fn delete(&mut self, dir: Dir) {
+        self.broker.shards().reports.remove_stopped(dir);
         #[cfg(feature = "simulation")]
         if let Some(disks) = &self.simulated {
             self.dirs.remove(&dir);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use quorate_core::Broker as State;
 use quorate_core::command::{Command, Publish, Target};
 use quorate_core::ids::{Millis, NodeId, QueueName, RequestId, ShardId};
@@ -18,6 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::moves::MoveStatus;
+use super::replicas::Dir;
 use super::wire;
 use crate::broker::Broker;
 use crate::error::BrokerError;
@@ -43,8 +44,7 @@ pub(super) struct Reports {
     own: Mutex<BTreeMap<ShardId, ReplicaReport>>,
     /// Of the groups that this node leads, the root included.
     lags: Mutex<BTreeMap<ShardId, Lags>>,
-    /// See [`NodeReport::start_errors`].
-    start_errors: Mutex<BTreeMap<ShardId, String>>,
+    stopped: Mutex<StoppedReplicas>,
     /// The members that this node reports to, and since when.
     first_called_at: Mutex<BTreeMap<NodeId, Instant>>,
     /// This node's report has changed.
@@ -61,20 +61,28 @@ pub(super) struct NodeReport {
     /// This field and the next are encoded after the rest, where release 0.3.0 ignores them.
     #[serde(skip)]
     lags: BTreeMap<ShardId, Lags>,
-    /// Why replicas that the node should have cannot start yet.
     #[serde(skip)]
+    pub(super) stopped: StoppedReplicas,
+}
+
+/// The replicas of a node that do not run.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct StoppedReplicas {
+    /// With their applied indexes, which are 0 unless they have run since the node's start.
+    pub(super) dirs: BTreeMap<Dir, u64>,
+    /// Why those that should run cannot start yet.
     pub(super) start_errors: BTreeMap<ShardId, String>,
 }
 
 impl NodeReport {
     fn encode(&self) -> Bytes {
-        wire::encode(&(self, &self.lags, &self.start_errors))
+        wire::encode(&(self, &self.lags, &self.stopped))
     }
 
     fn decode(payload: &[u8]) -> Result<Self, BrokerError> {
-        let whole = wire::decode(payload).map(|(report, lags, start_errors)| Self {
+        let whole = wire::decode(payload).map(|(report, lags, stopped)| Self {
             lags,
-            start_errors,
+            stopped,
             ..report
         });
         whole.or_else(|_| wire::decode(payload))
@@ -173,9 +181,33 @@ impl Reports {
         }
     }
 
-    /// Replaces this node's [`NodeReport::start_errors`], and logs the new ones.
+    /// Waits until every report is renewed or has expired, so that a node that has just failed no longer counts as up.
+    pub(super) async fn refresh(&self) {
+        let asked = Instant::now();
+        while self.unexpired().values().any(|(at, _)| *at < asked) {
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
+    fn unexpired(&self) -> MutexGuard<'_, BTreeMap<NodeId, (Instant, NodeReport)>> {
+        let mut reports = self.by_node.lock();
+        reports.retain(|_, (at, _)| at.elapsed() < VALID_FOR);
+        reports
+    }
+
+    /// Takes the applied index from the replica's last report, so it precedes [`forget`](Self::forget).
+    pub(super) fn add_stopped(&self, dir: Dir) {
+        let applied_index = self.own.lock().get(&dir.shard).map_or(0, |it| it.applied_index);
+        self.stopped.lock().dirs.insert(dir, applied_index);
+    }
+
+    pub(super) fn remove_stopped(&self, dir: Dir) {
+        self.stopped.lock().dirs.remove(&dir);
+    }
+
+    /// Replaces this node's [`StoppedReplicas::start_errors`], and logs the new ones.
     pub(super) fn set_start_errors(&self, errors: BTreeMap<ShardId, String>) {
-        let mut known = self.start_errors.lock();
+        let known = &mut self.stopped.lock().start_errors;
         for (shard, error) in errors
             .iter()
             .filter(|(shard, error)| known.get(*shard) != Some(*error))
@@ -265,7 +297,7 @@ impl Broker {
                 || levels.has_memory_alarm,
             replicas,
             lags: self.shards().reports.lags.lock().clone(),
-            start_errors: self.shards().reports.start_errors.lock().clone(),
+            stopped: self.shards().reports.stopped.lock().clone(),
         }
     }
 
@@ -306,8 +338,7 @@ impl Broker {
     }
 
     fn take_report(&self, node: NodeId, report: NodeReport) {
-        let mut reports = self.shards().reports.by_node.lock();
-        reports.retain(|_, (at, _)| at.elapsed() < VALID_FOR);
+        let mut reports = self.shards().reports.unexpired();
         if reports
             .get(&node)
             .is_none_or(|(_, known)| known.number < report.number)

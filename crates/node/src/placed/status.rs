@@ -199,7 +199,7 @@ impl Broker {
             if let Some(found) = own.and_then(|own| own.diverged.clone()) {
                 diverged = Some((node_name.clone(), found));
             }
-            if let Some(error) = report.as_ref().and_then(|it| it.start_errors.get(&shard)) {
+            if let Some(error) = report.as_ref().and_then(|it| it.stopped.start_errors.get(&shard)) {
                 start_error.get_or_insert((format!("cannot start on node {node_name}"), error.clone()));
             }
             latest = own.map_or(latest, |own| {
@@ -263,10 +263,9 @@ impl Broker {
                 )
             }
             None if lacks_majority => {
-                let how = if replicas.iter().chain(&standbys).any(|it| it.applied_index > 0) {
-                    ""
-                } else {
-                    " --empty"
+                let how = match self.recovery_candidates(shard, record).is_empty() {
+                    true => " --empty",
+                    false => "",
                 };
                 let recover = format!("run `quorate placement recover {shard}{how}`");
                 let repair = match startable.is_empty() {
