@@ -271,3 +271,26 @@ async fn no_restore_from_a_pipe_reuses_an_id_or_a_fence_even_in_a_later_placemen
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_promotion_takes_the_longer_log_of_two_directories_of_a_shard() -> Result<()> {
+    let mut cluster = Cluster::start(1).await?;
+    let client = place(&cluster, "jobs", 1).await?;
+    let standby = add_standby(&mut cluster).await?;
+    cluster.terminate(standby).await?;
+    spread(&client, "jobs", 5).await?;
+    cluster.kill(0).await?;
+
+    // Its name sorts before that of the standby's own directory.
+    let [from, to] = [0, standby].map(|node| cluster.node_dir(node).join("shards"));
+    let copy = fs::read_dir(from)?.next().context("no replica")??;
+    fs::rename(copy.path(), to.join(copy.file_name()))?;
+    cluster.start_with(standby, &["--force-new-cluster"]).await?;
+    cluster.ready().await?;
+    settled(&cluster).await?;
+    assert_eq!(
+        cluster.client().await?.describe_queue("jobs").await?.counts.ready,
+        5
+    );
+    Ok(())
+}

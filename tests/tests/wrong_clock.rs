@@ -278,6 +278,13 @@ async fn a_recovery_whose_node_fails_is_repeated_from_a_replica_that_it_has_drop
     cluster.restart(nodes[0]).await?;
     cluster.kill(nodes[2]).await?;
     clock.set_wall(0)?;
+    let emptied = cluster
+        .client()
+        .await?
+        .cluster()
+        .recover_shard(1, Recovery::Empty)
+        .await;
+    ensure!(emptied.is_err(), "a restarted node has a replica");
     recover(&cluster).await?;
     is_recovered(&cluster).await
 }

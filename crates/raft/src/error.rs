@@ -89,7 +89,8 @@ pub enum Failure {
     /// This node's replica of a shard has failed.
     #[error(
         "the replica of shard {shard} has failed: {cause}. If only this replica is damaged, delete shards/{shard}-* in \
-         the data directory instead, and start the node, which copies it again"
+         the data directory instead, and start the node, which copies it again. In a cluster of one, keep the data \
+         directory, and replace shards/{shard}-* with a complete copy"
     )]
     Replica {
         /// The shard.

@@ -108,8 +108,8 @@ impl Stopped {
             None if may_be_empty => Membership::default(),
             None if !is_root => {
                 return Err(StartError::RecoveryRefused(format!(
-                    "this node has received nothing of the shard; recover the cluster from another node, or run `quorate \
-                     placement recover {} --empty`",
+                    "this node has received nothing of the shard; start a node that has it, and run `quorate placement \
+                     recover {}`, or recover the cluster from such a node; if there is none, add `--empty`",
                     self.identity.shard
                 )));
             }

@@ -1,7 +1,7 @@
 //! Chooses the replica from which a shard without a majority continues.
 //!
-//! A recovery stops all other replicas, but their directories stay until the shard has a leader. So if the chosen node fails
-//! before that, another recovery can continue from one of them.
+//! A recovery stops all other replicas, but their directories stay until the shard has a second voter. So if the chosen node
+//! fails before that, another recovery can continue from one of them.
 
 use quorate_core::access::Role;
 use quorate_core::ids::{NodeId, ShardId};
@@ -14,8 +14,8 @@ use crate::error::BrokerError;
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Candidate {
     is_running: bool,
-    /// 0 if it is unknown.
-    applied_index: u64,
+    /// The last entry that it has applied or, if it is stopped, stored.
+    index: Option<u64>,
     is_voter: bool,
     /// Names its directory.
     since: u64,
@@ -60,8 +60,8 @@ impl Broker {
 
     fn check_no_replica(&self, shard: ShardId, record: &ShardRecord) -> Result<(), BrokerError> {
         match self.recovery_candidates(shard, record).pop() {
-            Some(best) if best.applied_index > 0 => Err(invalid("empty", best.advice(shard))),
-            _ => Ok(()),
+            Some(best) => Err(invalid("empty", best.advice(shard))),
+            None => Ok(()),
         }
     }
 
@@ -72,12 +72,12 @@ impl Broker {
         node: Option<NodeId>,
     ) -> Result<Candidate, BrokerError> {
         let is_allowed = |other| node.is_none_or(|node| node == other);
-        let first = record.replicas[0].node;
-        if record.is_recovering && is_allowed(first) && self.report_of(first).is_some() {
+        let (candidates, first) = (self.recovery_candidates(shard, record), &record.replicas[0]);
+        let is_first = |it: &Candidate| (it.node, it.since) == (first.node, first.since);
+        if record.is_recovering && is_allowed(first.node) && candidates.iter().any(is_first) {
             let problem = format!("shard {shard} is being recovered; see `quorate cluster status`");
             return Err(invalid("shard", problem));
         }
-        let candidates = self.recovery_candidates(shard, record);
         let chosen = candidates.iter().rfind(|it| is_allowed(it.node));
         chosen.cloned().ok_or_else(|| {
             let problem = match candidates.last() {
@@ -99,23 +99,23 @@ impl Broker {
             let Some(report) = self.report_of(node) else {
                 continue;
             };
-            let candidate = |is_running, since, applied_index| Candidate {
+            let candidate = |is_running, since, index| Candidate {
                 is_running,
-                applied_index,
+                index,
                 is_voter: member.voter,
                 since,
                 node,
                 node_name: member.name.clone(),
             };
             if let Some(listed) = record.with_standbys().find(|it| it.node == node)
-                && let Some(running) = report.replicas.get(&shard).filter(|it| it.applied_index > 0)
+                && let Some(running) = report.replicas.get(&shard)
             {
-                candidates.push(candidate(true, listed.since, running.applied_index));
+                candidates.push(candidate(true, listed.since, Some(running.applied_index)));
             }
             let stopped = report.stopped.dirs.iter().filter(|(dir, _)| dir.shard == shard);
-            candidates
-                .extend(stopped.map(|(dir, applied_index)| candidate(false, dir.since, *applied_index)));
+            candidates.extend(stopped.map(|(dir, index)| candidate(false, dir.since, *index)));
         }
+        candidates.retain(|it| it.index != Some(0));
         candidates.sort();
         candidates
     }

@@ -2,7 +2,7 @@
 //!
 //! A replica's directory is named `<shard>-<since>`, after its assignment. This node's copy of the root may lag, so a
 //! directory is obsolete only if that copy has passed `since` and does not list it. It is deleted once the shard has a
-//! leader elsewhere, or no longer exists.
+//! leader elsewhere and a second voter, or no longer exists.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -56,6 +56,8 @@ pub(crate) struct Replicas {
     amqp_routing: fn(&Content) -> AmqpRouting,
     has_resources: bool,
     dirs: BTreeSet<Dir>,
+    /// Those of `dirs` that have not been opened since the node's start.
+    unread: BTreeSet<Dir>,
     open: BTreeMap<ShardId, Open>,
 }
 
@@ -94,6 +96,7 @@ impl Replicas {
             amqp_routing: config.amqp_routing,
             has_resources,
             dirs: BTreeSet::new(),
+            unread: BTreeSet::new(),
             open: BTreeMap::new(),
         };
         replicas.dirs = replicas
@@ -102,7 +105,8 @@ impl Replicas {
             .filter_map(|name| Dir::parse(name))
             .collect();
         for dir in &replicas.dirs {
-            replicas.broker.shards().reports.add_stopped(*dir);
+            replicas.broker.shards().reports.add_stopped(*dir, None);
+            replicas.unread.insert(*dir);
         }
         // A stranded shard is recovered only while this node is the only member, and empty nodes may be waiting to join.
         let may_be_stranded = !replicas.dirs.is_empty() || config.recovery.is_some();
@@ -148,11 +152,11 @@ impl Replicas {
                         true => Recovery::ForceNewCluster,
                         false => Recovery::StartEmpty,
                     });
-                    opening.push(self.open(dir, recovery, recovered_at).map(move |it| (shard, it)));
+                    opening.push(self.open(dir, recovery, recovered_at).map(move |it| (dir, it)));
                 }
             }
             let mut start_errors = BTreeMap::new();
-            while let Some((shard, opened)) = opening.next().await {
+            while let Some((dir, opened)) = opening.next().await {
                 match opened {
                     Ok(opened) => {
                         self.start(opened);
@@ -163,11 +167,12 @@ impl Replicas {
                     Err(
                         error @ (StartError::Open(OpenError::Locked { .. }) | StartError::RecoveryRefused(_)),
                     ) => {
-                        start_errors.insert(shard, error.to_string());
+                        start_errors.insert(dir.shard, error.to_string());
+                        self.read_last_index(dir).await;
                     }
                     Err(error) => {
                         let failure = Failure::Replica {
-                            shard,
+                            shard: dir.shard,
                             cause: error.to_string(),
                         };
                         tracing::error!("this node must stop: {failure}");
@@ -195,9 +200,8 @@ impl Replicas {
         }
         let node = self.broker.node_id();
         let mut present = Vec::from_iter(self.dirs.iter().copied().filter(|dir| dir.shard == shard));
-        if let Some(dir) = present
-            .last()
-            .filter(|_| record.as_ref().is_some_and(|record| self.is_stranded(record)))
+        if record.as_ref().is_some_and(|record| self.is_stranded(record))
+            && let Some(dir) = self.with_longest_log(shard, &present).await
         {
             self.propose(PlacementChange::Recover {
                 shard,
@@ -237,9 +241,15 @@ impl Replicas {
             .broker
             .leader_of(shard)
             .is_some_and(|(leader, _)| leader != node || wanted.is_some());
-        present.retain(|dir| Some(*dir) != wanted && dir.since <= index && (record.is_none() || has_leader));
+        present.retain(|dir| Some(*dir) != wanted && dir.since <= index);
         for dir in present {
-            self.delete(dir).await;
+            match record
+                .as_ref()
+                .is_none_or(|it| has_leader && self.is_replicated(shard, it))
+            {
+                true => self.delete(dir).await,
+                false => self.read_last_index(dir).await,
+            }
         }
         if let Some(dir) = wanted.filter(|_| !self.open.contains_key(&shard)) {
             return Some((dir, recovery));
@@ -277,6 +287,44 @@ impl Replicas {
             }
         }
         None
+    }
+
+    /// An operator may have copied a directory beside this node's own. One that cannot be read wins, so that it stops the node
+    /// and is not deleted.
+    async fn with_longest_log(&mut self, shard: ShardId, dirs: &[Dir]) -> Option<Dir> {
+        if dirs.len() > 1 {
+            self.stop(shard).await;
+            for dir in dirs {
+                self.read_last_index(*dir).await;
+            }
+        }
+        let reports = &self.broker.shards().reports;
+        dirs.iter()
+            .copied()
+            .max_by_key(|dir| reports.last_index_of_stopped(*dir).unwrap_or(u64::MAX))
+    }
+
+    /// Reports how much a stopped replica has. A directory is read at most once.
+    async fn read_last_index(&mut self, dir: Dir) {
+        if self.unread.remove(&dir) {
+            let reading = Consensus::stored_last_index(self.config_of(dir));
+            match reading.await {
+                Ok(index) => self.broker.shards().reports.add_stopped(dir, Some(index)),
+                Err(error) => tracing::warn!(shard = %dir.shard, %error, "read a stopped replica"),
+            }
+        }
+    }
+
+    /// Whether a shard has two voters, unless the cluster has only one. A recovered shard starts with a single copy.
+    fn is_replicated(&self, shard: ShardId, record: &ShardRecord) -> bool {
+        let voters = record.replicas.iter().filter(|replica| {
+            let report = self.broker.report_of(replica.node).unwrap_or_default();
+            report
+                .replicas
+                .get(&shard)
+                .is_some_and(|it| it.is_voter && Some(it.id) == replica.id)
+        });
+        voters.count() >= self.broker.active_nodes().len().min(2)
     }
 
     /// The root's index, and its record of a shard.
@@ -317,12 +365,8 @@ impl Replicas {
     ) -> impl Future<Output = Result<Opened, StartError>> + use<> {
         let span = tracing::info_span!("replica", shard = dir.shard.0);
         let (root, shard) = (&self.broker.root().consensus, dir.shard);
-        let mut config = root.replica_config(shard, self.disk.path(&dir.name()));
+        let mut config = self.config_of(dir);
         config.recovery = recovery;
-        #[cfg(feature = "simulation")]
-        if let Some(disks) = &self.simulated {
-            config.storage.disk = Some(disks.open(&dir.name()));
-        }
         self.dirs.insert(dir);
         let observers = Arc::new(Observers::new(
             Dispatch::new().0,
@@ -349,6 +393,21 @@ impl Replicas {
                 consensus,
             })
         }
+    }
+
+    fn config_of(&self, dir: Dir) -> quorate_raft::Config {
+        let config = self
+            .broker
+            .root()
+            .consensus
+            .replica_config(dir.shard, self.disk.path(&dir.name()));
+        #[cfg(feature = "simulation")]
+        if let Some(disks) = &self.simulated {
+            let mut config = config;
+            config.storage.disk = Some(disks.open(&dir.name()));
+            return config;
+        }
+        config
     }
 
     fn start(&mut self, opened: Opened) {
@@ -387,6 +446,7 @@ impl Replicas {
         if self.has_resources {
             tasks.push(Task::spawn(stats::follow_progress(replica)));
         }
+        self.unread.remove(&dir);
         self.broker.shards().reports.remove_stopped(dir);
         self.open.insert(
             shard,
@@ -400,7 +460,9 @@ impl Replicas {
 
     async fn stop(&mut self, shard: ShardId) {
         if let Some(open) = self.open.remove(&shard) {
-            self.broker.shards().reports.add_stopped(open.dir);
+            let status = self.broker.in_replica(shard).map(|it| it.consensus().status());
+            let last_index = status.map(|it| it.last_log_index);
+            self.broker.shards().reports.add_stopped(open.dir, last_index);
         }
         let replica = self.broker.shards().replicas.write().remove(&shard);
         if let Some(replica) = replica {
@@ -427,6 +489,7 @@ impl Replicas {
     }
 
     async fn delete(&mut self, dir: Dir) {
+        self.unread.remove(&dir);
         self.broker.shards().reports.remove_stopped(dir);
         #[cfg(feature = "simulation")]
         if let Some(disks) = &self.simulated {

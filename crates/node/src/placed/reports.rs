@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard, RwLock};
+use parking_lot::{Mutex, RwLock};
 use quorate_core::Broker as State;
 use quorate_core::command::{Command, Publish, Target};
 use quorate_core::ids::{Millis, NodeId, QueueName, RequestId, ShardId};
@@ -68,8 +68,8 @@ pub(super) struct NodeReport {
 /// The replicas of a node that do not run.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct StoppedReplicas {
-    /// With their applied indexes, which are 0 unless they have run since the node's start.
-    pub(super) dirs: BTreeMap<Dir, u64>,
+    /// With their last log indexes. None if the directory has not been read yet, or cannot be.
+    pub(super) dirs: BTreeMap<Dir, Option<u64>>,
     /// Why those that should run cannot start yet.
     pub(super) start_errors: BTreeMap<ShardId, String>,
 }
@@ -184,21 +184,17 @@ impl Reports {
     /// Waits until every report is renewed or has expired, so that a node that has just failed no longer counts as up.
     pub(super) async fn refresh(&self) {
         let asked = Instant::now();
-        while self.unexpired().values().any(|(at, _)| *at < asked) {
+        while self.by_node.lock().values().any(|(at, _)| *at < asked) {
             tokio::time::sleep(PAUSE).await;
         }
     }
 
-    fn unexpired(&self) -> MutexGuard<'_, BTreeMap<NodeId, (Instant, NodeReport)>> {
-        let mut reports = self.by_node.lock();
-        reports.retain(|_, (at, _)| at.elapsed() < VALID_FOR);
-        reports
+    pub(super) fn add_stopped(&self, dir: Dir, last_index: Option<u64>) {
+        self.stopped.lock().dirs.insert(dir, last_index);
     }
 
-    /// Takes the applied index from the replica's last report, so it precedes [`forget`](Self::forget).
-    pub(super) fn add_stopped(&self, dir: Dir) {
-        let applied_index = self.own.lock().get(&dir.shard).map_or(0, |it| it.applied_index);
-        self.stopped.lock().dirs.insert(dir, applied_index);
+    pub(super) fn last_index_of_stopped(&self, dir: Dir) -> Option<u64> {
+        self.stopped.lock().dirs.get(&dir).copied().flatten()
     }
 
     pub(super) fn remove_stopped(&self, dir: Dir) {
@@ -338,7 +334,8 @@ impl Broker {
     }
 
     fn take_report(&self, node: NodeId, report: NodeReport) {
-        let mut reports = self.shards().reports.unexpired();
+        let mut reports = self.shards().reports.by_node.lock();
+        reports.retain(|_, (at, _)| at.elapsed() < VALID_FOR);
         if reports
             .get(&node)
             .is_none_or(|(_, known)| known.number < report.number)

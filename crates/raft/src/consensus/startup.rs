@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
+use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -109,6 +110,20 @@ impl Consensus {
             self.inner.peer_addr,
             self.inner.groups.clone(),
         ))
+    }
+
+    /// The last log index in the directory of a replica that does not run. 0 if it has received nothing.
+    #[inline(never)]
+    #[must_use]
+    pub fn stored_last_index(config: Config) -> BoxFuture<'static, Result<u64, StartError>> {
+        Box::pin(async move {
+            let store = open(config.data_dir, config.storage).await?;
+            let log = store.log.clone();
+            let last = log.last_index().max(log.purged().map(|(index, _)| index));
+            let closed = crate::blocking::run(&log, move || store.close()).await;
+            closed.map_err(io::Error::from)?.map_err(io::Error::other)?;
+            Ok(last.unwrap_or(0))
+        })
     }
 
     /// Makes an empty replica the only voter of its shard. Does nothing if it has a vote or a log.
