@@ -9,16 +9,17 @@ use quorate_proto::v1::cluster_client::ClusterClient;
 use tonic::{Status, Streaming};
 
 use crate::cluster::Cluster;
-use crate::error::{Error, Result};
+use crate::error::{CallTarget, Error, Result};
 use crate::failure::Failure;
 use crate::method::{AnyAnswer, Call, Effect, Method};
 use crate::pool::Link;
 
-/// A backup file streamed from the leader; see [`Cluster::backup`].
+/// A backup file streamed from the leader or a standby; see [`Cluster::backup`].
 #[derive(Debug)]
 pub struct Backup {
     parts: Streaming<v1::BackupResponse>,
     timeout: Duration,
+    source: CallTarget,
 }
 
 /// A chunk of a backup file.
@@ -72,12 +73,13 @@ impl Cluster {
             },
             self.client.timeout(),
         );
-        let parts = self
-            .client
-            .caller
-            .call_node(crate::config::bare(endpoint), request, timeout)
-            .await?;
-        Ok(Backup { parts, timeout })
+        let address = crate::config::bare(endpoint);
+        let parts = self.client.caller.call_node(address, request, timeout).await?;
+        Ok(Backup {
+            parts,
+            timeout,
+            source: CallTarget::Node(address.to_owned()),
+        })
     }
 
     async fn start_backup(&self, skip_unavailable: bool) -> Result<Backup> {
@@ -88,8 +90,11 @@ impl Cluster {
                 from_standby: false,
             })
             .await?;
-        let timeout = self.client.timeout();
-        Ok(Backup { parts, timeout })
+        Ok(Backup {
+            parts,
+            timeout: self.client.timeout(),
+            source: CallTarget::Leader,
+        })
     }
 }
 
@@ -123,7 +128,11 @@ impl Backup {
                 },
                 Err(_) => "no answer in time".to_owned(),
             };
-            Err(Error::no_leader(format!("the backup was interrupted: {cause}")))
+            Err(Error::Unreachable {
+                who: self.source.clone(),
+                cause: format!("the backup was interrupted: {cause}"),
+                request_id: None,
+            })
         })
     }
 }
