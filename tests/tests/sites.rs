@@ -294,3 +294,31 @@ async fn a_promotion_takes_the_longer_log_of_two_directories_of_a_shard() -> Res
     );
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_directory_that_was_renamed_for_another_shard_is_refused_and_kept() -> Result<()> {
+    let mut cluster = Cluster::start(1).await?;
+    spread(&place(&cluster, "jobs", 2).await?, "jobs", 20).await?;
+    cluster.kill(0).await?;
+    let shards = cluster.node_dir(0).join("shards");
+    let dirs = fs::read_dir(&shards)?.collect::<Result<Vec<_>, _>>()?;
+    let swap = || {
+        fs::rename(dirs[0].path(), shards.join("aside"))?;
+        fs::rename(dirs[1].path(), dirs[0].path())?;
+        fs::rename(shards.join("aside"), dirs[1].path())
+    };
+
+    swap()?;
+    assert!(cluster.start_with(0, &["--force-new-cluster"]).await.is_err());
+    assert!(!cluster.wait_exit(0).await?.success());
+    assert!(cluster.logs().contains("but is named for shard"));
+
+    swap()?;
+    cluster.restart(0).await?;
+    settled(&cluster).await?;
+    assert_eq!(
+        cluster.client().await?.describe_queue("jobs").await?.counts.ready,
+        20
+    );
+    Ok(())
+}

@@ -80,7 +80,7 @@ enum PlacementCommand {
     Recover {
         /// Id of the shard, as `quorate cluster status` names it
         shard: u32,
-        /// Id, name or client address of the node whose replica is kept [default: the running one that has applied the most]
+        /// Id, name or client address of the node whose replica is kept [default: the running one with the latest log]
         #[arg(long)]
         node: Option<String>,
         /// Start without messages, because no replica is left

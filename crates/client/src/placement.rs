@@ -121,9 +121,9 @@ pub struct Created {
 /// The data with which [`Cluster::recover_shard`] restarts a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Recovery {
-    /// That of the running replica that has applied the most. Confirmed changes that it lacks are lost.
+    /// That of the replica with the latest log on a running node. Confirmed changes that it lacks are lost.
     FromBestReplica,
-    /// That of the running replica on this node.
+    /// That of the replica on this node, which must be running.
     FromNode(u64),
     /// None: all messages of the shard are lost. Refused while a running node is known to have a replica.
     Empty,

@@ -96,6 +96,7 @@ mod failover;
 mod history;
 mod identity;
 mod leadership;
+mod log_end;
 pub mod log_store;
 mod long_apply;
 mod membership;
@@ -132,6 +133,7 @@ pub use error::{
 };
 pub use identity::ClusterId;
 pub use leadership::Leadership;
+pub use log_end::LogEnd;
 pub use log_store::Appended;
 pub use quorate_storage::{
     Coverage, DiskSpace, DiskUse, Journal, JournalStats, LogEngine, OpenError, RESTORE_FILE, ShardDirs,

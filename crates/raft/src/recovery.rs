@@ -138,7 +138,7 @@ impl Stopped {
                 true => format!(
                     "--force-new-cluster: the member at {address} is running, and there would be two clusters. Start this \
                      node without the flag; or, if a majority is lost for good, stop all nodes and use it on the one that \
-                     has applied the most"
+                     has the latest log"
                 ),
                 false => format!(
                     "the node at {address} still runs a former replica; if that lasts, stop that node"

@@ -93,6 +93,16 @@ pub enum OpenError {
         /// One name that does not belong.
         found: String,
     },
+    /// The directory of a replica has the name of another shard.
+    #[error("{} is a replica of shard {found}, but is named for shard {named}; it was not changed. Move it away, and copy a directory shards/{named}-* without renaming it", dir.display())]
+    OtherShard {
+        /// The replica's directory.
+        dir: PathBuf,
+        /// The shard whose data it holds.
+        found: u32,
+        /// The shard in its name.
+        named: u32,
+    },
     /// A later release wrote the directory.
     #[error("{} has format {found}, this program knows up to {known}; nothing was changed; run the release that wrote it, or a later one", file.display())]
     NewerFormat {

@@ -3,13 +3,15 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::error::StorageError;
+use crate::error::{OpenError, StorageError};
 use crate::files;
 
 /// A directory gets this suffix before it is deleted, so that a crash leaves no store that is only partly there.
 const DELETED: &str = ".deleted";
+/// The file that holds a replica's shard id. Release 0.3.0 neither writes nor reads it.
+const LABEL: &str = "SHARD";
 
-/// Lists and deletes the directories, which blocks on the disk.
+/// Lists, labels and deletes the directories, which blocks on the disk.
 #[derive(Clone, Debug)]
 pub struct ShardDirs(PathBuf);
 
@@ -38,6 +40,30 @@ impl ShardDirs {
     #[must_use]
     pub fn path(&self, name: &str) -> PathBuf {
         self.0.join(name)
+    }
+
+    /// Records the shard of a store that exists, unless it has a label.
+    pub fn label(&self, name: &str, shard: u32) -> Result<(), StorageError> {
+        let file = self.path(name).join(LABEL);
+        match file.exists() {
+            true => Ok(()),
+            false => files::replace(&file, format!("{shard}\n").as_bytes()),
+        }
+    }
+
+    /// Refuses a directory that is [labelled](Self::label) with another shard than the one that it is named for.
+    pub fn check_label(&self, name: &str, named: u32) -> Result<(), OpenError> {
+        let dir = self.path(name);
+        let file = dir.join(LABEL);
+        if !file.exists() {
+            return Ok(());
+        }
+        let label = fs::read(&file).map_err(StorageError::io(format!("read {}", file.display())))?;
+        match String::from_utf8_lossy(&label).trim().parse::<u32>() {
+            Ok(found) if found == named => Ok(()),
+            Ok(found) => Err(OpenError::OtherShard { dir, found, named }),
+            Err(_) => Err(OpenError::damaged(file, "it holds no shard id")),
+        }
     }
 
     /// Deletes the directory of a store that is closed, if it exists.

@@ -38,10 +38,10 @@ struct DefaultPlacementInput {
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct RecoveryInput {
-    /// The id, the name or the client address of the member whose replica is kept. The default is the running replica
-    /// that has applied the most.
+    /// The id, the name or the client address of the member whose replica is kept. The default is the running member
+    /// whose replica has the latest log.
     node: Option<String>,
-    /// Start without messages. It is refused while a replica runs.
+    /// Start without messages. It is refused while a running member has a replica.
     #[serde(default)]
     empty: bool,
 }

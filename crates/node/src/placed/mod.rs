@@ -26,6 +26,7 @@
 
 mod backup;
 mod controller;
+mod dirs;
 mod ids;
 mod leader;
 mod lifetimes;

@@ -6,16 +6,16 @@
 use quorate_core::access::Role;
 use quorate_core::ids::{NodeId, ShardId};
 use quorate_core::placement::{PlacementChange, ShardRecord};
+use quorate_raft::LogEnd;
 
+use super::dirs::Log;
 use crate::broker::Broker;
 use crate::error::BrokerError;
 
-/// A replica on a node that is up. The best one sorts last.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+/// A running or stopped replica on a node that is up.
+#[derive(Clone)]
 pub(super) struct Candidate {
-    is_running: bool,
-    /// The last entry that it has applied or, if it is stopped, stored.
-    index: Option<u64>,
+    log: Log,
     is_voter: bool,
     /// Names its directory.
     since: u64,
@@ -78,6 +78,17 @@ impl Broker {
             let problem = format!("shard {shard} is being recovered; see `quorate cluster status`");
             return Err(invalid("shard", problem));
         }
+        if node.is_none()
+            && candidates.len() > 1
+            && let Some(unread) = candidates.iter().find(|it| it.log == Log::Unread)
+        {
+            let problem = format!(
+                "node {} has not read its replica of shard {shard} yet, which may have the latest log; try again, or name \
+                 the node to recover from",
+                unread.node_name
+            );
+            return Err(invalid("shard", problem));
+        }
         let chosen = candidates.iter().rfind(|it| is_allowed(it.node));
         chosen.cloned().ok_or_else(|| {
             let problem = match candidates.last() {
@@ -99,26 +110,44 @@ impl Broker {
             let Some(report) = self.report_of(node) else {
                 continue;
             };
-            let candidate = |is_running, since, index| Candidate {
-                is_running,
-                index,
+            let candidate = |since, log| Candidate {
+                log,
                 is_voter: member.voter,
                 since,
                 node,
                 node_name: member.name.clone(),
             };
-            if let Some(listed) = record.with_standbys().find(|it| it.node == node)
+            let dirs = report.dirs.of(shard);
+            // Release 0.3.0 reports no directories.
+            if dirs.is_empty()
+                && let Some(listed) = record.on(node)
                 && let Some(running) = report.replicas.get(&shard)
             {
-                candidates.push(candidate(true, listed.since, Some(running.applied_index)));
+                let applied = LogEnd {
+                    index: running.applied_index,
+                    ..LogEnd::default()
+                };
+                candidates.push(candidate(listed.since, Log::EndsAt(applied)));
             }
-            let stopped = report.stopped.dirs.iter().filter(|(dir, _)| dir.shard == shard);
-            candidates.extend(stopped.map(|(dir, index)| candidate(false, dir.since, *index)));
+            candidates.extend(dirs.into_iter().map(|(dir, log)| candidate(dir.since, log)));
         }
-        candidates.retain(|it| it.index != Some(0));
-        candidates.sort();
-        candidates
+        ranked(candidates)
     }
+}
+
+/// Drops the empty replicas, and sorts the best one last.
+fn ranked(mut candidates: Vec<Candidate>) -> Vec<Candidate> {
+    candidates.retain(|it| it.log.end().is_none_or(|end| end.index > 0));
+    let ends = Vec::from_iter(candidates.iter().filter_map(|it| it.log.end()));
+    candidates.sort_by_key(|it| {
+        (
+            it.log.end().map(|end| end.rank_among(&ends)),
+            it.is_voter,
+            it.since,
+            it.node,
+        )
+    });
+    candidates
 }
 
 impl Candidate {
@@ -132,4 +161,29 @@ impl Candidate {
 
 fn invalid(field: &'static str, problem: String) -> BrokerError {
     BrokerError::Invalid { field, problem }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_empty_replica_is_no_candidate_and_an_unknown_one_is_the_last_resort() {
+        let at = |term, index| {
+            Log::EndsAt(LogEnd {
+                cluster: None,
+                term,
+                index,
+            })
+        };
+        let candidates = [at(2, 5), at(0, 0), at(1, 9), Log::Unreadable].map(|log| Candidate {
+            log,
+            is_voter: true,
+            since: 1,
+            node: NodeId(1),
+            node_name: String::new(),
+        });
+        let logs = Vec::from_iter(ranked(candidates.into()).iter().map(|it| it.log));
+        assert_eq!(logs, [Log::Unreadable, at(1, 9), at(2, 5)]);
+    }
 }

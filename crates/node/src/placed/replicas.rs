@@ -1,8 +1,7 @@
 //! Opens, stops and deletes this node's replicas, as the root assigns them.
 //!
-//! A replica's directory is named `<shard>-<since>`, after its assignment. This node's copy of the root may lag, so a
-//! directory is obsolete only if that copy has passed `since` and does not list it. It is deleted once the shard has a
-//! leader elsewhere and a second voter, or no longer exists.
+//! This node's copy of the root may lag, so a [`Dir`] is obsolete only if that copy has passed its `since` and does not list
+//! it. It is deleted once the shard has a leader elsewhere and a second voter, or no longer exists.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,16 +9,17 @@ use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
+use parking_lot::MutexGuard;
 use quorate_core::Broker as State;
 use quorate_core::command::Command;
 use quorate_core::ids::ShardId;
 use quorate_core::placement::{PlacementChange, Replica, ShardRecord};
 use quorate_core::recovery::RECOVERED_INDEX_MIN;
 use quorate_mutants::mutant;
-use quorate_raft::{Consensus, Failure, OpenError, Recovery, ShardDirs, StartError};
-use serde::{Deserialize, Serialize};
+use quorate_raft::{Consensus, Failure, LogEnd, OpenError, Recovery, ShardDirs, StartError};
 use tracing::Instrument as _;
 
+use super::dirs::{Dir, Dirs, Log};
 use super::thread::Thread;
 use super::{Task, leader, reports};
 use crate::audit::Audit;
@@ -37,13 +37,6 @@ const PROPOSE_WITHIN: Duration = Duration::from_secs(2);
 /// A replica has this share of the node's buffer for proposals.
 const BUFFER_DIVISOR: usize = 8;
 
-/// A replica's directory. Nodes exchange it in their reports.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct Dir {
-    pub(super) shard: ShardId,
-    pub(super) since: u64,
-}
-
 /// The task that owns this node's replicas.
 pub(crate) struct Replicas {
     broker: Broker,
@@ -55,9 +48,6 @@ pub(crate) struct Replicas {
     audit: Audit,
     amqp_routing: fn(&Content) -> AmqpRouting,
     has_resources: bool,
-    dirs: BTreeSet<Dir>,
-    /// Those of `dirs` that have not been opened since the node's start.
-    unread: BTreeSet<Dir>,
     open: BTreeMap<ShardId, Open>,
 }
 
@@ -95,21 +85,16 @@ impl Replicas {
             audit: config.audit.clone(),
             amqp_routing: config.amqp_routing,
             has_resources,
-            dirs: BTreeSet::new(),
-            unread: BTreeSet::new(),
             open: BTreeMap::new(),
         };
-        replicas.dirs = replicas
-            .names()?
-            .iter()
-            .filter_map(|name| Dir::parse(name))
-            .collect();
-        for dir in &replicas.dirs {
-            replicas.broker.shards().reports.add_stopped(*dir, None);
-            replicas.unread.insert(*dir);
+        for dir in replicas.names()?.iter().filter_map(|name| Dir::parse(name)) {
+            if has_resources {
+                replicas.disk.check_label(&dir.name(), dir.shard.0.into())?;
+            }
+            replicas.dirs().logs.insert(dir, Log::Unread);
         }
         // A stranded shard is recovered only while this node is the only member, and empty nodes may be waiting to join.
-        let may_be_stranded = !replicas.dirs.is_empty() || config.recovery.is_some();
+        let may_be_stranded = !replicas.dirs().logs.is_empty() || config.recovery.is_some();
         replicas.broker.consensus().hold_additions(may_be_stranded);
         if let Some(restore @ Recovery::Restore(_)) = &config.recovery {
             for shard in restore.check().await? {
@@ -121,19 +106,19 @@ impl Replicas {
     }
 
     pub(super) async fn run(mut self) {
-        if self.dirs.is_empty() {
+        if self.dirs().logs.is_empty() {
             self.broker.consensus().hold_additions(false);
             self.broker.wait_for_a_placement().await;
         }
         let mut changes = self.broker.placement_changes();
         loop {
             changes.mark_unchanged();
-            let is_stranded = |dir: &Dir| self.record(dir.shard).1.is_some_and(|it| self.is_stranded(&it));
-            if self.broker.consensus().hears_leader() && !self.dirs.iter().any(is_stranded) {
+            let mut shards = BTreeSet::from_iter(self.dirs().logs.keys().map(|dir| dir.shard));
+            let is_stranded = |shard: &ShardId| self.record(*shard).1.is_some_and(|it| self.is_stranded(&it));
+            if self.broker.consensus().hears_leader() && !shards.iter().any(is_stranded) {
                 self.broker.consensus().hold_additions(false);
             }
-            let (own, dirs) = (self.broker.node_id(), self.dirs.iter().map(|dir| dir.shard));
-            let mut shards = BTreeSet::from_iter(dirs);
+            let own = self.broker.node_id();
             self.broker.look_at_placements(|all| {
                 shards.extend(
                     all.shards
@@ -168,7 +153,7 @@ impl Replicas {
                         error @ (StartError::Open(OpenError::Locked { .. }) | StartError::RecoveryRefused(_)),
                     ) => {
                         start_errors.insert(dir.shard, error.to_string());
-                        self.read_last_index(dir).await;
+                        self.read_log_end(dir).await;
                     }
                     Err(error) => {
                         let failure = Failure::Replica {
@@ -181,7 +166,7 @@ impl Replicas {
                     }
                 }
             }
-            self.broker.shards().reports.set_start_errors(start_errors);
+            self.dirs().set_start_errors(start_errors);
             let _ = tokio::time::timeout(CHECK_EVERY, changes.changed()).await;
         }
     }
@@ -199,9 +184,9 @@ impl Replicas {
             (index, record) = self.record(shard);
         }
         let node = self.broker.node_id();
-        let mut present = Vec::from_iter(self.dirs.iter().copied().filter(|dir| dir.shard == shard));
+        let mut present = Vec::from_iter(self.dirs().of(shard).into_iter().map(|(dir, _)| dir));
         if record.as_ref().is_some_and(|record| self.is_stranded(record))
-            && let Some(dir) = self.with_longest_log(shard, &present).await
+            && let Some(dir) = self.with_latest_log(shard, &present).await
         {
             self.propose(PlacementChange::Recover {
                 shard,
@@ -248,7 +233,7 @@ impl Replicas {
                 .is_none_or(|it| has_leader && self.is_replicated(shard, it))
             {
                 true => self.delete(dir).await,
-                false => self.read_last_index(dir).await,
+                false => self.read_log_end(dir).await,
             }
         }
         if let Some(dir) = wanted.filter(|_| !self.open.contains_key(&shard)) {
@@ -291,28 +276,32 @@ impl Replicas {
 
     /// An operator may have copied a directory beside this node's own. One that cannot be read wins, so that it stops the node
     /// and is not deleted.
-    async fn with_longest_log(&mut self, shard: ShardId, dirs: &[Dir]) -> Option<Dir> {
+    async fn with_latest_log(&mut self, shard: ShardId, dirs: &[Dir]) -> Option<Dir> {
         if dirs.len() > 1 {
             self.stop(shard).await;
             for dir in dirs {
-                self.read_last_index(*dir).await;
+                self.read_log_end(*dir).await;
             }
         }
-        let reports = &self.broker.shards().reports;
-        dirs.iter()
-            .copied()
-            .max_by_key(|dir| reports.last_index_of_stopped(*dir).unwrap_or(u64::MAX))
+        let logs = self.dirs().of(shard);
+        let ends = Vec::from_iter(logs.iter().filter_map(|(_, log)| log.end()));
+        let rank = |log: &Log| (log.end().is_none(), log.end().map(|end| end.rank_among(&ends)));
+        logs.iter().max_by_key(|(_, log)| rank(log)).map(|(dir, _)| *dir)
     }
 
     /// Reports how much a stopped replica has. A directory is read at most once.
-    async fn read_last_index(&mut self, dir: Dir) {
-        if self.unread.remove(&dir) {
-            let reading = Consensus::stored_last_index(self.config_of(dir));
-            match reading.await {
-                Ok(index) => self.broker.shards().reports.add_stopped(dir, Some(index)),
-                Err(error) => tracing::warn!(shard = %dir.shard, %error, "read a stopped replica"),
-            }
+    async fn read_log_end(&mut self, dir: Dir) {
+        if self.dirs().logs.get(&dir) == Some(&Log::Unread) {
+            let reading = Consensus::stored_log_end(self.config_of(dir));
+            let end = reading
+                .await
+                .inspect_err(|error| tracing::warn!(shard = %dir.shard, %error, "read a stopped replica"));
+            self.dirs().update(dir, end.map_or(Log::Unreadable, Log::EndsAt));
         }
+    }
+
+    fn dirs(&self) -> MutexGuard<'_, Dirs> {
+        self.broker.shards().reports.dirs.lock()
     }
 
     /// Whether a shard has two voters, unless the cluster has only one. A recovered shard starts with a single copy.
@@ -367,7 +356,11 @@ impl Replicas {
         let (root, shard) = (&self.broker.root().consensus, dir.shard);
         let mut config = self.config_of(dir);
         config.recovery = recovery;
-        self.dirs.insert(dir);
+        self.dirs()
+            .logs
+            .entry(dir)
+            .or_insert(Log::EndsAt(LogEnd::default()));
+        let disk = self.has_resources.then(|| self.disk.clone());
         let observers = Arc::new(Observers::new(
             Dispatch::new().0,
             self.broker.root().observers.activity.clone(),
@@ -384,6 +377,10 @@ impl Replicas {
         async move {
             let thread = thread.map_err(thread_failed)?;
             let consensus = thread.runtime.spawn(started).await.map_err(thread_failed)??;
+            if let Some(disk) = disk {
+                let labelled = tokio::task::spawn_blocking(move || disk.label(&dir.name(), shard.0.into()));
+                labelled.await.map_err(thread_failed)?.map_err(OpenError::from)?;
+            }
             Ok(Opened {
                 dir,
                 recovered_at,
@@ -441,13 +438,11 @@ impl Replicas {
             Task::spawn(super::shares::run(bound.clone())),
             Task::spawn(crate::sites::measure(bound.clone())),
             Task::spawn(watch(bound.clone())),
-            Task::spawn(reports::describe(bound)),
+            Task::spawn(reports::describe(bound, dir)),
         ]);
         if self.has_resources {
             tasks.push(Task::spawn(stats::follow_progress(replica)));
         }
-        self.unread.remove(&dir);
-        self.broker.shards().reports.remove_stopped(dir);
         self.open.insert(
             shard,
             Open {
@@ -459,18 +454,16 @@ impl Replicas {
     }
 
     async fn stop(&mut self, shard: ShardId) {
-        if let Some(open) = self.open.remove(&shard) {
-            let status = self.broker.in_replica(shard).map(|it| it.consensus().status());
-            let last_index = status.map(|it| it.last_log_index);
-            self.broker.shards().reports.add_stopped(open.dir, last_index);
-        }
+        let dir = self.open.remove(&shard).map(|open| open.dir);
         let replica = self.broker.shards().replicas.write().remove(&shard);
-        if let Some(replica) = replica {
+        if let Some((replica, dir)) = replica.zip(dir) {
             replica
                 .consensus
                 .shutdown()
                 .instrument(tracing::info_span!("replica", shard = shard.0))
                 .await;
+            let end = replica.consensus.status().log_end();
+            self.dirs().update(dir, Log::EndsAt(end));
         }
         self.broker.shards().threads.lock().remove(&shard);
         self.broker.shards().reports.forget(shard);
@@ -489,11 +482,9 @@ impl Replicas {
     }
 
     async fn delete(&mut self, dir: Dir) {
-        self.unread.remove(&dir);
-        self.broker.shards().reports.remove_stopped(dir);
+        self.dirs().logs.remove(&dir);
         #[cfg(feature = "simulation")]
         if let Some(disks) = &self.simulated {
-            self.dirs.remove(&dir);
             return disks.delete(&dir.name());
         }
         let disk = self.disk.clone();
@@ -501,7 +492,6 @@ impl Replicas {
             Ok(Err(error)) => tracing::warn!(shard = %dir.shard, %error, "delete a replica"),
             _ => tracing::info!(shard = %dir.shard, "deleted a replica that this node no longer needs"),
         }
-        self.dirs.remove(&dir);
     }
 }
 
@@ -518,19 +508,5 @@ async fn watch(replica: Broker) {
         shards
             .failure
             .send_replace(Some(Failure::Replica { shard, cause }));
-    }
-}
-
-impl Dir {
-    fn name(self) -> String {
-        format!("{}-{}", self.shard, self.since)
-    }
-
-    fn parse(name: &str) -> Option<Self> {
-        let (shard, since) = name.split_once('-')?;
-        Some(Self {
-            shard: ShardId(shard.parse().ok()?),
-            since: since.parse().ok()?,
-        })
     }
 }

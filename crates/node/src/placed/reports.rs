@@ -5,20 +5,20 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use quorate_core::Broker as State;
 use quorate_core::command::{Command, Publish, Target};
 use quorate_core::ids::{Millis, NodeId, QueueName, RequestId, ShardId};
 use quorate_core::outcome::Rejection;
 use quorate_core::quota::QuotaOwner;
-use quorate_raft::{Lag, LeaderInfo, Leadership};
+use quorate_raft::{Lag, LeaderInfo, Leadership, Status};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use super::dirs::{Dir, Dirs, Log};
 use super::moves::MoveStatus;
-use super::replicas::Dir;
 use super::wire;
 use crate::broker::Broker;
 use crate::error::BrokerError;
@@ -44,7 +44,7 @@ pub(super) struct Reports {
     own: Mutex<BTreeMap<ShardId, ReplicaReport>>,
     /// Of the groups that this node leads, the root included.
     lags: Mutex<BTreeMap<ShardId, Lags>>,
-    stopped: Mutex<StoppedReplicas>,
+    pub(super) dirs: Mutex<Dirs>,
     /// The members that this node reports to, and since when.
     first_called_at: Mutex<BTreeMap<NodeId, Instant>>,
     /// This node's report has changed.
@@ -62,29 +62,16 @@ pub(super) struct NodeReport {
     #[serde(skip)]
     lags: BTreeMap<ShardId, Lags>,
     #[serde(skip)]
-    pub(super) stopped: StoppedReplicas,
-}
-
-/// The replicas of a node that do not run.
-#[derive(Clone, Default, Serialize, Deserialize)]
-pub(super) struct StoppedReplicas {
-    /// With their last log indexes. None if the directory has not been read yet, or cannot be.
-    pub(super) dirs: BTreeMap<Dir, Option<u64>>,
-    /// Why those that should run cannot start yet.
-    pub(super) start_errors: BTreeMap<ShardId, String>,
+    pub(super) dirs: Dirs,
 }
 
 impl NodeReport {
     fn encode(&self) -> Bytes {
-        wire::encode(&(self, &self.lags, &self.stopped))
+        wire::encode(&(self, &self.lags, &self.dirs))
     }
 
     fn decode(payload: &[u8]) -> Result<Self, BrokerError> {
-        let whole = wire::decode(payload).map(|(report, lags, stopped)| Self {
-            lags,
-            stopped,
-            ..report
-        });
+        let whole = wire::decode(payload).map(|(report, lags, dirs)| Self { lags, dirs, ..report });
         whole.or_else(|_| wire::decode(payload))
     }
 }
@@ -137,11 +124,13 @@ pub(super) async fn run(broker: Broker) {
 }
 
 /// Keeps the report of a replica current. It runs on the replica's thread.
-pub(super) async fn describe(replica: Broker) {
+pub(super) async fn describe(replica: Broker, dir: Dir) {
     let (reports, mut leadership) = (&replica.shards().reports, replica.leadership());
     loop {
         leadership.mark_unchanged();
-        let report = replica.replica_report();
+        let status = replica.consensus().status();
+        reports.dirs.lock().update(dir, Log::EndsAt(status.log_end()));
+        let report = replica.replica_report(&status);
         let role = |report: &ReplicaReport| (report.term, report.is_leading, report.is_voter);
         let before = reports
             .own
@@ -181,36 +170,18 @@ impl Reports {
         }
     }
 
+    fn unexpired(&self) -> MutexGuard<'_, BTreeMap<NodeId, (Instant, NodeReport)>> {
+        let mut reports = self.by_node.lock();
+        reports.retain(|_, (at, _)| at.elapsed() < VALID_FOR);
+        reports
+    }
+
     /// Waits until every report is renewed or has expired, so that a node that has just failed no longer counts as up.
     pub(super) async fn refresh(&self) {
         let asked = Instant::now();
-        while self.by_node.lock().values().any(|(at, _)| *at < asked) {
+        while self.unexpired().values().any(|(at, _)| *at < asked) {
             tokio::time::sleep(PAUSE).await;
         }
-    }
-
-    pub(super) fn add_stopped(&self, dir: Dir, last_index: Option<u64>) {
-        self.stopped.lock().dirs.insert(dir, last_index);
-    }
-
-    pub(super) fn last_index_of_stopped(&self, dir: Dir) -> Option<u64> {
-        self.stopped.lock().dirs.get(&dir).copied().flatten()
-    }
-
-    pub(super) fn remove_stopped(&self, dir: Dir) {
-        self.stopped.lock().dirs.remove(&dir);
-    }
-
-    /// Replaces this node's [`StoppedReplicas::start_errors`], and logs the new ones.
-    pub(super) fn set_start_errors(&self, errors: BTreeMap<ShardId, String>) {
-        let known = &mut self.stopped.lock().start_errors;
-        for (shard, error) in errors
-            .iter()
-            .filter(|(shard, error)| known.get(*shard) != Some(*error))
-        {
-            tracing::warn!(%shard, %error, "a replica cannot start yet");
-        }
-        *known = errors;
     }
 
     /// This node has stopped its replica of a shard.
@@ -222,8 +193,8 @@ impl Reports {
 }
 
 impl Broker {
-    fn replica_report(&self) -> ReplicaReport {
-        let (status, is_leading) = (self.consensus().status(), self.shard().is_leading());
+    fn replica_report(&self, status: &Status) -> ReplicaReport {
+        let is_leading = self.shard().is_leading();
         let mut report = ReplicaReport {
             id: status.node_id,
             term: status.term,
@@ -293,7 +264,7 @@ impl Broker {
                 || levels.has_memory_alarm,
             replicas,
             lags: self.shards().reports.lags.lock().clone(),
-            stopped: self.shards().reports.stopped.lock().clone(),
+            dirs: self.shards().reports.dirs.lock().clone(),
         }
     }
 
@@ -334,8 +305,7 @@ impl Broker {
     }
 
     fn take_report(&self, node: NodeId, report: NodeReport) {
-        let mut reports = self.shards().reports.by_node.lock();
-        reports.retain(|_, (at, _)| at.elapsed() < VALID_FOR);
+        let mut reports = self.shards().reports.unexpired();
         if reports
             .get(&node)
             .is_none_or(|(_, known)| known.number < report.number)

@@ -199,7 +199,7 @@ impl Broker {
             if let Some(found) = own.and_then(|own| own.diverged.clone()) {
                 diverged = Some((node_name.clone(), found));
             }
-            if let Some(error) = report.as_ref().and_then(|it| it.stopped.start_errors.get(&shard)) {
+            if let Some(error) = report.as_ref().and_then(|it| it.dirs.start_errors.get(&shard)) {
                 start_error.get_or_insert((format!("cannot start on node {node_name}"), error.clone()));
             }
             latest = own.map_or(latest, |own| {

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver as _;
+use openraft::storage::RaftLogStorage as _;
 use parking_lot::Mutex;
 use quorate_core::ids::ShardId;
 use quorate_mutants::mutant;
@@ -29,6 +30,7 @@ use crate::error::{Failure, StartError};
 use crate::failover::{self, Contact};
 use crate::identity::{ClusterId, Identity};
 use crate::leadership::{self, Leadership};
+use crate::log_end::LogEnd;
 use crate::log_store::{LogStore, contents_of};
 use crate::long_apply::Watchdog;
 use crate::membership::Membership;
@@ -112,17 +114,23 @@ impl Consensus {
         ))
     }
 
-    /// The last log index in the directory of a replica that does not run. 0 if it has received nothing.
+    /// The last entry in the directory of a replica that does not run.
     #[inline(never)]
     #[must_use]
-    pub fn stored_last_index(config: Config) -> BoxFuture<'static, Result<u64, StartError>> {
+    pub fn stored_log_end(config: Config) -> BoxFuture<'static, Result<LogEnd, StartError>> {
         Box::pin(async move {
             let store = open(config.data_dir, config.storage).await?;
-            let log = store.log.clone();
-            let last = log.last_index().max(log.purged().map(|(index, _)| index));
+            let (log, cluster) = (store.log.clone(), store.identity().cluster_id);
+            let mut last = LogStore::new(log.clone()).get_log_state().await?.last_log_id;
+            // A received or recovered snapshot is ahead of the log until that is purged.
+            if let Some(image) = store.snapshots.current() {
+                let meta = crate::codec::decode_snapshot_meta(&image.meta).map_err(io::Error::from)?;
+                last = last.max(meta.last_log_id);
+            }
             let closed = crate::blocking::run(&log, move || store.close()).await;
             closed.map_err(io::Error::from)?.map_err(io::Error::other)?;
-            Ok(last.unwrap_or(0))
+            let (term, index) = last.map_or((0, 0), |id| (id.leader_id.term, id.index));
+            Ok(LogEnd { cluster, term, index })
         })
     }
 
