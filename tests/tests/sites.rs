@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use quorate_client::placement::Recovery;
 use quorate_test_cluster::Cluster;
 use quorate_tests::program::{self, Told};
 
@@ -320,5 +321,91 @@ async fn a_directory_that_was_renamed_for_another_shard_is_refused_and_kept() ->
         cluster.client().await?.describe_queue("jobs").await?.counts.ready,
         20
     );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_that_is_not_promoted_replaces_a_directory_of_another_standby() -> Result<()> {
+    let mut cluster = Cluster::start(1).await?;
+    let standbys = [add_standby(&mut cluster).await?, add_standby(&mut cluster).await?];
+    let client = place(&cluster, "jobs", 1).await?;
+    let have_caught_up = async |messages| {
+        let all = client.cluster().placements().await.ok()?;
+        let shard = all.shards().find(|it| it.messages == messages)?;
+        let applied = shard.replicas[0].applied_index;
+        shard
+            .standbys
+            .iter()
+            .all(|it| it.applied_index >= applied)
+            .then_some(())
+    };
+    spread(&client, "jobs", 5).await?;
+    cluster
+        .wait_until("the standbys", async || have_caught_up(5).await)
+        .await?;
+
+    cluster.kill_together(&standbys).await?;
+    let [to, from] = standbys.map(|node| cluster.node_dir(node).join("shards"));
+    fs::remove_dir_all(&to)?;
+    assert!(
+        Command::new("cp")
+            .arg("-R")
+            .args([&from, &to])
+            .status()?
+            .success()
+    );
+    cluster.restart(standbys[1]).await?;
+    cluster.restart(standbys[0]).await?;
+    spread(&client, "jobs", 5).await?;
+    cluster
+        .wait_until("the standbys again", async || have_caught_up(10).await)
+        .await?;
+    assert_eq!(fs::read_dir(to)?.count(), 2, "the copy is kept");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_directory_of_another_cluster_does_not_replace_a_replica() -> Result<()> {
+    let (mut cluster, mut other) = (Cluster::start(1).await?, Cluster::start(1).await?);
+    for cluster in [&mut cluster, &mut other] {
+        spread(&place(cluster, "jobs", 1).await?, "jobs", 1).await?;
+        cluster.kill(0).await?;
+    }
+    let foreign = fs::read_dir(other.node_dir(0).join("shards"))?
+        .next()
+        .context("no replica")??;
+    fs::rename(foreign.path(), cluster.node_dir(0).join("shards/1-1"))?;
+    assert!(cluster.start_with(0, &["--force-new-cluster"]).await.is_err());
+    assert_eq!(cluster.wait_exit(0).await?.code(), Some(2));
+    assert!(cluster.logs().contains("shards/1-1 was copied from another node"));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_shard_is_not_recovered_while_a_standby_is_down() -> Result<()> {
+    let mut cluster = Cluster::start(1).await?;
+    spread(&place(&cluster, "jobs", 1).await?, "jobs", 5).await?;
+    let standby = add_standby(&mut cluster).await?;
+    cluster.terminate(standby).await?;
+    cluster.kill(0).await?;
+    fs::remove_dir_all(cluster.node_dir(0).join("shards"))?;
+    cluster.restart(0).await?;
+
+    let client = cluster.client().await?;
+    for recovery in [Recovery::Empty, Recovery::FromBestReplica] {
+        let refusal = client.cluster().recover_shard(1, recovery).await.unwrap_err();
+        assert!(refusal.to_string().contains("does not answer"), "{refusal}");
+    }
+    cluster.restart(standby).await?;
+    let recovered = async || {
+        client
+            .cluster()
+            .recover_shard(1, Recovery::FromBestReplica)
+            .await
+            .ok()
+    };
+    cluster.wait_until("a recovery", recovered).await?;
+    settled(&cluster).await?;
+    assert_eq!(client.describe_queue("jobs").await?.counts.ready, 5);
     Ok(())
 }

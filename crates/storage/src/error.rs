@@ -99,9 +99,9 @@ pub enum OpenError {
         /// The replica's directory.
         dir: PathBuf,
         /// The shard whose data it holds.
-        found: u32,
+        found: u16,
         /// The shard in its name.
-        named: u32,
+        named: u16,
     },
     /// A later release wrote the directory.
     #[error("{} has format {found}, this program knows up to {known}; nothing was changed; run the release that wrote it, or a later one", file.display())]

@@ -8,7 +8,7 @@ use crate::files;
 
 /// A directory gets this suffix before it is deleted, so that a crash leaves no store that is only partly there.
 const DELETED: &str = ".deleted";
-/// The file that holds a replica's shard id. Release 0.3.0 neither writes nor reads it.
+/// The file that holds the ids of a replica's shard and of its node, as two decimal numbers. Release 0.3.0 neither writes nor reads it.
 const LABEL: &str = "SHARD";
 
 /// Lists, labels and deletes the directories, which blocks on the disk.
@@ -42,27 +42,39 @@ impl ShardDirs {
         self.0.join(name)
     }
 
-    /// Records the shard of a store that exists, unless it has a label.
-    pub fn label(&self, name: &str, shard: u32) -> Result<(), StorageError> {
-        let file = self.path(name).join(LABEL);
-        match file.exists() {
-            true => Ok(()),
-            false => files::replace(&file, format!("{shard}\n").as_bytes()),
+    /// Records the shard of a store that exists, and the node that runs it.
+    pub fn label(&self, name: &str, shard: u16, node: u64) -> Result<(), OpenError> {
+        if self.owner(name, shard)? != Some(node) {
+            files::replace(
+                &self.path(name).join(LABEL),
+                format!("{shard} {node}\n").as_bytes(),
+            )?;
         }
+        Ok(())
     }
 
-    /// Refuses a directory that is [labelled](Self::label) with another shard than the one that it is named for.
-    pub fn check_label(&self, name: &str, named: u32) -> Result<(), OpenError> {
+    /// The node in a directory's [label](Self::label), if it has one. Refuses a directory of another shard than `named`.
+    pub fn owner(&self, name: &str, named: u16) -> Result<Option<u64>, OpenError> {
         let dir = self.path(name);
         let file = dir.join(LABEL);
         if !file.exists() {
-            return Ok(());
+            return Ok(None);
         }
         let label = fs::read(&file).map_err(StorageError::io(format!("read {}", file.display())))?;
-        match String::from_utf8_lossy(&label).trim().parse::<u32>() {
-            Ok(found) if found == named => Ok(()),
-            Ok(found) => Err(OpenError::OtherShard { dir, found, named }),
-            Err(_) => Err(OpenError::damaged(file, "it holds no shard id")),
+        let label = String::from_utf8_lossy(&label);
+        let ids = label.trim().split_once(' ');
+        match ids.map(|(shard, node)| (shard.parse::<u16>(), node.parse::<u64>())) {
+            Some((Ok(found), Ok(node))) if found == named => Ok(Some(node)),
+            Some((Ok(found), Ok(_))) => Err(OpenError::OtherShard { dir, found, named }),
+            _ => Err(OpenError::damaged(file, "it does not hold two ids")),
+        }
+    }
+
+    /// Renames the directory of a store that is closed, if it exists.
+    pub fn rename(&self, name: &str, to: &str) -> Result<(), StorageError> {
+        match self.path(name).exists() {
+            true => files::rename(&self.path(name), &self.path(to)),
+            false => Ok(()),
         }
     }
 

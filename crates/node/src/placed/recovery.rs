@@ -45,6 +45,9 @@ impl Broker {
             ));
         }
         let record = current_record()?;
+        if node.is_none() || is_empty {
+            self.check_standbys_are_up(shard)?;
+        }
         let (node, since) = match is_empty {
             true => self
                 .check_no_replica(shard, &record)
@@ -56,6 +59,25 @@ impl Broker {
         self.change_placement(None, PlacementChange::Recover { shard, node, since })
             .await?;
         Ok(node)
+    }
+
+    /// The operator has given up the voters that are down, but may not know that a standby is down too.
+    fn check_standbys_are_up(&self, shard: ShardId) -> Result<(), BrokerError> {
+        let members = self.root().consensus.status().members;
+        match members
+            .iter()
+            .find(|it| it.standby && self.report_of(it.node_id).is_none())
+        {
+            Some(down) => Err(invalid(
+                "shard",
+                format!(
+                    "standby {} does not answer, and may have the latest log of shard {shard}; try again when it runs, or name \
+                 the node to recover from, or remove the standby from the cluster",
+                    down.name
+                ),
+            )),
+            None => Ok(()),
+        }
     }
 
     fn check_no_replica(&self, shard: ShardId, record: &ShardRecord) -> Result<(), BrokerError> {

@@ -3,6 +3,8 @@
 //! This node's copy of the root may lag, so a [`Dir`] is obsolete only if that copy has passed its `since` and does not list
 //! it. It is deleted once the shard has a leader elsewhere and a second voter, or no longer exists.
 
+mod copies;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,6 +50,8 @@ pub(crate) struct Replicas {
     audit: Audit,
     amqp_routing: fn(&Content) -> AmqpRouting,
     has_resources: bool,
+    /// See [`copies`].
+    copies: BTreeSet<Dir>,
     open: BTreeMap<ShardId, Open>,
 }
 
@@ -85,13 +89,14 @@ impl Replicas {
             audit: config.audit.clone(),
             amqp_routing: config.amqp_routing,
             has_resources,
+            copies: BTreeSet::new(),
             open: BTreeMap::new(),
         };
         for dir in replicas.names()?.iter().filter_map(|name| Dir::parse(name)) {
-            if has_resources {
-                replicas.disk.check_label(&dir.name(), dir.shard.0.into())?;
-            }
             replicas.dirs().logs.insert(dir, Log::Unread);
+        }
+        if has_resources {
+            replicas.find_copies().await?;
         }
         // A stranded shard is recovered only while this node is the only member, and empty nodes may be waiting to join.
         let may_be_stranded = !replicas.dirs().logs.is_empty() || config.recovery.is_some();
@@ -206,12 +211,16 @@ impl Replicas {
             shard,
             since: replica.since,
         });
-        let newest = present.last().copied().filter(|dir| dir.since > index);
+        let newest = present
+            .iter()
+            .copied()
+            .rfind(|dir| dir.since > index && !self.copies.contains(dir));
         let recovering = record
             .as_ref()
             .filter(|it| it.is_recovering && it.on(node).is_some());
         let recovery = recovering.map(|record| record.changed_at);
         let wanted = listed.filter(|_| recovery.is_some()).or(newest).or(listed);
+        let wanted = wanted.filter(|dir| recovery.is_some() || !self.copies.contains(dir));
 
         let is_outdated =
             |open: &Open| Some(open.dir) != wanted || recovery.is_some() && open.recovered_at != recovery;
@@ -232,6 +241,7 @@ impl Replicas {
                 .as_ref()
                 .is_none_or(|it| has_leader && self.is_replicated(shard, it))
             {
+                true if self.copies.contains(&dir) => self.set_aside(dir, index).await,
                 true => self.delete(dir).await,
                 false => self.read_log_end(dir).await,
             }
@@ -272,21 +282,6 @@ impl Replicas {
             }
         }
         None
-    }
-
-    /// An operator may have copied a directory beside this node's own. One that cannot be read wins, so that it stops the node
-    /// and is not deleted.
-    async fn with_latest_log(&mut self, shard: ShardId, dirs: &[Dir]) -> Option<Dir> {
-        if dirs.len() > 1 {
-            self.stop(shard).await;
-            for dir in dirs {
-                self.read_log_end(*dir).await;
-            }
-        }
-        let logs = self.dirs().of(shard);
-        let ends = Vec::from_iter(logs.iter().filter_map(|(_, log)| log.end()));
-        let rank = |log: &Log| (log.end().is_none(), log.end().map(|end| end.rank_among(&ends)));
-        logs.iter().max_by_key(|(_, log)| rank(log)).map(|(dir, _)| *dir)
     }
 
     /// Reports how much a stopped replica has. A directory is read at most once.
@@ -360,7 +355,7 @@ impl Replicas {
             .logs
             .entry(dir)
             .or_insert(Log::EndsAt(LogEnd::default()));
-        let disk = self.has_resources.then(|| self.disk.clone());
+        let (disk, node) = (self.has_resources.then(|| self.disk.clone()), root.node_id());
         let observers = Arc::new(Observers::new(
             Dispatch::new().0,
             self.broker.root().observers.activity.clone(),
@@ -378,8 +373,8 @@ impl Replicas {
             let thread = thread.map_err(thread_failed)?;
             let consensus = thread.runtime.spawn(started).await.map_err(thread_failed)??;
             if let Some(disk) = disk {
-                let labelled = tokio::task::spawn_blocking(move || disk.label(&dir.name(), shard.0.into()));
-                labelled.await.map_err(thread_failed)?.map_err(OpenError::from)?;
+                let labelled = tokio::task::spawn_blocking(move || disk.label(&dir.name(), shard.0, node.0));
+                labelled.await.map_err(thread_failed)??;
             }
             Ok(Opened {
                 dir,
@@ -443,6 +438,7 @@ impl Replicas {
         if self.has_resources {
             tasks.push(Task::spawn(stats::follow_progress(replica)));
         }
+        self.copies.remove(&dir);
         self.open.insert(
             shard,
             Open {
