@@ -39,7 +39,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use quorate_core::command::{Command, Request};
-use quorate_core::ids::{RequestId, ShardId};
+use quorate_core::ids::{RequestId, SessionId, ShardId};
 use quorate_core::outcome::Reply;
 use quorate_core::placement::ShardChange;
 use quorate_raft::Consensus;
@@ -166,6 +166,27 @@ impl Pipeline {
         Ok(pending)
     }
 
+    /// Submits a command of the node itself. It waits for no buffer space, so the caller must limit the contents in flight.
+    pub(crate) fn submit_own(
+        &self,
+        session: Option<SessionId>,
+        command: Option<Command>,
+        contents: Vec<Bytes>,
+    ) -> Pending {
+        let bytes = match &command {
+            Some(Command::Settle { settlements }) => size_of_val(&settlements[..]),
+            Some(Command::ChangeShard(ShardChange::Import(import))) => {
+                import.items.len() * COMMAND_BYTES + contents.iter().map(Bytes::len).sum::<usize>()
+            }
+            _ => 0,
+        };
+        let source = session.map_or(Source::Other, Source::Connection);
+        let (mut item, pending) = Item::new(source, COMMAND_BYTES + bytes);
+        (item.command, item.contents) = (command, contents);
+        self.push(item);
+        pending
+    }
+
     async fn reserve_space(
         &self,
         consensus: &Consensus,
@@ -262,28 +283,8 @@ impl Pipeline {
 impl Broker {
     /// Submits a command of the node itself, without contents. It follows the earlier commands of this handle's connection.
     pub(crate) fn submit_own(&self, shard: ShardId, command: Option<Command>) -> Pending {
-        self.submit_own_with(shard, command, Vec::new())
-    }
-
-    /// It waits for no buffer space, so the caller must limit the contents in flight.
-    pub(crate) fn submit_own_with(
-        &self,
-        shard: ShardId,
-        command: Option<Command>,
-        contents: Vec<Bytes>,
-    ) -> Pending {
-        let bytes = match &command {
-            Some(Command::Settle { settlements }) => size_of_val(&settlements[..]),
-            Some(Command::ChangeShard(ShardChange::Import(import))) => {
-                import.items.len() * COMMAND_BYTES + contents.iter().map(Bytes::len).sum::<usize>()
-            }
-            _ => 0,
-        };
-        let source = self.caller().session.map_or(Source::Other, Source::Connection);
-        let (mut item, pending) = Item::new(source, COMMAND_BYTES + bytes);
-        (item.command, item.contents) = (command, contents);
-        self.pipeline(shard).push(item);
-        pending
+        self.pipeline(shard)
+            .submit_own(self.caller().session, command, Vec::new())
     }
 }
 

@@ -3,6 +3,7 @@
 //! It keeps no state. After any failure, and under a new leader, the copy starts again.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,10 +17,11 @@ use quorate_core::placement::{
 use quorate_raft::MemberStatus;
 use tokio::time::Instant;
 
+use super::Task;
 use super::link::PATIENCE;
-use crate::broker::{Broker, Route};
+use crate::broker::Broker;
 use crate::error::BrokerError;
-use crate::pipeline::Pending;
+use crate::pipeline::{Pending, Pipeline};
 
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 /// A move is undone after this many copies have failed.
@@ -53,8 +55,9 @@ enum Failure {
 
 /// One copy of a move.
 struct Transfer {
-    /// Its imports take their own turns in the pipelines.
     broker: Broker,
+    /// Its own, one for each target. In the node's, every slot may be waiting for the end of this move.
+    pipelines: BTreeMap<ShardId, (Arc<Pipeline>, Task)>,
     id: u64,
     to: Option<Placement>,
     /// The highest fence of the sources that were read.
@@ -124,7 +127,8 @@ impl Broker {
             (state.sources_of_move(), to.transpose())
         });
         let mut transfer = Transfer {
-            broker: self.for_stream(Some(SessionId(copy)), Route::Redirect),
+            broker: self.of_node(),
+            pipelines: BTreeMap::new(),
             id: copy,
             to: to.map_err(BrokerError::from)?,
             grants: 0,
@@ -290,7 +294,12 @@ impl Transfer {
             items,
         };
         let command = Command::ChangeShard(ShardChange::Import(Box::new(import)));
-        (self.in_flight).push_back(self.broker.submit_own_with(shard, Some(command), contents));
+        let (pipeline, _) = self.pipelines.entry(shard).or_insert_with(|| {
+            let (pipeline, commands) = Pipeline::new();
+            let link = (shard != ShardId::ROOT).then(|| self.broker.link(shard));
+            (pipeline, Task::spawn(commands.run(self.broker.clone(), link)))
+        });
+        (self.in_flight).push_back(pipeline.submit_own(Some(SessionId(self.id)), Some(command), contents));
         Ok(())
     }
 
