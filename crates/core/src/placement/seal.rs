@@ -63,6 +63,11 @@ impl Broker {
             .then_some(current.id)
     }
 
+    /// Refuses a command as applying it now would, if it must wait for a move.
+    pub fn check_command_not_moving(&self, command: &Command) -> Result<(), Rejection> {
+        self.check_command(command, true)
+    }
+
     /// Refuses the requests that must wait for a move. Publishes are [checked](Self::check_takes_messages) when they are routed.
     #[inline]
     pub(crate) fn check_not_moving(&self, request: &Request) -> Result<(), Rejection> {

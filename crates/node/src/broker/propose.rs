@@ -74,8 +74,13 @@ impl Broker {
     ) -> BoxFuture<'_, Answered<(u64, Option<Partial>)>> {
         Box::pin(async move {
             self.prepare(&command).await?;
-            // A move changes which groups count the messages.
             let delete = || async {
+                // A move changes which groups count the messages, and could end between the count and the delete.
+                if let Err(moving) = self.look_at_root(|state| state.check_command_not_moving(&command)) {
+                    self.check_before_forwarding(&command).await?;
+                    self.confirm_refusal().await?;
+                    return Err(moving.into());
+                }
                 let (placed, partial) = self.count_placed(&command).await?;
                 match self.propose_once(id, command.clone(), Vec::new()).await? {
                     (position, Reply::Deleted { count }) => Ok((position, (count + placed, partial))),
