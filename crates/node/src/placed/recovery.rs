@@ -16,6 +16,8 @@ use crate::error::BrokerError;
 #[derive(Clone)]
 pub(super) struct Candidate {
     log: Log,
+    /// Known only while it runs.
+    applied_index: Option<u64>,
     is_voter: bool,
     /// Names its directory.
     since: u64,
@@ -102,11 +104,11 @@ impl Broker {
         }
         if node.is_none()
             && candidates.len() > 1
-            && let Some(unread) = candidates.iter().find(|it| it.log == Log::Unread)
+            && let Some(unread) = candidates.iter().find(|it| it.log.end().is_none())
         {
             let problem = format!(
-                "node {} has not read its replica of shard {shard} yet, which may have the latest log; try again, or name \
-                 the node to recover from",
+                "node {} has not been able to read its replica of shard {shard}, which may have the latest entries; see that \
+                 node's log and try again, or name the node to recover from",
                 unread.node_name
             );
             return Err(invalid("shard", problem));
@@ -132,8 +134,11 @@ impl Broker {
             let Some(report) = self.report_of(node) else {
                 continue;
             };
+            let running = record.on(node).zip(report.replicas.get(&shard));
             let candidate = |since, log| Candidate {
                 log,
+                applied_index: running
+                    .and_then(|(listed, it)| (listed.since == since).then_some(it.applied_index)),
                 is_voter: member.voter,
                 since,
                 node,
@@ -142,8 +147,7 @@ impl Broker {
             let dirs = report.dirs.of(shard);
             // Release 0.3.0 reports no directories.
             if dirs.is_empty()
-                && let Some(listed) = record.on(node)
-                && let Some(running) = report.replicas.get(&shard)
+                && let Some((listed, running)) = running
             {
                 let applied = LogEnd {
                     index: running.applied_index,
@@ -161,9 +165,12 @@ impl Broker {
 fn ranked(mut candidates: Vec<Candidate>) -> Vec<Candidate> {
     candidates.retain(|it| it.log.end().is_none_or(|end| end.index > 0));
     let ends = Vec::from_iter(candidates.iter().filter_map(|it| it.log.end()));
+    // Release 0.3.0 reports only its applied index, which the uncommitted entries of a deposed leader must not outrank.
+    let lacks_terms = ends.iter().any(|end| end.term == 0 && end.cluster.is_none());
     candidates.sort_by_key(|it| {
+        let applied = |end: LogEnd| lacks_terms.then_some(it.applied_index.unwrap_or(end.index));
         (
-            it.log.end().map(|end| end.rank_among(&ends)),
+            it.log.end().map(|end| (applied(end), end.rank_among(&ends))),
             it.is_voter,
             it.since,
             it.node,
@@ -189,23 +196,37 @@ fn invalid(field: &'static str, problem: String) -> BrokerError {
 mod tests {
     use super::*;
 
-    #[test]
-    fn an_empty_replica_is_no_candidate_and_an_unknown_one_is_the_last_resort() {
-        let at = |term, index| {
-            Log::EndsAt(LogEnd {
-                cluster: None,
-                term,
-                index,
-            })
-        };
-        let candidates = [at(2, 5), at(0, 0), at(1, 9), Log::Unreadable].map(|log| Candidate {
+    fn at(term: u64, index: u64) -> Log {
+        Log::EndsAt(LogEnd {
+            cluster: (term > 0).then_some([1; 16]),
+            term,
+            index,
+        })
+    }
+
+    /// Each replica is a log and an applied index.
+    fn ranked_logs(replicas: &[(Log, Option<u64>)]) -> Vec<Log> {
+        let candidates = replicas.iter().map(|&(log, applied_index)| Candidate {
             log,
+            applied_index,
             is_voter: true,
             since: 1,
             node: NodeId(1),
             node_name: String::new(),
         });
-        let logs = Vec::from_iter(ranked(candidates.into()).iter().map(|it| it.log));
-        assert_eq!(logs, [Log::Unreadable, at(1, 9), at(2, 5)]);
+        ranked(candidates.collect()).iter().map(|it| it.log).collect()
+    }
+
+    #[test]
+    fn an_empty_replica_is_no_candidate_and_an_unknown_one_is_the_last_resort() {
+        let stopped = [at(2, 5), at(0, 0), at(1, 9), Log::Unreadable].map(|log| (log, None));
+        assert_eq!(ranked_logs(&stopped), [Log::Unreadable, at(1, 9), at(2, 5)]);
+    }
+
+    #[test]
+    fn the_applied_index_decides_only_beside_a_replica_that_reports_no_term() {
+        let deposed = (at(1, 9), Some(3));
+        assert_eq!(ranked_logs(&[(at(0, 5), Some(5)), deposed]), [at(1, 9), at(0, 5)]);
+        assert_eq!(ranked_logs(&[(at(2, 5), Some(2)), deposed]), [at(1, 9), at(2, 5)]);
     }
 }
