@@ -347,20 +347,22 @@ async fn a_standby_that_is_not_promoted_replaces_a_directory_of_another_standby(
     cluster.kill_together(&standbys).await?;
     let [to, from] = standbys.map(|node| cluster.node_dir(node).join("shards"));
     fs::remove_dir_all(&to)?;
-    assert!(
-        Command::new("cp")
-            .arg("-R")
-            .args([&from, &to])
-            .status()?
-            .success()
-    );
+    let replica = fs::read_dir(&from)?.next().context("no replica")??.path();
+    // The root never reaches this assignment.
+    let ahead = to.join("1-999999");
+    for paths in [[&from, &to], [&replica, &ahead]] {
+        assert!(Command::new("cp").arg("-R").args(paths).status()?.success());
+    }
     cluster.restart(standbys[1]).await?;
     cluster.restart(standbys[0]).await?;
     spread(&client, "jobs", 5).await?;
     cluster
         .wait_until("the standbys again", async || have_caught_up(10).await)
         .await?;
-    assert_eq!(fs::read_dir(to)?.count(), 2, "the copy is kept");
+    cluster
+        .wait_until("a rename", async || (!ahead.exists()).then_some(()))
+        .await?;
+    assert_eq!(fs::read_dir(to)?.count(), 3, "the copies are kept");
     Ok(())
 }
 
@@ -405,6 +407,30 @@ async fn a_shard_is_not_recovered_while_a_standby_is_down() -> Result<()> {
             .ok()
     };
     cluster.wait_until("a recovery", recovered).await?;
+    settled(&cluster).await?;
+    assert_eq!(client.describe_queue("jobs").await?.counts.ready, 5);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_recovery_passes_over_an_unreadable_replica_only_if_a_node_is_named() -> Result<()> {
+    let mut cluster = Cluster::start(1).await?;
+    spread(&place(&cluster, "jobs", 1).await?, "jobs", 5).await?;
+    add_standby(&mut cluster).await?;
+    let standby = settled(&cluster).await?[0].standbys[0].node_id;
+    cluster.kill(0).await?;
+    let shards = cluster.node_dir(0).join("shards");
+    let replica = fs::read_dir(&shards)?.next().context("no replica")??.path();
+    // As a former assignment, it does not stop its node.
+    fs::rename(replica, shards.join("1-1"))?;
+    fs::write(shards.join("1-1/IDENTITY"), "damaged")?;
+    cluster.restart(0).await?;
+
+    let client = cluster.client().await?;
+    let recover = async |how| client.cluster().recover_shard(1, how).await;
+    let refusal = recover(Recovery::FromBestReplica).await.unwrap_err();
+    assert!(refusal.to_string().contains("not been able to read"), "{refusal}");
+    recover(Recovery::FromNode(standby)).await?;
     settled(&cluster).await?;
     assert_eq!(client.describe_queue("jobs").await?.counts.ready, 5);
     Ok(())

@@ -84,8 +84,7 @@ impl ShardDirs {
         if !path.exists() {
             return Ok(());
         }
-        fs::rename(&path, &deleted).map_err(StorageError::io(format!("rename {}", path.display())))?;
-        files::sync_parent(&deleted)?;
+        files::rename(&path, &deleted)?;
         files::remove_dir(&deleted)
     }
 }

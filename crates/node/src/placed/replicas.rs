@@ -189,9 +189,9 @@ impl Replicas {
             (index, record) = self.record(shard);
         }
         let node = self.broker.node_id();
-        let mut present = Vec::from_iter(self.dirs().of(shard).into_iter().map(|(dir, _)| dir));
+        let present = Vec::from_iter(self.dirs().of(shard).into_iter().map(|(dir, _)| dir));
         if record.as_ref().is_some_and(|record| self.is_stranded(record))
-            && let Some(dir) = self.with_latest_log(shard, &present).await
+            && let Some(dir) = self.with_latest_log(shard).await
         {
             self.propose(PlacementChange::Recover {
                 shard,
@@ -235,15 +235,20 @@ impl Replicas {
             .broker
             .leader_of(shard)
             .is_some_and(|(leader, _)| leader != node || wanted.is_some());
-        present.retain(|dir| Some(*dir) != wanted && dir.since <= index);
-        for dir in present {
-            match record
-                .as_ref()
-                .is_none_or(|it| has_leader && self.is_replicated(shard, it))
-            {
-                true if self.copies.contains(&dir) => self.set_aside(dir, index).await,
-                true => self.delete(dir).await,
-                false => self.read_log_end(dir).await,
+        // The running replica may have a new cluster id, and a copy beside it would then prevent the node's next start.
+        let replaces_copies = self.open.contains_key(&shard) && (has_leader || recovery.is_some());
+        for dir in present.into_iter().filter(|dir| Some(*dir) != wanted) {
+            let is_obsolete = dir.since <= index;
+            let is_unneeded = is_obsolete
+                && record
+                    .as_ref()
+                    .is_none_or(|it| has_leader && self.is_replicated(shard, it));
+            if self.copies.contains(&dir) && (is_unneeded || replaces_copies) {
+                self.set_aside(dir, index).await;
+            } else if is_unneeded {
+                self.delete(dir).await;
+            } else if is_obsolete {
+                self.read_log_end(dir).await;
             }
         }
         if let Some(dir) = wanted.filter(|_| !self.open.contains_key(&shard)) {

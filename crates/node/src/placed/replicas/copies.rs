@@ -26,8 +26,7 @@ impl Replicas {
             }
         }
         for copy in self.copies.clone() {
-            let of_shard = Vec::from_iter(dirs.iter().copied().filter(|dir| dir.shard == copy.shard));
-            let logs = self.logs_to_compare(copy.shard, &of_shard).await;
+            let logs = self.logs_to_compare(copy.shard).await;
             let clusters = BTreeSet::from_iter(logs.iter().filter_map(|(_, log)| log.end()?.cluster));
             if clusters.len() > 1 {
                 return Err(StartError::RecoveryRefused(format!(
@@ -42,19 +41,20 @@ impl Replicas {
     }
 
     /// A directory that cannot be read wins, so that it stops the node and is not deleted.
-    pub(super) async fn with_latest_log(&mut self, shard: ShardId, dirs: &[Dir]) -> Option<Dir> {
-        let logs = self.logs_to_compare(shard, dirs).await;
+    pub(super) async fn with_latest_log(&mut self, shard: ShardId) -> Option<Dir> {
+        let logs = self.logs_to_compare(shard).await;
         let ends = Vec::from_iter(logs.iter().filter_map(|(_, log)| log.end()));
         let rank = |log: &Log| (log.end().is_none(), log.end().map(|end| end.rank_among(&ends)));
         logs.iter().max_by_key(|(_, log)| rank(log)).map(|(dir, _)| *dir)
     }
 
     /// Reads a shard's directories only if it has several.
-    async fn logs_to_compare(&mut self, shard: ShardId, dirs: &[Dir]) -> Vec<(Dir, Log)> {
+    async fn logs_to_compare(&mut self, shard: ShardId) -> Vec<(Dir, Log)> {
+        let dirs = self.dirs().of(shard);
         if dirs.len() > 1 {
             self.stop(shard).await;
-            for dir in dirs {
-                self.read_log_end(*dir).await;
+            for (dir, _) in dirs {
+                self.read_log_end(dir).await;
             }
         }
         self.dirs().of(shard)
