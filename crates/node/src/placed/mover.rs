@@ -56,7 +56,7 @@ enum Failure {
 /// One copy of a move.
 struct Transfer {
     broker: Broker,
-    /// Its own, one for each target. In the node's, every slot may be waiting for the end of this move.
+    /// One for each target. In the node's pipelines, an import could be in or behind a batch that waits for this move.
     pipelines: BTreeMap<ShardId, (Arc<Pipeline>, Task)>,
     id: u64,
     to: Option<Placement>,
