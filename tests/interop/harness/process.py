@@ -97,3 +97,9 @@ def wait_for(what: str, condition: Callable[[], T | None], timeout_s: float = 12
             raise HarnessError(f"timed out after {timeout_s:.0f} s waiting for {what}")
         time.sleep(0.05)
     return value
+
+
+def wait_for_count(what: str, count: Callable[[], int], least: int) -> None:
+    """Polls until `count` reaches `least`. Each increase restarts the timeout, so a slow machine passes."""
+    while (seen := count()) < least:
+        wait_for(f"more than {seen} of {least} {what}", lambda: count() > seen)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from harness.cluster import Cluster
 from harness.paths import ROOT
-from harness.process import Process, wait_for
+from harness.process import Process, wait_for, wait_for_count
 
 EXAMPLES = ROOT / "examples"
 
@@ -33,9 +33,9 @@ def test_pipeline_gathers_every_result(cluster: Cluster, logs: Path) -> None:
             assert client.status() in (None, 0), client.output()
             return logged_numbers(workers, r"squared (\d+)\n")
 
-        wait_for("half of the numbers", lambda: len(squared()) >= count // 2)
+        wait_for_count("numbers", lambda: len(squared()), count // 2)
         cluster.kill_leader(spare=follower)
-        wait_for("all numbers", lambda: len(squared()) == count)
+        wait_for_count("numbers", lambda: len(squared()), count)
 
         assert client.wait(120) == 0, client.output()
         assert f"the sum of {count} squares is {sum(n * n for n in range(count))}\n" in client.output()
@@ -62,7 +62,7 @@ def test_celery_runs_every_task(cluster: Cluster, logs: Path) -> None:
                 assert client.status() in (None, 0), client.output()
                 return logged_numbers(workers, r"succeeded in \S+ 'sent invoice (\d+)'")
 
-            wait_for(f"{least} invoices", lambda: len(sent()) >= least)
+            wait_for_count("invoices", lambda: len(sent()), least)
 
         # The clients keep their connections through the first two kills.
         for least in (count // 4, count // 2):
@@ -104,11 +104,11 @@ def test_celery_workers_share_one_limit_and_need_no_beat(cluster: Cluster, logs:
 
         began = time.monotonic()
         client = start("client", "invoices.py", str(count))
-        wait_for("half of the invoices", lambda: len(sent()) >= count // 2)
+        wait_for_count("invoices", lambda: len(sent()), count // 2)
         # A slow machine only makes this bound easier to keep.
         assert len(sent()) <= 5 + 20 * (time.monotonic() - began)
         cluster.start(cluster.kill_leader(spare=follower))
-        wait_for("all invoices", lambda: len(sent()) == count)
+        wait_for_count("invoices", lambda: len(sent()), count)
         assert client.wait(120) == 0, client.output()
         assert all("sent invoice" in worker.output() for worker in workers), "a worker got nothing"
 

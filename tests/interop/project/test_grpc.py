@@ -9,7 +9,7 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoRe
 
 from harness.cluster import Cluster
 from harness.paths import ROOT
-from harness.process import Process, wait_for
+from harness.process import Process, wait_for_count
 
 
 def test_reflection_lists_health(cluster: Cluster) -> None:
@@ -26,16 +26,14 @@ def test_the_example_survives_two_failovers(cluster: Cluster, logs: Path) -> Non
         Process([*example, "publish", str(count)], logs / "publisher.log") as publisher,
     ):
 
-        def wait_until_received(least: int) -> None:
-            def received() -> set[str]:
-                assert worker.status() is None, worker.output()[-2000:]
-                return set(re.findall(r"got (\d+)\n", worker.output()))
-
-            wait_for(f"{least} numbers", lambda: len(received()) >= least)
+        def received_count() -> int:
+            assert worker.status() is None, worker.output()[-2000:]
+            assert publisher.status() in (None, 0), publisher.output()
+            return len(set(re.findall(r"got (\d+)\n", worker.output())))
 
         for least in (100, 600):
-            wait_until_received(least)
+            wait_for_count("numbers", received_count, least)
             cluster.start(cluster.kill_leader(spare=cluster.nodes[0]))
-        wait_until_received(count)
+        wait_for_count("numbers", received_count, count)
         assert publisher.wait(60) == 0, publisher.output()
     assert f'"published":{count},' in cluster.cli("queue", "show", "numbers", "--json")
