@@ -165,16 +165,24 @@ impl Broker {
 fn ranked(mut candidates: Vec<Candidate>) -> Vec<Candidate> {
     candidates.retain(|it| it.log.end().is_none_or(|end| end.index > 0));
     let ends = Vec::from_iter(candidates.iter().filter_map(|it| it.log.end()));
-    // Release 0.3.0 reports only its applied index, which the uncommitted entries of a deposed leader must not outrank.
-    let lacks_terms = ends.iter().any(|end| end.term == 0 && end.cluster.is_none());
     candidates.sort_by_key(|it| {
-        let applied = |end: LogEnd| lacks_terms.then_some(it.applied_index.unwrap_or(end.index));
-        (
-            it.log.end().map(|end| (applied(end), end.rank_among(&ends))),
-            it.is_voter,
-            it.since,
-            it.node,
-        )
+        let rank = it.log.end().map(|end| end.rank_among(&ends));
+        (rank, it.is_voter, it.since, it.node)
+    });
+    // Release 0.3.0 reports only its applied index, which the uncommitted entries of a deposed leader must not outrank.
+    // The upgraded replicas share one index and so keep their order. The best of them has all that the others have applied.
+    let has_term = |end: &LogEnd| end.term > 0 || end.cluster.is_some();
+    let upgraded = candidates
+        .iter()
+        .filter_map(|it| Some((it.log.end().filter(has_term)?.index, it.applied_index)));
+    let best = upgraded
+        .clone()
+        .next_back()
+        .map(|(last, applied)| applied.unwrap_or(last));
+    let shared = upgraded.filter_map(|(_, applied)| applied).max().max(best);
+    candidates.sort_by_key(|it| {
+        let end = it.log.end()?;
+        if has_term(&end) { shared } else { Some(end.index) }
     });
     candidates
 }
@@ -228,5 +236,14 @@ mod tests {
         let deposed = (at(1, 9), Some(3));
         assert_eq!(ranked_logs(&[(at(0, 5), Some(5)), deposed]), [at(1, 9), at(0, 5)]);
         assert_eq!(ranked_logs(&[(at(2, 5), Some(2)), deposed]), [at(1, 9), at(2, 5)]);
+    }
+
+    #[test]
+    fn upgraded_replicas_keep_their_order_beside_one_that_reports_no_term() {
+        let (latest, lagging, deposed) = ((at(2, 8), Some(3)), (at(2, 6), Some(6)), (at(1, 9), None));
+        assert_eq!(
+            ranked_logs(&[latest, lagging, deposed, (at(0, 5), Some(5))]),
+            [at(0, 5), at(1, 9), at(2, 6), at(2, 8)]
+        );
     }
 }
