@@ -397,6 +397,8 @@ async fn a_move_that_is_stuck_stops_no_other_queue_and_is_undone() -> Result<()>
             followers.iter().try_for_each(|node| nodes.resume(*node)).ok()?;
             settled(nodes).await.ok()?;
             followers.iter().try_for_each(|node| nodes.pause(*node)).ok()?;
+            // If that moment has passed, the client retries until its timeout, which must leave time for another round.
+            let client = client.with_timeout(Duration::from_secs(10));
             client.move_queues("target").queue("stuck").start().await.ok()?.id
         };
         let id = nodes.wait_until("the move to begin", begin).await?;
