@@ -30,6 +30,7 @@ mod recovery;
 mod recreate;
 mod released_data;
 mod requests;
+mod resume;
 mod routing;
 mod security;
 mod shared_connection;

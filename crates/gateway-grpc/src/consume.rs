@@ -197,13 +197,18 @@ async fn open_session(
         .attach(SessionId(open.session))
         .await
         .map_err(End::Refused)?;
-    let position = session.subscribe(options).await.map_err(End::Refused)?;
-    let opened = v1::ConsumeOpened {
-        commit: Some(convert::commit(position, broker.wall_offset())),
-        resumed: session.resumed(),
+    let resumed = session.resumed();
+    let subscribe = async {
+        let position = session.subscribe(options).await.map_err(End::Refused)?;
+        let commit = Some(convert::commit(position, broker.wall_offset()));
+        send(answers, Response::Opened(v1::ConsumeOpened { commit, resumed })).await
     };
-    send(answers, Response::Opened(opened)).await?;
-    Ok((session, credit))
+    let result = subscribe.await;
+    // The client still works on its leases, and may try again.
+    if result.is_err() && resumed {
+        session.keep_for_resume();
+    }
+    result.map(|()| (session, credit))
 }
 
 /// The credit of the consumer, as it was last set.

@@ -142,6 +142,11 @@ impl Attachment {
         matches!(&self.feed, Feed::Hosted(feed) if feed.is_lost())
     }
 
+    /// Whether another stream on this node has begun to resume the session.
+    pub(super) fn is_replaced(&self) -> bool {
+        matches!(&self.feed, Feed::Local(feed) if feed.outbox.is_replaced())
+    }
+
     /// Stops its events. Returns the group and the epoch in which to end the session, if it was attached.
     pub(super) fn close(self) -> Option<(ShardId, u64)> {
         let epoch = match self.feed {

@@ -29,7 +29,7 @@ pub(super) struct Local {
     broker: Broker,
     id: SessionId,
     pub(super) epoch: u64,
-    outbox: Registered,
+    pub(super) outbox: Registered,
     /// The session existed before this attach.
     pub(super) is_resumed: bool,
     /// A step that has to wait. It runs as a task, because a gateway stops polling while its client does not read, and a

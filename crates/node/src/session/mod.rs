@@ -427,6 +427,8 @@ impl Session {
     pub(crate) fn end(&mut self) -> Option<BoxFuture<'static, ()>> {
         let ending = self.ending.take()?;
         let is_lost = self.attachments.iter().any(Attachment::is_lost);
+        // The other stream's attach may be applied after this ending, which must leave it the leases.
+        let is_replaced = self.attachments.iter().any(Attachment::is_replaced);
         self.consumers.clear();
         let mut epochs = std::mem::take(&mut self.attachments)
             .into_iter()
@@ -440,7 +442,7 @@ impl Session {
         let is_in_outage = || !is_resumable && !broker.consensus().hears_leader();
         let was_evicted = || broker.socket().is_some_and(|socket| socket.is_evicted());
         let ending = match ending {
-            _ if is_resumable && broker.is_draining() => Ending::Detach,
+            _ if is_resumable && (is_replaced || broker.is_draining()) => Ending::Detach,
             Ending::Close | Ending::Abort if is_lost => Ending::Interrupt,
             Ending::Abort if is_resumable && has_stalled() => Ending::Detach,
             Ending::Abort if !can_abort() || has_stalled() || was_evicted() || is_in_outage() => {

@@ -214,6 +214,17 @@ pub(crate) struct Registered {
     outbox: Arc<Outbox>,
 }
 
+impl Registered {
+    /// Whether a later connection on this node has registered the same session.
+    pub(crate) fn is_replaced(&self) -> bool {
+        !self.is_same(self.dispatch.sessions.lock().get(&self.session))
+    }
+
+    fn is_same(&self, current: Option<&Arc<Outbox>>) -> bool {
+        current.is_some_and(|current| Arc::ptr_eq(current, &self.outbox))
+    }
+}
+
 impl std::ops::Deref for Registered {
     type Target = Outbox;
 
@@ -226,10 +237,7 @@ impl Drop for Registered {
     fn drop(&mut self) {
         // Another connection may have taken over the session.
         let mut sessions = self.dispatch.sessions.lock();
-        if sessions
-            .get(&self.session)
-            .is_some_and(|current| Arc::ptr_eq(current, &self.outbox))
-        {
+        if self.is_same(sessions.get(&self.session)) {
             sessions.remove(&self.session);
         }
     }
