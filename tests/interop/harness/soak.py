@@ -20,6 +20,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pika
+from pika.adapters.utils.connection_workflow import AMQPConnectorException
 
 from . import namespace
 from .broker import HOST
@@ -62,7 +63,7 @@ def churn(cluster: Cluster, ca: Path, done: threading.Event) -> int:
             break
         parameters = pika.ConnectionParameters(HOST, node.amqp_port, ssl_options=options, heartbeat=5)
         # Its node may have a fault.
-        with suppress(pika.exceptions.AMQPError, OSError):
+        with suppress(pika.exceptions.AMQPError, AMQPConnectorException, OSError):
             connection = pika.BlockingConnection(parameters)
             channel = connection.channel()
             channel.confirm_delivery()
