@@ -36,6 +36,7 @@ def test_pipeline_gathers_every_result(cluster: Cluster, logs: Path) -> None:
         wait_for_count("numbers", lambda: len(squared()), count // 2)
         cluster.kill_leader(spare=follower)
         wait_for_count("numbers", lambda: len(squared()), count)
+        assert len(squared()) == count
 
         assert client.wait(120) == 0, client.output()
         assert f"the sum of {count} squares is {sum(n * n for n in range(count))}\n" in client.output()
@@ -109,6 +110,7 @@ def test_celery_workers_share_one_limit_and_need_no_beat(cluster: Cluster, logs:
         assert len(sent()) <= 5 + 20 * (time.monotonic() - began)
         cluster.start(cluster.kill_leader(spare=follower))
         wait_for_count("invoices", lambda: len(sent()), count)
+        assert len(sent()) == count
         assert client.wait(120) == 0, client.output()
         assert all("sent invoice" in worker.output() for worker in workers), "a worker got nothing"
 
