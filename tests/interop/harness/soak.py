@@ -6,6 +6,7 @@ fault. A restart would hide a leak, so the first two nodes and the standby are o
 are the figures that count.
 """
 
+import csv
 import itertools
 import os
 import random
@@ -34,7 +35,10 @@ FAULT_EVERY_S = 40
 LOAD_EVERY_S = 25
 # Small, so that the log and the journal reach their limits in the first half of a run.
 LIMITS = ["snapshot-log-bytes=16MiB", "log-keep-bytes=8MiB", "journal-bytes=8MiB"]
-# The peak of the last quarter may exceed that of the second by this factor, plus the resource's slack.
+# A quarter's level is this percentile of its samples. The peak depends on when a sample is taken: after a
+# freeze, a node accepts about 100 connections from its listen backlog, and closes them within seconds.
+LEVEL_PERCENTILE = 95
+# The level of the last quarter may exceed that of the second by this factor, plus the resource's slack.
 GROWTH_MAX = 1.1
 SLACK = {"memory, MiB": 8, "descriptors": 8, "disk, MiB": 16}
 
@@ -109,17 +113,19 @@ def sample(node: Node) -> list[int]:
 
 
 def levels_off(node: Node, samples: list[list[int]]) -> bool:
-    """Prints the peak of each resource in each quarter of the run."""
+    """Prints the level and the peak of each resource in each quarter of the run."""
     is_level, quarter = True, len(samples) // 4
     for (resource, slack), values in zip(SLACK.items(), zip(*samples, strict=True), strict=True):
-        peaks = [max(values[start * quarter : (start + 1) * quarter]) for start in range(4)]
-        grows = peaks[3] > peaks[1] * GROWTH_MAX + slack
-        print(f"{node.name} {resource}: {peaks}{' GROWS' if grows else ''}")
+        quarters = [sorted(values[start * quarter : (start + 1) * quarter]) for start in range(4)]
+        levels = [ranked[quarter * LEVEL_PERCENTILE // 100] for ranked in quarters]
+        peaks = [ranked[-1] for ranked in quarters]
+        grows = levels[3] > levels[1] * GROWTH_MAX + slack
+        print(f"{node.name} {resource}: levels {levels}, peaks {peaks}{' GROWS' if grows else ''}")
         is_level &= not grows
     return is_level
 
 
-def soak(cluster: Cluster, ca: Path, minutes: float, seed: int) -> bool:
+def soak(cluster: Cluster, ca: Path, logs: Path, minutes: float, seed: int) -> bool:
     watched = {node: list[list[int]]() for node in (*cluster.nodes[:2], cluster.nodes[5])}
     done, end = threading.Event(), time.monotonic() + 60 * minutes
     with ThreadPoolExecutor(4) as pool:
@@ -137,6 +143,9 @@ def soak(cluster: Cluster, ca: Path, minutes: float, seed: int) -> bool:
                 time.sleep(SAMPLE_EVERY_S)
         finally:
             done.set()
+            for node, samples in watched.items():
+                with (logs / f"{node.name}.csv").open("w", newline="") as file:
+                    csv.writer(file).writerows([list(SLACK), *samples])
         print(", ".join(f"{task.result()} {name}" for name, task in work.items()))
     verdicts = [levels_off(node, samples) for node, samples in watched.items()]
     return all(verdicts)
@@ -157,7 +166,7 @@ def main() -> None:
         cluster.cli("placement", "create", "placed", "--partitions=3")
         for queue in ("root", "placed"):
             cluster.cli("queue", "declare", queue, f"--placement={queue}", "--max-deliveries=0")
-        if not soak(cluster, ca, minutes, seed):
+        if not soak(cluster, ca, logs, minutes, seed):
             raise HarnessError("a resource does not level off")
 
 
