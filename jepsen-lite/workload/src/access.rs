@@ -150,6 +150,11 @@ impl Access {
         lazy(self.builder(timeout).attempt_timeout(attempt))
     }
 
+    /// A client that keeps a silent connection for as long as a request may take.
+    pub(crate) fn long_keepalive_client(&self, timeout: Duration) -> Client {
+        lazy(self.builder(timeout).keepalive(timeout, timeout))
+    }
+
     fn builder(&self, timeout: Duration) -> Builder {
         let (dial, kill_switch) = (Arc::clone(&self.dial), Arc::clone(&self.kill_switch));
         let builder = Client::builder()

@@ -95,7 +95,9 @@ impl<C: NodeControl> Steps<'_, C> {
     }
 
     async fn close_hung_consumer(&self, queue: &str) -> Result<()> {
-        let (client, worker) = (&self.client, self.access.client(STEP_LIMIT));
+        // On a busy machine the default keepalive can break the connection, which uses an attempt.
+        let new_worker = || self.access.long_keepalive_client(STEP_LIMIT);
+        let (client, worker) = (&self.client, new_worker());
         let mut messages = Vec::new();
         for group in 0..MESSAGES {
             let message = Message::new("").group(group.to_string());
@@ -146,7 +148,7 @@ impl<C: NodeControl> Steps<'_, C> {
         .await?;
         hung.close().await;
 
-        let mut restarted = self.access.client(STEP_LIMIT).consume(queue).open().await?;
+        let mut restarted = new_worker().consume(queue).open().await?;
         for _ in 0..MESSAGES {
             let next = tokio::time::timeout(STEP_LIMIT, restarted.next()).await;
             let delivery = next
