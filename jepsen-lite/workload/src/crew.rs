@@ -19,7 +19,7 @@ use crate::signal::Switch;
 use crate::workload::Workload;
 
 /// How long participants may take to end: longer than any call.
-const END_LIMIT: Duration = Duration::from_secs(60);
+const END_LIMIT: Duration = Duration::from_secs(180);
 
 /// Which side a participant is on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -194,7 +194,7 @@ impl Crew {
     ///
     /// # Errors
     ///
-    /// When one panicked, or does not end within a minute; with the first, after all were told to end.
+    /// When one panicked, or does not end within three minutes; with the first, after all were told to end.
     pub async fn stop(&self) -> Result<()> {
         let signals = &self.0.signals;
         self.pause(false);

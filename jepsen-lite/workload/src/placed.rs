@@ -58,7 +58,7 @@ const PROBES_MAX: u32 = 7;
 const PUBLISH_PAUSE: Duration = Duration::from_millis(100);
 /// Between two rounds of the definer or the administrator, and between two polls.
 const PAUSE: Duration = Duration::from_millis(400);
-/// How long a placement may take to be ready, and the consumer with prefetch 1 to empty its queue.
+/// How long a placement may take to be ready, and the consumer with prefetch 1 to shorten its queue.
 const LIMIT: Duration = Duration::from_secs(30);
 /// How long a caught-up preferred replica waits before it takes the leadership back.
 const LEADER_RETURN: Duration = Duration::from_secs(30);
@@ -240,19 +240,9 @@ impl Placed {
         };
         let end = async {
             me.told_to_end().await;
-            let operator = me.operator();
-            let emptied = async {
-                while queue == SINGLE
-                    && !operator
-                        .describe(queue)
-                        .await
-                        .is_ok_and(|it| crate::native::counts(&it.counts).here() == 0)
-                {
-                    sleep(PAUSE).await;
-                }
-            };
-            // The checker reports what is left.
-            let _ = timeout_at(Instant::now() + LIMIT, emptied).await;
+            if queue == SINGLE {
+                wait_while_draining(&me, queue).await;
+            }
         };
         tokio::select! {
             biased;
@@ -358,6 +348,21 @@ impl<L: Leased> Leased for OfConsumer<L> {
 
     async fn settle(&mut self, settlement: Settlement) -> Answer<Option<u64>> {
         self.0.settle(settlement).await
+    }
+}
+
+/// Waits until a queue is empty, or has not become shorter for [`LIMIT`]. The checker reports what is left.
+async fn wait_while_draining(me: &Participant, queue: &str) {
+    let (operator, mut shortest, mut give_up) = (me.operator(), u64::MAX, Instant::now() + LIMIT);
+    while Instant::now() < give_up
+        && let Ok(described) = timeout_at(give_up, operator.describe(queue)).await
+    {
+        match described.map(|it| crate::native::counts(&it.counts).here()) {
+            Ok(0) => return,
+            Ok(length) if length < shortest => (shortest, give_up) = (length, Instant::now() + LIMIT),
+            _ => {}
+        }
+        sleep(PAUSE).await;
     }
 }
 
