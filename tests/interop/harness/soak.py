@@ -35,9 +35,9 @@ FAULT_EVERY_S = 40
 LOAD_EVERY_S = 25
 # Small, so that the log and the journal reach their limits in the first half of a run.
 LIMITS = ["snapshot-log-bytes=16MiB", "log-keep-bytes=8MiB", "journal-bytes=8MiB"]
-# A quarter's level is this percentile of its samples. The peak depends on when a sample is taken: after a
+# A quarter's level is this percentile of its samples. The peak of descriptors is left out: after a
 # freeze, a node accepts about 100 connections from its listen backlog, and closes them within seconds.
-LEVEL_PERCENTILE = 95
+LEVEL_PERCENTILE = {"memory, MiB": 100, "descriptors": 95, "disk, MiB": 100}
 # The level of the last quarter may exceed that of the second by this factor, plus the resource's slack.
 GROWTH_MAX = 1.1
 SLACK = {"memory, MiB": 8, "descriptors": 8, "disk, MiB": 16}
@@ -117,7 +117,7 @@ def levels_off(node: Node, samples: list[list[int]]) -> bool:
     is_level, quarter = True, len(samples) // 4
     for (resource, slack), values in zip(SLACK.items(), zip(*samples, strict=True), strict=True):
         quarters = [sorted(values[start * quarter : (start + 1) * quarter]) for start in range(4)]
-        levels = [ranked[quarter * LEVEL_PERCENTILE // 100] for ranked in quarters]
+        levels = [ranked[(quarter - 1) * LEVEL_PERCENTILE[resource] // 100] for ranked in quarters]
         peaks = [ranked[-1] for ranked in quarters]
         grows = levels[3] > levels[1] * GROWTH_MAX + slack
         print(f"{node.name} {resource}: levels {levels}, peaks {peaks}{' GROWS' if grows else ''}")
