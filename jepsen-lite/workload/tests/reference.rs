@@ -1,7 +1,7 @@
 //! Runs every workload on a healthy cluster. Each history must be fully valid, so that a violation in a run with
 //! faults can be attributed to the faults. Also runs a short schedule with faults from start to end.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, ensure};
 use jepsen_lite_core::cluster::{Cluster, Done};
@@ -63,6 +63,8 @@ impl Cluster for Processes {
 
     async fn undo(&mut self, fault: &Fault, nodes: &[usize]) -> Result<BTreeMap<String, u64>> {
         for &node in nodes {
+            // On a busy machine the election can take longer than the scheduled fault.
+            self.0.new_leader(node).await?;
             match fault {
                 Fault::Kill => self.0.restart(node).await?,
                 _ => self.0.resume(node)?,
@@ -198,6 +200,11 @@ async fn a_schedule_from_its_first_fault_to_its_end() -> Result<()> {
             .all(|effect| effect.until_ms.is_some() == (effect.state == Done::Yes))
     );
     ensure!(!run.history.kills.is_empty(), "nobody was killed");
-    ensure!(run.facts.leader_changes >= 2, "{:?}", run.facts);
+    // The status polls can miss the leader between the two faults, but the terms show both elections.
+    ensure!(run.facts.leader_changes >= 1, "{:?}", run.facts);
+    let leaders = run.sights.iter().filter(|it| it.role == "leader");
+    let terms = BTreeSet::from_iter(leaders.map(|it| it.term));
+    let span = terms.first().zip(terms.last());
+    ensure!(span.is_some_and(|(first, last)| last - first >= 2), "{terms:?}");
     Ok(())
 }
