@@ -195,8 +195,10 @@ fn marks_that_do_not_hold_are_noticed() -> Result<()> {
 
 #[test]
 fn ctrl_c_ends_what_goes_on() -> Result<()> {
-    let failures =
-        failures("<!-- until: go on -->\n<!-- exits: 130 -->\n```sh\necho I go on; sleep 1000\n```\n")?;
+    // One process prints and waits, because bash can lose a SIGINT while it starts the next command.
+    let failures = failures(
+        "<!-- until: go on -->\n<!-- exits: 130 -->\n```sh\necho I go on > log; tail -f log\n```\n",
+    )?;
     ensure!(failures.is_empty(), "{failures:#?}");
     Ok(())
 }
