@@ -150,7 +150,7 @@ impl Access {
         lazy(self.builder(timeout).attempt_timeout(attempt))
     }
 
-    /// A client that keeps a silent connection for as long as a request may take.
+    /// A client that keeps a silent connection for twice the request timeout.
     pub(crate) fn long_keepalive_client(&self, timeout: Duration) -> Client {
         lazy(self.builder(timeout).keepalive(timeout, timeout))
     }
