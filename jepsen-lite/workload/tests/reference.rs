@@ -89,7 +89,7 @@ fn schedule(workload: &str, steps: Vec<Step>) -> Schedule {
             // One holder works at a time, and some outlast their lease on purpose.
             "mutex" => 15_000,
             _ if steps.is_empty() => 5_000,
-            _ => 8_000,
+            _ => 10_000,
         },
         heal_ms: 30_000,
         backlog: None,
@@ -180,12 +180,13 @@ async fn a_schedule_from_its_first_fault_to_its_end() -> Result<()> {
         undo_at_ms,
     };
     let steps = vec![
-        step(1_000, Fault::Kill, Target::Leader, Some(3_000)),
-        step(2_000, Fault::KillWorkers, Target::All, None),
-        step(3_500, Fault::NackStorm, Target::All, Some(4_500)),
-        step(4_000, Fault::Pause, Target::Leader, Some(6_000)),
-        step(4_500, Fault::PauseWorkers, Target::All, Some(7_000)),
-        step(5_000, Fault::Grow, Target::Follower, None),
+        // The storm comes first, because it has no effect during an outage.
+        step(0, Fault::NackStorm, Target::All, Some(2_500)),
+        step(3_000, Fault::Kill, Target::Leader, Some(5_000)),
+        step(4_000, Fault::KillWorkers, Target::All, None),
+        step(6_000, Fault::Pause, Target::Leader, Some(8_000)),
+        step(6_500, Fault::PauseWorkers, Target::All, Some(9_000)),
+        step(7_000, Fault::Grow, Target::Follower, None),
     ];
     let run = Box::pin(run(&schedule("queue", steps))).await?;
     let done = run
