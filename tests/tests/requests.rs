@@ -36,6 +36,48 @@ type Told = Result<Answer, v1::ErrorDetail>;
 struct Book(Vec<(Mutation, Told)>);
 
 #[tokio::test]
+async fn a_retried_create_of_a_placement_gets_its_first_answer() -> Result<()> {
+    let cluster = Cluster::start(3).await?;
+    let create = async |sequence: u64, partitions: u32, replicas: u32| {
+        let request = v1::CreatePlacementRequest {
+            request_id: Some(v1::RequestId {
+                client: 7,
+                sequence,
+                oldest_unanswered: 1,
+            }),
+            name: format!("orders-{sequence}"),
+            partitions,
+            replicas,
+        };
+        let attempt = async || {
+            let mut leader = raw::cluster(&cluster.endpoint(cluster.leader_now().await?))
+                .await
+                .ok()?;
+            match leader.create_placement(request.clone()).await {
+                Ok(answer) => Some(Ok(answer.into_inner().created)),
+                Err(status) => {
+                    (status.code() == tonic::Code::InvalidArgument).then(|| Err(status.message().to_owned()))
+                }
+            }
+        };
+        cluster.wait_until("the leader's answer", attempt).await
+    };
+    for (sequence, replicas) in [(1, 0), (2, 3)] {
+        // The retry is planned with the first attempt's shard in place, so it prefers another leader.
+        for _ in 0..2 {
+            let answer = create(sequence, 1, replicas).await?;
+            ensure!(answer == Ok(true), "{answer:?}");
+        }
+        let other = create(sequence, 2, replicas).await?;
+        ensure!(
+            other.as_ref().is_err_and(|it| it.contains("different request")),
+            "{other:?}"
+        );
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn an_id_that_is_reused_for_a_different_request_is_refused() -> Result<()> {
     let cluster = Cluster::start(1).await?;
     let client = cluster.client().await?;

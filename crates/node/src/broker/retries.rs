@@ -9,7 +9,8 @@ use std::mem::discriminant;
 use bytes::Bytes;
 use quorate_core::batch::Batch;
 use quorate_core::command::{Command, Publish, Settlement};
-use quorate_core::ids::RequestId;
+use quorate_core::ids::{PlacementName, RequestId};
+use quorate_core::placement::{PlacementChange, REPLICAS_DEFAULT};
 use quorate_core::schedule::ScheduleChange;
 
 use super::Broker;
@@ -121,6 +122,9 @@ fn is_same((first, first_contents): Logged<'_>, (retry, retry_contents): Logged<
                         matches!(***it, ScheduleChange::Run { .. } | ScheduleChange::Placed { .. })
                     }))
         }
+        (Command::ChangePlacement(one), Command::ChangePlacement(other)) => {
+            one == other || new_placement(one).is_some_and(|it| Some(it) == new_placement(other))
+        }
         // A redrive that selects nothing proposes a tick.
         (Operate { .. }, Tick) | (Tick, Operate { .. }) => true,
         _ => first == retry,
@@ -131,6 +135,19 @@ fn is_same((first, first_contents): Logged<'_>, (retry, retry_contents): Logged<
             .iter()
             .map(body)
             .eq(retry_contents.iter().map(body))
+}
+
+/// The name, partition count and replica count of a create. Each attempt chooses the nodes again.
+fn new_placement(change: &PlacementChange) -> Option<(&PlacementName, usize, u8)> {
+    match change {
+        PlacementChange::Create { name, partitions } => Some((name, partitions.len(), REPLICAS_DEFAULT)),
+        PlacementChange::CreateReplicated {
+            name,
+            partitions,
+            replicas,
+        } => Some((name, partitions.len(), *replicas)),
+        _ => None,
+    }
 }
 
 fn same_settlements(one: &[Settlement], other: &[Settlement]) -> bool {
