@@ -12,7 +12,7 @@ use quorate_client::{
     Binding, Client, Delivery, Destination, ExchangeKind, Message, MessageInfo, Overflow, QueueCounts, Quota,
     QuotaOwner, Target,
 };
-use quorate_test_cluster::Cluster;
+use quorate_test_cluster::{Cluster, wait_until};
 use quorate_tests::{harm, program, trial};
 
 use super::load::Load;
@@ -48,9 +48,14 @@ async fn finish(client: &Client, id: Option<u64>) -> Result<()> {
     Ok(())
 }
 
+/// A waiting call can return early and empty after a move, so it is repeated until the limit.
 async fn lease(client: &Client, queue: &str) -> Result<Delivery> {
-    let mut leased = client.lease(queue).wait(PATIENCE / 3).send().await?;
-    leased.pop().with_context(|| format!("{queue} has no message"))
+    let limit = PATIENCE / 3;
+    let attempt = async || {
+        let leased = client.lease(queue).wait(limit).send().await;
+        leased.map(|mut it| it.pop()).transpose()
+    };
+    Ok(wait_until(&format!("a message in {queue}"), limit, attempt).await??)
 }
 
 /// The messages and the counters of the queues `jobs` and `failed`.
