@@ -38,14 +38,14 @@ struct Book(Vec<(Mutation, Told)>);
 #[tokio::test]
 async fn a_retried_create_of_a_placement_gets_its_first_answer() -> Result<()> {
     let cluster = Cluster::start(3).await?;
-    let create = async |sequence: u64, partitions: u32, replicas: u32| {
+    let create = async |sequence: u64, name: &str, partitions: u32, replicas: u32| {
         let request = v1::CreatePlacementRequest {
             request_id: Some(v1::RequestId {
                 client: 7,
                 sequence,
                 oldest_unanswered: 1,
             }),
-            name: format!("orders-{sequence}"),
+            name: format!("{name}-{sequence}"),
             partitions,
             replicas,
         };
@@ -65,14 +65,16 @@ async fn a_retried_create_of_a_placement_gets_its_first_answer() -> Result<()> {
     for (sequence, replicas) in [(1, 0), (2, 3)] {
         // The retry is planned with the first attempt's shard in place, so it prefers another leader.
         for _ in 0..2 {
-            let answer = create(sequence, 1, replicas).await?;
+            let answer = create(sequence, "orders", 1, replicas).await?;
             ensure!(answer == Ok(true), "{answer:?}");
         }
-        let other = create(sequence, 2, replicas).await?;
-        ensure!(
-            other.as_ref().is_err_and(|it| it.contains("different request")),
-            "{other:?}"
-        );
+        for (name, partitions) in [("orders", 2), ("invoices", 1)] {
+            let other = create(sequence, name, partitions, replicas).await?;
+            ensure!(
+                other.as_ref().is_err_and(|it| it.contains("different request")),
+                "{other:?}"
+            );
+        }
     }
     Ok(())
 }
