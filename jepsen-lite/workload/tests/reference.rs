@@ -201,7 +201,7 @@ async fn a_schedule_from_its_first_fault_to_its_end() -> Result<()> {
             .all(|effect| effect.until_ms.is_some() == (effect.state == Done::Yes))
     );
     ensure!(!run.history.kills.is_empty(), "nobody was killed");
-    // The status polls can miss the leader between the two faults, but the terms show both elections.
+    // The status polls can miss the leader between the two faults, so `undo` waits for each election.
     ensure!(run.facts.leader_changes >= 1, "{:?}", run.facts);
     let leaders = run.sights.iter().filter(|it| it.role == "leader");
     let terms = BTreeSet::from_iter(leaders.map(|it| it.term));
