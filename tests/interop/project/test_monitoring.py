@@ -175,8 +175,9 @@ def wait_for_alerts(names: set[str]) -> None:
 
 
 def active_alerts() -> set[str]:
-    """Without the one that depends on the machine's disk."""
-    return {alert["labels"]["alertname"] for alert in api("alerts")["alerts"]} - {"QuorateDiskFilling"}
+    """Without those that depend on the machine's disk."""
+    names = {alert["labels"]["alertname"] for alert in api("alerts")["alerts"]}
+    return names - {"QuorateDiskFilling", "QuorateSlowDisk"}
 
 
 def expand(query: str, vhost: str) -> str:
