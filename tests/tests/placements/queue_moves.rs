@@ -1,7 +1,7 @@
 //! What queues keep when they move to another placement, and moves that cannot finish. `protocols::moves` has the clients under load.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use futures_util::TryStreamExt as _;
@@ -50,9 +50,10 @@ async fn finish(client: &Client, id: Option<u64>) -> Result<()> {
 
 /// A waiting call can return early and empty after a move, so it is repeated until the limit.
 async fn lease(client: &Client, queue: &str) -> Result<Delivery> {
-    let limit = PATIENCE / 3;
+    let (started, limit) = (Instant::now(), PATIENCE / 3);
     let attempt = async || {
-        let leased = client.lease(queue).wait(limit).send().await;
+        let remaining = limit.saturating_sub(started.elapsed());
+        let leased = client.lease(queue).wait(remaining).send().await;
         leased.map(|mut it| it.pop()).transpose()
     };
     Ok(wait_until(&format!("a message in {queue}"), limit, attempt).await??)
