@@ -40,6 +40,8 @@ x-node: &node
   environment: &environment
     # The first members, the same list on each. A node with data looks there for members that have moved.
     QUORATE_PEERS: quorate-1:7401,quorate-2:7401,quorate-3:7401
+    # Taken from the environment, if it is set there.
+    QUORATE_THREADS:
     # A node whose volume was deleted takes its place again.
     QUORATE_AUTO_JOIN: "true"
     # Nodes advertise their ports on the host. A client that dials a service name is redirected to service names.

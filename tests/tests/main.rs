@@ -38,6 +38,7 @@ mod single_active;
 mod sites;
 mod standalone;
 mod state;
+mod threads;
 mod trace;
 mod upgrade;
 mod watermarks;

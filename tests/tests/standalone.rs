@@ -6,7 +6,7 @@ use std::process::Stdio;
 
 use anyhow::{Context as _, Result};
 use quorate_client::Client;
-use quorate_test_cluster::{Cluster, Ports};
+use quorate_test_cluster::{Cluster, Ports, THREADS_VARIABLE, threads_of};
 use quorate_tests::program;
 use tokio::process::Command;
 
@@ -19,6 +19,7 @@ pub(crate) fn standalone(ports: &Ports, directory: &Path) -> Result<Command> {
         .arg(format!("--http-port={}", ports.http))
         .arg(format!("--die-with-parent={}", std::process::id()))
         .env_clear()
+        .env(THREADS_VARIABLE, threads_of(0).to_string())
         .current_dir(directory)
         .stdout(Stdio::null())
         .stderr(File::create(directory.join("log"))?)

@@ -65,7 +65,8 @@ struct Story {
 
 async fn demonstrate(args: &DemoArgs) -> Result<(), Fatal> {
     let mut progress = Progress::new(false);
-    let mut builder = args.engine.apply(Cluster::builder(3)).binary(this_program()?);
+    let nodes = Cluster::builder(3).default_threads();
+    let mut builder = args.engine.apply(nodes).binary(this_program()?);
     if args.keep {
         let directory = kept_directory()?;
         progress.tell(&format!("data and logs stay in {}", directory.display()));

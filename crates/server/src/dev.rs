@@ -73,7 +73,10 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Fatal> {
             70 + 10 * nodes
         ))
     })?;
-    let mut builder = args.engine.apply(Cluster::builder(nodes.into()));
+    let mut builder = args
+        .engine
+        .apply(Cluster::builder(nodes.into()))
+        .default_threads();
     let takes = |standard| args.first_port == FIRST_PORT && is_free(standard);
     let mut amqp_urls = Vec::new();
     for (node, standard) in (STANDARD_AMQP_PORT..).take(nodes.into()).enumerate() {

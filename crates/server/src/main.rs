@@ -105,7 +105,8 @@ fn start(args: ServeArgs) -> Result<ExitCode, Fatal> {
 async fn serve(config: Config, backup: Option<recovery::PipeCopy>) -> Result<(), Fatal> {
     let mut signals = Signals::listen()?;
     let hangups = signals::hangups()?;
-    info!(version = build_info::VERSION, data = %config.data().display(), "starting");
+    let threads = tokio::runtime::Handle::current().metrics().num_workers();
+    info!(version = build_info::VERSION, data = %config.data().display(), threads, "starting");
 
     // Bind before opening the data, so that a second node started by mistake fails here.
     let listeners = Listeners::bind(&config).await?;

@@ -20,6 +20,7 @@ pub struct Builder {
     pub(crate) settings: BTreeMap<String, String>,
     pub(crate) node_settings: BTreeMap<(usize, String), String>,
     pub(crate) env: BTreeMap<(usize, OsString), OsString>,
+    pub(crate) has_default_threads: bool,
     pub(crate) client: quorate_client::Builder,
 }
 
@@ -59,6 +60,14 @@ impl Builder {
     #[must_use]
     pub fn log_engine(self, engine: &str) -> Self {
         self.setting("log-engine", engine)
+    }
+
+    /// Leaves the number of threads to the server, instead of [the mix for tests](crate::threads_of). For the clusters of users and
+    /// of benchmarks.
+    #[must_use]
+    pub fn default_threads(mut self) -> Self {
+        self.has_default_threads = true;
+        self
     }
 
     /// Gives one node the flag `--key value`, over what all of them have.

@@ -20,6 +20,8 @@
 //! - [`start`](Builder::start) returns once there is a leader and every node is ready. Every wait polls a condition
 //!   and has a timeout.
 //! - Nodes inherit no `QUORATE_*` variable; they see only those that the [`Builder`] sets.
+//! - Most nodes run several threads and the rest one ([`threads_of`]), whatever the machine's cores. The setting `threads` overrides
+//!   that, and [`Builder::default_threads`] leaves it to the server.
 //! - When a test fails, the tail of each node's log is printed with the failure.
 //!
 //! Nodes are numbered from 0. The number is not the node's id in the cluster.
@@ -43,12 +45,14 @@ mod costs;
 mod http;
 mod ports;
 mod process;
+mod threads;
 mod wait;
 
 pub use binary::{find as find_binary, find_example};
 pub use builder::{AddressTaken, Builder};
 pub use ports::{Ports, free_port};
 pub use process::Signaller;
+pub use threads::{THREADS_VARIABLE, threads_of};
 pub use wait::wait_until;
 
 /// A future that is compiled once, in this crate. An `async fn` is compiled again in every crate that awaits it.
@@ -113,6 +117,7 @@ impl Cluster {
             settings: BTreeMap::new(),
             node_settings: BTreeMap::new(),
             env: BTreeMap::new(),
+            has_default_threads: false,
             client: Client::builder(),
         }
     }
@@ -656,6 +661,9 @@ impl Cluster {
         let is_setting = |key: &str| key.starts_with("QUORATE_") && key != "QUORATE_MUTANT";
         for (key, _) in std::env::vars_os().filter(|(key, _)| is_setting(&key.to_string_lossy())) {
             command.env_remove(key);
+        }
+        if !self.builder.has_default_threads {
+            command.env(THREADS_VARIABLE, threads_of(node).to_string());
         }
         let own = self.builder.env.iter().filter(|((of, _), _)| *of == node);
         command.envs(own.map(|((_, key), value)| (key, value)));

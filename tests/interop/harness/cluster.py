@@ -22,8 +22,14 @@ def binary() -> Path:
     return Path(os.environ.get("QUORATE_BIN", ROOT / "target" / "release" / "quorate")).resolve()
 
 
+def threads_env(index: int = 0) -> dict[str, str]:
+    """Several threads on two of three nodes, as in crates/test-cluster. The flag `--threads` overrides it."""
+    return {"QUORATE_THREADS": str((4, 2, 1)[index % 3])}
+
+
 class Node:
     def __init__(self, index: int, data: Path, logs: Path, management: bool) -> None:
+        self._env = threads_env(index)
         self._management = management
         self.name = f"rabbit@node-{index}" if management else f"node-{index}"
         self.client_port = 7400 + 10 * index
@@ -59,7 +65,7 @@ class Node:
             flags["extra-web-port"] = management_port(self.amqp_port)
             flags["rabbitmq-metrics-port"] = metrics_port(self.amqp_port)
         command = [str(binary()), "serve", *(f"--{flag}={value}" for flag, value in flags.items())]
-        self.process = Process([*command, *(f"--{flag}" for flag in self.flags)], self.log)
+        self.process = Process([*command, *(f"--{flag}" for flag in self.flags)], self.log, self._env)
 
     def stop(self, how: signal.Signals) -> None:
         if self.process:

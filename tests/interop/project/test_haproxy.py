@@ -11,7 +11,7 @@ import pytest
 import requests
 
 from harness.broker import HOST, PORT, is_listening
-from harness.cluster import binary
+from harness.cluster import binary, threads_env
 from harness.process import Process, call, wait_for
 
 PROXY_SOURCE = "127.0.0.2"
@@ -40,7 +40,7 @@ def node(request: pytest.FixtureRequest, logs: Path, tmp_path: Path) -> Iterator
         config += f" server node {HOST}:{port} source {PROXY_SOURCE} check {request.param}\n"
     (tmp_path / "haproxy.cfg").write_text(config)
     serve = [str(binary()), "serve", "--standalone", *(f"--{flag}={value}" for flag, value in flags.items())]
-    with Process(serve, logs / "node.log") as node:
+    with Process(serve, logs / "node.log", threads_env()) as node:
         wait_for("the node", lambda: "listening" in node.output())
         call([binary(), "queue", "declare", "jobs"])
         with Process(["haproxy", "-db", "-f", str(tmp_path / "haproxy.cfg")], logs / "haproxy.log"):

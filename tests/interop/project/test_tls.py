@@ -8,7 +8,7 @@ import pika
 import pytest
 
 from harness.broker import PORT
-from harness.cluster import binary
+from harness.cluster import binary, threads_env
 from harness.process import Process, call, wait_for
 
 
@@ -19,7 +19,7 @@ def tls(logs: Path, tmp_path: Path) -> Iterator[Path]:
     ca = f"--tls-ca={tmp_path}/ca.pem"
     identity = [f"--tls-cert={tmp_path}/localhost.pem", f"--tls-key={tmp_path}/localhost.key"]
     serve = ["serve", "--standalone", f"--data={tmp_path}/data", f"--amqp-port={PORT}", ca, *identity]
-    with Process([str(binary()), *serve], logs / "node.log") as node:
+    with Process([str(binary()), *serve], logs / "node.log", threads_env()) as node:
         wait_for("the node", lambda: "listening" in node.output())
         call([binary(), "user", "add", "ann", "--role=admin", "--password=s3cret", ca])
         call([binary(), "auth", "enable", ca])

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use lapin::{Connection, ConnectionProperties};
 use quorate_client::{Client, Reason};
-use quorate_test_cluster::{Cluster, Ports, free_port};
+use quorate_test_cluster::{Cluster, Ports, THREADS_VARIABLE, free_port, threads_of};
 use quorate_tests::program;
 use serde_json::json;
 use tempfile::TempDir;
@@ -58,6 +58,7 @@ impl DropIn {
         let mut serve = self.command()?;
         serve
             .args(["serve", "--standalone", "--rabbitmq-defaults"])
+            .env(THREADS_VARIABLE, threads_of(0).to_string())
             .arg(format!("--client-port={}", self.ports.client))
             .arg(format!("--peer-port={}", self.ports.peer))
             .arg(format!("--http-port={}", self.ports.http))

@@ -35,7 +35,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use jepsen_lite_core::run::{self, Run};
 use quorate_client::{Client, NodeStatus};
-use quorate_test_cluster::wait_until;
+use quorate_test_cluster::{threads_of, wait_until};
 use tempfile::TempDir;
 
 use engine::Engine;
@@ -135,7 +135,10 @@ impl Containers {
             .tempdir()
             .context("make a folder for the compose file")?;
         fs::write(directory.path().join("compose.yaml"), COMPOSE).context("write the compose file")?;
-        let alone = environment(&settings.settings)?;
+        // The nodes share one file of settings, so all have several threads.
+        let mut with_threads = BTreeMap::from([("threads".to_owned(), threads_of(0).to_string())]);
+        with_threads.extend(settings.settings.clone());
+        let alone = environment(&with_threads)?;
         let peers: Vec<String> = (0..settings.nodes).map(Layout::peer).collect();
         let first = format!("{alone}QUORATE_PEERS={}\n", peers.join(","));
         fs::write(directory.path().join(FIRST), first).context("write the settings of the first nodes")?;
