@@ -39,8 +39,8 @@
 //! | 4 | schedules count toward byte quotas | `quota` |
 //! | 4 | in a quorum queue, a new consumer of higher priority displaces the single active one | `single_active` |
 //!
-//! Each branch compares with [`MachineVersion::V1`] or a later constant and has a row here. Versions 1 to 3 are
-//! released, so a new command, rule or shape needs a later one.
+//! Each branch compares with [`MachineVersion::V1`] or a later constant and has a row here. Versions 1 to 4 are
+//! released and frozen, so a new command, rule or shape needs a later one.
 
 use std::fmt;
 
@@ -62,7 +62,7 @@ impl MachineVersion {
     pub const V2: Self = Self(2);
     /// Release 0.3.0.
     pub const V3: Self = Self(3);
-    /// Not released yet.
+    /// Release 0.4.0.
     pub const V4: Self = Self(4);
     /// This program applies every version from 1 to this one.
     pub const NEWEST: Self = Self::V4;
