@@ -8,12 +8,16 @@ verify:
     cargo fmt --all --check
     cargo clippy --workspace --all-targets --locked -- -D warnings
     RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
-    cargo test --workspace --test architecture
+    cargo test --test architecture
 
 # Formats the code and applies automatic lint fixes
 fix:
     cargo fmt --all
     cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
+
+# Generates crates/proto/src/generated from the files in proto/
+proto:
+    cargo run -p quorate-proto-generate
 
 # Three nodes on this machine until Ctrl-C
 dev *ARGS:
@@ -23,8 +27,12 @@ dev *ARGS:
 demo *ARGS:
     cargo run --release -- demo {{ARGS}}
 
-# All tests, as in the README
+# The README's tests: the model, power loss, the client and whole clusters
 test *ARGS:
+    cargo test {{ARGS}}
+
+# All tests: also the unit tests of the other crates, the simulator and jepsen-lite
+test-all *ARGS:
     cargo test --workspace {{ARGS}}
 
 # The state machine's property tests with CASES random logs, in release mode
@@ -70,17 +78,20 @@ bench-standby:
 bench *ARGS:
     cargo run --release -- bench {{ARGS}}
 
+# Takes one of the measurements of docs/performance.md; `--help` lists them
+measure *ARGS:
+    cargo run --release -p quorate-measurements -- {{ARGS}}
+
 # Measures placements: `rate` (needs root), `space`, `purge`, `move` or `idle`
-scaling *ARGS:
-    cargo run --release -p quorate-tests --example scaling -- {{ARGS}}
+scaling *ARGS: (measure "scaling" ARGS)
 
 # Times the core's hot paths, per message; `--save-baseline NAME`, then `--baseline NAME`
 bench-core *ARGS:
-    cargo bench -p quorate-core --bench hot_paths -- {{ARGS}}
+    cargo bench -p quorate-benches --bench hot_paths -- {{ARGS}}
 
 # Times the log's group commits on this disk
 bench-storage *ARGS:
-    cargo bench -p quorate-storage --bench append -- {{ARGS}}
+    cargo bench -p quorate-benches --bench append -- {{ARGS}}
 
 # Compares instruction counts of the core's hot paths with the baseline (needs valgrind)
 instructions *ARGS:
@@ -100,7 +111,7 @@ storage-long:
 
 # The end-to-end tests with ROUNDS rounds of each fault
 faults ROUNDS="20":
-    QUORATE_ROUNDS={{ROUNDS}} cargo test --workspace faults::
+    QUORATE_ROUNDS={{ROUNDS}} cargo test faults::
 
 # Runs generated AMQP programs on RabbitMQ and on three nodes, and compares the results
 differential SEEDS="0..2000":
@@ -109,7 +120,7 @@ differential SEEDS="0..2000":
 
 # The tests of AMQP and the rules of all protocols, with every queue in a placement
 placed:
-    cargo test --workspace same_behaviour:: -- --include-ignored
+    cargo test same_behaviour:: -- --include-ignored
 
 # The suites of amqpstorm, rabbitmq_http_client and rabbitmqadmin, then Ansible and policies, through a follower
 management:

@@ -132,13 +132,23 @@ const ARROWS: &[(&str, &[&str])] = &[
             "quorate-client",
             "quorate-proto",
             "quorate-test-cluster",
-            "quorate-disk-shim",
             "jepsen-lite-core",
             "jepsen-lite-workload",
             "jepsen-lite-processes",
-            "jepsen-lite-workload",
         ],
     ),
+    ("quorate-end-to-end", &["quorate-client"]),
+    (
+        "quorate-measurements",
+        &[
+            "quorate-client",
+            "quorate-load",
+            "quorate-test-cluster",
+            "quorate-tests",
+        ],
+    ),
+    ("quorate-benches", &["quorate-core", "quorate-storage"]),
+    ("quorate-proto-generate", &[]),
 ];
 
 /// What all may see: it is a constant unless deliberate faults are compiled in.
@@ -155,8 +165,17 @@ const TEST_ARROWS: &[(&str, &[&str])] = &[
     // The named scenarios, with their load, on processes.
     ("jepsen-lite-processes", &["jepsen-lite-workload"]),
     ("jepsen-lite-sim", &["quorate-proto"]),
-    // Its examples measure what `quorate bench` measures, and do harm meanwhile.
-    ("quorate-tests", &["quorate-load", "quorate-tls"]),
+    (
+        "quorate-end-to-end",
+        &[
+            "quorate-disk-shim",
+            "quorate-load",
+            "quorate-proto",
+            "quorate-test-cluster",
+            "quorate-tests",
+            "quorate-tls",
+        ],
+    ),
 ];
 
 /// Libraries that exactly one crate may name, so that replacing one touches one crate.
@@ -422,7 +441,7 @@ fn every_crate_opens_with_prose() {
     let mut faults = Vec::new();
     for manifest in manifests() {
         let folder = manifest.path.parent().expect("a manifest is in a folder");
-        let root = ["src/lib.rs", "src/main.rs"]
+        let root = ["src/lib.rs", "src/main.rs", "tests/main.rs"]
             .iter()
             .map(|name| folder.join(name))
             .find(|path| root_of_repository().join(path).exists());
@@ -444,6 +463,28 @@ fn every_crate_opens_with_prose() {
                 "{} must open with `//!` prose: what it promises, what it leaves out, how it fits",
                 root.display()
             ));
+        }
+    }
+    assert_none(&faults);
+}
+
+/// `test = false` saves compiling a crate a second time, and would silently skip a unit test that is added later.
+#[test]
+fn a_crate_without_a_unit_test_program_has_no_unit_tests() {
+    let (files, mut faults) = (rust_files(), Vec::new());
+    for manifest in manifests() {
+        if !read(&manifest.path).contains("\ntest = false") {
+            continue;
+        }
+        let source = manifest.path.with_file_name("src");
+        for file in files.iter().filter(|it| Path::new(&it.path).starts_with(&source)) {
+            if file.text.contains("#[cfg(test)]") || file.text.contains("#[test]") {
+                faults.push(format!(
+                    "{} has unit tests that never run: move them, or remove `test = false` from {}",
+                    file.path,
+                    manifest.path.display()
+                ));
+            }
         }
     }
     assert_none(&faults);

@@ -11,7 +11,6 @@ use std::hint::black_box;
 
 use crate::paths::{PATHS, Round};
 
-#[path = "../benches/paths/mod.rs"]
 mod paths;
 
 /// Fewer than in the bench: callgrind is fifty times slower.

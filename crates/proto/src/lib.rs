@@ -2,6 +2,8 @@
 //!
 //! [`v1`] is the public API of a cluster (`proto/quorate/v1`); its comments are the reference. [`internal`]
 //! holds the node-to-node protocol and stored formats, and may change in any version.
+//!
+//! `just proto` writes the files in `generated` from the `.proto` files, and CI checks that they are current.
 
 #![allow(missing_docs, clippy::all, clippy::pedantic, unreachable_pub)]
 
@@ -10,10 +12,10 @@ pub mod status;
 
 /// The public API, `quorate.v1`.
 pub mod v1 {
-    tonic::include_proto!("quorate.v1");
+    include!("generated/quorate.v1.rs");
 
     /// The descriptor set of the public API, for gRPC reflection.
-    pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/quorate_v1.bin"));
+    pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!("generated/quorate_v1.bin");
 
     /// The type URL of an [`ErrorDetail`] in the status details.
     pub const ERROR_DETAIL_TYPE_URL: &str = "type.googleapis.com/quorate.v1.ErrorDetail";
@@ -46,5 +48,5 @@ pub mod v1 {
 
 /// Between nodes, `quorate.internal.v1`.
 pub mod internal {
-    tonic::include_proto!("quorate.internal.v1");
+    include!("generated/quorate.internal.v1.rs");
 }

@@ -28,7 +28,7 @@ const PROGRAMS: &[&str] = &[
 /// Stands for cargo: the program has been built.
 const CARGO: &str = r#"#!/bin/sh
 case "$*" in
-"run -- "* | "run --release -- "* | "run --features test-build -- "*) ;;
+"run -- "* | "run --release -- "*) ;;
 *) echo "cargo $*: not run here" >&2; exit 127 ;;
 esac
 until [ "$1" = -- ]; do shift; done

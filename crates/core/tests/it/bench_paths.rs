@@ -1,7 +1,7 @@
 //! Checks that every benchmarked path does what its name says, in every round.
 
 #[allow(dead_code, reason = "nothing is measured here")]
-#[path = "../../benches/paths/mod.rs"]
+#[path = "../../examples/paths/mod.rs"]
 mod paths;
 
 #[test]

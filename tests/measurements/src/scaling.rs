@@ -1,10 +1,8 @@
 //! Measures what placements give and cost. `docs/performance.md` has the results.
 //!
 //! ```text
-//! cargo run --release -p quorate-tests --example scaling -- rate | space | purge | move | idle
+//! just measure scaling rate | space | purge | move | idle
 //! ```
-
-#![allow(clippy::print_stdout, reason = "it talks to a person")]
 
 use std::cell::Cell;
 use std::fs;
@@ -27,7 +25,7 @@ const SHAPES: [(usize, u32); 3] = [(3, 0), (3, 6), (6, 6)];
 const BODY: &[u8] = &[b'x'; 256];
 
 #[derive(Debug, Parser)]
-enum Measure {
+pub(crate) enum Measure {
     /// Messages confirmed and acked per second, with a CPU limit for each node. Needs root, for cgroups
     Rate {
         /// Microseconds of CPU time for each node in 10 ms, as `docker run --cpu-period 10000 --cpu-quota` sets it
@@ -61,8 +59,8 @@ enum Measure {
 }
 
 #[tokio::main]
-async fn main() -> Result<()> {
-    match Measure::parse() {
+pub(crate) async fn run(measure: Measure) -> Result<()> {
+    match measure {
         Measure::Rate { quota, load } => rate(quota, &load).await,
         Measure::Space { messages } => space(messages).await,
         Measure::Purge { messages } => purge(messages).await,
@@ -73,7 +71,7 @@ async fn main() -> Result<()> {
 
 async fn rate(quota: u32, load: &str) -> Result<()> {
     for (nodes, partitions) in SHAPES {
-        let cluster = Cluster::start(nodes).await?;
+        let cluster = Cluster::builder(nodes).default_threads().start().await?;
         declare(&cluster, "q", partitions).await?;
         let limit = |node| CpuLimit::new(cluster.process_id(node).context("a node has ended")?, quota);
         let _limits = (0..nodes).map(limit).collect::<Result<Vec<_>>>()?;
@@ -93,7 +91,7 @@ async fn rate(quota: u32, load: &str) -> Result<()> {
 
 async fn space(messages: usize) -> Result<()> {
     for (nodes, partitions) in SHAPES {
-        let cluster = Cluster::start(nodes).await?;
+        let cluster = Cluster::builder(nodes).default_threads().start().await?;
         let client = declare(&cluster, "q", partitions).await?;
         fill(&client, "q", messages, BODY).await?;
         let mut most = 0;
@@ -110,7 +108,7 @@ async fn space(messages: usize) -> Result<()> {
 
 async fn purge(messages: usize) -> Result<()> {
     for (nodes, partitions) in [(3, 0), (3, 1)] {
-        let cluster = Cluster::start(nodes).await?;
+        let cluster = Cluster::builder(nodes).default_threads().start().await?;
         declare(&cluster, "full", partitions).await?;
         let client = declare(&cluster, "other", partitions).await?;
         fill(&client, "full", messages, BODY).await?;
@@ -129,7 +127,7 @@ async fn purge(messages: usize) -> Result<()> {
 }
 
 async fn pause(messages: usize) -> Result<()> {
-    let cluster = Cluster::start(3).await?;
+    let cluster = Cluster::builder(3).default_threads().start().await?;
     for (placement, partitions) in [("one", 1), ("three", 3)] {
         declare(&cluster, placement, partitions).await?;
     }
@@ -191,7 +189,7 @@ async fn worst_latency(publisher: &Publisher, has_ended: &Cell<bool>) -> Result<
 async fn idle() -> Result<()> {
     const SHARDS: u32 = 12;
     const SPAN: Duration = Duration::from_secs(20);
-    let cluster = Cluster::start(3).await?;
+    let cluster = Cluster::builder(3).default_threads().start().await?;
     let mut costs = Vec::new();
     for (queue, partitions) in [("plain", 0), ("placed", SHARDS)] {
         fill(&declare(&cluster, queue, partitions).await?, queue, 100, BODY).await?;

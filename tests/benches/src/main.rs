@@ -1,7 +1,7 @@
 //! Measures the log's append throughput on a disk.
 //!
 //! ```text
-//! cargo run --release -p quorate-storage --example append_rate [-- DIR [ENTRY_BYTES [GROUP [SECONDS [sled|segments]]]]]
+//! cargo run --release -p quorate-benches [-- DIR [ENTRY_BYTES [GROUP [SECONDS [sled|segments]]]]]
 //! ```
 //!
 //! The first phase appends each group of entries once the previous one is durable, so every group costs one flush. The

@@ -1,14 +1,12 @@
 //! Measures whether the cost per message grows with queue depth, queue count, consumer count or uptime.
 //!
 //! ```text
-//! cargo run --release -p quorate-tests --example growth
+//! just measure growth
 //! ```
 //!
 //! Each case runs the same load for `--seconds`: 16 publishers and 16 consumers with windows of 64. Each output
 //! line has the CPU time of all nodes per million messages, and the messages per second. A single line is
 //! unreliable on a shared machine; compare the first and last line of each section.
-
-#![allow(clippy::print_stdout, reason = "it talks to a person")]
 
 use std::time::{Duration, Instant};
 
@@ -21,7 +19,7 @@ use quorate_test_cluster::Cluster;
 use quorate_tests::many_queues;
 
 #[derive(Debug, Parser)]
-struct Arguments {
+pub(crate) struct Arguments {
     /// Length of each load
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
@@ -40,14 +38,13 @@ const SIZE: usize = 256;
 const BACKLOG: u64 = 400_000;
 
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> Result<()> {
-    let arguments = Arguments::parse();
+pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     let seconds = Duration::from_secs(arguments.seconds);
     let steps = |most: u64| [0, most / 100, most / 10, most];
 
     println!("messages in the queue");
     for depth in steps(arguments.depth) {
-        let cluster = Cluster::start(3).await?;
+        let cluster = Cluster::builder(3).default_threads().start().await?;
         let client = cluster.client().await?;
         let queue = fill(&client, depth).await?;
         println!("{depth:>12}  {}", load(&client, &queue, 16, seconds).await?);
@@ -55,7 +52,7 @@ async fn main() -> Result<()> {
 
     println!("queues, each with nothing to do");
     for queues in steps(arguments.queues as u64) {
-        let cluster = Cluster::start(3).await?;
+        let cluster = Cluster::builder(3).default_threads().start().await?;
         let client = cluster.client().await?;
         many_queues::declare(&client, usize::try_from(queues)?).await?;
         let queue = fill(&client, 0).await?;
@@ -66,7 +63,7 @@ async fn main() -> Result<()> {
     for (what, depth) in [("behind a backlog", BACKLOG), ("that wait for messages", 0)] {
         println!("consumers {what}");
         for consumers in [16, 64, 256, 1_024] {
-            let cluster = Cluster::start(3).await?;
+            let cluster = Cluster::builder(3).default_threads().start().await?;
             let client = cluster.client().await?;
             let queue = fill(&client, depth).await?;
             let cost = match depth {
@@ -78,7 +75,7 @@ async fn main() -> Result<()> {
     }
 
     println!("rounds on one cluster");
-    let cluster = Cluster::start(3).await?;
+    let cluster = Cluster::builder(3).default_threads().start().await?;
     let client = cluster.client().await?;
     for round in 1..=arguments.rounds {
         let queue = fill(&client, 0).await?;

@@ -1,7 +1,7 @@
 //! Latency of one group commit: an append of 1 KiB entries, measured until they are durable. The figures depend on the
 //! disk, and mean little on a file system that does not flush (tmpfs).
 //!
-//! `cargo bench -p quorate-storage --bench append`. The data directory is under cargo's target directory. The log is in
+//! `cargo bench -p quorate-benches --bench append`. The data directory is under cargo's target directory. The log is in
 //! a node's steady state: it holds 100,000 entries before the first measurement, keeps that many, and purges older
 //! ones. `examples/append_rate.rs` measures several groups in flight, for any duration.
 

@@ -2,10 +2,8 @@
 //! come to the bound of burst + rate × length.
 //!
 //! ```text
-//! cargo run --release -p quorate-tests --example rate_limits -- --per-minute 1,600,300000
+//! just measure rate-limits --per-minute 1,600,300000
 //! ```
-
-#![allow(clippy::print_stdout, reason = "it talks to a person")]
 
 use std::time::Instant;
 
@@ -19,7 +17,7 @@ use tokio::sync::mpsc;
 const LEASE_MS: u64 = 30_000;
 
 #[derive(Debug, Parser)]
-struct Arguments {
+pub(crate) struct Arguments {
     /// The rates, in deliveries per minute
     #[arg(
         long,
@@ -36,9 +34,8 @@ struct Arguments {
 }
 
 #[tokio::main]
-async fn main() -> Result<()> {
-    let arguments = Arguments::parse();
-    let mut cluster = Cluster::start(3).await?;
+pub(crate) async fn run(arguments: Arguments) -> Result<()> {
+    let mut cluster = Cluster::builder(3).default_threads().start().await?;
     let client = cluster.client().await?;
     println!("     rate   burst   reached   most above rate × length");
     for per_minute in arguments.per_minute {

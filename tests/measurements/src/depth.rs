@@ -1,15 +1,13 @@
 //! Measures the memory, disk use and recovery times of a cluster with a deep queue.
 //!
 //! ```text
-//! cargo run --release --example depth -- --messages 1000000 --size 1024
+//! just measure depth --messages 1000000 --size 1024
 //! ```
 //!
 //! Fills a queue, kills all nodes at once when they have the most log to replay, and restarts them. Under a paced load,
 //! it then snapshots all nodes and replaces a follower with an empty node (unless `--no-wipe` is given). Finally it
 //! drains the queue, checks the deliveries, and waits for the disk space to be freed. It refuses to start if the disk
 //! has too little free space.
-
-#![allow(clippy::print_stdout, reason = "it talks to a person")]
 
 use std::time::{Duration, Instant};
 
@@ -19,12 +17,8 @@ use quorate_client::Client;
 use quorate_load::{Shape, Workload, disk_space};
 use quorate_test_cluster::Cluster;
 
-/// The allocator of `quorate bench`: the load generator competes with the nodes for CPU.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
 #[derive(Debug, Parser)]
-struct Arguments {
+pub(crate) struct Arguments {
     /// Number of messages in the queue
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
     messages: u64,
@@ -47,13 +41,13 @@ const LIMIT: Duration = Duration::from_secs(30 * 60);
 const SETTLED: Duration = Duration::from_secs(20);
 
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> Result<()> {
+pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     let Arguments {
         messages,
         size,
         no_wipe,
         log_engine,
-    } = Arguments::parse();
+    } = arguments;
     let dir = std::env::temp_dir();
     disk_space::check(
         &dir,
@@ -61,7 +55,11 @@ async fn main() -> Result<()> {
         disk_space::needed(3, messages, size as u64),
         disk_space::free(&dir)?,
     )?;
-    let mut cluster = Cluster::builder(3).log_engine(&log_engine).start().await?;
+    let mut cluster = Cluster::builder(3)
+        .default_threads()
+        .log_engine(&log_engine)
+        .start()
+        .await?;
     let client = cluster.client().await?;
     let mut deep = workload(&client, "deep", size, None, Some(messages)).await?;
 

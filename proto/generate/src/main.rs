@@ -1,18 +1,14 @@
-//! Compiles the `.proto` files with protox, so that no system `protoc` is needed.
+//! Writes `crates/proto/src/generated` from the `.proto` files: `just proto`.
+//!
+//! The generated code is committed, so that a build of the server does not compile the generator. protox parses the
+//! files, so `protoc` is not needed. With a directory as its argument, the program writes there instead.
 
 use std::path::{Path, PathBuf};
 
 use prost::Message as _;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    // `proto` is a symbolic link to the repository's directory, and a copy of it in a package. A checkout without
-    // symbolic links has only the original.
-    let root = if Path::new("proto").is_dir() {
-        "proto"
-    } else {
-        "../../proto"
-    };
-    println!("cargo:rerun-if-changed={root}");
+    let root = &Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let public = [
         "quorate/v1/broker.proto",
         "quorate/v1/cluster.proto",
@@ -23,7 +19,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "quorate/internal/v1/content.proto",
         "quorate/internal/v1/forward.proto",
     ];
-    let out = PathBuf::from(std::env::var("OUT_DIR")?);
+    let out = std::env::args_os()
+        .nth(1)
+        .map_or_else(|| root.join("../crates/proto/src/generated"), PathBuf::from);
 
     // Reflection shows the public API only.
     let described = protox::compile(public, [root])?;
@@ -31,6 +29,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     let all = protox::compile(public.iter().chain(&internal), [root])?;
     tonic_prost_build::configure()
+        .out_dir(out)
         .bytes(".")
         .btree_map(".")
         .skip_debug([".quorate.v1.PutUserRequest", ".quorate.v1.CreateTokenResponse"])

@@ -1,7 +1,7 @@
 //! Measures a cluster that is offered three times its peak throughput.
 //!
 //! ```text
-//! cargo run --release --example overload -- --seconds 120
+//! just measure overload --seconds 120
 //! ```
 //!
 //! The peak is the throughput of 16 publishers with windows of 64. The overload offers `--times` that rate, from enough
@@ -10,8 +10,6 @@
 //! machine's speed drifts, so the peak is measured again afterwards, and the percentages refer to the mean of both
 //! peaks.
 
-#![allow(clippy::print_stdout, reason = "it talks to a person")]
-
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
@@ -19,12 +17,8 @@ use clap::Parser;
 use quorate_load::{Shape, Workload};
 use quorate_test_cluster::Cluster;
 
-/// The allocator of `quorate bench`: the load generator competes with the nodes for CPU.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
 #[derive(Debug, Parser)]
-struct Arguments {
+pub(crate) struct Arguments {
     /// Duration of the overload in seconds
     #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u64).range(10..))]
     seconds: u64,
@@ -45,14 +39,18 @@ const STEP: Duration = Duration::from_secs(10);
 const LIMIT: Duration = Duration::from_secs(10 * 60);
 
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> Result<()> {
+pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     let Arguments {
         seconds,
         times,
         publishers,
         log_engine,
-    } = Arguments::parse();
-    let cluster = Cluster::builder(3).log_engine(&log_engine).start().await?;
+    } = arguments;
+    let cluster = Cluster::builder(3)
+        .default_threads()
+        .log_engine(&log_engine)
+        .start()
+        .await?;
     let client = cluster.client().await?;
     let term = client.cluster().status().await?.term;
 

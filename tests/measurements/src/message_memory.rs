@@ -1,13 +1,11 @@
 //! Measures the resident memory that each further queued message takes on a node, for several kinds of message.
 //!
 //! ```text
-//! QUORATE_BIN=$PWD/target/release/quorate cargo run -p quorate-tests --example message_memory
+//! just measure message-memory
 //! ```
 //!
 //! Each kind gets a new node. The figure is the growth between a third of the messages and all of them, which leaves out the
 //! log's and the caches' fixed memory.
-
-#![allow(clippy::print_stdout, reason = "it talks to a person")]
 
 use std::time::Duration;
 
@@ -18,7 +16,7 @@ use quorate_client::{Binding, ExchangeKind, Message};
 use quorate_test_cluster::Cluster;
 
 #[derive(Debug, Parser)]
-struct Arguments {
+pub(crate) struct Arguments {
     /// How many messages, in thousands
     #[arg(long, default_value_t = 3_000, value_parser = clap::value_parser!(u64).range(3..))]
     thousands: u64,
@@ -52,8 +50,7 @@ enum Kind {
 const BATCH: u64 = 1_000;
 
 #[tokio::main]
-async fn main() -> Result<()> {
-    let arguments = Arguments::parse();
+pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     let is_wanted = |kind: &&Kind| arguments.kinds.is_empty() || arguments.kinds.contains(kind);
     for kind in Kind::value_variants().iter().filter(is_wanted) {
         println!("{kind:?}: {} bytes", measure(*kind, &arguments).await?);
@@ -63,6 +60,7 @@ async fn main() -> Result<()> {
 
 async fn measure(kind: Kind, arguments: &Arguments) -> Result<u64> {
     let cluster = Cluster::builder(1)
+        .default_threads()
         .log_engine(&arguments.log_engine)
         .start()
         .await?;

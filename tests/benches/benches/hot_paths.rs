@@ -1,6 +1,6 @@
 //! Per-message time of the core's hot paths; `paths/mod.rs` lists them.
 //!
-//! `cargo bench -p quorate-core --bench hot_paths`. A queue with a backlog holds a million messages. To compare two
+//! `cargo bench -p quorate-benches --bench hot_paths`. A queue with a backlog holds a million messages. To compare two
 //! versions, run `-- --save-baseline before` on one and `-- --baseline before` on the other. Alternate the runs,
 //! because machine speed drifts.
 
@@ -16,6 +16,7 @@ use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 
 use crate::paths::{PATHS, Round};
 
+#[path = "../../../crates/core/examples/paths/mod.rs"]
 mod paths;
 
 const BACKLOG: usize = 1_000_000;

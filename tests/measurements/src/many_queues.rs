@@ -2,10 +2,8 @@
 //! Then it adds schedules, and measures idling again.
 //!
 //! ```text
-//! cargo run --release -p quorate-tests --example many_queues -- --queues 10000
+//! just measure many-queues --queues 10000
 //! ```
-
-#![allow(clippy::print_stdout, reason = "it talks to a person")]
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +16,7 @@ use quorate_test_cluster::Cluster;
 use quorate_tests::many_queues;
 
 #[derive(Debug, Parser)]
-struct Arguments {
+pub(crate) struct Arguments {
     /// How many queues
     #[arg(long, default_value_t = 10_000)]
     queues: usize,
@@ -31,13 +29,13 @@ struct Arguments {
 }
 
 #[tokio::main]
-async fn main() -> Result<()> {
+pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     let Arguments {
         queues,
         schedules,
         idle,
-    } = Arguments::parse();
-    let mut cluster = Cluster::start(3).await?;
+    } = arguments;
+    let mut cluster = Cluster::builder(3).default_threads().start().await?;
     let client = cluster.client().await?;
 
     let start = Instant::now();

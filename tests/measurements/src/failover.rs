@@ -1,14 +1,12 @@
 //! Measures the gap in publish confirms when the leader fails.
 //!
 //! ```text
-//! cargo run --release -p quorate-tests --example failover -- --fault kill --rounds 20
+//! just measure failover --fault kill --rounds 20
 //! ```
 //!
 //! A publisher with a small window publishes continuously. Each round kills the leader (`kill`), freezes it
 //! (`freeze`) or shuts it down gracefully (`terminate`), and measures the longest gap between two confirms from
 //! then on. The node is restored before the next round.
-
-#![allow(clippy::print_stdout, reason = "it talks to a person")]
 
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -20,7 +18,7 @@ use quorate_client::{Client, Publisher};
 use quorate_test_cluster::Cluster;
 
 #[derive(Debug, Parser)]
-struct Arguments {
+pub(crate) struct Arguments {
     /// What happens to the leader
     #[arg(long, value_enum, default_value_t = Fault::Kill)]
     fault: Fault,
@@ -44,9 +42,9 @@ enum Fault {
 struct Confirms(Arc<Mutex<Vec<Instant>>>);
 
 #[tokio::main]
-async fn main() -> Result<()> {
-    let Arguments { fault, rounds } = Arguments::parse();
-    let mut cluster = Cluster::start(3).await?;
+pub(crate) async fn run(arguments: Arguments) -> Result<()> {
+    let Arguments { fault, rounds } = arguments;
+    let mut cluster = Cluster::builder(3).default_threads().start().await?;
     let client = cluster.client().await?;
     client
         .declare_queue("failover")
