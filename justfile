@@ -140,6 +140,10 @@ upgrade *COMMITS:
     cargo test --workspace --no-run
     .ci/upgrade {{COMMITS}}
 
+# Builds an archive, a Debian package, the Helm chart and their checksums, in target/packages or DIR
+dist *DIR:
+    deploy/dist.sh {{DIR}}
+
 # Installs and packages the last commit as a user would, and runs the result
 install-test:
     cargo build --release
