@@ -84,7 +84,7 @@ quorate ($version) stable; urgency=medium
 
  -- $maintainer  $(date --utc --rfc-email --date "@$SOURCE_DATE_EPOCH")
 END
-    (cd "$tree" && DH_QUIET=1 debian/rules binary)
+    (cd "$tree" && debian/rules binary >/dev/null)
 }
 
 build_chart() {
