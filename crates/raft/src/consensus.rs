@@ -21,6 +21,7 @@ pub use self::handle::{Proposed, SnapshotError};
 use crate::config::Config;
 use crate::contents::Reader;
 use crate::divergence::Divergence;
+use crate::erased::ErasedArc;
 use crate::error::Failure;
 use crate::failover::Contact;
 use crate::identity::Identity;
@@ -36,7 +37,7 @@ use crate::types::{Raft, TypeConfig};
 /// A running node. Cheap to clone; stop it with [`Consensus::shutdown`].
 #[derive(Clone)]
 pub struct Consensus {
-    inner: Arc<Inner>,
+    inner: ErasedArc<Inner>,
 }
 
 struct Inner {

@@ -48,6 +48,7 @@
 //! | `recovery` | starts a new cluster from a backup or from one surviving node |
 //! | `superseded` | stops the nodes of a cluster that a recovery has replaced |
 //! | `standby` | finds the learners that are standbys, and measures their lag |
+//! | `erased` | the pointer that keeps the handles cheap to compile |
 //!
 //! # Replaceable environment
 //!
@@ -91,6 +92,7 @@ mod divergence;
 mod duty_cycle;
 mod election_hold;
 mod epoch;
+mod erased;
 mod error;
 mod failover;
 mod history;
@@ -128,6 +130,7 @@ pub use config::Config;
 pub use consensus::{Consensus, Proposed, SnapshotError};
 pub use divergence::Divergence;
 pub use epoch::{Epoch, LeaderInfo};
+pub use erased::ErasedArc;
 pub use error::{
     ContentError, Failure, MembershipError, ProposeError, ReadError, StartError, UpgradeBlocked,
 };

@@ -262,7 +262,7 @@ impl Node {
         let store = Arc::new(Store::open(&life.keep(), Options::default()).unwrap());
         let machine = StateMachine::new(self.id, store, Arc::new(Nobody));
         let config = raft_config(&Config::default()).unwrap();
-        let raft = Box::pin(Raft::new(
+        let raft = Box::pin(openraft::Raft::new(
             self.id,
             config,
             wires.clone(),
@@ -270,6 +270,7 @@ impl Node {
             machine,
         ))
         .await
+        .map(Raft::new)
         .unwrap();
         wires.nodes.lock().insert(self.id, raft.clone());
         raft

@@ -5,7 +5,6 @@
 use std::collections::BTreeSet;
 use std::future::Future;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -148,7 +147,7 @@ impl Consensus {
         // The first poll pushes the entry into openraft's queue, unless that is full. It runs outside Tokio's
         // cooperative budget, which could defer the push.
         let pushed = tokio::task::unconstrained(write.into_future()).now_or_never();
-        let inner = Arc::clone(&self.inner);
+        let inner = self.inner.clone();
         async move {
             match pushed {
                 Some(Ok(())) => {}

@@ -186,8 +186,9 @@ impl Consensus {
             election_hold.clone(),
             &config,
         );
-        let raft = Box::pin(Raft::new(node_id, raft_config, network, log, machine))
+        let raft = Box::pin(openraft::Raft::new(node_id, raft_config, network, log, machine))
             .await
+            .map(Raft::new)
             .map_err(|error| match store.disk_space() {
                 // openraft keeps only the text of the cause.
                 Ok(space) if space.free_bytes < DISK_FULL_BYTES => StartError::DiskFull(error.to_string()),
@@ -327,7 +328,7 @@ impl Consensus {
                 inner.fail(Failure::Storage(error.to_string()));
             }
         });
-        Ok(Self { inner })
+        Ok(Self { inner: inner.into() })
     }
 }
 
