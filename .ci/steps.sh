@@ -10,6 +10,9 @@ target=${CARGO_TARGET_DIR:-$PWD/target}
 scratch=$(mktemp -d)
 declare -A running=()
 job_status=0
+# One line for each call of jepsen-lite: its runs, and how many of them ended unknown. A script that another one calls adds to
+# the caller's file.
+export FAULT_RUNS=${FAULT_RUNS:-$scratch/fault-runs}
 
 # Prints the commits of the releases, the latest first.
 releases() {
@@ -61,9 +64,10 @@ finish() {
         kill -- "-$group" 2>/dev/null || true
     done
     wait
+    check_unknown_runs || [ "$status" -ne 0 ] || status=1
     printf '\n=== %d s in all\n' "$SECONDS"
     cat "$scratch/summary" 2>/dev/null || true
-    [ "$status" -eq 0 ] || printf '\n*** FAILED. These steps did not end:\n%s\n' "$steps"
+    [ "$status" -eq 0 ] || printf '\n*** FAILED.%s\n' "${steps:+ These steps did not end:$'\n'$steps}"
     rm -rf "$scratch"
     exit "$status"
 }
@@ -82,13 +86,32 @@ want() { # program:package ...
     apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
 }
 
-# Runs jepsen-lite as the tests built it. An unknown verdict (2) is reported and does not fail: on a busy machine a
-# fault may have no visible effect.
+# Runs jepsen-lite as the tests built it, and counts its runs. An unknown verdict (2) does not fail the step: on a busy
+# machine a fault may have no visible effect. `check_unknown_runs` limits their share.
 jepsen() {
-    local status=0
-    "$target/debug/jepsen-lite" "$@" || status=$?
-    [ "$status" -eq 2 ] || return "$status"
-    warn "UNKNOWN: jepsen-lite $*"
+    local status=0 output=$scratch/$BASHPID.jepsen valid unknown
+    "$target/debug/jepsen-lite" "$@" | tee "$output" || status=$?
+    [ "$status" -eq 0 ] || [ "$status" -eq 2 ] || return "$status"
+    valid=$(runs_with_verdict valid "$output") unknown=$(runs_with_verdict unknown "$output")
+    if [ $((valid + unknown)) -eq 0 ]; then # a single run has no totals
+        unknown=$((status == 2)) valid=$((status == 0))
+    fi
+    echo "$((valid + unknown)) $unknown" >>"$FAULT_RUNS"
+    [ "$unknown" -eq 0 ] || warn "UNKNOWN: $unknown of $((valid + unknown)) runs of jepsen-lite $*"
+}
+
+# Reads a count from jepsen-lite's totals, such as "12 runs in 80.1 s, ...: 11 valid, 1 unknown".
+runs_with_verdict() { # verdict, file
+    sed -nE "s/^[0-9]+ (of [0-9]+ )?runs.*[:,] ([0-9]+) $1(,.*)?$/\2/p" "$2" | tail -n 1 | grep . || echo 0
+}
+
+# Fails if more than a fifth of the fault runs ended unknown: the passed steps would then show too little.
+check_unknown_runs() {
+    local runs unknown
+    [ -f "$scratch/fault-runs" ] || return 0
+    read -r runs unknown < <(awk '{ runs += $1; unknown += $2 } END { print runs, unknown }' "$scratch/fault-runs")
+    echo "$unknown of $runs fault runs ended unknown; at most a fifth may" >>"$scratch/summary"
+    [ $((unknown * 5)) -le "$runs" ]
 }
 
 # The scenarios on real processes that every change and every release must pass.
