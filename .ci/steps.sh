@@ -86,6 +86,15 @@ want() { # program:package ...
     apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
 }
 
+# Runs `cargo test` for the packages that the plain command leaves out. That also builds jepsen-lite.
+test_other_packages() { # arguments for cargo
+    local name excluded=()
+    for name in $(cargo tree --locked --depth 0 --prefix none | cut -d ' ' -f 1); do
+        [ "$name" = quorate-features ] || excluded+=(--exclude "$name")
+    done
+    cargo test --workspace "${excluded[@]}" "$@"
+}
+
 # Runs jepsen-lite as the tests built it, and counts its runs. An unknown verdict (2) does not fail the step: on a busy
 # machine a fault may have no visible effect. `check_unknown_runs` limits their share.
 jepsen() {

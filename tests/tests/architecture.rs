@@ -137,7 +137,8 @@ const ARROWS: &[(&str, &[&str])] = &[
             "jepsen-lite-processes",
         ],
     ),
-    ("quorate-end-to-end", &["quorate-client"]),
+    ("quorate-end-to-end", &[]),
+    ("quorate-features", &["quorate-client"]),
     (
         "quorate-measurements",
         &[
@@ -168,6 +169,7 @@ const TEST_ARROWS: &[(&str, &[&str])] = &[
     (
         "quorate-end-to-end",
         &[
+            "quorate-client",
             "quorate-disk-shim",
             "quorate-load",
             "quorate-proto",

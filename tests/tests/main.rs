@@ -1,6 +1,6 @@
 //! All end-to-end tests in one binary, so that it is linked once and waiting tests overlap with CPU-bound ones.
 //!
-//! `cargo test --workspace faults::` runs the tests of one file.
+//! `cargo test faults::` runs the tests of one file.
 
 mod accidents;
 mod amqp;

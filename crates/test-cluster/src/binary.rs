@@ -10,7 +10,7 @@ use std::sync::OnceLock;
 use anyhow::{Context, Result, ensure};
 
 /// The binary that tests run: `$QUORATE_BIN`, else the one beside this
-/// executable, which `cargo test --workspace` builds. A program that is no test builds it
+/// executable, which `cargo test` builds. A program that is no test builds it
 /// if it is missing or older than its sources. Looked up once per process.
 ///
 /// # Errors
@@ -44,7 +44,7 @@ fn look() -> Result<PathBuf> {
     already_built(binary)
 }
 
-/// An example program that `cargo test --workspace` has built.
+/// An example program that `cargo test` has built.
 ///
 /// # Errors
 ///
@@ -58,7 +58,7 @@ pub fn find_example(name: &str) -> Result<PathBuf> {
 fn already_built(binary: PathBuf) -> Result<PathBuf> {
     ensure!(
         binary.is_file() && is_fresh(&binary) != Some(false),
-        "{} is missing or older than its sources: run `cargo test --workspace`, with a filter if you like",
+        "{} is missing or older than its sources: run `cargo test`, with a filter if you like",
         binary.display()
     );
     Ok(binary)
@@ -109,7 +109,7 @@ fn build(directory: &Path) -> Result<()> {
     let cargo = env::var_os("CARGO").unwrap_or_else(|| OsString::from("cargo"));
     let mut command = Command::new(cargo);
     command
-        .args(["build", "--quiet", "--package", "quorate-server"])
+        .args(["build", "--quiet", "--bin", "quorate"])
         .arg("--manifest-path");
     command.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../Cargo.toml"));
     if let Some(target) = directory.parent() {
@@ -119,7 +119,7 @@ fn build(directory: &Path) -> Result<()> {
         command.arg("--profile").arg(profile);
     }
     let status = command.status().context("run cargo")?;
-    ensure!(status.success(), "cargo build --package quorate-server: {status}");
+    ensure!(status.success(), "cargo build --bin quorate: {status}");
     Ok(())
 }
 

@@ -144,7 +144,7 @@ fn a_refused_pattern_is_told_what_to_change() {
 #[test]
 fn extreme_commands_cause_a_bounded_number_of_events() {
     for seed in 0..4 {
-        eprintln!("seed {seed}; rerun with: cargo test --workspace work::extreme_commands");
+        eprintln!("seed {seed}; rerun with: cargo test work::extreme_commands");
         let (mut log, mut random, mut held) =
             (deep_queue(MachineVersion::NEWEST), Random::new(seed), Vec::new());
         for _ in 0..60 {
@@ -166,7 +166,7 @@ fn extreme_patterns_end_with_the_same_result_and_steps_each_time() {
     for seed in 0..=u8::MAX {
         let mut random = Random::new(seed);
         let text = format!("(a){}", random.pattern(3));
-        eprintln!("seed {seed}: {text}; rerun with: cargo test --workspace work::extreme_patterns");
+        eprintln!("seed {seed}: {text}; rerun with: cargo test work::extreme_patterns");
         let Ok(pattern) = Pattern::stored(&text) else {
             continue;
         };
