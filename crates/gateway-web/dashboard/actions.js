@@ -1,9 +1,12 @@
 // Dialogs that ask before a change, and the notice that reports its result.
 
+import { user } from "./api.js";
 import { byId, h, update } from "./dom.js";
-import { alert, button, formValues, input } from "./widgets.js";
+import { alert, button, formValues, input, note } from "./widgets.js";
 
 /**
+ * @typedef {import("./route.js").View} View
+ *
  * @typedef {object} Action
  * @property {string} title
  * @property {string} [text] What will happen, and to how many messages.
@@ -14,10 +17,14 @@ import { alert, button, formValues, input } from "./widgets.js";
  */
 
 /**
- * Opens a dialog. It stays open with the error if the action fails.
+ * Opens a dialog, unless the user has left the view or another dialog is open. It stays open with the error if the
+ * action fails.
+ * @param {View} view
  * @param {Action} action
  */
-export function ask({ title, text, fields = [], submit, isDestructive, run }) {
+export function ask(view, { title, text, fields = [], submit, isDestructive, run }) {
+  if (!view.isCurrent() || view.user !== user() || document.querySelector("dialog[open]")) return;
+  const subject = view.subject();
   const dialog = document.createElement("dialog");
   const failure = h("div", { role: "alert" });
   const confirm = h("button", { type: "submit", class: isDestructive && "danger" }, submit);
@@ -27,11 +34,11 @@ export function ask({ title, text, fields = [], submit, isDestructive, run }) {
     event.preventDefault();
     confirm.toggleAttribute("disabled", true);
     try {
-      notify("info", await run(formValues(event)));
+      notify(view, "info", await run(formValues(event)));
       dialog.close();
     } catch (error) {
       if (dialog.open) update(failure, [alert("danger", errorText(error))]);
-      else notify("danger", [errorText(error)]);
+      else notify(view, "danger", [errorText(error)]);
     }
     confirm.toggleAttribute("disabled", false);
   };
@@ -40,6 +47,7 @@ export function ask({ title, text, fields = [], submit, isDestructive, run }) {
       "form",
       { onsubmit },
       h("h2", {}, title),
+      subject && note(subject),
       text && h("p", {}, text),
       h("div", { class: "fields" }, fields.map(input)),
       failure,
@@ -48,36 +56,47 @@ export function ask({ title, text, fields = [], submit, isDestructive, run }) {
   );
   dialog.ariaLabel = title;
   dialog.onclose = () => dialog.remove();
-  // After the back button, the action would apply to the vhost of another view.
-  addEventListener("hashchange", () => dialog.close(), { once: true });
   // A stray Enter must not confirm a destructive action.
   cancel.autofocus = Boolean(isDestructive) && !fields.length;
   document.body.append(dialog);
   dialog.showModal();
 }
 
+/** An action that is already confirmed goes on, and reports in the notice. */
+export function closeDialog() {
+  for (const dialog of document.querySelectorAll("dialog")) dialog.close();
+}
+
 /**
  * Runs an action that needs no confirmation.
+ * @param {View} view
  * @param {() => Promise<import("./dom.js").Child[]>} run Returns the notice.
  * @returns {Promise<void>}
  */
-export async function perform(run) {
+export async function perform(view, run) {
   try {
-    notify("info", await run());
+    notify(view, "info", await run());
   } catch (error) {
-    notify("danger", [errorText(error)]);
+    notify(view, "danger", [errorText(error)]);
   }
 }
 
 /**
- * Shows a result until it is dismissed or replaced, and refreshes the view.
+ * Shows a result until it is dismissed or replaced, and refreshes the page. The notice outlives the view, so it names
+ * the view's subject. Only the view's user sees it.
+ * @param {View} view
  * @param {string} tone
  * @param {import("./dom.js").Child[]} content
  */
-export function notify(tone, content) {
-  const dismiss = button("Dismiss", () => update(byId("notice"), []));
-  update(byId("notice"), [alert(tone, content, " ", dismiss)]);
+export function notify(view, tone, content) {
+  if (view.user !== user()) return;
+  const subject = view.subject();
+  update(byId("notice"), [alert(tone, subject && h("small", {}, subject), content, " ", button("Dismiss", dismiss))]);
   refresh();
+}
+
+export function dismiss() {
+  update(byId("notice"), []);
 }
 
 /**

@@ -1,6 +1,8 @@
 // Calls of the HTTP API, the login, and failover to the other nodes of `--web-nodes`.
 
-import { query, vhost } from "./route.js";
+import { query } from "./route.js";
+
+/** @typedef {import("./route.js").View} View */
 
 const READ_TIMEOUT_MS = 8_000;
 const WRITE_TIMEOUT_MS = 120_000;
@@ -91,41 +93,45 @@ export function user() {
 
 /**
  * @template T
+ * @param {View} view
  * @param {string[]} segments The path below `/api/v1`.
  * @param {import("./route.js").Params} [values]
  * @returns {Promise<T>}
  */
-export function get(segments, values = {}) {
-  return request("GET", segments, values);
+export function get(view, segments, values = {}) {
+  return request(view, "GET", segments, values);
 }
 
 /**
  * A write is never repeated: its outcome may be unknown.
  * @template T
+ * @param {View} view Gives the vhost, unless `values` names one.
  * @param {string} method
  * @param {string[]} segments
  * @param {import("./route.js").Params} [values]
  * @param {object} [body] A file is sent as it is, anything else as JSON.
  * @returns {Promise<T>}
  */
-export async function request(method, segments, values = {}, body = undefined) {
+export async function request(view, method, segments, values = {}, body = undefined) {
   if (segments.some((segment) => segment === "." || segment === "..")) {
     throw new ApiError("A browser cannot put the names . and .. into a URL. Use the command line.", 400);
   }
   const path = `api/v1/${segments.map(encodeURIComponent).join("/")}`;
-  const all = CLUSTER_WIDE.has(segments[0]) ? values : { vhost: vhost(), ...values };
-  return (await call(method, path, all, body instanceof Blob ? body : body && JSON.stringify(body))).answer;
+  const all = CLUSTER_WIDE.has(segments[0]) ? values : { vhost: view.vhost, ...values };
+  return (await call(view, method, path, all, body instanceof Blob ? body : body && JSON.stringify(body))).answer;
 }
 
 /**
  * @template T
+ * @param {View} view Nothing is sent unless its user is still logged in.
  * @param {string} method
  * @param {string} path From the node's root.
  * @param {import("./route.js").Params} [values]
  * @param {string | Blob} [body]
  * @returns {Promise<{ answer: T, text: string }>} The text has the exact value of every 64-bit number.
  */
-export async function call(method, path, values = {}, body = undefined) {
+export async function call(view, method, path, values = {}, body = undefined) {
+  if (view.user !== user()) throw new ApiError("The login has changed, so the request was not sent.", 400);
   const [node, isRead] = [nodes[0], method === "GET"];
   const authorization = sessionStorage.getItem("authorization");
   let response;

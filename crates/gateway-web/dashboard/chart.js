@@ -4,10 +4,10 @@ import { errorText } from "./actions.js";
 import { get, now } from "./api.js";
 import { h, svg } from "./dom.js";
 import { number, zone } from "./format.js";
-import { params, withParams } from "./route.js";
 import { note, section, tabs } from "./widgets.js";
 
 /**
+ * @typedef {import("./route.js").View} View
  * @typedef {Record<string, number>} Sample `at_ms`, and a value for each series.
  * @typedef {{ step_ms: number, samples: Sample[] }} History
  */
@@ -33,14 +33,15 @@ const GAP_STEPS = 1.5;
 
 /**
  * Draws the rates and the depth by state, over the range that the URL names.
+ * @param {View} view
  * @param {string[]} segments The path of the history in the API.
  * @param {import("./types.js").Counts} [counts] The current ones, with which the depths end.
  * @returns {Promise<HTMLElement>}
  */
-export async function charts(segments, counts) {
-  const [range, , spanMs] = RANGES.find(([name]) => name === params().get("range")) ?? RANGES[0];
+export async function charts(view, segments, counts) {
+  const [range, , spanMs] = RANGES.find(([name]) => name === view.params.get("range")) ?? RANGES[0];
   /** @type {History | string} */
-  const history = await get(segments, { range }).catch(errorText);
+  const history = await get(view, segments, { range }).catch(errorText);
   if (typeof history === "string") return note(`The charts could not be loaded. ${history}`);
   const endMs = Math.max(now(), history.samples.at(-1)?.at_ms ?? 0);
   const samples = history.samples.filter(({ at_ms }) => endMs - at_ms <= spanMs);
@@ -51,7 +52,7 @@ export async function charts(segments, counts) {
     { id: "charts" },
     tabs(
       "Range",
-      RANGES.map(([name, title]) => [title, withParams({ range: name }), name === range]),
+      RANGES.map(([name, title]) => [title, view.withParams({ range: name }), name === range]),
     ),
     h(
       "div",

@@ -1,12 +1,12 @@
 // The frame of the dashboard: navigation, the login, and the loop that keeps the current view up to date.
 //
-// A view is an async function that loads its data and returns its elements.
+// The content of a view comes from an async function that takes the `View`, loads its data and returns its elements.
 
-import { errorText, refresh } from "./actions.js";
+import { closeDialog, dismiss, errorText, refresh } from "./actions.js";
 import { ApiError, currentNode, get, loadNodes, logIn, logOut, user } from "./api.js";
 import { byId, h, update } from "./dom.js";
 import { duration } from "./format.js";
-import { path, url, vhost } from "./route.js";
+import { View } from "./route.js";
 import { usersView, vhostsView } from "./views/access.js";
 import { connectionsView, connectionView } from "./views/connections.js";
 import { definitionsView } from "./views/definitions.js";
@@ -29,15 +29,15 @@ const PAUSE_FACTOR = 5;
 /** Data is stale when a refresh has failed, or has taken this long. */
 const STALE_AFTER_MS = 3_000;
 
-/** @type {[segment: string, title: string, view: (...rest: string[]) => Promise<Child[]>][]} */
+/** @type {[segment: string, title: string, content: (view: View, ...rest: string[]) => Promise<Child[]>][]} */
 const VIEWS = [
   ["", "Overview", overviewView],
-  ["queues", "Queues", (...rest) => (rest.length ? queueView(rest[0], rest[1], rest[2]) : queuesView())],
-  ["schedules", "Schedules", (name) => (name ? scheduleView(name) : schedulesView())],
+  ["queues", "Queues", (view, name, tab, id) => (name ? queueView(view, name, tab, id) : queuesView(view))],
+  ["schedules", "Schedules", (view, name) => (name ? scheduleView(view, name) : schedulesView(view))],
   ["trace", "Trace", traceView],
   ["routing", "Routing", routingView],
   ["policies", "Policies", policiesView],
-  ["connections", "Connections", (id) => (id ? connectionView(id) : connectionsView())],
+  ["connections", "Connections", (view, id) => (id ? connectionView(view, id) : connectionsView(view))],
   ["events", "Events", eventsView],
   ["users", "Users", usersView],
   ["vhosts", "Vhosts", vhostsView],
@@ -52,14 +52,22 @@ let generation = 0;
 let timer = 0;
 let updatedAtMs = Date.now();
 let isStale = false;
-let shownUrl = "";
+/** The view that the content of `main` belongs to. */
+let shown = currentView();
+
+/** @returns {View} */
+function currentView() {
+  return new View(location.hash, user());
+}
 
 /** @returns {Promise<void>} */
 async function load() {
-  const [own, startedMs] = [++generation, Date.now()];
+  const [own, startedMs, view] = [++generation, Date.now(), currentView()];
+  markOutdated(view);
+  showHeader();
   clearTimeout(timer);
   timer = setTimeout(() => setStale("The cluster has not answered yet."), STALE_AFTER_MS);
-  const [content, error] = await loadView().then(
+  const [content, error] = await loadView(view).then(
     (children) => [children, null],
     (failure) => [null, failure],
   );
@@ -67,59 +75,94 @@ async function load() {
   clearTimeout(timer);
   const status = error instanceof ApiError ? error.status : 400;
   if (content) {
-    show(content);
-    loadVhosts();
+    show(view, content);
+    loadVhosts(view);
   } else if (status === 401) {
     // Polling with a wrong password would get this address throttled.
     const failure = user() !== null && errorText(error);
     logOut();
-    show([loginForm(failure)]);
+    closeDialog();
+    dismiss();
+    vhosts = [];
+    show(currentView(), [loginForm(failure)]);
     return;
   } else if (status >= 400 && status < 429) {
-    show([alert("warning", errorText(error))]);
-    loadVhosts();
+    show(view, [alert("warning", errorText(error))]);
+    loadVhosts(view);
   } else {
-    if (shownUrl !== location.hash) update(main, [note("This view could not be loaded yet.")]);
+    if (shown.hash !== view.hash) render(view, [note("This view could not be loaded yet.")]);
     setStale(errorText(error));
   }
   const pauseMs = Math.max(REFRESH_EVERY_MS, content ? PAUSE_FACTOR * (Date.now() - startedMs) : 0);
   timer = setTimeout(() => (document.hidden ? setStale("The tab is hidden.") : load()), Math.min(pauseMs, 20_000));
 }
 
-/** @returns {Promise<Child[]>} */
-async function loadView() {
-  const [first = "", ...rest] = path();
+/**
+ * @param {View} view
+ * @returns {Promise<Child[]>}
+ */
+async function loadView(view) {
+  const [first = "", ...rest] = view.path;
   const found = VIEWS.find(([segment]) => segment === first);
   if (!found) throw new Error("There is no such page");
   document.title = [rest[0], found[1], "Quorate"].filter(Boolean).join(" · ");
-  return found[2](...rest);
+  return found[2](view, ...rest);
 }
 
-/** @returns {Promise<void>} */
-async function loadVhosts() {
+/**
+ * @param {View} view
+ * @returns {Promise<void>}
+ */
+async function loadVhosts(view) {
   /** @type {{ vhosts: { name: string }[] } | null} */
-  const answer = await get(["vhosts"]).catch(() => null);
+  const answer = await get(view, ["vhosts"]).catch(() => null);
+  if (view.user !== user()) return;
   vhosts = answer?.vhosts.map(({ name }) => name) ?? vhosts;
   // A user who has no access to `/` starts in a vhost of their own.
-  if (vhost() === "/" && vhosts.length && !vhosts.includes("/")) location.replace(url(path(), { vhost: vhosts[0] }));
+  if (view.isCurrent() && view.vhost === "/" && vhosts.length && !vhosts.includes("/")) {
+    location.replace(view.url(view.path, { vhost: vhosts[0] }));
+  }
   showHeader();
 }
 
-/** @param {Child[]} content */
-function show(content) {
-  const isOtherPage = shownUrl.split("?")[0] !== location.hash.split("?")[0];
-  if (isOtherPage) {
+/**
+ * @param {View} view
+ * @param {Child[]} content
+ */
+function show(view, content) {
+  render(view, content);
+  updatedAtMs = Date.now();
+  setStale(null);
+}
+
+/**
+ * @param {View} view
+ * @param {Child[]} content
+ */
+function render(view, content) {
+  const previous = shown;
+  shown = view;
+  markOutdated(view);
+  if (!view.isSamePage(previous)) {
+    // No selection or input passes to another queue or vhost.
     main.replaceChildren();
     main.focus({ preventScroll: true });
     scrollTo(0, 0);
   }
   update(main, content);
-  if (shownUrl !== location.hash) {
+  if (view.hash !== previous.hash) {
     // The filters follow the URL, as after the back button, unless the user is typing in them.
     for (const form of main.querySelectorAll("form")) if (!form.matches(":focus-within")) form.reset();
   }
-  [shownUrl, updatedAtMs] = [location.hash, Date.now()];
-  setStale(null);
+}
+
+/**
+ * Until the wanted view has loaded, another page takes no input. The same page keeps its filters usable.
+ * @param {View} wanted
+ */
+function markOutdated(wanted) {
+  main.inert = !shown.isSamePage(wanted);
+  main.ariaBusy = String(shown.hash !== wanted.hash);
 }
 
 /** @param {string | null} cause Null: the data is current. */
@@ -132,10 +175,12 @@ function setStale(cause) {
 }
 
 function showHeader() {
-  const current = location.hash.split(/[/?]/)[1] ?? "";
+  const view = currentView();
+  const [current = ""] = view.path;
+  const options = vhosts.includes(view.vhost) ? vhosts : [view.vhost, ...vhosts];
   /** @param {Event} event */
-  const onchange = (event) => location.assign(url([current], formValues(event)));
-  const chooser = input({ name: "vhost", label: "Vhost", options: vhosts, value: vhost() });
+  const onchange = (event) => location.assign(view.url([current], formValues(event)));
+  const chooser = input({ name: "vhost", label: "Vhost", options, value: view.vhost });
   const leave = () => {
     logOut();
     location.reload();
@@ -144,12 +189,12 @@ function showHeader() {
     h("strong", {}, "Quorate"),
     tabs(
       "Main",
-      VIEWS.map(([segment, title]) => [title, url([segment]), segment === current]),
+      VIEWS.map(([segment, title]) => [title, view.url([segment]), segment === current]),
     ),
     h(
       "div",
       { class: "row" },
-      vhosts.length > 1 && h("form", { key: vhost(), onchange }, chooser),
+      options.length > 1 && h("form", { key: view.vhost, onchange }, chooser),
       h(
         "span",
         { id: "live", title: `Data from ${currentNode()}` },
@@ -170,6 +215,7 @@ function loginForm(failure) {
     event.preventDefault();
     const { name, password } = formValues(event);
     logIn(name.trim(), password);
+    dismiss();
     refresh();
   };
   const fields = [
@@ -197,7 +243,10 @@ function loginForm(failure) {
   );
 }
 
-addEventListener("hashchange", load);
+addEventListener("hashchange", () => {
+  closeDialog();
+  load();
+});
 addEventListener("refresh", load);
 addEventListener("visibilitychange", () => document.hidden || load());
 addEventListener("keydown", (event) => {

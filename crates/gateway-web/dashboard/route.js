@@ -2,19 +2,76 @@
 
 /** @typedef {Record<string, string | number | boolean | null | undefined>} Params */
 
-/** @returns {URLSearchParams} The parameters of the current view. */
-export function params() {
-  return new URLSearchParams(location.hash.split("?").slice(1).join("?"));
-}
+/** The views that show one vhost, by their first segment, with the kind of object that the second one names. */
+const IN_VHOST = new Map([
+  ["queues", "Queue"],
+  ["schedules", "Schedule"],
+  ["trace", null],
+  ["routing", null],
+  ["policies", null],
+]);
 
-/** @returns {string[]} The path of the current view. Throws if it is malformed. */
-export function path() {
-  return location.hash.slice(1).split("?")[0].split("/").filter(Boolean).map(decodeURIComponent);
-}
+/**
+ * The URL and the user for which content was loaded. Every request, link and dialog takes the `View` of the content that
+ * it belongs to. None takes its target from the browser's URL, which changes before the content does.
+ */
+export class View {
+  /**
+   * @param {string} hash
+   * @param {string | null} user Null without a login.
+   */
+  constructor(hash, user) {
+    const [path, ...search] = hash.slice(1).split("?");
+    /** @readonly */
+    this.hash = hash;
+    /** @readonly */
+    this.user = user;
+    /** @readonly */
+    this.path = segmentsOf(path);
+    /** @readonly */
+    this.params = new URLSearchParams(search.join("?"));
+    /** @readonly */
+    this.vhost = this.params.get("vhost") || "/";
+  }
 
-/** @returns {string} */
-export function vhost() {
-  return params().get("vhost") ?? "/";
+  /** @returns {string | null} Names the vhost, and the queue or schedule. Null for a view of the whole cluster. */
+  subject() {
+    const [first, name] = this.path;
+    if (!IN_VHOST.has(first)) return null;
+    const kind = IN_VHOST.get(first);
+    return kind && name ? `${kind} ${name} in vhost ${this.vhost}` : `Vhost ${this.vhost}`;
+  }
+
+  /** @returns {boolean} Whether the browser is at this URL. */
+  isCurrent() {
+    return this.hash === location.hash;
+  }
+
+  /**
+   * @param {View} other
+   * @returns {boolean} Whether the two differ at most in parameters such as filters.
+   */
+  isSamePage(other) {
+    return this.url(this.path) === other.url(other.path);
+  }
+
+  /**
+   * @param {string[]} segments
+   * @param {Params} [values]
+   * @returns {string} The URL of a view, in this vhost unless `values` names one.
+   */
+  url(segments, values = {}) {
+    const { vhost = this.vhost, ...others } = values;
+    return `#/${segments.map(encodeURIComponent).join("/")}${query({ ...others, vhost: vhost !== "/" && vhost })}`;
+  }
+
+  /**
+   * @param {Params} changes
+   * @returns {string} The URL of this view with other parameters.
+   */
+  withParams(changes) {
+    return this.url(this.path, { ...Object.fromEntries(this.params), ...changes });
+  }
 }
 
 /**
@@ -27,19 +84,13 @@ export function query(values) {
 }
 
 /**
- * @param {string[]} segments
- * @param {Params} [values]
- * @returns {string} The URL of a view, in the current vhost unless `values` names one.
+ * @param {string} path
+ * @returns {string[]} A malformed path stays one segment, which names no view.
  */
-export function url(segments, values = {}) {
-  const { vhost: chosen = vhost(), ...others } = values;
-  return `#/${segments.map(encodeURIComponent).join("/")}${query({ ...others, vhost: chosen !== "/" && chosen })}`;
-}
-
-/**
- * @param {Params} changes
- * @returns {string} The URL of the current view with other parameters.
- */
-export function withParams(changes) {
-  return url(path(), { ...Object.fromEntries(params()), ...changes });
+function segmentsOf(path) {
+  try {
+    return path.split("/").filter(Boolean).map(decodeURIComponent);
+  } catch {
+    return [path];
+  }
 }

@@ -2,10 +2,10 @@
 
 import { h } from "./dom.js";
 import { duration } from "./format.js";
-import { url, withParams } from "./route.js";
 
 /**
  * @typedef {import("./dom.js").Child} Child
+ * @typedef {import("./route.js").View} View
  * @typedef {{ name: string, label: string, value?: string | null, options?: string[], type?: string, required?: boolean,
  *   hint?: string, autocomplete?: string }} Field
  */
@@ -130,13 +130,14 @@ export function note(text) {
 }
 
 /**
+ * @param {View} view
  * @param {Child} text
  * @param {string[]} segments
  * @param {import("./route.js").Params} [values]
  * @returns {HTMLElement}
  */
-export function link(text, segments, values = {}) {
-  return h("a", { href: url(segments, values) }, text);
+export function link(view, text, segments, values = {}) {
+  return h("a", { href: view.url(segments, values) }, text);
 }
 
 /**
@@ -165,7 +166,10 @@ export function button(text, onclick, tone = undefined) {
  */
 export function input({ name, label, value, options, type, required, hint, autocomplete = "off" }) {
   const common = { name, required, placeholder: hint, autocomplete, autocapitalize: "off", spellcheck: "false" };
-  const choices = options?.map((option) => h("option", { value: option, selected: option === value }, option || "any"));
+  // With the key, a refresh that adds or removes an option keeps the selected one.
+  const choices = options?.map((option) =>
+    h("option", { key: option, value: option, selected: option === value }, option || "any"),
+  );
   // Password managers ignore an input of the type `hidden`.
   if (type === "hidden") return h("input", { ...common, value, hidden: true });
   if (choices) return h("label", {}, label, h("select", { name }, choices));
@@ -184,15 +188,16 @@ export function formValues(event) {
 
 /**
  * A form whose values are parameters of the view's URL.
+ * @param {View} view
  * @param {Field[]} fields
  * @param {string | null} submit The text of its button. Null: it applies while the user types.
  * @returns {HTMLElement}
  */
-export function filters(fields, submit) {
+export function filters(view, fields, submit) {
   /** @param {Event} event */
   const apply = (event) => {
     event.preventDefault();
-    const target = withParams({ ...formValues(event), from: null });
+    const target = view.withParams({ ...formValues(event), from: null });
     if (submit) location.assign(target);
     else location.replace(target);
   };

@@ -32,17 +32,14 @@ class Dashboard:
 
     def click(self, text: str, within: str = "") -> None:
         """`within` is an XPath. An update may replace the element, so it is looked up until it is clicked."""
+        wait_for(f"a click on {text!r}", lambda: self.try_click(text, within))
 
-        def has_clicked() -> bool:
-            try:
-                self.browser.find_element(
-                    "xpath", f"{within}//*[self::a or self::button][.='{text}']"
-                ).click()
-            except WebDriverException:
-                return False
-            return True
-
-        wait_for(f"a click on {text!r}", has_clicked)
+    def try_click(self, text: str, within: str = "") -> bool:
+        try:
+            self.browser.find_element("xpath", f"{within}//*[self::a or self::button][.='{text}']").click()
+        except WebDriverException:
+            return False
+        return True
 
     def type(self, name: str, *keys: str) -> None:
         field = wait_for(f"the field {name}", lambda: self.browser.find_elements("name", name))[-1]
@@ -58,8 +55,41 @@ class Dashboard:
         self.wait_for(result, "#notice")
 
 
-def counts(cluster: Cluster, queue: str) -> dict[str, int]:
-    return dict(json.loads(cluster.cli("queue", "show", queue, "--json"))["counts"])
+class Network:
+    """Records a loaded page's requests as `METHOD PATH?QUERY`, and delays their responses."""
+
+    def __init__(self, page: Dashboard) -> None:
+        self._run = page.browser.execute_script
+        self._run("""
+            const send = fetch;
+            window.network = { sent: [], held: [], pattern: null };
+            window.fetch = async (url, options) => {
+                const request = `${options?.method ?? "GET"} ${url.split("api/v1/").at(-1)}`;
+                network.sent.push(request);
+                const response = await send(url, options);
+                const text = await response.text();
+                if (network.pattern && request.match(network.pattern))
+                    await new Promise((release) => network.held.push({ request, release }));
+                return new Response(text, response);
+            };""")
+
+    def hold(self, pattern: str | None) -> None:
+        """Replaces the regular expression of the requests whose responses are held."""
+        self._run("network.pattern = arguments[0]", pattern)
+
+    def wait_until_held(self, text: str) -> None:
+        script = "return network.held.some(({ request }) => request.includes(arguments[0]))"
+        wait_for(f"a response to {text!r}", lambda: self._run(script, text))
+
+    def release(self) -> None:
+        self._run("network.pattern = null; for (const { release } of network.held.splice(0)) release()")
+
+    def writes(self) -> list[str]:
+        return [request for request in self._run("return network.sent") if not request.startswith("GET")]
+
+
+def counts(cluster: Cluster, queue: str, vhost: str = "/") -> dict[str, int]:
+    return dict(json.loads(cluster.cli("queue", "show", queue, f"--vhost={vhost}", "--json"))["counts"])
 
 
 def fail_one(cluster: Cluster, queue: str, error: str) -> None:

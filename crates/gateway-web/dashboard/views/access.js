@@ -4,11 +4,11 @@ import { ask } from "../actions.js";
 import { user as currentUser, get, logIn, request } from "../api.js";
 import { h } from "../dom.js";
 import { bytes, count, number } from "../format.js";
-import { vhost } from "../route.js";
 import { alert, badge, button, link, section, table } from "../widgets.js";
 import { tokensSection } from "./tokens.js";
 
 /**
+ * @typedef {import("../route.js").View} View
  * @typedef {import("../dom.js").Child} Child
  * @typedef {{ name: string, role: string, has_password: boolean }} User
  * @typedef {Record<"user" | "vhost" | "configure" | "write" | "read", string>} Permission
@@ -17,21 +17,29 @@ import { tokensSection } from "./tokens.js";
 
 const ROLES = ["user", "monitor", "admin"];
 
-/** @returns {Promise<Child[]>} */
-export async function usersView() {
+/**
+ * @param {View} view
+ * @returns {Promise<Child[]>}
+ */
+export async function usersView(view) {
   /** @type {[{ users: User[] }, { permissions: Permission[] }, { enabled: boolean }, { topic_permissions: TopicPermission[] },
    *   { tokens: import("./tokens.js").Token[] }]} */
   const [{ users }, { permissions }, { enabled }, { topic_permissions }, { tokens }] = await Promise.all([
-    get(["users"]),
-    get(["permissions"]),
-    get(["auth"]),
-    get(["topic-permissions"]),
-    get(["tokens"]),
+    get(view, ["users"]),
+    get(view, ["permissions"]),
+    get(view, ["auth"]),
+    get(view, ["topic-permissions"]),
+    get(view, ["tokens"]),
   ]);
   /** @type {(pattern: string) => Child} */
   const pattern = (text) => (text ? h("code", {}, text) : "nothing");
   return [
-    h("div", { class: "row" }, h("h1", {}, "Users"), button("New user", addUser)),
+    h(
+      "div",
+      { class: "row" },
+      h("h1", {}, "Users"),
+      button("New user", () => addUser(view)),
+    ),
     !enabled &&
       alert(
         "warning",
@@ -49,11 +57,11 @@ export async function usersView() {
         [
           "",
           ({ name, role }) => [
-            button("Grant", () => grant(name)),
-            button("Restrict topics", () => restrictTopics(name)),
-            button("Change password", () => changePassword(name)),
-            button("Change role", () => changeRole(name, role)),
-            button("Delete", () => deleteUser(name), "danger"),
+            button("Grant", () => grant(view, name)),
+            button("Restrict topics", () => restrictTopics(view, name)),
+            button("Change password", () => changePassword(view, name)),
+            button("Change role", () => changeRole(view, name, role)),
+            button("Delete", () => deleteUser(view, name), "danger"),
           ],
           "actions",
         ],
@@ -71,11 +79,12 @@ export async function usersView() {
           ["Configure", ({ configure }) => pattern(configure), "text"],
           ["Write", ({ write }) => pattern(write), "text"],
           ["Read", ({ read }) => pattern(read), "text"],
-          ["", (it) => button("Revoke", () => revoke(it), "danger"), "actions"],
+          ["", (it) => button("Revoke", () => revoke(view, it), "danger"), "actions"],
         ],
       ),
     ),
     tokensSection(
+      view,
       tokens,
       users.map(({ name }) => name),
     ),
@@ -91,39 +100,48 @@ export async function usersView() {
           ["Exchange", ({ exchange }) => exchange, "text"],
           ["Write", ({ write }) => pattern(write), "text"],
           ["Read", ({ read }) => pattern(read), "text"],
-          ["", (it) => button("Clear", () => clearTopics(it), "danger"), "actions"],
+          ["", (it) => button("Clear", () => clearTopics(view, it), "danger"), "actions"],
         ],
       ),
     ),
   ];
 }
 
-/** @returns {Promise<Child[]>} */
-export async function vhostsView() {
+/**
+ * @param {View} view
+ * @returns {Promise<Child[]>}
+ */
+export async function vhostsView(view) {
   /** @type {import("../types.js").Overview} */
-  const overview = await get(["overview"]);
+  const overview = await get(view, ["overview"]);
   const rows = Object.entries(overview.vhosts).map(([name, { queues, counts }]) => {
     return { name, queues, counts, messages: counts.ready + counts.delayed + counts.leased + counts.dead };
   });
   return [
-    h("div", { class: "row" }, h("h1", {}, "Vhosts"), button("New vhost", addVhost)),
+    h(
+      "div",
+      { class: "row" },
+      h("h1", {}, "Vhosts"),
+      button("New vhost", () => addVhost(view)),
+    ),
     h(
       "section",
       {},
       table(rows, ({ name }) => name, "You have no access to any vhost.", [
-        ["Name", ({ name }) => link(name, ["queues"], { vhost: name }), "text"],
+        ["Name", ({ name }) => link(view, name, ["queues"], { vhost: name }), "text"],
         ["Queues", ({ queues }) => number(queues), "number"],
         ["Messages", ({ messages }) => number(messages), "number"],
         ["Consumers", ({ counts }) => number(counts.consumers), "number"],
         ["Size", ({ counts }) => bytes(counts.bytes), "number"],
-        ["", (row) => row.name !== "/" && button("Delete", () => deleteVhost(row), "danger"), "actions"],
+        ["", (row) => row.name !== "/" && button("Delete", () => deleteVhost(view, row), "danger"), "actions"],
       ]),
     ),
   ];
 }
 
-function addUser() {
-  ask({
+/** @param {View} view */
+function addUser(view) {
+  ask(view, {
     title: "New user",
     fields: [
       { name: "name", label: "Name", required: true },
@@ -132,16 +150,17 @@ function addUser() {
     ],
     submit: "Create",
     run: ({ name, ...user }) =>
-      request("POST", ["users", name.trim()], {}, user).then(() => [`Created the user ${name}.`]),
+      request(view, "POST", ["users", name.trim()], {}, user).then(() => [`Created the user ${name}.`]),
   });
 }
 
-/** @param {string} name */
-function changePassword(name) {
-  // Read now: a refresh with the old password may log this tab out before the change is answered.
-  const loggedIn = currentUser();
+/**
+ * @param {View} view
+ * @param {string} name
+ */
+function changePassword(view, name) {
   const secret = { type: "password", required: true, autocomplete: "new-password" };
-  ask({
+  ask(view, {
     title: `Change the password of ${name}`,
     text: "Open connections and API tokens stay valid.",
     fields: [
@@ -152,116 +171,140 @@ function changePassword(name) {
     submit: "Save",
     run: async ({ password, repeated }) => {
       if (password !== repeated) throw new Error("The two passwords differ");
-      await request("PATCH", ["users", name], {}, { password });
-      if (name === loggedIn) logIn(name, password);
+      await request(view, "PATCH", ["users", name], {}, { password });
+      // A refresh with the old password may have logged this tab out, and another user may have logged in since.
+      if (name === view.user && (currentUser() ?? name) === name) logIn(name, password);
       return [`Changed the password of ${name}.`];
     },
   });
 }
 
 /**
+ * @param {View} view
  * @param {string} name
  * @param {string} current
  */
-function changeRole(name, current) {
-  ask({
+function changeRole(view, name, current) {
+  ask(view, {
     title: `Change the role of ${name}`,
     text:
-      name === currentUser()
+      name === view.user
         ? "This is your own role. Without the role admin you cannot change it back."
         : "A user has only its permissions. A monitor also sees all queues and connections. An admin may do everything.",
     fields: [{ name: "role", label: "Role", options: ROLES, value: current }],
     submit: "Save",
-    run: ({ role }) => request("PATCH", ["users", name], {}, { role }).then(() => [`${name} has the role ${role}.`]),
+    run: ({ role }) =>
+      request(view, "PATCH", ["users", name], {}, { role }).then(() => [`${name} has the role ${role}.`]),
   });
 }
 
-/** @param {string} name */
-function deleteUser(name) {
-  ask({
+/**
+ * @param {View} view
+ * @param {string} name
+ */
+function deleteUser(view, name) {
+  ask(view, {
     title: `Delete the user ${name}?`,
     text: "Its connections are closed and its tokens revoked. Only its exclusive and auto-delete queues lose their messages.",
     submit: "Delete",
     isDestructive: true,
-    run: () => request("DELETE", ["users", name]).then(() => [`Deleted the user ${name}.`]),
+    run: () => request(view, "DELETE", ["users", name]).then(() => [`Deleted the user ${name}.`]),
   });
 }
 
-/** @param {string} user */
-function grant(user) {
-  ask({
+/**
+ * @param {View} view
+ * @param {string} user
+ */
+function grant(view, user) {
+  ask(view, {
     title: `Permissions of ${user}`,
     text: "Each is a regular expression over the names of queues and exchanges. They replace the user's permissions in that vhost.",
     fields: [
-      { name: "vhost", label: "Vhost", value: vhost(), required: true },
+      { name: "vhost", label: "Vhost", value: view.vhost, required: true },
       ...["Configure", "Write", "Read"].map((label) => ({ name: label.toLowerCase(), label, value: ".*" })),
     ],
     submit: "Grant",
     run: ({ vhost: name, ...patterns }) =>
-      request("PUT", ["vhosts", name.trim(), "permissions", user], {}, patterns).then(() => [
+      request(view, "PUT", ["vhosts", name.trim(), "permissions", user], {}, patterns).then(() => [
         "The permissions are saved.",
       ]),
   });
 }
 
-/** @param {Permission} permission */
-function revoke({ user, vhost: name }) {
-  ask({
+/**
+ * @param {View} view
+ * @param {Permission} permission
+ */
+function revoke(view, { user, vhost: name }) {
+  ask(view, {
     title: `Revoke the access of ${user} to ${name}?`,
     text: "The user's connections to that vhost are closed.",
     submit: "Revoke",
     isDestructive: true,
-    run: () => request("DELETE", ["vhosts", name, "permissions", user]).then(() => ["The permissions are revoked."]),
+    run: () =>
+      request(view, "DELETE", ["vhosts", name, "permissions", user]).then(() => ["The permissions are revoked."]),
   });
 }
 
-/** @param {string} user */
-function restrictTopics(user) {
-  ask({
+/**
+ * @param {View} view
+ * @param {string} user
+ */
+function restrictTopics(view, user) {
+  ask(view, {
     title: `Topic permissions of ${user}`,
     text: "Regular expressions over the routing keys that the user may publish with (write) and bind with (read).",
     fields: [
-      { name: "vhost", label: "Vhost", value: vhost(), required: true },
+      { name: "vhost", label: "Vhost", value: view.vhost, required: true },
       { name: "exchange", label: "Topic exchange", required: true },
       ...["Write", "Read"].map((label) => ({ name: label.toLowerCase(), label, value: ".*" })),
     ],
     submit: "Save",
     run: async ({ vhost: name, exchange, ...patterns }) => {
-      await request("PUT", ["vhosts", name.trim(), "topic-permissions", user, exchange.trim()], {}, patterns);
+      await request(view, "PUT", ["vhosts", name.trim(), "topic-permissions", user, exchange.trim()], {}, patterns);
       return ["The topic permissions are saved."];
     },
   });
 }
 
-/** @param {TopicPermission} permission */
-function clearTopics({ user, vhost: name, exchange }) {
-  ask({
+/**
+ * @param {View} view
+ * @param {TopicPermission} permission
+ */
+function clearTopics(view, { user, vhost: name, exchange }) {
+  ask(view, {
     title: `Allow ${user} every routing key on ${exchange}?`,
     submit: "Clear",
     isDestructive: true,
     run: async () => {
-      await request("DELETE", ["vhosts", name, "topic-permissions", user, exchange]);
+      await request(view, "DELETE", ["vhosts", name, "topic-permissions", user, exchange]);
       return ["The topic permissions are cleared."];
     },
   });
 }
 
-function addVhost() {
-  ask({
+/** @param {View} view */
+function addVhost(view) {
+  ask(view, {
     title: "New vhost",
     fields: [{ name: "name", label: "Name", required: true }],
     submit: "Create",
-    run: ({ name }) => request("PUT", ["vhosts", name.trim()]).then(() => [`The vhost ${name} is ready.`]),
+    run: ({ name }) => request(view, "PUT", ["vhosts", name.trim()]).then(() => [`The vhost ${name} is ready.`]),
   });
 }
 
-/** @param {{ name: string, queues: number, messages: number }} row */
-function deleteVhost({ name, queues, messages }) {
-  ask({
+/**
+ * @param {View} view
+ * @param {{ name: string, queues: number, messages: number }} row
+ */
+function deleteVhost(view, { name, queues, messages }) {
+  ask(view, {
     title: `Delete the vhost ${name}?`,
     text: `This deletes ${count(queues, "queue")} with ${count(messages, "message")}, and its exchanges. It cannot be undone.`,
     submit: "Delete",
     isDestructive: true,
-    run: () => request("DELETE", ["vhosts", name], { force: messages > 0 }).then(() => [`Deleted the vhost ${name}.`]),
+    run: () =>
+      request(view, "DELETE", ["vhosts", name], { force: messages > 0 }).then(() => [`Deleted the vhost ${name}.`]),
   });
 }

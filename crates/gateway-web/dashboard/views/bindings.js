@@ -8,6 +8,7 @@ import { button, link, note, table } from "../widgets.js";
 import { condition } from "./graph.js";
 
 /**
+ * @typedef {import("../route.js").View} View
  * @typedef {import("../types.js").Binding} Binding
  * @typedef {import("../types.js").Exchange} Exchange
  */
@@ -17,14 +18,16 @@ export const DEFAULT_EXCHANGE = "amq.default";
 const ROWS_MAX = 200;
 
 /**
+ * @param {View} view
  * @param {string} queue
  * @returns {Promise<HTMLElement>} The bindings that lead to the queue.
  */
-export async function bindingsSection(queue) {
+export async function bindingsSection(view, queue) {
   /** @type {{ exchanges: Exchange[] }} */
-  const { exchanges } = await get(["exchanges"]);
+  const { exchanges } = await get(view, ["exchanges"]);
   const all = exchanges.flatMap(({ bindings }) => bindings);
   return bindingsTable(
+    view,
     all.filter((it) => it.destination === "queue" && it.name === queue),
     exchanges,
     { queue },
@@ -32,15 +35,16 @@ export async function bindingsSection(queue) {
 }
 
 /**
+ * @param {View} view
  * @param {Binding[]} bindings
  * @param {Exchange[]} exchanges The possible sources of a new one.
  * @param {{ source?: string, queue?: string }} preset
  * @returns {HTMLElement}
  */
-export function bindingsTable(bindings, exchanges, preset) {
+export function bindingsTable(view, bindings, exchanges, preset) {
   const sources = exchanges.map(({ name }) => name).filter((name) => name !== DEFAULT_EXCHANGE);
   /** @type {(name: string) => HTMLElement} */
-  const exchangeLink = (name) => link(name, ["routing"], { exchange: name });
+  const exchangeLink = (name) => link(view, name, ["routing"], { exchange: name });
   return h(
     "section",
     { id: "bindings" },
@@ -48,7 +52,7 @@ export function bindingsTable(bindings, exchanges, preset) {
       "div",
       { class: "row" },
       h("h2", {}, "Bindings"),
-      sources.length > 0 && button("New binding", () => bind(sources, preset)),
+      sources.length > 0 && button("New binding", () => bind(view, sources, preset)),
     ),
     table(bindings.slice(0, ROWS_MAX), (binding) => JSON.stringify(binding), "There are no bindings.", [
       ["From", ({ source }) => exchangeLink(source), "text"],
@@ -56,21 +60,22 @@ export function bindingsTable(bindings, exchanges, preset) {
       [
         "To",
         ({ destination, name }) =>
-          destination === "queue" ? link(name, ["queues", name]) : ["exchange ", exchangeLink(name)],
+          destination === "queue" ? link(view, name, ["queues", name]) : ["exchange ", exchangeLink(name)],
         "text",
       ],
-      ["", (binding) => button("Unbind", () => unbind(binding), "danger"), "actions"],
+      ["", (binding) => button("Unbind", () => unbind(view, binding), "danger"), "actions"],
     ]),
     bindings.length > ROWS_MAX && note(`Only ${ROWS_MAX} of ${number(bindings.length)} bindings are shown.`),
   );
 }
 
 /**
+ * @param {View} view
  * @param {string[]} sources
  * @param {{ source?: string, queue?: string }} preset
  */
-function bind(sources, preset) {
-  ask({
+function bind(view, sources, preset) {
+  ask(view, {
     title: "New binding",
     text: "A direct or topic exchange compares the routing key, and a headers exchange the headers.",
     fields: [
@@ -86,7 +91,7 @@ function bind(sources, preset) {
       const target = name === preset.queue ? name : name.trim();
       const binding = { [destination]: target, routing_key, headers: headerMatch(headers, match === "any") };
       /** @type {{ created: boolean }} */
-      const { created } = await request("POST", ["exchanges", source, "bind"], {}, binding);
+      const { created } = await request(view, "POST", ["exchanges", source, "bind"], {}, binding);
       return [created ? `Bound ${target} to ${source}.` : "This binding already exists."];
     },
   });
@@ -106,16 +111,19 @@ function headerMatch(text, any) {
   return lines.length ? { any, headers, present: lines.filter((line) => !line.includes("=")) } : null;
 }
 
-/** @param {Binding} binding */
-function unbind(binding) {
+/**
+ * @param {View} view
+ * @param {Binding} binding
+ */
+function unbind(view, binding) {
   const { source, destination, name, routing_key, headers } = binding;
-  ask({
+  ask(view, {
     title: `Unbind ${name} from ${source}?`,
     text: `This removes the binding ${condition(binding) || "without a key"}. Messages that it has routed stay.`,
     submit: "Unbind",
     isDestructive: true,
     run: async () => {
-      await request("POST", ["exchanges", source, "unbind"], {}, { [destination]: name, routing_key, headers });
+      await request(view, "POST", ["exchanges", source, "unbind"], {}, { [destination]: name, routing_key, headers });
       return ["The binding is removed."];
     },
   });

@@ -4,16 +4,20 @@ import { ask } from "../actions.js";
 import { get, request } from "../api.js";
 import { h } from "../dom.js";
 import { age, bytes, count, duration, number, time } from "../format.js";
-import { params } from "../route.js";
 import { alert, badge, button, filters, link, note, pairs, section, table, withCommands } from "../widgets.js";
+
+/** @typedef {import("../route.js").View} View */
 
 const ROWS_MAX = 200;
 
-/** @returns {Promise<import("../dom.js").Child[]>} */
-export async function connectionsView() {
+/**
+ * @param {View} view
+ * @returns {Promise<import("../dom.js").Child[]>}
+ */
+export async function connectionsView(view) {
   /** @type {{ connections: import("../types.js").Connection[], omitted: number, failed: { address: string }[] }} */
-  const { connections, omitted, failed } = await get(["connections"]);
-  const search = params().get("search") ?? "";
+  const { connections, omitted, failed } = await get(view, ["connections"]);
+  const search = view.params.get("search") ?? "";
   const found = connections.filter((it) =>
     [it.protocol, it.user, it.vhost, it.address, it.name, it.node_name]
       .join("\n")
@@ -29,6 +33,7 @@ export async function connectionsView() {
       "section",
       {},
       filters(
+        view,
         [{ name: "search", label: "Search", type: "search", value: search, hint: "user, protocol, address" }],
         null,
       ),
@@ -38,7 +43,7 @@ export async function connectionsView() {
         "No connections match.",
         [
           ["Protocol", ({ protocol }) => protocol],
-          ["Client", ({ id, address }) => (id ? link(address, ["connections", id]) : address)],
+          ["Client", ({ id, address }) => (id ? link(view, address, ["connections", id]) : address)],
           ["Name", ({ name }) => name, "text"],
           ["User", ({ user }) => user],
           ["Vhost", ({ vhost }) => vhost],
@@ -46,7 +51,7 @@ export async function connectionsView() {
           ["Channels", ({ channels }) => number(channels), "number"],
           ["Age", ({ connected_at_ms }) => age(connected_at_ms), "number"],
           ["State", state, "text"],
-          ["", closeButton, "actions"],
+          ["", (it) => closeButton(view, it), "actions"],
         ],
       ),
     ),
@@ -55,19 +60,20 @@ export async function connectionsView() {
 }
 
 /**
+ * @param {View} view
  * @param {string} id
  * @returns {Promise<import("../dom.js").Child[]>}
  */
-export async function connectionView(id) {
+export async function connectionView(view, id) {
   /** @type {{ connections: import("../types.js").Connection[], omitted: number, failed: unknown[] }} */
-  const { connections, omitted, failed } = await get(["connections"], { id, details: true });
+  const { connections, omitted, failed } = await get(view, ["connections"], { id, details: true });
   const [it] = connections;
   if (!it) {
     const text = omitted || failed.length ? "has ended, or its node has not reported it" : "has ended";
-    return [alert("info", `This connection ${text}. `, link("All connections", ["connections"]))];
+    return [alert("info", `This connection ${text}. `, link(view, "All connections", ["connections"]))];
   }
   return [
-    h("div", { class: "row" }, h("h1", {}, `Connection from ${it.address}`), closeButton(it)),
+    h("div", { class: "row" }, h("h1", {}, `Connection from ${it.address}`), closeButton(view, it)),
     h(
       "section",
       { class: "columns" },
@@ -86,21 +92,22 @@ export async function connectionView(id) {
         ["Heartbeat", it.amqp && (it.amqp.heartbeat_ms ? duration(it.amqp.heartbeat_ms) : "none")],
       ]),
     ),
-    it.amqp && channelsSection(it.amqp.channels, it.vhost),
+    it.amqp && channelsSection(view, it.amqp.channels, it.vhost),
   ];
 }
 
 /**
+ * @param {View} view
  * @param {import("../types.js").Channel[]} channels
  * @param {string} vhost
  * @returns {HTMLElement}
  */
-function channelsSection(channels, vhost) {
+function channelsSection(view, channels, vhost) {
   const shown = channels.slice(0, ROWS_MAX);
   /** @type {(limit: number) => string} */
   const prefetch = (limit) => (limit ? number(limit) : "unlimited");
   /** @type {(consumer: { tag: string, queue: string }) => HTMLElement} */
-  const consumer = ({ tag, queue }) => h("div", {}, link(queue, ["queues", queue], { vhost }), ` as ${tag}`);
+  const consumer = ({ tag, queue }) => h("div", {}, link(view, queue, ["queues", queue], { vhost }), ` as ${tag}`);
   return section(
     shown.length < channels.length ? `Channels (${shown.length} of ${number(channels.length)})` : "Channels",
     table(shown, (it) => String(it.number), "The connection has no channels.", [
@@ -124,16 +131,20 @@ function state({ blocked }) {
 }
 
 /**
+ * @param {View} view
  * @param {import("../types.js").Connection} connection
  * @returns {import("../dom.js").Child} Nothing if its node is too old to close it.
  */
-export function closeButton(connection) {
-  return connection.id && button("Close", () => close(connection), "danger");
+export function closeButton(view, connection) {
+  return connection.id && button("Close", () => close(view, connection), "danger");
 }
 
-/** @param {import("../types.js").Connection} connection */
-function close({ id, user, address }) {
-  ask({
+/**
+ * @param {View} view
+ * @param {import("../types.js").Connection} connection
+ */
+function close(view, { id, user, address }) {
+  ask(view, {
     title: `Close the connection of ${user} from ${address}?`,
     text: "Its leased messages are requeued, and its exclusive queues are deleted. The client may connect again.",
     fields: [{ name: "reason", label: "Reason" }],
@@ -141,7 +152,7 @@ function close({ id, user, address }) {
     isDestructive: true,
     run: async ({ reason }) => {
       /** @type {{ closed: boolean }} */
-      const { closed } = await request("DELETE", ["connections", id], { reason });
+      const { closed } = await request(view, "DELETE", ["connections", id], { reason });
       return [closed ? "The connection is closed." : "The connection had already ended."];
     },
   });

@@ -8,6 +8,7 @@ import { closeButton } from "./connections.js";
 import { browse } from "./messages.js";
 
 /**
+ * @typedef {import("../route.js").View} View
  * @typedef {import("../dom.js").Child} Child
  * @typedef {import("./messages.js").Message} Message
  *
@@ -27,14 +28,15 @@ const LEASES_SHOWN_MAX = 5;
 const CONSUMERS_SHOWN_MAX = 200;
 
 /**
+ * @param {View} view
  * @param {import("../types.js").Queue} queue
  * @returns {Promise<HTMLElement>}
  */
-export async function consumersSection({ name, counts, partial }) {
+export async function consumersSection(view, { name, counts, partial }) {
   /** @type {[{ consumers: Consumer[], other_holders: Consumer[] }, { messages: Message[] } | null]} */
   const [{ consumers, other_holders }, leased] = await Promise.all([
-    get(["queues", name, "consumers"]),
-    counts.leased ? ifAllowed(browse(name, { state: "leased" }, LEASES_READ_MAX)) : null,
+    get(view, ["queues", name, "consumers"]),
+    counts.leased ? ifAllowed(browse(view, name, { state: "leased" }, LEASES_READ_MAX)) : null,
   ]);
   const shown = consumers.slice(0, CONSUMERS_SHOWN_MAX);
   const others = other_holders
@@ -56,24 +58,30 @@ export async function consumersSection({ name, counts, partial }) {
       ["Lease", (it) => (it.isOther && it.consumer ? "–" : it.lease_ms ? duration(it.lease_ms) : "no timeout")],
       ["Prefetch", (consumer) => (consumer.isOther ? "–" : number(consumer.credit)), "number"],
       ["Leased", (consumer) => marked(consumer.in_flight, partial && { age_ms: null }), "number"],
-      ["Holds, and for how long", (consumer) => held(name, consumer, leased?.messages ?? []), "text"],
-      ["", ({ connection }) => connection && closeButton(connection), "actions"],
+      ["Holds, and for how long", (consumer) => held(view, name, consumer, leased?.messages ?? []), "text"],
+      ["", ({ connection }) => connection && closeButton(view, connection), "actions"],
     ]),
   );
 }
 
 /**
+ * @param {View} view
  * @param {string} queue
  * @param {Consumer} consumer
  * @param {Message[]} leased
  * @returns {Child[]}
  */
-function held(queue, { session, consumer, in_flight }, leased) {
+function held(view, queue, { session, consumer, in_flight }, leased) {
   const own = leased.filter(({ lease }) => lease?.session === session && lease.consumer === consumer);
   const links = own
     .slice(0, LEASES_SHOWN_MAX)
     .map(({ message_id, copy_id, lease }) =>
-      h("span", {}, link(message_id, ["queues", queue, "messages", copy_id]), ` (${age(lease?.since_ms ?? null)}) `),
+      h(
+        "span",
+        {},
+        link(view, message_id, ["queues", queue, "messages", copy_id]),
+        ` (${age(lease?.since_ms ?? null)}) `,
+      ),
     );
   return [...links, links.length > 0 && in_flight > links.length && `and ${number(in_flight - links.length)} more`];
 }

@@ -4,11 +4,11 @@ import { ask, errorText, perform, sentence } from "../actions.js";
 import { get, isUnknown, request } from "../api.js";
 import { h } from "../dom.js";
 import { age, count, number, shortened } from "../format.js";
-import { params, vhost, withParams } from "../route.js";
 import { button, filters, link, note, skippedAlerts, table } from "../widgets.js";
 import { copyIds, deleteButton } from "./messages.js";
 
 /**
+ * @typedef {import("../route.js").View} View
  * @typedef {{ origin_queue: string, reason: string, error_pattern: string, common_error: string | null, count: number,
  *   latest_at_ms: number, examples: string[] }} Group
  * @typedef {{ detail: string, may_have_applied: boolean }} Problem
@@ -20,13 +20,14 @@ const GROUPS_SHOWN_MAX = 100;
 const REDRIVE_PART_MAX = 1_000;
 
 /**
+ * @param {View} view
  * @param {import("../types.js").Queue} queue
  * @returns {Promise<import("../dom.js").Child[]>}
  */
-export async function deadLettersTab({ name, counts, settings }) {
-  const origin_queue = params().get("origin_queue");
+export async function deadLettersTab(view, { name, counts, settings }) {
+  const origin_queue = view.params.get("origin_queue");
   /** @type {{ groups: Group[], total: number, skipped_shards?: number[] }} */
-  const { groups, total, skipped_shards } = await get(["queues", name, "dead-letters"], {
+  const { groups, total, skipped_shards } = await get(view, ["queues", name, "dead-letters"], {
     origin_queue,
     limit: GROUPS_SHOWN_MAX,
     skip_unavailable: true,
@@ -43,14 +44,14 @@ export async function deadLettersTab({ name, counts, settings }) {
         "div",
         { class: "row" },
         h("h2", {}, "Dead letters by last error"),
-        total > 0 && button("Redrive all", () => redrive(name, total, { origin_queue })),
+        total > 0 && button("Redrive all", () => redrive(view, name, total, { origin_queue })),
       ),
       typeof toQueue === "string" &&
         h(
           "p",
           {},
           "This queue sends its dead letters to ",
-          link(toQueue, ["queues", toQueue, "dead-letters"], { origin_queue: name }),
+          link(view, toQueue, ["queues", toQueue, "dead-letters"], { origin_queue: name }),
           ".",
         ),
       typeof toExchange === "string" &&
@@ -58,16 +59,16 @@ export async function deadLettersTab({ name, counts, settings }) {
           "p",
           {},
           "This queue sends its dead letters to the exchange ",
-          link(toExchange, ["routing"], { exchange: toExchange }),
+          link(view, toExchange, ["routing"], { exchange: toExchange }),
           ".",
         ),
       Boolean(total || origin_queue) &&
-        filters([{ name: "origin_queue", label: "Origin queue", value: origin_queue }], "Filter"),
+        filters(view, [{ name: "origin_queue", label: "Origin queue", value: origin_queue }], "Filter"),
       table(
         groups,
         (group) => JSON.stringify(filterOf(group)),
         `The queue holds no dead letters${origin_queue ? ` from ${origin_queue}` : ""}${where}.`,
-        columns(name),
+        columns(view, name),
       ),
       others > 0 && note(`Further groups hold ${count(others, "dead letter")}. Redrive all includes them.`),
       counts.leased > 0 && note("Leased messages are not counted or redriven."),
@@ -76,19 +77,21 @@ export async function deadLettersTab({ name, counts, settings }) {
 }
 
 /**
+ * @param {View} view
  * @param {string} queue
  * @returns {import("../widgets.js").Column<Group>[]}
  */
-function columns(queue) {
+function columns(view, queue) {
   const messages = ["queues", queue, "messages"];
   /** @param {Group} group */
   const queryOf = (group) => ({ ...filterOf(group), without_error: !group.error_pattern });
   /** @param {Group} group */
   const actions = (group) => [
-    button("Redrive", () => redrive(queue, group.count, filterOf(group), describe(group))),
+    button("Redrive", () => redrive(view, queue, group.count, filterOf(group), describe(group))),
     deleteButton(
+      view,
       queue,
-      () => copyIds(queue, { ...queryOf(group), state: "ready,delayed,dead" }, group.count),
+      () => copyIds(view, queue, { ...queryOf(group), state: "ready,delayed,dead" }, group.count),
       describe(group),
     ),
   ];
@@ -99,11 +102,15 @@ function columns(queue) {
         error_pattern ? h("code", {}, shortened(common_error ?? error_pattern, 300)) : "none was reported",
       "text",
     ],
-    ["Origin", ({ origin_queue }) => h("a", { href: withParams({ origin_queue }) }, origin_queue), "text"],
+    ["Origin", ({ origin_queue }) => h("a", { href: view.withParams({ origin_queue }) }, origin_queue), "text"],
     ["Reason", ({ reason }) => reason],
-    ["Messages", (group) => link(number(group.count), messages, queryOf(group)), "number"],
+    ["Messages", (group) => link(view, number(group.count), messages, queryOf(group)), "number"],
     ["Latest", ({ latest_at_ms }) => `${age(latest_at_ms)} ago`, "number"],
-    ["Examples", ({ examples }) => examples.flatMap((id) => [link(id.split("@")[0], [...messages, id]), " "]), "text"],
+    [
+      "Examples",
+      ({ examples }) => examples.flatMap((id) => [link(view, id.split("@")[0], [...messages, id]), " "]),
+      "text",
+    ],
     ["", actions, "actions"],
   ];
 }
@@ -126,14 +133,14 @@ function describe({ origin_queue, reason, common_error, error_pattern }) {
 }
 
 /**
+ * @param {View} view
  * @param {string} queue
  * @param {number} max The number that the user confirms.
  * @param {Record<string, unknown>} filter
  * @param {string} [which] Sentences that describe the messages.
  */
-export function redrive(queue, max, filter, which = "") {
-  const inVhost = { vhost: vhost() };
-  ask({
+export function redrive(view, queue, max, filter, which = "") {
+  ask(view, {
     title: `Redrive ${count(max, "message")}?`,
     text:
       `${which}They become ready again. You can undo this for those that have not been delivered yet, ` +
@@ -141,11 +148,11 @@ export function redrive(queue, max, filter, which = "") {
     fields: [{ name: "to", label: "To queue", hint: "the queue that each came from" }],
     submit: "Redrive",
     run: async ({ to }) => {
-      const done = await redriveInParts(queue, inVhost, max, { filter, to: to.trim() || null });
+      const done = await redriveInParts(view, queue, max, { filter, to: to.trim() || null });
       return [
         `Redrove ${redrivenCount(done)}. `,
         ...problems(done),
-        done.redriven > 0 && button("Undo", () => perform(() => undo(done, inVhost))),
+        done.redriven > 0 && button("Undo", () => perform(view, () => undo(view, done))),
       ];
     },
   });
@@ -153,20 +160,22 @@ export function redrive(queue, max, filter, which = "") {
 
 /**
  * Each part is one request, so the progress and the id for an undo are known even if the node fails.
+ * @param {View} view
  * @param {string} queue
- * @param {{ vhost: string }} inVhost
  * @param {number} max
  * @param {object} body
  * @returns {Promise<Redriven>}
  */
-async function redriveInParts(queue, inVhost, max, body) {
+async function redriveInParts(view, queue, max, body) {
   /** @type {(left: number, resume?: object) => Promise<Redriven & { next: number | null }>} */
   const send = (left, resume) =>
-    request("POST", ["queues", queue, "redrive"], inVhost, {
-      ...body,
-      ...resume,
-      max: Math.min(left, REDRIVE_PART_MAX),
-    });
+    request(
+      view,
+      "POST",
+      ["queues", queue, "redrive"],
+      {},
+      { ...body, ...resume, max: Math.min(left, REDRIVE_PART_MAX) },
+    );
   let done = await send(max);
   try {
     while (done.next && done.redriven + done.refused < max) {
@@ -194,17 +203,17 @@ function redrivenCount({ redriven, stopped }) {
 }
 
 /**
+ * @param {View} view
  * @param {Redriven} done
- * @param {{ vhost: string }} inVhost
  * @returns {Promise<import("../dom.js").Child[]>}
  */
-async function undo(done, inVhost) {
+async function undo(view, done) {
   const failures = [];
   let undone = 0;
   for (const queue of done.queues) {
     try {
       /** @type {Report & { undone: number }} */
-      const answer = await request("POST", ["queues", queue, "undo-redrive"], inVhost, { redrive: done.redrive });
+      const answer = await request(view, "POST", ["queues", queue, "undo-redrive"], {}, { redrive: done.redrive });
       undone += answer.undone;
       failures.push(...problems(answer));
     } catch (error) {
@@ -215,7 +224,7 @@ async function undo(done, inVhost) {
   return [
     `Undid the redrive for ${number(undone)} of ${redrivenCount({ ...done, redriven: undone + rest.redriven })}. `,
     ...failures,
-    failures.length > 0 && button("Try again", () => perform(() => undo(rest, inVhost))),
+    failures.length > 0 && button("Try again", () => perform(view, () => undo(view, rest))),
   ];
 }
 

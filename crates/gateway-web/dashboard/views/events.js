@@ -4,10 +4,10 @@ import { errorText, sentence } from "../actions.js";
 import { get } from "../api.js";
 import { h } from "../dom.js";
 import { time } from "../format.js";
-import { params } from "../route.js";
 import { alert, badge, filters, link, note, section } from "../widgets.js";
 
 /**
+ * @typedef {import("../route.js").View} View
  * @typedef {{ at_ms: number, node_name: string, kind: string, message: string }} ClusterEvent
  * @typedef {{ events: ClusterEvent[], failed: { address: string, error: string }[] }} Events
  */
@@ -24,32 +24,40 @@ const TONES = {
 const SHOWN_MAX = 250;
 const RECENT_MAX = 5;
 
-/** @returns {Promise<import("../dom.js").Child[]>} */
-export async function eventsView() {
-  const kind = params().get("kind");
+/**
+ * @param {View} view
+ * @returns {Promise<import("../dom.js").Child[]>}
+ */
+export async function eventsView(view) {
+  const kind = view.params.get("kind");
   /** @type {Events} */
-  const { events, failed } = await get(["events"], { kind, limit: SHOWN_MAX });
+  const { events, failed } = await get(view, ["events"], { kind, limit: SHOWN_MAX });
   return [
     h("h1", {}, "Events"),
     ...failed.map(({ address, error }) => alert("warning", `The events of ${address} are missing. ${sentence(error)}`)),
     h(
       "section",
       {},
-      filters([{ name: "kind", label: "Kind", options: ["", ...Object.keys(TONES)], value: kind }], null),
+      filters(view, [{ name: "kind", label: "Kind", options: ["", ...Object.keys(TONES)], value: kind }], null),
       timeline(events),
     ),
     note(`The newest ${SHOWN_MAX} are shown. A node forgets its events when it restarts.`),
   ];
 }
 
-/** @returns {Promise<HTMLElement>} For the overview, which works without it. */
-export async function recentEvents() {
+/**
+ * @param {View} view
+ * @returns {Promise<HTMLElement>} For the overview, which works without it.
+ */
+export async function recentEvents(view) {
   /** @type {Events | string} */
-  const answer = await get(["events"], { kind: "election,alarm,member,move", limit: RECENT_MAX }).catch(errorText);
+  const answer = await get(view, ["events"], { kind: "election,alarm,member,move", limit: RECENT_MAX }).catch(
+    errorText,
+  );
   return section(
     "Recent events",
     typeof answer === "string" ? note(answer) : timeline(answer.events),
-    link("All events", ["events"]),
+    link(view, "All events", ["events"]),
   );
 }
 

@@ -5,19 +5,21 @@ import { request } from "../api.js";
 import { alert, button, link } from "../widgets.js";
 
 /**
+ * @typedef {import("../route.js").View} View
  * @typedef {Record<"vhost" | "queue" | "kind" | "problem" | "repair", string> & { exchange?: string, schedule?: string }} Finding
  */
 
 /**
+ * @param {View} view
  * @param {Finding} finding
  * @param {import("../dom.js").Child} [action] Replaces the link or button of the repair.
  * @returns {HTMLElement}
  */
-export function findingAlert(finding, action = repairAction(finding)) {
+export function findingAlert(view, finding, action = repairAction(view, finding)) {
   const { vhost, queue, exchange, schedule, kind, problem, repair } = finding;
   const element = alert(
     findingTone(finding),
-    ...subject(finding),
+    ...subject(view, finding),
     vhost !== "/" && ` in vhost ${vhost}`,
     ` ${problem}. ${sentence(repair)} `,
     action,
@@ -36,29 +38,31 @@ export function findingTone({ queue, kind }) {
 }
 
 /**
+ * @param {View} view
  * @param {Finding} finding
  * @returns {import("../dom.js").Child[]}
  */
-function subject({ vhost, queue, exchange, schedule, kind }) {
-  if (exchange) return ["Exchange ", link(exchange, ["routing"], { vhost, exchange })];
-  if (schedule) return ["Schedule ", link(schedule, ["schedules", schedule], { vhost })];
-  return ["Queue ", link(queue, ["queues", queue, ...(kind === "dead-letters" ? [kind] : [])], { vhost })];
+function subject(view, { vhost, queue, exchange, schedule, kind }) {
+  if (exchange) return ["Exchange ", link(view, exchange, ["routing"], { vhost, exchange })];
+  if (schedule) return ["Schedule ", link(view, schedule, ["schedules", schedule], { vhost })];
+  return ["Queue ", link(view, queue, ["queues", queue, ...(kind === "dead-letters" ? [kind] : [])], { vhost })];
 }
 
 /**
+ * @param {View} view
  * @param {Finding} finding
  * @returns {import("../dom.js").Child}
  */
-function repairAction({ vhost, queue, kind }) {
+function repairAction(view, { vhost, queue, kind }) {
   const resume = async () => {
-    await request("POST", ["queues", queue, "resume"], { vhost });
-    return [`Queue ${queue} delivers again.`];
+    await request(view, "POST", ["queues", queue, "resume"], { vhost });
+    return [`Queue ${queue} in vhost ${vhost} delivers again.`];
   };
   return {
-    full: link("Show its limits", ["queues", queue], { vhost }),
-    dropping: link("Show its limits", ["queues", queue], { vhost }),
-    "stuck-consumer": link("Show its consumers", ["queues", queue], { vhost }),
-    paused: button("Resume", () => perform(resume)),
-    "dead-letters": link("Show them", ["queues", queue, kind], { vhost }),
+    full: link(view, "Show its limits", ["queues", queue], { vhost }),
+    dropping: link(view, "Show its limits", ["queues", queue], { vhost }),
+    "stuck-consumer": link(view, "Show its consumers", ["queues", queue], { vhost }),
+    paused: button("Resume", () => perform(view, resume)),
+    "dead-letters": link(view, "Show them", ["queues", queue, kind], { vhost }),
   }[kind];
 }

@@ -2,10 +2,10 @@
 
 import { h, svg } from "../dom.js";
 import { shortened } from "../format.js";
-import { url, withParams } from "../route.js";
 import { note } from "../widgets.js";
 
 /**
+ * @typedef {import("../route.js").View} View
  * @typedef {import("../types.js").Exchange} Exchange
  * @typedef {{ name: string, exchange?: Exchange, column: number, y: number }} Box
  * @typedef {{ from: Box, to: Box, labels: string[], isAlternate: boolean }} Edge
@@ -16,12 +16,13 @@ const BOXES_MAX = 80;
 const [WIDTH, HEIGHT, COLUMN, ROW] = [190, 32, 368, 48];
 
 /**
+ * @param {View} view
  * @param {Exchange[]} exchanges
  * @param {Exchange[]} roots Drawn with everything that their bindings lead to.
  * @param {{ queues: string[], exchanges: string[] } | null} route Highlighted.
  * @returns {HTMLElement}
  */
-export function graph(exchanges, roots, route) {
+export function graph(view, exchanges, roots, route) {
   const { boxes, edges, isTruncated } = layout(exchanges, roots);
   const width = Math.max(0, ...boxes.map((box) => box.column)) * COLUMN + WIDTH + 4;
   const height = Math.max(0, ...boxes.map((box) => box.y + HEIGHT)) + 4;
@@ -36,7 +37,9 @@ export function graph(exchanges, roots, route) {
       "aria-label": "Routing graph",
     },
     edges.map(drawEdge),
-    boxes.map((box) => drawBox(box, Boolean((box.exchange ? route?.exchanges : route?.queues)?.includes(box.name)))),
+    boxes.map((box) =>
+      drawBox(view, box, Boolean((box.exchange ? route?.exchanges : route?.queues)?.includes(box.name))),
+    ),
   );
   return h(
     "div",
@@ -130,15 +133,16 @@ function drawEdge({ from, to, labels, isAlternate }, index, edges) {
 }
 
 /**
+ * @param {View} view
  * @param {Box} box
  * @param {boolean} isOnRoute
  * @returns {SVGElement}
  */
-function drawBox({ name, exchange, column, y }, isOnRoute) {
+function drawBox(view, { name, exchange, column, y }, isOnRoute) {
   const kind = exchange?.kind ?? "queue";
   return svg(
     "a",
-    { href: exchange ? withParams({ exchange: name }) : url(["queues", name]), class: isOnRoute && "good" },
+    { href: exchange ? view.withParams({ exchange: name }) : view.url(["queues", name]), class: isOnRoute && "good" },
     svg("title", {}, `${name} (${kind})`),
     svg("rect", { x: column * COLUMN, y, width: WIDTH, height: HEIGHT, rx: exchange ? HEIGHT / 2 : 3 }),
     svg("text", { x: column * COLUMN + 12, y: y + 21 }, shortened(name, 17)),

@@ -4,48 +4,51 @@ import { save } from "../actions.js";
 import { ApiError, get } from "../api.js";
 import { h } from "../dom.js";
 import { bytes, time } from "../format.js";
-import { params, url, withParams } from "../route.js";
 import { alert, badge, button, link, note, pairs, section, tabs } from "../widgets.js";
 import { redrive } from "./dead-letters.js";
 import { browse, operations, shownId } from "./messages.js";
 
-/** @typedef {import("./messages.js").Message} Message */
+/**
+ * @typedef {import("../route.js").View} View
+ * @typedef {import("./messages.js").Message} Message
+ */
 
 const SHOWN_BYTES_MAX = 64 * 1024;
 const COPIES_SHOWN_MAX = 20;
 
 /**
+ * @param {View} view
  * @param {import("../types.js").Queue} queue
  * @param {string} id
  * @returns {Promise<import("../dom.js").Child[]>}
  */
-export async function messageTab({ name }, id) {
+export async function messageTab(view, { name }, id) {
   /** @type {Message | null} */
-  const message = await get(["queues", name, "messages", id]).catch((error) => {
+  const message = await get(view, ["queues", name, "messages", id]).catch((error) => {
     if (error instanceof ApiError && error.status === 404) return null;
     throw error;
   });
   if (!message)
-    return [alert("info", `Message ${id} is not in this queue. `, link("See its trace", ["trace"], { id }), ".")];
+    return [alert("info", `Message ${id} is not in this queue. `, link(view, "See its trace", ["trace"], { id }), ".")];
   const { dead, dead_letter: origin, message_id, copy_id } = message;
   const { headers: _, ...properties } = message.properties ?? {};
-  const copies = message.has_copies ? (await browse(name, { message_id }, COPIES_SHOWN_MAX)).messages : [];
+  const copies = message.has_copies ? (await browse(view, name, { message_id }, COPIES_SHOWN_MAX)).messages : [];
   const isDeadLetter = Boolean(dead || origin);
   return [
     h(
       "div",
       { class: "row" },
       h("h2", {}, `Message ${shownId(message)} `, badge(message.state)),
-      link("See its trace", ["trace"], { id: message_id }),
-      isDeadLetter && button("Redrive", () => redrive(name, 1, { message_ids: [copy_id] })),
-      operations(name, async () => [copy_id]),
+      link(view, "See its trace", ["trace"], { id: message_id }),
+      isDeadLetter && button("Redrive", () => redrive(view, name, 1, { message_ids: [copy_id] })),
+      operations(view, name, async () => [copy_id]),
     ),
     copies.length > 1 &&
       tabs(
         "Copies",
         copies.map((copy) => [
           copy.dead_letter ? `Copy from ${copy.dead_letter.origin_queue}` : `Copy ${copy.copy_id}`,
-          url(["queues", name, "messages", copy.copy_id]),
+          view.url(["queues", name, "messages", copy.copy_id]),
           copy.copy_id === copy_id,
         ]),
       ),
@@ -63,7 +66,7 @@ export async function messageTab({ name }, id) {
           ["First error", message.first_error],
           ["Last error", message.last_error ?? origin?.last_error],
           ["Dead-lettered for", (dead ?? origin)?.reason],
-          ["Dead-lettered from", origin && link(origin.origin_queue, ["queues", origin.origin_queue])],
+          ["Dead-lettered from", origin && link(view, origin.origin_queue, ["queues", origin.origin_queue])],
           ["Exchange", message.exchange],
           ["Routing key", message.routing_key],
           ["Priority", message.priority],
@@ -74,7 +77,7 @@ export async function messageTab({ name }, id) {
       ),
       headersSection(message),
     ),
-    bodySection(message, message_id),
+    bodySection(view, message, message_id),
   ];
 }
 
@@ -103,11 +106,12 @@ export function entries(fields, texts = {}) {
 }
 
 /**
+ * @param {View} view
  * @param {Pick<Message, "body" | "body_base64">} message
  * @param {string} fileName Of a download, without its extension.
  * @returns {HTMLElement}
  */
-export function bodySection({ body, body_base64 = "" }, fileName) {
+export function bodySection(view, { body, body_base64 = "" }, fileName) {
   const raw =
     body === undefined
       ? Uint8Array.from(atob(body_base64), (byte) => byte.charCodeAt(0))
@@ -118,7 +122,7 @@ export function bodySection({ body, body_base64 = "" }, fileName) {
   if (body !== undefined && head.length === raw.length && isJson(body)) formats.set("JSON", () => indented(body));
   if (body !== undefined) formats.set("Text", () => new TextDecoder().decode(head));
   formats.set("Hex", () => hexDump(head));
-  const [chosen, render] = [...formats].find(([format]) => format === params().get("as")) ?? [...formats][0];
+  const [chosen, render] = [...formats].find(([format]) => format === view.params.get("as")) ?? [...formats][0];
   const download = () => save(`${fileName}.bin`, raw);
   return h(
     "section",
@@ -126,7 +130,7 @@ export function bodySection({ body, body_base64 = "" }, fileName) {
     h("div", { class: "row" }, h("h2", {}, `Body (${bytes(raw.length)})`), button("Download", download)),
     tabs(
       "Body format",
-      [...formats.keys()].map((format) => [format, withParams({ as: format }), format === chosen]),
+      [...formats.keys()].map((format) => [format, view.withParams({ as: format }), format === chosen]),
     ),
     h("pre", { id: "body", class: chosen, tabindex: 0 }, render()),
     head.length < raw.length && note(`Only the first ${bytes(head.length)} are shown.`),

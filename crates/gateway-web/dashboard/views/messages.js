@@ -4,10 +4,10 @@ import { ask, errorText, notify, sentence } from "../actions.js";
 import { get, isUnknown, now, request } from "../api.js";
 import { h } from "../dom.js";
 import { age, bytes, count, duration, number, shortened, time } from "../format.js";
-import { params, vhost, withParams } from "../route.js";
 import { badge, button, filters, link, skippedAlerts, table } from "../widgets.js";
 
 /**
+ * @typedef {import("../route.js").View} View
  * @typedef {import("../types.js").Message & { copy_id: string, has_copies: boolean,
  *   properties?: { headers?: Record<string, unknown> } | null }} Message
  * @typedef {{ messages: Message[], next: number | null, skipped_shards?: number[] }} Page `next` is null at the end.
@@ -21,15 +21,16 @@ const API_PAGE_SIZE_MAX = 1_000;
 const FILTERS = ["state", "header", "group", "origin_queue", "reason", "error", "without_error"];
 
 /**
+ * @param {View} view
  * @param {string} queue
  * @param {Params} filter
  * @param {number} wanted
  * @returns {Promise<Page>}
  */
-export async function browse(queue, filter, wanted) {
+export async function browse(view, queue, filter, wanted) {
   /** @type {Page} */
   const found = { messages: [], next: null };
-  for await (const { messages, next, skipped_shards } of pages(queue, filter, wanted)) {
+  for await (const { messages, next, skipped_shards } of pages(view, queue, filter, wanted)) {
     found.messages.push(...messages);
     found.skipped_shards = [found.skipped_shards ?? [], skipped_shards ?? []].flat();
     found.next = next;
@@ -39,29 +40,32 @@ export async function browse(queue, filter, wanted) {
 }
 
 /**
+ * @param {View} view
  * @param {string} queue
  * @param {Params} filter
  * @param {number} wanted
  * @returns {Promise<string[]>} The copy ids of the first messages that match.
  */
-export async function copyIds(queue, filter, wanted) {
+export async function copyIds(view, queue, filter, wanted) {
   const ids = [];
-  for await (const { messages } of pages(queue, filter, wanted)) ids.push(...messages.map(({ copy_id }) => copy_id));
+  for await (const { messages } of pages(view, queue, filter, wanted))
+    ids.push(...messages.map(({ copy_id }) => copy_id));
   return ids;
 }
 
 /**
+ * @param {View} view
  * @param {string} queue
  * @param {Params} filter
  * @param {number} wanted
  * @returns {AsyncGenerator<Page>}
  */
-async function* pages(queue, filter, wanted) {
-  const values = { vhost: vhost(), skip_unavailable: true, ...filter };
+async function* pages(view, queue, filter, wanted) {
+  const values = { skip_unavailable: true, ...filter };
   for (let [from, left] = [filter.from, wanted]; left > 0; ) {
     const limit = Math.min(left, API_PAGE_SIZE_MAX);
     /** @type {Page} */
-    const page = await get(["queues", queue, "messages"], { ...values, from, limit });
+    const page = await get(view, ["queues", queue, "messages"], { ...values, from, limit });
     yield page;
     if (!page.next) return;
     [from, left] = [page.next, left - page.messages.length];
@@ -69,14 +73,16 @@ async function* pages(queue, filter, wanted) {
 }
 
 /**
+ * @param {View} view
  * @param {import("../types.js").Queue} queue
  * @returns {Promise<import("../dom.js").Child[]>}
  */
-export async function messagesTab({ name, counts }) {
-  const filter = Object.fromEntries(FILTERS.map((key) => [key, params().get(key)]));
+export async function messagesTab(view, { name, counts }) {
+  const filter = Object.fromEntries(FILTERS.map((key) => [key, view.params.get(key)]));
   const { state, header, group, origin_queue, reason, error } = filter;
-  const from = params().get("from");
+  const from = view.params.get("from");
   const form = filters(
+    view,
     [
       { name: "state", label: "State", value: state, options: ["", "ready", "delayed", "leased", "dead"] },
       { name: "header", label: "Header", value: header, hint: "name=value" },
@@ -86,17 +92,21 @@ export async function messagesTab({ name, counts }) {
     "Filter",
   );
   if (header && !header.includes("=")) return [h("section", {}, form, h("p", {}, "Write the header as name=value."))];
-  const { messages, next, skipped_shards } = await browse(name, { ...filter, from, body: true }, PAGE_SIZE);
+  const { messages, next, skipped_shards } = await browse(view, name, { ...filter, from, body: true }, PAGE_SIZE);
   const hasPages = Boolean(from || next);
   const selected = async () => {
     const ids = (/** @type {string} */ state) => checkboxes(`tbody input${state}`).map((box) => box.value);
     const [all] = checkboxes("#select-all");
     if (!hasPages || !all?.checked) return ids(":checked");
     const excluded = all.indeterminate ? ids(":not(:checked)") : [];
-    const matching = await copyIds(name, filter, counts.ready + counts.delayed + counts.leased + counts.dead);
+    const matching = await copyIds(view, name, filter, counts.ready + counts.delayed + counts.leased + counts.dead);
     return matching.filter((id) => !excluded.includes(id));
   };
-  const clear = h("a", { href: withParams({ reason: null, error: null, without_error: null, from: null }) }, "Clear");
+  const clear = h(
+    "a",
+    { href: view.withParams({ reason: null, error: null, without_error: null, from: null }) },
+    "Clear",
+  );
   const where = skipped_shards?.length ? " in the other partitions" : "";
   return [
     h("div", {}, skippedAlerts(skipped_shards)),
@@ -113,29 +123,30 @@ export async function messagesTab({ name, counts }) {
           ". ",
           clear,
         ),
-      table(messages, (message) => message.copy_id, `No messages match${where}.`, columns(name, messages)),
+      table(messages, (message) => message.copy_id, `No messages match${where}.`, columns(view, name, messages)),
     ),
     h(
       "div",
       { class: "row" },
-      messages.length > 0 && operations(name, selected),
-      from && h("a", { href: withParams({ from: null }) }, "First page"),
-      next && h("a", { href: withParams({ from: next }) }, "Next page"),
+      messages.length > 0 && operations(view, name, selected),
+      from && h("a", { href: view.withParams({ from: null }) }, "First page"),
+      next && h("a", { href: view.withParams({ from: next }) }, "Next page"),
       hasPages && h("span", { class: "muted" }, "Select all includes the other pages."),
     ),
   ];
 }
 
 /**
+ * @param {View} view
  * @param {string} queue
  * @param {Message[]} messages
  * @returns {import("../widgets.js").Column<Message>[]} Those in which any of the messages has a value.
  */
-function columns(queue, messages) {
+function columns(view, queue, messages) {
   const selectAll = h("input", {
     type: "checkbox",
     id: "select-all",
-    key: location.hash,
+    key: view.hash,
     "aria-label": "Select all",
     onchange: toggleAll,
   });
@@ -151,7 +162,7 @@ function columns(queue, messages) {
           onchange: updateSelectAll,
         }),
     ],
-    ["Id", (message) => link(shownId(message), ["queues", queue, "messages", message.copy_id])],
+    ["Id", (message) => link(view, shownId(message), ["queues", queue, "messages", message.copy_id])],
     ["State", (message) => badge(message.state)],
     ["Published", (message) => `${age(message.published_at_ms)} ago`, "number"],
     [
@@ -160,7 +171,8 @@ function columns(queue, messages) {
     ],
     [
       "Origin",
-      ({ dead_letter: letter }) => letter && link(shortened(letter.origin_queue, 30), ["queues", letter.origin_queue]),
+      ({ dead_letter: letter }) =>
+        letter && link(view, shortened(letter.origin_queue, 30), ["queues", letter.origin_queue]),
     ],
     ["Failed attempts", (message) => message.attempts || null, "number"],
     ["Group", ({ group }) => group && shortened(group, 30)],
@@ -180,32 +192,34 @@ export function shownId(message) {
 }
 
 /**
+ * @param {View} view
  * @param {string} queue
  * @param {() => Promise<string[]>} chosen Returns the copy ids.
  * @returns {HTMLElement[]} A button for each operation.
  */
-export function operations(queue, chosen) {
+export function operations(view, queue, chosen) {
   return [
-    operation(queue, chosen, "Run now", "reschedule-messages", (messages) => ({
+    operation(view, queue, chosen, "Run now", "reschedule-messages", (messages) => ({
       title: `Run ${messages} now?`,
       text: "A delayed message becomes ready at once.",
     })),
-    operation(queue, chosen, "Move", "move-messages", (messages) => ({
+    operation(view, queue, chosen, "Move", "move-messages", (messages) => ({
       title: `Move ${messages}?`,
       fields: [{ name: "to", label: "To queue", required: true }],
     })),
-    deleteButton(queue, chosen),
+    deleteButton(view, queue, chosen),
   ];
 }
 
 /**
+ * @param {View} view
  * @param {string} queue
  * @param {() => Promise<string[]>} chosen
  * @param {string} [which] Sentences that describe the messages.
  * @returns {HTMLElement}
  */
-export function deleteButton(queue, chosen, which = "") {
-  return operation(queue, chosen, "Delete", "delete-messages", (messages) => ({
+export function deleteButton(view, queue, chosen, which = "") {
+  return operation(view, queue, chosen, "Delete", "delete-messages", (messages) => ({
     title: `Delete ${messages}?`,
     text: `${which}This cannot be undone.`,
     isDestructive: true,
@@ -214,6 +228,7 @@ export function deleteButton(queue, chosen, which = "") {
 
 /**
  * The messages are listed before the question, so that the operation applies to exactly those that it counts.
+ * @param {View} view
  * @param {string} queue
  * @param {() => Promise<string[]>} chosen
  * @param {string} label
@@ -221,40 +236,38 @@ export function deleteButton(queue, chosen, which = "") {
  * @param {(messages: string) => Omit<import("../actions.js").Action, "submit" | "run">} describe
  * @returns {HTMLElement}
  */
-function operation(queue, chosen, label, route, describe) {
+function operation(view, queue, chosen, label, route, describe) {
   const open = async () => {
-    const view = location.hash;
     const ids = await chosen();
-    if (view !== location.hash || document.querySelector("dialog")) return;
-    if (!ids.length) return notify("warning", ["Select messages first."]);
-    ask({
+    if (!ids.length) return notify(view, "warning", ["Select messages first."]);
+    ask(view, {
       ...describe(count(ids.length, "message")),
       submit: label,
-      run: (values) => inBatches(["queues", queue, route], ids, values),
+      run: (values) => inBatches(view, ["queues", queue, route], ids, values),
     });
   };
   return button(
     label,
-    () => open().catch((error) => notify("danger", [errorText(error)])),
+    () => open().catch((error) => notify(view, "danger", [errorText(error)])),
     label === "Delete" ? "danger" : undefined,
   );
 }
 
 /**
+ * @param {View} view
  * @param {string[]} path
  * @param {string[]} ids
  * @param {Record<string, string>} values
  * @returns {Promise<import("../dom.js").Child[]>} What was done, also if a later batch failed.
  */
-async function inBatches(path, ids, values) {
-  const inVhost = { vhost: vhost() };
+async function inBatches(view, path, ids, values) {
   const failures = [];
   let [sent, stopped] = [0, ""];
   try {
     while (sent < ids.length) {
       const message_ids = ids.slice(sent, sent + API_PAGE_SIZE_MAX);
       /** @type {{ results: { message?: string }[] }} A result with a message has failed. */
-      const { results } = await request("POST", path, inVhost, { ...values, message_ids });
+      const { results } = await request(view, "POST", path, {}, { ...values, message_ids });
       failures.push(...results.flatMap(({ message }) => message ?? []));
       sent += message_ids.length;
     }
@@ -263,7 +276,7 @@ async function inBatches(path, ids, values) {
     stopped = ` It stopped with ${isUnknown(error) ? "at most " : ""}${number(ids.length - sent)} left. ${errorText(error)}`;
   }
   if (failures.length === ids.length) throw new Error(failures[0]);
-  uncheckSelectAll();
+  if (view.isCurrent()) uncheckSelectAll();
   return [
     `Done for ${count(sent - failures.length, "message")}.`,
     failures.length > 0 && ` It failed for ${number(failures.length)}. ${sentence(failures[0])}`,

@@ -7,6 +7,7 @@ import { bytes, count, duration, number } from "../format.js";
 import { alert, badge, section, table } from "../widgets.js";
 
 /**
+ * @typedef {import("../route.js").View} View
  * @typedef {import("../types.js").Cluster} Cluster
  * @typedef {{ name: string, status: import("../types.js").NodeStatus, lag: number | null }} Row
  * @typedef {{ name: string, mem_used?: number, mem_limit?: number, mem_alarm?: boolean, disk_free?: number,
@@ -18,10 +19,13 @@ const LAG_MAX = 1_000;
 /** A standby that is further behind is reported, as by `cluster status`. */
 const STANDBY_BEHIND_MS_MAX = 30_000;
 
-/** @returns {Promise<Resources[]>} From the management API. None for a user without the role `monitor`. */
-export async function loadResources() {
+/**
+ * @param {View} view
+ * @returns {Promise<Resources[]>} From the management API. None for a user without the role `monitor`.
+ */
+export async function loadResources(view) {
   /** @type {{ answer: Resources[] } | null} */
-  const found = await call("GET", "api/nodes").catch(() => null);
+  const found = await call(view, "GET", "api/nodes").catch(() => null);
   return found?.answer ?? [];
 }
 

@@ -11,26 +11,30 @@ import { clusterProblems, loadResources, nodesSection } from "./nodes.js";
 import { loadPlacements, placementsSection, shardProblems } from "./placements.js";
 
 /**
+ * @typedef {import("../route.js").View} View
  * @typedef {import("../types.js").Cluster} Cluster
  * @typedef {import("../types.js").Overview & { findings: import("./findings.js").Finding[], findings_omitted: number }} Overview
  */
 
-/** @returns {Promise<import("../dom.js").Child[]>} */
-export async function overviewView() {
+/**
+ * @param {View} view
+ * @returns {Promise<import("../dom.js").Child[]>}
+ */
+export async function overviewView(view) {
   /** @type {[Cluster, import("./nodes.js").Resources[]]} */
-  const [cluster, resources] = await Promise.all([get(["cluster"]), loadResources()]);
+  const [cluster, resources] = await Promise.all([get(view, ["cluster"]), loadResources(view)]);
   /** @type {Overview | null} The counts need a leader; the nodes' status does not. */
-  const overview = cluster.leader ? await get(["overview"]) : null;
+  const overview = cluster.leader ? await get(view, ["overview"]) : null;
   const [history, events, placements] = await Promise.all([
-    charts(["history"], overview?.partial ? undefined : overview?.counts),
-    recentEvents(),
-    loadPlacements(),
+    charts(view, ["history"], overview?.partial ? undefined : overview?.counts),
+    recentEvents(view),
+    loadPlacements(view),
   ]);
   const problems = [
     ...clusterProblems(cluster),
     ...shardProblems(placements),
     ...(overview?.partial ? [partialAlert(overview.partial)] : []),
-    ...(overview ? queueProblems(overview) : []),
+    ...(overview ? queueProblems(view, overview) : []),
   ];
   return [
     h("h1", {}, "Overview"),
@@ -42,7 +46,7 @@ export async function overviewView() {
     overview && totals(overview),
     history,
     nodesSection(cluster, resources),
-    placementsSection(placements),
+    placementsSection(view, placements),
     events,
   ];
 }
@@ -66,10 +70,14 @@ function totals({ queues, counts, partial, with_dead_letters }) {
 }
 
 /**
+ * @param {View} view
  * @param {Overview} overview
  * @returns {HTMLElement[]}
  */
-function queueProblems({ findings, findings_omitted }) {
+function queueProblems(view, { findings, findings_omitted }) {
   const more = `Not shown: ${count(findings_omitted, "finding")}. "quorate cluster status --details" lists all.`;
-  return [...findings.map((finding) => findingAlert(finding)), ...(findings_omitted ? [alert("warning", more)] : [])];
+  return [
+    ...findings.map((finding) => findingAlert(view, finding)),
+    ...(findings_omitted ? [alert("warning", more)] : []),
+  ];
 }

@@ -7,6 +7,7 @@ import { bytes, count, duration, number } from "../format.js";
 import { alert, badge, button, table } from "../widgets.js";
 
 /**
+ * @typedef {import("../route.js").View} View
  * @typedef {{ node_id: string, node_name: string | null, role: string }} Replica
  * @typedef {{ shard: number, placement: string, partition: number, state: string, problem: string | null,
  *   repair: string | null, messages: number, bytes: number, replicas: Replica[] }} Shard
@@ -22,9 +23,12 @@ const TONES = { ok: "good", leader: "good", degraded: "warning", unavailable: "d
 /** @type {import("../widgets.js").Field} For the dialogs that declare a queue or an exchange. */
 export const PLACEMENT_FIELD = { name: "placement", label: "Placement (root: none)", hint: "by policy or vhost" };
 
-/** @returns {Promise<Placements | null>} Null for a user without the role `monitor`, and for an older leader. */
-export function loadPlacements() {
-  return get(["placements"]).catch(() => null);
+/**
+ * @param {View} view
+ * @returns {Promise<Placements | null>} Null for a user without the role `monitor`, and for an older leader.
+ */
+export function loadPlacements(view) {
+  return get(view, ["placements"]).catch(() => null);
 }
 
 /**
@@ -44,10 +48,11 @@ export function shardProblems(all) {
 }
 
 /**
+ * @param {View} view
  * @param {Placements | null} all
  * @returns {HTMLElement | null} Null if there are no placements.
  */
-export function placementsSection(all) {
+export function placementsSection(view, all) {
   if (!all?.placements.length) return null;
   const progress = `${all.rebalancing ? "Rebalancing: " : ""}${count(all.moves_left, "move")} left`;
   return h(
@@ -58,7 +63,7 @@ export function placementsSection(all) {
       { class: "row" },
       h("h2", {}, "Placements"),
       all.moves_left > 0 && h("span", { role: "status" }, progress),
-      !all.rebalancing && button("Rebalance", rebalance),
+      !all.rebalancing && button("Rebalance", () => rebalance(view)),
     ),
     all.running_move && h("p", { role: "status" }, moveText(all.running_move)),
     table(shardsOf(all), ({ shard }) => String(shard), "", [
@@ -101,14 +106,15 @@ function replicaCell({ node_id, node_name, role }, index) {
   return [index > 0 && ", ", node_name ?? node_id, ...marked];
 }
 
-function rebalance() {
-  ask({
+/** @param {View} view */
+function rebalance(view) {
+  ask(view, {
     title: "Rebalance the shards?",
     text: "Replicas and leaders move one at a time until the nodes have equal shares. A move copies the shard's messages.",
     submit: "Start",
     run: async () => {
       /** @type {{ moves_left: number }} */
-      const { moves_left } = await request("POST", ["cluster", "rebalance"]);
+      const { moves_left } = await request(view, "POST", ["cluster", "rebalance"]);
       return [
         moves_left ? `The rebalance has started, with ${count(moves_left, "move")}.` : "The shards are balanced.",
       ];

@@ -6,6 +6,7 @@ import { h } from "../dom.js";
 import { badge, button, link, note, section, table } from "../widgets.js";
 
 /**
+ * @typedef {import("../route.js").View} View
  * @typedef {import("../dom.js").Child} Child
  * @typedef {import("../types.js").Queue | import("../types.js").Exchange} Subject
  * @typedef {Record<"name" | "pattern" | "apply_to", string>
@@ -14,29 +15,32 @@ import { badge, button, link, note, section, table } from "../widgets.js";
 
 const APPLY_TO = ["all", "queues", "exchanges", "classic_queues", "quorum_queues", "streams"];
 
-/** @returns {Promise<Child[]>} */
-export async function policiesView() {
+/**
+ * @param {View} view
+ * @returns {Promise<Child[]>}
+ */
+export async function policiesView(view) {
   /** @type {{ policies: Policy[] }} */
-  const { policies } = await get(["policies"]);
+  const { policies } = await get(view, ["policies"]);
   policies.sort((a, b) => b.priority - a.priority);
   return [
     h(
       "div",
       { class: "row" },
       h("h1", {}, "Policies"),
-      button("New policy", () => edit(false)),
-      button("New operator policy", () => edit(true)),
+      button("New policy", () => edit(view, false)),
+      button("New operator policy", () => edit(view, true)),
     ),
     h(
       "section",
       {},
       note("Of the policies that match a queue or an exchange, only that with the highest priority applies."),
-      policyTable(policies, false),
+      policyTable(view, policies, false),
     ),
     section(
       "Operator policies",
       note("An operator policy caps the limits of declares and of policies."),
-      policyTable(policies, true),
+      policyTable(view, policies, true),
     ),
   ];
 }
@@ -63,22 +67,24 @@ export function withSource(subject, setting, value) {
 }
 
 /**
+ * @param {View} view
  * @param {Subject} subject
  * @returns {[string, Child][]}
  */
-export function policyPairs({ policy, operator_policy }) {
+export function policyPairs(view, { policy, operator_policy }) {
   return [
-    ["Policy", policy && link(policy, ["policies"])],
-    ["Operator policy", operator_policy && link(operator_policy, ["policies"])],
+    ["Policy", policy && link(view, policy, ["policies"])],
+    ["Operator policy", operator_policy && link(view, operator_policy, ["policies"])],
   ];
 }
 
 /**
+ * @param {View} view
  * @param {Policy[]} policies
  * @param {boolean} isOperator
  * @returns {HTMLElement}
  */
-function policyTable(policies, isOperator) {
+function policyTable(view, policies, isOperator) {
   const rows = policies.filter(({ operator }) => operator === isOperator);
   /** @type {(entry: [string, unknown]) => Child} */
   const line = ([key, value]) => h("div", {}, h("code", {}, `${key}: ${JSON.stringify(value)}`));
@@ -90,18 +96,19 @@ function policyTable(policies, isOperator) {
     ["Definition", ({ definition }) => Object.entries(definition).map(line), "text"],
     [
       "",
-      (it) => [button("Edit", () => edit(isOperator, it)), " ", button("Clear", () => clear(it), "danger")],
+      (it) => [button("Edit", () => edit(view, isOperator, it)), " ", button("Clear", () => clear(view, it), "danger")],
       "actions",
     ],
   ]);
 }
 
 /**
+ * @param {View} view
  * @param {boolean} operator
  * @param {Policy} [old]
  */
-function edit(operator, old) {
-  ask({
+function edit(view, operator, old) {
+  ask(view, {
     title: old ? `Edit the ${kindText(operator)} ${old.name}` : `New ${kindText(operator)}`,
     text: "It replaces a policy of the same name, and applies at once. A length limit or an expiry can delete messages.",
     fields: [
@@ -121,7 +128,7 @@ function edit(operator, old) {
     submit: "Save",
     run: async ({ name, pattern, apply_to, priority, definition }) => {
       const policy = { pattern, apply_to, priority: Number(priority), definition: parseDefinition(definition) };
-      await request("PUT", ["policies", old?.name ?? name.trim()], { operator }, policy);
+      await request(view, "PUT", ["policies", old?.name ?? name.trim()], { operator }, policy);
       return [`The ${kindText(operator)} is saved.`];
     },
   });
@@ -139,15 +146,20 @@ function parseDefinition(text) {
   }
 }
 
-/** @param {Policy} policy */
-function clear({ name, operator }) {
-  ask({
+/**
+ * @param {View} view
+ * @param {Policy} policy
+ */
+function clear(view, { name, operator }) {
+  ask(view, {
     title: `Clear the ${kindText(operator)} ${name}?`,
     text: "Its queues and exchanges get the next matching policy, or their declared settings.",
     submit: "Clear",
     isDestructive: true,
     run: () =>
-      request("DELETE", ["policies", name], { operator }).then(() => [`Cleared the ${kindText(operator)} ${name}.`]),
+      request(view, "DELETE", ["policies", name], { operator }).then(() => [
+        `Cleared the ${kindText(operator)} ${name}.`,
+      ]),
   });
 }
 

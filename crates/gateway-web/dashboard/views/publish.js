@@ -5,7 +5,10 @@ import { request } from "../api.js";
 import { parseCount, parseDuration, parsePairs } from "../format.js";
 import { link } from "../widgets.js";
 
-/** @typedef {{ message_id: string, unroutable: number[], duplicates: { state: string }[] }} Published */
+/**
+ * @typedef {import("../route.js").View} View
+ * @typedef {{ message_id: string, unroutable: number[], duplicates: { state: string }[] }} Published
+ */
 
 /** The AMQP properties that have a field. */
 const PROPERTIES = [
@@ -16,33 +19,39 @@ const PROPERTIES = [
   { name: "type", label: "Type" },
 ];
 
-/** @param {string} queue */
-export function publishToQueue(queue) {
-  publish(`Publish to ${queue}`, { queue }, [], null);
+/**
+ * @param {View} view
+ * @param {string} queue
+ */
+export function publishToQueue(view, queue) {
+  publish(view, `Publish to ${queue}`, { queue }, [], null);
 }
 
 /**
+ * @param {View} view
  * @param {string} exchange
  * @param {string | null} key The initial routing key.
  * @param {string | null} headers The initial headers.
  */
-export function publishToExchange(exchange, key, headers) {
+export function publishToExchange(view, exchange, key, headers) {
   const routing = [{ name: "routing_key", label: "Routing key", value: key }];
-  publish(`Publish to the exchange ${exchange}`, { exchange }, routing, headers);
+  publish(view, `Publish to the exchange ${exchange}`, { exchange }, routing, headers);
 }
 
 /**
+ * @param {View} view
  * @param {string} title
  * @param {{ queue: string } | { exchange: string }} target
  * @param {import("../widgets.js").Field[]} routing
  * @param {string | null} headers
  */
-function publish(title, target, routing, headers) {
-  ask({
+function publish(view, title, target, routing, headers) {
+  ask(view, {
     title,
     fields: [...routing, ...messageFields(headers)],
     submit: "Publish",
-    run: async (values) => report(await request("POST", ["publish"], {}, { ...target, ...messageOf(values) })),
+    run: async (values) =>
+      report(view, await request(view, "POST", ["publish"], {}, { ...target, ...messageOf(values) })),
   });
 }
 
@@ -83,11 +92,12 @@ export function messageOf({ routing_key, body, headers, delay, ttl, priority, gr
 }
 
 /**
+ * @param {View} view
  * @param {Published} published
  * @returns {import("../dom.js").Child[]} Throws for a dropped message, so that the dialog keeps it for another attempt.
  */
-function report({ message_id: id, unroutable, duplicates: [duplicate] }) {
-  const trace = link(id, ["trace"], { id });
+function report(view, { message_id: id, unroutable, duplicates: [duplicate] }) {
+  const trace = link(view, id, ["trace"], { id });
   if (duplicate) return ["Not published: it is a duplicate of ", trace, `, which is ${duplicate.state}.`];
   if (unroutable.length) throw new Error("The message was dropped as unroutable: no binding leads it to a queue");
   return ["Published ", trace, "."];

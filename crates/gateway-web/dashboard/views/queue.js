@@ -5,7 +5,6 @@ import { get, request } from "../api.js";
 import { charts } from "../chart.js";
 import { h } from "../dom.js";
 import { bytes, count, marked, number } from "../format.js";
-import { url } from "../route.js";
 import { alert, badge, button, link, partialAlert, tabs, tiles } from "../widgets.js";
 import { bindingsSection } from "./bindings.js";
 import { consumersSection } from "./consumers.js";
@@ -18,6 +17,7 @@ import { oldest, queueBadges, timeToDrain } from "./queues.js";
 import { editSettings, settingsSection } from "./settings.js";
 
 /**
+ * @typedef {import("../route.js").View} View
  * @typedef {import("../dom.js").Child} Child
  * @typedef {import("./queues.js").Summary} Health
  * @typedef {import("../types.js").Queue} Queue
@@ -31,14 +31,15 @@ const DELIVERY_LIMITS = new Map([
 ]);
 
 /**
+ * @param {View} view
  * @param {string} name
  * @param {string} [tab]
  * @param {string} [messageId]
  * @returns {Promise<Child[]>}
  */
-export async function queueView(name, tab = "", messageId = "") {
+export async function queueView(view, name, tab = "", messageId = "") {
   /** @type {Queue} */
-  const queue = await get(["queues", name]);
+  const queue = await get(view, ["queues", name]);
   const content = { messages: messageId ? messageTab : messagesTab, "dead-letters": deadLettersTab }[tab] ?? summaryTab;
   const deadLetters =
     queue.counts.dead && !queue.partial ? `Dead letters (${number(queue.counts.dead)})` : "Dead letters";
@@ -48,44 +49,45 @@ export async function queueView(name, tab = "", messageId = "") {
       { class: "row" },
       h("h1", {}, name, " ", ...queueBadges(queue)),
       queue.settings.placement && badge(`placement ${queue.settings.placement}`, "info"),
-      button("Publish", () => publishToQueue(name)),
-      button(queue.paused ? "Resume" : "Pause", () => setPaused(name, !queue.paused)),
-      button("Purge", () => purge(queue), "danger"),
-      button("Delete queue", () => remove(queue), "danger"),
+      button("Publish", () => publishToQueue(view, name)),
+      button(queue.paused ? "Resume" : "Pause", () => setPaused(view, name, !queue.paused)),
+      button("Purge", () => purge(view, queue), "danger"),
+      button("Delete queue", () => remove(view, queue), "danger"),
     ),
     tabs("Queue", [
-      ["Summary", url(["queues", name]), content === summaryTab],
-      ["Messages", url(["queues", name, "messages"]), tab === "messages"],
-      [deadLetters, url(["queues", name, "dead-letters"]), tab === "dead-letters"],
+      ["Summary", view.url(["queues", name]), content === summaryTab],
+      ["Messages", view.url(["queues", name, "messages"]), tab === "messages"],
+      [deadLetters, view.url(["queues", name, "dead-letters"]), tab === "dead-letters"],
     ]),
-    ...(await content(queue, messageId)),
+    ...(await content(view, queue, messageId)),
   ];
 }
 
 /**
+ * @param {View} view
  * @param {Queue} queue
  * @returns {Promise<Child[]>}
  */
-async function summaryTab(queue) {
+async function summaryTab(view, queue) {
   const { name } = queue;
   /** @type {[{ obstacles: { kind: string, message: string }[] }, Health, ...Child[]]} */
   const [{ obstacles }, health, ...sections] = await Promise.all([
-    get(["queues", name, "explain"]),
-    get(["queues", name, "summary"]),
-    charts(["queues", name, "history"], queue.partial ? undefined : queue.counts),
-    consumersSection(queue),
-    bindingsSection(name),
+    get(view, ["queues", name, "explain"]),
+    get(view, ["queues", name, "summary"]),
+    charts(view, ["queues", name, "history"], queue.partial ? undefined : queue.counts),
+    consumersSection(view, queue),
+    bindingsSection(view, name),
   ]);
   // The findings and these counts come from one node, so they agree also while a partition does not answer.
   const { counts, partial } = health;
-  const changeLimit = () => button("Change the limit", () => editSettings(queue));
+  const changeLimit = () => button("Change the limit", () => editSettings(view, queue));
   /** @type {Record<string, Child>} In place of the links to this page. */
   const actions = { full: changeLimit(), dropping: changeLimit(), "stuck-consumer": null };
   // A finding replaces the obstacle of its kind, and a dead-letter queue needs no consumer.
   const covered = health.findings.map(({ kind }) => (kind === "dead-letters" && !counts.leased ? "no-consumer" : kind));
   const explanation = [
     ...(partial ? [partialAlert(partial)] : []),
-    ...health.findings.map((finding) => findingAlert(finding, actions[finding.kind])),
+    ...health.findings.map((finding) => findingAlert(view, finding, actions[finding.kind])),
     ...obstacles
       .filter(({ kind }) => !covered.includes(kind))
       .map(({ kind, message }) => {
@@ -94,7 +96,7 @@ async function summaryTab(queue) {
       }),
   ];
   /** @type {(state: "ready" | "delayed" | "leased" | "dead") => HTMLElement} */
-  const inState = (state) => link(marked(counts[state], partial), ["queues", name, "messages"], { state });
+  const inState = (state) => link(view, marked(counts[state], partial), ["queues", name, "messages"], { state });
   return [
     h("div", { id: "explanation" }, explanation.length ? explanation : alert("good", "Nothing blocks delivery.")),
     tiles([
@@ -108,7 +110,7 @@ async function summaryTab(queue) {
       ...limitTiles(queue),
     ]),
     ...sections,
-    settingsSection(queue, health.queue_type),
+    settingsSection(view, queue, health.queue_type),
   ];
 }
 
@@ -122,24 +124,28 @@ function limitTiles({ settings }) {
 }
 
 /**
+ * @param {View} view
  * @param {string} name
  * @param {boolean} isPaused
  */
-function setPaused(name, isPaused) {
-  perform(async () => {
-    await request("POST", ["queues", name, isPaused ? "pause" : "resume"]);
+function setPaused(view, name, isPaused) {
+  perform(view, async () => {
+    await request(view, "POST", ["queues", name, isPaused ? "pause" : "resume"]);
     return [isPaused ? "The queue is paused. It accepts messages and delivers none." : "The queue delivers again."];
   });
 }
 
-/** @param {Queue} queue */
-function purge({ name, counts, partial }) {
+/**
+ * @param {View} view
+ * @param {Queue} queue
+ */
+function purge(view, { name, counts, partial }) {
   const choices = new Map([
     [`Ready and delayed: ${messages(counts.ready + counts.delayed, partial)}`, ["ready", "delayed"]],
     [`Dead: ${messages(counts.dead, partial)}`, ["dead"]],
     [`All of these: ${messages(counts.ready + counts.delayed + counts.dead, partial)}`, ["ready", "delayed", "dead"]],
   ]);
-  ask({
+  ask(view, {
     title: `Purge ${name}?`,
     text: "This cannot be undone. Messages that arrive before you confirm are deleted too. Leased messages stay.",
     fields: [{ name: "choice", label: "Delete", options: [...choices.keys()] }],
@@ -147,16 +153,19 @@ function purge({ name, counts, partial }) {
     isDestructive: true,
     run: async ({ choice }) => {
       /** @type {{ purged: number }} */
-      const { purged } = await request("POST", ["queues", name, "purge"], {}, { states: choices.get(choice) });
+      const { purged } = await request(view, "POST", ["queues", name, "purge"], {}, { states: choices.get(choice) });
       return [`Purged ${count(purged, "message")}.`];
     },
   });
 }
 
-/** @param {Queue} queue */
-function remove({ name, counts, settings, partial }) {
+/**
+ * @param {View} view
+ * @param {Queue} queue
+ */
+function remove(view, { name, counts, settings, partial }) {
   const stored = counts.ready + counts.delayed + counts.leased + counts.dead;
-  ask({
+  ask(view, {
     title: `Delete ${name}?`,
     text: `This deletes ${messages(stored, partial)} and cancels ${count(counts.consumers, "consumer")}. It cannot be undone.`,
     submit: "Delete queue",
@@ -165,8 +174,8 @@ function remove({ name, counts, settings, partial }) {
       // A placed queue cannot be checked and deleted in one step.
       const if_empty = stored === 0 && !settings.placement;
       /** @type {{ deleted: number, partial?: import("../types.js").Partial }} */
-      const done = await request("DELETE", ["queues", name], { if_empty });
-      location.assign(url(["queues"]));
+      const done = await request(view, "DELETE", ["queues", name], { if_empty });
+      if (view.isCurrent()) location.assign(view.url(["queues"]));
       return [`Deleted the queue with ${messages(done.deleted, done.partial)}.`];
     },
   });

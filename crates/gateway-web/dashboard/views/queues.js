@@ -4,12 +4,12 @@ import { ask } from "../actions.js";
 import { get, request } from "../api.js";
 import { h } from "../dom.js";
 import { age, bytes, count, duration, marked, number, rate } from "../format.js";
-import { params, withParams } from "../route.js";
 import { badge, button, filters, link, partialAlert, table } from "../widgets.js";
 import { findingTone } from "./findings.js";
 import { PLACEMENT_FIELD } from "./placements.js";
 
 /**
+ * @typedef {import("../route.js").View} View
  * @typedef {object} Summary
  * @property {string} name
  * @property {boolean} paused
@@ -28,15 +28,18 @@ import { PLACEMENT_FIELD } from "./placements.js";
 
 const PAGE_SIZE = 50;
 
-/** @returns {Promise<import("../dom.js").Child[]>} */
-export async function queuesView() {
+/**
+ * @param {View} view
+ * @returns {Promise<import("../dom.js").Child[]>}
+ */
+export async function queuesView(view) {
   const [search, sort, from] = [
-    params().get("search"),
-    params().get("sort") ?? "name",
-    Number(params().get("from")) || 0,
+    view.params.get("search"),
+    view.params.get("sort") ?? "name",
+    Number(view.params.get("from")) || 0,
   ];
   /** @type {{ total: number, queues: Summary[] }} */
-  const { total, queues } = await get(["queue-summaries"], { search, sort, offset: from, limit: PAGE_SIZE });
+  const { total, queues } = await get(view, ["queue-summaries"], { search, sort, offset: from, limit: PAGE_SIZE });
   /**
    * @param {string} title
    * @param {string} key
@@ -46,7 +49,7 @@ export async function queuesView() {
   const sortable = (title, key, first = "-") => {
     const arrow = { [key]: " ↑", [`-${key}`]: " ↓" }[sort];
     const next = arrow ? `${sort === key ? "-" : ""}${key}` : first + key;
-    return h("a", { href: withParams({ sort: next, from: null }) }, title, arrow);
+    return h("a", { href: view.withParams({ sort: next, from: null }) }, title, arrow);
   };
   /**
    * @param {string} title
@@ -69,14 +72,19 @@ export async function queuesView() {
     ],
   ];
   return [
-    h("div", { class: "row" }, h("h1", {}, "Queues"), button("New queue", declare)),
+    h(
+      "div",
+      { class: "row" },
+      h("h1", {}, "Queues"),
+      button("New queue", () => declare(view)),
+    ),
     worst && partialAlert(worst),
     h(
       "section",
       { class: "dense" },
-      filters([{ name: "search", label: "Search", type: "search", value: search, hint: "part of a name" }], null),
+      filters(view, [{ name: "search", label: "Search", type: "search", value: search, hint: "part of a name" }], null),
       table(queues, ({ name }) => name, search ? "No queue matches the search." : "This vhost has no queues.", [
-        [sortable("Name", "name", ""), ({ name }) => link(name, ["queues", name]), "text"],
+        [sortable("Name", "name", ""), ({ name }) => link(view, name, ["queues", name]), "text"],
         ["State", state, "badges"],
         ...optional.filter(([, cell]) => queues.some(cell)),
         counted("Ready", "ready"),
@@ -100,8 +108,8 @@ export async function queuesView() {
           { class: "muted" },
           `${number(from + 1)} to ${number(from + queues.length)} of ${count(total, "queue")}`,
         ),
-      from > 0 && h("a", { href: withParams({ from: Math.max(0, from - PAGE_SIZE) }) }, "Previous"),
-      from + PAGE_SIZE < total && h("a", { href: withParams({ from: from + PAGE_SIZE }) }, "Next"),
+      from > 0 && h("a", { href: view.withParams({ from: Math.max(0, from - PAGE_SIZE) }) }, "Previous"),
+      from + PAGE_SIZE < total && h("a", { href: view.withParams({ from: from + PAGE_SIZE }) }, "Next"),
     ),
   ];
 }
@@ -143,16 +151,23 @@ function state(queue) {
   return badges.length ? badges : [badge("ok", "good")];
 }
 
-function declare() {
-  ask({
+/** @param {View} view */
+function declare(view) {
+  ask(view, {
     title: "New queue",
     fields: [{ name: "name", label: "Name", required: true }, PLACEMENT_FIELD],
     submit: "Create",
     run: async (values) => {
       const name = values.name.trim();
       /** @type {{ created: boolean }} */
-      const { created } = await request("PUT", ["queues", name], {}, { placement: values.placement.trim() || null });
-      return ["Queue ", link(name, ["queues", name]), created ? " was created." : " already exists."];
+      const { created } = await request(
+        view,
+        "PUT",
+        ["queues", name],
+        {},
+        { placement: values.placement.trim() || null },
+      );
+      return ["Queue ", link(view, name, ["queues", name]), created ? " was created." : " already exists."];
     },
   });
 }

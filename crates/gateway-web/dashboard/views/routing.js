@@ -4,7 +4,6 @@ import { ask } from "../actions.js";
 import { get, request } from "../api.js";
 import { h } from "../dom.js";
 import { count, duration, number, parseDuration } from "../format.js";
-import { params, url, withParams } from "../route.js";
 import { alert, button, filters, link, note, pairs, section, table } from "../widgets.js";
 import { bindingsTable, DEFAULT_EXCHANGE } from "./bindings.js";
 import { graph } from "./graph.js";
@@ -12,30 +11,45 @@ import { PLACEMENT_FIELD } from "./placements.js";
 import { policyPairs, withSource } from "./policies.js";
 import { publishToExchange } from "./publish.js";
 
-/** @typedef {import("../types.js").Exchange} Exchange */
+/**
+ * @typedef {import("../route.js").View} View
+ * @typedef {import("../types.js").Exchange} Exchange
+ */
 
 const ROWS_MAX = 200;
 const KINDS = ["direct", "topic", "fanout", "headers", "x-consistent-hash", "x-modulus-hash"];
 
-/** @returns {Promise<import("../dom.js").Child[]>} */
-export async function routingView() {
+/**
+ * @param {View} view
+ * @returns {Promise<import("../dom.js").Child[]>}
+ */
+export async function routingView(view) {
   /** @type {{ exchanges: Exchange[] }} */
-  const { exchanges } = await get(["exchanges"]);
+  const { exchanges } = await get(view, ["exchanges"]);
   if (!exchanges.length) {
     return [
-      h("div", { class: "row" }, h("h1", {}, "Routing"), button("New exchange", declare)),
+      h(
+        "div",
+        { class: "row" },
+        h("h1", {}, "Routing"),
+        button("New exchange", () => declare(view)),
+      ),
       h("section", {}, note("This vhost has no exchanges that you may see.")),
     ];
   }
-  const [key, header] = [params().get("key"), params().get("header")];
-  const chosen = exchanges.find(({ name }) => name === params().get("exchange"));
+  const [key, header] = [view.params.get("key"), view.params.get("header")];
+  const chosen = exchanges.find(({ name }) => name === view.params.get("exchange"));
   const isAsked = Boolean(key || header) || Boolean(chosen);
   const source = chosen ?? exchanges.reduce((most, it) => (it.bindings.length > most.bindings.length ? it : most));
   /** @type {{ queues: string[], exchanges: string[] } | null} */
   const route = isAsked
-    ? await get(["exchanges", source.name, "route"], { routing_key: key, header: header?.includes("=") && header })
+    ? await get(view, ["exchanges", source.name, "route"], {
+        routing_key: key,
+        header: header?.includes("=") && header,
+      })
     : null;
   const form = filters(
+    view,
     [
       { name: "exchange", label: "Exchange", value: source.name, options: exchanges.map(({ name }) => name) },
       { name: "key", label: "Routing key", value: key, hint: "order.placed.eu" },
@@ -52,46 +66,48 @@ export async function routingView() {
       "div",
       { class: "row" },
       h("h1", {}, "Routing"),
-      isAsked && link("Show all exchanges", ["routing"]),
-      button("New exchange", declare),
+      isAsked && link(view, "Show all exchanges", ["routing"]),
+      button("New exchange", () => declare(view)),
     ),
     h(
       "section",
       {},
       form,
-      h("div", { id: "route", role: "status" }, outcome(route?.queues)),
-      graph(exchanges, roots, route),
+      h("div", { id: "route", role: "status" }, outcome(view, route?.queues)),
+      graph(view, exchanges, roots, route),
     ),
-    chosen && settingsSection(chosen),
+    chosen && settingsSection(view, chosen),
     section(
       heading("Exchanges", exchanges.length),
       table(exchanges.slice(0, ROWS_MAX), ({ name }) => name, "", [
-        ["Name", ({ name }) => h("a", { href: withParams({ exchange: name }) }, name), "text"],
+        ["Name", ({ name }) => h("a", { href: view.withParams({ exchange: name }) }, name), "text"],
         ["Kind", ({ kind }) => kind],
-        ["Policy", ({ policy }) => policy && link(policy, ["policies"]), "text"],
+        ["Policy", ({ policy }) => policy && link(view, policy, ["policies"]), "text"],
         // Most publishes to the default exchange go straight to their queue, and are not counted.
         ["Received", ({ name, received }) => (name === DEFAULT_EXCHANGE ? "–" : number(received)), "number"],
         ["Unroutable", ({ unroutable }) => number(unroutable), "number"],
-        ["", actions, "actions"],
+        ["", (exchange) => actions(view, exchange), "actions"],
       ]),
     ),
-    bindingsTable(bindings, exchanges, { source: source.name }),
+    bindingsTable(view, bindings, exchanges, { source: source.name }),
   ];
 }
 
 /**
+ * @param {View} view
  * @param {Exchange} exchange
  * @returns {import("../dom.js").Child[]}
  */
-function actions(exchange) {
+function actions(view, exchange) {
   return [
-    button("Publish", () => publishToExchange(exchange.name, params().get("key"), params().get("header"))),
-    !exchange.name.startsWith("amq.") && button("Delete", () => remove(exchange), "danger"),
+    button("Publish", () => publishToExchange(view, exchange.name, view.params.get("key"), view.params.get("header"))),
+    !exchange.name.startsWith("amq.") && button("Delete", () => remove(view, exchange), "danger"),
   ];
 }
 
-function declare() {
-  ask({
+/** @param {View} view */
+function declare(view) {
+  ask(view, {
     title: "New exchange",
     fields: [
       { name: "name", label: "Name", required: true },
@@ -109,39 +125,43 @@ function declare() {
         placement: placement.trim() || null,
       };
       /** @type {{ created: boolean }} */
-      const { created } = await request("PUT", ["exchanges", name.trim()], {}, settings);
+      const { created } = await request(view, "PUT", ["exchanges", name.trim()], {}, settings);
       return [created ? `Created the exchange ${name}.` : `The exchange ${name} already exists.`];
     },
   });
 }
 
-/** @param {Exchange} exchange */
-function remove({ name, bindings }) {
-  ask({
+/**
+ * @param {View} view
+ * @param {Exchange} exchange
+ */
+function remove(view, { name, bindings }) {
+  ask(view, {
     title: `Delete the exchange ${name}?`,
     text: `This removes its ${count(bindings.length, "binding")}, and those that lead to it. Queues keep their messages.`,
     submit: "Delete",
     isDestructive: true,
     run: async () => {
-      await request("DELETE", ["exchanges", name]);
-      if (params().get("exchange") === name) location.replace(url(["routing"]));
+      await request(view, "DELETE", ["exchanges", name]);
+      if (view.isCurrent() && view.params.get("exchange") === name) location.replace(view.url(["routing"]));
       return [`Deleted the exchange ${name}.`];
     },
   });
 }
 
 /**
+ * @param {View} view
  * @param {Exchange} exchange
  * @returns {HTMLElement}
  */
-function settingsSection(exchange) {
+function settingsSection(view, exchange) {
   const { alternate_exchange, dedup_window_ms, dedup_max_ids, placement } = exchange.settings;
   return h(
     "section",
     {},
-    h("div", { class: "row" }, h("h2", {}, `Exchange ${exchange.name}`), actions(exchange)),
+    h("div", { class: "row" }, h("h2", {}, `Exchange ${exchange.name}`), actions(view, exchange)),
     pairs([
-      ...policyPairs(exchange),
+      ...policyPairs(view, exchange),
       ["Placement", placement],
       ["Alternate exchange", withSource(exchange, "alternate_exchange", alternate_exchange || "none")],
       ["Dedup window (0: none)", withSource(exchange, "dedup_window_ms", duration(dedup_window_ms))],
@@ -151,13 +171,16 @@ function settingsSection(exchange) {
 }
 
 /**
+ * @param {View} view
  * @param {string[] | undefined} queues
  * @returns {HTMLElement}
  */
-function outcome(queues) {
+function outcome(view, queues) {
   if (!queues) return note("Type a routing key to see which queues would get the message. Nothing is published.");
   if (!queues.length) return alert("warning", "No queue would get this message.");
-  const links = queues.slice(0, ROWS_MAX).flatMap((name, index) => [index > 0 && ", ", link(name, ["queues", name])]);
+  const links = queues
+    .slice(0, ROWS_MAX)
+    .flatMap((name, index) => [index > 0 && ", ", link(view, name, ["queues", name])]);
   return alert(
     "good",
     `${count(queues.length, "queue")} would get this message: `,

@@ -4,12 +4,12 @@ import { ask, perform, sentence } from "../actions.js";
 import { get, now, request } from "../api.js";
 import { h } from "../dom.js";
 import { duration, number, parseDuration, time } from "../format.js";
-import { params, url, withParams } from "../route.js";
 import { alert, badge, button, filters, link, note, pairs, section, table, tiles } from "../widgets.js";
 import { bodySection, entries, headersSection } from "./message.js";
 import { messageFields, messageOf } from "./publish.js";
 
 /**
+ * @typedef {import("../route.js").View} View
  * @typedef {import("../dom.js").Child} Child
  * @typedef {import("../types.js").Schedule} Schedule
  * @typedef {import("../types.js").Occurrence} Occurrence
@@ -25,18 +25,32 @@ const COUNTS = [
   ["Missed", "missed"],
 ];
 
-/** @returns {Promise<Child[]>} */
-export async function schedulesView() {
-  const [search, last, from] = ["search", "last", "from"].map((name) => params().get(name));
+/**
+ * @param {View} view
+ * @returns {Promise<Child[]>}
+ */
+export async function schedulesView(view) {
+  const [search, last, from] = ["search", "last", "from"].map((name) => view.params.get(name));
   /** @type {{ schedules: Schedule[], next: string | null }} */
-  const { schedules, next } = await get(["schedules"], { search, refused: Boolean(last), from, limit: PAGE_SIZE });
+  const { schedules, next } = await get(view, ["schedules"], {
+    search,
+    refused: Boolean(last),
+    from,
+    limit: PAGE_SIZE,
+  });
   const ifEmpty = search || last || from ? "No schedule matches." : "This vhost has no schedules.";
   return [
-    h("div", { class: "row" }, h("h1", {}, "Schedules"), button("New schedule", add)),
+    h(
+      "div",
+      { class: "row" },
+      h("h1", {}, "Schedules"),
+      button("New schedule", () => add(view)),
+    ),
     h(
       "section",
       {},
       filters(
+        view,
         [
           { name: "search", label: "Search", type: "search", value: search, hint: "part of a name" },
           { name: "last", label: "Last occurrence", options: ["", "refused"], value: last },
@@ -44,8 +58,8 @@ export async function schedulesView() {
         null,
       ),
       table(schedules, ({ name }) => name, ifEmpty, [
-        ["Name", ({ name }) => link(name, ["schedules", name]), "text"],
-        ["Target", target, "text"],
+        ["Name", ({ name }) => link(view, name, ["schedules", name]), "text"],
+        ["Target", (schedule) => target(view, schedule), "text"],
         ["Timing", timing, "text"],
         ["Next", ({ next_ms: [ms], next_local: [local] }) => (ms ? h("span", { title: local }, until(ms)) : "–")],
         ["State", (schedule) => [state(schedule), refusal(schedule)], "text"],
@@ -55,28 +69,29 @@ export async function schedulesView() {
     h(
       "div",
       { class: "row" },
-      from && h("a", { href: withParams({ from: null }) }, "First page"),
-      next && h("a", { href: withParams({ from: next }) }, "Next page"),
+      from && h("a", { href: view.withParams({ from: null }) }, "First page"),
+      next && h("a", { href: view.withParams({ from: next }) }, "Next page"),
     ),
   ];
 }
 
 /**
+ * @param {View} view
  * @param {string} name
  * @returns {Promise<Child[]>}
  */
-export async function scheduleView(name) {
+export async function scheduleView(view, name) {
   /** @type {Schedule} */
-  const schedule = await get(["schedules", name]);
+  const schedule = await get(view, ["schedules", name]);
   const { paused, last, last_refused, next_ms, next_local } = schedule;
   return [
     h(
       "div",
       { class: "row" },
       h("h1", {}, name, " ", state(schedule)),
-      button("Run now", () => run(name)),
-      button(paused ? "Resume" : "Pause", () => setPaused(name, !paused)),
-      button("Delete schedule", () => remove(name), "danger"),
+      button("Run now", () => run(view, name)),
+      button(paused ? "Resume" : "Pause", () => setPaused(view, name, !paused)),
+      button("Delete schedule", () => remove(view, name), "danger"),
     ),
     refusal(schedule),
     tiles(COUNTS.map(([title, key]) => [title, number(schedule.counts[key])])),
@@ -86,7 +101,7 @@ export async function scheduleView(name) {
       section(
         "Definition",
         pairs([
-          ["Target", target(schedule)],
+          ["Target", target(view, schedule)],
           ["Timing", timing(schedule)],
           ["Skip if pending", schedule.skip_if_pending ? "yes" : "no"],
           ["Mandatory", schedule.exchange && (schedule.mandatory ? "yes" : "no")],
@@ -97,20 +112,21 @@ export async function scheduleView(name) {
         "Occurrences",
         pairs([
           ["Next", next_local.map((local, at) => `${local} (${until(next_ms[at])})`).join("\n") || "none"],
-          ["Last", last ? occurrence(last) : "none"],
-          ["Last refused", last?.result !== "refused" && last_refused && occurrence(last_refused)],
+          ["Last", last ? occurrence(view, last) : "none"],
+          ["Last refused", last?.result !== "refused" && last_refused && occurrence(view, last_refused)],
         ]),
       ),
     ),
-    ...messageSections(schedule),
+    ...messageSections(view, schedule),
   ];
 }
 
 /**
+ * @param {View} view
  * @param {Schedule} schedule
  * @returns {Child[]}
  */
-function messageSections({ name, message }) {
+function messageSections(view, { name, message }) {
   if (!message) return [note("Only the owner, and users who may read the target, see the message.")];
   const { headers: _, ...properties } = message.properties ?? {};
   const fields = pairs([
@@ -124,7 +140,7 @@ function messageSections({ name, message }) {
   ]);
   return [
     h("div", { class: "columns" }, section("Message", fields), headersSection(message)),
-    bodySection(message, name),
+    bodySection(view, message, name),
   ];
 }
 
@@ -147,11 +163,14 @@ function countColumn([title, key]) {
 }
 
 /**
+ * @param {View} view
  * @param {Schedule} schedule
  * @returns {HTMLElement}
  */
-function target({ queue, exchange }) {
-  return queue ? link(queue, ["queues", queue]) : h("span", {}, "exchange ", link(exchange, ["routing"], { exchange }));
+function target(view, { queue, exchange }) {
+  return queue
+    ? link(view, queue, ["queues", queue])
+    : h("span", {}, "exchange ", link(view, exchange, ["routing"], { exchange }));
 }
 
 /**
@@ -181,19 +200,21 @@ function until(ms) {
 }
 
 /**
+ * @param {View} view
  * @param {Occurrence} occurrence
  * @returns {HTMLElement}
  */
-function occurrence(occurrence) {
-  return h("span", {}, `${time(occurrence.at_ms)}\n`, outcome(occurrence));
+function occurrence(view, occurrence) {
+  return h("span", {}, `${time(occurrence.at_ms)}\n`, outcome(view, occurrence));
 }
 
 /**
+ * @param {View} view
  * @param {Occurrence} occurrence
  * @returns {Child[]}
  */
-function outcome({ result, message_id: id, error }) {
-  if (id) return ["Published ", link(id, ["trace"], { id }), "."];
+function outcome(view, { result, message_id: id, error }) {
+  if (id) return ["Published ", link(view, id, ["trace"], { id }), "."];
   const text = {
     pending: "Skipped: the previous message is not acked yet.",
     duplicate: "Skipped: the dedup id is known.",
@@ -203,8 +224,9 @@ function outcome({ result, message_id: id, error }) {
   return [text ?? result];
 }
 
-function add() {
-  ask({
+/** @param {View} view */
+function add(view) {
+  ask(view, {
     title: "New schedule",
     text: "Give either a cron expression or an interval.",
     fields: [
@@ -232,8 +254,8 @@ function add() {
       };
       const path = ["schedules", name.trim()];
       /** @type {{ schedule: Schedule | null }} */
-      const { schedule } = await request("PUT", path, { replace: if_exists === "replace" }, input);
-      return ["Schedule ", link(path[1], path), " is saved.", nextTimes(schedule)];
+      const { schedule } = await request(view, "PUT", path, { replace: if_exists === "replace" }, input);
+      return ["Schedule ", link(view, path[1], path), " is saved.", nextTimes(schedule)];
     },
   });
 }
@@ -246,42 +268,49 @@ function nextTimes(schedule) {
   return schedule?.next_local.length ? ` Next: ${schedule.next_local.join(", ")}.` : null;
 }
 
-/** @param {string} name */
-function run(name) {
-  ask({
+/**
+ * @param {View} view
+ * @param {string} name
+ */
+function run(view, name) {
+  ask(view, {
     title: `Run ${name} now?`,
     text: "This publishes its message once. The next occurrence stays as planned.",
     submit: "Run now",
     run: async () => {
       /** @type {{ occurrence: Occurrence }} */
-      const answer = await request("POST", ["schedules", name, "run"]);
-      return outcome(answer.occurrence);
+      const answer = await request(view, "POST", ["schedules", name, "run"]);
+      return outcome(view, answer.occurrence);
     },
   });
 }
 
 /**
+ * @param {View} view
  * @param {string} name
  * @param {boolean} isPaused
  */
-function setPaused(name, isPaused) {
-  perform(async () => {
+function setPaused(view, name, isPaused) {
+  perform(view, async () => {
     /** @type {{ schedule: Schedule | null }} */
-    const { schedule } = await request("POST", ["schedules", name, isPaused ? "pause" : "resume"]);
+    const { schedule } = await request(view, "POST", ["schedules", name, isPaused ? "pause" : "resume"]);
     return [`The schedule is ${isPaused ? "paused" : "active"}.`, nextTimes(schedule)];
   });
 }
 
-/** @param {string} name */
-function remove(name) {
-  ask({
+/**
+ * @param {View} view
+ * @param {string} name
+ */
+function remove(view, name) {
+  ask(view, {
     title: `Delete ${name}?`,
     text: "The messages that it has published stay. It cannot be undone.",
     submit: "Delete schedule",
     isDestructive: true,
     run: async () => {
-      await request("DELETE", ["schedules", name]);
-      location.assign(url(["schedules"]));
+      await request(view, "DELETE", ["schedules", name]);
+      if (view.isCurrent()) location.assign(view.url(["schedules"]));
       return [`Deleted the schedule ${name}.`];
     },
   });

@@ -4,11 +4,11 @@ import { ask } from "../actions.js";
 import { request } from "../api.js";
 import { h } from "../dom.js";
 import { count, duration, parseCount, parseDuration, parsePairs } from "../format.js";
-import { params, withParams } from "../route.js";
 import { button, pairs } from "../widgets.js";
 import { policyPairs, sourceText, withSource } from "./policies.js";
 
 /**
+ * @typedef {import("../route.js").View} View
  * @typedef {import("../types.js").Queue} Queue
  * @typedef {{ show: (value: unknown) => string, parse: (text: string) => unknown, options?: string[], type?: string }} Kind
  */
@@ -49,17 +49,22 @@ function fieldsOf(settings) {
 }
 
 /**
+ * @param {View} view
  * @param {Queue} queue
  * @param {string} type
  * @returns {HTMLElement} Without the settings that have their default, unless the URL asks for them.
  */
-export function settingsSection(queue, type) {
-  const [all, hasDefaults] = [fieldsOf(queue.settings), params().has("defaults")];
+export function settingsSection(view, queue, type) {
+  const [all, hasDefaults] = [fieldsOf(queue.settings), view.params.has("defaults")];
   const changed = all.filter(
     ([name]) => name in queue.setting_sources || (name === "placement" && queue.settings.placement),
   );
   /** @type {[string, import("../dom.js").Child][]} */
-  const entries = [["Type", type], ["Durability", durability(queue)], ...policyPairs(queue).filter(([, name]) => name)];
+  const entries = [
+    ["Type", type],
+    ["Durability", durability(queue)],
+    ...policyPairs(view, queue).filter(([, name]) => name),
+  ];
   for (const [name, label, { show }] of hasDefaults ? all : changed) {
     const [title, value] = withoutHint(label, show(queue.settings[name]));
     entries.push([name === "lease_ms" ? `${title} (not for AMQP)` : title, withSource(queue, name, value)]);
@@ -74,8 +79,8 @@ export function settingsSection(queue, type) {
       "div",
       { class: "row" },
       h("h2", {}, "Settings"),
-      h("a", { href: withParams({ defaults: !hasDefaults }) }, toggle),
-      button("Edit settings", () => editSettings(queue)),
+      h("a", { href: view.withParams({ defaults: !hasDefaults }) }, toggle),
+      button("Edit settings", () => editSettings(view, queue)),
     ),
     h("div", { class: "columns" }, pairs(entries.slice(0, half)), pairs(entries.slice(half))),
   );
@@ -107,9 +112,10 @@ function withoutHint(label, value) {
 
 /**
  * The form has the declared values, so that saving it cannot copy those of a policy into the queue.
+ * @param {View} view
  * @param {Queue} queue
  */
-export function editSettings(queue) {
+export function editSettings(view, queue) {
   const settings = queue.declared_settings;
   /** @type {(name: string, show: Kind["show"]) => string} */
   const inForce = (name, show) => {
@@ -117,7 +123,7 @@ export function editSettings(queue) {
     return source === "declared" ? "" : `; ${sourceText(queue, source)} sets ${show(queue.settings[name]) || "none"}`;
   };
   const fields = fieldsOf(settings).filter(([name]) => name !== "placement");
-  ask({
+  ask(view, {
     title: `Settings of ${queue.name}`,
     fields: fields.map(([name, label, { show, options, type }]) => ({
       name,
@@ -132,7 +138,7 @@ export function editSettings(queue) {
       const changed = fields.filter(([name, , { show }]) => values[name] !== show(settings[name]));
       const patch = Object.fromEntries(changed.map(([name, , { parse }]) => [name, parse(values[name])]));
       /** @type {{ overridden: Record<string, import("../types.js").Source> }} */
-      const { overridden } = await request("PATCH", ["queues", queue.name], {}, patch);
+      const { overridden } = await request(view, "PATCH", ["queues", queue.name], {}, patch);
       const notes = fields.map(
         ([name, label]) => name in overridden && ` The ${sourceText(queue, overridden[name])} overrides "${label}".`,
       );

@@ -6,23 +6,32 @@ import { h } from "../dom.js";
 import { parseDuration, time } from "../format.js";
 import { badge, button, table } from "../widgets.js";
 
-/** @typedef {{ user: string, name: string, expires_at_ms: number | null }} Token */
+/**
+ * @typedef {import("../route.js").View} View
+ * @typedef {{ user: string, name: string, expires_at_ms: number | null }} Token
+ */
 
 /**
+ * @param {View} view
  * @param {Token[]} tokens
  * @param {string[]} users
  * @returns {HTMLElement}
  */
-export function tokensSection(tokens, users) {
+export function tokensSection(view, tokens, users) {
   return h(
     "section",
     { id: "tokens" },
-    h("div", { class: "row" }, h("h2", {}, "API tokens"), users.length > 0 && button("New token", () => create(users))),
+    h(
+      "div",
+      { class: "row" },
+      h("h2", {}, "API tokens"),
+      users.length > 0 && button("New token", () => create(view, users)),
+    ),
     table(tokens, ({ user, name }) => JSON.stringify([user, name]), "There are no tokens.", [
       ["User", ({ user }) => user, "text"],
       ["Name", ({ name }) => name, "text"],
       ["Expires", expiry, "text"],
-      ["", (token) => button("Revoke", () => revoke(token), "danger"), "actions"],
+      ["", (token) => button("Revoke", () => revoke(view, token), "danger"), "actions"],
     ]),
   );
 }
@@ -37,9 +46,12 @@ function expiry({ expires_at_ms: at }) {
   return at <= now() ? badge("expired", "warning") : time(at).replace(/\.\d+/, "");
 }
 
-/** @param {string[]} users */
-function create(users) {
-  ask({
+/**
+ * @param {View} view
+ * @param {string[]} users
+ */
+function create(view, users) {
+  ask(view, {
     title: "New API token",
     text: "A token has the role and the permissions of its user.",
     fields: [
@@ -52,19 +64,22 @@ function create(users) {
       const ttl_ms = ttl.trim() ? parseDuration(ttl) : null;
       if (ttl_ms === 0) throw new Error("Give a duration above zero, or none for a token that never expires");
       /** @type {{ token: string }} */
-      const { token } = await request("POST", ["users", user, "tokens", name.trim()], {}, { ttl_ms });
+      const { token } = await request(view, "POST", ["users", user, "tokens", name.trim()], {}, { ttl_ms });
       return ["Copy the token now. It is not shown again.", h("code", { class: "secret" }, token)];
     },
   });
 }
 
-/** @param {Token} token */
-function revoke({ user, name }) {
-  ask({
+/**
+ * @param {View} view
+ * @param {Token} token
+ */
+function revoke(view, { user, name }) {
+  ask(view, {
     title: `Revoke the token ${name} of ${user}?`,
     text: "The connections that use it are closed.",
     submit: "Revoke",
     isDestructive: true,
-    run: () => request("DELETE", ["users", user, "tokens", name]).then(() => [`Revoked the token ${name}.`]),
+    run: () => request(view, "DELETE", ["users", user, "tokens", name]).then(() => [`Revoked the token ${name}.`]),
   });
 }

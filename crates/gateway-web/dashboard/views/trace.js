@@ -1,12 +1,12 @@
 // The history of a message as a timeline.
 
-import { get, user } from "../api.js";
+import { get } from "../api.js";
 import { h } from "../dom.js";
 import { duration, time } from "../format.js";
-import { params } from "../route.js";
 import { alert, filters, link, note, section } from "../widgets.js";
 
 /**
+ * @typedef {import("../route.js").View} View
  * @typedef {import("../types.js").Trace} Trace
  * @typedef {import("../types.js").TraceEvent} TraceEvent
  */
@@ -47,34 +47,39 @@ const LIMITS = "AMQP ids and headers are found while the message is in a queue o
 /** @type {{ key: string, trace: Trace, untilMs: number } | undefined} */
 let last;
 
-/** @returns {Promise<import("../dom.js").Child[]>} */
-export async function traceView() {
-  const id = params().get("id")?.trim();
-  const form = filters([{ name: "id", label: "Id or header", value: id, required: true }], "Trace");
-  const results = id ? timelines(id, await find(id)) : [note(`${HELP} ${LIMITS}`)];
+/**
+ * @param {View} view
+ * @returns {Promise<import("../dom.js").Child[]>}
+ */
+export async function traceView(view) {
+  const id = view.params.get("id")?.trim();
+  const form = filters(view, [{ name: "id", label: "Id or header", value: id, required: true }], "Trace");
+  const results = id ? timelines(view, id, await find(view, id)) : [note(`${HELP} ${LIMITS}`)];
   return [h("h1", {}, "Trace"), form, h("div", { id: "trace" }, results)];
 }
 
 /**
  * A search can read every message, so a slow one is not repeated with each refresh.
+ * @param {View} view
  * @param {string} search
  * @returns {Promise<Trace>}
  */
-async function find(search) {
-  const [key, startMs] = [`${user()} ${location.hash}`, performance.now()];
+async function find(view, search) {
+  const [key, startMs] = [`${view.user} ${view.hash}`, performance.now()];
   if (last?.key === key && startMs < last.untilMs) return last.trace;
   /** @type {Trace} */
-  const trace = await get(["trace"], { search });
+  const trace = await get(view, ["trace"], { search });
   last = { key, trace, untilMs: startMs + (performance.now() - startMs) * REUSE_FACTOR };
   return trace;
 }
 
 /**
+ * @param {View} view
  * @param {string} id
  * @param {Trace} trace
  * @returns {import("../dom.js").Child[]}
  */
-function timelines(id, { events, gaps, truncated, nodes }) {
+function timelines(view, id, { events, gaps, truncated, nodes }) {
   const beginnings = nodes.flatMap((node) => node.begins_at_ms || []);
   const reach = beginnings.length
     ? `The journal reaches back to ${time(Math.min(...beginnings))}.`
@@ -87,7 +92,7 @@ function timelines(id, { events, gaps, truncated, nodes }) {
       h(
         "ol",
         { class: "timeline" },
-        own.map((event, index) => entry(event, own[index - 1])),
+        own.map((event, index) => entry(view, event, own[index - 1])),
       ),
     );
   });
@@ -102,11 +107,12 @@ function timelines(id, { events, gaps, truncated, nodes }) {
 }
 
 /**
+ * @param {View} view
  * @param {TraceEvent} event
  * @param {TraceEvent | undefined} previous
  * @returns {HTMLElement}
  */
-function entry(event, previous) {
+function entry(view, event, previous) {
   const [title, tone] = CHANGES[event.change] ?? [event.change, ""];
   const remainingMs = (event.until_ms ?? 0) - event.at_ms;
   const details = [
@@ -125,7 +131,7 @@ function entry(event, previous) {
       "p",
       {},
       h("b", {}, title),
-      event.queue && [" in ", link(event.queue, ["queues", event.queue, "messages", event.message_id])],
+      event.queue && [" in ", link(view, event.queue, ["queues", event.queue, "messages", event.message_id])],
     ),
     event.error && h("p", {}, h("code", {}, event.error)),
     h("p", { class: "muted" }, details.filter(Boolean).join(" · ")),

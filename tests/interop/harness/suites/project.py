@@ -36,7 +36,7 @@ def _suite(
 
 CHART = _suite("chart", 4, download=helm.program)
 CHAT = _suite("chat", 3, {"chromedriver": "chromium-driver"})
-DASHBOARD = _suite("dashboard", 36, {"chromedriver": "chromium-driver", "nginx": "nginx-light"})
+DASHBOARD = _suite("dashboard", 44, {"chromedriver": "chromium-driver", "nginx": "nginx-light"})
 FLOWER = _suite("flower", 1)
 GRPC = _suite("grpc", 2)
 HAPROXY = _suite("haproxy", 2, {"haproxy": "haproxy"})
