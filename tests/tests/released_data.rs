@@ -1,15 +1,21 @@
 //! The data directories and backups that each release wrote, in `tests/samples/format-*`, still open.
+//!
+//! The samples have delays, TTLs and schedules. So the nodes' clocks start one day after a sample was written, whatever the date.
+
+mod version_4;
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 use lapin::BasicProperties;
 use lapin::options::BasicGetOptions;
 use lapin::types::{AMQPValue, DecimalValue};
-use quorate_test_cluster::Cluster;
+use quorate_test_cluster::{Builder, Cluster};
+use quorate_tests::wrong_clock::{Clock, FILE_VARIABLE, WrongClock};
 use quorate_tests::{alive, program};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -20,6 +26,7 @@ use crate::upgrade::{HOLD, NEWEST, wait_for_version};
 
 /// Fields of the recorded answers that change with the log or with time.
 const NOT_STORED: [&str; 4] = ["read_index", "in_per_second", "out_per_second", "drain_ms"];
+const DAY_MS: i64 = 86_400_000;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_directory_of_format_5_opens_with_every_message_and_setting() -> Result<()> {
@@ -28,17 +35,16 @@ async fn a_directory_of_format_5_opens_with_every_message_and_setting() -> Resul
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_sled_directory_of_version_2_opens_with_its_users_and_amqp_messages() -> Result<()> {
-    let (cluster, _folder) = opens_whole("format-6/sled").await?;
+    let (cluster, _sample) = opens_whole("format-6/sled").await?;
     serves_the_amqp_sample(&cluster, 3_600).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_sled_directory_is_raised_to_format_7_with_version_3_and_keeps_the_bodies_of_both_formats()
 -> Result<()> {
-    let folder = unpacked("format-6/sled")?;
-    let builder = Cluster::builder(1)
-        .data_dir(folder.path())
-        .setting_of(0, HOLD, "2");
+    let sample = Sample::named("format-6/sled")?;
+    sample.unpack("data.tar.gz", 0)?;
+    let builder = sample.builder().setting_of(0, HOLD, "2");
     let mut cluster = AmqpCluster::of(builder, 1).await?;
     let identity = cluster.nodes.node_dir(0).join("IDENTITY");
     let has_format = |line: &str| fs::read_to_string(&identity).is_ok_and(|text| text.contains(line));
@@ -78,13 +84,14 @@ async fn a_sled_directory_is_raised_to_format_7_with_version_3_and_keeps_the_bod
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_segments_directory_of_version_2_opens_with_its_users_and_amqp_messages() -> Result<()> {
-    let (cluster, _folder) = opens_whole("format-6/segments").await?;
+    let (cluster, _sample) = opens_whole("format-6/segments").await?;
     serves_the_amqp_sample(&cluster, 3_600).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_of_version_2_restores_with_its_users_and_amqp_messages() -> Result<()> {
-    serves_the_amqp_sample(&restores_whole("format-6/sled").await?, 3_600).await
+    let (cluster, _sample) = restores_whole("format-6/sled").await?;
+    serves_the_amqp_sample(&cluster, 3_600).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -99,11 +106,17 @@ async fn a_segments_directory_of_version_3_opens_with_its_shards_and_large_bodie
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_of_version_3_restores_with_its_shards() -> Result<()> {
-    serves_the_sample_of_version_3(&restores_whole("format-7/sled").await?).await
+    let (cluster, _sample) = restores_whole("format-7/sled").await?;
+    serves_the_sample_of_version_3(&cluster).await
 }
 
 async fn opens_with_version_3(name: &str) -> Result<()> {
-    let (cluster, _folder) = opens_whole(name).await?;
+    let (cluster, _sample) = opens_whole(name).await?;
+    serves_the_directory_of_version_3(&cluster).await
+}
+
+/// A directory also has the large bodies and the journal, which a backup lacks.
+async fn serves_the_directory_of_version_3(cluster: &AmqpCluster) -> Result<()> {
     let bodies = [10_000, 100_000].map(|len| "7".repeat(len));
     ensure!(
         consume(&cluster.nodes, "/", "sizes", 2)? == bodies,
@@ -118,57 +131,113 @@ async fn opens_with_version_3(name: &str) -> Result<()> {
     ];
     let told = program::run(&cluster.nodes, &trace)?.exits(0)?;
     ensure!(told.output.contains("eu.lost"), "the journal: {told:?}");
-    serves_the_sample_of_version_3(&cluster).await
+    serves_the_sample_of_version_3(cluster).await
 }
 
-fn sample(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("samples").join(name)
+/// A folder of `tests/samples`, and the directory and the clock of the nodes that open it.
+struct Sample {
+    source: PathBuf,
+    answers: String,
+    folder: TempDir,
+    library: WrongClock,
+    clock: Clock,
+}
+
+impl Sample {
+    fn named(name: &str) -> Result<Self> {
+        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("samples").join(name);
+        let folder = tempfile::tempdir()?;
+        let sample = Self {
+            answers: fs::read_to_string(source.join("answers.tsv"))?,
+            source,
+            library: WrongClock::build()?,
+            clock: Clock::create(&folder.path().join("clock"))?,
+            folder,
+        };
+        sample.set_age(1)?;
+        Ok(sample)
+    }
+
+    /// Sets the nodes' clocks to so many days after the sample's first message.
+    fn set_age(&self, days: i64) -> Result<()> {
+        let (_, rest) = self
+            .answers
+            .split_once(r#""published_at_ms":"#)
+            .context("no message")?;
+        let written_ms: i64 = rest.split([',', '}']).next().unwrap_or_default().parse()?;
+        let now_ms = i64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis())?;
+        self.clock.set_wall(written_ms + days * DAY_MS - now_ms)
+    }
+
+    /// A cluster of one. Node 1 is for a standby.
+    fn builder(&self) -> Builder {
+        let builder = Cluster::builder(1).data_dir(self.folder.path());
+        [0, 1].into_iter().fold(builder, |builder, node| {
+            builder.env_of(node, "LD_PRELOAD", self.library.library()).env_of(
+                node,
+                FILE_VARIABLE,
+                self.clock.path(),
+            )
+        })
+    }
+
+    fn unpack(&self, archive: &str, node: usize) -> Result<()> {
+        let data = self.folder.path().join(format!("node-{node}"));
+        fs::create_dir(&data)?;
+        let mut tar = Command::new("tar");
+        tar.arg("-xzf")
+            .arg(self.source.join(archive))
+            .arg("-C")
+            .arg(&data);
+        ensure!(tar.status()?.success(), "{tar:?} failed");
+        Ok(())
+    }
 }
 
 /// Starts a node on a copy of a sample's data directory.
-async fn opens_whole(name: &str) -> Result<(AmqpCluster, TempDir)> {
-    let folder = unpacked(name)?;
-    let mut cluster = AmqpCluster::of(Cluster::builder(1).data_dir(folder.path()), 1).await?;
-    holds_the_sample(&mut cluster.nodes, name).await?;
-    Ok((cluster, folder))
+async fn opens_whole(name: &str) -> Result<(AmqpCluster, Sample)> {
+    let sample = Sample::named(name)?;
+    sample.unpack("data.tar.gz", 0)?;
+    let mut cluster = AmqpCluster::of(sample.builder(), 1).await?;
+    holds_the_sample(&mut cluster.nodes, &sample).await?;
+    Ok((cluster, sample))
 }
 
-async fn restores_whole(name: &str) -> Result<AmqpCluster> {
-    let mut cluster = AmqpCluster::start(1).await?;
+async fn restores_whole(name: &str) -> Result<(AmqpCluster, Sample)> {
+    let sample = Sample::named(name)?;
+    let mut cluster = AmqpCluster::of(sample.builder(), 1).await?;
     let nodes = &mut cluster.nodes;
     nodes.kill(0).await?;
     nodes.wipe(0)?;
-    let backup = sample(name).join("backup").display().to_string();
+    let backup = sample.source.join("backup").display().to_string();
     nodes.start_with(0, &["--restore", &backup]).await?;
-    holds_the_sample(nodes, name).await?;
-    Ok(cluster)
+    holds_the_sample(nodes, &sample).await?;
+    Ok((cluster, sample))
 }
 
-fn unpacked(name: &str) -> Result<TempDir> {
-    let folder = tempfile::tempdir()?;
-    let data = folder.path().join("node-0");
-    fs::create_dir(&data)?;
-    let mut tar = Command::new("tar");
-    tar.arg("-xzf")
-        .arg(sample(name).join("data.tar.gz"))
-        .arg("-C")
-        .arg(&data);
-    ensure!(tar.status()?.success(), "{tar:?} failed");
-    Ok(folder)
-}
-
-async fn holds_the_sample(cluster: &mut Cluster, name: &str) -> Result<()> {
-    let answers = fs::read_to_string(sample(name).join("answers.tsv"))?;
+async fn holds_the_sample(cluster: &mut Cluster, sample: &Sample) -> Result<()> {
     wait_for_version(cluster, NEWEST).await?;
     placements::settled(cluster).await?;
-    answers_as_recorded(cluster, &answers).context("from the released data")?;
+    answers_as_recorded(cluster, &sample.answers).context("from the released data")?;
 
-    program::run(cluster, &["cluster", "snapshot"])?.exits(0)?;
+    program::run(cluster, &["cluster", "snapshot", &cluster.endpoint(0)])?.exits(0)?;
     cluster.restart(0).await?;
-    cluster.ready().await?;
-    placements::settled(cluster).await?;
-    answers_as_recorded(cluster, &answers).context("from a snapshot of the newest version")?;
+    serving(cluster, 0).await?;
+    answers_as_recorded(cluster, &sample.answers).context("from a snapshot of the newest version")?;
     alive::serves(&cluster.client().await?).await
+}
+
+/// Waits for one node and its shards. `Cluster::ready` would also wait for a standby, which is never ready.
+async fn serving(cluster: &Cluster, node: usize) -> Result<()> {
+    let is_ready = async || {
+        cluster
+            .http(node, "/readyz")
+            .await
+            .ok()
+            .filter(|(status, _)| *status == 200)
+    };
+    cluster.wait_until("the voter to be ready", is_ready).await?;
+    placements::settled(cluster).await.map(drop)
 }
 
 /// Uses what `samples/format-7` adds: placed queues, default placements, schedules and policies.

@@ -25,7 +25,7 @@ async fn add_standby(cluster: &mut Cluster) -> Result<usize> {
     Ok(node)
 }
 
-async fn status_with(cluster: &Cluster, text: &str) -> Result<String> {
+pub(crate) async fn status_with(cluster: &Cluster, text: &str) -> Result<String> {
     let status = async || {
         let words = run(cluster, "cluster status").ok()?.output;
         Some(Vec::from_iter(words.split_whitespace()).join(" ")).filter(|it| it.contains(text))
