@@ -9,21 +9,26 @@ use proptest::prelude::*;
 use quorate_core::access::{AccessChange, Secret, TopicPermissions};
 use quorate_core::batch::{self, Batch, BatchError};
 use quorate_core::command::{
-    Binding, Command, CopyId, DelayedRetry, DelayedReturns, Destination, ExchangeKind, ExchangeSettingsPatch,
-    HeaderMatch, NewMessage, Operation, Overflow, Publish, PurgeStates, Request, RoutingFields, Selector,
-    SettingsPatch, Settlement, Target, Verdict,
+    Binding, Command, CopyId, CopyLimits, DelayedRetry, DelayedReturns, Destination, ExchangeKind,
+    ExchangeSettingsPatch, HeaderMatch, NewMessage, Operation, Overflow, Publish, PurgeStates, Request,
+    RoutingFields, Selector, SettingsPatch, Settlement, StoredFields, Target, Verdict,
 };
 use quorate_core::ids::{
     ClientId, ConsumerId, ExchangeName, Incarnation, MessageId, Millis, NodeId, PlacementName, PolicyName,
     QueueId, QueueName, RequestId, ScheduleName, SessionId, ShardId, Timestamp, Token, UserName, VhostName,
+    ZoneName,
 };
 use quorate_core::outcome::{Published, Rejection, Reply};
-use quorate_core::placement::PlacementChange;
+use quorate_core::placement::{
+    Import, MoveRequest, MoveStep, PlacementChange, Selection, ShardChange, Share,
+};
 use quorate_core::policy::{ApplyTo, Policy, PolicyId, PolicyKind, QueueType};
+use quorate_core::quota::QuotaOwner;
 use quorate_core::rate_limit::Rate;
 use quorate_core::schedule::{
     Advance, Attempt, Definition, Occurrence, OccurrenceResult, Owner, Refusal, ScheduleChange, Timing,
 };
+use quorate_core::sites::{SiteChange, Superseded};
 use quorate_core::vhost::VhostInfo;
 use quorate_core::{Broker, MachineVersion, RestoreError, UnsupportedVersion};
 
@@ -32,7 +37,7 @@ const V2: MachineVersion = MachineVersion::V2;
 const V3: MachineVersion = MachineVersion::V3;
 const V4: MachineVersion = MachineVersion::V4;
 /// The newest version that a release has.
-const RELEASED: MachineVersion = V3;
+const RELEASED: MachineVersion = V4;
 
 fn exchange(name: &str) -> ExchangeName {
     ExchangeName::new(name).unwrap()
@@ -1119,6 +1124,97 @@ fn the_placement_changes_of_version_4_stay_readable() {
     let kept = kept("batch-v4-placements.bin", &written);
     assert_eq!(Batch::decode(kept.clone()).unwrap().requests, requests);
     assert_eq!(kept, written, "version 4 is written otherwise than it was");
+}
+
+/// The items and leases of a move have private fields. `tests/samples/format-7-version-4` has them.
+#[test]
+fn the_other_commands_and_the_outcome_that_version_4_adds_stay_readable() {
+    let (big, queue) = (PlacementName::new("big").unwrap(), QueueId(9));
+    let begin = |selection| {
+        MoveStep::Begin(MoveRequest {
+            vhost: VhostName::default(),
+            selection,
+            to: big.clone(),
+            messages: 3,
+        })
+    };
+    let steps = [
+        begin(Selection::All),
+        begin(Selection::Named(vec![Destination::Exchange(exchange("events"))])),
+        MoveStep::Copy { id: 4, copy: 5 },
+        MoveStep::Switch {
+            copy: 5,
+            leases: Vec::new(),
+        },
+        MoveStep::Cancel {
+            id: 4,
+            reason: "by hand".to_owned(),
+        },
+    ];
+    let create = PlacementChange::CreateReplicated {
+        name: big.clone(),
+        partitions: vec![vec![NodeId(1), NodeId(2)]],
+        replicas: 5,
+    };
+    let placements = steps.map(PlacementChange::Move).into_iter().chain([create]);
+    let shards = [
+        ShardChange::SetShares([(queue, Share::default())].into()),
+        ShardChange::Trim(queue, vec![1, 2]),
+        ShardChange::Recovered,
+        ShardChange::Import(Box::new(Import {
+            copy: 5,
+            shard: ShardId(2),
+            grants: 6,
+            items: Vec::new(),
+        })),
+    ];
+    let sites = [
+        SiteChange::SetZone(NodeId(1), Some(ZoneName::new("north").unwrap())),
+        SiteChange::AddStandby(NodeId(2)),
+        SiteChange::Forget(NodeId(3)),
+        SiteChange::Switch {
+            voters: [NodeId(2)].into(),
+            standbys: [NodeId(1)].into(),
+        },
+        SiteChange::EndSwitch([NodeId(2)].into()),
+        SiteChange::Recovered(Some(Superseded {
+            cluster: [7; 16],
+            by: NodeId(2),
+            index: 8,
+            addresses: vec!["a:7401".to_owned()],
+        })),
+    ];
+    let fields = StoredFields {
+        exchange: Some(exchange("events")),
+        routing_key: "key".to_owned(),
+        extra_keys: vec!["copy".to_owned()],
+        headers: Some([("tier".to_owned(), "gold".to_owned())].into()),
+    };
+    let letters = [
+        Command::RouteLetters {
+            queue,
+            letters: [(1, Some(fields)), (2, None)].into(),
+        },
+        Command::SetCopyLimits(CopyLimits {
+            is_alarm: true,
+            bytes: [(QuotaOwner::Vhost(VhostName::default()), 100)].into(),
+        }),
+    ];
+    let commands = (placements.map(|change| Command::ChangePlacement(change.into())))
+        .chain(shards.map(Command::ChangeShard))
+        .chain(sites.map(|change| Command::ChangeSites(change.into())))
+        .chain(letters);
+    let requests = Vec::from_iter(commands.map(|command| Request { id: None, command }));
+    let written = batch::encode(V4, Timestamp(20_000), &requests, &[]);
+    let entry = kept("batch-v4-more.bin", &written);
+    assert_eq!(Batch::decode(entry.clone()).unwrap().requests, requests);
+    assert_eq!(entry, written, "version 4 is written otherwise than it was");
+
+    let outcomes = [Err(Rejection::Moving(4))];
+    let written = batch::encode_outcomes(&outcomes);
+    let kept = kept("outcomes-v4.bin", &written);
+    assert_eq!(batch::decode_outcomes(&kept).unwrap(), outcomes);
+    assert_eq!(kept, written, "outcomes are written otherwise than they were");
 }
 
 #[test]

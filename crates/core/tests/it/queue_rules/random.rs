@@ -9,10 +9,10 @@ use quorate_core::command::{
 };
 use quorate_core::effect::Leased;
 use quorate_core::ids::{ConsumerId, Millis};
-use quorate_core::invariants;
 use quorate_core::outcome::Reply;
 use quorate_core::policy::PolicyKind;
 use quorate_core::rate_limit::Rate;
+use quorate_core::{Broker, MachineVersion, invariants};
 
 use super::policies::policy;
 use crate::log::{Log, SESSION, attach, binding, declare_exchange, exchange, get, message, queue, subscribe};
@@ -20,34 +20,44 @@ use crate::support;
 
 const SEEDS: u8 = 200;
 const ENTRIES: usize = 250;
+/// The state hashes of the first 40 seeds, combined, as release 0.4.0 computes them.
+const HASHES_OF_VERSION_4: u128 = 318_986_415_085_769_745_496_797_263_644_143_573_106;
 
 #[test]
 fn random_logs_keep_the_invariants_through_snapshots() {
-    let mut dead_lettered = 0;
-    for seed in 0..SEEDS {
-        eprintln!("seed {seed}");
-        let mut random = Random(TestRng::from_seed(RngAlgorithm::ChaCha, &[seed; 32]));
-        let (mut kept, mut restored, mut now) = (Log::new().broker, Log::new().broker, 1_000);
-        let mut held: Vec<Leased> = Vec::new();
-        for _ in 0..ENTRIES {
-            now += random.pick(&[0, 0, 0, 0, 0, 1, 1, 10, 10, 10, 10, 1_000]);
-            let epoch = kept.session(SESSION).map(|session| session.epoch);
-            let command = random.command(epoch, &mut held);
-            let applied = support::apply(&mut kept, now, command.clone());
-            assert_eq!(invariants::check(&kept), [], "{command:?}");
-            assert_eq!(applied, support::apply_and_restore(&mut restored, now, command));
-            if let Ok(Reply::Leased(leased)) = &applied.outcomes[0] {
-                held.extend(leased.iter().cloned());
-            }
-            held.extend(support::deliveries(applied));
-        }
-        assert_eq!(support::image(&kept), support::image(&restored));
-        dead_lettered += kept.totals().counts.dead_lettered;
-    }
+    let brokers = (0..SEEDS).map(|seed| after_random_log(seed, MachineVersion::NEWEST));
+    let dead_lettered: u64 = brokers.map(|broker| broker.totals().counts.dead_lettered).sum();
     assert!(
         dead_lettered > u64::from(SEEDS),
         "only {dead_lettered} dead letters"
     );
+}
+
+#[test]
+fn random_logs_of_machine_version_4_give_the_released_state_hashes() {
+    let hashes = (0..40).map(|seed| after_random_log(seed, MachineVersion::V4).state_hash());
+    assert_eq!(hashes.fold(0, |all, hash| all ^ hash), HASHES_OF_VERSION_4);
+}
+
+fn after_random_log(seed: u8, version: MachineVersion) -> Broker {
+    eprintln!("seed {seed}");
+    let mut random = Random(TestRng::from_seed(RngAlgorithm::ChaCha, &[seed; 32]));
+    let (mut kept, mut restored, mut now) = (Log::at(version).broker, Log::at(version).broker, 1_000);
+    let mut held: Vec<Leased> = Vec::new();
+    for _ in 0..ENTRIES {
+        now += random.pick(&[0, 0, 0, 0, 0, 1, 1, 10, 10, 10, 10, 1_000]);
+        let epoch = kept.session(SESSION).map(|session| session.epoch);
+        let command = random.command(epoch, &mut held);
+        let applied = support::apply(&mut kept, now, command.clone());
+        assert_eq!(invariants::check(&kept), [], "{command:?}");
+        assert_eq!(applied, support::apply_and_restore(&mut restored, now, command));
+        if let Ok(Reply::Leased(leased)) = &applied.outcomes[0] {
+            held.extend(leased.iter().cloned());
+        }
+        held.extend(support::deliveries(applied));
+    }
+    assert_eq!(support::image(&kept), support::image(&restored));
+    kept
 }
 
 struct Random(TestRng);
