@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, bail};
 use jepsen_lite_core::cluster::Cluster;
 use jepsen_lite_core::judge::judge;
 use jepsen_lite_core::run::Run;
-use jepsen_lite_core::schedule::{Fault, Schedule};
+use jepsen_lite_core::schedule::{Fault, Runbook, Schedule};
 use jepsen_lite_core::verdict::{Results, Verdict};
 use jepsen_lite_processes::containers::engine::Engine;
 use jepsen_lite_processes::containers::{self, Containers, image};
@@ -117,7 +117,8 @@ async fn on_processes(
     binary: &Path,
     output_stream: Option<OutputStream>,
 ) -> Result<Run> {
-    let upgrades = schedule.steps.iter().any(|step| step.fault == Fault::Upgrade);
+    let mut faults = schedule.steps.iter().map(|step| &step.fault);
+    let upgrades = faults.any(|fault| matches!(fault, Fault::Upgrade | Fault::Runbook(Runbook::Upgrade)));
     let plan = Plan {
         nodes: schedule.nodes,
         settings: schedule.settings.clone(),
