@@ -48,6 +48,9 @@ pub trait Observer: Send + Sync + 'static {
     /// Called once, before all other methods, when the node's data is open. The journal can store data
     /// derived from the log.
     fn opened(&self, node: NodeId, journal: Journal);
+    /// Called under the state's write lock, after an entry or a snapshot has changed it. No other thread sees the new state
+    /// before this returns, so it is the place to copy values into atomics. It must take no lock that a reader may hold.
+    fn changed(&self, _state: &Broker) {}
     /// Called after an entry is applied and before its proposer gets the response, which this delays. `state`
     /// is the resulting state. Called for every entry, including blank and membership entries.
     fn before_reply(&self, _entry: BeforeReply<'_>, _state: &Broker) {}
@@ -271,7 +274,10 @@ impl Shared {
         *self.hashes.lock() = hashes;
         self.history.lock().record(&broker);
         // Drop the old state outside the lock, because freeing millions of messages takes time.
-        let old = std::mem::replace(&mut *self.broker.write(), broker);
+        let mut current = self.broker.write();
+        let old = std::mem::replace(&mut *current, broker);
+        self.observer.changed(&current);
+        drop(current);
         *self.position.lock() = Position {
             applied: meta.last_log_id,
             membership: meta.last_membership.clone(),
@@ -298,6 +304,7 @@ impl Shared {
             let applied = broker.apply(meta, &batch.requests, &lengths);
             self.hashes.lock().record(&broker);
             self.history.lock().record(&broker);
+            self.observer.changed(&broker);
             if let Some(garbage) = broker.take_garbage() {
                 blocking::free(&self.store.log, garbage);
             }

@@ -92,20 +92,9 @@ impl Observers {
         WallOffset(self.wall_offset.load(Ordering::Relaxed))
     }
 
-    /// Runs before an entry is answered, so that its caller's next request is routed by it.
     fn follow_placements(&self, state: &State) {
-        let is_standby = self
-            .node
-            .get()
-            .is_some_and(|own| state.sites().standbys.contains(own));
-        self.is_standby.store(is_standby, Ordering::Relaxed);
         let changed_at = state.placements().changed_at;
         if changed_at != 0 {
-            self.has_placements.store(true, Ordering::Relaxed);
-            let regrouped_at = state.moves().regrouped_at;
-            if self.regrouped_at.swap(regrouped_at, Ordering::AcqRel) != regrouped_at {
-                self.dispatch.wake_sessions();
-            }
             self.placements_changed_at
                 .send_if_modified(|known| std::mem::replace(known, changed_at) != changed_at);
         }
@@ -150,6 +139,21 @@ impl Observer for Observers {
         self.node.get_or_init(|| node);
         self.audit.opened(node);
         self.journal.opened(journal);
+    }
+
+    fn changed(&self, state: &State) {
+        let is_standby = self
+            .node
+            .get()
+            .is_some_and(|own| state.sites().standbys.contains(own));
+        self.is_standby.store(is_standby, Ordering::Relaxed);
+        if state.placements().changed_at != 0 {
+            self.has_placements.store(true, Ordering::Relaxed);
+            let regrouped_at = state.moves().regrouped_at;
+            if self.regrouped_at.swap(regrouped_at, Ordering::AcqRel) != regrouped_at {
+                self.dispatch.wake_sessions();
+            }
+        }
     }
 
     fn before_reply(&self, entry: BeforeReply<'_>, state: &State) {
