@@ -5,12 +5,14 @@
 //! session number and keeps its leases. If the client closes or cancels the stream, the session ends and its
 //! leases are released. If the connection breaks instead, the leases count as failed attempts.
 
+use std::pin::pin;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use futures_util::stream::{BoxStream, FuturesUnordered};
 use futures_util::{Stream, StreamExt as _};
 use prost::Message as _;
+use quorate_node::broker::Order;
 use quorate_node::memory::{ALLOWANCE_BYTES, Charge, Use};
 use quorate_node::session::{Event, Leases, Prefetch, Session, Subscription};
 use quorate_node::types::{CREDIT_MAX, ConsumerId, SessionId, VhostName};
@@ -150,9 +152,12 @@ async fn read_to_end(
     credit: &Credit,
     requests: &mut Requests,
 ) -> bool {
+    let order = Order::default();
     while let Some(request) = requests.next().await {
         match request.map(|request| request.request) {
-            Ok(Some(Request::Settle(settle))) => drop(submit(broker, addresses, settle, credit).await),
+            Ok(Some(Request::Settle(settle))) => {
+                drop(submit(broker, addresses, settle, credit, &order).await);
+            }
             Ok(_) => {}
             Err(status) => return is_broken(&status),
         }
@@ -292,6 +297,7 @@ async fn take(
     requests: &mut Requests,
     answers: &Answers,
 ) -> Result<(), End> {
+    let order = Order::default();
     let mut in_flight = FuturesUnordered::new();
     let mut reading = true;
     loop {
@@ -307,11 +313,13 @@ async fn take(
                     Some(Err(_)) => return Err(End::Gone),
                     Some(Ok(v1::ConsumeRequest { request: Some(Request::Credit(update)) })) => {
                         let set = checked_credit(update.credit).map_err(End::Told)?;
+                        answer_during(order.wait_for_answers(broker), &mut in_flight, answers).await?;
                         prefetch.set(set).await.map_err(End::Told)?;
                         credit.0.store(set, Ordering::Relaxed);
                     }
                     Some(Ok(v1::ConsumeRequest { request: Some(Request::Settle(settle)) })) => {
-                        let submitted = submit(broker, addresses, settle, credit).await;
+                        let submit = submit(broker, addresses, settle, credit, &order);
+                        let submitted = answer_during(submit, &mut in_flight, answers).await?;
                         in_flight.push(submitted);
                     }
                     Some(Ok(_)) => {
@@ -325,19 +333,36 @@ async fn take(
     }
 }
 
+/// Awaits a step that may wait for the settlements in flight, and sends their responses meanwhile.
+async fn answer_during<T>(
+    step: impl Future<Output = T>,
+    in_flight: &mut FuturesUnordered<impl Future<Output = v1::Settled>>,
+    answers: &Answers,
+) -> Result<T, End> {
+    let mut step = pin!(step);
+    loop {
+        tokio::select! {
+            biased;
+            done = &mut step => return Ok(done),
+            Some(settled) = in_flight.next() => send(answers, Response::Settled(settled)).await?,
+        }
+    }
+}
+
 /// Submits settlements, and returns a future of their response.
 async fn submit<'a>(
     broker: &'a Broker,
     addresses: &'a Addresses,
     settle: v1::SettleRequest,
     credit: &'a Credit,
+    order: &Order,
 ) -> impl Future<Output = v1::Settled> + use<'a> {
     use v1::settled::Outcome;
     let sequence = settle.request_id.map_or(0, |id| id.sequence);
     let checked = convert::request_id(settle.request_id)
         .and_then(|id| convert::settlements(broker, settle.settlements).map(|settlements| (id, settlements)));
     let submitted = match checked {
-        Ok((id, settlements)) => broker.submit_settle(id, settlements).await,
+        Ok((id, settlements)) => broker.submit_settle(id, settlements, order).await,
         Err(error) => Err(error),
     };
     async move {

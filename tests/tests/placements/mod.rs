@@ -3,6 +3,7 @@
 mod disasters;
 pub(crate) mod load;
 mod moves;
+mod order_in_moves;
 mod outages;
 mod partitions;
 mod poison;

@@ -40,7 +40,7 @@ pub(crate) async fn move_queue(client: &Client, queue: &str, to: &str) -> Result
     finish(client, client.move_queues(to).queue(queue).start().await?.id).await
 }
 
-async fn finish(client: &Client, id: Option<u64>) -> Result<()> {
+pub(super) async fn finish(client: &Client, id: Option<u64>) -> Result<()> {
     let outcome = client
         .wait_for_move(id.context("nothing was left to move")?)
         .await?;

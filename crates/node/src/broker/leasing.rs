@@ -9,7 +9,7 @@ use quorate_core::ids::{Millis, NodeId, QueueName, RequestId, ShardId};
 use quorate_core::outcome::{Rejection, Reply, Settled};
 
 use super::browse::FindError;
-use super::{Answered, Broker, Position, Route, check_count, unexpected};
+use super::{Answered, Broker, Order, Position, Route, check_count, unexpected};
 use crate::content::Content;
 use crate::error::BrokerError;
 use crate::net::memory::Use;
@@ -152,14 +152,18 @@ impl Broker {
     }
 
     /// The first half of [`settle`](Self::settle). Settlements enter the log in submission order, regardless
-    /// of when their responses are awaited.
+    /// of when their responses are awaited. Around a move this waits for the earlier ones of `order`, so the caller must
+    /// poll their responses meanwhile.
     pub async fn submit_settle(
         &self,
         id: Option<RequestId>,
         settlements: Vec<Settlement>,
+        order: &Order,
     ) -> Result<SubmittedSettle, BrokerError> {
         check_count("settlements", settlements.len())?;
-        Ok(SubmittedSettle(self.submit_in_each(id, settlements).await?))
+        Ok(SubmittedSettle(
+            self.submit_in_each(id, settlements, order).await?,
+        ))
     }
 
     /// The properties and body of a leased message. If they cannot be read, logs a warning and returns None,

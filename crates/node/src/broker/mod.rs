@@ -68,7 +68,7 @@ pub use quorate_core::browse::ErrorPattern;
 pub use quorate_core::command::CopyId;
 use quorate_core::ids::ZoneName;
 use quorate_core::outcome::Reply;
-use quorate_raft::Consensus;
+use quorate_raft::{Consensus, ErasedArc};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -104,6 +104,7 @@ use crate::net::listener::{Listener, Task};
 use crate::net::memory::Budget;
 use crate::net::socket::{Socket, Sockets};
 use crate::net::stalls::Stalls;
+pub use crate::pipeline::Order;
 use crate::pipeline::Pipeline;
 use crate::placed::Shards;
 pub use crate::placed::{
@@ -122,11 +123,13 @@ use crate::watermarks::Levels;
 /// A handle on a node's broker that acts for [one caller](crate::access). Cheap to clone.
 #[derive(Clone)]
 pub struct Broker {
-    node: Arc<NodeState>,
+    node: ErasedArc<NodeState>,
     login: Arc<Login>,
     route: Route,
     /// The replica of a shard that serves this handle's calls. None is the root, which passes those for placed queues on.
     replica: Option<Arc<Shard>>,
+    /// Of the connection that it acts for.
+    order: Option<Arc<Order>>,
 }
 
 /// What belongs to the node, whatever Raft groups it is a member of.
@@ -174,7 +177,7 @@ impl Broker {
         let sockets = Sockets::new(limits.connection_bytes, Box::new(requires_login));
         Self {
             login: Arc::new(Login::of_node(sockets.memory.open_account())),
-            node: Arc::new(NodeState {
+            node: ErasedArc::new(NodeState {
                 root,
                 pipeline,
                 shards: Shards::default(),
@@ -197,6 +200,7 @@ impl Broker {
             }),
             route: Route::Redirect,
             replica: None,
+            order: None,
         }
     }
 
@@ -281,7 +285,20 @@ impl Broker {
             login: Arc::new(login),
             route,
             replica: self.replica.clone(),
+            order: None,
         }
+    }
+
+    /// A handle for a connection. Its clones share one [`Order`].
+    pub(crate) fn with_order(self) -> Self {
+        Self {
+            order: Some(Arc::default()),
+            ..self
+        }
+    }
+
+    pub(crate) fn order(&self) -> Option<&Arc<Order>> {
+        self.order.as_ref()
     }
 
     /// The node's own handle, on the root.

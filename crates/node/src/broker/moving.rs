@@ -1,6 +1,7 @@
 //! Makes a move of queues a pause for their clients: a request that it refuses waits for its end, and is routed again.
 //!
-//! The commands that a connection does not wait for are [held by its pipeline](crate::pipeline) instead.
+//! The commands that a connection does not wait for are [held by its pipeline](crate::pipeline) instead, and its
+//! [`Order`](super::Order) keeps later ones behind them.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

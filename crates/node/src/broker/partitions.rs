@@ -16,6 +16,7 @@ use quorate_mutants::mutant;
 use super::router::Parts;
 use super::{Answered, Broker, Position, unexpected};
 use crate::error::BrokerError;
+use crate::pipeline::{Order, Place, Routing};
 use crate::placed::Partition;
 
 /// Selects no message, because the log has no entry 0.
@@ -79,9 +80,12 @@ impl Broker {
         &self,
         id: Option<RequestId>,
         settlements: Vec<Settlement>,
+        order: &Order,
     ) -> Result<BoxFuture<'static, Answered<Reply>>, BrokerError> {
-        let kept = self.kept_for_moves(&settlements);
+        let (kept, as_of) = (self.kept_for_moves(&settlements), Some(self.regrouped_at()));
         let (places, commands) = commands_of(self.route_settlements(settlements).await?, Settling::Each);
+        let group = commands.first().map_or(ShardId::ROOT, |(group, _)| *group);
+        let in_order = order.enter(self, Routing { group, as_of }).await;
         for (shard, command) in &commands {
             self.check_in(*shard, command, true).await?;
         }
@@ -94,7 +98,7 @@ impl Broker {
         Ok(Box::pin(async move {
             let answers = join_all(answers).await;
             broker
-                .finish_settling(id, Settling::Each, kept, places, answers)
+                .finish_settling(id, Settling::Each, kept, in_order, places, answers)
                 .await
         }))
     }
@@ -108,7 +112,7 @@ impl Broker {
         let kept = self.kept_for_moves(&settlements);
         let (places, commands) = commands_of(self.route_settlements(settlements).await?, how);
         let answers = self.answers_of_each(id, commands).await?;
-        self.finish_settling(id, how, kept, places, answers).await
+        self.finish_settling(id, how, kept, None, places, answers).await
     }
 
     fn kept_for_moves(&self, settlements: &[Settlement]) -> Option<Vec<Settlement>> {
@@ -121,12 +125,16 @@ impl Broker {
         id: Option<RequestId>,
         how: Settling,
         kept: Option<Vec<Settlement>>,
+        in_order: Option<Place>,
         places: Vec<Vec<usize>>,
         mut answers: Vec<Answered<Reply>>,
     ) -> Answered<Reply> {
         let refusing = |answer: &Answered<Reply>| answer.as_ref().err()?.refusing_move();
         let forgotten = || Err(Rejection::RequestForgotten.into());
         if let (Some(all), Some(refused_by)) = (kept, answers.iter().find_map(refusing)) {
+            if let Some(in_order) = &in_order {
+                in_order.wait_to_repeat().await;
+            }
             let has_ended = self.wait_for_move(refused_by).await;
             // The client's own retry is the same request, so only one of them is executed.
             if id.is_some() && has_ended.is_ok() {

@@ -274,10 +274,7 @@ impl Broker {
     ) -> Result<Pending, BrokerError> {
         let command = self.authorize(command).await?;
         sender.id = self.callers_id(sender.id);
-        let (pipeline, caller) = (self.pipeline(shard), self.caller().clone());
-        pipeline
-            .submit(self.consensus(), caller, sender, command, contents)
-            .await
+        self.pipeline(shard).submit(self, sender, command, contents).await
     }
 
     /// A request id as the log has it, if this handle uses those of its caller.

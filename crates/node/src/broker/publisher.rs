@@ -13,6 +13,7 @@ use tokio::sync::watch;
 
 use super::Broker;
 use crate::error::BrokerError;
+use crate::pipeline::Routing;
 use crate::shard::batcher::Sequence;
 
 /// The state of one ordered source of publishes.
@@ -36,6 +37,7 @@ struct Unanswered {
 pub(crate) struct Routed {
     /// Chooses the partition of messages without a key.
     pub(crate) number: u64,
+    pub(crate) routing: Routing,
     _unanswered: watch::Receiver<()>,
 }
 
@@ -48,6 +50,7 @@ impl Publisher {
         number: u64,
     ) -> Result<(ShardId, Routed), BrokerError> {
         let revision = broker.look_for_placement(|state| state.placements().changed_at);
+        let as_of = Some(broker.regrouped_at());
         let shard = broker.group_of(command, number).await?;
         let placement = self.wait_for_others(broker, shard).await;
         let mut all = self.unanswered.lock();
@@ -59,8 +62,12 @@ impl Publisher {
         if unanswered.publishes.is_closed() {
             unanswered.revision = revision.unwrap_or(0);
         }
-        let _unanswered = unanswered.publishes.subscribe();
-        Ok((shard, Routed { number, _unanswered }))
+        let routed = Routed {
+            number,
+            routing: Routing { group: shard, as_of },
+            _unanswered: unanswered.publishes.subscribe(),
+        };
+        Ok((shard, routed))
     }
 
     /// Waits for the publishes that may yet go on to this group. Returns the first group of its placement.

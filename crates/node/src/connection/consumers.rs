@@ -48,9 +48,10 @@ impl Connection {
         self.session.insert(session)
     }
 
-    /// Adds a consumer.
+    /// Adds a consumer, after the connection's earlier settlements.
     pub async fn subscribe(&mut self, asked: Subscription) -> Result<(), BrokerError> {
         let queue = asked.queue.clone();
+        self.wait_for_answers().await;
         self.session().await?.subscribe(asked).await?;
         for shard in self.broker.known_groups_of(&queue) {
             self.entry.0.note_use(shard);
@@ -152,6 +153,7 @@ impl Connection {
 
     /// Limits the unsettled deliveries of a [group](ConsumerId::group) of consumers together.
     pub async fn set_shared_credit(&mut self, group: u16, credit: Option<u32>) -> Result<(), BrokerError> {
+        self.wait_for_answers().await;
         self.session().await?.set_shared_credit(group, credit).await
     }
 
@@ -168,6 +170,8 @@ impl Connection {
 
     async fn get_once(&mut self, queue: QueueName) -> Result<Option<Leased>, BrokerError> {
         let (session, consumer) = (self.session().await?.id(), ConsumerId::GET);
+        // Its own requeues may still be on their way to a partition, or wait for a move.
+        self.wait_for_shards().await;
         let shards = self.broker.groups_of(&queue).await;
         let get = Command::Get {
             session,
@@ -176,8 +180,6 @@ impl Connection {
         };
         self.broker.check_before_forwarding(&get).await?;
         self.broker.renew_idle_time(&queue);
-        // Its own requeues may still be on their way to a partition.
-        self.wait_for_shards().await;
         let shard = self.broker.choose_partition(&queue, &shards, None).await?;
         self.session().await?.attach_in(shard).await?;
         self.entry.0.note_use(shard);

@@ -45,7 +45,7 @@ use crate::broker::{Broker, Counter, Encoder, Publish, Route};
 use crate::config::MESSAGES_PER_REQUEST_MAX;
 use crate::content::Content;
 use crate::error::BrokerError;
-use crate::pipeline::{Sender, is_unlimited};
+use crate::pipeline::{Routing, Sender, is_unlimited};
 use crate::placed::nonzero_if_partial;
 use crate::session::{SHARD_WITHIN, Session};
 use crate::shard::stats::activity::Count;
@@ -80,7 +80,7 @@ impl Broker {
             }
             self.check_vhost(&vhost).await?;
             let session_id = SessionId(rand::random::<u64>().max(1));
-            let broker = self.for_stream(Some(session_id), Route::Pipeline);
+            let broker = self.for_stream(Some(session_id), Route::Pipeline).with_order();
             Ok(Connection {
                 entry: broker.register(vhost, name)?,
                 broker,
@@ -273,7 +273,8 @@ impl Connection {
         self.execute_own(None).await.map(drop)
     }
 
-    /// Waits until the shards that it has used have applied its commands, except for those that are unavailable.
+    /// Waits until the shards that it has used have applied its commands, except for those that are unavailable. That includes
+    /// the commands that a move holds, also in the root.
     async fn wait_for_shards(&self) {
         let led = Vec::from_iter(
             self.entry
@@ -282,7 +283,15 @@ impl Connection {
                 .filter(|it| self.broker.link(*it).leader().is_some()),
         );
         let applied = join_all(led.into_iter().map(|it| self.broker.submit_own(it, None)));
-        let _ = tokio::time::timeout(SHARD_WITHIN, applied).await;
+        let applied = tokio::time::timeout(SHARD_WITHIN, applied);
+        drop(tokio::join!(biased; applied, self.wait_for_answers()));
+    }
+
+    /// See [`Order::wait_for_answers`](crate::pipeline::Order::wait_for_answers).
+    async fn wait_for_answers(&self) {
+        if let Some(order) = self.broker.order() {
+            order.wait_for_answers(&self.broker).await;
+        }
     }
 
     /// Runs a command of the node itself, and waits until this node has applied it.
@@ -354,8 +363,9 @@ impl Connection {
     /// Settles leases without waiting for the result. Stale leases are ignored.
     pub fn settle(&self, settlements: &[Settlement]) {
         for part in settlements.chunks(MESSAGES_PER_REQUEST_MAX) {
-            for (shard, _, settlements) in self.broker.split_settlements(part.to_vec()) {
-                drop(self.submit_settle(shard, settlements));
+            let as_of = Some(self.broker.regrouped_at());
+            for (group, _, settlements) in self.broker.split_settlements(part.to_vec()) {
+                drop(self.submit_settle(Routing { group, as_of }, settlements));
             }
         }
     }
@@ -363,16 +373,17 @@ impl Connection {
     /// Settles one lease. The reply is [`Reply::Settled`], with its result first.
     #[must_use]
     pub fn settle_one(&self, settlement: Settlement) -> Pending {
-        self.submit_settle(self.broker.group_of_token(settlement.token), vec![settlement])
+        let as_of = Some(self.broker.regrouped_at());
+        let group = self.broker.group_of_token(settlement.token);
+        self.submit_settle(Routing { group, as_of }, vec![settlement])
     }
 
-    fn submit_settle(&self, shard: ShardId, settlements: Vec<Settlement>) -> Pending {
+    fn submit_settle(&self, routing: Routing, settlements: Vec<Settlement>) -> Pending {
         // A move may have taken the leases there.
-        if shard != ShardId::ROOT {
-            self.entry.0.note_use(shard);
+        if routing.group != ShardId::ROOT {
+            self.entry.0.note_use(routing.group);
         }
-        self.broker
-            .submit_own(shard, Some(Command::Settle { settlements }))
+        self.broker.submit_own_settlements(routing, settlements)
     }
 
     /// Settles and publishes atomically, as a publisher of [that channel](Self::offer_on). Leases that have ended are skipped.

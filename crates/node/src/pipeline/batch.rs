@@ -11,7 +11,7 @@ use quorate_core::outcome::{Published, Reply};
 use tokio::sync::oneshot;
 
 use super::turns::Source;
-use super::{Answer, Pending, Sender};
+use super::{Answer, Pending, Place, Sender};
 use crate::access::Caller;
 use crate::config::MESSAGES_PER_REQUEST_MAX;
 use crate::error::BrokerError;
@@ -32,6 +32,8 @@ pub(super) struct Item {
     pub(super) sender: Sender,
     pub(super) contents: Vec<Bytes>,
     pub(super) weight: usize,
+    /// Of a connection's publish or settlement. The parts of a settlement share it.
+    pub(super) place: Option<Arc<Place>>,
     waiter: Waiter,
     /// Of the publishes that were merged into this one, in order.
     merged: Vec<Waiter>,
@@ -101,6 +103,7 @@ impl Item {
             sender: Sender::default(),
             contents: Vec::new(),
             weight,
+            place: None,
             waiter: Waiter {
                 reply,
                 buffered: None,

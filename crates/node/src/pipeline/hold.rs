@@ -42,13 +42,14 @@ impl Item {
                 }
             },
             (Some(Command::Settle { settlements }), _) => {
-                let (source, weight) = (self.source, self.weight);
+                let (source, weight, place) = (self.source, self.weight, self.place.clone());
                 let parts = broker.split_settlements(std::mem::take(settlements));
                 // Only the settlement of a single lease has a caller that waits.
                 let items =
                     std::iter::once(self).chain(std::iter::repeat_with(|| Self::new(source, weight).0));
                 let part = |((group, _, settlements), mut item): (_, Self)| {
                     item.command = Some(Command::Settle { settlements });
+                    item.place.clone_from(&place);
                     (group, item)
                 };
                 parts.into_iter().zip(items).map(part).collect()

@@ -19,13 +19,15 @@
 //! A publish that was routed by an outdated copy of the root is passed on to the pipeline of its target's current group.
 //! While a group does not answer, those that wait for it fail once their target has left it.
 //!
-//! The commands that a move of queues refuses are [held](hold) until its end.
+//! The commands that a move of queues refuses are [held](hold) until its end, and no later one of their connection
+//! [overtakes](order) them in another group's pipeline.
 //!
 //! Backpressure: a publisher waits for buffer space. Other commands do not wait and are bounded by their
 //! senders: a connection has one in flight at a time, plus the settlements of its deliveries.
 
 mod batch;
 mod hold;
+mod order;
 mod send;
 mod turns;
 
@@ -38,7 +40,7 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use quorate_core::command::{Command, Request};
+use quorate_core::command::{Command, Request, Settlement};
 use quorate_core::ids::{RequestId, SessionId, ShardId};
 use quorate_core::outcome::Reply;
 use quorate_core::placement::ShardChange;
@@ -49,9 +51,10 @@ use tokio::time::Instant;
 pub(crate) use self::batch::is_unlimited;
 use self::batch::{Batch, Item};
 use self::hold::Hold;
+pub use self::order::Order;
+pub(crate) use self::order::{Place, Routing};
 use self::send::Slot;
 use self::turns::{Source, Turns};
-use crate::access::Caller;
 use crate::broker::{Answered, Broker, Routed, is_refused_by_alarm};
 use crate::config::BATCHES_MAX;
 use crate::error::BrokerError;
@@ -146,23 +149,26 @@ impl Pipeline {
 
     /// Submits a client's command. One that publishes waits for buffer space, and a large one for the end of an alarm.
     pub(crate) async fn submit(
-        &self,
-        consensus: &Consensus,
-        caller: Arc<Caller>,
+        self: Arc<Self>,
+        broker: &Broker,
         sender: Sender,
         command: Command,
         contents: Vec<Bytes>,
     ) -> Result<Pending, BrokerError> {
+        let (caller, routing) = (
+            broker.caller().clone(),
+            sender.routed.as_ref().map(|it| it.routing),
+        );
         let source = Source::of(caller.session, &sender, &command);
         let (mut item, pending) = Item::new(source, COMMAND_BYTES);
         if !contents.is_empty() {
             self.wait_while_held(source).await;
-            self.reserve_space(consensus, &mut item, &command, &contents)
+            self.reserve_space(broker.consensus(), &mut item, &command, &contents)
                 .await?;
         }
         (item.command, item.caller) = (Some(command), Some(caller));
         (item.sender, item.contents) = (sender, contents);
-        self.push(item);
+        broker.push_in_order(self, item, routing);
         Ok(pending)
     }
 
@@ -173,16 +179,7 @@ impl Pipeline {
         command: Option<Command>,
         contents: Vec<Bytes>,
     ) -> Pending {
-        let bytes = match &command {
-            Some(Command::Settle { settlements }) => size_of_val(&settlements[..]),
-            Some(Command::ChangeShard(ShardChange::Import(import))) => {
-                import.items.len() * COMMAND_BYTES + contents.iter().map(Bytes::len).sum::<usize>()
-            }
-            _ => 0,
-        };
-        let source = session.map_or(Source::Other, Source::Connection);
-        let (mut item, pending) = Item::new(source, COMMAND_BYTES + bytes);
-        (item.command, item.contents) = (command, contents);
+        let (item, pending) = own_item(session, command, contents);
         self.push(item);
         pending
     }
@@ -283,9 +280,39 @@ impl Pipeline {
 impl Broker {
     /// Submits a command of the node itself, without contents. It follows the earlier commands of this handle's connection.
     pub(crate) fn submit_own(&self, shard: ShardId, command: Option<Command>) -> Pending {
-        self.pipeline(shard)
-            .submit_own(self.caller().session, command, Vec::new())
+        let (item, pending) = own_item(self.caller().session, command, Vec::new());
+        self.push_in_order(self.pipeline(shard), item, None);
+        pending
     }
+
+    /// [`submit_own`](Self::submit_own) for the settlements of a connection.
+    pub(crate) fn submit_own_settlements(&self, routing: Routing, settlements: Vec<Settlement>) -> Pending {
+        let command = Command::Settle { settlements };
+        let (item, pending) = own_item(self.caller().session, Some(command), Vec::new());
+        self.push_in_order(self.pipeline(routing.group), item, Some(routing));
+        pending
+    }
+
+    fn push_in_order(&self, pipeline: Arc<Pipeline>, item: Item, routing: Option<Routing>) {
+        match self.order().filter(|_| self.has_placements()) {
+            Some(order) => order.push(self, pipeline, item, routing),
+            None => pipeline.push(item),
+        }
+    }
+}
+
+fn own_item(session: Option<SessionId>, command: Option<Command>, contents: Vec<Bytes>) -> (Item, Pending) {
+    let bytes = match &command {
+        Some(Command::Settle { settlements }) => size_of_val(&settlements[..]),
+        Some(Command::ChangeShard(ShardChange::Import(import))) => {
+            import.items.len() * COMMAND_BYTES + contents.iter().map(Bytes::len).sum::<usize>()
+        }
+        _ => 0,
+    };
+    let source = session.map_or(Source::Other, Source::Connection);
+    let (mut item, pending) = Item::new(source, COMMAND_BYTES + bytes);
+    (item.command, item.contents) = (command, contents);
+    (item, pending)
 }
 
 impl Pending {

@@ -1,0 +1,205 @@
+//! Keeps the commands of one connection or stream in order when a move takes their queue to another Raft group.
+//!
+//! A pipeline orders only the commands of its own group. A publish or a settlement that a move has refused goes on to the new
+//! group after the move, where a later command could be ahead of it. Two rules prevent that:
+//!
+//! - A command waits for the earlier ones that are *outdated*: routed before the last move ended, and not answered yet.
+//! - A command that a sealed queue accepts, such as a subscribe, or that its caller repeats after the move, such as a purge,
+//!   first waits for [all earlier ones](Order::wait_for_answers).
+//!
+//! Without placements nothing is recorded, and nothing waits.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::pin::pin;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use quorate_core::ids::ShardId;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use super::Pipeline;
+use super::batch::Item;
+use crate::broker::Broker;
+use crate::session::SHARD_WITHIN;
+
+/// The unanswered publishes and settlements of one connection or stream.
+#[derive(Default)]
+pub struct Order {
+    unanswered: watch::Sender<Unanswered>,
+    /// The commands that wait for outdated ones, for at most [`SHARD_WITHIN`] after a move. While there is one, a task passes them
+    /// on. They have the limits of the pipeline's commands.
+    deferred: Mutex<VecDeque<Deferred>>,
+}
+
+#[derive(Default)]
+struct Unanswered {
+    /// The number of the next command.
+    next: u64,
+    by_number: BTreeMap<u64, Routing>,
+}
+
+/// Where a command was sent.
+#[derive(Clone, Copy)]
+pub(crate) struct Routing {
+    pub(crate) group: ShardId,
+    /// [`Broker::regrouped_at`], as read before the group was chosen. None is outdated in any case.
+    pub(crate) as_of: Option<u64>,
+}
+
+/// The place of a command in an [`Order`]. Dropping it marks the command as answered.
+pub(crate) struct Place {
+    unanswered: watch::Sender<Unanswered>,
+    number: u64,
+}
+
+/// What a command waits for: those below this number that were routed before this index.
+#[derive(Clone, Copy)]
+struct Turn {
+    number: u64,
+    regrouped_at: u64,
+}
+
+struct Deferred {
+    turn: Turn,
+    pipeline: Arc<Pipeline>,
+    item: Item,
+}
+
+impl Order {
+    /// Waits until the commands so far are answered. It leaves out the groups without a leader, and gives up after
+    /// [`SHARD_WITHIN`] unless a move is running.
+    pub async fn wait_for_answers(&self, broker: &Broker) {
+        let (next, mut groups) = {
+            let all = self.unanswered.borrow();
+            let groups = all.by_number.values().map(|it| it.group);
+            (all.next, BTreeSet::from_iter(groups))
+        };
+        groups.retain(|group| match *group {
+            ShardId::ROOT => broker.root().consensus.hears_leader(),
+            shard => broker.link(shard).leader().is_some(),
+        });
+        if groups.is_empty() {
+            return;
+        }
+        let is_awaited = |(_, it): (&u64, &Routing)| groups.contains(&it.group);
+        let are_answered = |all: &Unanswered| !all.by_number.range(..next).any(is_awaited);
+        let mut answered = pin!(wait_until(&self.unanswered, are_answered));
+        loop {
+            let was_moving = broker.current_move().is_some();
+            if timeout(SHARD_WITHIN, &mut answered).await.is_ok()
+                || !was_moving && broker.current_move().is_none()
+            {
+                return;
+            }
+        }
+    }
+
+    /// Records a command that its caller submits itself, and waits until it may do so.
+    pub(crate) async fn enter(&self, broker: &Broker, routing: Routing) -> Option<Place> {
+        let (turn, place) = self.add(broker, Some(routing));
+        self.wait_for_turn(turn).await;
+        place
+    }
+
+    /// Passes a command to its pipeline, now or after the outdated ones. `routing` is that of a publish or a settlement.
+    pub(super) fn push(
+        self: &Arc<Self>,
+        broker: &Broker,
+        pipeline: Arc<Pipeline>,
+        mut item: Item,
+        routing: Option<Routing>,
+    ) {
+        // Commands are numbered under this lock, so none waits for one that is deferred behind it.
+        let mut deferred = self.deferred.lock();
+        let (turn, place) = self.add(broker, routing);
+        item.place = place.map(Arc::new);
+        if deferred.is_empty() && turn.has_come(&self.unanswered.borrow()) {
+            return pipeline.push(item);
+        }
+        deferred.push_back(Deferred { turn, pipeline, item });
+        if deferred.len() == 1 {
+            let runtime = broker.root().consensus.runtime();
+            runtime.spawn(self.clone().pass_on_deferred(turn));
+        }
+    }
+
+    fn add(&self, broker: &Broker, routing: Option<Routing>) -> (Turn, Option<Place>) {
+        let (routing, mut number) = (routing.filter(|_| broker.has_placements()), 0);
+        self.unanswered.send_if_modified(|all| {
+            number = all.next;
+            all.next += 1;
+            all.by_number.extend(routing.map(|it| (number, it)));
+            false
+        });
+        let place = routing.map(|_| Place {
+            unanswered: self.unanswered.clone(),
+            number,
+        });
+        let regrouped_at = broker.regrouped_at();
+        (Turn { number, regrouped_at }, place)
+    }
+
+    async fn pass_on_deferred(self: Arc<Self>, mut turn: Turn) {
+        loop {
+            self.wait_for_turn(turn).await;
+            let mut deferred = self.deferred.lock();
+            let Deferred { pipeline, item, .. } = deferred.pop_front().expect("only this task removes one");
+            pipeline.push(item);
+            match deferred.front() {
+                Some(next) => turn = next.turn,
+                None => return,
+            }
+        }
+    }
+
+    /// A group that does not answer delays the others once for each move.
+    async fn wait_for_turn(&self, turn: Turn) {
+        if turn.has_come(&self.unanswered.borrow()) {
+            return;
+        }
+        let has_come = wait_until(&self.unanswered, |all| turn.has_come(all));
+        if timeout(SHARD_WITHIN, has_come).await.is_err() {
+            self.unanswered.send_modify(|all| {
+                for (_, earlier) in all.by_number.range_mut(..turn.number) {
+                    earlier.as_of = earlier.as_of.max(Some(turn.regrouped_at));
+                }
+            });
+        }
+    }
+}
+
+impl Turn {
+    /// Commands are routed in order, so the oldest is outdated if any is.
+    fn has_come(self, all: &Unanswered) -> bool {
+        let oldest = all.by_number.range(..self.number).next();
+        oldest.is_none_or(|(_, it)| it.as_of >= Some(self.regrouped_at))
+    }
+}
+
+impl Place {
+    /// For a command that a move has refused, and that its caller repeats. Makes later commands wait for it, also if the move is
+    /// undone, and waits until the earlier ones are answered.
+    pub(crate) async fn wait_to_repeat(&self) {
+        self.unanswered.send_if_modified(|all| {
+            all.by_number.entry(self.number).and_modify(|it| it.as_of = None);
+            false
+        });
+        let is_oldest = |all: &Unanswered| all.by_number.range(..self.number).next().is_none();
+        wait_until(&self.unanswered, is_oldest).await;
+    }
+}
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        self.unanswered.send_if_modified(|all| {
+            all.by_number.remove(&self.number);
+            // A waiter that subscribes later sees the removal.
+            self.unanswered.receiver_count() > 0
+        });
+    }
+}
+
+async fn wait_until(unanswered: &watch::Sender<Unanswered>, condition: impl FnMut(&Unanswered) -> bool) {
+    drop(unanswered.subscribe().wait_for(condition).await);
+}
