@@ -7,6 +7,7 @@ use amq_protocol::protocol::{AMQPClass, access, basic, channel, confirm, connect
 use bytes::Bytes;
 use quorate_node::BrokerError;
 use quorate_node::connection::Connection as Handle;
+use quorate_node::memory::{Charge, Decoding};
 use quorate_node::types::{Command, ConsumerId, Reply, Settlement, Verdict};
 use quorate_rabbitmq::requeue::Requeue;
 use tokio::time::Instant;
@@ -150,6 +151,7 @@ impl Connection {
 
     async fn on_method(&mut self, id: u16, payload: &Bytes) -> Result<()> {
         use basic::AMQPMethod::{Ack, Nack, Publish, Reject};
+        let _decoded = self.reserve(frame::method_decoding(payload)).await?;
         let method = frame::method(payload)?;
         if !matches!(
             method,
@@ -189,6 +191,26 @@ impl Connection {
             }
             AMQPClass::Connection(_) | AMQPClass::Confirm(_) | AMQPClass::Access(_) => Err(not_for_servers()),
         }
+    }
+
+    /// Waits for the memory to decode a frame. None if it is small. A channel may be closed meanwhile.
+    pub(crate) async fn reserve(&mut self, decoding: Decoding) -> Result<Option<Charge>> {
+        if decoding.is_small() {
+            return Ok(None);
+        }
+        let account = self.wire.socket.account_for_decoding();
+        Box::pin(async {
+            tokio::select! {
+                biased;
+                reserved = account.reserve_decoded(decoding) => return Ok(Some(reserved?)),
+                () = std::future::ready(()) => {}
+            }
+            // Publishes that are in flight hold memory until they are answered here, and may wait for these acks.
+            self.flush_settlements();
+            self.answer_publishes(true).await?;
+            Ok(Some(self.wire.during(account.reserve_decoded(decoding)).await??))
+        })
+        .await
     }
 
     fn on_connection_method(&mut self, method: &connection::AMQPMethod) -> Result<()> {

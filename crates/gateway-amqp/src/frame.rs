@@ -6,6 +6,7 @@ use amq_protocol::frame::{SerializeFn, WriteContext};
 use amq_protocol::protocol::constants::{FRAME_BODY, FRAME_END, FRAME_HEADER, FRAME_HEARTBEAT, FRAME_METHOD};
 use amq_protocol::protocol::{AMQPClass, gen_class, parse_class};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use quorate_node::memory::Decoding;
 use quorate_rabbitmq::message::NESTING_MAX;
 
 use crate::error::{Code, Fault, MethodId, Result};
@@ -15,6 +16,11 @@ const HEAD_BYTES: usize = 7;
 /// The head and the end octet.
 const OVERHEAD_BYTES: usize = HEAD_BYTES + 1;
 const BASIC_CLASS: u16 = 60;
+/// Bytes of a decoded field table and its copies, for each byte on the wire. A field of four bytes becomes an entry of four
+/// maps, and an array's item of one byte becomes three values.
+const TABLE_EXPANSION: usize = 128;
+/// The arguments of a method are also copied whole, and converted to JSON.
+const ARGUMENTS_COPIES: usize = 3;
 
 pub(crate) struct Frame {
     pub(crate) channel: u16,
@@ -65,6 +71,20 @@ pub(crate) fn method_id(mut payload: &[u8]) -> MethodId {
         payload.try_get_u16().unwrap_or(0),
         payload.try_get_u16().unwrap_or(0),
     )
+}
+
+/// The upper bound of decoded properties.
+pub(crate) fn properties_decoding(encoded: &[u8]) -> Decoding {
+    Decoding::bytes(TABLE_EXPANSION * encoded.len())
+}
+
+/// The upper bound of a decoded method.
+pub(crate) fn method_decoding(payload: &[u8]) -> Decoding {
+    match method_id(payload) {
+        // `connection.close` and `basic.publish` have no table.
+        (10, 50) | (BASIC_CLASS, 40) => Decoding::default(),
+        _ => Decoding::bytes(ARGUMENTS_COPIES * TABLE_EXPANSION * payload.len()),
+    }
 }
 
 pub(crate) fn method(payload: &[u8]) -> Result<AMQPClass> {

@@ -51,6 +51,17 @@ pub(crate) struct Peer {
     pub(crate) qos_changes_consumers: bool,
 }
 
+/// What is kept of a client's properties during the handshake. Their table can take a hundred times its bytes, which a
+/// socket without a login may not hold.
+struct ClientProperties {
+    json: String,
+    name: Option<String>,
+    product: Option<String>,
+    understands_cancel: bool,
+    understands_blocked: bool,
+    understands_refusal: bool,
+}
+
 pub(crate) async fn run(wire: &mut Wire, broker: &Broker, heartbeat_seconds: u16) -> Result<Opened> {
     let opened = tokio::time::timeout(HANDSHAKE_WITHIN, open(wire, broker, heartbeat_seconds)).await;
     opened.unwrap_or(Err(Fault::Broken("the handshake took too long")))
@@ -59,10 +70,11 @@ pub(crate) async fn run(wire: &mut Wire, broker: &Broker, heartbeat_seconds: u16
 async fn open(wire: &mut Wire, broker: &Broker, heartbeat_seconds: u16) -> Result<Opened> {
     read_protocol_header(wire).await?;
     wire.send(0, AMQPMethod::Start(start(broker.certificate_name().is_some())));
-    let AMQPMethod::StartOk(start_ok) = next_method(wire).await? else {
+    let AMQPMethod::StartOk(mut start_ok) = next_method(wire).await? else {
         return Err(unexpected("start-ok"));
     };
-    let broker = login(wire, broker, &start_ok).await?;
+    let client = ClientProperties::of(&std::mem::take(&mut start_ok.client_properties));
+    let broker = login(wire, broker, &start_ok, &client).await?;
 
     wire.send(
         0,
@@ -81,15 +93,14 @@ async fn open(wire: &mut Wire, broker: &Broker, heartbeat_seconds: u16) -> Resul
     let AMQPMethod::Open(open) = next_method(wire).await? else {
         return Err(unexpected("open"));
     };
-    let properties = &start_ok.client_properties;
-    let text = |name| field(properties, name).and_then(as_str);
     let connected = async {
         // `amqp://host/` names the empty vhost, and people mean the default one.
         let vhost = match open.virtual_host.as_str() {
             "" => VhostName::default(),
             name => VhostName::new(name).map_err(|error| Code::NotAllowed.because(error))?,
         };
-        let name = short(text("connection_name").or(text("product")).unwrap_or_default()).into();
+        let name = client.name.as_deref().or(client.product.as_deref());
+        let name = short(name.unwrap_or_default()).into();
         let handle = match wire.during(broker.connect(vhost, name)).await? {
             Err(
                 error @ (BrokerError::AccessRefused(_) | BrokerError::Rejected(Rejection::LimitExceeded(_))),
@@ -101,7 +112,7 @@ async fn open(wire: &mut Wire, broker: &Broker, heartbeat_seconds: u16) -> Resul
             heartbeat: Duration::from_secs(tuned.heartbeat.into()),
             frame_max: tuned.frame_max,
             channel_max: tuned.channel_max,
-            client_properties: serde_json::Value::from(json_object(properties)).to_string(),
+            client_properties: client.json,
         });
         // A passive declare must find them.
         wire.during(broker.declare_standard_exchanges(&handle.client().vhost))
@@ -112,9 +123,9 @@ async fn open(wire: &mut Wire, broker: &Broker, heartbeat_seconds: u16) -> Resul
     wire.send(0, AMQPMethod::OpenOk(OpenOk {}));
     let peer = Peer {
         channel_max: tuned.channel_max,
-        understands_cancel: has_capability(properties, "consumer_cancel_notify"),
-        understands_blocked: has_capability(properties, "connection.blocked"),
-        qos_changes_consumers: text("product") == Some("py-amqp"),
+        understands_cancel: client.understands_cancel,
+        understands_blocked: client.understands_blocked,
+        qos_changes_consumers: client.product.as_deref() == Some("py-amqp"),
     };
     Ok(Opened { handle, peer })
 }
@@ -169,7 +180,12 @@ fn start(has_certificate: bool) -> Start {
 }
 
 /// The handle of the user who logs in.
-async fn login(wire: &mut Wire, broker: &Broker, start_ok: &StartOk) -> Result<Broker> {
+async fn login(
+    wire: &mut Wire,
+    broker: &Broker,
+    start_ok: &StartOk,
+    client: &ClientProperties,
+) -> Result<Broker> {
     let (mechanism, response) = (start_ok.mechanism.as_str(), start_ok.response.as_bytes());
     let password = |parsed: Option<(String, Vec<u8>)>| {
         let (user, password) = parsed.ok_or_else(|| {
@@ -203,13 +219,10 @@ async fn login(wire: &mut Wire, broker: &Broker, start_ok: &StartOk) -> Result<B
         .add(Count::LoginsAccepted, logged_in.is_ok().into());
     broker.counter().add(Count::LoginsRefused, is_refused.into());
     match logged_in {
-        Err(BrokerError::LoginRefused(why))
-            if has_capability(&start_ok.client_properties, "authentication_failure_close") =>
-        {
-            Err(Code::AccessRefused.because(format_args!(
+        Err(BrokerError::LoginRefused(why)) if client.understands_refusal => Err(Code::AccessRefused
+            .because(format_args!(
                 "Login was refused using authentication mechanism {mechanism}: {why}"
-            )))
-        }
+            ))),
         Err(BrokerError::LoginRefused(_)) => Err(Fault::Broken("the login was refused")),
         result => Ok(result?),
     }
@@ -253,6 +266,20 @@ fn check_tune(
     Ok(())
 }
 
+impl ClientProperties {
+    fn of(properties: &FieldTable) -> Self {
+        let text = |name| field(properties, name).and_then(as_str).map(str::to_owned);
+        Self {
+            json: serde_json::Value::from(json_object(properties)).to_string(),
+            name: text("connection_name"),
+            product: text("product"),
+            understands_cancel: has_capability(properties, "consumer_cancel_notify"),
+            understands_blocked: has_capability(properties, "connection.blocked"),
+            understands_refusal: has_capability(properties, "authentication_failure_close"),
+        }
+    }
+}
+
 fn has_capability(properties: &FieldTable, name: &str) -> bool {
     let capabilities = field(properties, "capabilities").and_then(AMQPValue::as_field_table);
     capabilities.and_then(|all| field(all, name)) == Some(&AMQPValue::Boolean(true))
@@ -263,7 +290,10 @@ async fn next_method(wire: &mut Wire) -> Result<AMQPMethod> {
         let frame = wire.next_frame().await?;
         let method = match (frame.channel, frame.payload) {
             (0, Payload::Heartbeat) => continue,
-            (0, Payload::Method(method)) => Some(frame::method(&method)?),
+            // No method of the handshake is longer, whatever was negotiated.
+            (0, Payload::Method(method)) if method.len() <= FRAME_MIN as usize => {
+                Some(frame::method(&method)?)
+            }
             _ => None,
         };
         return match method {

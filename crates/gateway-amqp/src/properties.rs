@@ -8,7 +8,7 @@ use crate::error::{Code, Fault};
 impl From<Error> for Fault {
     fn from(error: Error) -> Self {
         match error {
-            Error::Invalid(_) => Code::PreconditionFailed.because(error),
+            Error::Invalid(_) | Error::HeadersTooLarge(_) => Code::PreconditionFailed.because(error),
             Error::Malformed | Error::NestedTooDeeply => Code::FrameError.because(error),
         }
     }

@@ -8,6 +8,7 @@ use quorate_node::activity::Count;
 use quorate_node::broker::Publish;
 use quorate_node::config::{BODY_BYTES_MAX, MESSAGES_PER_REQUEST_MAX};
 use quorate_node::connection::{ChannelMode, Pending};
+use quorate_node::memory::{Charge, Decoding};
 use quorate_node::types::{ExchangeName, Rejection, Reply, Target};
 use quorate_rabbitmq::arguments::PROPERTY_PREFIX;
 use quorate_rabbitmq::exchanges;
@@ -21,6 +22,8 @@ use crate::properties::{self, Inbound, PropertyList};
 const BASIC_PUBLISH: MethodId = (60, 40);
 /// Most bytes of one connection's messages that are half received or wait for `tx.commit`.
 const BUFFERED_BYTES_MAX: usize = 4 * BODY_BYTES_MAX;
+/// Bytes of a publish in a transaction, without its headers and its body.
+const PUBLISH_BYTES: usize = 512;
 
 /// A publish that waits for its answer.
 pub(crate) struct InFlight {
@@ -31,6 +34,8 @@ pub(crate) struct InFlight {
     exchange: Option<ExchangeName>,
     returnable: Option<Box<Returnable>>,
     pending: Pending,
+    /// The command has a copy of them if an exchange may read them.
+    _headers: Option<Charge>,
     answer: Option<Result<Reply, BrokerError>>,
 }
 
@@ -151,7 +156,15 @@ impl Connection {
 
     async fn publish(&mut self, id: u16, method: basic::Publish, header: Header, body: Bytes) -> Result<()> {
         let (bytes, user) = (header.bytes(), self.handle.client().user.clone());
+        // It is copied for the log, and once more if it may be returned.
+        let copies = Decoding::bytes((1 + usize::from(method.mandatory)) * bytes);
+        let mut decoded = self
+            .reserve(frame::properties_decoding(&header.encoded) + copies)
+            .await?;
         let channel = self.channel(id)?;
+        if channel.is_closing {
+            return Ok(());
+        }
         let reply_queue = channel.reply_to.as_ref().map(|(_, queue)| queue.clone());
         let is_transactional = matches!(channel.mode, Mode::Transaction(_));
         let is_answered = !matches!(channel.mode, Mode::Plain);
@@ -172,6 +185,7 @@ impl Connection {
             reply_queue,
             || self.handle.routes_by_header(PROPERTY_PREFIX),
         )?;
+        let headers_bytes = publication.headers_memory_bytes();
         let target = self.target(&method, extra_keys, is_transactional).await?;
         let content = &mut publication.content;
         if is_transactional || method.mandatory {
@@ -206,6 +220,7 @@ impl Connection {
                         "a transaction has at most {MESSAGES_PER_REQUEST_MAX} messages; commit more often"
                     )));
                 }
+                let bytes = bytes + headers_bytes + PUBLISH_BYTES;
                 transaction.publishes.push((publish, returnable));
                 transaction.bytes += bytes;
                 self.buffered_bytes += bytes;
@@ -214,7 +229,11 @@ impl Connection {
         };
         let exchange = publish.target.exchange().cloned();
         let pending = self.wire.during(self.handle.offer_on(id, publish)).await??;
+        if let Some(decoded) = &mut decoded {
+            decoded.shrink_to(headers_bytes);
+        }
         self.in_flight.push_back(InFlight {
+            _headers: decoded,
             channel: id,
             number,
             exchange,

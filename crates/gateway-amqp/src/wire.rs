@@ -250,7 +250,7 @@ impl Wire {
                 Ok(Some(Frame {
                     channel: 0,
                     payload: Payload::Method(method),
-                })) => match frame::method(&method) {
+                })) if frame::method_decoding(&method).is_small() => match frame::method(&method) {
                     Ok(AMQPClass::Connection(connection::AMQPMethod::CloseOk(_))) => return Ok(()),
                     Ok(AMQPClass::Connection(connection::AMQPMethod::Close(_))) => {
                         self.send(0, connection::AMQPMethod::CloseOk(connection::CloseOk {}));

@@ -1,32 +1,82 @@
-//! Counts the fields of an encoded request, because a field of two bytes can take a hundred once it is decoded.
+//! Finds the upper bound of a decoded request by counting its fields, because a field of two bytes can take a hundred.
 
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use quorate_node::BrokerError;
+use quorate_node::config::{MESSAGES_PER_REQUEST_MAX, PROPOSAL_MESSAGES_MAX};
+use quorate_node::memory::Decoding;
 
-/// The fields of a message whose values are messages with lists or maps of their own, by field number.
-pub(crate) struct Nested(&'static [(u32, Nested)]);
+use crate::error::invalid;
 
-const FLAT: Nested = Nested(&[]);
-const PUBLISH: Nested = Nested(&[(3, FLAT)]);
+/// What is known about the value of a field.
+#[derive(Clone, Copy)]
+pub(crate) enum Nested {
+    /// A message. Only these of its fields have lists or maps of their own.
+    Message(&'static [(u32, Nested)]),
+    /// Anything, with messages down to this depth.
+    Unknown(usize),
+    Json,
+    /// A definitions file.
+    File,
+}
+
+/// What a request has, with its nested values.
+#[derive(Default)]
+struct Count {
+    fields: usize,
+    /// Of the fields, those that are a [`Nested::Message`].
+    messages: usize,
+    texts: Decoding,
+    file_bytes_max: usize,
+}
+
+const FLAT: Nested = Nested::Message(&[]);
+const PUBLISH: Nested = Nested::Message(&[(3, FLAT)]);
 /// Deep enough for the requests that carry no messages, whose nested fields are not listed one by one.
 const DEPTH_MAX: usize = 3;
+/// Unknown bytes may be a packed list, whose items of one byte take up to eight. This many count as a field.
+const PACKED_BYTES: usize = 16;
+/// Bytes of a publish or a message without its fields: decoded, converted, and as part of a command.
+const MESSAGE_BYTES: usize = 512;
+/// The messages and the publishes of the largest frame of a publish stream.
+const MESSAGES_MAX: usize = PROPOSAL_MESSAGES_MAX + MESSAGES_PER_REQUEST_MAX;
+/// Copies of a request's bytes that exist beside it: decoded, and encoded for the log.
+const COPIES: usize = 2;
 
 impl Nested {
-    /// For the requests of a method. None looks into every field that could be a message.
-    pub(crate) fn of(method: &str) -> Option<&'static Self> {
+    /// For the requests of a method.
+    pub(crate) fn of(method: &str) -> Self {
+        use Nested::{File, Json, Message};
         match method {
-            "Publish" => Some(&PUBLISH),
-            "PublishStream" => Some(&Self(&[(1, PUBLISH)])),
-            "Transact" => Some(&Self(&[(3, PUBLISH)])),
-            "SetSchedule" => Some(&Self(&[(2, Self(&[(8, FLAT)]))])),
-            "ImportDefinitions" => Some(&FLAT),
-            _ => None,
+            "Publish" => PUBLISH,
+            "PublishStream" => Message(&[(1, PUBLISH)]),
+            "Transact" => Message(&[(3, PUBLISH)]),
+            "SetSchedule" => Message(&[(2, Message(&[(8, FLAT), (9, Json)]))]),
+            "SetPolicy" => Message(&[(2, Message(&[(6, Json)]))]),
+            "ImportDefinitions" => Message(&[(1, File)]),
+            _ => Self::Unknown(DEPTH_MAX),
         }
     }
 }
 
-/// The fields of a message and of its nested messages. Malformed input counts as far as it can be read.
-pub(crate) fn count(message: &[u8], nested: Option<&Nested>) -> usize {
-    count_within(message, nested, DEPTH_MAX)
+/// Malformed input counts as far as it can be read. Refuses a request that is too large to be decoded.
+pub(crate) fn decoding(
+    request: &[u8],
+    nested: Nested,
+    file_bytes_max: usize,
+) -> Result<Decoding, BrokerError> {
+    let mut count = Count {
+        file_bytes_max,
+        ..Count::default()
+    };
+    count.add(request, nested)?;
+    if count.messages > MESSAGES_MAX {
+        let problem = format!(
+            "a publish has at most {MESSAGES_PER_REQUEST_MAX}, and a frame of a stream {PROPOSAL_MESSAGES_MAX}"
+        );
+        return Err(invalid("messages", problem));
+    }
+    let bytes = count.messages * MESSAGE_BYTES + COPIES * request.len();
+    Ok(Decoding::fields(count.fields) + Decoding::bytes(bytes) + count.texts)
 }
 
 /// The name that an administrative change is about: the first text in the fields 1 and 2. Only in an import
@@ -43,28 +93,54 @@ pub(crate) fn subject(mut message: &[u8]) -> Option<&str> {
     None
 }
 
-fn count_within(mut message: &[u8], nested: Option<&Nested>, depth: usize) -> usize {
-    let mut fields = 0;
-    while let Ok((number, kind)) = decode_key(&mut message) {
-        fields += 1;
-        let mut value = message;
-        if skip_field(kind, number, &mut message, DecodeContext::default()).is_err() {
-            break;
+impl Count {
+    fn add(&mut self, value: &[u8], nested: Nested) -> Result<(), BrokerError> {
+        match nested {
+            Nested::Json => self.texts = self.texts + Decoding::json(value)?,
+            Nested::File => self.texts = self.texts + Decoding::file(value, self.file_bytes_max)?,
+            Nested::Message(_) | Nested::Unknown(_) => self.add_fields(value, nested)?,
         }
-        let inner = match nested {
-            Some(Nested(known)) => known
-                .iter()
-                .find(|(known, _)| *known == number)
-                .map(|(_, inner)| Some(inner)),
-            None => Some(None),
-        };
-        if let (WireType::LengthDelimited, 1.., Some(inner)) = (kind, depth, inner)
-            && let Ok(length) = decode_varint(&mut value)
-        {
-            fields += count_within(&value[..length as usize], inner, depth - 1);
+        Ok(())
+    }
+
+    fn add_fields(&mut self, mut message: &[u8], nested: Nested) -> Result<(), BrokerError> {
+        while !message.is_empty() {
+            let rest_bytes = message.len();
+            let Some((number, value)) = next_field(&mut message) else {
+                self.fields += 1 + rest_bytes / PACKED_BYTES;
+                break;
+            };
+            self.fields += 1;
+            match (value, nested) {
+                (Some(value), Nested::Unknown(0)) => self.fields += value.len() / PACKED_BYTES,
+                (Some(value), Nested::Unknown(depth)) => self.add(value, Nested::Unknown(depth - 1))?,
+                (Some(value), Nested::Message(known)) => {
+                    if let Some((_, inner)) = known.iter().find(|(known, _)| *known == number) {
+                        self.messages += usize::from(matches!(inner, Nested::Message(_)));
+                        self.add(value, *inner)?;
+                    }
+                }
+                // A group may have any length.
+                (None, _) => self.fields += (rest_bytes - message.len()) / PACKED_BYTES,
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The number of the next field, and its value if that has a length. None if it is malformed.
+fn next_field<'a>(message: &mut &'a [u8]) -> Option<(u32, Option<&'a [u8]>)> {
+    match decode_key(message).ok()? {
+        (number, WireType::LengthDelimited) => {
+            let length = usize::try_from(decode_varint(message).ok()?).ok()?;
+            Some((number, Some(message.split_off(..length)?)))
+        }
+        (number, kind) => {
+            skip_field(kind, number, message, DecodeContext::default()).ok()?;
+            Some((number, None))
         }
     }
-    fields
 }
 
 #[cfg(test)]
@@ -73,6 +149,12 @@ mod tests {
     use quorate_proto::v1;
 
     use super::*;
+
+    fn count(request: &[u8], nested: Nested) -> usize {
+        let mut count = Count::default();
+        count.add(request, nested).unwrap();
+        count.fields
+    }
 
     #[test]
     fn messages_and_headers_count_and_bodies_do_not() {
@@ -125,6 +207,9 @@ mod tests {
         }
         .encode_to_vec();
         assert_eq!(count(&request, Nested::of("Consume")), 51);
-        assert_eq!(count(&request[..40], None), 1);
+        assert_eq!(
+            count(&request[..40], Nested::of("Consume")),
+            1 + 40 / PACKED_BYTES
+        );
     }
 }

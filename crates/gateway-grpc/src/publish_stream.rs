@@ -14,7 +14,7 @@ use futures_util::future::{Fuse, FusedFuture as _};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use prost::Message as _;
-use quorate_node::broker::{Publish, Publisher};
+use quorate_node::broker::{Publication, Publish, Publisher};
 use quorate_node::types::VhostName;
 use quorate_node::{Broker, BrokerError};
 use quorate_proto::v1;
@@ -143,7 +143,9 @@ struct Frame {
     sequences: Vec<u64>,
     /// Error confirms for the malformed publishes.
     refused: Vec<v1::Confirm>,
-    _reservation: Reservation,
+    reservation: Reservation,
+    /// The part of the reservation that is needed until the publishes are applied.
+    headers_bytes: usize,
 }
 
 /// The next frame, and the rest of the stream.
@@ -190,11 +192,13 @@ fn parse(
             Err(error) => confirms.push(refused(sequence, &error, addresses)),
         }
     }
+    let messages = publishes.iter().flat_map(|publish| &publish.messages);
     Ok(Frame {
+        headers_bytes: messages.map(Publication::headers_memory_bytes).sum(),
         publishes: publishes.into_iter(),
         sequences,
         refused: confirms,
-        _reservation: reservation,
+        reservation,
     })
 }
 
@@ -218,8 +222,15 @@ async fn submit<'a>(
         .split_off(frame.sequences.len() - frame.publishes.len());
     let sequences = std::mem::replace(&mut frame.sequences, left);
     let mut confirms = std::mem::take(&mut frame.refused);
+    let (rest, headers) = if frame.sequences.is_empty() {
+        frame.reservation.decoded.shrink_to(frame.headers_bytes);
+        (None, Some(frame.reservation.decoded))
+    } else {
+        (Some(frame), None)
+    };
     let confirms = async move {
         let answers = submitted.answer().await?;
+        drop(headers);
         for (sequence, answer) in sequences.into_iter().zip(answers) {
             confirms.push(match answer {
                 Ok((position, published)) => v1::Confirm {
@@ -235,7 +246,7 @@ async fn submit<'a>(
         }
         Ok(confirms)
     };
-    Ok((confirms, (!frame.sequences.is_empty()).then_some(frame)))
+    Ok((confirms, rest))
 }
 
 fn refused(sequence: u64, error: &BrokerError, addresses: &Addresses) -> v1::Confirm {

@@ -2,7 +2,8 @@
 //!
 //! tonic would read each message whole before the node can refuse it, and keep a buffer of that size for
 //! every stream. So this module reads the requests: it reads the length prefix, reserves memory, and then reads
-//! the message. If there is no memory, a publish is refused as overloaded, and any other request waits.
+//! the message. If there is no memory, a publish is refused as overloaded, and any other request waits. Every
+//! request then waits for the memory of its decoded form.
 //!
 //! An administrative call takes its [first step](quorate_node::admin) here.
 
@@ -33,11 +34,14 @@ const PREFIX_BYTES: usize = 5;
 /// A message that has begun and makes no progress for this long loses its reservation, and its call ends.
 const STALL: Duration = Duration::from_secs(5);
 
-/// A message of up to this many bytes never waits for memory, and its fields are not counted.
+/// A message of up to this many bytes never waits for the memory to receive it.
 const SMALL_BYTES: usize = 4096;
 
 /// The memory of a received message.
-pub(crate) type Reservation = (Charge, Option<Charge>);
+pub(crate) struct Reservation {
+    _received: Charge,
+    pub(crate) decoded: Charge,
+}
 
 /// Why no message was received.
 pub(crate) enum Failed {
@@ -60,9 +64,13 @@ impl Failed {
 pub(crate) struct Messages {
     body: Body,
     account: Arc<Account>,
-    nested: Option<&'static Nested>,
+    nested: Nested,
+    file_bytes_max: usize,
     kind: Kind,
     is_publish: bool,
+    is_settlement: bool,
+    /// An HTTP request, which holds memory for the same bytes, waits for this call.
+    is_relayed: bool,
     /// Read from the body, and not taken yet.
     unread: Bytes,
 }
@@ -73,7 +81,7 @@ impl Messages {
         request.extensions().get::<Withheld>()?.0.lock().ok()?.take()
     }
 
-    /// The next message, with a reservation for it and for `extra_bytes`. None at the end of the body.
+    /// The next message, with a reservation for it, its decoded form and `extra_bytes`. None at the end of the body.
     pub(crate) async fn next(&mut self, extra_bytes: usize) -> Result<Option<(Bytes, Reservation)>, Failed> {
         if !self.fill().await? {
             return Ok(None);
@@ -93,6 +101,7 @@ impl Messages {
         self.kind.check_size(length).map_err(Failed::Refused)?;
         let reserved = match length + extra_bytes {
             bytes @ ..=SMALL_BYTES => self.account.charge(Use::Input, bytes),
+            bytes if self.is_relayed => self.account.charge(Use::Input, bytes),
             bytes if self.is_publish => self
                 .account
                 .try_reserve(Use::Input, bytes)
@@ -100,29 +109,33 @@ impl Messages {
             bytes => self.account.reserve(Use::Input, bytes).await,
         };
         let message = self.take(length).await?;
-        let fields = (length > SMALL_BYTES).then(|| fields::count(&message, self.nested));
-        // The parsed form of a large request may exceed what an account is ever granted.
-        if let Some(fields) = fields.filter(|_| !self.kind.is_large()) {
-            let has_space = tokio::time::timeout(STALL, self.account.wait_for_fields(fields)).await;
-            has_space.map_err(|_| Failed::Refused(BrokerError::Overloaded))?;
-        }
-        let parsed = fields.map(|fields| self.account.charge_fields(fields));
-        let parsed = parsed.transpose().map_err(Failed::Refused)?;
-        Ok(Some((message, (reserved.used_for(Use::Work), parsed))))
+        let _received = reserved.used_for(Use::Work);
+        let decoding =
+            fields::decoding(&message, self.nested, self.file_bytes_max).map_err(Failed::Refused)?;
+        let decoding = decoding.urgent(self.is_settlement || self.is_relayed);
+        let decoded = self
+            .account
+            .reserve_decoded(decoding)
+            .await
+            .map_err(Failed::Refused)?;
+        Ok(Some((message, Reservation { _received, decoded })))
     }
 
-    /// The decoded messages. The stream ends after an error.
+    /// The decoded messages. Each is reserved until the next is asked for. The stream ends after an error.
     pub(crate) fn decoded<T: prost::Message + Default + 'static>(
         self,
     ) -> BoxStream<'static, Result<T, Status>> {
-        let next = async |mut messages: Self| {
-            let message = messages.next(0).await.map_err(Failed::into_status)?;
-            let decoded = message.map(|(message, _)| T::decode(message)).transpose();
-            Ok(decoded
-                .map_err(|error| Status::internal(error.to_string()))?
-                .map(|decoded| (decoded, messages)))
+        let next = async |(mut messages, previous): (Self, Option<Reservation>)| {
+            drop(previous);
+            let Some((message, reservation)) = messages.next(0).await.map_err(Failed::into_status)? else {
+                return Ok(None);
+            };
+            let decoded = T::decode(message).map_err(|error| Status::internal(error.to_string()))?;
+            Ok(Some((decoded, (messages, Some(reservation)))))
         };
-        futures_util::stream::try_unfold(self, next).fuse().boxed()
+        futures_util::stream::try_unfold((self, None), next)
+            .fuse()
+            .boxed()
     }
 
     /// Passes the message of a unary call on to tonic, which reports a missing one.
@@ -222,6 +235,9 @@ where
             kind,
             account: caller.broker.account().clone(),
             nested: Nested::of(method),
+            file_bytes_max: caller.broker.limits().file_bytes,
+            is_settlement: matches!(method, "Settle" | "Consume"),
+            is_relayed: caller.broker.is_relayed(),
             is_publish: matches!(method, "Publish" | "PublishStream" | "Transact"),
             unread: Bytes::new(),
         };

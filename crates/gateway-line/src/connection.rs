@@ -188,6 +188,7 @@ impl Connection {
         if let Availability::Blocked(why) = &*handle.availability().borrow() {
             return Err(handle.blocked_error(why));
         }
+        let _copy = socket.reserve_copy(body.len()).await;
         let content = Content {
             body,
             dedup_id: id.clone().unwrap_or_default(),

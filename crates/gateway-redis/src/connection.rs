@@ -11,7 +11,7 @@ use quorate_node::{Broker, BrokerError};
 use crate::clients::Listed;
 use crate::commands;
 use crate::error::{Error, Result, shown};
-use crate::resp::{Parser, Writer};
+use crate::resp::{ARGUMENT_OVERHEAD_BYTES, Parser, Writer};
 use crate::transaction::Transaction;
 
 /// The release of Redis whose pub/sub is served. Clients choose their commands by it.
@@ -63,6 +63,8 @@ impl Connection {
                     },
                 )?
             {
+                let bytes = command.iter().map(|part| part.len() + ARGUMENT_OVERHEAD_BYTES);
+                let _copy = self.socket.reserve_copy(bytes.sum()).await;
                 let name = command.remove(0).to_ascii_uppercase();
                 if name == b"QUIT" {
                     self.reply().simple("OK");

@@ -9,6 +9,7 @@ use std::ops::Range;
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use quorate_node::pubsub::SUBSCRIPTIONS_MAX;
+use quorate_node::socket::Buffered;
 
 use crate::error::{Error, Result};
 use crate::inline;
@@ -19,7 +20,7 @@ const INLINE_BYTES_MAX: usize = 4096;
 const HEADER_BYTES_MAX: usize = 24;
 const ARGUMENTS_MAX: usize = SUBSCRIPTIONS_MAX + 1;
 /// Bytes that an argument counts for beyond its length: its framing, and its place in the list of arguments.
-const ARGUMENT_OVERHEAD_BYTES: usize = 32;
+pub(crate) const ARGUMENT_OVERHEAD_BYTES: usize = 32;
 
 #[derive(Default)]
 pub(crate) struct Parser {
@@ -96,9 +97,7 @@ impl Parser {
             self.arguments.push(argument);
             (self.missing, self.bytes) = (self.missing - 1, bytes);
         }
-        // A slice of the input would keep the whole read buffer alive while a message waits for a subscriber.
-        let command = Bytes::copy_from_slice(&input[..parsed]);
-        input.advance(parsed);
+        let command = Buffered::take_owned(input, parsed);
         let arguments = self
             .arguments
             .drain(..)

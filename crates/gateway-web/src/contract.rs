@@ -14,6 +14,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use quorate_node::Reason;
 use quorate_node::admin::Kind;
+use quorate_node::memory::Decoding;
 use serde_json::{Map, Value};
 
 use crate::api::kinds;
@@ -135,7 +136,8 @@ impl Contract {
 
     fn check_query(&self, method: &Method, uri: &Uri) -> Result<()> {
         let mut seen = BTreeSet::new();
-        for (name, value) in query_pairs(uri)? {
+        for pair in query_pairs(uri) {
+            let (name, value) = pair?;
             let problem = match self.query.get(&name) {
                 None if name == CACHE_BUSTER && matches!(*method, Method::GET | Method::HEAD) => continue,
                 // A client may send the default vhost with every call.
@@ -173,7 +175,8 @@ impl Contract {
     /// Many clients send `{}` or `null` for no body.
     async fn check_no_body(&self, request: Request) -> Result<()> {
         let refused = || Problem::invalid("this operation takes no body");
-        let body = input::read(request, UNDECLARED_BYTES_MAX, |_| 0).await;
+        // So few bytes are parsed without a reservation: the caller may have no login.
+        let body = input::read(request, UNDECLARED_BYTES_MAX, &|_| Ok(Decoding::default())).await;
         let body = body.map_err(|problem| if problem.status == 413 { refused() } else { problem })?;
         if matches!(body.trim_ascii(), b"" | b"null" | b"[]" | b"\"\"") {
             return Ok(());

@@ -35,7 +35,7 @@ pub(crate) async fn run(
     let what = format!("{} {}{vhost}", request.method(), request.uri().path());
     let received = async {
         let admitted = broker.admit_request(kind, &what).await?;
-        let received = input::receive(&mut request, kind).await;
+        let received = input::receive(broker, &mut request, kind).await;
         received.inspect_err(|problem| admitted.audit_failure(&problem.detail))?;
         Ok::<_, Problem>(admitted)
     };

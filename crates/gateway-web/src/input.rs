@@ -6,16 +6,16 @@ use std::time::Duration;
 
 use axum::body::{Body, HttpBody as _};
 use axum::extract::{FromRequest, FromRequestParts, Request};
-use axum::http::Uri;
 use axum::http::request::Parts;
+use axum::http::{Extensions, Uri};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use percent_encoding::percent_decode_str;
 use quorate_gateway_http::{Client as Peer, RequestMemory};
-use quorate_node::admin::{JSON_DEPTH_MAX, Kind, check_nesting, count_fields};
+use quorate_node::admin::{JSON_DEPTH_MAX, Kind, check_nesting};
 use quorate_node::config::BODY_BYTES_MAX;
-use quorate_node::memory::Use;
-use quorate_node::{BrokerError, Reason};
+use quorate_node::memory::{Decoding, Use};
+use quorate_node::{Broker, BrokerError, Reason};
 use quorate_rabbitmq::definitions::FILE_DEPTH_MAX;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -28,6 +28,11 @@ use crate::problem::{Problem, Result};
 pub(crate) const JSON_BYTES_MAX: usize = 24 << 20;
 /// How long a client may pause within a body.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// Bytes of a decoded query for each of its own: a pair of two bytes becomes two strings in a map.
+const QUERY_EXPANSION: usize = 64;
+
+/// Finds the upper bound of a body's decoded form.
+pub(crate) type Format<'a> = &'a (dyn Fn(&[u8]) -> Result<Decoding, BrokerError> + Sync);
 
 /// The query, apart from `vhost` and the cache buster. A parameter may be repeated for a list.
 pub(crate) struct Query<T>(pub(crate) T);
@@ -54,6 +59,7 @@ impl<T: DeserializeOwned, S: Sync> FromRequestParts<S> for Query<T> {
     type Rejection = Problem;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self> {
+        reserve_query(parts).await?;
         let pairs = parts.uri.query().unwrap_or_default().split('&');
         let is_own = |pair: &&str| {
             let name = percent_decode_str(pair.split('=').next().unwrap_or(pair)).decode_utf8_lossy();
@@ -74,7 +80,7 @@ impl<T: DeserializeOwned, S: Sync> FromRequest<S> for Input<T> {
 
     async fn from_request(request: Request, _: &S) -> Result<Self> {
         let contract = request.extensions().get::<Arc<Contract>>().cloned();
-        let body = read(request, JSON_BYTES_MAX, count_fields).await?;
+        let body = read(request, JSON_BYTES_MAX, &Decoding::json).await?;
         let json: &[u8] = if body.is_empty() { b"{}" } else { &body };
         serde_json::from_slice(json).map(Self).map_err(|error| {
             // Tracking the path allocates for each field, so it is done only after an error.
@@ -89,7 +95,9 @@ impl<S: Sync> FromRequest<S> for Raw {
     type Rejection = Problem;
 
     async fn from_request(request: Request, _: &S) -> Result<Self> {
-        read(request, BODY_BYTES_MAX, |_| 0).await.map(Self)
+        // It is copied for the log.
+        let copy = |body: &[u8]| Ok(Decoding::bytes(body.len()));
+        read(request, BODY_BYTES_MAX, &copy).await.map(Self)
     }
 }
 
@@ -109,13 +117,26 @@ impl VhostFilter {
 
 /// The vhost that the query names.
 pub(crate) fn vhost_of(uri: &Uri) -> Result<Option<String>> {
-    let mut pairs = query_pairs(uri)?.into_iter();
-    Ok(pairs.find_map(|(name, value)| (name == "vhost").then_some(value)))
+    let found = query_pairs(uri).find(|pair| !pair.as_ref().is_ok_and(|(name, _)| name != "vhost"));
+    Ok(found.transpose()?.map(|(_, value)| value))
 }
 
-/// The decoded names and values of the query.
-pub(crate) fn query_pairs(uri: &Uri) -> Result<Vec<(String, String)>> {
-    serde_html_form::from_str(uri.query().unwrap_or_default()).map_err(Problem::invalid)
+/// The names and values of the query, decoded one at a time.
+pub(crate) fn query_pairs(uri: &Uri) -> impl Iterator<Item = Result<(String, String)>> {
+    uri.query().unwrap_or_default().split('&').filter_map(|pair| {
+        let decoded = serde_html_form::from_str::<Vec<_>>(pair).map_err(Problem::invalid);
+        decoded.map(|mut pairs| pairs.pop()).transpose()
+    })
+}
+
+/// Reserves memory for the whole decoded query. It is held while the body arrives, so it is not [`Use::Decoded`].
+pub(crate) async fn reserve_query(head: &Parts) -> Result<()> {
+    let bytes = QUERY_EXPANSION * head.uri.query().map_or(0, str::len);
+    if !Decoding::bytes(bytes).is_small() {
+        let (peer, memory) = memory_of(&head.extensions)?;
+        memory.hold(unless_overloaded(peer.socket.account().reserve(Use::Work, bytes)).await?);
+    }
+    Ok(())
 }
 
 /// Parses with errors that name the field. `source` says where the field is.
@@ -143,18 +164,19 @@ pub(crate) fn parse<'de, T: Deserialize<'de>>(
 }
 
 /// Reads and checks the body of an administrative request, and leaves it in the request for [`read`].
-pub(crate) async fn receive(request: &mut Request, kind: Kind) -> Result<()> {
+pub(crate) async fn receive(broker: &Broker, request: &mut Request, kind: Kind) -> Result<()> {
     if request.body().is_end_stream() {
         return Ok(());
     }
     // A file may have more fields and levels than other requests.
+    let file = |body: &[u8]| Decoding::file(body, broker.limits().file_bytes);
     let (body, depth_max) = match kind {
         Kind::Import => (
-            read_body(request, kind, BODY_BYTES_MAX, |_| 0).await?,
+            read_body(request, kind, BODY_BYTES_MAX, &file).await?,
             FILE_DEPTH_MAX,
         ),
         _ => (
-            read_body(request, kind, JSON_BYTES_MAX, count_fields).await?,
+            read_body(request, kind, JSON_BYTES_MAX, &Decoding::json).await?,
             JSON_DEPTH_MAX,
         ),
     };
@@ -165,27 +187,17 @@ pub(crate) async fn receive(request: &mut Request, kind: Kind) -> Result<()> {
 }
 
 /// The body of a request.
-pub(crate) async fn read(
-    mut request: Request,
-    bytes_max: usize,
-    count_fields: fn(&[u8]) -> usize,
-) -> Result<Bytes> {
+pub(crate) async fn read(mut request: Request, bytes_max: usize, format: Format<'_>) -> Result<Bytes> {
     match request.extensions_mut().remove() {
         Some(Received(body)) if body.len() > bytes_max => Err(too_large(bytes_max)),
         Some(Received(body)) => Ok(body),
-        None => read_body(&mut request, Kind::Messages, bytes_max, count_fields).await,
+        None => read_body(&mut request, Kind::Messages, bytes_max, format).await,
     }
 }
 
-/// Reads a body within the memory budget. It counts twice until the response: once parsed, and once encoded for the log.
-async fn read_body(
-    request: &mut Request,
-    kind: Kind,
-    bytes_max: usize,
-    count_fields: fn(&[u8]) -> usize,
-) -> Result<Bytes> {
-    let (peer, memory) =
-        memory_of(request).ok_or_else(|| Problem::new(Reason::Internal, "the request has no connection"))?;
+/// Reads a body within the memory budget. It and its decoded form count until the response.
+async fn read_body(request: &mut Request, kind: Kind, bytes_max: usize, format: Format<'_>) -> Result<Bytes> {
+    let (peer, memory) = memory_of(request.extensions())?;
     let account = peer.socket.account();
     let mut received = account.charge(Use::Input, 0);
     let check_size = |bytes| match bytes > bytes_max {
@@ -204,21 +216,18 @@ async fn read_body(
             None => Problem::invalid(error),
         })?;
         check_size(body.len() + part.len())?;
-        // The connection is not read meanwhile, so its end would go unnoticed.
-        let has_space = tokio::time::timeout(PAUSE_MAX, account.wait_for_space(Use::Input, part.len())).await;
-        has_space.map_err(|_| BrokerError::Overloaded)?;
+        unless_overloaded(received.grow(part.len())).await?;
         body.extend_from_slice(&part);
-        received.set(body.len());
     }
-    let fields = count_fields(&body);
-    // The parsed form of a large request may exceed what an account is ever granted.
-    if !kind.is_large() {
-        let has_space = tokio::time::timeout(PAUSE_MAX, account.wait_for_fields(fields)).await;
-        has_space.map_err(|_| BrokerError::Overloaded)?;
-    }
-    memory.hold(account.charge(Use::Work, 2 * body.len()));
-    memory.hold(account.charge_fields(fields)?);
+    memory.hold(received.used_for(Use::Work));
+    memory.hold(unless_overloaded(account.reserve_decoded(format(&body)?)).await??);
     Ok(body.into())
+}
+
+/// Limits a wait for memory. The connection is not read meanwhile, so its end would go unnoticed.
+async fn unless_overloaded<T>(wait: impl Future<Output = T>) -> Result<T> {
+    let waited = tokio::time::timeout(PAUSE_MAX, wait).await;
+    waited.map_err(|_| BrokerError::Overloaded.into())
 }
 
 fn too_large(bytes_max: usize) -> Problem {
@@ -228,9 +237,9 @@ fn too_large(bytes_max: usize) -> Problem {
     )
 }
 
-fn memory_of(request: &Request) -> Option<(Arc<Peer>, RequestMemory)> {
-    let extensions = request.extensions();
-    Some((extensions.get::<Arc<Peer>>()?.clone(), extensions.get().cloned()?))
+fn memory_of(extensions: &Extensions) -> Result<(Arc<Peer>, RequestMemory)> {
+    let found = extensions.get().cloned().zip(extensions.get().cloned());
+    found.ok_or_else(|| Problem::new(Reason::Internal, "the request has no connection"))
 }
 
 /// A duration as JSON has it.

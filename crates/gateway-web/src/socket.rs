@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use quorate_node::access::{Credentials, LoggedIn};
 use quorate_node::connection::{Availability, Connection as Handle};
-use quorate_node::memory::Use;
+use quorate_node::memory::{Charge, Decoding};
 use quorate_node::session::Event;
 use quorate_node::types::{ConsumerId, Role, Secret};
 use quorate_node::{BrokerError, Class, Reason};
@@ -112,8 +112,9 @@ impl Connection {
             let (can_deliver, has_handle) = (!frames.is_sending(), self.handle.is_some());
             tokio::select! {
                 request = frames.step(self.login.is_some()) => if let Some(request) = request? {
-                    let answer = frames.during(self.answer(&request)).await;
+                    let (answer, _decoded) = frames.during(self.answer(&request)).await;
                     frames.send(&answer);
+                    drop(answer);
                 },
                 Some(()) = async { self.handle.as_mut()?.wait_for_event(can_deliver).await; Some(()) } => self.deliver(frames),
                 Some(_) = async { Some(availability.as_mut()?.changed().await) } => {}
@@ -164,25 +165,29 @@ impl Connection {
         Ok(())
     }
 
-    async fn answer(&mut self, request: &[u8]) -> Value {
+    /// The answer repeats the request's `id`, so the memory of the decoded request is returned with it.
+    async fn answer(&mut self, request: &[u8]) -> (Value, Option<Charge>) {
         let account = self.visitor.peer.socket.account().clone();
-        let _parsed = account.charge(Use::Work, 2 * request.len());
-        let parse = || {
-            let charge = account.charge_fields(quorate_node::admin::count_fields(request))?;
+        let parse = async {
+            let charge = account.reserve_decoded(Decoding::json(request)?).await?;
             let not_an_object = |error| Problem::invalid(format_args!("a request is a JSON object: {error}"));
-            Ok((
-                serde_json::from_slice::<Map<String, Value>>(request).map_err(not_an_object)?,
-                charge,
-            ))
+            let fields = serde_json::from_slice::<Map<String, Value>>(request).map_err(not_an_object)?;
+            Ok((fields, charge))
         };
-        let (id, result) = match parse() {
-            Ok((mut fields, _charge)) => (fields.remove("id"), Box::pin(self.execute(fields)).await),
-            Err(problem) => (None, Err(problem)),
+        let (id, result, charge) = match parse.await {
+            Ok((mut fields, charge)) => (
+                fields.remove("id"),
+                Box::pin(self.execute(fields)).await,
+                Some(charge),
+            ),
+            Err(problem) => (None, Err(problem), None),
         };
-        match result {
-            Ok(result) => json!({ "id": id, "result": result }),
-            Err(problem) => json!({ "id": id, "problem": problem }),
-        }
+        let mut answer = match result {
+            Ok(result) => json!({ "result": result }),
+            Err(problem) => json!({ "problem": problem }),
+        };
+        answer["id"] = id.into();
+        (answer, charge)
     }
 
     async fn execute(&mut self, mut fields: Map<String, Value>) -> Result<Value> {

@@ -212,7 +212,8 @@ impl Connection {
                 self.socket.retained += body.len();
                 self.parts.push(body);
                 if is_last {
-                    self.socket.retained = 0;
+                    let bytes = std::mem::take(&mut self.socket.retained);
+                    let _copy = self.socket.reserve_copy(bytes).await;
                     let frames = std::mem::take(&mut self.parts);
                     self.socket
                         .during(self.handle.publish(Message {

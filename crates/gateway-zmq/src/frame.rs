@@ -1,6 +1,7 @@
 //! The frames of ZMTP 3 (RFC 23): flags, a length of one or eight bytes, and a body.
 
 use bytes::{Buf as _, Bytes, BytesMut};
+use quorate_node::socket::Buffered;
 
 const MORE: u8 = 1;
 const LONG: u8 = 2;
@@ -29,10 +30,11 @@ pub(crate) fn take(input: &mut BytesMut, bytes_max: usize) -> Result<Option<Fram
     };
     let length = usize::try_from(length).ok().filter(|length| *length <= bytes_max);
     let end = start + length.ok_or("a message is too large")?;
-    let Some(mut body) = input.get(start..end).map(Bytes::copy_from_slice) else {
+    if input.len() < end {
         return Ok(None);
-    };
-    input.advance(end);
+    }
+    input.advance(start);
+    let mut body = Buffered::take_owned(input, end - start);
     if flags & COMMAND == 0 {
         return Ok(Some(Frame::Part {
             body,

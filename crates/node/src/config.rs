@@ -118,6 +118,8 @@ pub struct Limits {
     /// The [budget](crate::memory) of all client connections, in bytes. A quarter of the memory watermark applies if that
     /// is less.
     pub connection_bytes: usize,
+    /// Maximum bytes of memory that a parsed definitions file may take.
+    pub file_bytes: usize,
     /// Maximum bytes of requests and contents that wait for their entry to commit. Further callers wait for a
     /// tenth of their timeout, and are then refused as overloaded. A 16th of the memory watermark applies if that is less.
     pub proposal_bytes: usize,
@@ -151,6 +153,7 @@ impl Limits {
         const MIB: usize = 1024 * 1024;
         self.body_bytes = self.body_bytes.min((machine / 32).next_multiple_of(MIB));
         self.connection_bytes = self.connection_bytes.min(watermark / 4);
+        self.file_bytes = self.file_bytes.min(watermark / 2);
         self.proposal_bytes = self.proposal_bytes.min((watermark / 16).max(4 * MIB));
     }
 }
@@ -160,6 +163,7 @@ impl Default for Limits {
         Self {
             body_bytes: BODY_BYTES_MAX,
             connection_bytes: 128 * 1024 * 1024,
+            file_bytes: usize::MAX,
             proposal_bytes: 64 * 1024 * 1024,
             entry_bytes: 1024 * 1024,
             entry_requests: 4096,

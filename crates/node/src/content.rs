@@ -62,15 +62,7 @@ pub struct AmqpRouting {
 impl Content {
     /// Checks the limit of the headers, and encodes the content for the log.
     pub fn encode(self) -> Result<Bytes, BrokerError> {
-        let bytes = self.headers_bytes();
-        let limit = if self.amqp_properties.is_empty() {
-            HEADERS_BYTES_MAX
-        } else {
-            AMQP_HEADERS_BYTES_MAX
-        };
-        if bytes > limit {
-            return Err(BrokerError::HeadersTooLarge { bytes, limit });
-        }
+        self.check_headers()?;
         let properties = Properties {
             headers: self.headers,
             exchange: self.exchange,
@@ -124,9 +116,23 @@ impl Content {
     }
 
     /// Bytes of names and values of the headers.
-    pub(crate) fn headers_bytes(&self) -> usize {
+    #[must_use]
+    pub fn headers_bytes(&self) -> usize {
         let headers = self.headers.iter();
         headers.map(|(name, value)| name.len() + value.len()).sum()
+    }
+
+    pub(crate) fn check_headers(&self) -> Result<(), BrokerError> {
+        let bytes = self.headers_bytes();
+        let limit = if self.amqp_properties.is_empty() {
+            HEADERS_BYTES_MAX
+        } else {
+            AMQP_HEADERS_BYTES_MAX
+        };
+        if bytes > limit {
+            return Err(BrokerError::HeadersTooLarge { bytes, limit });
+        }
+        Ok(())
     }
 }
 

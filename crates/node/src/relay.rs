@@ -102,7 +102,8 @@ impl Broker {
     }
 
     /// Whether this handle's socket is a relay. The node that its client is connected to counts that connection.
-    pub(crate) fn is_relayed(&self) -> bool {
+    #[must_use]
+    pub fn is_relayed(&self) -> bool {
         self.socket()
             .is_some_and(|socket| socket.origin.protocol == PROTOCOL && !socket.is_tcp())
     }

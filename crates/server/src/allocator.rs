@@ -9,17 +9,21 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// The milliseconds for which mimalloc keeps freed memory: 1,000 by default.
 const PURGE_DELAY: &str = "MIMALLOC_PURGE_DELAY";
-/// Below this many bytes of memory, a node keeps none.
+/// Below this many bytes of memory or of `--memory-max`, a node keeps none.
 const SMALL_MACHINE_BYTES: u64 = 1 << 30;
 
 /// Replaces this process by one that returns freed memory sooner. mimalloc reads that setting only at the start of a
 /// process. If the replacement fails, this process goes on.
-pub(crate) fn restart_with_purge_delay() {
+pub(crate) fn restart_with_purge_delay(memory_max: Option<u64>) {
     let mut arguments = env::args_os();
     if env::var_os(PURGE_DELAY).is_none()
         && let (Ok(program), Some(name)) = (env::current_exe(), arguments.next())
     {
-        let is_small = quorate_node::memory_limit().is_some_and(|bytes| bytes < SMALL_MACHINE_BYTES);
+        let limits = [quorate_node::memory_limit(), memory_max];
+        let is_small = limits
+            .into_iter()
+            .flatten()
+            .any(|bytes| bytes < SMALL_MACHINE_BYTES);
         let _failed = Command::new(program)
             .arg0(name)
             .args(arguments)

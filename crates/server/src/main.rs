@@ -76,7 +76,7 @@ fn main() -> ExitCode {
 
 fn start(args: ServeArgs) -> Result<ExitCode, Fatal> {
     // Before the configuration is read, which may come from a pipe.
-    allocator::restart_with_purge_delay();
+    allocator::restart_with_purge_delay(args.memory_max());
     // Load the configuration and start logging.
     if let Some(parent) = args.die_with_parent {
         signals::die_with_parent(parent)?;

@@ -39,7 +39,7 @@ pub(crate) fn new_schedule(
         let properties = serde_json::from_str(&wire.properties)
             .map_err(|error| invalid("properties", format!("is not a JSON object: {error}")))?;
         set_properties(broker, &mut message, properties)
-            .map_err(|error| invalid("properties", error.to_string()))?;
+            .map_err(|error| error.into_refusal(|problem| invalid("properties", problem)))?;
     }
     Ok(NewSchedule {
         name,

@@ -10,7 +10,7 @@ use quorate_json::Properties;
 use quorate_node::Broker;
 use quorate_node::broker::{self, Publication};
 use quorate_node::content::Content;
-use quorate_node::types::{Millis, Target, Timestamp};
+use quorate_node::types::{LABEL_BYTES_MAX, Millis, Target, Timestamp};
 use quorate_rabbitmq::message::set_properties;
 use serde::Deserialize;
 use utoipa::ToSchema;
@@ -113,6 +113,13 @@ impl Publish {
         };
         let is_batch = self.messages.is_some();
         let convert = |(place, mut message): (usize, NewMessage)| {
+            let key = key.filter(|_| message.dedup_id.is_none());
+            // Before it is copied for each message.
+            if key.is_some_and(|key| key.len() > LABEL_BYTES_MAX) {
+                return Err(Problem::invalid(format_args!(
+                    "Idempotency-Key: a dedup id has at most {LABEL_BYTES_MAX} bytes"
+                )));
+            }
             let key = key.map(|key| {
                 if is_batch {
                     format!("{key}#{place}")
@@ -195,7 +202,8 @@ impl NewMessage {
         };
 
         if let Some(properties) = self.properties {
-            set_properties(broker, &mut message, properties.into_map()).map_err(Problem::invalid)?;
+            set_properties(broker, &mut message, properties.into_map())
+                .map_err(|error| error.into_refusal(Problem::invalid))?;
         }
         Ok(message)
     }

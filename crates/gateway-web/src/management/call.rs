@@ -15,7 +15,7 @@ use serde_json::{Map, Value};
 use super::answer::not_found;
 use super::routes::Parameters;
 use crate::caller::{Visitor, existing_vhost};
-use crate::input::{Input, Raw};
+use crate::input::{Input, Raw, query_pairs, reserve_query};
 use crate::problem::{Problem, Result};
 
 pub(super) type Object = Map<String, Value>;
@@ -37,8 +37,8 @@ impl Call {
     pub(super) async fn new(visitor: Visitor, parameters: Parameters, request: Request) -> Result<Self> {
         let broker = visitor.logged_in().await?.on_any_node();
         let (head, body) = request.into_parts();
-        let query: Vec<(String, String)> =
-            serde_html_form::from_str(head.uri.query().unwrap_or_default()).map_err(Problem::invalid)?;
+        reserve_query(&head).await?;
+        let query = query_pairs(&head.uri).collect::<Result<Vec<_>>>()?;
         if head.method == Method::DELETE {
             check_conditions(head.uri.path(), &query)?;
         }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
 use quorate_node::BrokerError;
 use quorate_node::activity::Count;
 use quorate_node::broker::Publish;
@@ -42,19 +43,16 @@ pub(super) async fn publish(call: &Call) -> Answer {
     let (name, payload) = (call.exchange(&vhost)?, call.required_text("payload")?);
     let body = match call.required_text("payload_encoding")? {
         "string" => payload.into(),
-        "base64" => STANDARD
-            .decode(payload.replace(['\r', '\n'], ""))
-            .map_err(|error| Problem::invalid(format_args!("payload: {error}")))?,
+        "base64" => decode_lines(payload)?,
         _ => return Err(Problem::invalid("payload_encoding must be string or base64")),
     };
-    let mut properties = call.object("properties")?;
-    TraceContext::of(&call.head.headers).add_to_properties(&mut properties);
+    let properties = properties(call)?;
     let connection = connect(call, &vhost).await?;
     let Inbound {
         publication,
         extra_keys,
     } = message::inbound(
-        &message::from_json(&properties).map_err(Problem::invalid)?,
+        &properties,
         body.into(),
         call.required_text("routing_key")?.to_owned(),
         &connection.client().user,
@@ -97,6 +95,25 @@ pub(super) async fn publish(call: &Call) -> Answer {
         }
         Err(error) => Err(error.into()),
     }
+}
+
+/// Base64 that may have line breaks.
+fn decode_lines(payload: &str) -> Result<Vec<u8>> {
+    let decoded = match payload.contains('\n') || payload.contains('\r') {
+        true => STANDARD.decode(payload.replace(['\r', '\n'], "")),
+        false => STANDARD.decode(payload),
+    };
+    decoded.map_err(|error| Problem::invalid(format_args!("payload: {error}")))
+}
+
+/// The encoded properties of a publish.
+fn properties(call: &Call) -> Result<Bytes> {
+    if let Some(Value::Object(properties)) = call.body.get("properties") {
+        message::check_headers(properties).map_err(|error| error.into_refusal(Problem::invalid))?;
+    }
+    let mut properties = call.object("properties")?;
+    TraceContext::of(&call.head.headers).add_to_properties(&mut properties);
+    message::from_json(&properties).map_err(Problem::invalid)
 }
 
 pub(super) async fn get(call: &Call) -> Answer {

@@ -3,7 +3,8 @@
 //! A gateway gives each of its routes a [`Kind`], and then calls these in order:
 //!
 //! 1. [`Broker::admit_request`] checks the role, before the body is read.
-//! 2. [`Kind::check_size`] and [`check_nesting`] check the body, before it is parsed.
+//! 2. [`Kind::check_size`] and [`check_nesting`] check the body, and its decoded form is
+//!    [reserved](crate::memory::Account::reserve_decoded), before it is parsed.
 //! 3. [`Admitted::run`] runs the handler. A listing waits for its turn, a panic in a read fails only that request, and a
 //!    failed change gets an audit line.
 //!
@@ -12,7 +13,7 @@
 //! | file | purpose |
 //! | --- | --- |
 //! | `audit` | writes audit lines |
-//! | `nesting` | the depth and the fields of JSON |
+//! | `nesting` | the depth of JSON |
 //! | `panics` | catches panics in code that changes nothing |
 //! | `turns` | limits the listings that run at a time |
 
@@ -24,7 +25,7 @@ mod turns;
 use futures_util::future::BoxFuture;
 use quorate_core::access::Role;
 
-pub use self::nesting::{JSON_DEPTH_MAX, check_nesting, count_fields};
+pub use self::nesting::{JSON_DEPTH_MAX, check_nesting};
 pub use self::panics::{Panicked, catch_panic, panic_fails_only_a_read};
 pub(crate) use self::turns::Turns;
 use crate::broker::Broker;

@@ -1,4 +1,4 @@
-//! The structure of a JSON text, without parsing it.
+//! The depth of a JSON text, without parsing it.
 
 use crate::error::BrokerError;
 
@@ -29,17 +29,6 @@ pub fn check_nesting(json: &[u8], depth_max: usize) -> Result<(), BrokerError> {
     Ok(())
 }
 
-/// The fields that a JSON text counts for in the memory budget. An object takes as much memory as several values.
-#[must_use]
-pub fn count_fields(json: &[u8]) -> usize {
-    let fields = outside_strings(json).map(|byte| match byte {
-        b',' | b'[' => 2,
-        b'{' => 16,
-        _ => 0,
-    });
-    fields.sum()
-}
-
 fn outside_strings(json: &[u8]) -> impl Iterator<Item = u8> {
     let (mut is_in_string, mut is_escaped) = (false, false);
     json.iter().copied().filter(move |byte| {
@@ -60,7 +49,6 @@ mod tests {
     #[test]
     fn only_what_is_outside_strings_counts() {
         let json = br#"{"body":"{[,\"{[,\\","tokens":["a","b"]}"#;
-        assert_eq!(count_fields(json), 16 + 3 * 2);
         assert!(check_nesting(json, 2).is_ok() && check_nesting(json, 1).is_err());
     }
 }

@@ -378,6 +378,10 @@ impl<'a> Encoder<'a> {
         if bytes > limit {
             return Err(BrokerError::MessageTooLarge { bytes, limit });
         }
+        if with_headers {
+            // Before they are copied.
+            publication.content.check_headers()?;
+        }
         let mut routing_fields = publication.content.routing_fields(with_headers);
         if with_headers && !publication.typed_headers.is_empty() {
             routing_fields
@@ -422,6 +426,21 @@ impl Publication {
             field: "priority",
             problem: format!("0 to {PRIORITY_MAX}, not {priority}"),
         })
+    }
+
+    /// About the bytes of memory that its headers take. A command that routes by them keeps as much until it is applied.
+    #[must_use]
+    pub fn headers_memory_bytes(&self) -> usize {
+        /// The first node of a map, and an entry with the allocations of its two strings.
+        const MAP_BYTES: usize = 544;
+        const ENTRY_BYTES: usize = 96;
+        let of = |headers: &BTreeMap<String, String>| {
+            let entries = headers
+                .iter()
+                .map(|(name, value)| ENTRY_BYTES + name.len() + value.len());
+            entries.sum::<usize>() + if headers.is_empty() { 0 } else { MAP_BYTES }
+        };
+        of(&self.content.headers) + of(&self.typed_headers)
     }
 
     fn has_headers(&self) -> bool {

@@ -1,4 +1,4 @@
-//! The node's memory budget for client connections: partly received requests, parsed requests and unread output.
+//! The node's memory budget for client connections: partly received requests, decoded requests and unread output.
 //!
 //! Each socket has an [`Account`]. The first [`ALLOWANCE_BYTES`] of each [`Use`] are free, so small requests
 //! and responses never wait. The rest draws on the one budget of the node:
@@ -10,7 +10,13 @@
 //! 3. Output may always be drawn while that of all accounts is less than a quarter of the budget. Requests that wait
 //!    for the end of an alarm therefore cannot stop the deliveries that end it.
 //! 4. Any other account waits. [`socket`](crate::socket) then closes the sockets that hold memory and are slow.
-//! 5. A socket that still needs a login draws nothing.
+//! 5. A socket that still needs a login draws nothing for input or output.
+//! 6. The largest account may always decode one request, even beyond 80 MiB. So requests that are complete and wait to be
+//!    decoded cannot deadlock.
+//! 7. One [urgent](Decoding::urgent) request at a time is decoded whatever the others hold, because they may wait for it.
+//!
+//! A reservation checks these rules and counts its bytes under one lock. [`Account::has_space`] and
+//! [`Account::wait_for_space`] reserve nothing, so they only pause work whose size is bounded otherwise.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
@@ -21,6 +27,7 @@ use std::task::{Context, Poll, Waker};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+pub use super::decoding::Decoding;
 use crate::error::BrokerError;
 
 /// Bytes of each [`Use`] that a socket may hold without drawing on the budget.
@@ -29,10 +36,11 @@ pub const ALLOWANCE_BYTES: usize = 64 * 1024;
 const ACCOUNT_BYTES_MAX: usize = 80 << 20;
 /// Output is guaranteed the budget divided by this. It is more than slow readers may keep in a shortage.
 const OUTPUT_DIVISOR: usize = 4;
-/// Bytes that a parsed field, list item or map entry counts for.
-const FIELD_BYTES: usize = 112;
-/// Maximum fields of one request, so that its parsed form fits into an account.
-const FIELDS_MAX: usize = 500_000;
+/// A decoding of up to this many bytes never waits. The state of its call takes about as much.
+const UNCHECKED_BYTES_MAX: usize = 4096;
+/// For rule 6, other decoded requests of the account do not count while they hold less than the new one divided by this.
+/// Otherwise a steady flow of small requests would keep a large one waiting.
+const NEGLIGIBLE_DIVISOR: usize = 8;
 
 /// What memory is held for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,6 +51,8 @@ pub enum Use {
     Output,
     /// Complete requests, which wait for the node and not for the client.
     Work,
+    /// Their decoded values, and the copies of those.
+    Decoded,
 }
 
 /// The memory that all sockets of a node share.
@@ -64,6 +74,8 @@ struct Shared {
     holders: BTreeSet<(usize, u64)>,
     /// The part of all drawn bytes that is output.
     output: usize,
+    /// A charge exists that only rule 7 has admitted.
+    is_overdrawn: bool,
     /// By account id.
     waiters: BTreeMap<u64, Waiter>,
 }
@@ -73,15 +85,35 @@ struct Waiter {
     /// The least that one of its tasks waits for.
     more: usize,
     wants_output: bool,
+    wants_decoded: bool,
     wakers: Vec<Waker>,
+}
+
+/// Bytes by [`Use`].
+type Held = [usize; 4];
+
+/// A request for more bytes.
+#[derive(Clone, Copy)]
+struct Demand {
+    purpose: Use,
+    bytes: usize,
+    is_urgent: bool,
+    /// Whether the bytes count once they are admitted.
+    reserves: bool,
+}
+
+enum Admitted {
+    Normally,
+    /// By rule 7.
+    AsOverdraft,
 }
 
 /// The memory that one socket holds.
 pub struct Account {
     budget: Arc<Budget>,
     id: u64,
-    /// Bytes by [`Use`]. Locked before the budget.
-    held: Mutex<[usize; 3]>,
+    /// Locked before the budget.
+    held: Mutex<Held>,
     /// The handles that act for a user on this socket.
     pub(crate) logins: AtomicUsize,
 }
@@ -91,6 +123,7 @@ pub struct Charge {
     account: Arc<Account>,
     purpose: Use,
     bytes: usize,
+    is_overdraft: bool,
 }
 
 /// Memory that a socket holds for its client.
@@ -140,23 +173,29 @@ impl Budget {
     pub(crate) fn take_shortage(&self) -> bool {
         let shared = &mut *self.shared.lock();
         // Tasks that still wait register again, and so report the shortage again.
-        let waiters = std::mem::take(&mut shared.waiters);
-        waiters
-            .into_values()
-            .flat_map(|waiter| waiter.wakers)
-            .for_each(Waker::wake);
+        shared.wake_all();
         self.was_short.swap(false, Relaxed) || self.drawn.load(Relaxed) - shared.largest() > self.bytes
     }
 
     /// Rules 1 and 2 for an account that has drawn `own` bytes. `largest` is the most that any account has drawn.
     fn admits(&self, largest: usize, own: usize, more: usize) -> bool {
-        let (others, after) = (self.drawn.load(Relaxed) - own, own + more);
+        self.fits(largest, own, more) && own + more <= ACCOUNT_BYTES_MAX
+    }
+
+    /// Rule 6.
+    fn admits_one_decoding(&self, largest: usize, own: usize, more: usize) -> bool {
+        own >= largest || self.fits(largest, own, more)
+    }
+
+    /// Whether all accounts but the largest would be within the budget.
+    fn fits(&self, largest: usize, own: usize, more: usize) -> bool {
+        let (others, after) = (self.drawn.load(Relaxed).saturating_sub(own), own + more);
         let needed = match own >= largest {
             true => others,
             // If it overtakes the largest account, that one moves into the budget.
             false => others.saturating_sub(largest) + 2 * after.min(largest),
         };
-        needed <= self.bytes && after <= ACCOUNT_BYTES_MAX
+        needed <= self.bytes
     }
 
     /// Rule 3.
@@ -178,6 +217,7 @@ impl Budget {
         shared.waiters.retain(|waiter_id, waiter| {
             let may_fit = *waiter_id == id
                 || (waiter.wants_output && guarantees_output)
+                || (waiter.wants_decoded && self.admits_one_decoding(largest, waiter.drawn, waiter.more))
                 || self.admits(largest, waiter.drawn, waiter.more);
             if may_fit {
                 waiter.wakers.drain(..).for_each(Waker::wake);
@@ -191,6 +231,27 @@ impl Shared {
     fn largest(&self) -> usize {
         self.holders.last().map_or(0, |(bytes, _)| *bytes)
     }
+
+    fn wake_all(&mut self) {
+        let waiters = std::mem::take(&mut self.waiters).into_values();
+        waiters.flat_map(|waiter| waiter.wakers).for_each(Waker::wake);
+    }
+
+    fn add_waiter(&mut self, id: u64, drawn: usize, more: usize, purpose: Use, waker: &Waker) {
+        let waiter = self.waiters.entry(id).or_insert(Waiter {
+            drawn,
+            more,
+            wants_output: false,
+            wants_decoded: false,
+            wakers: Vec::new(),
+        });
+        (waiter.drawn, waiter.more) = (drawn, waiter.more.min(more));
+        waiter.wants_output |= purpose == Use::Output;
+        waiter.wants_decoded |= purpose == Use::Decoded;
+        if !waiter.wakers.iter().any(|known| known.will_wake(waker)) {
+            waiter.wakers.push(waker.clone());
+        }
+    }
 }
 
 impl Account {
@@ -201,6 +262,7 @@ impl Account {
             account: self.clone(),
             purpose,
             bytes: 0,
+            is_overdraft: false,
         };
         charge.set(bytes);
         charge
@@ -208,8 +270,9 @@ impl Account {
 
     /// Waits until the account may hold more bytes, and counts them. Cancel-safe.
     pub async fn reserve(self: &Arc<Self>, purpose: Use, bytes: usize) -> Charge {
-        self.wait_for_space(purpose, bytes).await;
-        self.charge(purpose, bytes)
+        let mut charge = self.charge(purpose, 0);
+        charge.grow(bytes).await;
+        charge
     }
 
     /// [`reserve`](Self::reserve) without waiting.
@@ -218,33 +281,28 @@ impl Account {
     ///
     /// As overloaded, if the account may not hold them now.
     pub fn try_reserve(self: &Arc<Self>, purpose: Use, bytes: usize) -> Result<Charge, BrokerError> {
-        match self.has_space(purpose, bytes) {
-            true => Ok(self.charge(purpose, bytes)),
+        let mut charge = self.charge(purpose, 0);
+        match charge.try_grow(bytes) {
+            true => Ok(charge),
             false => Err(BrokerError::Overloaded),
         }
     }
 
-    /// Counts the parsed form of a request with this many fields, list items and map entries. A gateway calls it
-    /// before it parses, because a field of two bytes can take a hundred.
+    /// Waits until a request may be decoded, and counts its decoded form. A gateway calls it before it decodes, and holds
+    /// the charge while the decoded values and their copies live. Meanwhile the request's own bytes must count as
+    /// [`Use::Work`], or its client looks slow. Cancel-safe.
     ///
     /// # Errors
     ///
-    /// If the request has too many.
-    pub fn charge_fields(self: &Arc<Self>, fields: usize) -> Result<Charge, BrokerError> {
-        if fields > FIELDS_MAX {
-            return Err(BrokerError::Invalid {
-                field: "request",
-                problem: "it has too many fields and list items; send it in smaller parts".to_owned(),
-            });
+    /// If the request has too many fields.
+    pub async fn reserve_decoded(self: &Arc<Self>, decoding: Decoding) -> Result<Charge, BrokerError> {
+        decoding.check_fields(self.needs_login())?;
+        if decoding.bytes <= UNCHECKED_BYTES_MAX {
+            return Ok(self.charge(Use::Decoded, decoding.bytes));
         }
-        Ok(self.charge(Use::Work, fields * FIELD_BYTES))
-    }
-
-    /// Waits until the account has space for [`charge_fields`](Self::charge_fields), unless that refuses. Cancel-safe.
-    pub async fn wait_for_fields(&self, fields: usize) {
-        if fields <= FIELDS_MAX {
-            self.wait_for_space(Use::Work, fields * FIELD_BYTES).await;
-        }
+        let mut charge = self.charge(Use::Decoded, 0);
+        poll_fn(|context| charge.poll_grow(decoding.bytes, decoding.is_urgent, Some(context.waker()))).await;
+        Ok(charge)
     }
 
     /// Whether the account may hold more bytes now.
@@ -294,7 +352,9 @@ impl Account {
         if drawn(&held[..Use::Work as usize]) == 0 {
             return None;
         }
-        let (shared, bytes) = (self.budget.shared.lock(), drawn(&held));
+        // Decoded values wait for the node, so the client need not move any part of them.
+        let bytes = drawn(&held[..Use::Decoded as usize]);
+        let shared = self.budget.shared.lock();
         let is_largest = bytes >= shared.largest();
         Some(Holding {
             bytes,
@@ -304,34 +364,50 @@ impl Account {
     }
 
     fn check_space(&self, purpose: Use, bytes: usize, waker: Option<&Waker>) -> bool {
-        let held = self.held.lock();
-        let excess = (held[purpose as usize] + bytes).saturating_sub(ALLOWANCE_BYTES);
-        if excess == 0 {
-            return true;
+        let demand = Demand {
+            purpose,
+            bytes,
+            is_urgent: false,
+            reserves: false,
+        };
+        self.admit(demand, waker).is_some()
+    }
+
+    /// Applies the rules. If they refuse, `waker` is woken when that may have changed.
+    fn admit(&self, demand: Demand, waker: Option<&Waker>) -> Option<Admitted> {
+        let Demand { purpose, bytes, .. } = demand;
+        let mut held = self.held.lock();
+        let before = held[purpose as usize];
+        let more = (before + bytes).saturating_sub(ALLOWANCE_BYTES).min(bytes);
+        if before + bytes <= ALLOWANCE_BYTES {
+            held[purpose as usize] += if demand.reserves { bytes } else { 0 };
+            return Some(Admitted::Normally);
         }
-        let (own, more) = (drawn(&*held), excess.min(bytes));
-        let mut shared = self.budget.shared.lock();
-        if !self.needs_login() {
-            let is_guaranteed = purpose == Use::Output && self.budget.guarantees_output(&shared);
-            if is_guaranteed || self.budget.admits(shared.largest(), own, more) {
-                return true;
+        let (budget, shared) = (&self.budget, &mut *self.budget.shared.lock());
+        let (largest, own) = (shared.largest(), drawn(&*held));
+        let may_draw = purpose == Use::Decoded || !self.needs_login();
+        let fits = match purpose {
+            Use::Output if budget.guarantees_output(shared) => true,
+            Use::Decoded if before <= ALLOWANCE_BYTES + bytes / NEGLIGIBLE_DIVISOR => {
+                budget.admits_one_decoding(largest, own, more)
             }
-            self.budget.was_short.store(true, Relaxed);
+            _ => budget.admits(largest, own, more),
+        };
+        let admitted = if may_draw && fits {
+            Admitted::Normally
+        } else if demand.is_urgent && !shared.is_overdrawn {
+            shared.is_overdrawn = true;
+            Admitted::AsOverdraft
+        } else {
+            budget.was_short.fetch_or(may_draw, Relaxed);
+            shared.add_waiter(self.id, own, more, purpose, waker?);
+            return None;
+        };
+        if demand.reserves {
+            held[purpose as usize] += bytes;
+            self.record(shared, purpose, own, own + more);
         }
-        if let Some(waker) = waker {
-            let waiter = shared.waiters.entry(self.id).or_insert(Waiter {
-                drawn: own,
-                more,
-                wants_output: false,
-                wakers: Vec::new(),
-            });
-            waiter.more = waiter.more.min(more);
-            waiter.wants_output |= purpose == Use::Output;
-            if !waiter.wakers.iter().any(|known| known.will_wake(waker)) {
-                waiter.wakers.push(waker.clone());
-            }
-        }
-        false
+        Some(admitted)
     }
 
     fn change(&self, purpose: Use, from: usize, to: usize) {
@@ -340,12 +416,15 @@ impl Account {
         held[purpose as usize] = held[purpose as usize] - from + to;
         let after = drawn(&*held);
         if after != before {
-            let mut shared = self.budget.shared.lock();
-            if purpose == Use::Output {
-                shared.output = shared.output + after - before;
-            }
-            self.budget.record(&mut shared, self.id, before, after);
+            self.record(&mut self.budget.shared.lock(), purpose, before, after);
         }
+    }
+
+    fn record(&self, shared: &mut Shared, purpose: Use, before: usize, after: usize) {
+        if purpose == Use::Output {
+            shared.output = shared.output + after - before;
+        }
+        self.budget.record(shared, self.id, before, after);
     }
 }
 
@@ -370,6 +449,22 @@ impl Charge {
         }
     }
 
+    /// Waits until the account may hold more bytes, and counts them. Cancel-safe.
+    pub async fn grow(&mut self, bytes: usize) {
+        poll_fn(|context| self.poll_grow(bytes, false, Some(context.waker()))).await;
+    }
+
+    /// [`grow`](Self::grow) without waiting. False if the account may not hold them now.
+    #[must_use]
+    pub fn try_grow(&mut self, bytes: usize) -> bool {
+        self.poll_grow(bytes, false, None).is_ready()
+    }
+
+    /// Frees what it counts beyond these bytes, once the size of a decoded value is known.
+    pub fn shrink_to(&mut self, bytes: usize) {
+        self.set(self.bytes.min(bytes));
+    }
+
     /// Counts the same bytes for another use.
     #[must_use]
     pub fn used_for(self, purpose: Use) -> Self {
@@ -381,11 +476,31 @@ impl Charge {
     pub fn attached_to(self, bytes: Bytes) -> Bytes {
         Bytes::from_owner(ChargedBytes { bytes, _charge: self })
     }
+
+    fn poll_grow(&mut self, bytes: usize, is_urgent: bool, waker: Option<&Waker>) -> Poll<()> {
+        let demand = Demand {
+            purpose: self.purpose,
+            bytes,
+            is_urgent,
+            reserves: true,
+        };
+        let Some(admitted) = self.account.admit(demand, waker) else {
+            return Poll::Pending;
+        };
+        self.bytes += bytes;
+        self.is_overdraft |= matches!(admitted, Admitted::AsOverdraft);
+        Poll::Ready(())
+    }
 }
 
 impl Drop for Charge {
     fn drop(&mut self) {
         self.set(0);
+        if self.is_overdraft {
+            let mut shared = self.account.budget.shared.lock();
+            shared.is_overdrawn = false;
+            shared.wake_all();
+        }
     }
 }
 
@@ -465,6 +580,41 @@ mod tests {
         assert!(!waiting.is_finished());
         drop(delivery);
         assert_eq!(waiting.await.unwrap(), MIB);
+    }
+
+    #[test]
+    fn threads_that_reserve_at_once_stay_within_the_budget() {
+        let budget = Budget::new(8 * MIB);
+        std::thread::scope(|threads| {
+            for _ in 0..8 {
+                threads.spawn(|| {
+                    let account = budget.open_account();
+                    for _ in 0..20_000 {
+                        let _held = account.try_reserve(Use::Work, 6 * MIB);
+                        assert!(budget.drawn.load(Relaxed) <= 6 * MIB);
+                    }
+                });
+            }
+        });
+    }
+
+    #[test]
+    fn the_largest_account_and_an_urgent_request_each_decode_one_request() {
+        let budget = Budget::new(8 * MIB);
+        let (largest, other) = (budget.open_account(), budget.open_account());
+        let _received = [
+            largest.charge(Use::Work, 80 * MIB),
+            other.charge(Use::Work, 8 * MIB),
+        ];
+        let decode = |account: &Arc<Account>, is_urgent| {
+            let decoding = Decoding::bytes(100 * MIB).urgent(is_urgent);
+            account.reserve_decoded(decoding).now_or_never()
+        };
+        assert!(decode(&other, false).is_none());
+        let held = [decode(&largest, false).unwrap(), decode(&other, true).unwrap()];
+        assert!(decode(&largest, false).is_none() && decode(&other, true).is_none());
+        drop(held);
+        assert!(decode(&other, true).is_some() && decode(&largest, false).is_some());
     }
 
     #[test]

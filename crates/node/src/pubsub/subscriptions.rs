@@ -255,7 +255,8 @@ impl Mailbox {
             waiting.deliveries.is_empty(),
             share + size_of::<(Delivery, usize)>(),
         );
-        let has_space = was_empty || self.account.has_space(Use::Output, share);
+        let charged = waiting.charge.bytes();
+        let has_space = was_empty || waiting.charge.try_grow(share);
         waiting.bytes = waiting.bytes.saturating_add(if has_space {
             delivery.message.weight()
         } else {
@@ -266,7 +267,6 @@ impl Mailbox {
             waiting.charge.set(0);
         } else {
             waiting.deliveries.push_back((delivery, share));
-            let charged = waiting.charge.bytes();
             waiting.charge.set(charged + share);
         }
         if was_empty || waiting.deliveries.is_empty() {

@@ -1,6 +1,8 @@
 //! Message properties as the management API writes them.
 
 use bytes::{Buf as _, Bytes};
+use quorate_node::config::AMQP_HEADERS_BYTES_MAX;
+use quorate_node::types::{EXTRA_KEYS_MAX, ROUTING_KEY_BYTES_MAX};
 use serde_json::{Map, Value};
 
 use super::property_list::{Property, PropertyList, SIZES, Size};
@@ -14,6 +16,41 @@ pub(super) const NAMES: [&str; SIZES.len()] = [
     "expiration", "message_id", "timestamp", "type", "user_id", "app_id", "cluster_id",
 ];
 const HEADERS: usize = Property::Headers as usize;
+/// The text of an array or a table has this many bytes between its items, and in its brackets.
+const SEPARATOR_BYTES: usize = 2;
+
+/// Refuses headers that no message may have. A caller checks them before it copies or converts the properties.
+pub fn check_headers(properties: &Map<String, Value>) -> Result<()> {
+    /// The keys of `BCC` are not part of the text.
+    const BCC_BYTES_MAX: usize = EXTRA_KEYS_MAX * (ROUTING_KEY_BYTES_MAX + SEPARATOR_BYTES);
+    let headers = properties.get("headers").and_then(Value::as_object);
+    let bytes = headers
+        .into_iter()
+        .flatten()
+        .map(|(name, value)| match name.as_str() {
+            "BCC" => text_bytes_min(value).saturating_sub(BCC_BYTES_MAX),
+            _ => name.len().min(u8::MAX.into()) + text_bytes_min(value),
+        });
+    match bytes.sum() {
+        ..=AMQP_HEADERS_BYTES_MAX => Ok(()),
+        bytes => Err(Error::HeadersTooLarge(bytes)),
+    }
+}
+
+/// A lower bound of the bytes of a header's [text](crate::table::text).
+fn text_bytes_min(value: &Value) -> usize {
+    let item = |value| SEPARATOR_BYTES + text_bytes_min(value);
+    match value {
+        Value::Null => 0,
+        Value::Bool(_) | Value::Number(_) => 1,
+        Value::String(text) => text.len(),
+        Value::Array(values) => values.iter().map(item).sum(),
+        Value::Object(fields) => fields
+            .iter()
+            .map(|(name, value)| name.len().min(u8::MAX.into()) + item(value))
+            .sum(),
+    }
+}
 
 /// Encodes properties. As in RabbitMQ, unknown names are ignored.
 pub fn from_json(properties: &Map<String, Value>) -> Result<Bytes> {

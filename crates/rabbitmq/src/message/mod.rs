@@ -16,7 +16,10 @@ mod property_list;
 
 use std::fmt;
 
-pub use self::json::{from_json, to_json};
+use quorate_node::BrokerError;
+use quorate_node::config::AMQP_HEADERS_BYTES_MAX;
+
+pub use self::json::{check_headers, from_json, to_json};
 pub use self::native::{has_field, json_of_browsed, json_of_delivery, set_content_type, set_properties};
 pub use self::properties::{Inbound, Outbound, inbound, outbound, stored_routing};
 pub use self::property_list::{PropertyList, table as parse_table, timestamp};
@@ -33,6 +36,25 @@ pub enum Error {
     NestedTooDeeply,
     /// A property has a value that is not allowed.
     Invalid(String),
+    /// The headers have at least this many bytes as text, which is more than a message may have.
+    HeadersTooLarge(usize),
+}
+
+impl Error {
+    /// The refusal of a request. `invalid` makes the one for a wrong value, from its description.
+    pub fn into_refusal<E: From<BrokerError>>(self, invalid: fn(String) -> E) -> E {
+        match self {
+            Self::HeadersTooLarge(bytes) => too_large(bytes).into(),
+            other => invalid(other.to_string()),
+        }
+    }
+}
+
+fn too_large(bytes: usize) -> BrokerError {
+    BrokerError::HeadersTooLarge {
+        bytes,
+        limit: AMQP_HEADERS_BYTES_MAX,
+    }
 }
 
 type Result<T> = std::result::Result<T, Error>;
@@ -43,6 +65,7 @@ impl fmt::Display for Error {
             Self::Malformed => out.write_str("the message properties are malformed"),
             Self::NestedTooDeeply => write!(out, "tables and arrays are nested more than {NESTING_MAX} deep"),
             Self::Invalid(problem) => out.write_str(problem),
+            Self::HeadersTooLarge(bytes) => too_large(*bytes).fmt(out),
         }
     }
 }

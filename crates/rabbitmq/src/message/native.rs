@@ -4,6 +4,7 @@ use std::mem::take;
 
 use quorate_node::Broker;
 use quorate_node::broker::{BrowsedMessage, Publication};
+use quorate_node::config::AMQP_HEADERS_BYTES_MAX;
 use quorate_node::content::Content;
 use quorate_node::types::{DeadLetter, GUEST, LeaseDetails, Leased, QueueName, UserName};
 use serde_json::{Map, Value};
@@ -11,7 +12,7 @@ use serde_json::{Map, Value};
 use super::json::NAMES;
 use super::properties::{of_native, outbound_from};
 use super::property_list::{Property, PropertyList};
-use super::{Error, Inbound, Result, from_json, inbound, to_json};
+use super::{Error, Inbound, Result, check_headers, from_json, inbound, to_json};
 use crate::arguments::PROPERTY_PREFIX;
 use crate::table::{field, field_table, text};
 
@@ -96,6 +97,10 @@ pub fn set_properties(
         return Err(Error::Invalid(format!("{name:?} is not one of {known}")));
     }
     let content = &mut message.content;
+    check_headers(&properties)?;
+    if content.headers_bytes() > AMQP_HEADERS_BYTES_MAX {
+        return Err(Error::HeadersTooLarge(content.headers_bytes()));
+    }
     // A message that was read back has each typed header as text too.
     if let Some(Value::Object(typed)) = properties.get("headers") {
         let typed = field_table(typed);
@@ -113,6 +118,9 @@ pub fn set_properties(
         own.remove("delivery_mode");
     }
     merge(&mut properties, own)?;
+    // `inbound` makes both again.
+    content.headers.clear();
+    let encoded = from_json(&take(&mut properties))?;
     let user = broker
         .user()
         .cloned()
@@ -121,7 +129,7 @@ pub fn set_properties(
         publication,
         extra_keys,
     } = inbound(
-        &from_json(&properties)?,
+        &encoded,
         take(&mut content.body),
         take(&mut content.routing_key),
         &user,

@@ -109,7 +109,8 @@ impl<'a> PropertyList<'a> {
     pub(super) fn change_headers(&mut self, removed: &[&str], set: &FieldTable) -> Result<()> {
         let is_changed = |name: &str| removed.contains(&name) || set.contains_key(name);
         let mut encoded = Vec::new();
-        for field in fields(self.get(Property::Headers).unwrap_or_default(), 0)? {
+        let mut input = self.get(Property::Headers).unwrap_or_default();
+        while let Some(field) = next_field(&mut input, 0)? {
             if !str::from_utf8(field.name).is_ok_and(is_changed) {
                 encoded.put_slice(field.encoded);
             }
@@ -139,23 +140,22 @@ fn take<'a>(input: &mut &'a [u8], size: Size) -> Result<&'a [u8]> {
 }
 
 /// `encoded` is a table without its length.
-pub fn table(encoded: &[u8], depth: usize) -> Result<FieldTable> {
+pub fn table(mut encoded: &[u8], depth: usize) -> Result<FieldTable> {
     let mut table = FieldTable::default();
-    for Field { name, value, .. } in fields(encoded, depth)? {
+    while let Some(Field { name, value, .. }) = next_field(&mut encoded, depth)? {
         table.insert(short(&String::from_utf8_lossy(name)), value);
     }
     Ok(table)
 }
 
-fn fields(mut input: &[u8], depth: usize) -> Result<Vec<Field<'_>>> {
-    let mut fields = Vec::new();
-    while !input.is_empty() {
-        let before = input;
-        let (name, value) = (take(&mut input, SHORT)?, value(&mut input, depth)?);
-        let encoded = &before[..before.len() - input.len()];
-        fields.push(Field { name, value, encoded });
+fn next_field<'a>(input: &mut &'a [u8], depth: usize) -> Result<Option<Field<'a>>> {
+    let before = *input;
+    if before.is_empty() {
+        return Ok(None);
     }
-    Ok(fields)
+    let (name, value) = (take(input, SHORT)?, value(input, depth)?);
+    let encoded = &before[..before.len() - input.len()];
+    Ok(Some(Field { name, value, encoded }))
 }
 
 fn value(input: &mut &[u8], depth: usize) -> Result<AMQPValue> {

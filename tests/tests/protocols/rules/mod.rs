@@ -20,6 +20,7 @@ macro_rules! check {
 }
 
 mod access;
+mod decoding;
 mod drivers;
 mod liveness;
 mod memory;

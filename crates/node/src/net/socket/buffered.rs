@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::BytesMut;
+use bytes::{Buf as _, Bytes, BytesMut};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
 
 use super::{Control, Socket};
-use crate::net::memory::{ALLOWANCE_BYTES, Charge, Use};
+use crate::net::memory::{ALLOWANCE_BYTES, Account, Charge, Decoding, Use};
 
 /// Deliveries pause while this many bytes of output are buffered.
 const DELIVERY_BUFFER_BYTES: usize = 256 * 1024;
@@ -159,6 +159,36 @@ impl Buffered {
                 _ = self.step(false) => {}
             }
         }
+    }
+
+    /// The account on which to reserve a decoding. Until the next read, the input counts as waiting for the node.
+    pub fn account_for_decoding(&mut self) -> Arc<Account> {
+        self.update_account(false);
+        self.control.account.clone()
+    }
+
+    /// Waits for the memory to copy a message of this many bytes, which was just taken from the input. None if it is
+    /// small.
+    pub async fn reserve_copy(&mut self, bytes: usize) -> Option<Charge> {
+        let decoding = Decoding::bytes(bytes);
+        if decoding.is_small() {
+            return None;
+        }
+        let account = self.account_for_decoding();
+        let reserved = Box::pin(self.during(account.reserve_decoded(decoding))).await;
+        Some(reserved.expect("a copy has no fields"))
+    }
+
+    /// Takes bytes off the input for a request that may be kept. A slice of few bytes would keep the whole read buffer
+    /// alive, and a copy of many would double memory that is not reserved yet.
+    pub fn take_owned(input: &mut BytesMut, bytes: usize) -> Bytes {
+        if bytes > (4 * READ_BYTES.1).max(input.len() / 2) {
+            let rest = BytesMut::from(&input[bytes..]);
+            return std::mem::replace(input, rest).split_to(bytes).freeze();
+        }
+        let taken = Bytes::copy_from_slice(&input[..bytes]);
+        input.advance(bytes);
+        taken
     }
 
     /// Writes the rest of the output, and tells the client that there is no more.

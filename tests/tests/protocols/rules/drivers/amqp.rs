@@ -34,6 +34,12 @@ impl Amqp {
         }
     }
 
+    /// Sends frames, and waits for the next method.
+    pub(crate) async fn ask_with_frames(&mut self, frames: &[u8]) -> Result<()> {
+        self.0.send(frames).await?;
+        self.next().await.map(drop)
+    }
+
     async fn until(&mut self, id: (u8, u8)) -> Result<()> {
         while self.next().await? != id {}
         Ok(())

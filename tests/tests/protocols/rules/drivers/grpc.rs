@@ -35,12 +35,28 @@ impl GrpcCalls {
         method: &str,
         body: tonic::body::Body,
     ) -> Result<ResponseFuture> {
-        let mut call = http::Request::post(format!("/quorate.v1.Broker/{method}")).body(body)?;
+        let mut call = http::Request::post(format!("/quorate.v1.{method}")).body(body)?;
         *call.headers_mut() = request(caller, ())?.into_parts().0.into_headers();
         call.headers_mut()
             .insert("content-type", "application/grpc".parse()?);
         poll_fn(|context| self.channel.poll_ready(context)).await?;
         Ok(self.channel.call(call))
+    }
+
+    /// Makes a call with one encoded request. `method` starts with its service.
+    pub(in super::super) async fn call_with_bytes(
+        &mut self,
+        caller: &Caller,
+        method: &str,
+        request: &[u8],
+    ) -> Result<()> {
+        let body = tonic::body::Body::new(Full::new(prefixed(request.len(), request)));
+        let (head, body) = self.start(caller, method, body).await?.await?.into_parts();
+        let trailers = body.collect().await?.trailers().cloned();
+        match Status::from_header_map(&trailers.unwrap_or(head.headers)).context("no status")? {
+            status if status.code() == Code::Ok => Ok(()),
+            status => bail!(refusal(status)),
+        }
     }
 
     async fn send_unfinished(&mut self, caller: &Caller, method: &str) -> Result<()> {
@@ -65,7 +81,7 @@ impl Leases for GrpcCalls {
         }
         .encode_to_vec();
         let body = tonic::body::Body::new(Full::new(prefixed(lease.len(), &lease)));
-        self.waiting = Some(self.start(caller, "Lease", body).await?);
+        self.waiting = Some(self.start(caller, "Broker/Lease", body).await?);
         Ok(())
     }
 
@@ -103,7 +119,7 @@ impl Driver for GrpcCalls {
 
     async fn publish(&mut self, caller: &Caller, body: Body) -> Result<()> {
         let Body::Bytes(bytes) = body else {
-            return self.send_unfinished(caller, "Publish").await;
+            return self.send_unfinished(caller, "Broker/Publish").await;
         };
         let publish = request(caller, raw::publish(&caller.queue, vec![b'x'; bytes]))?;
         BrokerClient::new(self.channel.clone())
@@ -178,7 +194,7 @@ impl Driver for GrpcStream {
 
     async fn publish(&mut self, caller: &Caller, body: Body) -> Result<()> {
         let Body::Bytes(bytes) = body else {
-            return self.0.send_unfinished(caller, "PublishStream").await;
+            return self.0.send_unfinished(caller, "Broker/PublishStream").await;
         };
         let mut publishes = vec![raw::publish(&caller.queue, vec![b'x'; bytes])];
         publishes[0].request_id = Some(v1::RequestId {

@@ -158,7 +158,7 @@ impl Caller {
         Ok(Socket(BufReader::new(stream)))
     }
 
-    fn authorization(&self) -> Option<String> {
+    pub(super) fn authorization(&self) -> Option<String> {
         let pair = format!("{}:{}", self.user, self.secret.as_ref()?);
         Some(format!("Basic {}", STANDARD.encode(pair)))
     }

@@ -165,7 +165,10 @@ pub(crate) struct WebSocket(Socket);
 
 impl WebSocket {
     async fn ask(&mut self, request: Value) -> Result<()> {
-        let text = request.to_string();
+        self.ask_with_text(&request.to_string()).await
+    }
+
+    pub(crate) async fn ask_with_text(&mut self, text: &str) -> Result<()> {
         self.0
             .send([text_frame_head(text.len()), text.into()].concat())
             .await?;
