@@ -12,6 +12,8 @@ use crate::error::BrokerError;
 const FIELD_BYTES: usize = 256;
 /// Maximum fields of one request. It bounds the one request that is decoded outside the budget.
 const FIELDS_MAX: usize = 500_000;
+/// The same on the smallest node, which then still takes a full batch of messages with a few headers each.
+const FIELDS_ON_SMALL_NODE_MAX: usize = 131_072;
 /// The same on a socket that needs a login.
 const FIELDS_BEFORE_LOGIN_MAX: usize = ALLOWANCE_BYTES / FIELD_BYTES;
 /// The fields that a JSON value and a JSON object count for. An object allocates space for several values.
@@ -114,12 +116,14 @@ impl Decoding {
         self.bytes <= ALLOWANCE_BYTES
     }
 
-    pub(super) fn check_fields(self, needs_login: bool) -> Result<(), BrokerError> {
+    /// The fields of one request may take twice the budget of all connections, which is half of `--memory-max`.
+    pub(super) fn check_fields(self, needs_login: bool, budget_bytes: usize) -> Result<(), BrokerError> {
+        let fields_max = (2 * (budget_bytes / FIELD_BYTES)).clamp(FIELDS_ON_SMALL_NODE_MAX, FIELDS_MAX);
         let problem = match self.fields {
             fields if needs_login && fields > FIELDS_BEFORE_LOGIN_MAX => {
                 "it has too many fields and list items for a connection without a login; log in first"
             }
-            fields if fields > FIELDS_MAX => {
+            fields if fields > fields_max => {
                 "it has too many fields and list items; send it in smaller parts"
             }
             _ => return Ok(()),
@@ -215,6 +219,14 @@ mod tests {
     fn only_what_is_outside_strings_counts_as_fields() {
         let json = br#"{"body":"{[,\"{[,\\","tokens":["a","b"]}"#;
         assert_eq!(Decoding::json(json).unwrap().fields, 16 + 3 * 2);
+    }
+
+    #[test]
+    fn a_small_node_decodes_fewer_fields() {
+        let fits = |fields, mib: usize| Decoding::fields(fields).check_fields(false, mib << 20).is_ok();
+        assert!(fits(500_000, 128) && !fits(500_001, 128));
+        assert!(fits(262_144, 32) && !fits(262_145, 32));
+        assert!(fits(131_072, 1) && !fits(131_073, 1));
     }
 
     #[test]

@@ -296,13 +296,19 @@ impl Account {
     ///
     /// If the request has too many fields.
     pub async fn reserve_decoded(self: &Arc<Self>, decoding: Decoding) -> Result<Charge, BrokerError> {
-        decoding.check_fields(self.needs_login())?;
+        decoding.check_fields(self.needs_login(), self.budget.bytes)?;
         if decoding.bytes <= UNCHECKED_BYTES_MAX {
             return Ok(self.charge(Use::Decoded, decoding.bytes));
         }
         let mut charge = self.charge(Use::Decoded, 0);
         poll_fn(|context| charge.poll_grow(decoding.bytes, decoding.is_urgent, Some(context.waker()))).await;
         Ok(charge)
+    }
+
+    /// Counts a decoded form without waiting, for work that goes on when its request, and so its reservation, has ended.
+    #[must_use]
+    pub fn charge_decoded(self: &Arc<Self>, decoding: Decoding) -> Charge {
+        self.charge(Use::Decoded, decoding.bytes)
     }
 
     /// Whether the account may hold more bytes now.

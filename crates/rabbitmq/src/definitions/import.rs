@@ -2,6 +2,7 @@
 
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, stream};
+use quorate_node::memory::Decoding;
 use quorate_node::types::{Command, QueueType, Role, SettingsPatch, UserName, VhostName};
 use quorate_node::{Broker, BrokerError};
 
@@ -83,7 +84,14 @@ async fn run(
     is_dry_run: bool,
 ) -> Result<Report, BrokerError> {
     broker.require_role(Role::Admin)?;
-    let file = super::off_runtime(move || File::parse(&json)).await?;
+    // The parser runs to its end also if the client disconnects.
+    let decoding = Decoding::file(json.as_bytes(), usize::MAX)?;
+    let parsing = broker.account().charge_decoded(decoding);
+    let file = super::off_runtime(move || {
+        let _parsing = parsing;
+        File::parse(&json)
+    })
+    .await?;
     let mut file = file.map_err(|problem| BrokerError::Invalid {
         field: "definitions",
         problem,
