@@ -57,7 +57,6 @@ simulate-moves SEEDS="0..200":
 
 # The runbooks of the operator's manual under load, and slow disks, corrected clocks and swapped addresses
 runbooks *ARGS:
-    cargo test --workspace --no-run
     .ci/runbooks {{ARGS}}
 
 # Fault tests in the simulator and on real processes, until a violation or for TIME
@@ -143,6 +142,10 @@ upgrade *COMMITS:
 # Builds an archive, a Debian package, the Helm chart and their checksums, in target/packages or DIR
 dist *DIR:
     deploy/dist.sh {{DIR}}
+
+# Times the README's two commands in a clean clone
+first-run:
+    .ci/first-run
 
 # Installs and packages the last commit as a user would, and runs the result
 install-test:

@@ -86,9 +86,18 @@ want() { # program:package ...
     apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
 }
 
+# From here on, cargo compiles each library once for the tests of all packages, and optimises the busiest.
+build_for_all_tests() {
+    export RUSTFLAGS=--cfg=all_tests RUSTC_WRAPPER=$PWD/.ci/rustc
+}
+
 # Runs `cargo test` for the packages that the plain command leaves out. That also builds jepsen-lite.
 test_other_packages() { # arguments for cargo
     local name excluded=()
+    # These have no tests, and their dependencies would change the features of libraries that are already compiled.
+    for name in benches fuzz measurements proto-generate; do
+        excluded+=(--exclude "quorate-$name")
+    done
     for name in $(cargo tree --locked --depth 0 --prefix none | cut -d ' ' -f 1); do
         [ "$name" = quorate-features ] || excluded+=(--exclude "$name")
     done

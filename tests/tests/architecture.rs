@@ -138,7 +138,16 @@ const ARROWS: &[(&str, &[&str])] = &[
         ],
     ),
     ("quorate-end-to-end", &[]),
-    ("quorate-features", &["quorate-client"]),
+    (
+        "quorate-features",
+        &[
+            "quorate-cli",
+            "quorate-client",
+            "quorate-gateway-grpc",
+            "quorate-gateway-web",
+            "quorate-load",
+        ],
+    ),
     (
         "quorate-measurements",
         &[

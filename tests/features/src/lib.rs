@@ -3,5 +3,5 @@
 //! Cargo unifies the features of all default members of the workspace. So with this one among them, `cargo run` and
 //! `cargo test` share every compiled library. `.ci/run` fails if the list in the manifest is incomplete.
 //!
-//! `cargo build` gets these features too, so none may change the server's behaviour. That excludes `simulation` and
-//! Tokio's `test-util`.
+//! `cargo build` gets these features too, so none may change the server's behaviour. `simulation` and Tokio's
+//! `test-util` are therefore enabled only with `--cfg=all_tests`.
