@@ -1,7 +1,7 @@
 //! The program, the Helm chart and the changelog name one version, which no release has yet.
 //!
 //! Cargo builds a package's binary only for its integration tests. So this one also makes
-//! `cargo test --workspace` build the `quorate` that the end-to-end tests of other packages run.
+//! `cargo test` build the `quorate` that the end-to-end tests of other packages run.
 
 use std::fs;
 use std::path::{Path, PathBuf};

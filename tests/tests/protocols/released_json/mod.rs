@@ -1,7 +1,7 @@
 //! This build has every operation, parameter and JSON field of each release in `tests/samples/json`.
 //!
 //! `outputs.sh` there makes the calls, both for this test and for a recording. To record a release, run
-//! `QUORATE_BIN=BINARY RECORD_RELEASE=NUMBER cargo test --workspace released_json::`. A recording is never changed.
+//! `QUORATE_BIN=BINARY RECORD_RELEASE=NUMBER cargo test released_json::`. A recording is never changed.
 
 mod fields;
 
