@@ -60,7 +60,7 @@ pub(crate) fn run(
 ) -> impl Stream<Item = Result<v1::ConsumeResponse, Status>> + Send {
     let (answers, receiver) = mpsc::channel(ANSWERS_WAITING);
     tokio::spawn(async move {
-        match serve(&broker, &vhost, &addresses, served_by, requests, &answers).await {
+        match Box::pin(serve(&broker, &vhost, &addresses, served_by, requests, &answers)).await {
             Ok(()) => {}
             Err(End::Told(error)) => {
                 let ended = v1::ConsumeResponse {
