@@ -143,7 +143,13 @@ async fn is_served<D: Driver>(cluster: &Secured, caller: &Caller) -> Result<()> 
     };
     no_alarm()?;
     for bytes in [1, 1 << 20] {
-        let published = D::publisher(caller, Body::Bytes(bytes)).await;
+        // Until slow connections are closed, other publishes wait, and one over gRPC is refused for its client to retry.
+        let publish = async || match D::publisher(caller, Body::Bytes(bytes)).await {
+            Err(error) if D::PORTS[0] == "client" && error.to_string().starts_with("OVERLOADED") => None,
+            published => Some(published),
+        };
+        let nodes = cluster.nodes.cluster();
+        let published = nodes.wait_until("memory for a publish", publish).await.flatten();
         no_alarm()?;
         published.with_context(|| format!("a publish of {bytes} bytes, at {resident} MiB"))?;
     }
