@@ -154,7 +154,7 @@ impl Node {
         let (nodes, client) = (self.cluster.nodes.cluster(), self.cluster.root.cluster());
         let usage = async || client.usage_of(&nodes.endpoint(0)).await.ok();
         let peak = nodes.wait_until("the usage", usage).await?.resident_peak_bytes >> 20;
-        println!("{what}: {peak} MiB");
+        eprintln!("{what}: {peak} MiB");
         ensure!(peak <= MEMORY_MAX_MIB, "{what}: the node has taken {peak} MiB");
         Ok(())
     }
