@@ -146,6 +146,7 @@ impl Connection {
         if !qos.global {
             self.channel(id)?.prefetch = qos.prefetch_count;
             if self.peer.qos_changes_consumers {
+                self.wire.during(self.handle.wait_for_answers()).await?;
                 let unacked = self.channel(id)?.held();
                 for (consumer_id, consumer) in &mut self.consumers {
                     if consumer.channel == id && !consumer.no_ack {

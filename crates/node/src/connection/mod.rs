@@ -287,8 +287,9 @@ impl Connection {
         drop(tokio::join!(biased; applied, self.wait_for_answers()));
     }
 
-    /// See [`Order::wait_for_answers`](crate::pipeline::Order::wait_for_answers).
-    async fn wait_for_answers(&self) {
+    /// Waits for the connection's earlier publishes and settlements, which a move may have delayed: see
+    /// [`Order::wait_for_answers`](crate::pipeline::Order::wait_for_answers).
+    pub async fn wait_for_answers(&self) {
         if let Some(order) = self.broker.order() {
             order.wait_for_answers(&self.broker).await;
         }

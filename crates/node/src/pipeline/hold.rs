@@ -62,6 +62,7 @@ impl Item {
 impl Pipeline {
     /// Passes a publish or a settlement on to another group.
     pub(super) fn pass_on(broker: &Broker, group: ShardId, item: Item) {
+        item.place.iter().for_each(|place| place.set_group(group));
         // Only the root's leader takes a native client's request id, so that client repeats the publish there.
         match group == ShardId::ROOT && item.sender.id.is_some() {
             true => item.fail(BrokerError::NoLeader),

@@ -7,10 +7,10 @@
 //! - A command that a sealed queue accepts, such as a subscribe, or that its caller repeats after the move, such as a purge,
 //!   first waits for [all earlier ones](Order::wait_for_answers).
 //!
+//! A slow group is waited for as long as it has a leader. A group without one delays the others by at most [`SHARD_WITHIN`].
 //! Without placements nothing is recorded, and nothing waits.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::pin::pin;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -27,8 +27,8 @@ use crate::session::SHARD_WITHIN;
 #[derive(Default)]
 pub struct Order {
     unanswered: watch::Sender<Unanswered>,
-    /// The commands that wait for outdated ones, for at most [`SHARD_WITHIN`] after a move. While there is one, a task passes them
-    /// on. They have the limits of the pipeline's commands.
+    /// The commands that wait for outdated ones. While there is one, a task passes them on. They have the limits of the pipeline's
+    /// commands.
     deferred: Mutex<VecDeque<Deferred>>,
 }
 
@@ -67,38 +67,17 @@ struct Deferred {
 }
 
 impl Order {
-    /// Waits until the commands so far are answered. It leaves out the groups without a leader, and gives up after
-    /// [`SHARD_WITHIN`] unless a move is running.
+    /// Waits until the commands so far are answered, except those of groups without a leader.
     pub async fn wait_for_answers(&self, broker: &Broker) {
-        let (next, mut groups) = {
-            let all = self.unanswered.borrow();
-            let groups = all.by_number.values().map(|it| it.group);
-            (all.next, BTreeSet::from_iter(groups))
-        };
-        groups.retain(|group| match *group {
-            ShardId::ROOT => broker.root().consensus.hears_leader(),
-            shard => broker.link(shard).leader().is_some(),
-        });
-        if groups.is_empty() {
-            return;
-        }
-        let is_awaited = |(_, it): (&u64, &Routing)| groups.contains(&it.group);
-        let are_answered = |all: &Unanswered| !all.by_number.range(..next).any(is_awaited);
-        let mut answered = pin!(wait_until(&self.unanswered, are_answered));
-        loop {
-            let was_moving = broker.current_move().is_some();
-            if timeout(SHARD_WITHIN, &mut answered).await.is_ok()
-                || !was_moving && broker.current_move().is_none()
-            {
-                return;
-            }
-        }
+        let next = self.unanswered.borrow().next;
+        self.wait_while_led(next, |_| true, |group| has_leader(broker, group))
+            .await;
     }
 
     /// Records a command that its caller submits itself, and waits until it may do so.
     pub(crate) async fn enter(&self, broker: &Broker, routing: Routing) -> Option<Place> {
         let (turn, place) = self.add(broker, Some(routing));
-        self.wait_for_turn(turn).await;
+        self.wait_for_turn(turn, |group| has_leader(broker, group)).await;
         place
     }
 
@@ -120,7 +99,7 @@ impl Order {
         deferred.push_back(Deferred { turn, pipeline, item });
         if deferred.len() == 1 {
             let runtime = broker.root().consensus.runtime();
-            runtime.spawn(self.clone().pass_on_deferred(turn));
+            runtime.spawn(self.clone().pass_on_deferred(broker.clone(), turn));
         }
     }
 
@@ -140,9 +119,9 @@ impl Order {
         (Turn { number, regrouped_at }, place)
     }
 
-    async fn pass_on_deferred(self: Arc<Self>, mut turn: Turn) {
+    async fn pass_on_deferred(self: Arc<Self>, broker: Broker, mut turn: Turn) {
         loop {
-            self.wait_for_turn(turn).await;
+            self.wait_for_turn(turn, |group| has_leader(&broker, group)).await;
             let mut deferred = self.deferred.lock();
             let Deferred { pipeline, item, .. } = deferred.pop_front().expect("only this task removes one");
             pipeline.push(item);
@@ -153,18 +132,43 @@ impl Order {
         }
     }
 
-    /// A group that does not answer delays the others once for each move.
-    async fn wait_for_turn(&self, turn: Turn) {
+    /// A group without a leader delays the others once for each move.
+    async fn wait_for_turn(&self, turn: Turn, has_leader: impl Fn(ShardId) -> bool) {
         if turn.has_come(&self.unanswered.borrow()) {
             return;
         }
         let has_come = wait_until(&self.unanswered, |all| turn.has_come(all));
         if timeout(SHARD_WITHIN, has_come).await.is_err() {
+            let is_outdated = |it: &Routing| it.as_of < Some(turn.regrouped_at);
+            self.wait_while_led(turn.number, is_outdated, has_leader).await;
             self.unanswered.send_modify(|all| {
                 for (_, earlier) in all.by_number.range_mut(..turn.number) {
                     earlier.as_of = earlier.as_of.max(Some(turn.regrouped_at));
                 }
             });
+        }
+    }
+
+    /// Waits for the answers to the awaited commands below `number`, as long as their groups have leaders.
+    async fn wait_while_led(
+        &self,
+        number: u64,
+        is_awaited: impl Fn(&Routing) -> bool,
+        has_leader: impl Fn(ShardId) -> bool,
+    ) {
+        loop {
+            let mut groups = {
+                let all = self.unanswered.borrow();
+                let earlier = all.by_number.range(..number).map(|(_, it)| it);
+                BTreeSet::from_iter(earlier.filter(|it| is_awaited(it)).map(|it| it.group))
+            };
+            groups.retain(|group| has_leader(*group));
+            if groups.is_empty() {
+                return;
+            }
+            let is_open = |(_, it): (&u64, &Routing)| is_awaited(it) && groups.contains(&it.group);
+            let are_answered = |all: &Unanswered| !all.by_number.range(..number).any(is_open);
+            drop(timeout(SHARD_WITHIN, wait_until(&self.unanswered, are_answered)).await);
         }
     }
 }
@@ -178,6 +182,13 @@ impl Turn {
 }
 
 impl Place {
+    /// The command was passed on to another group.
+    pub(super) fn set_group(&self, group: ShardId) {
+        self.unanswered.send_modify(|all| {
+            all.by_number.entry(self.number).and_modify(|it| it.group = group);
+        });
+    }
+
     /// For a command that a move has refused, and that its caller repeats. Makes later commands wait for it, also if the move is
     /// undone, and waits until the earlier ones are answered.
     pub(crate) async fn wait_to_repeat(&self) {
@@ -200,6 +211,65 @@ impl Drop for Place {
     }
 }
 
+fn has_leader(broker: &Broker, group: ShardId) -> bool {
+    match group {
+        ShardId::ROOT => broker.root().consensus.hears_leader(),
+        shard => broker.link(shard).leader().is_some(),
+    }
+}
+
 async fn wait_until(unanswered: &watch::Sender<Unanswered>, condition: impl FnMut(&Unanswered) -> bool) {
     drop(unanswered.subscribe().wait_for(condition).await);
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::pin::pin;
+
+    use super::*;
+
+    /// The turn of a command that follows an outdated one, and the place of the outdated one.
+    fn after_a_move(order: &Order) -> (Turn, Place) {
+        let outdated = Routing {
+            group: ShardId::ROOT,
+            as_of: Some(1),
+        };
+        order.unanswered.send_modify(|all| {
+            all.by_number.insert(0, outdated);
+        });
+        let turn = Turn {
+            number: 1,
+            regrouped_at: 2,
+        };
+        let unanswered = order.unanswered.clone();
+        (
+            turn,
+            Place {
+                unanswered,
+                number: 0,
+            },
+        )
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_command_does_not_overtake_one_that_a_slow_group_has() {
+        let order = Order::default();
+        let (turn, place) = after_a_move(&order);
+        let mut waiting = pin!(order.wait_for_turn(turn, |_| true));
+        assert!(timeout(10 * SHARD_WITHIN, &mut waiting).await.is_err());
+        drop(place);
+        waiting.await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_group_that_loses_its_leader_ends_the_wait_for_all_later_commands() {
+        let (order, is_led) = (Order::default(), Cell::new(true));
+        let (turn, _place) = after_a_move(&order);
+        let mut waiting = pin!(order.wait_for_turn(turn, |_| is_led.get()));
+        assert!(timeout(3 * SHARD_WITHIN, &mut waiting).await.is_err());
+        is_led.set(false);
+        assert!(timeout(2 * SHARD_WITHIN, waiting).await.is_ok());
+        assert!(turn.has_come(&order.unanswered.borrow()));
+    }
 }
