@@ -1,4 +1,4 @@
-//! HTTP/2 settings and write coalescing, shared by nodes and clients.
+//! HTTP/2 settings, write coalescing and name look-ups, shared by nodes and clients.
 //!
 //! With small messages, a socket write and the thread wake-up that it causes cost more than the messages
 //! themselves. This crate reduces the number of writes: streams share a connection ([`CONNECTION_WINDOW`]),
@@ -6,6 +6,7 @@
 //! ([`FRAME_BYTES_MAX`]). None of this needs support from the peer, so any gRPC client works.
 
 mod cork;
+pub mod names;
 
 pub use cork::Cork;
 

@@ -5,6 +5,8 @@
 
 use quorate_storage::Log;
 
+use crate::health::Waits;
+
 /// The work panicked, or the runtime stops.
 #[derive(Debug, thiserror::Error)]
 #[error("work on the disk ended early: {0}")]
@@ -25,6 +27,21 @@ pub(crate) async fn run<T: Send + 'static>(
         return Ok(work());
     }
     tokio::task::spawn_blocking(work).await.map_err(Ended)
+}
+
+/// [`run`] for a read. It counts among `reads` until its thread returns, also if its caller has given up.
+pub(crate) async fn read<T: Send + 'static>(
+    log: &Log,
+    reads: &Waits,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Ended> {
+    let wait = reads.begin();
+    run(log, move || {
+        let read = work();
+        wait.done();
+        read
+    })
+    .await
 }
 
 /// Drops a value that takes long to free, without waiting for that.

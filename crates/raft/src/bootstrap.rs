@@ -319,7 +319,7 @@ pub(crate) async fn hello(
     .await
 }
 
-/// Sends `Hello` to the group that the envelope names.
+/// Sends `Hello` to the group that the envelope names, and waits for at least `within`.
 pub(crate) async fn hello_with(
     pool: &Pool,
     envelope: wire::Envelope,
@@ -336,8 +336,9 @@ pub(crate) async fn hello_with(
         peer_address,
         superseded: Vec::new(),
     };
-    match tokio::time::timeout(within, client.hello(request)).await {
-        Err(_) => Err(format!("no answer from {address} within {within:?}")),
+    let call = async move { client.hello(request).await };
+    match pool.link(node, address).answer.wait(within, call).await {
+        Err(limit) => Err(format!("no answer from {address} within {limit:.1?}")),
         Ok(Err(status)) if status.code() == Code::Unimplemented => {
             Err(format!("{address} is not a peer port"))
         }
@@ -365,7 +366,8 @@ pub(crate) async fn join_info(
     let request = wire::JoinInfoRequest {
         envelope: Some(envelope),
     };
-    match tokio::time::timeout(ANSWER_WITHIN, client.join_info(request)).await {
+    let call = async move { client.join_info(request).await };
+    match pool.link(node, address).answer.wait(ANSWER_WITHIN, call).await {
         Err(_) => Err(format!("no answer from {address}")),
         Ok(response) => response
             .map(tonic::Response::into_inner)

@@ -50,13 +50,14 @@ pub struct Config {
     ///
     /// A follower stands for election when it has heard nothing for this long
     /// plus a random time between the two; if the leader's port refuses
-    /// connections, at once.
+    /// connections, at once. The wait grows while leaders are late.
     pub election_timeout_max: Duration,
-    /// An append stream is reopened if it has outstanding requests and gets no response for this long.
+    /// An append stream is reopened if it has outstanding requests, and for this long gets no response and sends nothing. The
+    /// time doubles whenever that happens.
     pub stream_stall: Duration,
     /// A snapshot transfer without progress for this long starts again.
     pub snapshot_stall: Duration,
-    /// Timeout for establishing a connection.
+    /// The least timeout for establishing a connection.
     pub connect: Duration,
     /// A snapshot is due when the log since the last one exceeds both this many bytes and a threshold that
     /// grows with the last image (see `compaction`).
@@ -115,9 +116,10 @@ impl Default for Config {
     }
 }
 
-/// Ping interval of an idle connection between nodes. Calls have their own deadlines, so this only closes
-/// connections whose peer is gone.
+/// Ping interval of an idle connection between nodes. `network::traffic` closes one that stays silent.
 pub(crate) const KEEPALIVE: Duration = Duration::from_secs(3);
+/// HTTP/2's own timeout of a ping, which may wait behind a long transfer.
+pub(crate) const PING_WITHIN: Duration = Duration::from_secs(3_600);
 /// Maximum bytes of entries in one append frame, unless a single entry is larger.
 pub(crate) const APPEND_BYTES_MAX: usize = 1 << 20;
 /// Maximum entries in one append frame.
@@ -141,7 +143,9 @@ pub(crate) fn raft_config(config: &Config) -> Result<Arc<openraft::Config>, Star
         // id, and `history` checks leaders.
         allow_log_reversion: Some(true),
         enable_pre_vote: Some(true),
-        quorum_loss_probe_interval: Some((2 * ms(config.election_timeout_max)).max(1_000)),
+        // It would silence a leader whose lease has lapsed for a moment, and so turn every delay into an election. `health` makes
+        // a leader step down that only a minority answers.
+        quorum_loss_probe_interval: None,
         // `compaction` triggers snapshots, by bytes.
         snapshot_policy: openraft::SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,

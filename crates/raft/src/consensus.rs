@@ -23,7 +23,7 @@ use crate::contents::Reader;
 use crate::divergence::Divergence;
 use crate::erased::ErasedArc;
 use crate::error::Failure;
-use crate::failover::Contact;
+use crate::health::Progress;
 use crate::identity::Identity;
 use crate::leadership::Leadership;
 use crate::log_store::Appended;
@@ -52,7 +52,7 @@ struct Inner {
     appended: watch::Receiver<Appended>,
     divergence: watch::Receiver<Option<Divergence>>,
     findings: watch::Receiver<Findings>,
-    contact: Arc<Contact>,
+    progress: Progress,
     peer_addr: SocketAddr,
     started: tokio::time::Instant,
     disk: Arc<Mutex<Vec<DiskUse>>>,

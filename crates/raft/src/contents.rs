@@ -20,6 +20,7 @@ use tokio::sync::Semaphore;
 
 use crate::blocking;
 use crate::error::ContentError;
+use crate::health::Waits;
 use crate::log_store::{contents_of, entry_of};
 use crate::types::Batch;
 
@@ -44,17 +45,23 @@ pub(crate) struct Reader {
     cache: Mutex<Cache>,
     /// Limits concurrent reads, because each reader thread retains memory.
     reads: Semaphore,
+    in_flight: Waits,
     /// Held while something is read ahead.
     ahead: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Reader {
-    pub(crate) fn new(store: Arc<Store>, applied: impl Fn() -> u64 + Send + Sync + 'static) -> Arc<Self> {
+    pub(crate) fn new(
+        store: Arc<Store>,
+        in_flight: Waits,
+        applied: impl Fn() -> u64 + Send + Sync + 'static,
+    ) -> Arc<Self> {
         Arc::new(Self {
             store,
             applied: Box::new(applied),
             cache: Mutex::default(),
             reads: Semaphore::new(READS_MAX),
+            in_flight,
             ahead: Arc::default(),
         })
     }
@@ -77,7 +84,7 @@ impl Reader {
     /// Decodes an applied entry. None if it has been purged, cannot be read, or has no requests.
     pub(crate) async fn batch(self: &Arc<Self>, index: u64) -> Option<batch::Batch> {
         let (_permit, store) = (self.reads.acquire().await, Arc::clone(&self.store));
-        let read = blocking::run(&self.store.log, move || {
+        let read = blocking::read(&self.store.log, &self.in_flight, move || {
             match entry_of(store.log.read(index, index + 1, 0).ok()?.first()?)
                 .ok()?
                 .payload
@@ -123,7 +130,7 @@ impl Reader {
                 self.read_ahead(first_of(id.index + 1));
             }
             let reader = Arc::clone(self);
-            let read = blocking::run(&self.store.log, move || reader.read(id, bytes));
+            let read = blocking::read(&self.store.log, &self.in_flight, move || reader.read(id, bytes));
             read.await.map_err(|error| damaged(id, &error))?
         })
     }
@@ -158,9 +165,9 @@ impl Reader {
         let reader = Arc::clone(self);
         tokio::spawn(async move {
             let _turn = turn;
-            let log = reader.store.log.clone();
+            let (log, in_flight) = (reader.store.log.clone(), reader.in_flight.clone());
             // An error means that the runtime stops.
-            let _ = blocking::run(&log, move || {
+            let _ = blocking::read(&log, &in_flight, move || {
                 let read_ahead = reader.fill_read_ahead(from);
                 reader.cache.lock().keep(read_ahead, reader.cache_bytes_max());
             })
@@ -339,7 +346,10 @@ mod tests {
         });
         store.log.append(records.collect(), Box::new(Result::unwrap));
         store.log.flush().unwrap();
-        (dir, Reader::new(Arc::new(store), move || applied))
+        (
+            dir,
+            Reader::new(Arc::new(store), Waits::default(), move || applied),
+        )
     }
 
     /// Reads the contents of entries in order, and returns the entries that missed the cache.

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 /// The hold lasts this many times as long as the write: enough for the writes of the others that follow it.
 const WRITES_HELD: u32 = 4;
 /// The longest hold, so that a single stalled flush does not delay a later failover for minutes. It is also the
-/// timeout of a vote request.
+/// timeout of a vote request and of a heartbeat.
 pub(crate) const HOLD_MAX: Duration = Duration::from_secs(10);
 
 /// Whether this node stays out of new elections. Cheap to clone.
@@ -63,6 +63,11 @@ impl ElectionHold {
         Some(pre_vote.await).filter(|_| !self.is_held())
     }
 
+    /// Whether openraft's core waits for a write.
+    pub(crate) fn is_writing(&self) -> bool {
+        matches!(*self.0.lock(), State::Writing)
+    }
+
     fn is_held(&self) -> bool {
         match *self.0.lock() {
             State::Open => false,
@@ -73,4 +78,4 @@ impl ElectionHold {
 }
 
 /// Why a pre-vote was not made or answered.
-pub(crate) const HELD: &str = "an election is waiting for a disk";
+pub(crate) const HELD: &str = "this node stays out of elections for now";

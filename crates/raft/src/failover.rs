@@ -8,68 +8,16 @@
 //! detected by the election timeout.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::TransferLeaderRequest;
-use parking_lot::Mutex;
-use tokio::sync::Notify;
-use tokio::time::Instant;
 
 use crate::config::Config;
+use crate::contact::Contact;
 use crate::network::pool::Pool;
 use crate::transport::Transport;
 use crate::types::Raft;
-
-/// When this node last heard from a leader, and whether its stream ended.
-pub(crate) struct Contact {
-    last: Mutex<Option<(u64, Instant)>>,
-    /// The last request came from a leader that no majority answers.
-    lacks_quorum: AtomicBool,
-    ended: Mutex<Option<(u64, Instant)>>,
-    wake: Notify,
-}
-
-impl Contact {
-    pub(crate) fn new() -> Self {
-        Self {
-            last: Mutex::default(),
-            lacks_quorum: AtomicBool::new(false),
-            ended: Mutex::default(),
-            wake: Notify::new(),
-        }
-    }
-
-    /// A request of a leader arrived.
-    pub(crate) fn heard(&self, leader: u64, lacks_quorum: bool) {
-        *self.last.lock() = Some((leader, Instant::now()));
-        self.lacks_quorum.store(lacks_quorum, Ordering::Relaxed);
-    }
-
-    /// An append stream of a leader ended or broke.
-    pub(crate) fn ended(&self, leader: u64) {
-        *self.ended.lock() = Some((leader, Instant::now()));
-        self.wake.notify_one();
-    }
-
-    /// Whether no leader has been heard of for that long.
-    pub(crate) fn silent_for(&self, span: Duration) -> bool {
-        self.last.lock().is_none_or(|(_, at)| at.elapsed() >= span)
-    }
-
-    /// Whether a leader that a majority answers was heard within that span.
-    pub(crate) fn is_led_within(&self, span: Duration) -> bool {
-        !self.silent_for(span) && !self.lacks_quorum.load(Ordering::Relaxed)
-    }
-
-    fn heard_at(&self, leader: u64) -> Option<Instant> {
-        self.last
-            .lock()
-            .filter(|(who, _)| *who == leader)
-            .map(|(_, at)| at)
-    }
-}
 
 /// Most rounds for one dead leader, before the ordinary timeout takes over.
 const ROUNDS: u32 = 8;
@@ -79,8 +27,8 @@ const CLOSE_DELAY: Duration = Duration::from_millis(5);
 /// Watches for ended streams until the node stops.
 pub(crate) async fn run(raft: Raft, contact: Arc<Contact>, pool: Pool, config: Config) {
     loop {
-        contact.wake.notified().await;
-        let Some((leader, ended)) = contact.ended.lock().take() else {
+        contact.stream_ended.notified().await;
+        let Some((leader, ended)) = contact.take_ended() else {
             continue;
         };
         for after in [CLOSE_DELAY, config.heartbeat / 3, config.heartbeat * 3 / 2] {
@@ -92,13 +40,13 @@ pub(crate) async fn run(raft: Raft, contact: Arc<Contact>, pool: Pool, config: C
             {
                 break;
             }
-            campaign(&raft, &pool, &config, leader).await;
+            campaign(&raft, &contact, &pool, &config, leader).await;
         }
     }
 }
 
 /// Stands for election for as long as that node is the leader and its port refuses connections.
-async fn campaign(raft: &Raft, pool: &Pool, config: &Config, leader: u64) {
+async fn campaign(raft: &Raft, contact: &Contact, pool: &Pool, config: &Config, leader: u64) {
     let following = || {
         let metrics = raft.server_metrics().borrow_watched().clone();
         (metrics.current_leader == Some(leader)).then_some(metrics)
@@ -119,6 +67,7 @@ async fn campaign(raft: &Raft, pool: &Pool, config: &Config, leader: u64) {
                 "the leader's port refuses connections: standing for election early"
             );
         }
+        contact.died(metrics.vote.leader_id);
         // A transfer to no node only ends the lease. No node has the id 0.
         let end_lease = TransferLeaderRequest::new(metrics.vote, 0, None);
         if raft.handle_transfer_leader(end_lease).await.is_err() {

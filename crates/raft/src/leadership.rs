@@ -13,9 +13,10 @@ use quorate_core::ids::NodeId;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::contact::Contact;
 use crate::epoch::{Epoch, LeaderInfo};
 use crate::state_machine::Shared;
-use crate::types::Raft;
+use crate::types::{LeaderId, Raft};
 
 /// What a node knows about the cluster's leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -45,56 +46,71 @@ pub(crate) fn describe(raft: &Raft, leader: Option<u64>) -> Option<LeaderInfo> {
     })
 }
 
-fn observe(raft: &Raft, state: &Shared, lease: Duration) -> Leadership {
-    let (leader_id, current, role, alone) = {
+/// Whether a quorum has acknowledged this leader within its lease.
+pub(crate) fn is_confirmed(raft: &Raft, lease: Duration) -> bool {
+    let acked = raft.data_metrics().borrow_watched().last_quorum_acked;
+    let metrics = raft.server_metrics();
+    let metrics = metrics.borrow_watched();
+    // A single voter is its own quorum, and no peer renews its acknowledgement.
+    let mut voters = metrics.membership_config.membership().voter_ids();
+    acked.is_some_and(|at| at.elapsed() < lease) || voters.all(|voter| voter == metrics.id)
+}
+
+/// The leadership, its id, and whether this node is its leader.
+fn observe(raft: &Raft, state: &Shared, contact: &Contact) -> (Leadership, LeaderId, bool) {
+    let (known, current, role) = {
         let metrics = raft.server_metrics();
         let metrics = metrics.borrow_watched();
-        let membership = metrics.membership_config.membership();
-        // A single voter is its own quorum, and no peer renews its acknowledgement.
-        let alone = membership.voter_ids().all(|voter| voter == state.node_id);
-        (
-            metrics.vote.leader_id,
-            metrics.current_leader,
-            metrics.state,
-            alone,
-        )
+        (metrics.vote.leader_id, metrics.current_leader, metrics.state)
     };
-    let confirmed = || {
-        if alone {
-            return true;
-        }
-        let metrics = raft.data_metrics();
-        let acked = metrics.borrow_watched().last_quorum_acked;
-        acked.is_some_and(|at| at.elapsed() < lease)
+    let later = contact.leader_after(known);
+    let (id, leads) = (
+        later.unwrap_or(known),
+        later.is_none() && role == ServerState::Leader,
+    );
+    let caught_up = || state.applied().is_some_and(|applied| applied.leader_id == id);
+    let leadership = Leadership {
+        term: id.term,
+        leader: describe(raft, later.map(|it| it.node_id).or(current)),
+        leading: leads && caught_up() && is_confirmed(raft, contact.lease),
+        epoch: id.into(),
     };
-    let caught_up = || state.applied().is_some_and(|id| id.leader_id == leader_id);
-    let leading = role == ServerState::Leader && caught_up() && confirmed();
-    Leadership {
-        term: leader_id.term,
-        leader: describe(raft, current),
-        leading,
-        epoch: leader_id.into(),
-    }
+    (leadership, id, leads)
 }
 
 /// Keeps `leadership` up to date until the node stops.
 pub(crate) async fn run(
     raft: Raft,
     state: Arc<Shared>,
-    lease: Duration,
+    contact: Arc<Contact>,
     leadership: watch::Sender<Leadership>,
     leader_changes: Arc<AtomicU64>,
 ) {
     let mut server = raft.server_metrics();
     let mut data = raft.data_metrics();
-    let mut unconfirmed_since = None;
+    let (lease, mut unconfirmed_since) = (contact.lease, None::<Instant>);
+    // The last leadership that had a leader, and the last in which this node was leading.
+    let (mut last_led, mut last_leading) = (None, None);
     loop {
-        let now = observe(&raft, &state, lease);
-        let (leads, leading) = (server.borrow_watched().state == ServerState::Leader, now.leading);
+        state.applying.beat();
+        let (now, id, leads) = observe(&raft, &state, &contact);
+        let (leading, has_lapsed) = (now.leading, leads && last_leading == Some(id));
+        if let Some(since) = unconfirmed_since.filter(|_| leading && has_lapsed) {
+            contact.timeout.observe(lease + since.elapsed());
+        }
+        last_leading = leading.then_some(id).or(last_leading);
+        if now.leader.is_some()
+            && let Some(previous) = last_led.replace(id).filter(|previous| *previous != id)
+        {
+            contact.succeeded(previous);
+        }
         // A new leader is unconfirmed for a round trip, which its followers need not notice.
         unconfirmed_since = (leads && !leading).then(|| unconfirmed_since.unwrap_or_else(Instant::now));
-        let lacks_quorum = unconfirmed_since.is_some_and(|since| since.elapsed() >= lease / 2);
+        let late_by = unconfirmed_since.map(|since| since.elapsed().checked_sub(contact.timeout.extension()));
+        let lacks_quorum = late_by.flatten().is_some_and(|time| time >= lease / 2);
         state.lacks_quorum.store(lacks_quorum, Ordering::Relaxed);
+        let awaits_quorum = has_lapsed && late_by == Some(None);
+        state.awaits_quorum.store(awaits_quorum, Ordering::Relaxed);
         leadership.send_if_modified(|last| {
             let changed = *last != now;
             let leader = |known: &Leadership| known.leader.as_ref().map(|leader| leader.node_id);
@@ -127,7 +143,11 @@ pub(crate) async fn run(
                 () = tokio::time::sleep(lease / 16) => false,
             }
         } else {
-            server.changed().await.is_err()
+            tokio::select! {
+                biased;
+                changed = server.changed() => changed.is_err(),
+                () = contact.new_leader.notified() => false,
+            }
         };
         if ended {
             leadership.send_modify(|last| {

@@ -32,6 +32,9 @@
 //! | `leadership` | reports the current leader |
 //! | `epoch` | identifies a leadership and its leader |
 //! | `failover` | starts an election early when the leader's process has died |
+//! | `contact` | lengthens the election timeout while leaders are late, and counts elections |
+//! | `health` | measures progress, probes the links between nodes, and makes a leader that cannot commit give way |
+//! | `adaptive_timeout` | a timeout that grows after it has fired in vain |
 //! | `election_hold` | keeps a new election from interrupting one that waits for slow disks |
 //! | `compaction` | decides when to write a snapshot and how much log to purge |
 //! | `identity` | checks the cluster and node ids of every request |
@@ -43,7 +46,7 @@
 //! | `versions` | keeps the machine version within what every member supports |
 //! | `monitor` | runs `divergence`, which compares state hashes, `addresses`, which tracks moved nodes, and `second_cluster` |
 //! | `history` | refuses a leader that lacks applied entries |
-//! | `long_apply` | keeps heartbeats going while a slow entry is applied |
+//! | `long_apply` | keeps heartbeats going while a slow entry is applied or built |
 //! | `backup` | the backup file |
 //! | `recovery` | starts a new cluster from a backup or from one surviving node |
 //! | `superseded` | stops the nodes of a cluster that a recovery has replaced |
@@ -78,6 +81,7 @@
 
 #![forbid(unsafe_code)]
 
+mod adaptive_timeout;
 mod addresses;
 mod backup;
 mod blocking;
@@ -87,6 +91,7 @@ mod codec;
 mod compaction;
 mod config;
 mod consensus;
+mod contact;
 mod contents;
 mod divergence;
 mod duty_cycle;
@@ -95,6 +100,7 @@ mod epoch;
 mod erased;
 mod error;
 mod failover;
+mod health;
 mod history;
 mod identity;
 mod leadership;
@@ -128,12 +134,14 @@ pub use backup::{Backup, BackupSection};
 pub use clock::Clock;
 pub use config::Config;
 pub use consensus::{Consensus, Proposed, SnapshotError};
+pub use contact::ELECTIONS_WINDOW;
 pub use divergence::Divergence;
 pub use epoch::{Epoch, LeaderInfo};
 pub use erased::ErasedArc;
 pub use error::{
     ContentError, Failure, MembershipError, ProposeError, ReadError, StartError, UpgradeBlocked,
 };
+pub use health::{DiskOperation, Health, STALLED_AFTER, SUSPECT_AFTER, Wait, Waits};
 pub use identity::ClusterId;
 pub use leadership::Leadership;
 pub use log_end::LogEnd;

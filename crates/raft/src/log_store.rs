@@ -30,6 +30,7 @@ use crate::codec;
 use crate::config::APPEND_BYTES_MAX;
 use crate::election_hold::ElectionHold;
 use crate::epoch::Epoch;
+use crate::health::Waits;
 use crate::types::{Batch, Entry, LogId, TypeConfig, Vote};
 
 /// Bytes read at a time when a long range is walked.
@@ -41,6 +42,7 @@ pub struct LogStore {
     log: Log,
     appended: watch::Sender<Appended>,
     pub(crate) election_hold: ElectionHold,
+    pub(crate) reads: Waits,
 }
 
 /// The batches appended to the log in this incarnation, durable or not, whichever node proposed them.
@@ -60,6 +62,7 @@ impl LogStore {
             log,
             appended: watch::Sender::default(),
             election_hold: ElectionHold::default(),
+            reads: Waits::default(),
         }
     }
 
@@ -77,7 +80,7 @@ impl LogStore {
             return Ok(records);
         }
         let log = self.log.clone();
-        blocking::run(&self.log, move || log.read(from, to, bytes_max))
+        blocking::read(&self.log, &self.reads, move || log.read(from, to, bytes_max))
             .await?
             .map_err(io::Error::other)
     }

@@ -1,10 +1,13 @@
-//! Keeps a long apply from causing an election.
+//! Keeps a long apply, or other work that blocks the runtime, from causing an election.
 //!
 //! Apply runs on the runtime that sends and handles heartbeats, and some commands are slow, such as purging
 //! millions of messages or resuming a queue with thousands of consumers. A watchdog thread outside the
 //! runtime steps in when one entry takes longer than half a heartbeat interval. On a leader it sends the
 //! heartbeats. On a follower it suspends elections until the node has had time to read the heartbeats that
 //! arrived meanwhile.
+//!
+//! It also sends the heartbeats while a leader's runtime is blocked by anything else, such as decoding a large request. Another
+//! node would not be blocked by that, so it does this only for [`SILENCE_MAX`].
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -17,6 +20,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use quorate_proto::internal as wire;
 
 use crate::config::Config;
+use crate::contact::SILENCE_MAX;
 use crate::identity::Identity;
 use crate::network::convert;
 use crate::network::pool::{ChannelKind, Pool};
@@ -26,17 +30,33 @@ use crate::types::Raft;
 /// A leader that applies one entry for longer than this is considered hung, and may be replaced.
 const APPLY_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// The index of the entry that is being applied; 0 between entries.
+/// The checks in a row without a beat after which a leader's runtime is blocked. It beats once in less than two.
+const BLOCKED_CHECKS: u32 = 3;
+
+/// What the runtime shows the watchdog.
 #[derive(Clone, Default)]
-pub(crate) struct Applying(Arc<AtomicU64>);
+pub(crate) struct Applying {
+    /// Of the entry that is being applied; 0 between entries.
+    index: Arc<AtomicU64>,
+    /// On a leader it grows several times per lease.
+    beats: Arc<AtomicU64>,
+}
 
 impl Applying {
     pub(crate) fn set(&self, index: u64) {
-        self.0.store(index, Ordering::Relaxed);
+        self.index.store(index, Ordering::Relaxed);
+    }
+
+    pub(crate) fn beat(&self) {
+        self.beats.fetch_add(1, Ordering::Relaxed);
     }
 
     fn index(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
+        self.index.load(Ordering::Relaxed)
+    }
+
+    fn beats(&self) -> u64 {
+        self.beats.load(Ordering::Relaxed)
     }
 }
 
@@ -62,41 +82,51 @@ impl Watchdog {
     }
 
     fn watch(&self, stopped: &mpsc::Receiver<()>) {
-        let mut seen = 0;
+        let (mut seen, mut beats, mut missed) = (0, 0, 0_u32);
         let mut campaign_from: Option<Instant> = None;
         while stopped.recv_timeout(self.config.heartbeat / 2) == Err(RecvTimeoutError::Timeout) {
             let index = self.applying.index();
             if index != 0 && index == seen {
                 self.raft.runtime_config().elect(false);
-                self.wait_out(index);
+                let took = self.stand_in(APPLY_TIME_MAX, || self.applying.index() == index);
+                if took > self.config.election_timeout_max {
+                    tracing::warn!(index, ?took, "applying one entry took long; clients had to wait");
+                }
                 campaign_from = Some(Instant::now() + self.config.election_timeout_max);
             } else if campaign_from.take_if(|from| *from <= Instant::now()).is_some() {
                 self.raft.runtime_config().elect(true);
             }
             seen = index;
+            let is_blocked = std::mem::replace(&mut beats, self.applying.beats()) == beats
+                && self.raft.server_metrics().borrow_watched().state == ServerState::Leader;
+            missed = if is_blocked { missed.saturating_add(1) } else { 0 };
+            if missed == BLOCKED_CHECKS {
+                let began = Instant::now();
+                self.stand_in(SILENCE_MAX, || {
+                    self.applying.beats() == beats && began.elapsed() < SILENCE_MAX
+                });
+            }
         }
     }
 
-    /// Returns when an entry is applied.
-    fn wait_out(&self, index: u64) {
+    /// Sends a leader's heartbeats for at most `limit`. Returns when the runtime is no longer blocked, and how long that took.
+    fn stand_in(&self, limit: Duration, is_blocked: impl Fn() -> bool) -> Duration {
         let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
-            return;
+            return Duration::ZERO;
         };
         let began = Instant::now();
         runtime.block_on(async {
             // The node's own connections belong to the runtime that is held up.
             let pool = Pool::new(&self.config);
             let mut interval = tokio::time::interval(self.config.heartbeat);
-            while self.applying.index() == index {
-                if began.elapsed() < APPLY_TIME_MAX {
+            while is_blocked() {
+                if began.elapsed() < limit {
                     self.send_heartbeats(&pool).await;
                 }
                 interval.tick().await;
             }
         });
-        if began.elapsed() > self.config.election_timeout_max {
-            tracing::warn!(index, took = ?began.elapsed(), "applying one entry took long; clients had to wait");
-        }
+        began.elapsed()
     }
 
     /// Such a heartbeat names no entry, and its answer is ignored: it only renews the follower's timer.

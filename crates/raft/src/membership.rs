@@ -17,8 +17,8 @@ use tokio::time::Instant;
 
 use crate::bootstrap;
 use crate::clock::Clock;
+use crate::contact::Contact;
 use crate::error::MembershipError;
-use crate::failover::Contact;
 use crate::identity::Identity;
 use crate::leadership::describe;
 use crate::network::groups::Groups;
@@ -57,6 +57,7 @@ pub(crate) struct Membership {
     pub(crate) versions: Arc<Versions>,
     pub(crate) groups: Groups,
     pub(crate) clock: Clock,
+    pub(crate) contact: Arc<Contact>,
 }
 
 impl Membership {
@@ -64,9 +65,11 @@ impl Membership {
         self.identity.node_id
     }
 
-    /// Extends a timeout by the flushes that an election or a change of the voters waits for.
+    /// Extends a timeout by the flushes that an election or a change of the voters waits for, and by the recent delays of leaders.
     pub(crate) fn with_flushes(&self, timeout: Duration) -> Duration {
-        timeout + FLUSHES_PER_CHANGE * self.state.store.log.stats().flush_last
+        timeout
+            + FLUSHES_PER_CHANGE * self.state.store.log.stats().flush_last
+            + self.contact.timeout.extension()
     }
 
     /// Waits for a change. The timeout grows if flushes turn out to be slow meanwhile, and the error is its length.
@@ -88,19 +91,25 @@ impl Membership {
         Arc::clone(&self.raft.server_metrics().borrow_watched().membership_config)
     }
 
+    /// The last known leader.
+    pub(crate) fn leader(&self) -> Option<u64> {
+        let metrics = self.raft.server_metrics();
+        let metrics = metrics.borrow_watched();
+        let later = self.contact.leader_after(metrics.vote.leader_id);
+        later.map(|it| it.node_id).or(metrics.current_leader)
+    }
+
+    /// The node that has a member of this group.
+    pub(crate) fn host_of(&self, member: u64) -> Option<NodeId> {
+        self.groups.host_of(self.identity.shard, member)
+    }
+
     /// The effective membership, if this node leads.
     pub(crate) fn lead(&self) -> Result<StoredMembership, MembershipError> {
-        let (state, leader, membership) = {
-            let metrics = self.raft.server_metrics();
-            let metrics = metrics.borrow_watched();
-            (
-                metrics.state,
-                metrics.current_leader,
-                metrics.membership_config.as_ref().clone(),
-            )
-        };
-        if state == ServerState::Leader {
-            return Ok(membership);
+        let state = self.raft.server_metrics().borrow_watched().state;
+        let leader = self.leader();
+        if state == ServerState::Leader && leader.is_none_or(|id| id == self.own()) {
+            return Ok(self.effective().as_ref().clone());
         }
         let leader = describe(&self.raft, leader.filter(|id| *id != self.own()));
         Err(MembershipError::NotLeader { leader })
@@ -299,6 +308,11 @@ impl Membership {
             if matched > best {
                 (best, moved) = (matched, Instant::now());
             }
+            // A snapshot moves no index until its end.
+            if let Some(member) = self.effective().membership().get_node(&id) {
+                let link = self.pool.link(Some(id), &member.peer_address);
+                moved = link.replication.moved_at().map_or(moved, |at| at.max(moved));
+            }
             if moved.elapsed() > PROGRESS_WITHIN {
                 // Half of the change has taken place.
                 return Err(MembershipError::Unknown(format!(
@@ -383,7 +397,8 @@ impl Membership {
                 };
                 BTreeSet::from_iter(members.iter().copied().filter(has_answered))
             };
-            if answering.len() >= enough || asked.elapsed() > ANSWER_WITHIN {
+            if answering.len() >= enough || asked.elapsed() > ANSWER_WITHIN + self.contact.timeout.extension()
+            {
                 return Ok(answering);
             }
             let changed = tokio::time::timeout(Duration::from_millis(50), metrics.changed()).await;
@@ -428,7 +443,7 @@ impl Membership {
     }
 
     /// The other voter with the most of the log, among those that answer.
-    fn most_advanced(&self, voters: &BTreeSet<u64>) -> Option<u64> {
+    pub(crate) fn most_advanced(&self, voters: &BTreeSet<u64>) -> Option<u64> {
         let metrics = self.raft.data_metrics();
         let metrics = metrics.borrow_watched();
         let answers = |id: &u64| {
@@ -495,7 +510,7 @@ impl Membership {
     /// Returns when the cluster turns out to have removed this node. A removed node is not notified, so a
     /// node without leader contact asks the others. That includes a node that has its removal in its log but
     /// does not know whether it was committed.
-    pub(crate) async fn removed_elsewhere(self, contact: Arc<Contact>) {
+    pub(crate) async fn removed_elsewhere(self) {
         const ASK_AFTER: Duration = Duration::from_secs(2);
         loop {
             tokio::time::sleep(ASK_AFTER).await;
@@ -510,7 +525,7 @@ impl Membership {
             let as_member = [&effective, &committed]
                 .into_iter()
                 .find(|membership| membership.membership().get_node(&self.own()).is_some());
-            let led = state == ServerState::Leader || !contact.silent_for(ASK_AFTER);
+            let led = state == ServerState::Leader || !self.contact.silent_for(ASK_AFTER);
             let Some(as_member) = as_member.filter(|_| !led) else {
                 continue;
             };

@@ -1,11 +1,11 @@
-//! Surveys the other members once a second, to detect lag, alarms, a slow or stuck disk, wrong clocks, divergence,
+//! Surveys the other members once a second, to detect lag, alarms, a slow disk, wrong clocks, divergence,
 //! address changes and a second cluster.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use quorate_core::UnsupportedVersion;
-use quorate_core::ids::NodeId;
+use quorate_core::ids::{NodeId, ShardId};
 use quorate_storage::LogStats;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -23,10 +23,6 @@ const BEHIND_AFTER_ROUNDS: usize = 3;
 /// Rounds that a leader with an alarm waits before it transfers leadership. Nodes that fill up together all
 /// raise their alarms within this time, and then a transfer would not help.
 const HAND_OVER_AFTER_ROUNDS: u32 = 3;
-
-/// A leader transfers leadership after this many rounds in which its followers committed entries while one flush of its
-/// own was pending.
-const DISK_STUCK_ROUNDS: u32 = 3;
 
 /// The duration of a flush is the median of this many rounds, so one stalled flush does not count.
 const FLUSH_ROUNDS: usize = 3;
@@ -60,14 +56,6 @@ struct FlushTimes {
     means: VecDeque<(Instant, Duration)>,
 }
 
-/// Notices that this node's disk is stuck while those of a majority work.
-#[derive(Default)]
-struct DiskWatch {
-    flushes: u64,
-    applied: u64,
-    stuck_rounds: u32,
-}
-
 /// Returns when a member has a machine version that this node cannot apply.
 pub(crate) async fn run(
     cluster: Membership,
@@ -78,11 +66,14 @@ pub(crate) async fn run(
 ) -> UnsupportedVersion {
     let mut addresses = Addresses::new(cluster.clone(), peer_list);
     let mut leader_indexes = VecDeque::new();
-    let (mut alarm_rounds, mut disk, mut flushes) = (0, DiskWatch::default(), FlushTimes::default());
+    let (mut alarm_rounds, mut flushes) = (0, FlushTimes::default());
     let mut flushed_at = 0;
     loop {
         tokio::time::sleep(ASK_EVERY).await;
         let survey = cluster.survey().await;
+        if cluster.identity.shard == ShardId::ROOT {
+            report_links(&cluster, &survey);
+        }
 
         leader_indexes.push_back(leader_index(&survey));
         let earlier = (leader_indexes.len() > BEHIND_AFTER_ROUNDS).then(|| leader_indexes.pop_front());
@@ -129,12 +120,6 @@ pub(crate) async fn run(
         {
             tracing::warn!(%error, "hand over the leadership of a node that is past a watermark");
         }
-        if disk.is_stuck(&cluster.state.store.log.stats(), applied) && cluster.lead().is_ok() {
-            tracing::warn!("this node's disk does not finish a flush: handing over the leadership");
-            if let Err(error) = cluster.transfer(None).await {
-                tracing::warn!(%error, "hand over the leadership of a node whose disk is stuck");
-            }
-        }
     }
 }
 
@@ -153,16 +138,18 @@ impl FlushTimes {
     }
 }
 
-impl DiskWatch {
-    /// Called once in each round.
-    fn is_stuck(&mut self, log: &LogStats, applied: u64) -> bool {
-        let is_pending = log.flushes == self.flushes && log.unflushed_bytes > 0;
-        self.stuck_rounds = match is_pending {
-            true => self.stuck_rounds % DISK_STUCK_ROUNDS + u32::from(applied > self.applied),
-            false => 0,
-        };
-        (self.flushes, self.applied) = (log.flushes, applied);
-        self.stuck_rounds == DISK_STUCK_ROUNDS
+/// Passes on what a round of the root has learned about the links.
+fn report_links(cluster: &Membership, survey: &Survey) {
+    let links = &cluster.groups.links;
+    for peer in survey
+        .peers
+        .iter()
+        .filter(|peer| survey.voters.contains(&peer.id))
+    {
+        match &peer.hello {
+            Some(hello) => links.note_answer(NodeId(peer.id), hello),
+            None => links.note_no_answer(NodeId(peer.id)),
+        }
     }
 }
 

@@ -24,17 +24,22 @@ const ASK_EVERY: Duration = Duration::from_millis(50);
 pub struct Redundancy {
     /// Their number. During a change it counts the old and the new ones. 0 if no replica answered.
     pub voters: usize,
-    /// The nodes whose replica votes, has caught up and is not stopping.
+    /// The nodes whose replica votes, has caught up and is not stopping, and whose disk is not stuck.
     pub caught_up: BTreeSet<NodeId>,
     /// The nodes that are left out of those because their certificate has expired: an election needs new connections.
     pub certificate_expired: BTreeSet<NodeId>,
+    /// The links that their first node has found broken.
+    pub broken_links: BTreeSet<(NodeId, NodeId)>,
 }
 
 impl Redundancy {
-    /// The voters that would be left without a node.
+    /// The most voters that would be left without a node, and that one of them has working links to.
     #[must_use]
     pub fn left_without(&self, node: NodeId) -> usize {
-        self.caught_up.len() - usize::from(self.caught_up.contains(&node))
+        let left = || self.caught_up.iter().copied().filter(|other| *other != node);
+        let works = |a, b| !self.broken_links.contains(&(a, b)) && !self.broken_links.contains(&(b, a));
+        let linked = left().map(|leader| left().filter(|other| works(leader, *other)).count());
+        linked.max().unwrap_or(0)
     }
 
     /// Whether those are a majority.
@@ -64,11 +69,17 @@ impl Membership {
         let voters = BTreeSet::from_iter(voters.map(|member| member.node_id));
         let counts = |Answer { hello, .. }: &Answer| {
             let is_voter = hello.node.as_ref().is_some_and(|it| voters.contains(&it.node_id));
-            is_voter && hello.cluster_id == latest.cluster_id && !hello.stopping
+            let is_disk_stuck = hello.health.as_ref().is_some_and(|it| it.disk_stuck);
+            is_voter && hello.cluster_id == latest.cluster_id && !hello.stopping && !is_disk_stuck
         };
         answers.retain(counts);
         let expired = answers.extract_if(.., |answer| answer.hello.certificate_expired);
         let certificate_expired = expired.map(|answer| answer.node).collect();
+        let broken_links = answers.iter().flat_map(|Answer { node, hello, .. }| {
+            let broken = hello.health.iter().flat_map(|it| &it.broken);
+            broken.map(|other| (*node, NodeId(*other)))
+        });
+        let broken_links = broken_links.collect();
 
         let target = answers.iter().map(|answer| answer.hello.state_index).max();
         let until = Instant::now() + self.with_flushes(CATCH_UP_WITHIN);
@@ -86,6 +97,7 @@ impl Membership {
             voters: voters.len(),
             caught_up: join_all(waits).await.into_iter().flatten().collect(),
             certificate_expired,
+            broken_links,
         }
     }
 

@@ -151,6 +151,8 @@ pub(crate) struct Shared {
     pub(crate) is_under_pressure: AtomicBool,
     /// Set while this node is elected, but no majority answers it.
     pub(crate) lacks_quorum: AtomicBool,
+    /// Set while this node's lease as the leader has lapsed for no longer than the recent delays explain.
+    pub(crate) awaits_quorum: AtomicBool,
     /// See [`Consensus::hold_additions`](crate::Consensus::hold_additions).
     pub(crate) holds_additions: watch::Sender<bool>,
     /// Woken when the log has grown.
@@ -190,6 +192,7 @@ impl StateMachine {
             alarm: Mutex::default(),
             is_under_pressure: AtomicBool::new(false),
             lacks_quorum: AtomicBool::new(false),
+            awaits_quorum: AtomicBool::new(false),
             holds_additions: watch::Sender::new(false),
             grown: Notify::new(),
             removed: watch::Sender::new(false),

@@ -5,7 +5,6 @@
 use std::collections::BTreeSet;
 
 use futures_util::future::join_all;
-use openraft::async_runtime::WatchReceiver as _;
 use quorate_core::ids::{ShardId, Timestamp};
 use quorate_proto::internal as wire;
 
@@ -86,7 +85,7 @@ impl Membership {
     /// The answer of the root's leader also corrects this node's estimate of the cluster time.
     pub(crate) async fn survey(&self) -> Survey {
         let membership = self.effective();
-        let leader = self.raft.server_metrics().borrow_watched().current_leader;
+        let leader = self.leader();
         let mut others = members(&membership);
         others.remove(&self.identity.node_id);
         let asked = others.into_iter().map(|(id, member)| async move {

@@ -9,22 +9,36 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::{BoxStream, StreamExt as _};
 use hyper_util::rt::TokioIo;
+use quorate_http2::names;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::codegen::Service;
 use tonic::codegen::http::Uri;
 use tonic::transport::server::Connected;
+
+use crate::adaptive_timeout::AdaptiveTimeout;
+use crate::network::traffic::{Traffic, Watched};
+
+/// The most bytes that a socket holds before it has sent them. Its writes then follow the link, which shows that a transfer moves, and
+/// a small request does not wait behind megabytes.
+#[cfg(target_os = "linux")]
+const UNSENT_BYTES_MAX: u32 = 256 << 10;
 
 /// Makes the connections between nodes.
 pub trait Transport: fmt::Debug + Send + Sync + 'static {
     /// Connects to a `host:port`. [`ConnectionRefused`](io::ErrorKind::ConnectionRefused) must mean that the
     /// host is up and the port is closed, because a node then considers the process there dead.
     fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<Connection>>;
+    /// Waits until the name in a `host:port` has been looked up once. The timeout of a connect starts after that.
+    fn resolve(&self, _address: &str) -> BoxFuture<'static, ()> {
+        Box::pin(std::future::ready(()))
+    }
     /// Listens. Port 0 picks one.
     fn listen(&self, address: SocketAddr) -> BoxFuture<'static, io::Result<Listener>>;
     /// Whether this node's certificate has expired. Open connections then go on, and new ones are refused.
@@ -105,10 +119,18 @@ impl Transport for Tcp {
     fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<Connection>> {
         let address = address.to_owned();
         Box::pin(async move {
-            let stream = TcpStream::connect(address).await?;
+            let stream = names::connect(&address).await?;
             stream.set_nodelay(true)?;
+            // Without it, timeouts only grow more often.
+            #[cfg(target_os = "linux")]
+            drop(socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX));
             Ok(Connection::new(stream))
         })
+    }
+
+    fn resolve(&self, address: &str) -> BoxFuture<'static, ()> {
+        let address = address.to_owned();
+        Box::pin(async move { names::resolve(&address).await })
     }
 
     fn listen(&self, address: SocketAddr) -> BoxFuture<'static, io::Result<Listener>> {
@@ -134,19 +156,32 @@ pub(crate) struct Connector {
     pub(crate) transport: Arc<dyn Transport>,
     /// The `host:port`, as it was given: that of the URI may be written otherwise.
     pub(crate) address: String,
+    pub(crate) timeout: AdaptiveTimeout,
+    pub(crate) traffic: Traffic,
 }
 
 impl Service<Uri> for Connector {
-    type Response = TokioIo<Connection>;
+    type Response = TokioIo<Watched>;
     type Error = io::Error;
-    type Future = BoxFuture<'static, io::Result<TokioIo<Connection>>>;
+    type Future = BoxFuture<'static, io::Result<TokioIo<Watched>>>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }
 
     fn call(&mut self, _: Uri) -> Self::Future {
-        let connected = self.transport.connect(&self.address);
-        Box::pin(async move { connected.await.map(TokioIo::new) })
+        let this = self.clone();
+        Box::pin(async move {
+            this.transport.resolve(&this.address).await;
+            let connect = this.transport.connect(&this.address);
+            let connected = this.timeout.wait(Duration::ZERO, connect).await;
+            let late = |limit| {
+                io::Error::new(
+                    io::ErrorKind::TimedOut,
+                    format!("no connection within {limit:.1?}"),
+                )
+            };
+            Ok(TokioIo::new(this.traffic.watch(connected.map_err(late)??)))
+        })
     }
 }

@@ -170,6 +170,37 @@ pub struct HelloResponse {
     pub certificate_expired: bool,
     #[prost(message, repeated, tag = "19")]
     pub superseded: ::prost::alloc::vec::Vec<Superseded>,
+    #[prost(message, optional, tag = "20")]
+    pub health: ::core::option::Option<HealthReport>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ProbeRequest {
+    #[prost(message, optional, tag = "1")]
+    pub envelope: ::core::option::Option<Envelope>,
+    #[prost(message, optional, tag = "2")]
+    pub health: ::core::option::Option<HealthReport>,
+    /// Makes the request larger than a packet.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub padding: ::prost::bytes::Bytes,
+}
+/// The state of a node's disk and links. The lists have ids of the root, and are empty unless the node probes its links.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HealthReport {
+    /// Above 0, the receiver should probe its own links too, and pass on this number less one.
+    #[prost(uint32, tag = "1")]
+    pub spread: u32,
+    /// The nodes that take this node's large requests.
+    #[prost(uint64, repeated, tag = "2")]
+    pub reached: ::prost::alloc::vec::Vec<u64>,
+    /// The nodes that do not.
+    #[prost(uint64, repeated, tag = "3")]
+    pub broken: ::prost::alloc::vec::Vec<u64>,
+    /// The nodes whose round trip is too long for a leader's lease.
+    #[prost(uint64, repeated, tag = "4")]
+    pub slow: ::prost::alloc::vec::Vec<u64>,
+    /// A flush or a read of the disk does not end.
+    #[prost(bool, tag = "5")]
+    pub disk_stuck: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JoinRequest {
@@ -610,6 +641,28 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("quorate.internal.v1.Peer", "Clock"));
             self.inner.unary(req, path, codec).await
         }
+        /// Tests the link to a node, and exchanges what both nodes know of their links. Root only.
+        pub async fn probe(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ProbeRequest>,
+        ) -> std::result::Result<tonic::Response<super::HealthReport>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.internal.v1.Peer/Probe",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("quorate.internal.v1.Peer", "Probe"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Raft. All of these check the envelope first and refuse a mismatch with
         /// FAILED_PRECONDITION and a Refusal in the status details.
         pub async fn vote(
@@ -789,6 +842,11 @@ pub mod peer_server {
             &self,
             request: tonic::Request<super::ClockRequest>,
         ) -> std::result::Result<tonic::Response<super::ClockResponse>, tonic::Status>;
+        /// Tests the link to a node, and exchanges what both nodes know of their links. Root only.
+        async fn probe(
+            &self,
+            request: tonic::Request<super::ProbeRequest>,
+        ) -> std::result::Result<tonic::Response<super::HealthReport>, tonic::Status>;
         /// Raft. All of these check the envelope first and refuse a mismatch with
         /// FAILED_PRECONDITION and a Refusal in the status details.
         async fn vote(
@@ -1067,6 +1125,49 @@ pub mod peer_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ClockSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.internal.v1.Peer/Probe" => {
+                    #[allow(non_camel_case_types)]
+                    struct ProbeSvc<T: Peer>(pub Arc<T>);
+                    impl<T: Peer> tonic::server::UnaryService<super::ProbeRequest>
+                    for ProbeSvc<T> {
+                        type Response = super::HealthReport;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ProbeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::probe(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ProbeSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

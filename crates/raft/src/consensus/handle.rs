@@ -32,6 +32,7 @@ use crate::compaction;
 use crate::divergence::Divergence;
 use crate::epoch::Epoch;
 use crate::error::{ContentError, Failure, MembershipError, ProposeError, ReadError, UpgradeBlocked};
+use crate::health::{Health, Waits};
 use crate::identity::ClusterId;
 use crate::leadership::{Leadership, describe};
 use crate::log_store::Appended;
@@ -115,12 +116,54 @@ impl Consensus {
         self.inner.appended.clone()
     }
 
-    /// Whether this node leads, or has heard within one lease from a leader that a majority answers. By contrast,
+    /// Whether this node leads, or has heard within its election timeout from a leader that a majority answers. By contrast,
     /// [`leadership`](Self::leadership) names the last known leader until there is a new one.
     #[must_use]
     pub fn hears_leader(&self) -> bool {
-        let lease = self.inner.config.election_timeout_max;
-        self.inner.leadership.borrow().leading || self.inner.contact.is_led_within(lease)
+        self.inner.leadership.borrow().leading
+            || self.inner.shared.awaits_quorum.load(Ordering::Relaxed)
+            || self.inner.membership.contact.is_led()
+    }
+
+    /// The health of this member, as of the last quarter of a second.
+    #[must_use]
+    pub fn health(&self) -> Health {
+        self.inner.progress.health()
+    }
+
+    /// The commands that this node has sent to the group's leader. The caller records them here, for the member's [`Health`].
+    #[must_use]
+    pub fn commands(&self) -> &Waits {
+        &self.inner.progress.commands
+    }
+
+    /// Makes this node probe its links, because a command for a group of which it is no member is late.
+    pub fn suspect_links(&self) {
+        self.inner.groups.links.suspect();
+    }
+
+    /// The voters of the root that run, but have not taken this node's large requests for some seconds.
+    #[must_use]
+    pub fn broken_links(&self) -> Vec<NodeId> {
+        self.inner.groups.links.lastingly_broken()
+    }
+
+    /// Whether this node should lead no group: its disk is stuck, or it has lately given way.
+    #[must_use]
+    pub fn is_reluctant(&self) -> bool {
+        self.inner.groups.links.is_reluctant()
+    }
+
+    /// Whether bytes of this leader's log are moving to a follower.
+    #[must_use]
+    pub fn is_replicating(&self) -> bool {
+        self.inner.pool.is_replicating()
+    }
+
+    /// By how much this node's election timeout has grown, because leaders were late. Other timeouts that wait for a node add it.
+    #[must_use]
+    pub fn recent_delay(&self) -> Duration {
+        self.inner.membership.contact.timeout.extension()
     }
 
     /// Proposes one entry. The future resolves when the entry is applied on this node.
@@ -278,7 +321,7 @@ impl Consensus {
             let quorum = voters.len() / 2 + 1;
             let known = members(&membership);
             let own = inner.identity.node_id;
-            let within = inner.config.election_timeout_max;
+            let within = inner.membership.contact.timeout.get();
             let mut asked: FuturesUnordered<_> = voters
                 .iter()
                 .filter(|id| **id != own)

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use futures_util::TryStreamExt as _;
 use futures_util::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::storage::RaftLogStorage as _;
@@ -24,10 +25,12 @@ use tracing::Instrument as _;
 use super::{Consensus, Inner};
 use crate::bootstrap::{Bootstrap, SeenPeers};
 use crate::compaction;
-use crate::config::{Config, KEEPALIVE, MESSAGE_BYTES_MAX, raft_config};
+use crate::config::{Config, KEEPALIVE, MESSAGE_BYTES_MAX, PING_WITHIN, raft_config};
+use crate::contact::Contact;
 use crate::contents::Reader;
 use crate::error::{Failure, StartError};
-use crate::failover::{self, Contact};
+use crate::failover;
+use crate::health::{self, Progress};
 use crate::identity::{ClusterId, Identity};
 use crate::leadership::{self, Leadership};
 use crate::log_end::LogEnd;
@@ -39,6 +42,7 @@ use crate::network::client::Network;
 use crate::network::groups::Groups;
 use crate::network::pool::Pool;
 use crate::network::server::PeerService;
+use crate::network::traffic::Traffic;
 use crate::second_cluster::SecondCluster;
 use crate::snapshot::Receiver;
 use crate::state_machine::{Observer, StateMachine};
@@ -179,12 +183,15 @@ impl Consensus {
         let shared = machine.shared();
         let log = LogStore::new(store.log.clone());
         let (appended, election_hold) = (log.appended(), log.election_hold.clone());
+        let progress = Progress::new(log.reads.clone());
+        let contact = Arc::new(Contact::new(config.election_timeout_max));
         let network = Network::new(
             Arc::clone(&identity),
             pool.clone(),
             Arc::clone(&shared),
             election_hold.clone(),
-            &config,
+            Arc::clone(&contact),
+            groups.links.clone(),
         );
         let raft = Box::pin(openraft::Raft::new(node_id, raft_config, network, log, machine))
             .await
@@ -203,7 +210,6 @@ impl Consensus {
         );
 
         let seen = Arc::new(Mutex::new(SeenPeers::default()));
-        let contact = Arc::new(Contact::new());
         let membership = Membership {
             raft: raft.clone(),
             identity: Arc::clone(&identity),
@@ -212,12 +218,13 @@ impl Consensus {
             versions: Arc::new(Versions::new(config.machine_version_max)),
             groups: groups.clone(),
             clock: config.clock.clone(),
+            contact: Arc::clone(&contact),
         };
+        let check = health::Check::new(membership.clone(), progress.clone(), election_hold.clone());
         let service = PeerService {
             identity: Arc::clone(&identity),
             raft: raft.clone(),
             seen: Arc::clone(&seen),
-            contact: Arc::clone(&contact),
             election_hold,
             receiver: Receiver::new(Arc::clone(&shared), config.snapshot_stall),
             membership: membership.clone(),
@@ -239,13 +246,13 @@ impl Consensus {
             leadership,
             appended,
             divergence,
-            findings,
-            contact: Arc::clone(&contact),
+            findings: findings.clone(),
+            progress: progress.clone(),
             peer_addr,
             started: tokio::time::Instant::now(),
             disk: Arc::default(),
             leader_changes: Arc::default(),
-            contents: Reader::new(Arc::clone(&store), {
+            contents: Reader::new(Arc::clone(&store), progress.reads, {
                 let shared = Arc::clone(&shared);
                 move || shared.applied().map_or(0, |id| id.index)
             }),
@@ -285,16 +292,11 @@ impl Consensus {
             spawn(leadership::run(
                 raft.clone(),
                 Arc::clone(&shared),
-                lease,
+                Arc::clone(&contact),
                 leadership_in,
                 Arc::clone(&inner.leader_changes),
             )),
-            spawn(failover::run(
-                raft.clone(),
-                Arc::clone(&contact),
-                pool,
-                config.clone(),
-            )),
+            spawn(failover::run(raft.clone(), contact, pool, config.clone())),
             spawn(compaction::run(membership.clone(), config)),
             spawn(compaction::measure(shared, Arc::clone(&inner.disk))),
             spawn(fail_with(Arc::downgrade(&inner), async {
@@ -305,10 +307,14 @@ impl Consensus {
             })),
             spawn(membership.clone().finish_changes()),
             spawn(watch_failures(Arc::downgrade(&inner))),
-            spawn(watch_removal(Arc::downgrade(&inner), contact)),
+            spawn(watch_removal(Arc::downgrade(&inner))),
+            spawn(check.run(move || findings.borrow().behind.is_some())),
         ];
         if is_root {
             inner.tasks.lock().push(spawn(bootstrap.run()));
+            // Only one heartbeat is in flight, so a lease must last two round trips.
+            let probes = health::probes::run(membership.clone(), lease / 2);
+            inner.tasks.lock().push(spawn(probes));
             inner
                 .tasks
                 .lock()
@@ -365,14 +371,18 @@ async fn serve(listener: Listener, service: Groups, extra: Routes, mut stopped: 
     let service = PeerServer::new(service)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let traffic = Traffic::default();
+    let incoming = listener
+        .incoming
+        .map_ok(move |connection| traffic.watch(connection));
     let served = tonic::transport::Server::builder()
         .http2_keepalive_interval(Some(KEEPALIVE))
-        .http2_keepalive_timeout(Some(KEEPALIVE))
+        .http2_keepalive_timeout(Some(PING_WITHIN))
         .initial_stream_window_size(4 << 20)
         .initial_connection_window_size(16 << 20)
         .max_frame_size(quorate_http2::FRAME_BYTES_MAX)
         .add_routes(extra.add_service(service))
-        .serve_with_incoming_shutdown(listener.incoming, async move {
+        .serve_with_incoming_shutdown(incoming, async move {
             let _ = stopped.wait_for(|stopped| *stopped).await;
         })
         .await;
@@ -404,7 +414,7 @@ async fn fail_with(inner: std::sync::Weak<Inner>, watcher: impl Future<Output = 
 }
 
 /// Fails the node once the cluster has removed it.
-async fn watch_removal(inner: std::sync::Weak<Inner>, contact: Arc<Contact>) {
+async fn watch_removal(inner: std::sync::Weak<Inner>) {
     /// Time for a removed leader to replicate the commit of its removal.
     const LINGER: Duration = Duration::from_secs(1);
     if mutant!("removed-node-serves") {
@@ -418,7 +428,7 @@ async fn watch_removal(inner: std::sync::Weak<Inner>, contact: Arc<Contact>) {
     };
     tokio::select! {
         applied = removed.wait_for(|removed| *removed) => if applied.is_err() { return },
-        () = membership.removed_elsewhere(contact) => {}
+        () = membership.removed_elsewhere() => {}
     }
     tokio::time::sleep(LINGER).await;
     if let Some(inner) = inner.upgrade() {

@@ -31,8 +31,11 @@ impl Inner {
                 .as_ref()
                 .and_then(|all| all.get(id).copied().flatten())
         };
+        let later = self.membership.contact.leader_after(metrics.vote.leader_id);
+        let leader = later.map(|it| it.node_id).or(metrics.current_leader);
         let role = match metrics.state {
             _ if *self.shared.removed().borrow() => Role::Removed,
+            ServerState::Leader | ServerState::Candidate if later.is_some() => Role::Follower,
             ServerState::Leader => Role::Leader,
             ServerState::Candidate => Role::Candidate,
             ServerState::Follower => Role::Follower,
@@ -58,8 +61,8 @@ impl Inner {
             cluster_id: self.identity.cluster(),
             node_id: NodeId(own),
             role,
-            term: metrics.current_term,
-            leader: describe(&self.raft, metrics.current_leader),
+            term: later.map_or(metrics.current_term, |it| it.term),
+            leader: describe(&self.raft, leader),
             last_log_index: metrics.last_log_index.unwrap_or(0),
             last_log_term: last_log.map_or(0, |id| id.leader_id.term),
             committed_index: metrics.local_committed.map_or(0, |id| id.index),
@@ -92,7 +95,7 @@ impl Inner {
                     standby: standbys.contains(&id),
                     matched_index: matched(&id).map(|at| at.index),
                     ack_age: acked(&id).map(|at| at.elapsed()),
-                    leader: metrics.current_leader == Some(id),
+                    leader: leader == Some(id),
                 })
                 .collect(),
             is_changing_voters: membership.membership().get_joint_config().len() > 1,

@@ -1,7 +1,7 @@
 //! The sending side: a [`Peer`] carries openraft's RPCs to another node.
 //!
-//! Every unary call has a timeout. A stream has no deadline: it ends when requests get no response for
-//! `stream_stall`, and openraft opens another. The kind of failure determines the backoff. A refused
+//! Every unary call has a timeout. A stream has no deadline: it ends when its requests neither get a response nor
+//! move for `stream_stall`, and openraft opens another. The kind of failure determines the backoff. A refused
 //! connection or envelope is `Unreachable` (back off at once). A broken connection is `Network` and a late
 //! response is `Timeout` (a few quick retries first).
 
@@ -27,6 +27,7 @@ use openraft::raft::{
     VoteRequest, VoteResponse,
 };
 use parking_lot::Mutex;
+use quorate_mutants::mutant;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::peer_client::PeerClient;
 use quorate_proto::status::is_connect_error;
@@ -36,11 +37,12 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::lazy_follower::{self, AckFeedback};
-use super::pool::{ChannelKind, Pool};
+use super::pool::{ChannelKind, Link, Pool};
 use super::{catch_up, commits, convert};
 use crate::codec::{self, Malformed};
-use crate::config::Config;
+use crate::contact::Contact;
 use crate::election_hold::{ElectionHold, HELD, HOLD_MAX};
+use crate::health::links::Links;
 use crate::identity::{self, Identity};
 use crate::snapshot::{self, SnapshotData};
 use crate::state_machine::Shared;
@@ -48,6 +50,7 @@ use crate::types::{Member, Snapshot, TypeConfig, Vote};
 
 type RpcError = RPCError<TypeConfig>;
 
+const CHECK_STALL_EVERY: Duration = Duration::from_millis(375);
 /// A response may wait for a flush in progress, the vote of a new leader, and the entries.
 const STALL_FLUSHES: u32 = 3;
 /// A learner's stream has this many times as long. No commit waits for it, and on a distant link TCP takes seconds to speed up,
@@ -62,10 +65,8 @@ pub(crate) struct Network {
     log: Log,
     state: Arc<Shared>,
     election_hold: ElectionHold,
-    connect: Duration,
-    stream_stall: Duration,
-    /// A response to a heartbeat renews the leader's lease unless it takes longer than this.
-    lease: Duration,
+    contact: Arc<Contact>,
+    links: Links,
     /// Each peer's last error, so that only changes are logged.
     complaints: Arc<Mutex<BTreeMap<u64, String>>>,
 }
@@ -76,7 +77,8 @@ impl Network {
         pool: Pool,
         state: Arc<Shared>,
         election_hold: ElectionHold,
-        config: &Config,
+        contact: Arc<Contact>,
+        links: Links,
     ) -> Self {
         Self {
             identity,
@@ -84,9 +86,8 @@ impl Network {
             log: state.store.log.clone(),
             state,
             election_hold,
-            connect: config.connect,
-            stream_stall: config.stream_stall,
-            lease: config.election_timeout_max,
+            contact,
+            links,
             complaints: Arc::default(),
         }
     }
@@ -140,10 +141,10 @@ pub(crate) struct Peer {
 }
 
 impl Peer {
-    fn client(&self) -> Result<PeerClient<Channel>, RpcError> {
+    fn client(&self, usage: ChannelKind) -> Result<PeerClient<Channel>, RpcError> {
         self.network
             .pool
-            .client(Some(self.target), &self.address, self.usage)
+            .client(Some(self.target), &self.address, usage)
             .ok_or_else(|| {
                 RPCError::Unreachable(Unreachable::from_string(format!(
                     "{:?} is not an address",
@@ -156,11 +157,27 @@ impl Peer {
         self.network.identity.envelope(self.target)
     }
 
-    fn stream_timeout(&self, of_voter: Duration) -> Duration {
-        match self.network.state.is_learner(self.target) {
-            true => of_voter * LEARNER_TIMEOUT_FACTOR,
-            false => of_voter,
+    fn link(&self) -> Link {
+        self.network.pool.link(Some(self.target), &self.address)
+    }
+
+    /// Fails if an append stream that has waited for a response since this time has also sent nothing for too long.
+    fn check_stall(&self, link: &Link, since: Instant) -> Result<(), RpcError> {
+        let factor = match self.network.state.is_learner(self.target) {
+            true => LEARNER_TIMEOUT_FACTOR,
+            false => 1,
+        };
+        // A response follows the follower's flush, which is often as slow as the leader's.
+        let limit = link.stream_stall.get() * factor + STALL_FLUSHES * self.network.log.stats().flush_last;
+        let moved_at = link
+            .replication
+            .moved_at()
+            .filter(|_| !mutant!("transfer-restarted"));
+        if moved_at.map_or(since, |at| at.max(since)).elapsed() < limit {
+            return Ok(());
         }
+        link.stream_stall.grow();
+        Err(self.late(RPCTypes::AppendEntries, limit))
     }
 
     fn late(&self, action: RPCTypes, timeout: Duration) -> RpcError {
@@ -216,20 +233,17 @@ impl Peer {
         }
     }
 
+    /// openraft sends the next heartbeat only after this one. So a leader that hears no answers falls silent, and is replaced.
     async fn heartbeat(
         &self,
         request: AppendEntriesRequest<TypeConfig>,
     ) -> Result<AppendResult<TypeConfig>, RpcError> {
-        let mut client = self.client()?;
+        let mut client = self.client(ChannelKind::Heartbeat)?;
         let leaderships = self.network.state.history.lock().starts();
         let lacks_quorum = self.network.state.lacks_quorum.load(Ordering::Relaxed);
         let request = convert::append(request, self.envelope(), leaderships, lacks_quorum);
         let response = self
-            .call(
-                RPCTypes::AppendEntries,
-                self.network.lease,
-                client.heartbeat(request),
-            )
+            .call(RPCTypes::AppendEntries, HOLD_MAX, client.heartbeat(request))
             .await?;
         convert::append_result_back(&response).map_err(garbled)
     }
@@ -252,7 +266,8 @@ impl NetVote<TypeConfig> for Peer {
         request: VoteRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        let mut client = self.client()?;
+        let mut client = self.client(ChannelKind::Heartbeat)?;
+        self.network.contact.voted();
         let request = convert::vote_request(&request, self.envelope());
         let response = self.call(RPCTypes::Vote, HOLD_MAX, client.vote(request)).await?;
         convert::vote_response_back(&response).map_err(garbled)
@@ -263,11 +278,16 @@ impl NetVote<TypeConfig> for Peer {
         request: VoteRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        let mut client = self.client()?;
+        let Network { contact, links, .. } = &self.network;
+        let held = || RPCError::Unreachable(Unreachable::from_string(HELD));
+        if contact.defers_election() || links.is_reluctant() && !contact.is_head_start_over() {
+            return Err(held());
+        }
+        let mut client = self.client(ChannelKind::Heartbeat)?;
         let request = convert::vote_request(&request, self.envelope());
-        let call = self.call(RPCTypes::Vote, self.network.lease, client.pre_vote(request));
+        let call = self.call(RPCTypes::Vote, contact.timeout.get(), client.pre_vote(request));
         let response = self.network.election_hold.unless_held(call).await;
-        let response = response.ok_or_else(|| RPCError::Unreachable(Unreachable::from_string(HELD)))??;
+        let response = response.ok_or_else(held)??;
         convert::vote_response_back(&response).map_err(garbled)
     }
 }
@@ -276,14 +296,15 @@ impl NetTransferLeader<TypeConfig> for Peer {
     async fn transfer_leader(
         &mut self,
         request: TransferLeaderRequest<TypeConfig>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RpcError> {
-        let mut client = self.client()?;
+        let mut client = self.client(ChannelKind::Heartbeat)?;
+        self.network.contact.hands_over(request.from_leader().leader_id);
         let request = convert::transfer(&request, self.envelope());
         let response = self
             .call(
                 RPCTypes::TransferLeader,
-                option.soft_ttl(),
+                self.link().answer.get(),
                 client.transfer_leader(request),
             )
             .await?;
@@ -357,12 +378,18 @@ impl NetStreamAppend<TypeConfig> for Peer {
                 });
                 convert::append(request, identity.envelope(target), leaderships, lacks_quorum)
             });
-            let limit = self.stream_timeout(self.network.connect);
-            let mut client = self.client()?;
-            let responses = self
-                .call(RPCTypes::AppendEntries, limit, client.stream_append(requests))
-                .await?;
-            let answers = self.watched(responses, unanswered);
+            let (mut client, link, began) = (self.client(ChannelKind::Log)?, self.link(), Instant::now());
+            // The call may wait behind the rest of an earlier stream.
+            let mut call = Box::pin(client.stream_append(requests));
+            let responses = loop {
+                match tokio::time::timeout(CHECK_STALL_EVERY, &mut call).await {
+                    Ok(opened) => {
+                        break opened.map_err(|status| self.failed(RPCTypes::AppendEntries, &status))?;
+                    }
+                    Err(_) => self.check_stall(&link, began)?,
+                }
+            };
+            let answers = self.watched(responses.into_inner(), unanswered, link);
             Ok(Box::pin(self.network.noting(feedback, answers)) as BoxStream<'s, _>)
         })
     }
@@ -375,22 +402,19 @@ impl Peer {
         &'s self,
         responses: tonic::Streaming<wire::AppendResponse>,
         unanswered: Arc<Mutex<Unanswered>>,
+        link: Link,
     ) -> impl Stream<Item = Result<AppendResult<TypeConfig>, RpcError>> + Send + 's {
-        let stall = self.network.stream_stall;
-        let start = Some((responses, unanswered, Instant::now()));
+        let start = Some((responses, unanswered, link, Instant::now()));
         futures_util::stream::unfold(start, move |state| async move {
-            let (mut responses, unanswered, mut heard) = state?;
+            let (mut responses, unanswered, link, mut heard) = state?;
             loop {
-                let answer = tokio::time::timeout(stall / 4, responses.message()).await;
+                let answer = tokio::time::timeout(CHECK_STALL_EVERY, responses.message()).await;
                 let result = match answer {
                     Err(_) => {
                         let unanswered = unanswered.lock();
-                        // A response follows the follower's flush, which is often as slow as the leader's.
-                        let limit =
-                            self.stream_timeout(stall) + STALL_FLUSHES * self.network.log.stats().flush_last;
                         match unanswered.sent.front() {
-                            Some(sent) if heard.max(*sent).elapsed() >= limit => {
-                                return Some((Err(self.late(RPCTypes::AppendEntries, limit)), None));
+                            Some(sent) if let Err(late) = self.check_stall(&link, heard.max(*sent)) => {
+                                return Some((Err(late), None));
                             }
                             None if unanswered.is_complete => return None,
                             _ => continue,
@@ -403,7 +427,7 @@ impl Peer {
                 unanswered.lock().sent.pop_front();
                 heard = Instant::now();
                 let goes_on = matches!(result, Ok(Ok(_)));
-                return Some((result, goes_on.then_some((responses, unanswered, heard))));
+                return Some((result, goes_on.then_some((responses, unanswered, link, heard))));
             }
         })
     }
@@ -419,7 +443,7 @@ impl NetSnapshot<TypeConfig> for Peer {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let mut client = self.client()?;
+        let mut client = self.client(ChannelKind::Snapshot)?;
         let begin = wire::SnapshotBegin {
             envelope: Some(self.envelope()),
             vote: Some(convert::vote(&vote)),

@@ -19,6 +19,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::server::PeerService;
 use crate::clock::Clock;
+use crate::health::links::Links;
 use crate::time::TimeEstimate;
 
 /// The requests of a streaming call.
@@ -31,6 +32,7 @@ type Answer<T> = Result<Response<T>, Status>;
 pub(crate) struct Groups {
     services: Arc<RwLock<BTreeMap<u32, Arc<PeerService>>>>,
     pub(crate) time: TimeEstimate,
+    pub(crate) links: Links,
     /// The node is shutting down.
     pub(crate) is_stopping: Arc<AtomicBool>,
 }
@@ -40,8 +42,27 @@ impl Groups {
         Self {
             services: Arc::default(),
             time: TimeEstimate::new(clock),
+            links: Links::default(),
             is_stopping: Arc::default(),
         }
+    }
+
+    /// This node's id in the root.
+    pub(crate) fn root_id(&self) -> Option<NodeId> {
+        Some(NodeId(self.of(None).ok()?.identity.node_id))
+    }
+
+    /// The node that has a member of a group, according to this node's root.
+    pub(crate) fn host_of(&self, shard: ShardId, member: u64) -> Option<NodeId> {
+        if shard == ShardId::ROOT {
+            return Some(NodeId(member));
+        }
+        let root = self.of(None).ok()?;
+        let state = root.state.broker.read();
+        let mut replicas = state.placements().shards.get(&shard)?.with_standbys();
+        replicas
+            .find(|it| it.id == Some(NodeId(member)))
+            .map(|it| it.node)
     }
 
     /// The machine version in force in the root.
@@ -176,6 +197,10 @@ impl Peer for Groups {
 
     async fn clock(&self, request: Request<wire::ClockRequest>) -> Answer<wire::ClockResponse> {
         self.of(request.get_ref().envelope.as_ref())?.clock(request).await
+    }
+
+    async fn probe(&self, request: Request<wire::ProbeRequest>) -> Answer<wire::HealthReport> {
+        self.of(None)?.probe(request.into_inner()).await
     }
 
     async fn vote(&self, request: Request<wire::VoteRequest>) -> Answer<wire::VoteResponse> {

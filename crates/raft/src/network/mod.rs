@@ -18,3 +18,4 @@ pub(crate) mod groups;
 mod lazy_follower;
 pub(crate) mod pool;
 pub(crate) mod server;
+pub(crate) mod traffic;

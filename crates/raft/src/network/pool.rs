@@ -9,20 +9,41 @@ use quorate_proto::internal::peer_client::PeerClient;
 use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::config::{Config, KEEPALIVE, MESSAGE_BYTES_MAX};
+use super::traffic::Traffic;
+use crate::adaptive_timeout::AdaptiveTimeout;
+use crate::bootstrap::ANSWER_WITHIN;
+use crate::config::{Config, KEEPALIVE, MESSAGE_BYTES_MAX, PING_WITHIN};
 use crate::transport::{Connector, Transport};
 
 /// The least age of a connection that is dropped for reaching the wrong node. A wiped node refuses every heartbeat.
 const RECONNECT_AFTER: Duration = Duration::from_secs(1);
+/// The longest timeouts of a connect, of an answer to `Hello`, and of a silent append stream.
+const CONNECT_MAX: Duration = Duration::from_secs(8);
+const ANSWER_MAX: Duration = Duration::from_secs(4);
+const STREAM_STALL_MAX: Duration = Duration::from_secs(60);
 
-/// What a connection is for. Heartbeats and snapshots have their own, so that
-/// neither waits behind a large append, nor appends behind a snapshot.
+/// What a connection is for. Heartbeats and votes, snapshots and probes have their own, so that
+/// none waits behind a large append, nor appends behind a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum ChannelKind {
     Log,
     Heartbeat,
     Snapshot,
     Forward,
+    Probe,
+}
+
+/// What is known about the link to one address. It outlasts the connections.
+#[derive(Clone)]
+pub(crate) struct Link {
+    connect: AdaptiveTimeout,
+    /// For an answer that waits for no disk.
+    pub(crate) answer: AdaptiveTimeout,
+    pub(crate) stream_stall: AdaptiveTimeout,
+    /// Of the connections that carry entries and snapshots.
+    pub(crate) replication: Traffic,
+    /// Of the connections that carry clients' commands.
+    forwarding: Traffic,
 }
 
 /// The cache. Cheap to clone.
@@ -40,6 +61,9 @@ struct Shared {
     /// Until when each node is sent entries and commits without a pause.
     urgent_until: Mutex<BTreeMap<u64, Instant>>,
     connect: Duration,
+    stream_stall: Duration,
+    /// By the address that is dialled.
+    links: Mutex<BTreeMap<String, Link>>,
     transport: Arc<dyn Transport>,
     /// Runs the connections. A caller may be on the runtime of a replica, which ends sooner.
     runtime: tokio::runtime::Handle,
@@ -57,6 +81,8 @@ impl Pool {
                 announced: Mutex::default(),
                 urgent_until: Mutex::default(),
                 connect: config.connect,
+                stream_stall: config.stream_stall,
+                links: Mutex::default(),
                 transport: Arc::clone(&config.transport),
                 runtime: tokio::runtime::Handle::current(),
                 channels: Mutex::default(),
@@ -111,6 +137,25 @@ impl Pool {
             .map_or_else(|| address.to_owned(), Clone::clone)
     }
 
+    pub(crate) fn link(&self, node: Option<u64>, address: &str) -> Link {
+        let (dialed, shared) = (self.dial(node, address), &self.shared);
+        let new = || Link {
+            connect: AdaptiveTimeout::new(shared.connect, CONNECT_MAX),
+            answer: AdaptiveTimeout::new(ANSWER_WITHIN, ANSWER_MAX),
+            stream_stall: AdaptiveTimeout::new(shared.stream_stall, STREAM_STALL_MAX),
+            replication: Traffic::default(),
+            forwarding: Traffic::default(),
+        };
+        shared.links.lock().entry(dialed).or_insert_with(new).clone()
+    }
+
+    /// Whether bytes of entries or of a snapshot are moving to any node.
+    pub(crate) fn is_replicating(&self) -> bool {
+        let links = self.shared.links.lock();
+        let mut moved = links.values().filter_map(|link| link.replication.moved_at());
+        moved.any(|at| at.elapsed() < self.shared.stream_stall)
+    }
+
     /// A channel to a node, or None if the address is invalid.
     pub(crate) fn channel(&self, node: Option<u64>, address: &str, usage: ChannelKind) -> Option<Channel> {
         let dialed = self.dial(node, address);
@@ -119,7 +164,14 @@ impl Pool {
             return Some(channel.clone());
         }
         let _entered = self.shared.runtime.enter();
-        let channel = self.endpoint(&dialed)?.connect_with_connector_lazy(Connector {
+        let (endpoint, link) = (endpoint(&dialed)?, self.link(node, address));
+        let channel = endpoint.connect_with_connector_lazy(Connector {
+            timeout: link.connect,
+            traffic: match usage {
+                ChannelKind::Log | ChannelKind::Snapshot => link.replication,
+                ChannelKind::Forward => link.forwarding,
+                ChannelKind::Heartbeat | ChannelKind::Probe => Traffic::default(),
+            },
             transport: Arc::clone(&self.shared.transport),
             address: dialed.clone(),
         });
@@ -135,6 +187,12 @@ impl Pool {
         channels.retain(|(to, _), (_, opened)| *to != dialed || opened.elapsed() < RECONNECT_AFTER);
     }
 
+    /// Makes the next call of one kind open a new connection. The old one ends with its calls.
+    pub(crate) fn close(&self, node: u64, address: &str, usage: ChannelKind) {
+        let dialed = self.dial(Some(node), address);
+        self.shared.channels.lock().remove(&(dialed, usage));
+    }
+
     /// A client on such a channel.
     pub(crate) fn client(
         &self,
@@ -148,18 +206,17 @@ impl Pool {
                 .max_encoding_message_size(MESSAGE_BYTES_MAX)
         })
     }
+}
 
-    fn endpoint(&self, address: &str) -> Option<Endpoint> {
-        Some(
-            Endpoint::from_shared(format!("http://{address}"))
-                .ok()?
-                .connect_timeout(self.shared.connect)
-                .http2_keep_alive_interval(KEEPALIVE)
-                .keep_alive_timeout(KEEPALIVE)
-                .keep_alive_while_idle(true)
-                // A frame of a megabyte should not wait for window updates.
-                .initial_stream_window_size(4 << 20)
-                .initial_connection_window_size(16 << 20),
-        )
-    }
+fn endpoint(address: &str) -> Option<Endpoint> {
+    Some(
+        Endpoint::from_shared(format!("http://{address}"))
+            .ok()?
+            .http2_keep_alive_interval(KEEPALIVE)
+            .keep_alive_timeout(PING_WITHIN)
+            .keep_alive_while_idle(true)
+            // A frame of a megabyte should not wait for window updates.
+            .initial_stream_window_size(4 << 20)
+            .initial_connection_window_size(16 << 20),
+    )
 }

@@ -12,6 +12,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _};
 use openraft::async_runtime::WatchReceiver as _;
 use parking_lot::Mutex;
 use quorate_core::MachineVersion;
+use quorate_core::ids::{NodeId, ShardId};
 use quorate_proto::internal as wire;
 
 use tokio::sync::mpsc;
@@ -23,7 +24,6 @@ use super::groups::Frames;
 use crate::bootstrap::SeenPeers;
 use crate::codec::Malformed;
 use crate::election_hold::{ElectionHold, HELD};
-use crate::failover::Contact;
 use crate::history;
 use crate::identity::Identity;
 use crate::membership::Membership;
@@ -40,7 +40,6 @@ pub(crate) struct PeerService {
     pub(crate) identity: Arc<Identity>,
     pub(crate) raft: Raft,
     pub(crate) seen: Arc<Mutex<SeenPeers>>,
-    pub(crate) contact: Arc<Contact>,
     pub(crate) election_hold: ElectionHold,
     pub(crate) receiver: Receiver,
     pub(crate) membership: Membership,
@@ -74,6 +73,9 @@ impl PeerService {
         if !self.identity.is_own_cluster(&envelope.cluster_id) || request.peer_address.is_empty() {
             return None;
         }
+        if self.identity.shard == ShardId::ROOT {
+            self.membership.groups.links.note_call(NodeId(envelope.from_node));
+        }
         self.membership
             .pool
             .set_announced(envelope.from_node, request.peer_address);
@@ -83,7 +85,7 @@ impl PeerService {
 
     fn note(&self, from: u64, vote: &Vote, lacks_quorum: bool) {
         if vote.committed && vote.leader_id.node_id == from {
-            self.contact.heard(from, lacks_quorum);
+            self.membership.contact.heard(vote.leader_id, lacks_quorum);
         }
     }
 }
@@ -142,7 +144,18 @@ impl PeerService {
             host_node,
             superseded: crate::superseded::listed(&state),
             certificate_expired: self.membership.pool.transport().is_certificate_expired(),
+            health: Some(self.membership.groups.links.own_report()),
         }))
+    }
+
+    pub(super) async fn probe(
+        &self,
+        request: wire::ProbeRequest,
+    ) -> Result<Response<wire::HealthReport>, Status> {
+        let from = self.identity.admit(request.envelope.as_ref()).await?;
+        let links = &self.membership.groups.links;
+        links.take_report(NodeId(from), request.health);
+        Ok(Response::new(links.own_report()))
     }
 
     /// Adds the sender, if it is the node that answers at its address.
@@ -217,6 +230,9 @@ impl PeerService {
             .vote(convert::vote_request_back(&request, self.own_vote())?)
             .await
             .map_err(gone)?;
+        if response.vote_granted {
+            self.membership.contact.voted();
+        }
         Ok(Response::new(convert::vote_response(&response)))
     }
 
@@ -227,6 +243,9 @@ impl PeerService {
         let request = request.into_inner();
         self.identity.admit(request.envelope.as_ref()).await?;
         let request = convert::vote_request_back(&request, self.own_vote())?;
+        if self.membership.contact.defers_election() {
+            return Err(Status::unavailable(HELD));
+        }
         let response = self.election_hold.unless_held(self.raft.pre_vote(request)).await;
         let response = response.ok_or_else(|| Status::unavailable(HELD))?.map_err(gone)?;
         Ok(Response::new(convert::vote_response(&response)))
@@ -268,6 +287,9 @@ impl PeerService {
         let request = request.into_inner();
         self.identity.admit(request.envelope.as_ref()).await?;
         let request = convert::transfer_back(&request)?;
+        self.membership
+            .contact
+            .hands_over(request.from_leader().leader_id);
         self.election_hold
             .expect_election(self.state.store.log.stats().flush_last);
         let result = self
@@ -317,7 +339,7 @@ impl PeerService {
                     Ok(None) | Err(_) => {
                         // Its other end may be gone.
                         if let Some(leader) = leader {
-                            service.contact.ended(leader);
+                            service.membership.contact.ended(leader);
                         }
                         return;
                     }

@@ -33,8 +33,24 @@ struct State {
     /// Names that lead to another address than their own.
     stale_names: BTreeMap<String, String>,
     refused: u64,
+    carried_bytes: usize,
     /// How long bytes travel, in each direction.
     delay: Duration,
+    faults: Vec<(Matches, Fault)>,
+}
+
+/// The sender and the receiver of bytes. None is any node.
+pub(crate) type Matches = (Option<SocketAddr>, Option<SocketAddr>);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Fault {
+    /// A write of more than 1,400 bytes stops its connection.
+    WrongMtu,
+    /// New connections get no answer.
+    BlockedPort,
+    Delay(Duration),
+    /// Of each connection.
+    BytesPerSecond(u32),
 }
 
 /// The network as one node sees it.
@@ -61,6 +77,22 @@ impl Network {
         self.0.lock().unwrap().delay = delay;
     }
 
+    pub(crate) fn set_faults(&self, faults: &[(Matches, Fault)]) {
+        self.0.lock().unwrap().faults = faults.to_vec();
+    }
+
+    fn faults(&self, from: &str, to: &str) -> Vec<Fault> {
+        let is = |end: Option<SocketAddr>, node: &str| end.is_none_or(|end| end.to_string() == node);
+        let all = self.0.lock().unwrap().faults.clone().into_iter();
+        let matching = all.filter(|((sender, receiver), _)| is(*sender, from) && is(*receiver, to));
+        matching.map(|(_, fault)| fault).collect()
+    }
+
+    /// The bytes that all connections have carried so far.
+    pub(crate) fn carried_bytes(&self) -> usize {
+        self.0.lock().unwrap().carried_bytes
+    }
+
     /// As stale DNS records do, this affects new connections only.
     pub(crate) fn set_stale_names(&self, names: &[(SocketAddr, SocketAddr)]) {
         let names = names.iter().map(|(name, to)| (name.to_string(), to.to_string()));
@@ -68,14 +100,24 @@ impl Network {
     }
 
     /// Carries one direction of a connection until it is closed.
-    async fn carry(&self, from: ReadHalf<DuplexStream>, mut to: WriteHalf<DuplexStream>) -> io::Result<()> {
+    async fn carry(
+        &self,
+        from: ReadHalf<DuplexStream>,
+        mut to: WriteHalf<DuplexStream>,
+        [sender, receiver]: [&str; 2],
+    ) -> io::Result<()> {
         let chunks = stream::unfold(from, |mut from| async move {
             let mut chunk = Vec::with_capacity(BUFFER_BYTES);
             from.read_buf(&mut chunk).await.ok().filter(|len| *len > 0)?;
             Some((chunk, from))
         });
         let arrivals = chunks.map(|chunk| {
-            let delay = self.0.lock().unwrap().delay;
+            let mut delay = self.0.lock().unwrap().delay;
+            for fault in self.faults(sender, receiver) {
+                if let Fault::Delay(more) = fault {
+                    delay += more;
+                }
+            }
             async move {
                 if !delay.is_zero() {
                     tokio::time::sleep(delay).await;
@@ -85,6 +127,16 @@ impl Network {
         });
         let mut arrivals = Box::pin(arrivals.buffered(16));
         while let Some(chunk) = arrivals.next().await {
+            for fault in self.faults(sender, receiver) {
+                match fault {
+                    Fault::WrongMtu if chunk.len() > 1_400 => std::future::pending().await,
+                    Fault::BytesPerSecond(rate) => {
+                        tokio::time::sleep(Duration::from_secs(chunk.len() as u64) / rate).await;
+                    }
+                    _ => {}
+                }
+            }
+            self.0.lock().unwrap().carried_bytes += chunk.len();
             to.write_all(&chunk).await?;
         }
         to.shutdown().await
@@ -106,6 +158,9 @@ impl Transport for Socket {
         Box::pin(async move {
             // The way there and back.
             tokio::time::sleep(LATENCY).await;
+            if network.faults(&own, &address).contains(&Fault::BlockedPort) {
+                std::future::pending::<()>().await;
+            }
             let state = &mut *network.0.lock().unwrap();
             let address = state.stale_names.get(&address).cloned().unwrap_or(address);
             let State {
@@ -121,10 +176,13 @@ impl Transport for Socket {
             let (near, near_wire) = tokio::io::duplex(BUFFER_BYTES);
             let (far, far_wire) = tokio::io::duplex(BUFFER_BYTES);
             listener.send(Ok(Connection::new(far))).map_err(|_| refuse())?;
-            let network = network.clone();
+            let (network, dialer, dialed) = (network.clone(), own.clone(), address.clone());
             let wire = tokio::spawn(async move {
                 let ((from_near, to_near), (from_far, to_far)) = (split(near_wire), split(far_wire));
-                let _ = tokio::try_join!(network.carry(from_near, to_far), network.carry(from_far, to_near));
+                let _ = tokio::try_join!(
+                    network.carry(from_near, to_far, [&dialer, &dialed]),
+                    network.carry(from_far, to_near, [&dialed, &dialer])
+                );
             });
             for end in [own, address] {
                 state.wires.entry(end).or_default().push(wire.abort_handle());

@@ -6,7 +6,7 @@ use super::*;
 const FLUSHES_MS: [u64; 8] = [100, 200, 300, 400, 500, 700, 1_200, 2_000];
 
 impl Cluster {
-    fn terms(&self) -> Vec<u64> {
+    pub(super) fn terms(&self) -> Vec<u64> {
         self.nodes().map(|node| node.status().term).collect()
     }
 }
