@@ -27,7 +27,8 @@
 //! | `schedules` | adds, changes, runs and lists schedules |
 //! | `trace`, `trace_contents` | the events of messages, by id or by content |
 //! | `time` | cluster time and wall time |
-//! | `cluster` | status, membership, readiness, backup |
+//! | `cluster` | status, membership, backup |
+//! | `health`, `readiness` | whether this node makes progress, is ready, and is safe to stop |
 
 mod access;
 mod activity;
@@ -38,6 +39,7 @@ mod dead_letters;
 mod exchanges;
 mod explain;
 mod gauges;
+mod health;
 mod leasing;
 mod moving;
 mod operate;

@@ -27,7 +27,7 @@ impl Broker {
         self.caught_up()
     }
 
-    /// Ok if this node can serve requests of this handle's Raft group, or redirect them; otherwise why not.
+    /// Ok if this node can serve requests of this handle's Raft group, or redirect them, and is not [stalled](Self::stall); otherwise why not.
     pub fn can_serve(&self) -> Result<(), String> {
         if self.is_draining() {
             return Err("shutting down".to_owned());
@@ -35,7 +35,11 @@ impl Broker {
         if self.is_standby() && !self.is_bound_to_replica() {
             return Err("is a standby".to_owned());
         }
-        self.shard().check_current()
+        let current = self.shard().check_current();
+        match (!self.is_bound_to_replica()).then(|| self.stall()).flatten() {
+            Some(stall) if current.is_ok() || self.fault().is_some() => Err(stall),
+            _ => current,
+        }
     }
 
     /// Ok once this node, since its start, has been a caught-up voter in the root and in all its shards, while no shard was
@@ -123,6 +127,14 @@ impl CriticalGroup {
         };
         if group.certificate_expired.iter().any(|other| *other != node) {
             problem += ", because a voter with an expired certificate cannot reconnect";
+        }
+        let is_between_others = |(from, to): &(NodeId, NodeId)| {
+            [from, to]
+                .iter()
+                .all(|end| **end != node && group.caught_up.contains(end))
+        };
+        if group.broken_links.iter().any(is_between_others) {
+            problem += ", because a link between the others is broken";
         }
         (!group.has_majority_without(node)).then_some(Self { shard, problem })
     }

@@ -6,11 +6,13 @@ use futures_util::future::BoxFuture;
 use quorate_core::command::Request;
 use quorate_core::outcome::Rejection;
 use quorate_mutants::mutant;
+use quorate_raft::Leadership;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::Broker;
 use crate::error::BrokerError;
-use crate::placed::Link;
+use crate::placed::{Link, PATIENCE};
 use crate::shard::forward::{Decided, Submission, may_try_again, propose};
 use crate::shard::mutant_replies;
 
@@ -36,6 +38,9 @@ pub(crate) fn until_applied<'a>(
         );
         let (mut may_have_applied, mut refusal) = (false, BrokerError::NoLeader);
         let mut awaited = 0;
+        let wait = link
+            .map_or(broker.consensus().commands(), |link| &link.commands)
+            .begin();
         while Instant::now() < give_up_at {
             if mutant!("forward-lost")
                 && may_have_applied
@@ -46,12 +51,11 @@ pub(crate) fn until_applied<'a>(
             if mutant!("forward-doubled") && may_have_applied {
                 renew(&mut submission.proposal.requests);
             }
-            leadership.mark_unchanged();
             let result = tokio::select! {
                 biased;
-                result = attempt(broker, link, submission) => result,
+                result = attempt(broker, link, submission, give_up_at) => result,
                 // A leader that hangs would hold the requests until their deadline.
-                Ok(()) = leadership.changed() => {
+                () = leader_replaced(&mut leadership, link.is_some()) => {
                     may_have_applied = true;
                     continue;
                 }
@@ -81,6 +85,7 @@ pub(crate) fn until_applied<'a>(
                             "an attempt got no answer, and the next was refused: {error}"
                         ));
                     }
+                    wait.done();
                     return Ok(decided);
                 }
                 Err(error) => {
@@ -106,6 +111,27 @@ pub(crate) fn until_applied<'a>(
     })
 }
 
+/// Returns when the group's leader is another than now. A leader whose lease has lapsed for a moment still has the requests, so they
+/// are not sent again. The leadership of a link does not show such a leader.
+fn leader_replaced(leadership: &mut watch::Receiver<Leadership>, is_link: bool) -> impl Future<Output = ()> {
+    let of = |now: &Leadership| Some((now.term, now.leader.as_ref()?.node_id));
+    let first = of(&leadership.borrow_and_update());
+    async move {
+        loop {
+            if leadership.wait_for(|now| of(now) != first).await.is_err() {
+                return std::future::pending().await;
+            }
+            if is_link {
+                let known = leadership.wait_for(|now| now.leader.is_some());
+                drop(tokio::time::timeout(PATIENCE, known).await);
+            }
+            if of(&leadership.borrow()) != first {
+                return;
+            }
+        }
+    }
+}
+
 impl Decided {
     fn refusing_move(&self) -> Option<u64> {
         let refusals = self
@@ -120,13 +146,15 @@ impl Decided {
     }
 }
 
+/// A forwarded attempt waits for as long as its connection is not silent, because the leader answers by its own deadline.
 async fn attempt(
     broker: &Broker,
     link: Option<&Link>,
     submission: &Submission,
+    give_up_at: Instant,
 ) -> Result<Decided, BrokerError> {
     if let Some(link) = link {
-        return Box::pin(link.attempt(broker, submission)).await;
+        return Box::pin(link.attempt(broker, submission, give_up_at)).await;
     }
     if submission.proposal.requests.is_empty() {
         return Ok(Decided::nothing(broker.shard().read_index().await?));
@@ -134,6 +162,6 @@ async fn attempt(
     if broker.shard().is_leading() {
         broker.decide(submission.clone(), broker.deadline()).await
     } else {
-        propose(broker.shard(), submission, broker.deadline()).await
+        propose(broker.shard(), submission, give_up_at).await
     }
 }

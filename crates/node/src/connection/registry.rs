@@ -53,7 +53,7 @@ pub(crate) struct Registration(pub(super) Arc<Entry>);
 pub enum Availability {
     /// It may publish and consume.
     Open,
-    /// It must not publish for now: a node is past a watermark, or there is no leader.
+    /// It must not publish for now: a node is past a watermark, there is no leader, or commands do not commit.
     Blocked(String),
     /// It must close.
     Closed(Reason, String),
@@ -247,15 +247,17 @@ impl Entry {
         Vec::from_iter(used.iter().copied().filter(|it| *it != ShardId::ROOT)).into_iter()
     }
 
-    /// Some if a publish of it waits for a shard that has had no leader for longer than an election.
+    /// Some if a publish of it waits for a shard that is stalled, or has had no leader for longer than an election.
     fn shard_outage(&self) -> Option<String> {
         let awaited = self.publisher.awaited_groups();
         let is_down =
             |shard: &ShardId| self.broker.leaderless_since(*shard).elapsed() > BLOCK_WITHOUT_LEADER_AFTER;
-        let shard = self
-            .used_shards()
-            .find(|it| awaited.contains(it) && is_down(it))?;
-        Some(format!("shard {shard} has no leader"))
+        let mut shards = self.used_shards().filter(|it| awaited.contains(it));
+        shards.find_map(|shard| match is_down(&shard) {
+            true => Some(format!("shard {shard} has no leader")),
+            false => (self.broker.link(shard).is_stalled())
+                .then(|| format!("this node {}", self.broker.stall_in(shard))),
+        })
     }
 
     pub(super) fn shard_alarm(&self) -> Option<String> {
@@ -380,7 +382,7 @@ pub(crate) async fn supervise(broker: Broker, down_after: Duration) {
         if consensus.hears_leader() {
             heard_at = Instant::now();
         }
-        let silence = heard_at.elapsed();
+        let (silence, is_stalled) = (heard_at.elapsed(), consensus.health().is_stalled);
         let of_node = match (broker.check_serving(), consensus.alarm()) {
             (Err(_), _) => {
                 let why = if broker.is_draining() {
@@ -399,9 +401,12 @@ pub(crate) async fn supervise(broker: Broker, down_after: Duration) {
             _ if silence > BLOCK_WITHOUT_LEADER_AFTER => {
                 Availability::Blocked("this node has no contact with a leader".to_owned())
             }
+            _ if is_stalled => Availability::Blocked(format!("this node {}", broker.stall_in(ShardId::ROOT))),
             _ => Availability::Open,
         };
-        let is_cut_off = silence > down_after * 4 / 5;
+        // Its consumers would hold messages that they can neither get nor ack, while other nodes work.
+        let is_at_fault = is_stalled && broker.fault().is_some();
+        let is_cut_off = silence > down_after * 4 / 5 || is_at_fault;
         let entries = match before == (of_node.clone(), is_cut_off) {
             true => broker.registry().next_to_visit(next_id),
             false => broker.registry().entries(),

@@ -1,22 +1,32 @@
-//! The rules by which a node needs attention, although it serves. `cluster status`, the dashboard and the alerts all show
+//! The rules by which a node needs attention. `cluster status`, the dashboard and the alerts all show
 //! their results.
 
 use std::time::Duration;
 
-use quorate_core::ids::Millis;
-use quorate_raft::CLOCK_TOLERANCE;
+use quorate_core::ids::{Millis, ShardId};
+use quorate_raft::{CLOCK_TOLERANCE, ELECTIONS_WINDOW};
 
 use crate::broker::Broker;
 use crate::words::span;
 
 /// A disk is slow if flushes take this long, which is then also the least time of a confirm.
 const SLOW_FLUSH: Duration = Duration::from_millis(200);
+/// This many unplanned elections within their window are repeated. A few restarts cause fewer.
+const ELECTIONS_REPEATED: usize = 6;
 /// An expiry is announced 30 days ahead, which leaves time for a renewal by hand.
 const EXPIRY_NOTICE_SECONDS: i64 = 30 * 24 * 60 * 60;
 
 /// Why a node needs attention.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NodeFindingKind {
+    /// The commands of one of its Raft groups do not commit.
+    Stalled,
+    /// A flush or a read of its disk does not end.
+    StuckDisk,
+    /// Its large requests do not reach a node that runs.
+    BrokenLink,
+    /// One of its Raft groups keeps changing its leader.
+    RepeatedElections,
     /// Its flushes are slow.
     SlowDisk,
     /// Its wall clock differs from the quorum's.
@@ -41,6 +51,10 @@ impl NodeFindingKind {
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
+            Self::Stalled => "stalled",
+            Self::StuckDisk => "stuck-disk",
+            Self::BrokenLink => "broken-link",
+            Self::RepeatedElections => "repeated-elections",
             Self::SlowDisk => "slow-disk",
             Self::ClockOffset => "clock-offset",
             Self::CertificateExpiry => "certificate-expiry",
@@ -52,6 +66,16 @@ impl NodeFindingKind {
     #[must_use]
     pub fn repair(self) -> &'static str {
         match self {
+            Self::Stalled => {
+                "repair the disks and links that other findings name, or else check the nodes' CPU and bandwidth"
+            }
+            Self::StuckDisk => {
+                "check its volume and the kernel's log; replace the node if the disk does not recover"
+            }
+            Self::BrokenLink => {
+                "check the MTU and the firewall between the two nodes, and that the name resolves"
+            }
+            Self::RepeatedElections => "check whether nodes restart, are short of CPU, or lose packets",
             Self::SlowDisk => "check whether its volume is throttled or shared, or give it a faster one",
             Self::ClockOffset => "synchronise the clocks of the nodes, for example with NTP",
             Self::CertificateExpiry => "renew the certificate; the node loads the new files by itself",
@@ -66,6 +90,13 @@ impl NodeFindingKind {
 #[must_use]
 pub fn node_findings(broker: &Broker) -> Vec<NodeFinding> {
     let found = [
+        (
+            NodeFindingKind::Stalled,
+            broker.stalled_group().map(|group| broker.stall_in(group)),
+        ),
+        (NodeFindingKind::StuckDisk, broker.stuck_disk()),
+        (NodeFindingKind::BrokenLink, broker.broken_links()),
+        (NodeFindingKind::RepeatedElections, repeated_elections(broker)),
         (NodeFindingKind::SlowDisk, slow_disk(broker)),
         (NodeFindingKind::ClockOffset, wrong_clock(broker)),
         (NodeFindingKind::CertificateExpiry, expiring_certificates(broker)),
@@ -80,11 +111,22 @@ pub fn node_findings(broker: &Broker) -> Vec<NodeFinding> {
     findings.collect()
 }
 
+fn repeated_elections(broker: &Broker) -> Option<String> {
+    let counts = broker
+        .group_members()
+        .map(|it| (it.health().elections, it.shard()));
+    let (count, shard) = counts.max_by_key(|(count, _)| *count)?;
+    let group = match shard {
+        ShardId::ROOT => String::new(),
+        shard => format!(" in shard {shard}"),
+    };
+    let minutes = ELECTIONS_WINDOW.as_secs() / 60;
+    (count >= ELECTIONS_REPEATED)
+        .then(|| format!("has seen {count} elections{group} within {minutes} minutes"))
+}
+
 fn slow_disk(broker: &Broker) -> Option<String> {
-    let groups = broker.in_replicas().into_iter().chain([broker.clone()]);
-    let flush = groups
-        .filter_map(|group| group.consensus().recent_flush())
-        .max()?;
+    let flush = broker.group_members().filter_map(|it| it.recent_flush()).max()?;
     let ms = u64::try_from(flush.as_millis()).unwrap_or(u64::MAX);
     (flush >= SLOW_FLUSH).then(|| format!("has a slow disk: a flush takes {}", span(Millis(ms))))
 }

@@ -9,8 +9,9 @@ use std::time::Duration;
 use quorate_core::Broker as State;
 use quorate_core::ids::{NodeId, ShardId};
 use quorate_mutants::mutant;
-use quorate_raft::Leadership;
+use quorate_raft::{Leadership, Waits};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::Task;
 use crate::broker::Broker;
@@ -26,6 +27,8 @@ pub(crate) struct Link {
     pub(crate) shard: ShardId,
     /// As the [reports](super::reports) have it. The leader is named by its node's id in the root.
     pub(crate) leadership: watch::Sender<Leadership>,
+    /// Those that this node has sent to the leader.
+    pub(crate) commands: Waits,
     pipeline: Arc<Pipeline>,
     stream: IdleStreams,
 }
@@ -50,6 +53,7 @@ impl Link {
         &self,
         broker: &Broker,
         submission: &Submission,
+        give_up_at: Instant,
     ) -> Result<Decided, BrokerError> {
         if submission.proposal.requests.is_empty() {
             return Ok(Decided::nothing(0));
@@ -71,7 +75,7 @@ impl Link {
                 shard: self.shard,
                 revision,
             };
-            forward::send(to, submission, broker.deadline()).await?
+            forward::send(to, submission, give_up_at).await?
         };
         let Committed { outcomes, .. } = &mut decided.committed;
         outcomes
@@ -94,6 +98,7 @@ impl Broker {
             let link = Arc::new(Link {
                 shard,
                 leadership: watch::Sender::new(self.leadership_of(shard)),
+                commands: Waits::default(),
                 pipeline,
                 stream: IdleStreams::default(),
             });
@@ -101,6 +106,12 @@ impl Broker {
             Connected { link, _task }
         });
         connected.link.clone()
+    }
+
+    /// The links that this node has used.
+    pub(crate) fn used_links(&self) -> Vec<Arc<Link>> {
+        let links = self.shards().links.read();
+        links.values().map(|connected| connected.link.clone()).collect()
     }
 
     /// The pipeline to a group's leader.

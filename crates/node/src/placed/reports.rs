@@ -55,7 +55,7 @@ pub(super) struct Reports {
 pub(super) struct NodeReport {
     /// The node's incarnation and a counter, which order its reports.
     number: (u64, u64),
-    /// The node is shutting down, has diverged or is past a watermark, so it should get no leadership.
+    /// The node is shutting down, has diverged, is past a watermark or is slow or half broken, so it should get no leadership.
     pub(super) is_unfit: bool,
     pub(super) replicas: BTreeMap<ShardId, ReplicaReport>,
     /// This field and the next are encoded after the rest, where release 0.3.0 ignores them.
@@ -106,6 +106,7 @@ pub(super) async fn run(broker: Broker) {
         let report = broker.own_report(count);
         let payload = report.encode();
         broker.take_report(own, report);
+        broker.suspect_links_if_late();
         while calls.try_join_next().is_some() {}
         let members = Vec::from_iter(broker.status().members.iter().map(|member| member.node_id));
         broker.shards().reports.note_members(&members);
@@ -260,6 +261,7 @@ impl Broker {
             number: (self.root().consensus.incarnation().0, count),
             is_unfit: self.is_draining()
                 || self.root().check_not_diverged().is_err()
+                || self.root().consensus.is_reluctant()
                 || levels.has_disk_alarm
                 || levels.has_memory_alarm,
             replicas,

@@ -137,7 +137,7 @@ impl Broker {
             self.link(shard),
             Submission::of(Request { id: None, command }, Vec::new(), None),
         );
-        let decided = tokio::time::timeout(PATIENCE, link.attempt(self, &own)).await;
+        let decided = tokio::time::timeout(PATIENCE, link.attempt(self, &own, self.deadline())).await;
         matches!(decided, Ok(Ok(it)) if it.committed.outcomes.iter().all(Result::is_ok))
     }
 }

@@ -71,6 +71,10 @@ impl Transport for PeerTransport {
         })
     }
 
+    fn resolve(&self, address: &str) -> BoxFuture<'static, ()> {
+        Tcp.resolve(address)
+    }
+
     fn is_certificate_expired(&self) -> bool {
         let mut expiries = self.tls.iter().flat_map(Tls::expiries);
         expiries.any(|it| it.certificate == Certificate::Node && it.seconds_left() < 0)

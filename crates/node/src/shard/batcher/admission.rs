@@ -1,11 +1,12 @@
 //! Admission: reserves buffer space for a request and queues it for the batcher task.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_mutants::mutant;
 use quorate_raft::Consensus;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::lanes::MESSAGE_BYTES;
 use super::ordering::Sequence;
@@ -29,6 +30,7 @@ const BUFFER_WAIT_DIVISOR: u32 = 10;
 const ENTRY_WAIT_DIVISOR: u32 = 2;
 /// Capacity of the submission channel, in calls. Their bytes are bounded separately.
 const QUEUE_CALLS: usize = 65_536;
+const CHECK_TRANSFER_EVERY: Duration = Duration::from_millis(250);
 
 /// Handle for submitting requests to the batcher task.
 #[derive(Clone)]
@@ -97,7 +99,11 @@ impl Batcher {
             .send(waiting)
             .await
             .map_err(|_| BrokerError::ShuttingDown)?;
-        Ok(Submitted { answer, deadline })
+        Ok(Submitted {
+            answer,
+            deadline,
+            consensus: self.consensus.clone(),
+        })
     }
 
     /// Proposes requests and waits until they are applied. The caller must have [checked](work::weight) each.
@@ -122,12 +128,18 @@ impl Batcher {
 pub(crate) struct Submitted {
     answer: oneshot::Receiver<Answer>,
     deadline: Instant,
+    consensus: Consensus,
 }
 
 impl Submitted {
-    /// Waits until the requests are applied or refused. After the deadline their outcome is unknown.
-    pub(crate) async fn answer(self) -> Answer {
-        match tokio::time::timeout_at(self.deadline, self.answer).await {
+    /// Waits until the requests are applied or refused. After the deadline their outcome is unknown, but only once the log has
+    /// stopped moving to the followers: a retry would send a large entry over a slow link again.
+    pub(crate) async fn answer(mut self) -> Answer {
+        let mut answer = timeout_at(self.deadline, &mut self.answer).await;
+        while answer.is_err() && self.consensus.is_replicating() && !mutant!("transfer-restarted") {
+            answer = timeout(CHECK_TRANSFER_EVERY, &mut self.answer).await;
+        }
+        match answer {
             Ok(Ok(answer)) => answer,
             Ok(Err(_)) => Err(BrokerError::Unknown(
                 "the node stopped while it was in flight".to_owned(),

@@ -1,0 +1,99 @@
+//! The health of the whole node, from that of its Raft groups and of its links to shards. Readiness, blocked connections, findings and
+//! through them status, the dashboard and the alerts all use these rules. [`quorate_raft::Health`] has the measurement.
+
+use quorate_core::ids::ShardId;
+use quorate_raft::{Consensus, DiskOperation, STALLED_AFTER, SUSPECT_AFTER};
+
+use super::Broker;
+use crate::placed::Link;
+
+impl Broker {
+    /// Why this node's clients make no progress, as the words that follow its name. It is the case if the root is stalled here, if a
+    /// replica is stalled by this node's disk, or if the commands for a shard are and no other command commits. A shard without a leader
+    /// does not count, because another node would serve it no better.
+    pub(crate) fn stall(&self) -> Option<String> {
+        let root = &self.root().consensus;
+        let stalls_node = |member: &Consensus| {
+            let health = member.health();
+            health.is_stalled && (member.shard() == ShardId::ROOT || health.stuck_disk.is_some())
+        };
+        if let Some(member) = self.group_members().find(stalls_node) {
+            return Some(self.stall_in(member.shard()));
+        }
+        let links = self.used_links();
+        let mut commands = links.iter().map(|link| &link.commands).chain([root.commands()]);
+        let has_progress = commands.any(|it| it.has_progressed_within(STALLED_AFTER));
+        let stalled = links.iter().find(|link| link.is_stalled() && !has_progress)?;
+        Some(self.stall_in(stalled.shard))
+    }
+
+    /// The first Raft group that has a leader and is stalled on this node, even if the node serves others.
+    pub(crate) fn stalled_group(&self) -> Option<ShardId> {
+        let stalled = self
+            .group_members()
+            .filter(|it| it.health().is_stalled && it.hears_leader());
+        let links = self.used_links().into_iter().filter(|link| link.is_stalled());
+        stalled
+            .map(|it| it.shard())
+            .chain(links.map(|link| link.shard))
+            .next()
+    }
+
+    /// Describes a stall, with its cause if that is on this node.
+    pub(crate) fn stall_in(&self, group: ShardId) -> String {
+        let stall = match group {
+            ShardId::ROOT => "makes no progress".to_owned(),
+            shard => format!("makes no progress in shard {shard}"),
+        };
+        match self.fault() {
+            Some(cause) => format!("{stall}, because it {cause}"),
+            None => stall,
+        }
+    }
+
+    /// The disk or the link of this node that is at fault, if one is.
+    pub(crate) fn fault(&self) -> Option<String> {
+        self.stuck_disk().or_else(|| self.broken_links())
+    }
+
+    pub(crate) fn stuck_disk(&self) -> Option<String> {
+        let operation = match self.group_members().find_map(|it| it.health().stuck_disk)? {
+            DiskOperation::Flush => "flush",
+            DiskOperation::Read => "read",
+        };
+        Some(format!("has a stuck disk: a {operation} does not end"))
+    }
+
+    pub(crate) fn broken_links(&self) -> Option<String> {
+        let root = &self.root().consensus;
+        let broken = Some(root.broken_links()).filter(|nodes| !nodes.is_empty())?;
+        let members = root
+            .status()
+            .members
+            .into_iter()
+            .filter(|it| broken.contains(&it.node_id));
+        let names = Vec::from_iter(members.map(|it| format!("node {} ({})", it.name, it.peer_address)));
+        Some(format!("cannot send large requests to {}", names.join(" or to ")))
+    }
+
+    /// This node's members of the root and of shards.
+    pub(crate) fn group_members(&self) -> impl Iterator<Item = Consensus> {
+        let replicas = self.in_replicas().into_iter().map(|it| it.consensus().clone());
+        [self.root().consensus.clone()].into_iter().chain(replicas)
+    }
+
+    /// A member of a group notices its own delays. This does it for the links.
+    pub(crate) fn suspect_links_if_late(&self) {
+        let is_late = |link: &Link| link.commands.silence() >= SUSPECT_AFTER && link.leader().is_some();
+        if self.used_links().iter().any(|link| is_late(link)) {
+            self.root().consensus.suspect_links();
+        }
+    }
+}
+
+impl Link {
+    /// Whether the shard has a leader, and commits none of this node's commands.
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.commands.silence() >= STALLED_AFTER && self.leader().is_some()
+    }
+}
