@@ -30,15 +30,12 @@ use crate::types::Raft;
 /// A leader that applies one entry for longer than this is considered hung, and may be replaced.
 const APPLY_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// The checks in a row without a beat after which a leader's runtime is blocked. It beats once in less than two.
-const BLOCKED_CHECKS: u32 = 3;
-
 /// What the runtime shows the watchdog.
 #[derive(Clone, Default)]
 pub(crate) struct Applying {
     /// Of the entry that is being applied; 0 between entries.
     index: Arc<AtomicU64>,
-    /// On a leader it grows several times per lease.
+    /// On a leader it grows four times per lease.
     beats: Arc<AtomicU64>,
 }
 
@@ -83,6 +80,9 @@ impl Watchdog {
 
     fn watch(&self, stopped: &mpsc::Receiver<()>) {
         let (mut seen, mut beats, mut missed) = (0, 0, 0_u32);
+        // A leader's runtime is blocked if it has not beaten for about half a lease.
+        let blocked_checks =
+            (self.config.election_timeout_max.as_millis() / self.config.heartbeat.as_millis().max(1)).max(3);
         let mut campaign_from: Option<Instant> = None;
         while stopped.recv_timeout(self.config.heartbeat / 2) == Err(RecvTimeoutError::Timeout) {
             let index = self.applying.index();
@@ -100,7 +100,7 @@ impl Watchdog {
             let is_blocked = std::mem::replace(&mut beats, self.applying.beats()) == beats
                 && self.raft.server_metrics().borrow_watched().state == ServerState::Leader;
             missed = if is_blocked { missed.saturating_add(1) } else { 0 };
-            if missed == BLOCKED_CHECKS {
+            if u128::from(missed) == blocked_checks {
                 let began = Instant::now();
                 self.stand_in(SILENCE_MAX, || {
                     self.applying.beats() == beats && began.elapsed() < SILENCE_MAX
