@@ -59,6 +59,19 @@ simulate-moves SEEDS="0..200":
 runbooks *ARGS:
     .ci/runbooks {{ARGS}}
 
+# Slow and stuck links, disks, CPUs, name servers and log readers; prints the longest pauses. ARGS go to the simulator
+degraded *ARGS:
+    #!/usr/bin/env bash
+    cargo build --release -p jepsen-lite -p quorate-server || exit
+    jepsen=${CARGO_TARGET_DIR:-target}/release/jepsen-lite status=0
+    for file in $(grep -l gateway_percent jepsen-lite/scenarios/degraded-*.json); do
+        "$jepsen" sim --scenario "$file" {{ARGS}} || status=1
+        "$jepsen" sim --scenario "$file" --placements {{ARGS}} || status=1
+    done
+    "$jepsen" run --scenario degraded-reads,degraded-log-reader || status=1
+    jepsen-lite/processes/in-namespaces "$jepsen" run --scenario degraded-names || status=1
+    exit $status
+
 # Fault tests in the simulator and on real processes, until a violation or for TIME
 soak TIME="20m":
     cargo run --release -p jepsen-lite -- soak --for {{TIME}}

@@ -20,6 +20,7 @@ pub struct Builder {
     pub(crate) settings: BTreeMap<String, String>,
     pub(crate) node_settings: BTreeMap<(usize, String), String>,
     pub(crate) env: BTreeMap<(usize, OsString), OsString>,
+    pub(crate) outputs: BTreeMap<usize, PathBuf>,
     pub(crate) has_default_threads: bool,
     pub(crate) client: quorate_client::Builder,
 }
@@ -89,6 +90,13 @@ impl Builder {
     #[must_use]
     pub fn env_of(mut self, node: usize, key: impl Into<OsString>, value: impl Into<OsString>) -> Self {
         self.env.insert((node, key.into()), value.into());
+        self
+    }
+
+    /// Sends one node's output to this path, such as a named pipe, instead of its [log file](Cluster::log_file).
+    #[must_use]
+    pub fn output_of(mut self, node: usize, path: impl Into<PathBuf>) -> Self {
+        self.outputs.insert(node, path.into());
         self
     }
 

@@ -117,6 +117,7 @@ impl Cluster {
             settings: BTreeMap::new(),
             node_settings: BTreeMap::new(),
             env: BTreeMap::new(),
+            outputs: BTreeMap::new(),
             has_default_threads: false,
             client: Client::builder(),
         }
@@ -618,7 +619,8 @@ impl Cluster {
         let _ = fs::remove_file(self.ready_file(node));
         let mut command = self.command(node);
         command.args(flags);
-        let process = Process::start(command, &self.log_file(node));
+        let output = self.builder.outputs.get(&node).cloned();
+        let process = Process::start(command, &output.unwrap_or_else(|| self.log_file(node)));
         self.nodes[node].process = Some(process.with_context(|| format!("start node {node}"))?);
         Ok(())
     }

@@ -127,7 +127,8 @@ async fn on_processes(
         old_binary: std::env::var_os("QUORATE_BIN_OLD")
             .filter(|_| upgrades)
             .map(PathBuf::from),
-        amqp: schedule.workload.name == jepsen_lite_workload::QUEUE_THROUGH_AMQP,
+        amqp: jepsen_lite_workload::uses_amqp(&schedule.workload),
+        faults: schedule.steps.iter().map(|step| step.fault.clone()).collect(),
     };
     let mut machines = Machines::start(&plan).await.context("start a cluster")?;
     let access = Access::tcp(machines.endpoints()).with_amqp(machines.amqp_endpoints());

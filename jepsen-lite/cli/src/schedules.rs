@@ -6,6 +6,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result, bail, ensure};
 use jepsen_lite_core::run::SCHEDULE;
 use jepsen_lite_core::schedule::Schedule;
+use jepsen_lite_processes::services;
 use jepsen_lite_workload::generate::Layer;
 use jepsen_lite_workload::{gateway, scenarios};
 
@@ -75,7 +76,7 @@ pub(crate) fn fits(schedule: &Schedule, layer: Layer) -> Result<()> {
     ensure!((1..=9).contains(&schedule.nodes), "{name}: 1 to 9 nodes can be");
     let workload = &schedule.workload;
     ensure!(
-        workload.name != jepsen_lite_workload::QUEUE_THROUGH_AMQP || layer == Layer::Processes,
+        !jepsen_lite_workload::uses_amqp(workload) || layer == Layer::Processes,
         "{name}: AMQP runs on the layer processes only"
     );
     ensure!(
@@ -83,6 +84,9 @@ pub(crate) fn fits(schedule: &Schedule, layer: Layer) -> Result<()> {
         "{name}: only the simulator has the gateway that `{}` asks for",
         gateway::PERCENT
     );
+    if scenarios::needs_name_server(schedule) {
+        services::check_namespaces().with_context(|| name.clone())?;
+    }
     jepsen_lite_workload::by_name(&workload.name, &workload.parameters).with_context(|| name.clone())?;
     Ok(())
 }

@@ -11,12 +11,12 @@ use jepsen_lite_core::verdict::Verdict;
 use jepsen_lite_sim::fleet::{self, Done, Fleet};
 use jepsen_lite_sim::run::{RunSpec, Summary};
 use jepsen_lite_workload::generate::{self, Layer};
-use jepsen_lite_workload::repeat;
+use jepsen_lite_workload::{probes, repeat};
 
 use crate::arguments::{Seeds, duration, millis};
 use crate::layer::SIMULATION_LIMIT;
 use crate::output::OutputStream;
-use crate::table::{Sum, counts, problems};
+use crate::table::{Sum, counts, pauses, problems};
 use crate::{folder, schedules};
 
 /// Seeds that are run if nobody says which.
@@ -24,6 +24,8 @@ const SEEDS: Seeds = Seeds {
     from: 0,
     to: Some(20),
 };
+/// The partitions that `--placements` gives a scenario.
+const PARTITIONS: u64 = 3;
 /// Runs that are not valid are carried out again to be kept, but not more than so many.
 const KEPT_MAX: usize = 20;
 
@@ -41,8 +43,8 @@ pub(crate) struct Options {
     /// A scenario name or a schedule file. Default: a schedule generated from each seed.
     #[arg(long, value_name = "NAME|FILE")]
     scenario: Option<String>,
-    /// Generates schedules for placed queues on five to seven nodes.
-    #[arg(long, conflicts_with_all = ["scenario", "load"])]
+    /// Generates schedules for placed queues on five to seven nodes. With a scenario `degraded-*`, places its queues.
+    #[arg(long, conflicts_with = "load")]
     placements: bool,
     /// Generates schedules for moves of queues between placements.
     #[arg(long, conflicts_with_all = ["scenario", "load", "placements"])]
@@ -139,11 +141,15 @@ fn orders(options: &Options) -> Result<Box<dyn Iterator<Item = Result<RunSpec>> 
             to: Some(seed.saturating_add(1)),
         }),
     };
-    let scenario = match (scenario, options.load) {
+    let mut scenario = match (scenario, options.load) {
         (Some(schedule), Some(load)) => Some(schedules::with_load(schedule, millis(load))?),
         (scenario, _) => scenario,
     };
-    if let Some(schedule) = &scenario {
+    if let Some(schedule) = &mut scenario {
+        if options.placements {
+            let parameters = &mut schedule.workload.parameters;
+            parameters.insert(probes::PARTITIONS.to_owned(), PARTITIONS);
+        }
         schedules::fits(schedule, Layer::Simulation)?;
     }
     let load_ms = millis(options.load.unwrap_or(LOAD));
@@ -202,6 +208,8 @@ impl Batch {
         self.virtual_ms += summary.as_ref().map_or(0, |summary| summary.virtual_ms);
         if let Some(output_stream) = self.output_stream {
             output_stream.say(line(&order.schedule, &summary, took));
+            let pauses = summary.iter().flat_map(|summary| pauses(&summary.results));
+            pauses.for_each(|line| output_stream.say(line));
         }
         let results = summary.map(|summary| summary.results);
         self.sum.add_result(&results);

@@ -129,6 +129,17 @@ pub(crate) fn problems(results: &Results) -> Vec<String> {
     lines
 }
 
+/// The longest pauses of confirms in a run with degraded resources; a line for each.
+pub(crate) fn pauses(results: &Results) -> impl Iterator<Item = String> {
+    let findings = results
+        .findings
+        .iter()
+        .filter(|finding| finding.invariant == "I43");
+    findings
+        .flat_map(|finding| finding.note.split(";\n"))
+        .map(|line| format!("  {line}"))
+}
+
 /// All promises of one run as a table, with what is wrong.
 pub(crate) fn findings(results: &Results) -> String {
     let mut text = String::new();
@@ -144,6 +155,9 @@ pub(crate) fn findings(results: &Results) -> String {
             finding.checked,
             finding.violations
         );
+    }
+    for line in pauses(results) {
+        let _ = writeln!(text, "{line}");
     }
     for problem in problems(results) {
         let _ = writeln!(text, "  ! {problem}");

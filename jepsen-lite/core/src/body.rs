@@ -6,6 +6,8 @@
 const LARGE_EVERY: u64 = 64;
 /// Keys with this bit have large bodies, all of them.
 const LARGE: u64 = 1 << 63;
+/// Large keys with this bit, and without the next, have bodies just below the broker's limit. Process `u32::MAX` has both.
+const LARGEST: u64 = 1 << 62;
 /// How large, in KiB: on either side of what a storage engine may treat apart.
 const LARGE_KIB: [u64; 4] = [100, 300, 700, 1_200];
 
@@ -15,21 +17,38 @@ pub fn large(key: u64) -> u64 {
     key | LARGE
 }
 
-/// The body of a key: mostly below a kilobyte, sometimes 40 KiB, so that both
-/// one-chunk and many-chunk values are stored.
+/// The key beside this one whose body has 15 MiB.
 #[must_use]
-pub fn of(key: u64) -> Vec<u8> {
+pub fn largest(key: u64) -> u64 {
+    key | LARGE | LARGEST
+}
+
+pub(crate) fn is_large(key: u64) -> bool {
+    key & LARGE != 0
+}
+
+/// The length of the filler: mostly below a kilobyte, sometimes 40 KiB, so that both
+/// one-chunk and many-chunk values are stored.
+pub(crate) fn len(key: u64) -> u64 {
     let drawn = scatter(key);
-    let len = if key & LARGE != 0 {
+    if key >> 61 == largest(0) >> 61 {
+        15 << 20
+    } else if is_large(key) {
         LARGE_KIB[(drawn % 4) as usize] * 1024
     } else if drawn.is_multiple_of(LARGE_EVERY) {
         40 * 1024
     } else {
         drawn % 1_000
-    };
-    let mut body = Vec::with_capacity(8 + usize::try_from(len).expect("small"));
-    body.extend(key.to_be_bytes());
-    body.extend((0..len).map(|place| (drawn >> (place % 8 * 8)).to_le_bytes()[0]));
+    }
+}
+
+/// The body of a key.
+#[must_use]
+pub fn of(key: u64) -> Vec<u8> {
+    let len = 8 + usize::try_from(len(key)).expect("small");
+    let mut body = scatter(key).to_le_bytes().repeat(len.div_ceil(8));
+    body.truncate(len);
+    body[..8].copy_from_slice(&key.to_be_bytes());
     body
 }
 

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::audit::Audit;
-use crate::check::{self, Ends, Violation, moves, placed};
+use crate::check::{self, Ends, Violation, degraded, moves, placed};
 use crate::cluster::Done;
 use crate::history::{Act, History, Mark, MessageId, Outcome, STALE_LEASE};
 use crate::resolve::resolve;
@@ -49,6 +49,9 @@ pub fn judge(run: &Run) -> Results {
         findings.extend(of_the_clients(run, &resolved.history));
         findings.extend(of_the_clocks(run, &history));
         seen.insert("resolved".to_owned(), resolved.applied + resolved.absent);
+    }
+    if run.schedule.workload.name == degraded::WORKLOAD {
+        findings.extend(of_degraded_parts(run, &mut seen));
     }
     for (name, invariant) in [("occurrences", "I27"), ("limited_grants", "I28")] {
         // The replay's finding is the first.
@@ -127,6 +130,27 @@ fn of_the_layer(run: &Run) -> Vec<Finding> {
             name,
             (counts.len() as u64, violations.collect()),
         ));
+    }
+    findings
+}
+
+/// I43, with the longest pauses as its note, and I44.
+fn of_degraded_parts(run: &Run, seen: &mut BTreeMap<String, u64>) -> Vec<Finding> {
+    let ((checked, late), pauses) = degraded::healthy_majority_confirms(run);
+    let mut findings = vec![Finding {
+        note: pauses.join(";\n"),
+        ..finding("I43", "a healthy majority confirms", checked, late)
+    }];
+    let (stalled, overloaded) = (
+        degraded::stalled_nodes_are_not_ready(run),
+        degraded::overload_leaves_a_node_ready(run),
+    );
+    for (name, evidence, checked) in [
+        ("a stalled node is not ready", "stalled_samples", stalled),
+        ("overload leaves a node ready", "overloaded_samples", overloaded),
+    ] {
+        seen.insert(evidence.to_owned(), checked.0);
+        findings.extend(if_checked("I44", name, checked));
     }
     findings
 }
@@ -697,6 +721,8 @@ fn thin(run: &Run, seen: &BTreeMap<String, u64>) -> Vec<String> {
         ("moves_done", evidence.moves_done),
         ("moves_undone", evidence.moves_undone),
         ("copies_restarted", evidence.copies_restarted),
+        ("stalled_samples", evidence.stalled_samples),
+        ("overloaded_samples", evidence.overloaded_samples),
     ];
     let mut notes = Vec::new();
     for (name, least) in wanted {

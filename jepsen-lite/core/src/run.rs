@@ -102,6 +102,11 @@ pub struct StatusSample {
     pub term: u64,
     /// How far it has applied its log.
     pub applied_index: u64,
+    /// It answered, and is ready.
+    pub ready: bool,
+    /// The kinds of its findings.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub findings: Vec<String>,
 }
 
 impl Run {

@@ -116,6 +116,8 @@ pub enum Fault {
     Pause,
     /// The process is limited to this percentage of one CPU. Undo: the limit is lifted.
     SlowCpu { percent: u8 },
+    /// The process is suspended again and again, for between half of `ms` and `ms`, and runs briefly in between. Undo: it runs.
+    Starve { ms: u64 },
     /// The targets are partitioned from the other nodes on the peer port. Clients reach all nodes. Undo: connected.
     Isolate,
     /// A one-way partition that blocks traffic from the other nodes to the targets. Undo: connected.
@@ -137,6 +139,13 @@ pub enum Fault {
     /// This percentage of the frames between each target and every other node is lost, which breaks the connection
     /// on a reliable transport. Undo: no loss.
     Lossy { percent: u8 },
+    /// Some of the traffic between each target and every other node takes between `delay_ms` and twice that longer. Without
+    /// a delay it is dropped, which stops its connection. Undo: it passes.
+    Filter { traffic: Traffic, delay_ms: Option<u64> },
+    /// The target's name server answers after this long. Undo: at once.
+    SlowNames { ms: u64 },
+    /// The target's log goes to a pipe of 4 KiB, whose reader pauses this long before each read. Undo: it reads on.
+    SlowLogReader { ms: u64 },
     /// Stale names: a new connection to a target's peer address reaches the next target. It needs two targets or more.
     /// Undo: the names are right.
     SwapAddresses,
@@ -153,8 +162,10 @@ pub enum Fault {
     WriteError,
     /// The next `count` syncs fail, and their data never becomes durable. Undo as with `DiskFull`.
     SyncError { count: u64 },
-    /// Every sync takes this much longer. Undo: normal speed.
+    /// Every sync takes this much longer. Undo: normal speed, also for those in progress.
     SlowSync { ms: u64 },
+    /// The same for every read at an offset of a data file.
+    SlowRead { ms: u64 },
     /// The node is killed, and this many bits of its data files are flipped. Undo: if it does not start, it is
     /// wiped and added as a new node.
     BitFlip { bits: u64 },
@@ -185,6 +196,20 @@ pub enum Fault {
     PauseWorkers,
     /// Workers nack everything. Undo: normal behaviour.
     NackStorm,
+}
+
+/// A part of a node's traffic with its peers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Traffic {
+    /// Its writes above 1,400 bytes, as with a wrong MTU.
+    LargeOut,
+    /// Such writes to it.
+    LargeIn,
+    /// What it sends to the peer ports of the others, on the connections that it opens.
+    PortOut,
+    /// What the others send to its peer port.
+    PortIn,
 }
 
 /// A procedure of `docs/operations.md` or `docs/upgrading.md`.
@@ -257,6 +282,7 @@ impl Fault {
             Self::Restart,
             Self::Pause,
             Self::SlowCpu { percent: 10 },
+            Self::Starve { ms: 400 },
             Self::Isolate,
             Self::Deaf,
             Self::Mute,
@@ -269,6 +295,12 @@ impl Fault {
                 bytes_per_second: 10_000,
             },
             Self::Lossy { percent: 10 },
+            Self::Filter {
+                traffic: Traffic::LargeOut,
+                delay_ms: None,
+            },
+            Self::SlowNames { ms: 1_000 },
+            Self::SlowLogReader { ms: 1_000 },
             Self::SwapAddresses,
             Self::ClockJump { ms: 1_000 },
             Self::ClockDrift { per_mille: 100 },
@@ -277,6 +309,7 @@ impl Fault {
             Self::WriteError,
             Self::SyncError { count: 1 },
             Self::SlowSync { ms: 50 },
+            Self::SlowRead { ms: 50 },
             Self::BitFlip { bits: 1 },
             Self::Truncate { bytes: 1_000 },
             Self::Rollback,
@@ -355,6 +388,10 @@ pub struct Evidence {
     pub moves_undone: u64,
     /// Copies of a move that followed an unfinished one.
     pub copies_restarted: u64,
+    /// Status samples that were taken when clients had made no progress for 10 s.
+    pub stalled_samples: u64,
+    /// Status samples that were taken under overload.
+    pub overloaded_samples: u64,
     /// The maximum percentage of operations with an unknown outcome; 0 means 30.
     pub unknown_percent_max: u64,
 }

@@ -33,6 +33,7 @@ pub(crate) enum Slot {
     SyncDelayMs = 4,
     QuotaBytes = 5,
     SizeBytes = 6,
+    ReadDelayMs = 7,
     Writes = 16,
     WrittenBytes = 17,
     Syncs = 18,
@@ -41,6 +42,8 @@ pub(crate) enum Slot {
     Faults = 21,
     GrownBytes = 22,
     JournalBytes = 23,
+    SlowReads = 24,
+    SlowSyncs = 25,
 }
 
 /// How often a fault strikes.
@@ -84,6 +87,10 @@ pub struct Counters {
     pub grown_bytes: i64,
     /// Bytes written to the undo journal.
     pub journal_bytes: u64,
+    /// Reads whose delay has begun.
+    pub slow_reads: u64,
+    /// Syncs whose delay has begun.
+    pub slow_syncs: u64,
 }
 
 /// The switches and counters of one disk. All switches start off.
@@ -136,7 +143,15 @@ impl Control {
         self.store(Slot::SyncLies, fault.count())
     }
 
-    /// Every sync takes this much longer.
+    /// Every `pread` takes this much longer. A change also applies to those in progress.
+    pub fn set_read_delay(&self, delay: Duration) -> io::Result<()> {
+        self.store(
+            Slot::ReadDelayMs,
+            u64::try_from(delay.as_millis()).unwrap_or(u64::MAX),
+        )
+    }
+
+    /// Every sync takes this much longer. A change also applies to those in progress.
     pub fn set_sync_delay(&self, delay: Duration) -> io::Result<()> {
         self.store(
             Slot::SyncDelayMs,
@@ -159,7 +174,7 @@ impl Control {
     /// Switches everything off.
     pub fn heal(&self) -> io::Result<()> {
         self.file
-            .write_all_at(&[0; (Slot::SizeBytes as usize + 1) * 8], 0)
+            .write_all_at(&[0; (Slot::ReadDelayMs as usize + 1) * 8], 0)
     }
 
     /// The counters now.
@@ -173,6 +188,8 @@ impl Control {
             faults: self.load(Slot::Faults)?,
             grown_bytes: self.load(Slot::GrownBytes)?.cast_signed(),
             journal_bytes: self.load(Slot::JournalBytes)?,
+            slow_reads: self.load(Slot::SlowReads)?,
+            slow_syncs: self.load(Slot::SlowSyncs)?,
         })
     }
 

@@ -10,7 +10,7 @@
 //! durable part and a subset of the 4 KiB pages written since. The seed and the [`Variant`] select the subset.
 //!
 //! At run time, a [`Control`] makes writes fail with a full disk or an I/O error, and makes syncs fail, run slowly
-//! or report false success. It can also make the file system appear small.
+//! or report false success. It can also delay reads, and make the file system appear small.
 //!
 //! # Loading the shim
 //!

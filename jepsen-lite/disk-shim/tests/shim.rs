@@ -129,6 +129,7 @@ fn role() {
         "cut" => create("f").set_len(10).unwrap(),
         "truncate by open" => drop(File::create("f").unwrap()),
         "sync" => create("f").sync_data().unwrap(),
+        "read" => create("f").read_exact_at(&mut page(0), 0).unwrap(),
         "write only" => {
             let file = OpenOptions::new().write(true).open("f").unwrap();
             file.write_all_at(&page(9), 2 * PAGE as u64).unwrap();
@@ -567,6 +568,21 @@ fn a_slow_sync_is_slow() {
     let start = Instant::now();
     bench.run("sync");
     assert!(start.elapsed() >= Duration::from_millis(300));
+}
+
+#[test]
+fn a_stuck_read_ends_with_its_delay() {
+    let bench = Bench::new();
+    bench.run("base");
+    let control = bench.disk.control().unwrap();
+    control.set_read_delay(Duration::MAX).unwrap();
+    let mut child = bench.command("read").spawn().unwrap();
+    while control.counters().unwrap().slow_reads == 0 {
+        assert_eq!(child.try_wait().unwrap(), None, "the read was not delayed");
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    control.heal().unwrap();
+    assert!(child.wait().unwrap().success());
 }
 
 #[test]

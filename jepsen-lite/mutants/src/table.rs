@@ -63,6 +63,7 @@ const PROPERTIES: Hunt = tests(LOGS);
 const STORE: Hunt = tests(POWER_CUTS);
 const PLACEMENTS: Hunt = simulation("placements", 20, 240);
 const MOVES: Hunt = simulation("queue-moves-at-steps", 20, 240);
+const DEGRADED: Hunt = simulation("degraded-quick", 3, 240);
 
 const fn tests(scenario: &'static str) -> Hunt {
     Hunt {
@@ -430,6 +431,24 @@ pub const MUTANTS: &[Mutant] = &[
         does: "keeps what the target of a move has of an earlier copy",
         breaks: &["I40"],
         hunts: &[MOVES],
+    },
+    Mutant {
+        name: "leader-never-gives-way",
+        does: "keeps a leader that cannot commit, as long as its heartbeats pass",
+        breaks: &["I43"],
+        hunts: &[DEGRADED],
+    },
+    Mutant {
+        name: "transfer-restarted",
+        does: "gives up a transfer after a fixed time, although its bytes move",
+        breaks: &["I43"],
+        hunts: &[simulation("degraded-large-messages", 3, 240)],
+    },
+    Mutant {
+        name: "stalled-node-is-ready",
+        does: "reports a node as ready whose commands do not commit",
+        breaks: &["I44"],
+        hunts: &[DEGRADED],
     },
 ];
 

@@ -10,6 +10,7 @@ use anyhow::{Context, Result, bail, ensure};
 use serde::Serialize;
 
 use crate::process;
+use crate::services::IN_NAMESPACES;
 use crate::wrong_clock::{Clock, FILE_VARIABLE, WrongClock};
 
 /// Least room for a run, in bytes: data, copies and logs of nine nodes.
@@ -52,11 +53,7 @@ pub fn examine(folder: &Path) -> Vec<Ability> {
             answer("docker", &["info", "--format", "{{.ServerVersion}}"]),
         ),
         look("compose", "layer c", compose()),
-        look(
-            "user namespaces",
-            "nothing yet: a disk of limited size without root",
-            namespaces(),
-        ),
+        look("namespaces, ip and mount", "slow-names", namespaces()),
         look(
             "a packet filter",
             "one-way and lossy links of layer c",
@@ -156,7 +153,7 @@ fn compose() -> Result<String> {
 }
 
 fn namespaces() -> Result<String> {
-    answer("unshare", &["--user", "--map-root-user", "--mount", "id", "-u"])?;
+    answer("sh", &["-c", IN_NAMESPACES, "sh", "true"])?;
     Ok("can be made".to_owned())
 }
 

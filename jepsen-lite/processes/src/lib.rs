@@ -12,6 +12,7 @@
 //! | [`proxy`] | a TCP proxy that injects faults |
 //! | [`link`] | one direction of traffic between two hosts |
 //! | [`disks`] | disks that lose unsynced writes, fail or fill up |
+//! | [`services`] | a log reader and a name server that can be slow |
 //! | [`damage`] | corrupts the files of a stopped node |
 //! | [`wrong_clock`] | clock jumps and drift |
 //! | [`process`] | process statistics from the kernel |
@@ -31,4 +32,5 @@ pub mod network;
 pub mod process;
 pub mod proxy;
 pub mod samples;
+pub mod services;
 pub mod wrong_clock;

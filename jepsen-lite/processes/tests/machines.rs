@@ -39,6 +39,7 @@ fn plan(folder: &Path, nodes: usize) -> Plan {
         binary: None,
         old_binary: None,
         amqp: false,
+        faults: Vec::new(),
     }
 }
 
@@ -329,10 +330,12 @@ async fn scenarios_take_their_course() -> Result<()> {
         let began = std::time::Instant::now();
         let started = Plan {
             settings: schedule.settings.clone(),
+            amqp: jepsen_lite_workload::uses_amqp(&schedule.workload),
+            faults: schedule.steps.iter().map(|step| step.fault.clone()).collect(),
             ..plan(folder.path(), schedule.nodes)
         };
         let mut machines = Machines::start(&started).await?;
-        let access = Access::tcp(machines.endpoints());
+        let access = Access::tcp(machines.endpoints()).with_amqp(machines.amqp_endpoints());
         let mut run = Box::pin(trial::conduct(&schedule, &mut machines, &access)).await?;
         machines.complete(&mut run).await?;
         let results = judge(&run);

@@ -51,6 +51,8 @@ pub(crate) fn promise(invariant: &str) -> Option<&'static str> {
         "I38" => "A stale name changes no member's address.",
         "I39" => "Every command and every wait of a runbook ends.",
         "I40" => "A move of queues loses, doubles and reorders nothing, and finishes or is undone.",
+        "I43" => "A healthy majority confirms within 5 s, plus the time that the bytes need.",
+        "I44" => "A node whose clients make no progress is not ready, and overload leaves a node ready.",
         _ => return None,
     })
 }
@@ -127,6 +129,14 @@ pub(crate) fn fault(fault: &Fault, nodes: &[usize]) -> String {
         Fault::SyncError { count: 1 } => format!("the next sync of the disk of {who} failed"),
         Fault::SyncError { count } => format!("the next {count} syncs of the disk of {who} failed"),
         Fault::SlowSync { ms } => format!("every sync of the disk of {who} took {ms} ms longer"),
+        Fault::SlowRead { ms } => format!("every read of the disk of {who} took {ms} ms longer"),
+        Fault::SlowNames { ms } => format!("every name look-up of {who} took {ms} ms"),
+        Fault::SlowLogReader { ms } => format!("the log of {who} was read every {ms} ms"),
+        Fault::Starve { ms } => format!("{who} stood still again and again, for up to {ms} ms"),
+        Fault::Filter { traffic, delay_ms } => {
+            let fate = delay_ms.map_or("dropped".to_owned(), |ms| format!("delayed by {ms} ms or more"));
+            format!("the traffic {traffic:?} of {who} was {fate}")
+        }
         Fault::BitFlip { bits } => format!("{who} {was} killed, and {bits} bits of {its} data flipped"),
         Fault::Truncate { bytes } => {
             format!(
@@ -161,7 +171,7 @@ pub(crate) fn kind(fault: &Fault) -> String {
         Fault::CrashAtSteps { .. } => "series of power losses",
         Fault::Restart => "rolling restart",
         Fault::Pause => "frozen process",
-        Fault::SlowCpu { .. } => "starved processor",
+        Fault::SlowCpu { .. } | Fault::Starve { .. } => "starved processor",
         Fault::Isolate | Fault::Shatter | Fault::Ring => "network partition",
         Fault::Deaf | Fault::Mute => "one-way network cut",
         Fault::CutClients => "cut between clients and nodes",
@@ -175,7 +185,10 @@ pub(crate) fn kind(fault: &Fault) -> String {
         Fault::DiskFull => "full disk",
         Fault::WriteError => "failing disk",
         Fault::SyncError { .. } => "failing sync",
-        Fault::SlowSync { .. } => "slow disk",
+        Fault::SlowSync { .. } | Fault::SlowRead { .. } => "slow disk",
+        Fault::SlowNames { .. } => "slow name server",
+        Fault::SlowLogReader { .. } => "slow log reader",
+        Fault::Filter { .. } => "half-broken link",
         Fault::BitFlip { .. } => "flip of bits on disk",
         Fault::Truncate { .. } => "truncated log",
         Fault::Rollback => "disk set back to an older copy",

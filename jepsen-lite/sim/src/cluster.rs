@@ -13,13 +13,13 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use jepsen_lite_core::cluster::{Cluster, Done};
 use jepsen_lite_core::control::NodeControl as _;
-use jepsen_lite_core::schedule::Fault;
+use jepsen_lite_core::schedule::{Fault, Traffic};
 use quorate_client::Client;
 use quorate_raft::simulation::{Region, Unflushed};
 use quorate_raft::{Role, Status};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::net::rule::{Counters, Rule, What};
+use crate::net::rule::{Chunks, Counters, Rule, What};
 use crate::net::{Host, Network, Plane};
 use crate::rng::Rng;
 use crate::world::{Orders, PEOPLE, Place, World};
@@ -310,6 +310,20 @@ impl SimCluster {
                 let what = What::Lossy { percent: *percent };
                 self.impose(self.links_of(nodes).await, peers, what)
             }
+            &Fault::Filter { traffic, delay_ms } => {
+                let (chunks, outward) = match traffic {
+                    Traffic::LargeOut => (Chunks::Large, true),
+                    Traffic::LargeIn => (Chunks::Large, false),
+                    Traffic::PortOut => (Chunks::Dialled, true),
+                    Traffic::PortIn => (Chunks::Dialled, false),
+                };
+                let mut directions = BTreeSet::new();
+                for &node in nodes {
+                    directions.extend(self.directions(&[node], outward, !outward).await);
+                }
+                let us = delay_ms.map(|ms| ms * 1_000);
+                self.impose(directions, peers, What::Filter { chunks, us })
+            }
             Fault::SwapAddresses => {
                 let hosts = self.hosts().await;
                 let pairs = nodes.iter().zip(nodes.iter().cycle().skip(1));
@@ -541,10 +555,11 @@ impl SimCluster {
                     count(&mut counted, "ended", crashes.await);
                 }
             }
-            Fault::Pause | Fault::SlowCpu { .. } => {
+            Fault::Pause | Fault::SlowCpu { .. } | Fault::Starve { .. } => {
                 self.each(&nodes, |world, node| {
                     world.place(node).paused = false;
                     world.place(node).percent = None;
+                    world.place(node).starved = None;
                 })
                 .await;
             }
@@ -769,6 +784,12 @@ impl Cluster for SimCluster {
                 })
                 .await;
             }
+            &Fault::Starve { ms } => {
+                self.each(nodes, move |world, node| {
+                    world.place(node).starved = Some((ms, Rng::stream(seed, &format!("pauses {node}"))));
+                })
+                .await;
+            }
             Fault::ClockJump { ms } => {
                 let ms = *ms;
                 self.each(nodes, move |world, node| {
@@ -866,7 +887,13 @@ impl Cluster for SimCluster {
                     count(&mut counted, "removed", 1);
                 }
             }
-            Fault::Upgrade | Fault::KillWorkers | Fault::PauseWorkers | Fault::NackStorm => {
+            Fault::Upgrade
+            | Fault::SlowRead { .. }
+            | Fault::SlowNames { .. }
+            | Fault::SlowLogReader { .. }
+            | Fault::KillWorkers
+            | Fault::PauseWorkers
+            | Fault::NackStorm => {
                 return Ok((
                     Done::Skipped(format!("the simulator knows no {}", fault.name())),
                     counted,

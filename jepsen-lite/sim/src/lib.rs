@@ -20,6 +20,7 @@
 mod audit;
 pub mod cluster;
 pub mod fleet;
+mod flushes;
 mod gateway;
 pub mod machine;
 pub mod net;

@@ -2,16 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_node::environment::{Disk, ShardDisks, run_disk};
+use quorate_node::environment::{Disk, ShardDisks};
 use tokio::task::AbortHandle;
 
 use crate::audit::Entry;
-
-/// Draws the duration of each flush of a disk.
-pub(crate) type Latency = Box<dyn FnMut() -> Duration + Send>;
+use crate::flushes::Flushes;
 
 /// The replicas on one machine, by the name of their directory. They outlive its programs. Clones share them.
 #[derive(Clone, Debug, Default)]
@@ -27,7 +24,7 @@ struct Directories {
 /// The access of one program to its machine's replicas.
 pub(crate) struct Opened {
     replicas: Replicas,
-    latency: Box<dyn Fn(&str) -> Latency + Send + Sync>,
+    flushes: Box<dyn Fn(&str) -> Flushes + Send + Sync>,
     tasks: Mutex<BTreeMap<String, AbortHandle>>,
 }
 
@@ -46,10 +43,10 @@ pub(crate) struct ShardLog {
 }
 
 impl Replicas {
-    pub(crate) fn open(&self, latency: impl Fn(&str) -> Latency + Send + Sync + 'static) -> Opened {
+    pub(crate) fn open(&self, flushes: impl Fn(&str) -> Flushes + Send + Sync + 'static) -> Opened {
         Opened {
             replicas: self.clone(),
-            latency: Box::new(latency),
+            flushes: Box::new(flushes),
             tasks: Mutex::default(),
         }
     }
@@ -102,7 +99,7 @@ impl ShardDisks for Opened {
             directories.changes.push((shard_of(name), None));
         }
         let disk = directories.disks.entry(name.to_owned()).or_default().clone();
-        let start = || tokio::spawn(run_disk(disk.clone(), (self.latency)(name))).abort_handle();
+        let start = || tokio::spawn((self.flushes)(name).run(disk.clone())).abort_handle();
         self.tasks.lock().entry(name.to_owned()).or_insert_with(start);
         disk
     }

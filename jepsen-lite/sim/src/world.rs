@@ -11,21 +11,22 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_node::Broker;
 use quorate_node::types::MachineVersion;
 use quorate_raft::Recovery;
-use quorate_raft::simulation::{Disk, Unflushed, run_disk};
+use quorate_raft::simulation::{Disk, Unflushed};
 use tokio::sync::oneshot;
 
+use crate::flushes::Flushes;
 use crate::machine::{Clock, Machine, TICK_US};
 use crate::net::{Host, Network, Plane};
 use crate::program::{Program, Wire};
 use crate::rng::Rng;
-use crate::shards::{Latency, Replicas};
+use crate::shards::Replicas;
 use crate::trace::{Trace, note_running};
 use crate::watch::Watch;
 
@@ -34,6 +35,9 @@ pub const PEOPLE: Host = Host(1_000);
 
 /// A strobing clock changes sides after so many ticks.
 const STROBE_TICKS: u64 = 150;
+
+/// A starved program runs for so many ticks between its pauses.
+const STARVED_TICKS: u64 = 20;
 
 /// Crashes at steps leave at most this many nodes down at once, unless one takes all.
 const STEP_CRASHES_MAX: usize = 2;
@@ -94,6 +98,10 @@ pub struct Place {
     pub paused: bool,
     /// It gets so many per cent of its time only.
     pub percent: Option<u8>,
+    /// It pauses again and again, for up to so many milliseconds, as this generator draws them.
+    pub starved: Option<(u64, Rng)>,
+    /// The tick in which the last of those pauses ends.
+    runs_at: u64,
     /// Ticks in which its program did not run though it was there.
     pub missed: u64,
     /// Every sync takes so much longer, in milliseconds.
@@ -224,6 +232,8 @@ impl World {
             strobed: false,
             paused: false,
             percent: None,
+            starved: None,
+            runs_at: 0,
             missed: 0,
             sync_delay_ms: Arc::default(),
             slow_syncs: Arc::default(),
@@ -269,11 +279,12 @@ impl World {
         let program = Program::default();
         let (seed, lives) = (self.settings.seed, place.lives);
         let (delay_ms, slow_syncs) = (Arc::clone(&place.sync_delay_ms), Arc::clone(&place.slow_syncs));
-        let latency_of = move |name: &str| -> Latency {
-            let rng = Rng::stream(seed, &format!("disk {number} {lives}{name}"));
-            Box::new(latency(rng, Arc::clone(&delay_ms), Arc::clone(&slow_syncs)))
+        let flushes_of = move |name: &str| Flushes {
+            rng: Rng::stream(seed, &format!("disk {number} {lives}{name}")),
+            delay_ms: Arc::clone(&delay_ms),
+            slow_syncs: Arc::clone(&slow_syncs),
         };
-        let latency = latency_of("");
+        let flushes = flushes_of("");
         let config = quorate_node::Config {
             name: format!("n{}", number + 1),
             peer_listen: place.peer_address,
@@ -287,12 +298,12 @@ impl World {
                 host: place.host,
             }),
             disk: Some(place.disk.clone()),
-            shard_disks: Some(Arc::new(place.replicas.open(latency_of))),
+            shard_disks: Some(Arc::new(place.replicas.open(flushes_of))),
             ..self.settings.node.clone()
         };
         let machine = Machine::start(place.clock);
         let runtime = machine.runtime();
-        runtime.spawn(run_disk(place.disk.clone(), latency));
+        runtime.spawn(flushes.run(place.disk.clone()));
         let has_gateway = self.settings.has_gateway;
         runtime.spawn(
             program
@@ -513,7 +524,12 @@ impl Place {
         let slow = self
             .percent
             .is_some_and(|percent| (tick / 10) % 10 >= u64::from(percent).div_ceil(10));
-        if self.paused || slow {
+        if let Some((ms, rng)) = &mut self.starved
+            && tick >= self.runs_at + STARVED_TICKS
+        {
+            self.runs_at = tick + rng.between(*ms / 2, *ms);
+        }
+        if self.paused || slow || self.starved.is_some() && tick < self.runs_at {
             self.missed += 1;
         } else {
             machine.run(self.clock);
@@ -528,22 +544,4 @@ pub(crate) fn reach(disk: &Disk) -> u64 {
         let purged = log.purged.map(|(index, _)| index);
         last.max(purged).unwrap_or(0)
     })
-}
-
-/// How long a flush takes: a millisecond or two, now and then much longer.
-fn latency(
-    mut rng: Rng,
-    delay_ms: Arc<AtomicU64>,
-    slow_syncs: Arc<AtomicU64>,
-) -> impl FnMut() -> Duration + Send + 'static {
-    move || {
-        let usual = match rng.below(100) {
-            0 => rng.between(10_000, 40_000),
-            1..=9 => rng.between(2_000, 6_000),
-            _ => rng.between(300, 2_000),
-        };
-        let delay = delay_ms.load(Ordering::Relaxed);
-        slow_syncs.fetch_add(u64::from(delay > 0), Ordering::Relaxed);
-        Duration::from_micros(usual) + Duration::from_millis(delay)
-    }
 }

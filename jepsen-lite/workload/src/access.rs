@@ -124,6 +124,16 @@ impl Access {
         &self.gateway_endpoints
     }
 
+    /// Whose AMQP and gateway clients know only this node. None if there is no such node.
+    pub(crate) fn on_node(&self, node: usize) -> Option<Self> {
+        let only = |endpoints: &[String]| Vec::from_iter(endpoints.get(node).cloned());
+        (node < self.endpoints.len()).then(|| Self {
+            amqp_endpoints: only(&self.amqp_endpoints),
+            gateway_endpoints: only(&self.gateway_endpoints),
+            ..self.clone()
+        })
+    }
+
     /// A connection that breaks when this process is killed.
     pub(crate) async fn dial(&self, address: &str) -> io::Result<KillableStream> {
         hang((self.dial)(address.to_owned()), Arc::clone(&self.kill_switch)).await

@@ -80,6 +80,9 @@ impl Layer {
             Self::Simulation => !matches!(
                 fault,
                 Fault::Upgrade
+                    | Fault::SlowRead { .. }
+                    | Fault::SlowNames { .. }
+                    | Fault::SlowLogReader { .. }
                     | Fault::Runbook(
                         Runbook::Upgrade
                             | Runbook::RollBack
@@ -95,6 +98,8 @@ impl Layer {
             Self::Processes => !matches!(
                 fault,
                 Fault::CrashAtSteps { .. }
+                    | Fault::Filter { .. }
+                    | Fault::Starve { .. }
                     | Fault::Runbook(
                         Runbook::ChangeAddress
                             | Runbook::ChangeAllAddresses

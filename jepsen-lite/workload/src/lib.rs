@@ -35,6 +35,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use anyhow::{Result, bail};
+use jepsen_lite_core::check::degraded;
+use jepsen_lite_core::schedule;
 
 pub mod access;
 pub mod amqp;
@@ -61,6 +63,7 @@ pub mod operator;
 mod parameters;
 pub mod participant;
 pub mod placed;
+pub mod probes;
 pub mod protocol;
 pub mod queue;
 pub mod rate_limits;
@@ -95,6 +98,12 @@ pub const NAMES: [&str; 13] = [
     "rate-limits",
 ];
 
+/// Whether the nodes must serve AMQP for this workload.
+#[must_use]
+pub fn uses_amqp(workload: &schedule::Workload) -> bool {
+    workload.name == QUEUE_THROUGH_AMQP || workload.name == degraded::WORKLOAD && !gateway::is_used(workload)
+}
+
 /// The workload of this name, with the parameters of a schedule.
 ///
 /// # Errors
@@ -118,6 +127,7 @@ pub fn by_name(name: &str, parameters: &BTreeMap<String, u64>) -> Result<Arc<dyn
         "rate-limits" => Arc::new(rate_limits::RateLimits::with_parameters(parameters)?),
         moves::NAME => Arc::new(moves::Moves::with_parameters(parameters)?),
         placed::NAME => Arc::new(placed::Placed::with_parameters(parameters)?),
+        degraded::WORKLOAD => Arc::new(probes::Probes::with_parameters(parameters)?),
         _ => bail!("there is no workload {name}; there are {}", NAMES.join(", ")),
     })
 }

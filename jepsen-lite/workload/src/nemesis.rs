@@ -497,6 +497,7 @@ fn needs_process(fault: &Fault) -> bool {
             | Fault::Restart
             | Fault::Pause
             | Fault::SlowCpu { .. }
+            | Fault::Starve { .. }
             | Fault::Transfer
             | Fault::Snapshot
             | Fault::Upgrade
@@ -523,7 +524,12 @@ fn damages(fault: &Fault) -> bool {
 /// In which order what is left is undone.
 fn undo_rank(fault: &Fault) -> u8 {
     match fault {
-        Fault::Pause | Fault::SlowCpu { .. } | Fault::PauseWorkers | Fault::NackStorm => 0,
+        Fault::Pause
+        | Fault::SlowCpu { .. }
+        | Fault::Starve { .. }
+        | Fault::SlowLogReader { .. }
+        | Fault::PauseWorkers
+        | Fault::NackStorm => 0,
         Fault::Isolate
         | Fault::Deaf
         | Fault::Mute
@@ -533,9 +539,15 @@ fn undo_rank(fault: &Fault) -> u8 {
         | Fault::Delay { .. }
         | Fault::Throttle { .. }
         | Fault::Lossy { .. }
+        | Fault::Filter { .. }
+        | Fault::SlowNames { .. }
         | Fault::SwapAddresses => 1,
         Fault::ClockJump { .. } | Fault::ClockDrift { .. } | Fault::ClockStrobe { .. } => 2,
-        Fault::DiskFull | Fault::WriteError | Fault::SyncError { .. } | Fault::SlowSync { .. } => 3,
+        Fault::DiskFull
+        | Fault::WriteError
+        | Fault::SyncError { .. }
+        | Fault::SlowSync { .. }
+        | Fault::SlowRead { .. } => 3,
         Fault::Kill | Fault::Stop | Fault::PowerLoss | Fault::CrashAtSteps { .. } | Fault::Upgrade => 4,
         Fault::BitFlip { .. } | Fault::Truncate { .. } | Fault::Rollback | Fault::Wipe => 5,
         Fault::Grow | Fault::Shrink => 6,

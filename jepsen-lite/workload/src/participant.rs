@@ -7,6 +7,7 @@ use std::time::Duration;
 use jepsen_lite_core::history::{MessageId, Outcome, Place, Publish, Receive, Record, Settle, SettleKind};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 use crate::access::Access;
@@ -14,7 +15,7 @@ use crate::crew::{Post, Side, Signals};
 use crate::letter::{Letter, millis};
 use crate::native::Native;
 use crate::operator::Operator;
-use crate::protocol::{Answer, Leased, Placed, Protocol, Settlement, Transacting};
+use crate::protocol::{Answer, Leased, Placed, Protocol, Publishing as _, Settlement, Transacting};
 use crate::recorder::{Pending, Recorder};
 
 /// How long a call of one in no crew may take.
@@ -120,6 +121,12 @@ impl Participant {
         P::connect(&self.access, self.post.timeout)
     }
 
+    /// The same participant, on [one node](Access::on_node).
+    pub(crate) fn on_node(self, node: usize) -> Option<Self> {
+        let access = self.access.on_node(node)?;
+        Some(Self { access, ..self })
+    }
+
     /// The native API, with so little patience for one attempt that requests are sent again while the first is
     /// under way.
     pub(crate) fn connect_hastily(&self, attempt: Duration) -> Native {
@@ -192,6 +199,26 @@ impl Participant {
         let answer = protocol.publish(queue, letters).await;
         published(asked, &answer);
         answer
+    }
+
+    /// Publishes numbered letters at a steady rate until it is time to end, without waiting for their confirms.
+    pub(crate) async fn stream<P: Protocol>(
+        &self,
+        protocol: &P,
+        queue: &str,
+        window: usize,
+        pause: Duration,
+        letter: impl Fn(u32) -> Letter,
+    ) {
+        let (publisher, mut confirms) = (protocol.publisher(queue, window), JoinSet::new());
+        for letter in (0..).map(letter).take_while(|_| self.is_running()) {
+            let asked = self.publishing(queue, false, std::slice::from_ref(&letter));
+            let confirm = publisher.send(&letter).await;
+            confirms.spawn(async move { published(asked, &confirm.await.map(|placed| vec![placed])) });
+            self.rest(pause).await;
+        }
+        publisher.close().await;
+        confirms.join_all().await;
     }
 
     /// Notes that letters are about to be published as one.

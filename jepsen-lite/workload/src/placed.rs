@@ -35,7 +35,7 @@ use crate::native::Native;
 use crate::operator::once_upgraded;
 use crate::parameters::Parameters;
 use crate::participant::{Participant, published};
-use crate::protocol::{Answer, Consuming, Leased, Protocol, Publishing, Settlement};
+use crate::protocol::{Answer, Consuming, Leased, Protocol, Settlement};
 use crate::queue::{self, Queue};
 use crate::recorder::Recorder;
 use crate::workload::Workload;
@@ -207,8 +207,7 @@ impl Placed {
                 for shard in listed.shards().filter(|shard| shard.placement == NAME) {
                     let nodes = nodes_of(shard);
                     if seen.insert(shard.id, nodes.clone()).as_ref() != Some(&nodes) {
-                        me.recorder()
-                            .mark(Mark::SHARD, format!("{} on nodes {nodes}", shard.id), None);
+                        mark(&me, shard);
                     }
                 }
                 me.rest(PAUSE).await;
@@ -405,16 +404,14 @@ async fn churn(client: &Client) {
 
 /// Publishes at a steady rate, to all partitions, and does not wait for one that is unavailable.
 async fn publish<P: Protocol>(me: Participant, protocol: P, queue: &str) {
-    let (publisher, mut confirms) = (protocol.publisher(queue, 256), JoinSet::new());
-    for key in (0..).map(|count| me.key(count)).take_while(|_| me.is_running()) {
-        let letter = Letter::new(key).dedup_id(key.to_string());
-        let asked = me.publishing(queue, false, std::slice::from_ref(&letter));
-        let confirm = publisher.send(&letter).await;
-        confirms.spawn(async move { published(asked, &confirm.await.map(|placed| vec![placed])) });
-        me.rest(PUBLISH_PAUSE).await;
-    }
-    publisher.close().await;
-    confirms.join_all().await;
+    let letter = |count| Letter::new(me.key(count)).dedup_id(me.key(count).to_string());
+    me.stream(&protocol, queue, 256, PUBLISH_PAUSE, letter).await;
+}
+
+/// Records where a shard's replicas are.
+pub(crate) fn mark(me: &Participant, shard: &Shard) {
+    let detail = format!("{} on nodes {}", shard.id, nodes_of(shard));
+    me.recorder().mark(Mark::SHARD, detail, None);
 }
 
 /// The nodes of a shard's replicas, numbered from 0 as in a schedule.

@@ -3,7 +3,7 @@
 //! The files of `jepsen-lite/scenarios` are embedded in the program, so a name means the same schedule everywhere.
 
 use anyhow::{Context as _, Result};
-use jepsen_lite_core::schedule::Schedule;
+use jepsen_lite_core::schedule::{Fault, Schedule};
 
 use crate::gateway;
 use crate::generate::Layer;
@@ -96,6 +96,19 @@ scenarios! {
     "runbook-hung-consumer",
     "runbook-upgrade",
     "runbook-finish-upgrade",
+    "degraded-quick",
+    "degraded-bandwidth",
+    "degraded-large-messages",
+    "degraded-packet-size",
+    "degraded-one-way",
+    "degraded-ports",
+    "degraded-flushes",
+    "degraded-cpu",
+    "degraded-overload",
+    "degraded-five-nodes",
+    "degraded-reads",
+    "degraded-names",
+    "degraded-log-reader",
     "chaos",
 }
 
@@ -104,13 +117,23 @@ pub fn names() -> impl Iterator<Item = &'static str> {
     FILES.iter().map(|(name, _)| *name)
 }
 
-/// The names of those that need neither the simulator's [gateway] nor a fault that only it knows.
+/// The names of those that need neither the simulator's [gateway] nor a fault that only it knows, nor a name server.
 pub fn names_on_processes() -> impl Iterator<Item = &'static str> {
-    let needs_simulator = |schedule: Schedule| {
+    let needs_more = |schedule: Schedule| {
         gateway::is_used(&schedule.workload)
+            || needs_name_server(&schedule)
             || schedule.steps.iter().any(|it| !Layer::Processes.knows(&it.fault))
     };
-    names().filter(move |name| !by_name(name).is_ok_and(needs_simulator))
+    names().filter(move |name| !by_name(name).is_ok_and(needs_more))
+}
+
+/// Whether the nodes must dial each other by name.
+#[must_use]
+pub fn needs_name_server(schedule: &Schedule) -> bool {
+    schedule
+        .steps
+        .iter()
+        .any(|step| matches!(step.fault, Fault::SlowNames { .. }))
 }
 
 /// The schedule of this name.

@@ -33,6 +33,10 @@ pub struct StatusSample {
     pub endpoint: String,
     /// What it said; `None` = it was silent.
     pub status: Option<NodeStatus>,
+    /// It answered, and is ready.
+    pub ready: bool,
+    /// The kinds of its findings.
+    pub findings: Vec<String>,
 }
 
 /// Looks at a cluster again and again.
@@ -93,12 +97,19 @@ impl Watch {
 
 /// Asks all nodes.
 pub(crate) async fn look(client: &Client, start: Instant) -> Vec<StatusSample> {
-    let told = client.cluster().status_all().await;
+    let told = client.cluster().details_all().await;
     let at = start.elapsed();
-    let sights = told.into_iter().map(|(endpoint, status)| StatusSample {
+    let sights = told.into_iter().map(|(endpoint, details)| StatusSample {
         at,
         endpoint,
-        status: status.ok(),
+        ready: details.as_ref().is_ok_and(|it| it.why_not_ready().is_none()),
+        findings: Vec::from_iter(
+            details
+                .iter()
+                .flat_map(|it| &it.findings)
+                .map(|it| it.kind.clone()),
+        ),
+        status: details.ok().map(|it| it.status),
     });
     sights.collect()
 }
@@ -126,6 +137,8 @@ pub(crate) fn in_short(sights: &[StatusSample]) -> Vec<core::StatusSample> {
                 role: status.role.clone(),
                 term: status.term,
                 applied_index: status.applied_index,
+                ready: sight.ready,
+                findings: sight.findings.clone(),
             },
         )
     });
@@ -230,6 +243,8 @@ mod tests {
         StatusSample {
             at: Duration::from_secs(at),
             endpoint: format!("node-{node_id}:1"),
+            ready: true,
+            findings: Vec::new(),
             status: Some(NodeStatus {
                 node_id,
                 role: role.to_owned(),

@@ -18,6 +18,7 @@ use crate::view::Counts;
 mod by_key;
 mod clocks;
 mod dead_sessions;
+pub mod degraded;
 mod delivery_match;
 mod due;
 mod exclusive;

@@ -31,6 +31,14 @@ pub fn shards(history: &History) -> Vec<u16> {
     shards.into_iter().collect()
 }
 
+/// A message group that belongs in this partition.
+#[must_use]
+pub fn group_of_partition(partition: u32, partitions: u32) -> String {
+    let mut groups = (0..u32::MAX).map(|number| number.to_string());
+    let is_there = |group: &String| xxh3_64(group.as_bytes()) % u64::from(partitions) == u64::from(partition);
+    groups.find(is_there).unwrap_or_default()
+}
+
 /// How often the nodes of a shard were seen to change.
 #[must_use]
 pub fn replica_changes(history: &History) -> u64 {

@@ -8,6 +8,7 @@ use std::fs::File;
 use std::os::fd::RawFd;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
 
 use libc::c_int;
 
@@ -25,6 +26,9 @@ const SLICE_BYTES: u64 = 1 << 20;
 
 /// The journal starts over once it is this large and nothing in it is needed.
 const REWIND_BYTES: u64 = 8 << 20;
+
+/// How often a delayed call looks whether its delay has changed.
+const CHECK_EVERY: Duration = Duration::from_millis(50);
 
 pub(super) struct Disk {
     pub(super) root: Vec<u8>,
@@ -126,6 +130,21 @@ impl Disk {
 
     pub(super) fn count(&self, slot: Slot, number: u64) {
         self.numbers[slot as usize].fetch_add(number, Ordering::Relaxed);
+    }
+
+    pub(super) fn delay(&self, slot: Slot) -> Duration {
+        Duration::from_millis(self.numbers[slot as usize].load(Ordering::Relaxed))
+    }
+
+    /// Sleeps for a delay, and counts that.
+    pub(super) fn wait(&self, delay: Slot, counter: Slot) {
+        self.count(counter, u64::from(!self.delay(delay).is_zero()));
+        let mut waited = Duration::ZERO;
+        while waited < self.delay(delay) {
+            let pause = self.delay(delay).saturating_sub(waited).min(CHECK_EVERY);
+            std::thread::sleep(pause);
+            waited += pause;
+        }
     }
 
     /// Whether this call is to fail, and one less of the next ones.

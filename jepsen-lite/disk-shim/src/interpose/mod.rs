@@ -4,7 +4,7 @@
 //! system calls directly. Three rules hold throughout.
 //!
 //! * Use raw system calls only. The standard library's file functions would re-enter this module and could deadlock
-//!   on its lock. Reads are not intercepted, so they are allowed.
+//!   on its lock. Reads take no lock, so they are allowed.
 //! * A change is recorded, made and counted under one lock, so the journal is in execution order and old bytes are
 //!   read before they are overwritten.
 //! * Without the environment variables, every function just makes its system call.
@@ -22,9 +22,6 @@ mod sys;
 mod world;
 
 pub(crate) use world::{drawn_bytes, is_simulated, set_clocks};
-
-use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use libc::{
     c_char, c_int, c_long, c_uint, c_void, clockid_t, iovec, mode_t, off64_t, size_t, ssize_t, timespec,
@@ -109,6 +106,16 @@ fn resize_through(fd: c_int, size: impl Fn(&Stat) -> u64, perform: impl FnOnce()
     result
 }
 
+fn read_through(fd: c_int, bytes: *mut c_void, length: size_t, offset: off64_t) -> ssize_t {
+    if let Some(disk) = disk()
+        && !disk.delay(Slot::ReadDelayMs).is_zero()
+        && disk.file(fd).is_some()
+    {
+        disk.wait(Slot::ReadDelayMs, Slot::SlowReads);
+    }
+    sys::call4(libc::SYS_pread64, fd, bytes, length, offset) as ssize_t
+}
+
 fn sync_through(fd: c_int, perform: impl FnOnce() -> c_long) -> c_int {
     let Some(disk) = disk() else {
         return perform() as c_int;
@@ -116,10 +123,7 @@ fn sync_through(fd: c_int, perform: impl FnOnce() -> c_long) -> c_int {
     let Some(node) = disk.node(fd) else {
         return perform() as c_int;
     };
-    let delay = disk.numbers[Slot::SyncDelayMs as usize].load(Ordering::Relaxed);
-    if delay != 0 {
-        std::thread::sleep(Duration::from_millis(delay));
-    }
+    disk.wait(Slot::SyncDelayMs, Slot::SlowSyncs);
     let mut inner = disk.lock();
     if disk.strikes(Slot::SyncError) {
         disk.append_plain(&mut inner, Kind::SyncFailed, node.id, node.size);
@@ -384,6 +388,14 @@ macro_rules! symbols {
 }
 
 symbols! {
+    fn pread(fd: c_int, bytes: *mut c_void, length: size_t, offset: off64_t) -> ssize_t {
+        read_through(fd, bytes, length, offset)
+    }
+
+    fn pread64(fd: c_int, bytes: *mut c_void, length: size_t, offset: off64_t) -> ssize_t {
+        read_through(fd, bytes, length, offset)
+    }
+
     fn write(fd: c_int, bytes: *const c_void, length: size_t) -> ssize_t {
         write_through(fd, Start::Cursor, length as u64, || sys::call3(libc::SYS_write, fd, bytes, length))
     }

@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use super::exits::{DAMAGED, REMOVED};
 use super::{Counted, Machines};
+use crate::services::Delay;
 use crate::wrong_clock::Clock;
 use crate::{damage, process};
 
@@ -35,6 +36,8 @@ const LAST_MOMENTS: Duration = Duration::from_millis(80);
 const PROGRESS: &str = "progress";
 /// A strobing clock stays on one side for this.
 const STROBE: Duration = Duration::from_millis(100);
+/// How long a service may take to count the wait that the end of its fault has ended.
+const COUNT_LIMIT: Duration = Duration::from_secs(1);
 /// How long healing may try to settle who is a member.
 const SETTLE_LIMIT: Duration = Duration::from_secs(60);
 
@@ -56,6 +59,7 @@ struct Before {
     process: Option<(u32, u64)>,
     disk: DiskCounters,
     readings: u64,
+    delayed: u64,
 }
 
 impl Open {
@@ -201,6 +205,7 @@ impl Machines {
                 process,
                 disk: self.disks.of(node).control()?.counters()?,
                 readings: self.clocks[node].readings()?,
+                delayed: self.service(fault, node).map_or(0, Delay::effects),
             };
             before.insert(node, counted);
         }
@@ -290,9 +295,20 @@ impl Machines {
                     open.tasks.insert(node, task);
                 }
             }
-            Fault::DiskFull | Fault::WriteError | Fault::SyncError { .. } | Fault::SlowSync { .. } => {
+            Fault::DiskFull
+            | Fault::WriteError
+            | Fault::SyncError { .. }
+            | Fault::SlowSync { .. }
+            | Fault::SlowRead { .. } => {
                 for &node in nodes {
                     self.set_disk(node, fault, true)?;
+                }
+            }
+            Fault::SlowLogReader { ms } | Fault::SlowNames { ms } => {
+                for &node in nodes {
+                    self.service(fault, node)
+                        .context("the plan lacks this fault")?
+                        .set(*ms);
                 }
             }
             Fault::BitFlip { .. } | Fault::Truncate { .. } | Fault::Rollback | Fault::Wipe => {
@@ -372,11 +388,26 @@ impl Machines {
                     self.clocks[node].set_rate(0)?;
                 }
             }
-            Fault::DiskFull | Fault::WriteError | Fault::SyncError { .. } | Fault::SlowSync { .. } => {
+            Fault::DiskFull
+            | Fault::WriteError
+            | Fault::SyncError { .. }
+            | Fault::SlowSync { .. }
+            | Fault::SlowRead { .. } => {
                 for &node in nodes {
                     self.set_disk(node, &open.fault, false)?;
                 }
                 self.start_nodes(nodes).await?;
+            }
+            Fault::SlowLogReader { .. } | Fault::SlowNames { .. } => {
+                let services =
+                    Vec::from_iter(nodes.iter().filter_map(|&node| self.service(&open.fault, node)));
+                services.iter().for_each(|service| service.set(0));
+                let before: u64 = open.before.values().map(|it| it.delayed).sum();
+                let delayed = async || {
+                    Some(services.iter().map(|it| it.effects()).sum::<u64>() - before).filter(|it| *it > 0)
+                };
+                let delayed = wait_until("an effect", COUNT_LIMIT, delayed).await;
+                add(&mut counted, "delayed", delayed.unwrap_or(0));
             }
             Fault::BitFlip { .. } | Fault::Truncate { .. } | Fault::Rollback | Fault::Wipe => {
                 self.repair(&open.fault, nodes, &mut counted).await?;
@@ -417,11 +448,24 @@ impl Machines {
             }
             Fault::SlowSync { .. } => {
                 let now = self.disks.of(node).control()?.counters()?;
-                add(counted, "slow_syncs", now.syncs - before.disk.syncs);
+                add(counted, "slow_syncs", now.slow_syncs - before.disk.slow_syncs);
+            }
+            Fault::SlowRead { .. } => {
+                let now = self.disks.of(node).control()?.counters()?;
+                add(counted, "slow_reads", now.slow_reads - before.disk.slow_reads);
             }
             _ => {}
         }
         Ok(())
+    }
+
+    /// The service of a node that this fault slows down.
+    fn service(&self, fault: &Fault, node: usize) -> Option<&Delay> {
+        match fault {
+            Fault::SlowLogReader { .. } => self.log_readers.get(node),
+            Fault::SlowNames { .. } => self.name_servers.get(node),
+            _ => None,
+        }
     }
 
     /// How far the wall clock of a node is to be ahead, by all faults that last.
@@ -484,6 +528,9 @@ impl Machines {
                 let others = self.sync_delay(node);
                 let delay = Duration::from_millis(if on { *ms } else { 0 });
                 return Ok(control.set_sync_delay(delay.max(others))?);
+            }
+            Fault::SlowRead { ms } => {
+                return Ok(control.set_read_delay(Duration::from_millis(if on { *ms } else { 0 }))?);
             }
             _ => {}
         }

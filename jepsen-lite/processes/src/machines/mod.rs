@@ -26,16 +26,19 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use futures_util::future::join_all;
 use jepsen_lite_core::run::{self, Run};
+use jepsen_lite_core::schedule::Fault;
 use quorate_client::{Client, NodeStatus};
 use quorate_disk_shim::{FaultyDisk, JOURNAL_VARIABLE, library_path};
 use quorate_test_cluster::{AddressTaken, Cluster as Nodes, Ports, free_port};
 use tokio::net::TcpStream;
+use tokio::task::JoinSet;
 
 use crate::damage;
 use crate::disks::Disks;
 use crate::network::{End, NODES_MAX, Network};
 use crate::process;
 use crate::samples::{RunningNodes, Samples};
+use crate::services::{self, Delay};
 use crate::wrong_clock::{Clock, FILE_VARIABLE, WrongClock};
 
 mod control;
@@ -68,6 +71,8 @@ pub struct Plan {
     pub old_binary: Option<PathBuf>,
     /// The nodes serve AMQP, with no proxy before it.
     pub amqp: bool,
+    /// The faults to come. A slow log reader or name server must be in place before the nodes start.
+    pub faults: Vec<Fault>,
 }
 
 /// A cluster of processes, to be harmed. Dropped, it ends.
@@ -95,6 +100,10 @@ pub struct Machines {
     failed_disks: BTreeSet<usize>,
     running_nodes: RunningNodes,
     samples: Samples,
+    /// By node. Empty unless the plan has the fault.
+    log_readers: Vec<Delay>,
+    name_servers: Vec<Delay>,
+    _services: JoinSet<()>,
     // Its library is mapped until the last process has ended.
     _library: WrongClock,
 }
@@ -155,6 +164,21 @@ impl Machines {
         for (node, port) in amqp_ports.iter().enumerate() {
             builder = builder.setting_of(node, "amqp-port", port.to_string());
         }
+        let delays = |is_it: fn(&Fault) -> bool| {
+            let nodes = (0..NODES_MAX).filter(|_| plan.faults.iter().any(is_it));
+            Vec::from_iter(nodes.map(|_| Delay::default()))
+        };
+        let log_readers = delays(|it| matches!(it, Fault::SlowLogReader { .. }));
+        let name_servers = delays(|it| matches!(it, Fault::SlowNames { .. }));
+        let mut tasks = JoinSet::new();
+        for (node, delay) in log_readers.iter().enumerate() {
+            let [pipe, file] = ["pipe", "log"].map(|it| data.join(format!("node-{node}.{it}")));
+            tasks.spawn(services::log_reader(&pipe, &file, delay.clone())?);
+            builder = builder.output_of(node, pipe);
+        }
+        if !name_servers.is_empty() {
+            tasks.spawn(services::name_server(name_servers.clone()).await?);
+        }
         let mut preload = OsString::from(library_path().context("find the disk shim")?);
         preload.push(":");
         preload.push(library.library());
@@ -162,7 +186,10 @@ impl Machines {
             let others = (0..NODES_MAX).filter(|other| *other != node);
             let dial: Vec<String> = others
                 .map(|other| {
-                    let proxy = network.address(End::Node(node), other);
+                    let mut proxy = network.address(End::Node(node), other);
+                    if !name_servers.is_empty() {
+                        proxy = proxy.replace("127.0.0.1", &services::name(node, other));
+                    }
                     format!("{}={proxy}", local(ports[other].peer))
                 })
                 .collect();
@@ -196,6 +223,9 @@ impl Machines {
             failed_disks: BTreeSet::new(),
             running_nodes,
             samples,
+            log_readers,
+            name_servers,
+            _services: tasks,
             _library: library,
         };
         for node in 0..plan.nodes {

@@ -226,7 +226,7 @@ impl Drop for Connection {
 }
 
 impl Piece {
-    fn bytes(&self) -> usize {
+    pub(super) fn bytes(&self) -> usize {
         match self {
             Self::Bytes(bytes) => bytes.len(),
             _ => 0,

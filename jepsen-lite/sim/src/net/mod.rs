@@ -223,9 +223,12 @@ impl Network {
     /// Ends a rule, and tells what it did. What it held back is delivered a little later.
     pub fn lift(&self, id: u64) -> Counters {
         let mut inner = self.0.lock();
-        let Some((_, counters)) = inner.rules.remove(&id) else {
+        let Some((rule, counters)) = inner.rules.remove(&id) else {
             return Counters::default();
         };
+        if matches!(rule.what, What::Throttle { .. }) {
+            inner.end_queues(&rule);
+        }
         inner.send_all_again();
         counters
     }
@@ -307,10 +310,7 @@ impl Inner {
         if self.off.contains(&from) {
             return;
         }
-        let length = match &piece {
-            Piece::Bytes(bytes) => bytes.len() as u64,
-            _ => 0,
-        };
+        let length = piece.bytes() as u64;
         let mut due = self.now_us + latency_us(&mut self.rng);
         let mut lost = false;
         for (rule, counters) in self.rules.values_mut() {
@@ -318,7 +318,8 @@ impl Inner {
                 continue;
             }
             match rule.what {
-                What::Cut | What::Misdirect { .. } => {}
+                What::Cut | What::Misdirect { .. } | What::Filter { us: None, .. } => {}
+                What::Filter { chunks, .. } if !chunks.contain(line, piece.bytes()) => {}
                 What::Corrupt { text } => {
                     if counters.corrupted == 0
                         && let Piece::Bytes(bytes) = &mut piece
@@ -330,7 +331,7 @@ impl Inner {
                         counters.corrupted += 1;
                     }
                 }
-                What::Delay { us } => {
+                What::Delay { us } | What::Filter { us: Some(us), .. } => {
                     due += us + self.rng.below(us);
                     counters.delayed += 1;
                 }
@@ -380,12 +381,21 @@ impl Inner {
             return;
         }
         while let Some(stream) = self.lines.get_mut(&line)
-            && let Some((due, _)) = stream.sent.front()
+            && let Some((due, piece)) = stream.sent.front()
         {
             if *due > self.now_us {
                 let due = *due;
                 self.due.insert((due, line));
                 return;
+            }
+            for (rule, counters) in self.rules.values_mut() {
+                if matches!(rule.what, What::Filter { chunks, us: None } if chunks.contain(line, piece.bytes()))
+                    && rule.applies(from, to, plane)
+                {
+                    counters.held += 1;
+                    self.cut.insert(line);
+                    return;
+                }
             }
             let (_, piece) = stream.sent.pop_front().expect("looked at above");
             self.take(network, line, piece, wakers);
@@ -456,6 +466,25 @@ impl Inner {
             wakers.extend(other.writer.take());
         }
         news
+    }
+
+    /// Chunks that wait for a throttled direction are due at once.
+    fn end_queues(&mut self, rule: &Rule) {
+        self.free_at
+            .retain(|&(from, to, plane), _| !rule.applies(from, to, plane));
+        for (line, stream) in &mut self.lines {
+            if rule.applies(stream.from, stream.to, stream.plane)
+                && let Some(&(first, _)) = stream.sent.front()
+            {
+                stream
+                    .sent
+                    .iter_mut()
+                    .for_each(|(due, _)| *due = self.now_us.min(*due));
+                if self.due.remove(&(first, *line)) {
+                    self.due.insert((first.min(self.now_us), *line));
+                }
+            }
+        }
     }
 
     fn send_all_again(&mut self) {

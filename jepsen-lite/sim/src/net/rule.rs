@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Host, Plane};
+use super::{Host, Line, Plane};
 
 /// Something is wrong with some directions.
 #[derive(Clone, Debug)]
@@ -42,6 +42,13 @@ pub enum What {
         /// 0 to 100.
         percent: u8,
     },
+    /// Some chunks are delayed, or kept as by a cut. Those behind them wait.
+    Filter {
+        /// Which.
+        chunks: Chunks,
+        /// As in `Delay`. None keeps them.
+        us: Option<u64>,
+    },
     /// New connections reach another host.
     Misdirect {
         /// That host.
@@ -52,6 +59,24 @@ pub enum What {
         /// That text.
         text: &'static str,
     },
+}
+
+/// The chunks that a filter takes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Chunks {
+    /// Those above 1,400 bytes.
+    Large,
+    /// All from the end that dialled, with its handshake.
+    Dialled,
+}
+
+impl Chunks {
+    pub(super) fn contain(self, line: Line, bytes: usize) -> bool {
+        match self {
+            Self::Large => bytes > 1_400,
+            Self::Dialled => line.forth,
+        }
+    }
 }
 
 /// What a rule did while it lasted.
