@@ -6,6 +6,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_proto::v1;
 use quorate_proto::v1::cluster_client::ClusterClient;
+use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
 use crate::cluster::Cluster;
@@ -13,11 +14,13 @@ use crate::error::{CallTarget, Error, Result};
 use crate::failure::Failure;
 use crate::method::{AnyAnswer, Call, Effect, Method};
 use crate::pool::Link;
+use crate::watchdog::{Needs, Watchdog};
 
 /// A backup file streamed from the leader or a standby; see [`Cluster::backup`].
 #[derive(Debug)]
 pub struct Backup {
     parts: Streaming<v1::BackupResponse>,
+    watchdog: Watchdog,
     timeout: Duration,
     source: CallTarget,
 }
@@ -74,16 +77,17 @@ impl Cluster {
             self.client.timeout(),
         );
         let address = crate::config::bare(endpoint);
-        let parts = self.client.caller.call_node(address, request, timeout).await?;
+        let (parts, link) = self.client.caller.call_node(address, request, timeout).await?;
         Ok(Backup {
             parts,
+            watchdog: Watchdog::new(&self.client.caller.pool, &link, Needs::RunningNode),
             timeout,
             source: CallTarget::Node(address.to_owned()),
         })
     }
 
     async fn start_backup(&self, skip_unavailable: bool) -> Result<Backup> {
-        let parts = self
+        let (parts, link) = self
             .client
             .call_slow(v1::BackupRequest {
                 skip_unavailable,
@@ -92,6 +96,7 @@ impl Cluster {
             .await?;
         Ok(Backup {
             parts,
+            watchdog: Watchdog::new(&self.client.caller.pool, &link, Needs::RunningNode),
             timeout: self.client.timeout(),
             source: CallTarget::Leader,
         })
@@ -111,7 +116,8 @@ impl Backup {
     #[inline(never)]
     fn read_part(&mut self) -> BoxFuture<'_, Result<Option<BackupPart>>> {
         Box::pin(async move {
-            let cause = match tokio::time::timeout(self.timeout, self.parts.message()).await {
+            let deadline = Instant::now() + self.timeout;
+            let cause = match self.watchdog.guard(self.parts.message(), deadline, false).await {
                 Ok(Ok(part)) => {
                     return Ok(part.map(|part| BackupPart {
                         data: part.data,
@@ -138,7 +144,7 @@ impl Backup {
 }
 
 impl Call for v1::BackupRequest {
-    type Answer = Streaming<v1::BackupResponse>;
+    type Answer = (Streaming<v1::BackupResponse>, Link);
 }
 
 impl Method for v1::BackupRequest {
@@ -155,7 +161,7 @@ impl Method for v1::BackupRequest {
         let request = link.request(*self);
         Box::pin(async move {
             let parts = ClusterClient::new(link.channel.clone()).backup(request).await?;
-            Ok(Box::new(parts.into_inner()) as AnyAnswer)
+            Ok(Box::new((parts.into_inner(), link.clone())) as AnyAnswer)
         })
     }
 }

@@ -236,7 +236,7 @@ impl Client {
         match view {
             View::Leader => self.call(call).await,
             View::Local => self.caller.call_any(call).await,
-            View::Node(address) => self.caller.call_node(address, call, self.timeout()).await,
+            View::Node(address) => self.caller.call_node_within(address, call, self.limits()).await,
         }
     }
 }

@@ -5,16 +5,17 @@
 
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use futures_util::future::{BoxFuture, select_ok};
+use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::config::Config;
+use crate::config::{ANSWER_MAX, Config};
 use crate::error::{CallTarget, Error, Result};
 use crate::failure::{Failure, RetryHint};
 use crate::method::{AnyAnswer, Call, Effect, Method};
 use crate::pool::{Link, Pool};
 use crate::request_id::{PendingRequest, RequestId, RequestIds};
 use crate::retry_policy::RetryPolicy;
+use crate::watchdog::{Needs, Watchdog};
 
 /// State shared by all calls of a client.
 #[derive(Debug)]
@@ -32,7 +33,9 @@ pub(crate) struct Caller {
 pub(crate) struct Limits {
     /// The deadline for all attempts together.
     pub(crate) deadline: Instant,
-    /// The timeout of the first attempt.
+    /// Whether the deadline is that of a [base timeout](crate::Builder::base_timeout).
+    pub(crate) is_extended: bool,
+    /// When the response is late. If the attempt timeout is fixed, the first attempt then ends.
     pub(crate) attempt: Duration,
     /// Whether the call is a long poll.
     pub(crate) waits: bool,
@@ -72,7 +75,17 @@ impl Caller {
         call: C,
         patience: Duration,
     ) -> Result<C::Answer> {
-        Ok(C::answer(self.on_node(address, &call, patience).await?))
+        self.call_node_within(address, call, self.limits(patience)).await
+    }
+
+    /// Like [`call_node`](Self::call_node), with the deadline of `limits`.
+    pub(crate) async fn call_node_within<C: Call>(
+        &self,
+        address: &str,
+        call: C,
+        limits: Limits,
+    ) -> Result<C::Answer> {
+        Ok(C::answer(self.on_node(address, &call, limits).await?))
     }
 
     /// Tries the known nodes in turn until one responds. For calls that any node can serve.
@@ -84,9 +97,12 @@ impl Caller {
     fn on_leader<'a>(
         &'a self,
         call: &'a dyn Method,
-        limits: Limits,
+        mut limits: Limits,
     ) -> BoxFuture<'a, Result<(AnyAnswer, Option<RequestId>)>> {
         Box::pin(async move {
+            if limits.is_extended {
+                limits.deadline += self.pool.resolve_any().await;
+            }
             let mut pending_request = self.pending_request(call.effect(), limits).await?;
             let answer = self.attempts(call, limits, &mut pending_request).await;
             let id = pending_request.map(|pending_request| RequestId::from(pending_request.id()));
@@ -128,10 +144,22 @@ impl Caller {
                 Err(_) => return Err(retry_state.out_of_time()),
             };
             let id = pending_request.as_ref().map(PendingRequest::id);
-            let failure = match timeout_at(retry_state.attempt_ends(&link), call.send(&link, id)).await {
+            let (watchdog, send) = (
+                Watchdog::new(&self.pool, &link, Needs::Leader),
+                call.send(&link, id),
+            );
+            let answer = if self.config.fixed.attempt.is_some() {
+                watchdog
+                    .guard(send, retry_state.attempt_ends(&link.address), false)
+                    .await
+            } else {
+                watchdog.expect_within(limits.attempt);
+                watchdog.guard(send, limits.deadline, limits.is_extended).await
+            };
+            let failure = match answer {
                 Ok(Ok(answer)) => return Ok(answer),
                 Ok(Err(status)) => Failure::from_status(&status),
-                Err(_) => Failure::lost(format!("{} did not answer in time", link.address), true),
+                Err(cause) => Failure::lost(cause, true),
             };
             match failure.after_attempt(retry_state.maybe) {
                 Failure::Final(refusal) | Failure::SessionLost(refusal) => return Err(refusal.into()),
@@ -152,7 +180,7 @@ impl Caller {
         &'a self,
         address: &'a str,
         call: &'a dyn Method,
-        patience: Duration,
+        mut limits: Limits,
     ) -> BoxFuture<'a, Result<AnyAnswer>> {
         Box::pin(async move {
             let failed =
@@ -168,40 +196,62 @@ impl Caller {
                         request_id: None,
                     },
                 };
-            let ask = async {
-                let link = self
-                    .pool
-                    .link(address)
-                    .await
-                    .map_err(|cause| failed(false, cause))?;
-                match call.send(&link, None).await {
-                    Ok(answer) => Ok(answer),
-                    Err(status) => Err(match Failure::from_status(&status) {
-                        Failure::Final(refusal)
-                        | Failure::Forgotten(refusal)
-                        | Failure::SessionLost(refusal) => refusal.into(),
-                        Failure::Retryable(hint) => failed(hint.maybe, hint.cause),
-                    }),
-                }
-            };
-            timeout(patience, ask)
+            let began = Instant::now();
+            let connect_within = limits.deadline.saturating_duration_since(began) / 3;
+            if limits.is_extended {
+                self.config.connector.resolve(address).await;
+                limits.deadline += began.elapsed();
+            }
+            let link = timeout_at(limits.deadline, self.pool.link_within(address, connect_within)).await;
+            let link = link.unwrap_or_else(|_| Err("no connection in time".to_owned()));
+            let link = link.map_err(|cause| failed(false, cause))?;
+            let watchdog = Watchdog::new(&self.pool, &link, Needs::RunningNode);
+            match watchdog
+                .guard(call.send(&link, None), limits.deadline, limits.is_extended)
                 .await
-                .unwrap_or_else(|_| Err(failed(true, "no answer in time".to_owned())))
+            {
+                Ok(Ok(answer)) => Ok(answer),
+                Ok(Err(status)) => Err(match Failure::from_status(&status) {
+                    Failure::Final(refusal) | Failure::Forgotten(refusal) | Failure::SessionLost(refusal) => {
+                        refusal.into()
+                    }
+                    Failure::Retryable(hint) => failed(hint.maybe, hint.cause),
+                }),
+                Err(_) => Err(failed(true, "no answer in time".to_owned())),
+            }
         })
     }
 
     #[inline(never)]
     fn on_any_node<'a>(&'a self, call: &'a dyn Method) -> BoxFuture<'a, Result<AnyAnswer>> {
         Box::pin(async move {
-            // Each node is tried only once, so it gets twice the attempt timeout.
-            let patience = self.config.attempt_timeout * 2;
-            let mut causes = Vec::new();
+            let is_extended = self.config.fixed.attempt.is_none();
+            let limits = |patience| Limits {
+                is_extended,
+                ..self.limits(patience)
+            };
+            let (mut causes, mut late) = (Vec::new(), Vec::new());
             for address in self.pool.addresses() {
-                let answer = self.on_node(&address, call, patience).await;
-                match answer {
+                let began = Instant::now();
+                // Each node is tried only once, so it gets twice the attempt timeout.
+                match self
+                    .on_node(&address, call, limits(self.config.attempt_timeout() * 2))
+                    .await
+                {
                     Ok(answer) => return Ok(answer),
                     Err(Error::Unreachable { cause, .. }) => causes.push(format!("{address}: {cause}")),
                     Err(error) => return Err(error),
+                }
+                if is_extended && began.elapsed() >= self.config.connect_timeout() {
+                    late.push(address);
+                }
+            }
+            // No node is fast, so the slow ones get more time, all at once.
+            if !late.is_empty() {
+                let limits = limits(self.config.timeout.min(ANSWER_MAX));
+                match select_ok(late.iter().map(|address| self.on_node(address, call, limits))).await {
+                    Err(Error::Unreachable { .. }) => {}
+                    answer => return answer.map(|(answer, _)| answer),
                 }
             }
             Err(Error::Unreachable {
@@ -224,7 +274,8 @@ impl Caller {
     pub(crate) fn limits(&self, timeout: Duration) -> Limits {
         Limits {
             deadline: Instant::now() + timeout,
-            attempt: self.config.attempt_timeout,
+            is_extended: false,
+            attempt: self.config.attempt_timeout(),
             waits: false,
         }
     }
@@ -261,12 +312,12 @@ impl RetryState {
 
     /// Returns the deadline of the next attempt. The timeout doubles with each consecutive attempt on the
     /// same node, which is then slow rather than down.
-    fn attempt_ends(&mut self, link: &Link) -> Instant {
-        if self.last_address == link.address {
+    fn attempt_ends(&mut self, address: &str) -> Instant {
+        if self.last_address == address {
             self.attempt = self.attempt.saturating_mul(2);
         } else {
             self.attempt = self.limits.attempt;
-            self.last_address.clone_from(&link.address);
+            address.clone_into(&mut self.last_address);
         }
         let now = Instant::now();
         let left = self.limits.deadline.saturating_duration_since(now);
@@ -317,7 +368,6 @@ impl RetryState {
 #[cfg(test)]
 mod tests {
     use quorate_proto::v1;
-    use tonic::transport::Endpoint;
 
     use super::*;
     use crate::client::Client;
@@ -327,14 +377,8 @@ mod tests {
         let client = Client::builder().endpoint("nobody:1").connect_lazy().unwrap();
         let limits = client.caller.limits(Duration::from_secs(3_600));
         let mut retry_state = RetryState::new(&v1::StatusRequest {}, &client.caller.config, limits);
-        let link = Link {
-            address: "nobody:1".to_owned(),
-            channel: Endpoint::from_static("http://nobody:1").connect_lazy(),
-            vhost: None,
-            authorization: None,
-        };
-        assert!(retry_state.attempt_ends(&link) < limits.deadline);
-        let last = (0..200).map(|_| retry_state.attempt_ends(&link)).last();
+        assert!(retry_state.attempt_ends("nobody:1") < limits.deadline);
+        let last = (0..200).map(|_| retry_state.attempt_ends("nobody:1")).last();
         assert_eq!(last, Some(limits.deadline));
     }
 }

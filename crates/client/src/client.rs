@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 
 use crate::backoff::Backoff;
-use crate::call::Caller;
+use crate::call::{Caller, Limits};
 use crate::config::{Builder, Config};
 use crate::error::{Error, Result};
 use crate::message::{Message, Published};
@@ -25,6 +25,8 @@ pub struct Client {
     pub(crate) caller: Arc<Caller>,
     settle_batcher: Arc<SettleBatcher>,
     timeout: Duration,
+    /// Whether it is a [base timeout](Builder::base_timeout).
+    pub(crate) is_timeout_extended: bool,
 }
 
 impl Client {
@@ -57,6 +59,7 @@ impl Client {
     pub(crate) fn new(config: Config) -> Self {
         let timeout = config.timeout;
         Self {
+            is_timeout_extended: config.is_timeout_extended,
             caller: Arc::new(Caller::new(config)),
             settle_batcher: Arc::default(),
             timeout,
@@ -68,8 +71,16 @@ impl Client {
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self {
             timeout,
+            is_timeout_extended: false,
             ..self.clone()
         }
+    }
+
+    /// Returns the bytes that this client and its clones have sent and received, counted in steps of 16 KiB. The count
+    /// grows while a large message is on its way.
+    #[must_use]
+    pub fn transferred_bytes(&self) -> u64 {
+        self.caller.pool.transferred_bytes()
     }
 
     /// Publishes a message to a queue or an exchange. `Ok` is the confirm: the message is on disk on a
@@ -121,20 +132,26 @@ impl Client {
         self.timeout
     }
 
+    pub(crate) fn limits(&self) -> Limits {
+        Limits {
+            is_extended: self.is_timeout_extended,
+            ..self.caller.limits(self.timeout)
+        }
+    }
+
     pub(crate) async fn call<C: Call>(&self, call: C) -> Result<C::Answer> {
-        self.caller.call(call, self.caller.limits(self.timeout)).await
+        self.caller.call(call, self.limits()).await
     }
 
     /// Makes a call and also returns its request id, if it has one.
     pub(crate) async fn call_named<C: Call>(&self, call: C) -> Result<(C::Answer, Option<RequestId>)> {
-        self.caller
-            .call_named(call, self.caller.limits(self.timeout))
-            .await
+        self.caller.call_named(call, self.limits()).await
     }
 
     /// Makes a long poll, which the broker may hold for up to `wait`.
     pub(crate) async fn call_waiting<C: Call>(&self, call: C, wait: Duration) -> Result<C::Answer> {
-        let mut limits = self.caller.limits(self.timeout + wait);
+        let mut limits = self.limits();
+        limits.deadline += wait;
         limits.attempt += wait;
         limits.waits = !wait.is_zero();
         self.caller.call(call, limits).await

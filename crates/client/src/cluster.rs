@@ -4,16 +4,14 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
 use quorate_proto::v1;
+use tokio::time::Instant;
 
 use crate::client::Client;
-use crate::config::bare;
+use crate::config::{ANSWER_MAX, BUSY_ANSWER_WITHIN, bare};
 use crate::error::Result;
 use crate::message::given;
 use crate::sites::{Standby, ZoneRisk};
 use crate::wire::from_wire;
-
-/// How long the status of all nodes waits for a busy one. Keepalives detect a frozen one sooner.
-const SURVEY_WITHIN: Duration = Duration::from_secs(3);
 
 /// Cluster administration calls; see [`Client::cluster`].
 #[derive(Clone, Debug)]
@@ -122,7 +120,8 @@ impl NodeDetails {
 #[non_exhaustive]
 #[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct NodeFinding {
-    /// Such as `slow-disk` or `clock-offset`. Later releases may add kinds.
+    /// `stalled`, `stuck-disk`, `broken-link`, `repeated-elections`, `slow-disk`, `clock-offset`, `certificate-expiry`,
+    /// `certificate-refused` or `dropped-log-lines`. Later releases may add kinds.
     pub kind: String,
     /// What is wrong, as the words that follow the node's name.
     pub problem: String,
@@ -230,7 +229,8 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// [`Unreachable`](crate::Error::Unreachable) if the node does not respond within the probe timeout.
+    /// [`Unreachable`](crate::Error::Unreachable) if the node does not respond within the probe timeout, or
+    /// within 3 s if none is set.
     pub async fn status_of(&self, endpoint: &str) -> Result<NodeStatus> {
         Ok(self.details_of(endpoint).await?.status)
     }
@@ -239,13 +239,17 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// [`Unreachable`](crate::Error::Unreachable) if the node does not respond within the probe timeout.
+    /// [`Unreachable`](crate::Error::Unreachable) if the node does not respond within the probe timeout, or
+    /// within 3 s if none is set.
     pub async fn details_of(&self, endpoint: &str) -> Result<NodeDetails> {
-        Ok(self.client.caller.pool.status(bare(endpoint)).await?.into())
+        let (caller, limit) = (&self.client.caller, self.client.timeout().min(BUSY_ANSWER_WITHIN));
+        let limit = caller.config.fixed.probe.unwrap_or(limit);
+        Ok(caller.pool.status_within(bare(endpoint), limit).await?.into())
     }
 
     /// Returns each node's status, paired with the address that was queried. Queries the configured endpoints
-    /// and the members that they report. A node that answers keepalives gets 3 s, or the client's timeout if that is shorter.
+    /// and the members that they report. A node gets 3 s. If none answers in that time and no probe timeout is set,
+    /// each gets 15 s more. Neither is longer than the client's timeout.
     pub async fn status_all(&self) -> Vec<(String, Result<NodeStatus>)> {
         let answers = self.details_all().await.into_iter();
         answers
@@ -262,7 +266,16 @@ impl Cluster {
     fn ask_all(&self) -> BoxFuture<'_, Vec<(String, Result<NodeDetails>)>> {
         Box::pin(async move {
             let mut asked: Vec<String> = self.client.caller.pool.addresses();
-            let mut answers = self.ask(&asked).await;
+            let (mut limit, began) = (self.client.timeout().min(BUSY_ANSWER_WITHIN), Instant::now());
+            let mut answers = self.ask(&asked, limit).await;
+            if answers.iter().all(|(_, answer)| answer.is_err())
+                && began.elapsed() >= limit
+                && limit < self.client.timeout()
+                && self.client.caller.config.fixed.probe.is_none()
+            {
+                limit = self.client.timeout().min(ANSWER_MAX);
+                answers = self.ask(&asked, limit).await;
+            }
             let known = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
             let told: Vec<String> = known
                 .clone()
@@ -273,16 +286,17 @@ impl Cluster {
                 .collect();
             for address in told {
                 if !address.is_empty() && !asked.contains(&address) {
-                    answers.extend(self.ask(std::slice::from_ref(&address)).await);
                     asked.push(address);
                 }
             }
+            let more = self.ask(&asked[answers.len()..], limit).await;
+            answers.extend(more);
             answers
         })
     }
 
-    async fn ask(&self, addresses: &[String]) -> Vec<(String, Result<NodeDetails>)> {
-        let (pool, limit) = (&self.client.caller.pool, self.client.timeout().min(SURVEY_WITHIN));
+    async fn ask(&self, addresses: &[String], limit: Duration) -> Vec<(String, Result<NodeDetails>)> {
+        let pool = &self.client.caller.pool;
         let asking = addresses.iter().map(|address| async move {
             let answer = pool.status_within(bare(address), limit).await;
             (address.clone(), answer.map(NodeDetails::from))

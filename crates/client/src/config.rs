@@ -7,6 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use percent_encoding::{CONTROLS, utf8_percent_encode};
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::time::Instant;
 use tonic::metadata::AsciiMetadataValue;
 
 use crate::client::Client;
@@ -31,16 +32,34 @@ pub(crate) struct Config {
     /// Marked as sensitive, so `Debug` does not show it.
     pub(crate) authorization: Option<AsciiMetadataValue>,
     pub(crate) timeout: Duration,
-    pub(crate) attempt_timeout: Duration,
-    pub(crate) connect_timeout: Duration,
-    pub(crate) probe_timeout: Duration,
-    pub(crate) keepalive_interval: Duration,
-    pub(crate) keepalive_timeout: Duration,
+    /// Whether the time for large transfers is added to `timeout`.
+    pub(crate) is_timeout_extended: bool,
+    pub(crate) fixed: FixedTimeouts,
     pub(crate) backoff_initial: Duration,
     pub(crate) backoff_max: Duration,
     pub(crate) connector: Connector,
     pub(crate) random: Random,
 }
+
+/// The timeouts that the application has set. They end a wait whatever its progress.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct FixedTimeouts {
+    pub(crate) attempt: Option<Duration>,
+    pub(crate) connect: Option<Duration>,
+    pub(crate) probe: Option<Duration>,
+    /// The interval and the timeout.
+    keepalive: Option<(Duration, Duration)>,
+}
+
+/// How long a node that is busy gets for a small answer.
+pub(crate) const BUSY_ANSWER_WITHIN: Duration = Duration::from_secs(3);
+/// The longest wait for a look-up, a connection or a small answer, however slow the network is.
+pub(crate) const ANSWER_MAX: Duration = Duration::from_secs(15);
+
+const PING_AFTER: Duration = Duration::from_millis(400);
+const PING_LATE: Duration = Duration::from_millis(800);
+/// HTTP/2's own timeout of a ping, which may wait behind megabytes. It ends connections that the client has left.
+const PING_WITHIN: Duration = Duration::from_secs(120);
 
 /// Maximum response size in bytes. The broker's responses stay far below it.
 pub(crate) const ANSWER_BYTES_MAX: usize = 512 << 20;
@@ -56,16 +75,43 @@ impl Default for Config {
             tls: None,
             authorization: None,
             timeout: Duration::from_secs(30),
-            attempt_timeout: Duration::from_secs(1),
-            connect_timeout: Duration::from_millis(500),
-            probe_timeout: Duration::from_millis(500),
-            keepalive_interval: Duration::from_millis(400),
-            keepalive_timeout: Duration::from_millis(800),
+            is_timeout_extended: true,
+            fixed: FixedTimeouts::default(),
             backoff_initial: Duration::from_millis(20),
             backoff_max: Duration::from_millis(500),
             connector: Connector::default(),
             random: Random::default(),
         }
+    }
+}
+
+impl Config {
+    pub(crate) fn attempt_timeout(&self) -> Duration {
+        self.fixed.attempt.unwrap_or(Duration::from_secs(1))
+    }
+
+    pub(crate) fn connect_timeout(&self) -> Duration {
+        self.fixed.connect.unwrap_or(Duration::from_millis(500))
+    }
+
+    pub(crate) fn probe_timeout(&self) -> Duration {
+        self.fixed.probe.unwrap_or(Duration::from_millis(500))
+    }
+
+    /// The interval and the timeout of HTTP/2's pings.
+    pub(crate) fn keepalive(&self) -> (Duration, Duration) {
+        self.fixed.keepalive.unwrap_or((PING_AFTER, PING_WITHIN))
+    }
+
+    /// After this time without a byte, a ping is overdue. None if the keepalive is fixed.
+    pub(crate) fn quiet_after(&self) -> Option<Duration> {
+        self.fixed.keepalive.is_none().then_some(PING_AFTER + PING_LATE)
+    }
+
+    /// When the opening of a stream is given up, if its caller waits until `deadline`.
+    pub(crate) fn open_deadline(&self, deadline: Instant) -> Instant {
+        let earliest = Instant::now() + self.attempt_timeout() * 3;
+        self.fixed.attempt.map_or(earliest.max(deadline), |_| earliest)
     }
 }
 
@@ -148,45 +194,59 @@ impl Builder {
         self
     }
 
-    /// Sets the timeout of a call, including all retries. Default: 30 s. A call with no response by then
-    /// fails with [`Unknown`](Error::Unknown) if it was sent, and with [`Unreachable`](Error::Unreachable) if
-    /// not.
+    /// Sets the timeout of a call, including all retries. A call with no response by then fails with
+    /// [`Unknown`](Error::Unknown) if it was sent, and with [`Unreachable`](Error::Unreachable) if not.
+    /// Default: a [base timeout](Self::base_timeout) of 30 s.
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.config.timeout = timeout;
+        (self.config.timeout, self.config.is_timeout_extended) = (timeout, false);
         self
     }
 
-    /// Sets the timeout of one attempt. Default: 1 s. When it expires, the client asks all known nodes for
-    /// the leader and retries there with the same request id. The timeout doubles while the leader stays the
-    /// same.
+    /// Like [`timeout`](Self::timeout), but a call gets more time while it makes progress: for the first look-up of
+    /// a name, and 34 s for each MiB that is transferred, up to 10 minutes. For a [`Publisher`](crate::Publisher), it
+    /// starts again whenever the oldest publish is confirmed.
+    #[must_use]
+    pub fn base_timeout(mut self, timeout: Duration) -> Self {
+        (self.config.timeout, self.config.is_timeout_extended) = (timeout, true);
+        self
+    }
+
+    /// Sets the timeout of one attempt. When it expires, the client asks all known nodes for the leader and
+    /// retries there with the same request id. The timeout doubles while the leader stays the same.
+    ///
+    /// By default the client asks after 1 s, and retries only if another node leads.
     #[must_use]
     pub fn attempt_timeout(mut self, timeout: Duration) -> Self {
-        self.config.attempt_timeout = timeout;
+        self.config.fixed.attempt = Some(timeout);
         self
     }
 
-    /// Sets the timeout for opening a connection. Default: 500 ms.
+    /// Sets the timeout for opening a connection, without the first look-up of its name. By default the client
+    /// tries the other nodes after 500 ms, and accepts a connection that takes up to 15 s.
     #[must_use]
     pub fn connect_timeout(mut self, timeout: Duration) -> Self {
-        self.config.connect_timeout = timeout;
+        self.config.fixed.connect = Some(timeout);
         self
     }
 
-    /// Sets the timeout of the status request that asks a node whether it is the leader. Default: 500 ms.
+    /// Sets the timeout of the status request that asks a node whether it is the leader. By default the client
+    /// asks again after 500 ms, and accepts an answer that takes up to 15 s.
     #[must_use]
     pub fn probe_timeout(mut self, timeout: Duration) -> Self {
-        self.config.probe_timeout = timeout;
+        self.config.fixed.probe = Some(timeout);
         self
     }
 
-    /// Configures keepalive pings. A connection with calls in flight is pinged after `interval` of silence
-    /// (default 400 ms), and closed if the ping is not answered within `timeout` (default 800 ms). This
-    /// detects a frozen node during a long call or a stream.
+    /// Configures keepalive pings. A connection with calls in flight is pinged after `interval` of silence,
+    /// and closed if the ping is not answered within `timeout`. This detects a frozen node during a long call or
+    /// a stream. On a slow link, a ping also waits behind large messages.
+    ///
+    /// By default the interval is 400 ms, and after another 800 ms the client probes the nodes. It leaves the
+    /// connection if they show a fault, or after 15 s of silence.
     #[must_use]
     pub fn keepalive(mut self, interval: Duration, timeout: Duration) -> Self {
-        self.config.keepalive_interval = interval;
-        self.config.keepalive_timeout = timeout;
+        self.config.fixed.keepalive = Some((interval, timeout));
         self
     }
 

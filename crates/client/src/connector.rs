@@ -13,14 +13,15 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use hyper_util::rt::TokioIo;
-use quorate_http2::Cork;
+use quorate_http2::{Cork, names};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 use tonic::codegen::Service;
 use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint, Error};
 
+use crate::config::ANSWER_MAX;
 use crate::tls::Tls;
+use crate::traffic::{Recorded, Traffic};
 
 /// A bidirectional byte stream to a node.
 trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -45,12 +46,20 @@ impl Connector {
         })))
     }
 
+    /// Waits for the first look-up of a node's name, which no timeout of a connect or a probe includes.
+    pub(crate) async fn resolve(&self, address: &str) {
+        if self.0.is_none() {
+            drop(tokio::time::timeout(ANSWER_MAX, names::resolve(address)).await);
+        }
+    }
+
     /// Connects to the node at `address` (`host:port`).
     pub(crate) async fn connect(
         &self,
         address: &str,
         endpoint: Endpoint,
         tls: Option<Tls>,
+        traffic: Arc<Traffic>,
     ) -> Result<Channel, Error> {
         let (given, address) = (self.0.clone(), address.to_owned());
         let dial = move || {
@@ -63,7 +72,9 @@ impl Connector {
                 None => plain,
             }
         };
-        endpoint.connect_with_connector(Dial(Box::new(dial))).await
+        endpoint
+            .connect_with_connector(Dial(Box::new(dial), traffic))
+            .await
     }
 }
 
@@ -72,7 +83,7 @@ async fn start_tls(tls: Tls, address: String, plain: Connecting) -> io::Result<B
 }
 
 async fn tcp(address: String) -> io::Result<Box<dyn Duplex>> {
-    let stream = TcpStream::connect(address).await?;
+    let stream = names::connect(&address).await?;
     stream.set_nodelay(true)?;
     Ok(Box::new(stream))
 }
@@ -84,10 +95,10 @@ impl fmt::Debug for Connector {
 }
 
 /// Connects to one fixed node. The URI names the same node and is ignored.
-struct Dial(Box<dyn Fn() -> Connecting + Send>);
+struct Dial(Box<dyn Fn() -> Connecting + Send>, Arc<Traffic>);
 
 impl Service<Uri> for Dial {
-    type Response = TokioIo<Cork<Box<dyn Duplex>>>;
+    type Response = TokioIo<Cork<Recorded<Box<dyn Duplex>>>>;
     type Error = io::Error;
     type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
 
@@ -96,8 +107,8 @@ impl Service<Uri> for Dial {
     }
 
     fn call(&mut self, _: Uri) -> Self::Future {
-        let connecting = (self.0)();
-        Box::pin(async move { connecting.await.map(Cork::new).map(TokioIo::new) })
+        let (connecting, traffic) = ((self.0)(), self.1.clone());
+        Box::pin(async move { Ok(TokioIo::new(Cork::new(Recorded(connecting.await?, traffic)))) })
     }
 }
 

@@ -84,10 +84,16 @@
 //!
 //! # Failover
 //!
-//! The client detects a broken connection immediately, and a silent one after about a second, through the
-//! [attempt timeout](Builder::attempt_timeout) or [keepalive](Builder::keepalive). It then asks all known
-//! nodes in parallel for the leader. Publishers resend unconfirmed messages in order, and consumers resume
-//! their sessions with their leases.
+//! The client detects a broken connection immediately. When a response or a ping is about a second late, it asks
+//! all known nodes in parallel for the leader, and moves there if that is another node. Publishers resend
+//! unconfirmed messages in order, and consumers resume their sessions with their leases.
+//!
+//! # Slow networks
+//!
+//! With the default timeouts, a request is not sent again while its node still leads and answers, and the
+//! time that large messages need at 1 Mbit/s is [added](Builder::base_timeout) to a call's timeout. Leader discovery
+//! accepts answers that take up to 15 s. The client keeps the last good address of each name, so only the first
+//! look-up delays it. A timeout that the application sets is a fixed limit.
 
 mod access;
 mod backoff;
@@ -143,9 +149,11 @@ mod state;
 mod target;
 mod tls;
 mod trace;
+mod traffic;
 mod transaction;
 mod vhost;
 mod vhosts;
+mod watchdog;
 mod wire;
 
 pub use access::{Access, Permissions, Quota, QuotaOwner, Role, TokenInfo, TopicPermissions, UserInfo};

@@ -91,6 +91,15 @@ impl<T> Pipeline<T> {
         self.count += 1;
     }
 
+    /// The sequence and the deadline of the oldest pending request.
+    pub(crate) fn oldest(&self) -> Option<(u64, Instant)> {
+        Some((self.first, self.slots.front()?.as_ref()?.deadline))
+    }
+
+    pub(crate) fn items(&self) -> impl Iterator<Item = &T> {
+        self.slots.iter().flatten().map(|waiting| &waiting.item)
+    }
+
     /// Returns the current id of a pending request.
     pub(crate) fn id(&self, sequence: u64) -> RequestId {
         RequestId {

@@ -220,7 +220,7 @@ impl Cluster {
         let (caller, request) = (&self.client.caller, v1::ListPlacementsRequest {});
         if let Ok(leader) = caller.pool.leader().await {
             match caller
-                .call_node(&leader.address, request, caller.config.attempt_timeout * 2)
+                .call_node(&leader.address, request, caller.config.attempt_timeout() * 2)
                 .await
             {
                 Err(Error::Unreachable { .. }) => caller.pool.lost(&leader.address),

@@ -3,8 +3,12 @@
 //! The client finds the leader by following a redirect or by probing all known nodes in parallel. If several
 //! nodes claim to be the leader, the one with the highest term wins. The pool remembers the members that
 //! nodes report, so one live endpoint is enough.
+//!
+//! One discovery waits only briefly, so that a frozen node does not delay it. A probe that is late goes on in a task, and a
+//! following discovery uses its answer.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -17,11 +21,12 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::config::{Config, bare};
+use crate::config::{ANSWER_MAX, BUSY_ANSWER_WITHIN, Config, bare};
 use crate::error::{CallTarget, Error, Refusal};
 use crate::failure::{Failure, describe};
 use crate::method::{Call as _, Method as _};
 use crate::reason::Reason;
+use crate::traffic::Traffic;
 use crate::vhost::Vhost;
 
 /// How long to wait for a leader of a higher term after a first one was found.
@@ -37,12 +42,20 @@ const LEARNED_MAX: usize = 64;
 /// connection, including unary calls.
 const STREAMS_MAX: usize = 500;
 
+/// With more addresses than this, the pool forgets which node is at each.
+const IDENTIFIED_MAX: usize = 4 * LEARNED_MAX;
+
+/// Clones share the connections.
+#[derive(Clone, Debug)]
+pub(crate) struct Pool(Arc<Shared>);
+
 #[derive(Debug)]
-pub(crate) struct Pool {
+struct Shared {
     config: Config,
     state: Mutex<State>,
+    transferred_bytes: Arc<AtomicU64>,
     /// Held during discovery, so that concurrent callers share the result. Stores the start time and result
-    /// of the last [`rediscover`](Self::rediscover).
+    /// of the last [`rediscover`](Pool::rediscover).
     discovery: tokio::sync::Mutex<Option<(Instant, Result<String, String>)>>,
 }
 
@@ -53,12 +66,20 @@ struct State {
     /// Why the last discovery could not log in.
     refusal: Option<Refusal>,
     connections: BTreeMap<String, Connection>,
+    /// The node at each address. A node may have several.
+    node_ids: BTreeMap<String, u64>,
+    /// The results of late probes, with their times of arrival. Each is used once, within [`BUSY_ANSWER_WITHIN`].
+    late: BTreeMap<String, (Instant, Probed)>,
 }
+
+/// A node's status, and the connection on which it came.
+type Probed = Result<(v1::StatusResponse, Link), Error>;
 
 #[derive(Debug)]
 struct Connection {
-    channel: Channel,
-    vhost: Option<Arc<Vhost>>,
+    link: Link,
+    /// When a probe was last answered in time.
+    answered_at: Option<Instant>,
     /// The total number of streams opened on this connection.
     streams: usize,
 }
@@ -70,15 +91,37 @@ pub(crate) struct Link {
     pub(crate) channel: Channel,
     pub(crate) vhost: Option<Arc<Vhost>>,
     pub(crate) authorization: Option<AsciiMetadataValue>,
+    pub(crate) traffic: Arc<Traffic>,
 }
 
 impl Pool {
     pub(crate) fn new(config: Config) -> Self {
-        Self {
+        Self(Arc::new(Shared {
             config,
             state: Mutex::default(),
+            transferred_bytes: Arc::default(),
             discovery: tokio::sync::Mutex::default(),
+        }))
+    }
+
+    pub(crate) fn config(&self) -> &Config {
+        &self.0.config
+    }
+
+    /// The bytes that all connections have sent and received.
+    pub(crate) fn transferred_bytes(&self) -> u64 {
+        self.0.transferred_bytes.load(Ordering::Relaxed)
+    }
+
+    /// While no leader is known, waits until one endpoint's name has been looked up. Returns the time that it took.
+    pub(crate) async fn resolve_any(&self) -> Duration {
+        if self.lock().leader.is_some() {
+            return Duration::ZERO;
         }
+        let (config, began) = (self.config(), Instant::now());
+        let lookups = config.endpoints.iter().map(|it| config.connector.resolve(it));
+        lookups.collect::<FuturesUnordered<_>>().next().await;
+        began.elapsed()
     }
 
     /// Returns the shared connection to the leader. The error describes why there is none; the caller backs
@@ -103,7 +146,35 @@ impl Pool {
 
     /// The shared connection to a node.
     pub(crate) async fn link(&self, address: &str) -> Result<Link, String> {
-        self.connected(address).await.inspect_err(|_| self.lost(address))
+        self.link_within(address, Duration::ZERO).await
+    }
+
+    /// Like [`link`](Self::link), but waits for `limit` if that is longer than the default connect timeout.
+    pub(crate) async fn link_within(&self, address: &str, limit: Duration) -> Result<Link, String> {
+        let link = self.connected(address, limit).await;
+        link.inspect_err(|_| self.lost(address))
+    }
+
+    /// Makes later calls and probes use another connection than this one.
+    pub(crate) fn retire(&self, link: &Link) {
+        let is_other = |it: &Connection| !Arc::ptr_eq(&it.link.traffic, &link.traffic);
+        self.lock().connections.retain(|_, it| is_other(it));
+    }
+
+    /// Whether two addresses are known to reach the same node.
+    pub(crate) fn is_same_node(&self, one: &str, other: &str) -> bool {
+        let ids = &self.lock().node_ids;
+        one == other || ids.get(one).is_some_and(|id| ids.get(other) == Some(id))
+    }
+
+    /// The addresses that have answered a probe in time since then.
+    pub(crate) fn answered_since(&self, since: Instant) -> Vec<String> {
+        let state = self.lock();
+        let answered = state
+            .connections
+            .values()
+            .filter(|it| it.answered_at >= Some(since));
+        answered.map(|it| it.link.address.clone()).collect()
     }
 
     /// Records `address` as the leader.
@@ -129,16 +200,11 @@ impl Pool {
         let learned = state
             .learned
             .iter()
-            .filter(|address| !self.config.endpoints.contains(address));
-        self.config.endpoints.iter().chain(learned).cloned().collect()
+            .filter(|address| !self.config().endpoints.contains(address));
+        self.config().endpoints.iter().chain(learned).cloned().collect()
     }
 
-    /// Requests a node's status, within the probe timeout.
-    pub(crate) fn status<'a>(&'a self, address: &'a str) -> BoxFuture<'a, Result<v1::StatusResponse, Error>> {
-        self.status_within(address, Duration::ZERO)
-    }
-
-    /// Like [`status`](Self::status), but waits for `limit` if that is longer.
+    /// Requests a node's status, within the probe timeout, or within `limit` if that is longer.
     #[inline(never)]
     pub(crate) fn status_within<'a>(
         &'a self,
@@ -146,32 +212,73 @@ impl Pool {
         limit: Duration,
     ) -> BoxFuture<'a, Result<v1::StatusResponse, Error>> {
         Box::pin(async move {
-            let limit = limit.max(self.config.probe_timeout);
-            let unreachable = |cause| Error::Unreachable {
-                who: CallTarget::Node(address.to_owned()),
-                cause,
-                request_id: None,
-            };
-            let ask = async {
-                let link = self.connected(address).await.map_err(unreachable)?;
-                let answer = v1::StatusRequest {}.send(&link, None).await;
-                answer
-                    .map(v1::StatusRequest::answer)
-                    .map_err(|status| match Failure::from_status(&status) {
-                        Failure::Final(refusal) if refusal.reason == Reason::LoginRefused => refusal.into(),
-                        _ if describe(&status).contains(NEEDS_TLS) => unreachable(NEEDS_TLS.to_owned()),
-                        _ => unreachable(describe(&status)),
-                    })
-            };
-            let answer = match timeout(limit, ask).await {
-                Ok(answer) => answer,
-                Err(_) => Err(unreachable(format!("no answer within {limit:?}"))),
-            };
-            if answer.is_err() {
-                self.lock().connections.remove(address);
+            let limit = limit.max(self.config().probe_timeout());
+            self.config().connector.resolve(address).await;
+            match timeout(limit, self.ask(address)).await {
+                Ok(probed) => probed.map(|(status, _)| status),
+                Err(_) => Err(self.no_answer(address, limit)),
             }
-            answer
         })
+    }
+
+    /// Requests a node's status, within the probe timeout. After that it returns the late answer to an earlier probe, if there is one.
+    pub(crate) async fn probe(&self, address: &str) -> Result<v1::StatusResponse, Error> {
+        let (mut ask, limit) = (self.ask(address), self.config().probe_timeout());
+        if let Ok(probed) = timeout(limit, &mut ask).await {
+            let (status, _) = probed?;
+            if let Some(connection) = self.lock().connections.get_mut(address) {
+                connection.answered_at = Some(Instant::now());
+            }
+            return Ok(status);
+        }
+        let error = self.no_answer(address, limit);
+        if self.config().fixed.probe.is_none() {
+            let (pool, address) = (self.clone(), address.to_owned());
+            tokio::spawn(timeout(ANSWER_MAX, async move {
+                let probed = ask.await;
+                pool.lock().late.insert(address, (Instant::now(), probed));
+            }));
+        }
+        let mut state = self.lock();
+        state.late.retain(|_, (at, _)| at.elapsed() < BUSY_ANSWER_WITHIN);
+        let (status, link) = state.late.remove(address).ok_or(error)?.1?;
+        // A new connection would be late too.
+        state.share(link);
+        Ok(status)
+    }
+
+    fn ask(&self, address: &str) -> BoxFuture<'static, Probed> {
+        let (pool, address) = (self.clone(), address.to_owned());
+        Box::pin(async move {
+            let failed = |cause| unreachable(&address, cause);
+            let link = pool.connected(&address, ANSWER_MAX).await.map_err(failed)?;
+            let answer = v1::StatusRequest {}.send(&link, None).await;
+            let answer = answer.inspect_err(|_| pool.retire(&link));
+            let status = answer.map(v1::StatusRequest::answer);
+            let status = status.map_err(|status| match Failure::from_status(&status) {
+                Failure::Final(refusal) if refusal.reason == Reason::LoginRefused => refusal.into(),
+                _ if describe(&status).contains(NEEDS_TLS) => failed(NEEDS_TLS.to_owned()),
+                _ => failed(describe(&status)),
+            })?;
+            pool.identify(&address, status.node_id);
+            Ok((status, link))
+        })
+    }
+
+    /// Drops the connection of a probe that has timed out, and returns the error.
+    fn no_answer(&self, address: &str, limit: Duration) -> Error {
+        self.lock().connections.remove(address);
+        unreachable(address, format!("no answer within {limit:?}"))
+    }
+
+    fn identify(&self, address: &str, node_id: u64) {
+        let ids = &mut self.lock().node_ids;
+        if ids.len() > IDENTIFIED_MAX {
+            ids.clear();
+        }
+        if node_id != 0 {
+            ids.insert(address.to_owned(), node_id);
+        }
     }
 
     /// Returns the login refusal from the last discovery, if no node accepted the client's credentials.
@@ -183,7 +290,7 @@ impl Pool {
         if let Some(address) = self.known_leader() {
             return Ok(address);
         }
-        let _alone = self.discovery.lock().await;
+        let _alone = self.0.discovery.lock().await;
         if let Some(address) = self.known_leader() {
             return Ok(address);
         }
@@ -197,7 +304,7 @@ impl Pool {
     /// here.
     pub(crate) async fn rediscover(&self) -> Result<String, String> {
         let called = Instant::now();
-        let mut last = self.discovery.lock().await;
+        let mut last = self.0.discovery.lock().await;
         if let Some((began, found)) = &*last
             && *began >= called
         {
@@ -214,7 +321,7 @@ impl Pool {
         let mut asked = BTreeSet::new();
         let mut probes = FuturesUnordered::new();
         let probe = |address: String| async move {
-            let answer = self.status(&address).await;
+            let answer = self.probe(&address).await;
             (address, answer)
         };
         for address in self.addresses() {
@@ -282,50 +389,51 @@ impl Pool {
             .filter(|address| !address.is_empty())
             .take(LEARNED_MAX)
             .collect();
+        for member in members.iter().take(LEARNED_MAX) {
+            self.identify(bare(&member.client_address), member.node_id);
+        }
         if !addresses.is_empty() {
             self.lock().learned = addresses.iter().cloned().collect();
         }
         addresses
     }
 
-    async fn connected(&self, address: &str) -> Result<Link, String> {
-        let link = |connection: &Connection| Link {
-            address: address.to_owned(),
-            channel: connection.channel.clone(),
-            vhost: connection.vhost.clone(),
-            authorization: self.config.authorization.clone(),
-        };
+    async fn connected(&self, address: &str, limit: Duration) -> Result<Link, String> {
         if let Some(connection) = self.lock().connections.get(address) {
-            return Ok(link(connection));
+            return Ok(connection.link.clone());
         }
-        let channel = self.dial(address).await?;
-        let mut state = self.lock();
-        let connection = state.connections.entry(address.to_owned()).or_insert(Connection {
-            channel,
-            vhost: Vhost::new(&self.config.vhost),
-            streams: 0,
-        });
-        Ok(link(connection))
+        let link = Box::pin(self.dial(address, limit)).await?;
+        Ok(self.lock().share(link))
     }
 
-    async fn dial(&self, address: &str) -> Result<Channel, String> {
-        let config = &self.config;
+    async fn dial(&self, address: &str, limit: Duration) -> Result<Link, String> {
+        let config = self.config();
+        let limit = config
+            .fixed
+            .connect
+            .unwrap_or(limit.max(config.connect_timeout()));
+        let (ping_after, ping_within) = config.keepalive();
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
             .map_err(|error| error.to_string())?
-            .connect_timeout(config.connect_timeout)
-            .http2_keep_alive_interval(config.keepalive_interval)
-            .keep_alive_timeout(config.keepalive_timeout)
+            .connect_timeout(limit)
+            .http2_keep_alive_interval(ping_after)
+            .keep_alive_timeout(ping_within)
             .initial_connection_window_size(quorate_http2::CONNECTION_WINDOW)
             .max_frame_size(quorate_http2::FRAME_BYTES_MAX);
-        match timeout(
-            config.connect_timeout,
-            config.connector.connect(address, endpoint, config.tls.clone()),
-        )
-        .await
-        {
-            Ok(connected) => connected.map_err(|error| in_words(&error)),
-            Err(_) => Err(format!("no connection within {:?}", config.connect_timeout)),
-        }
+        let traffic = Traffic::new(self.0.transferred_bytes.clone());
+        config.connector.resolve(address).await;
+        let connect = config
+            .connector
+            .connect(address, endpoint, config.tls.clone(), traffic.clone());
+        let connected = timeout(limit, connect).await;
+        let connected = connected.map_err(|_| format!("no connection within {limit:?}"))?;
+        Ok(Link {
+            address: address.to_owned(),
+            channel: connected.map_err(|error| in_words(&error))?,
+            vhost: Vhost::new(&config.vhost),
+            authorization: config.authorization.clone(),
+            traffic,
+        })
     }
 
     fn known_leader(&self) -> Option<String> {
@@ -333,7 +441,30 @@ impl Pool {
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    /// Adds a connection unless its node has one, and returns that of the node.
+    fn share(&mut self, link: Link) -> Link {
+        let connection = self
+            .connections
+            .entry(link.address.clone())
+            .or_insert(Connection {
+                link,
+                answered_at: None,
+                streams: 0,
+            });
+        connection.link.clone()
+    }
+}
+
+fn unreachable(address: &str, cause: String) -> Error {
+    Error::Unreachable {
+        who: CallTarget::Node(address.to_owned()),
+        cause,
+        request_id: None,
     }
 }
 

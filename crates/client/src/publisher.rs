@@ -7,7 +7,7 @@
 //! An overloaded broker ends the stream. The publisher then restarts with a small window, and refuses unsent
 //! messages that have used half their timeout, while it is still certain that they were not published.
 
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -16,7 +16,7 @@ use quorate_proto::v1;
 use quorate_proto::v1::confirm::Outcome;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
@@ -28,9 +28,11 @@ use crate::method::broker;
 use crate::pipeline::{Pipeline, RetryDecision};
 use crate::reason::Reason;
 use crate::request_id::UNANSWERED_MAX;
-use crate::retry_policy::{RetryPolicy, Stall};
+use crate::retry_policy::RetryPolicy;
 use crate::route::Route;
 use crate::target::Target;
+use crate::traffic::transfer_time;
+use crate::watchdog::Watchdog;
 
 /// A frame is closed when it holds this many bytes of messages.
 const FRAME_BYTES: usize = 256 << 10;
@@ -38,7 +40,7 @@ const FRAME_BYTES: usize = 256 << 10;
 const FRAME_PUBLISHES: usize = 80;
 /// Maximum frames queued for the connection. More would only add latency.
 const FRAMES_WAITING: usize = 2;
-/// The interval between checks for expired deadlines and a stalled stream.
+/// The interval between checks for expired deadlines.
 const TICK: Duration = Duration::from_millis(100);
 
 /// Builder for a [`Publisher`]; see [`Client::publisher`].
@@ -324,7 +326,7 @@ impl Task {
                 self.accept(&mut taken);
             }
             let end = match self.open().await {
-                Ok(stream) => self.pump(stream).await,
+                Ok((stream, watchdog)) => self.pump(stream, &watchdog).await,
                 Err((address, failure)) => End::Failed(address, failure),
             };
             match end {
@@ -343,13 +345,14 @@ impl Task {
     }
 
     /// Opens a stream and sends the first frame.
-    async fn open(&mut self) -> Result<Stream, (String, Failure)> {
+    async fn open(&mut self) -> Result<(Stream, Watchdog), (String, Failure)> {
         let pool = &self.client.caller.pool;
         let link = self
             .route
             .link(pool)
             .await
             .map_err(|cause| (String::new(), Failure::lost(cause, false)))?;
+        let watchdog = self.route.watchdog(pool, &link);
         self.pipeline.rewind();
         let (frames, receiver) = mpsc::channel(FRAMES_WAITING);
         // The broker may wait for the first frame before it responds.
@@ -361,13 +364,19 @@ impl Task {
             link.check_vhost().await?;
             broker(&link).publish_stream(request).await
         };
-        let patience = self.client.caller.config.attempt_timeout * 3;
-        match timeout(patience, call).await {
-            Ok(Ok(answer)) => Ok(Stream {
-                address: link.address,
-                frames,
-                confirms: answer.into_inner(),
-            }),
+        let (config, oldest) = (&self.client.caller.config, self.pipeline.oldest());
+        let deadline = config.open_deadline(oldest.map_or_else(Instant::now, |(_, deadline)| deadline));
+        watchdog.expect_within(config.attempt_timeout());
+        let opened = watchdog.guard(call, deadline, false).await;
+        match opened {
+            Ok(Ok(answer)) => {
+                let stream = Stream {
+                    address: link.address,
+                    frames,
+                    confirms: answer.into_inner(),
+                };
+                Ok((stream, watchdog))
+            }
             Ok(Err(status)) if self.route.follow(&status) => {
                 self.pipeline.unsend();
                 Box::pin(self.open()).await
@@ -380,10 +389,7 @@ impl Task {
                 }
                 Err((link.address, failure))
             }
-            Err(_) => {
-                let cause = format!("{} did not open a stream in time", link.address);
-                Err((link.address, Failure::lost(cause, true)))
-            }
+            Err(cause) => Err((link.address, Failure::lost(cause, true))),
         }
     }
 
@@ -406,9 +412,9 @@ impl Task {
     }
 
     /// Sends frames and handles confirms until the stream ends.
-    async fn pump(&mut self, mut stream: Stream) -> End {
+    async fn pump(&mut self, mut stream: Stream, watchdog: &Watchdog) -> End {
         let mut taken = Vec::new();
-        let mut stall = Stall::new(&self.client.caller.config);
+        let (mut fired, mut advanced_at) = (pin!(watchdog.fired()), None);
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut open = true;
@@ -417,17 +423,23 @@ impl Task {
                 if !open {
                     return End::Done;
                 }
-                stall.heard();
+                watchdog.expect_none();
+            } else {
+                watchdog.expect_within(self.client.caller.config.attempt_timeout());
             }
             tokio::select! {
                 biased;
                 answer = stream.confirms.message() => {
-                    stall.heard();
+                    watchdog.expect_none();
+                    let oldest = self.pipeline.oldest();
                     let failed = match answer {
                         Ok(Some(answer)) => self.confirm(answer),
                         Ok(None) => Some(Failure::lost("the broker ended the stream", true)),
                         Err(status) => Some(self.ended(&status)),
                     };
+                    if self.pipeline.oldest() != oldest {
+                        advanced_at = Some(Instant::now());
+                    }
                     self.give_back();
                     if let Some(failure) = failed {
                         return End::Failed(stream.address, failure);
@@ -442,13 +454,8 @@ impl Task {
                     open = count > 0;
                     self.accept(&mut taken);
                 }
-                _ = ticks.tick(), if !self.pipeline.is_empty() => {
-                    self.expire("no confirm came in time");
-                    if stall.is_elsewhere(&self.client.caller.pool, &self.route, &stream.address).await {
-                        let failure = Failure::lost("another node leads", true);
-                        return End::Failed(stream.address, failure);
-                    }
-                }
+                _ = ticks.tick(), if !self.pipeline.is_empty() => self.expire_unless_progressing(advanced_at),
+                cause = &mut fired => return End::Failed(stream.address, Failure::lost(cause, true)),
             }
         }
     }
@@ -516,7 +523,7 @@ impl Task {
         let pause = self.pause(address, &hint);
         tracing::debug!(address, cause = hint.cause, ?pause, "publish stream over");
         sleep(pause).await;
-        self.expire(&hint.cause);
+        self.expire(Instant::now(), &hint.cause);
     }
 
     fn pause(&mut self, address: &str, hint: &RetryHint) -> Duration {
@@ -535,8 +542,23 @@ impl Task {
         self.give_back();
     }
 
-    fn expire(&mut self, cause: &str) {
-        for (outgoing, error) in self.pipeline.expire(Instant::now(), cause) {
+    /// Fails the overdue publishes of an open stream, on which the oldest was last confirmed at `advanced_at`.
+    fn expire_unless_progressing(&mut self, advanced_at: Option<Instant>) {
+        let mut now = Instant::now();
+        if self.client.is_timeout_extended {
+            let largest = self.pipeline.items().map(|it| it.bytes as u64).max();
+            match now.checked_sub(transfer_time(largest.unwrap_or(0))) {
+                Some(earlier) if advanced_at.is_none_or(|at| at + self.client.timeout() <= earlier) => {
+                    now = earlier;
+                }
+                _ => return,
+            }
+        }
+        self.expire(now, "no confirm came in time");
+    }
+
+    fn expire(&mut self, now: Instant, cause: &str) {
+        for (outgoing, error) in self.pipeline.expire(now, cause) {
             self.tell(outgoing, Err(error));
         }
         self.give_back();

@@ -7,6 +7,7 @@ use tonic::{Request, Status};
 
 use crate::config::bare;
 use crate::pool::{Link, Pool};
+use crate::watchdog::{Needs, Watchdog};
 
 #[derive(Debug)]
 pub(crate) struct Route {
@@ -62,8 +63,12 @@ impl Route {
         self.directed_to.is_some()
     }
 
-    /// Whether the stream does not depend on the leader.
-    pub(crate) fn is_directed(&self) -> bool {
-        self.sent.directed
+    /// The watchdog of a stream on the connection of the last attempt.
+    pub(crate) fn watchdog(&self, pool: &Pool, link: &Link) -> Watchdog {
+        let needs = match self.sent.directed {
+            true => Needs::ReadyNode,
+            false => Needs::Leader,
+        };
+        Watchdog::new(pool, link, needs)
     }
 }

@@ -2,6 +2,7 @@
 //! deliveries and settlements, and extends leases.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use quorate_proto::v1::consume_request::Request;
 use quorate_proto::v1::consume_response::Response;
 use quorate_proto::v1::settled::Outcome;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
@@ -22,9 +23,11 @@ use crate::lease_timer::LeaseTimer;
 use crate::method::broker;
 use crate::pipeline::{Pipeline, RetryDecision};
 use crate::prefetch::Writer;
-use crate::retry_policy::{RetryPolicy, Stall};
+use crate::retry_policy::RetryPolicy;
 use crate::route::Route;
 use crate::settle::{QueuedSettlement, Verdict, results, wire};
+use crate::traffic::Traffic;
+use crate::watchdog::Watchdog;
 
 /// Maximum settlements per frame.
 const FRAME_SETTLEMENTS: usize = 1_024;
@@ -32,10 +35,10 @@ const FRAME_SETTLEMENTS: usize = 1_024;
 const SETTLES_UNDER_WAY: usize = 16;
 /// Maximum frames queued for the connection. More would only add latency.
 const FRAMES_WAITING: usize = 2;
-/// The interval between checks for expired deadlines, a stalled stream and space in the buffer.
+/// The interval between checks for expired deadlines and space in the buffer.
 const TICK: Duration = Duration::from_millis(100);
 /// How long a closing consumer waits for the broker to end the stream, which confirms that it saw an orderly
-/// close. The keepalive detects a frozen node sooner.
+/// close.
 const GOODBYE: Duration = Duration::from_secs(5);
 /// The minimum interval between scans for leases to extend.
 const EXTENSION_GAP: Duration = Duration::from_millis(5);
@@ -70,6 +73,8 @@ pub(crate) struct Link {
     address: String,
     frames: mpsc::Sender<v1::ConsumeRequest>,
     answers: Streaming<v1::ConsumeResponse>,
+    watchdog: Watchdog,
+    traffic: Arc<Traffic>,
 }
 
 /// Why a stream ended.
@@ -127,7 +132,7 @@ impl Session {
             let (pause, cause) = match link {
                 Ok(Ok(link)) => {
                     let address = link.address.clone();
-                    match self.open_on(link).await {
+                    match self.open_on(link, deadline).await {
                         Ok(link) => return Ok(link),
                         Err(Failure::Final(refusal) | Failure::Forgotten(refusal)) => {
                             return Err(refusal.into());
@@ -199,7 +204,7 @@ impl Session {
     }
 
     /// Opens a stream on `link`, and opens or resumes the session on it.
-    async fn open_on(&mut self, link: crate::pool::Link) -> Result<Link, Failure> {
+    async fn open_on(&mut self, link: crate::pool::Link, deadline: Instant) -> Result<Link, Failure> {
         let (frames, receiver) = mpsc::channel(FRAMES_WAITING);
         // A session cannot be opened paused: `serve` pauses it right after.
         let open = v1::ConsumeOpen {
@@ -217,20 +222,21 @@ impl Session {
             let first = answers.message().await?;
             Ok::<_, tonic::Status>((answers, first))
         };
-        let patience = self.client.caller.config.attempt_timeout * 3;
-        let (answers, first) = match timeout(patience, opening).await {
+        let caller = &self.client.caller;
+        let watchdog = self.route.watchdog(&caller.pool, &link);
+        watchdog.expect_within(caller.config.attempt_timeout());
+        let opened = watchdog
+            .guard(opening, caller.config.open_deadline(deadline), false)
+            .await;
+        let (answers, first) = match opened {
             Ok(Ok(opened)) => opened,
             Ok(Err(status)) if self.route.follow(&status) => {
                 let link = self.route.link(&self.client.caller.pool).await;
-                return Box::pin(self.open_on(link.map_err(|cause| Failure::lost(cause, false))?)).await;
+                let link = link.map_err(|cause| Failure::lost(cause, false))?;
+                return Box::pin(self.open_on(link, deadline)).await;
             }
             Ok(Err(status)) => return Err(Failure::from_status(&status)),
-            Err(_) => {
-                return Err(Failure::lost(
-                    format!("{} did not open a stream in time", link.address),
-                    true,
-                ));
-            }
+            Err(cause) => return Err(Failure::lost(cause, true)),
         };
         match first.and_then(|answer| answer.response) {
             Some(Response::Opened(opened)) => {
@@ -244,6 +250,8 @@ impl Session {
                     address: link.address,
                     frames,
                     answers,
+                    watchdog,
+                    traffic: link.traffic,
                 })
             }
             Some(Response::Ended(detail)) => Err(Failure::from_detail(detail)),
@@ -263,7 +271,8 @@ impl Session {
     ) -> End {
         let mut taken = Vec::new();
         let mut credit_sent = self.credit().max(1);
-        let mut stall = Stall::new(&self.client.caller.config);
+        let watchdog = &link.watchdog;
+        let mut fired = pin!(watchdog.fired());
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -271,7 +280,9 @@ impl Session {
                 if *closing && notices.is_empty() {
                     return End::Closed;
                 }
-                stall.heard();
+                watchdog.expect_none();
+            } else {
+                watchdog.expect_within(self.client.caller.config.attempt_timeout());
             }
             let credit = self.credit();
             let to_send = credit != credit_sent || self.settles.has_unsent();
@@ -280,7 +291,7 @@ impl Session {
                 biased;
                 () = reached(extend_at) => self.extend_due(),
                 answer = link.answers.message() => {
-                    stall.heard();
+                    watchdog.expect_none();
                     let failed = match answer {
                         Ok(Some(answer)) => self.take(answer),
                         Ok(None) => Some(Failure::lost("the broker ended the stream", true)),
@@ -318,12 +329,13 @@ impl Session {
                         self.deliveries.remove_expired(Instant::now());
                         self.deliveries.relax(self.leases.held.len(), has_settlements);
                     }
-                    let overdue = self.settles.expire(Instant::now(), "no answer came in time");
-                    self.tell_all(overdue);
-                    if stall.is_elsewhere(&self.client.caller.pool, &self.route, &link.address).await {
-                        return End::Failed(Failure::lost("another node leads", true));
+                    // A response may wait behind a large delivery.
+                    if !self.client.is_timeout_extended || link.traffic.busy_until() <= Instant::now() {
+                        let overdue = self.settles.expire(Instant::now(), "no answer came in time");
+                        self.tell_all(overdue);
                     }
                 }
+                cause = &mut fired => return End::Failed(Failure::lost(cause, true)),
             }
         }
     }
@@ -575,11 +587,14 @@ impl Session {
 /// Ends the stream from this side, which ends the session.
 async fn say_goodbye(link: Link) {
     let Link {
-        frames, mut answers, ..
+        frames,
+        mut answers,
+        watchdog,
+        ..
     } = link;
     drop(frames);
     let ended = async { while let Ok(Some(_)) = answers.message().await {} };
-    let _ = timeout(GOODBYE, ended).await;
+    drop(watchdog.guard(ended, Instant::now() + GOODBYE, false).await);
 }
 
 /// Sleeps until `instant`, or forever if it is `None`.

@@ -210,6 +210,29 @@ async fn a_frozen_leader_is_left_within_a_second() {
 }
 
 #[tokio::test]
+async fn by_default_a_late_publish_is_sent_again_only_to_another_leader() {
+    let shared = Replicated::default();
+    let (a, b) = (Node::start(&shared).await.node, Node::start(&shared).await.node);
+    a.script([Step::Hang]);
+    b.follow(None);
+    let client = Client::connect([&a.address, &b.address]).await.unwrap();
+    let hasty = client.with_timeout(Duration::from_millis(1_500));
+    assert!(hasty.publish("jobs", "x").await.unwrap_err().may_have_applied());
+    assert_eq!(a.seen().len(), 1);
+
+    a.script([Step::Hang]);
+    let depose = async {
+        while a.seen().len() < 2 {
+            tokio::task::yield_now().await;
+        }
+        a.follow(None);
+        b.lead(2);
+    };
+    tokio::join!(client.publish("jobs", "y"), depose).0.unwrap();
+    assert_eq!((a.seen().len(), b.seen().len()), (2, 1));
+}
+
+#[tokio::test]
 async fn a_frozen_leader_is_left_also_under_a_long_call() {
     let shared = Replicated::default();
     let (a, b) = (Node::start(&shared).await.node, Node::start(&shared).await.node);
