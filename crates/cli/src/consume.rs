@@ -167,6 +167,7 @@ impl Session<'_> {
                 (false, Some(limit)) => limit,
                 (false, None) => Duration::MAX,
             };
+            let transferred_bytes = self.context.client.transferred_bytes();
             match timeout(patience, self.consumer.next()).await {
                 Ok(Some(Ok(delivery))) => return Ok(Some(delivery)),
                 Ok(Some(Err(error))) => return Err(Failure::of_queue(&self.args.queue)(error)),
@@ -180,6 +181,10 @@ impl Session<'_> {
                 let queue = self.context.client.queue_details(&self.args.queue).await;
                 let queue = queue.map_err(Failure::of_queue(&self.args.queue))?;
                 if queue.info.counts.ready == 0 && queue.partial.is_none() {
+                    // On a slow link, messages that are leased to this consumer may still be arriving.
+                    if self.context.client.transferred_bytes() != transferred_bytes {
+                        continue;
+                    }
                     return Ok(None);
                 }
                 self.tell_obstacle(&queue);

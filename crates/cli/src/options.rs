@@ -39,7 +39,7 @@ pub struct Options {
     #[arg(long, global = true)]
     pub(crate) json: bool,
 
-    /// Timeout of a request, including its retries [default: 10s; 5m for `cluster add`, `backup` and `snapshot`].
+    /// Timeout of a request, including its retries [default: 10s, plus the time for large messages; 5m for `cluster add`, `backup` and `snapshot`].
     /// It also limits how long a command waits for replicas of shards
     #[arg(long, value_name = "DURATION", value_parser = duration, global = true)]
     pub(crate) timeout: Option<Duration>,
@@ -81,9 +81,12 @@ impl Context {
             .apply(Client::builder())
             .map_err(Failure::Usage)?
             .endpoints(endpoints)
-            .vhost(options.vhost.as_deref().unwrap_or("/"))
-            .timeout(options.timeout.unwrap_or(TIMEOUT_DEFAULT))
-            .connect_lazy()?;
+            .vhost(options.vhost.as_deref().unwrap_or("/"));
+        let client = match options.timeout {
+            Some(timeout) => client.timeout(timeout),
+            None => client.base_timeout(TIMEOUT_DEFAULT),
+        };
+        let client = client.connect_lazy()?;
         Ok(Self {
             client,
             output: Output::new(options.json),

@@ -6,28 +6,31 @@ mod sites;
 use std::time::Duration;
 
 use quorate_client::placement::{Placements, Shard};
-use quorate_client::{Error, Member, NodeDetails};
+use quorate_client::{Error, Member, NodeDetails, Reason};
 use serde_json::json;
+use tokio::time::Instant;
 
 use self::findings::findings_text;
 use crate::body::escaped_line;
 use crate::exit::{Class, Failure, quoted};
 use crate::json::monitoring::Extended;
-use crate::json::{self, Answers, leader, machine_version};
+use crate::json::{self, Answers, machine_version};
 use crate::options::Context;
 use crate::placement;
 use crate::table::{Align, table, wrapped};
 use crate::timestamp::rough;
 use crate::values::bytes;
 
-/// The status of the nodes is shown without the findings after this time.
+/// The status of the nodes is shown without the findings after this time, plus twice the time that the nodes took to answer.
 const FINDINGS_WITHIN: Duration = Duration::from_secs(3);
 
 pub(crate) async fn run(details: bool, context: &Context) -> Result<(), Failure> {
+    let began = Instant::now();
     let answers = answers(context).await?;
+    let findings_within = FINDINGS_WITHIN + 2 * began.elapsed();
     let findings = async {
         leader(&answers)?;
-        Some(context.client.with_timeout(FINDINGS_WITHIN).findings().await)
+        Some(context.client.with_timeout(findings_within).findings().await)
     };
     let cluster = context.client.cluster();
     let (findings, placements) = tokio::join!(findings, cluster.placements());
@@ -38,10 +41,11 @@ pub(crate) async fn run(details: bool, context: &Context) -> Result<(), Failure>
         Some(Err(error)) => format!("\nThe queues were not checked: {error}\n"),
         None => String::new(),
     };
-    // An older release refuses the call, and so does any node for a user without the role `monitor`.
-    if let Err(error @ Error::Unreachable { .. }) = &placements {
+    let shards_failure = placements.as_ref().err().filter(|error| is_failure(error));
+    if let Some(error) = shards_failure {
         queues += &format!("\nThe shards were not checked: {error}\n");
     }
+    let is_checked = shards_failure.is_none() && !matches!(&findings, Some(Err(error)) if is_failure(error));
     let running_move = placements.as_ref().ok().and_then(|it| it.running_move.as_ref());
     if let Some(running) = running_move {
         queues = format!("\n{}\n{queues}", placement::moves::running_text(running));
@@ -66,7 +70,7 @@ pub(crate) async fn run(details: bool, context: &Context) -> Result<(), Failure>
             },
             more: shard_problems,
         },
-        || status_text(&answers, &shards, &queues, details),
+        || status_text(&answers, &shards, &queues, is_checked, details),
     )?;
     let message = match (leader(&answers), unreachable_leader(&answers)) {
         (Some(_), _) => match unavailable_text(&shards) {
@@ -85,6 +89,30 @@ pub(crate) async fn run(details: bool, context: &Context) -> Result<(), Failure>
         class: Class::Unreachable,
         message,
     })
+}
+
+/// Whether a check has failed, rather than being none that this caller can make. An older release refuses the call, and so does any
+/// node for a user without the role `monitor`.
+fn is_failure(error: &Error) -> bool {
+    !matches!(
+        error.reason(),
+        Some(Reason::AccessRefused | Reason::UpgradePending | Reason::VhostNotFound | Reason::Other)
+    )
+}
+
+/// The nodes that claim to lead.
+fn claimants(answers: &Answers) -> impl Iterator<Item = (&String, &NodeDetails)> {
+    answering(answers).filter(|(_, node)| node.role == "leader")
+}
+
+/// Whether another node of the same cluster claims to lead in a later term.
+fn is_replaced(answers: &Answers, node: &NodeDetails) -> bool {
+    claimants(answers).any(|(_, other)| other.cluster_id == node.cluster_id && other.term > node.term)
+}
+
+/// The leader of the highest term, if it is ready.
+fn leader(answers: &Answers) -> Option<&(String, Result<NodeDetails, Error>)> {
+    json::leader(answers).filter(|(_, answer)| answer.as_ref().is_ok_and(|node| !is_replaced(answers, node)))
 }
 
 /// Names the shards that serve no requests, if there are any.
@@ -179,8 +207,8 @@ journal: message history for `quorate trace`, limited by journal-bytes and journ
 shards: the replicas of placements, if the node has any.
 ";
 
-/// Health first, then the nodes.
-fn status_text(answers: &Answers, shards: &[Shard], queues: &str, details: bool) -> String {
+/// Health first, then the nodes. `is_checked` is false if the queues or the shards could not be checked.
+fn status_text(answers: &Answers, shards: &[Shard], queues: &str, is_checked: bool, details: bool) -> String {
     let (answers, strangers) = &without_strangers(answers);
     let problems = problems_text(answers, shards) + &placement::problems_text(shards);
     let leading = leader(answers).and_then(|(_, leader)| leader.as_ref().ok());
@@ -196,6 +224,9 @@ fn status_text(answers: &Answers, shards: &[Shard], queues: &str, details: bool)
             "Unavailable: the leader cannot be reached from here".to_owned()
         }
         (None, _) => "Unavailable: there is no leader".to_owned(),
+        (Some((address, _)), true) if !is_checked => {
+            format!("Unknown: a check has failed, the leader is {address}")
+        }
         (Some((address, _)), true) => format!("Healthy: the leader is {address}"),
         (Some((address, _)), false) => match unavailable_text(shards) {
             Some(shards) => format!("Unavailable in part: {shards}, the leader is {address}"),
@@ -349,6 +380,12 @@ fn problems_text(answers: &Answers, shards: &[Shard]) -> String {
             text += &format!("\n{address} {}: {}.\n", finding.problem, finding.repair);
         }
     }
+    for (address, node) in claimants(answers).filter(|(_, node)| is_replaced(answers, node)) {
+        text += &format!(
+            "\n{address} still claims to lead term {}, but has been replaced.\n",
+            node.term
+        );
+    }
     let leading = leader(answers).and_then(|(_, leader)| leader.as_ref().ok());
     for (address, node) in answering(answers).filter(|(_, node)| !node.cluster_id.is_empty()) {
         if leading.is_some_and(|leader| leader.cluster_id != node.cluster_id) {
@@ -463,7 +500,7 @@ fn problem_text(
         ))
     } else {
         node.why_not_ready()
-            .filter(|_| node.role != "standby")
+            .filter(|why| node.role != "standby" && node.findings.iter().all(|it| it.problem != *why))
             .map(|why| format!("{address} is not ready: {why}."))
     }
 }
@@ -524,7 +561,7 @@ mod tests {
 
     #[test]
     fn a_silent_node_is_shown_with_what_the_others_know() {
-        let text = status_text(&cluster(), &[], "", false);
+        let text = status_text(&cluster(), &[], "", true, false);
         assert!(
             text.starts_with("Degraded: the leader is h:1, and 1 of 2 nodes answer.\n"),
             "{text}"
@@ -535,7 +572,7 @@ mod tests {
         );
         assert!(text.contains("\nb     h:2      silent     -"), "{text}");
         assert!(!text.contains("ON DISK"), "{text}");
-        let details = status_text(&cluster(), &[], "", true);
+        let details = status_text(&cluster(), &[], "", true, true);
         assert!(
             details.contains("\nh:2      22 ") && details.contains("ON DISK"),
             "{details}"
@@ -551,12 +588,54 @@ mod tests {
     fn the_endpoint_of_a_removed_node_does_not_count_in_the_health() {
         let mut answers = cluster();
         answers[0].1.as_mut().unwrap().status.members.truncate(1);
-        let text = status_text(&answers, &[], "", false);
+        let text = status_text(&answers, &[], "", true, false);
         assert!(
             text.starts_with("Healthy: the leader is h:1, and 1 of 1 nodes answer.\n")
                 && text.contains("No member answers at h:2."),
             "{text}"
         );
+    }
+
+    /// Members that all claim to lead, in these terms.
+    fn leaders(terms: &[u64]) -> Answers {
+        let node = |(node_id, term): (u64, &u64)| {
+            let mut node = NodeDetails::default();
+            node.status = NodeStatus {
+                node_id,
+                role: "leader".to_owned(),
+                term: *term,
+                ..NodeStatus::default()
+            };
+            (format!("h:{node_id}"), Ok(node))
+        };
+        (1..).zip(terms).map(node).collect()
+    }
+
+    #[test]
+    fn a_check_that_has_failed_is_not_shown_as_healthy() {
+        let text = |is_checked| status_text(&leaders(&[1]), &[], "", is_checked, false);
+        assert!(text(true).starts_with("Healthy"));
+        assert!(text(false).starts_with("Unknown: a check has failed, the leader is h:1"));
+    }
+
+    #[test]
+    fn of_two_leaders_the_later_one_counts() {
+        let mut answers = leaders(&[5, 4]);
+        let text = status_text(&answers, &[], "", true, false);
+        assert!(text.starts_with("Degraded: the leader is h:1"), "{text}");
+        assert!(text.contains("h:2 still claims to lead term 4"), "{text}");
+        answers[0].1.as_mut().unwrap().not_ready = Some("makes no progress".to_owned());
+        assert!(leader(&answers).is_none());
+    }
+
+    #[test]
+    fn a_stall_is_shown_once() {
+        let (mut answers, mut finding) = (leaders(&[1]), quorate_client::NodeFinding::default());
+        finding.problem = "makes no progress".to_owned();
+        let node = answers[0].1.as_mut().unwrap();
+        (node.not_ready, node.findings) = (Some(finding.problem.clone()), vec![finding]);
+        let text = status_text(&answers, &[], "", true, false);
+        assert_eq!(text.matches("makes no progress").count(), 1, "{text}");
     }
 
     #[test]
@@ -588,12 +667,12 @@ mod tests {
     fn a_sick_shard_counts_in_the_health() {
         let mut answers = cluster();
         answers.truncate(1);
-        assert!(status_text(&answers, &[], "", false).starts_with("Healthy"));
+        assert!(status_text(&answers, &[], "", true, false).starts_with("Healthy"));
         for (state, health) in [
             ("degraded", "Degraded: "),
             ("unavailable", "Unavailable in part: shard 3 is"),
         ] {
-            let text = status_text(&answers, &[placement::tests::sick_shard(state)], "", false);
+            let text = status_text(&answers, &[placement::tests::sick_shard(state)], "", true, false);
             assert!(
                 text.starts_with(health) && text.contains("Repair: start it."),
                 "{text}"
@@ -617,7 +696,7 @@ mod tests {
         follower.role = "follower".to_owned();
         let leader = follower.leader.get_or_insert_default();
         (leader.node_id, leader.client_address) = (22, "h:2".to_owned());
-        let text = status_text(&answers, &[], "", false);
+        let text = status_text(&answers, &[], "", true, false);
         assert!(text.contains("advertised") && !text.contains("Start"), "{text}");
     }
 

@@ -19,9 +19,10 @@ use crate::table::{Align, table, wrapped};
 use crate::timestamp::rough;
 use crate::values::{bytes, duration, messages};
 
-/// The pause between two requests for the progress, and the timeout of each.
+/// The pause between two requests for the progress, and the timeout of each. That doubles with each failure, up to the maximum.
 const POLL_EVERY: Duration = Duration::from_millis(100);
 const POLL_WITHIN: Duration = Duration::from_secs(2);
+const POLL_WITHIN_MAX: Duration = Duration::from_secs(16);
 /// For how long the progress may be unreadable, unless `--timeout` is given. That outlasts a restart of all nodes.
 const OUTAGE_MAX: Duration = Duration::from_secs(120);
 /// The pause between two lines of progress, unless they go to a terminal.
@@ -136,11 +137,12 @@ async fn carry_out(call: MoveBuilder, to: &str, context: &Context) -> Result<(),
 
 /// Shows the progress until the move has ended.
 async fn follow(id: u64, context: &Context) -> Result<EndedMove, Failure> {
-    let client = context.client.with_timeout(POLL_WITHIN);
+    let mut within = POLL_WITHIN;
     let outage_max = context.timeout.unwrap_or(OUTAGE_MAX);
     let mut line = (!context.output.is_json()).then(ProgressLine::new);
     let mut answered_at = Instant::now();
     loop {
+        let client = context.client.with_timeout(within);
         let text = match client.move_status().await {
             Ok(status) => {
                 if let Some(ended) = status.ended(id)? {
@@ -157,7 +159,11 @@ async fn follow(id: u64, context: &Context) -> Result<EndedMove, Failure> {
                     "the outcome of the move cannot be read: {error}; {HOW_TO_GO_ON}"
                 )));
             }
-            Err(_) => "waiting for a leader, which continues the move".to_owned(),
+            Err(_) => {
+                let left = outage_max.saturating_sub(answered_at.elapsed());
+                within = (2 * within).min(left).clamp(POLL_WITHIN, POLL_WITHIN_MAX);
+                "waiting for a leader, which continues the move".to_owned()
+            }
         };
         if let Some(line) = &mut line {
             line.show(&text);

@@ -81,18 +81,22 @@ export function clusterProblems(cluster) {
     problems.push(alert("danger", `${cause} Nothing is published or delivered until a leader is elected.`));
   }
   for (const { name, status, lag } of rows) {
+    const findings = status.findings ?? [];
+    const isFinding = findings.some(({ problem }) => problem === status.not_ready);
     if (status.error)
       problems.push(alert("danger", `Node ${name} is down, or cannot be reached at ${status.address}.`));
     else if (status.diverged)
       problems.push(alert("danger", `Node ${name} has diverged and serves no clients. ${sentence(status.diverged)}`));
     else if (status.alarm) problems.push(alert("danger", `Node ${name} reports an alarm. ${sentence(status.alarm)}`));
-    else if (status.not_ready && cluster.leader && status.role !== "standby")
+    else if (status.not_ready && !isFinding && cluster.leader && status.role !== "standby")
       problems.push(alert("warning", `Node ${name} is not ready. ${sentence(status.not_ready)}`));
     else if (status.catching_up) problems.push(alert("warning", `Node ${name} ${status.catching_up}.`));
     else if (lag && lag > LAG_MAX && status.role !== "standby")
       problems.push(alert("warning", `Node ${name} is ${number(lag)} log entries behind the leader.`));
-    for (const { problem, repair } of status.findings ?? [])
-      problems.push(alert("warning", `Node ${name} ${problem}. ${sentence(repair)}`));
+    for (const { kind, problem, repair } of findings) {
+      const severity = kind === "stalled" || kind === "stuck-disk" ? "danger" : "warning";
+      problems.push(alert(severity, `Node ${name} ${problem}. ${sentence(repair)}`));
+    }
   }
   const leader = cluster.nodes.find(({ address }) => address === cluster.leader);
   return [...problems, ...(leader ? siteProblems(leader) : [])];
