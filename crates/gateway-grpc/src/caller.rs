@@ -28,17 +28,18 @@ use tower::Service;
 
 use crate::addresses::Addresses;
 use crate::error::{self, invalid};
+use crate::silence;
 
 /// How often a connection checks that its logins are still valid.
 const RECHECK_EVERY: Duration = Duration::from_millis(200);
 /// After a login is revoked, the connection's streams have this long to report the reason before it closes.
 const CLOSE_AFTER: Duration = Duration::from_millis(400);
 
-/// A socket and its client's logins. It is closed when one of them is revoked.
+/// A socket and its client's logins. It is closed when one of them is revoked, or the client is silent.
 pub(crate) struct Connection {
     io: Cork<Socket>,
     client: Arc<Client>,
-    revoked: Fuse<BoxFuture<'static, ()>>,
+    ended: Fuse<BoxFuture<'static, ()>>,
 }
 
 /// The other end of a connection.
@@ -58,9 +59,17 @@ impl Connection {
             logins: Logins::new(broker.for_socket(&socket)),
             has_logged_in: Notify::new(),
         });
+        let (watched, control) = (client.clone(), socket.control().clone());
+        let ended = async move {
+            tokio::select! {
+                biased;
+                () = watched.revoked() => {}
+                () = silence::of_client(&control) => {}
+            }
+        };
         Self {
             io: Cork::new(socket),
-            revoked: client.clone().revoked().boxed().fuse(),
+            ended: ended.boxed().fuse(),
             client,
         }
     }
@@ -202,7 +211,7 @@ impl AsyncRead for Connection {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.revoked.is_terminated() || self.revoked.poll_unpin(context).is_ready() {
+        if self.ended.is_terminated() || self.ended.poll_unpin(context).is_ready() {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
         Pin::new(&mut self.io).poll_read(context, buffer)

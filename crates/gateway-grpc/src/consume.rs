@@ -26,7 +26,7 @@ use tonic::Status;
 
 use crate::addresses::Addresses;
 use crate::route::ServedBy;
-use crate::{convert, error};
+use crate::{convert, error, silence};
 
 /// Maximum deliveries in one response.
 const DELIVERIES_PER_ANSWER: usize = 256;
@@ -48,8 +48,25 @@ const END_WITHIN: Duration = Duration::from_millis(250);
 const CONSUMER: ConsumerId = ConsumerId(1);
 
 type Requests = BoxStream<'static, Result<v1::ConsumeRequest, Status>>;
-/// Each response with its memory.
-type Answers = mpsc::Sender<(Result<v1::ConsumeResponse, Status>, Option<Charge>)>;
+
+/// The responses of a stream.
+struct Answers {
+    /// Each response with its memory.
+    sender: mpsc::Sender<(Result<v1::ConsumeResponse, Status>, Option<Charge>)>,
+    broker: Broker,
+}
+
+impl Answers {
+    async fn send(
+        &self,
+        answer: Result<v1::ConsumeResponse, Status>,
+        charge: Option<Charge>,
+    ) -> Result<(), End> {
+        let sent_bytes = || self.broker.socket_info().sent_bytes;
+        let sent = silence::timeout(STALL, sent_bytes, self.sender.send((answer, charge))).await;
+        sent.and_then(Result::ok).ok_or(End::Gone)
+    }
+}
 
 pub(crate) fn run(
     broker: Broker,
@@ -58,7 +75,11 @@ pub(crate) fn run(
     served_by: ServedBy,
     requests: Requests,
 ) -> impl Stream<Item = Result<v1::ConsumeResponse, Status>> + Send {
-    let (answers, receiver) = mpsc::channel(ANSWERS_WAITING);
+    let (sender, receiver) = mpsc::channel(ANSWERS_WAITING);
+    let answers = Answers {
+        sender,
+        broker: broker.clone(),
+    };
     tokio::spawn(async move {
         match Box::pin(serve(&broker, &vhost, &addresses, served_by, requests, &answers)).await {
             Ok(()) => {}
@@ -66,14 +87,10 @@ pub(crate) fn run(
                 let ended = v1::ConsumeResponse {
                     response: Some(Response::Ended(error::detail(&error, &addresses))),
                 };
-                let _ = tokio::time::timeout(STALL, answers.send((Ok(ended), None))).await;
+                let _ = answers.send(Ok(ended), None).await;
             }
             Err(End::Refused(error)) => {
-                let _ = tokio::time::timeout(
-                    STALL,
-                    answers.send((Err(error::status(&error, &addresses)), None)),
-                )
-                .await;
+                let _ = answers.send(Err(error::status(&error, &addresses)), None).await;
             }
             Err(End::Gone | End::Broken) => {}
         }
@@ -118,7 +135,7 @@ async fn serve(
     let (prefetch, mut has_moved) = (session.prefetch(CONSUMER), false);
     let result = tokio::select! {
         biased;
-        () = answers.closed() => Err(End::Gone),
+        () = answers.sender.closed() => Err(End::Gone),
         moved = served_by.gone(broker) => {
             has_moved = true;
             Err(End::Told(moved))
@@ -399,11 +416,7 @@ async fn send_charged(answers: &Answers, response: Response, charge: Option<Char
     let answer = Ok(v1::ConsumeResponse {
         response: Some(response),
     });
-    match tokio::time::timeout(STALL, answers.send((answer, charge))).await {
-        Ok(Ok(())) => Ok(()),
-        Ok(Err(_)) => Err(End::Gone),
-        Err(_) => Err(End::Gone),
-    }
+    answers.send(answer, charge).await
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@
 //! | `placements` | placements, their shards, and rebalancing |
 //! | `moves` | moves of queues to another placement |
 //! | `receive` | reads requests within the node's memory budget, and takes their first step |
+//! | `silence` | timeouts that do not end a transfer whose bytes move |
 //! | `kinds` | the kind of each RPC, for that step |
 //! | `fields` | counts the fields of a request before it is decoded |
 //! | `answer_size` | keeps responses within the size that gRPC libraries accept |
@@ -51,6 +52,7 @@ mod receive;
 mod route;
 mod schedules;
 mod service;
+mod silence;
 mod trace;
 
 use std::future::Future;
@@ -235,8 +237,8 @@ async fn run_server(
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
     let result = Server::builder()
-        .http2_keepalive_interval(Some(Duration::from_secs(10)))
-        .http2_keepalive_timeout(Some(Duration::from_secs(10)))
+        .http2_keepalive_interval(Some(silence::PING_AFTER))
+        .http2_keepalive_timeout(Some(silence::TRANSFER_MAX))
         .initial_stream_window_size(stream_window)
         .initial_connection_window_size(quorate_http2::CONNECTION_WINDOW)
         .max_frame_size(quorate_http2::FRAME_BYTES_MAX)

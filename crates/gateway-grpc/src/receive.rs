@@ -17,7 +17,7 @@ use futures_util::future::{BoxFuture, Either};
 use futures_util::stream::BoxStream;
 use http_body_util::{BodyExt as _, Full};
 use quorate_node::admin::Kind;
-use quorate_node::memory::{Account, Charge, Use};
+use quorate_node::memory::{Charge, Use};
 use quorate_node::{Broker, BrokerError};
 use tonic::body::Body;
 use tonic::codegen::http;
@@ -27,11 +27,11 @@ use tower::Service;
 use crate::addresses::Addresses;
 use crate::caller::Caller;
 use crate::fields::{self, Nested};
-use crate::{REQUEST_BYTES_MAX, error, kinds};
+use crate::{REQUEST_BYTES_MAX, error, kinds, silence};
 
 /// A flag for compression, and the length of the message (gRPC's Length-Prefixed-Message).
 const PREFIX_BYTES: usize = 5;
-/// A message that has begun and makes no progress for this long loses its reservation, and its call ends.
+/// A message that has begun loses its reservation, and its call ends, when its connection makes no progress for this long.
 const STALL: Duration = Duration::from_secs(5);
 
 /// A message of up to this many bytes never waits for the memory to receive it.
@@ -63,7 +63,7 @@ impl Failed {
 /// The request body of one call.
 pub(crate) struct Messages {
     body: Body,
-    account: Arc<Account>,
+    broker: Broker,
     nested: Nested,
     file_bytes_max: usize,
     kind: Kind,
@@ -100,13 +100,14 @@ impl Messages {
         }
         self.kind.check_size(length).map_err(Failed::Refused)?;
         let reserved = match length + extra_bytes {
-            bytes @ ..=SMALL_BYTES => self.account.charge(Use::Input, bytes),
-            bytes if self.is_relayed => self.account.charge(Use::Input, bytes),
+            bytes @ ..=SMALL_BYTES => self.broker.account().charge(Use::Input, bytes),
+            bytes if self.is_relayed => self.broker.account().charge(Use::Input, bytes),
             bytes if self.is_publish => self
-                .account
+                .broker
+                .account()
                 .try_reserve(Use::Input, bytes)
                 .map_err(Failed::Refused)?,
-            bytes => self.account.reserve(Use::Input, bytes).await,
+            bytes => self.broker.account().reserve(Use::Input, bytes).await,
         };
         let message = self.take(length).await?;
         let _received = reserved.used_for(Use::Work);
@@ -114,7 +115,8 @@ impl Messages {
             fields::decoding(&message, self.nested, self.file_bytes_max).map_err(Failed::Refused)?;
         let decoding = decoding.urgent(self.is_settlement || self.is_relayed);
         let decoded = self
-            .account
+            .broker
+            .account()
             .reserve_decoded(decoding)
             .await
             .map_err(Failed::Refused)?;
@@ -166,13 +168,13 @@ impl Messages {
         if self.unread.len() >= count {
             return Ok(self.unread.split_to(count));
         }
-        let mut taken = BytesMut::with_capacity(count);
+        let (mut taken, broker) = (BytesMut::with_capacity(count), self.broker.clone());
         while taken.len() < count {
-            let stalled =
-                |_| Failed::Transport(Status::unavailable("the rest of the request did not arrive"));
-            if !tokio::time::timeout(STALL, self.fill())
+            let stalled = || Failed::Transport(Status::unavailable("the rest of the request did not arrive"));
+            let received = || broker.socket_info().received_bytes;
+            if !silence::timeout(STALL, received, self.fill())
                 .await
-                .map_err(stalled)??
+                .ok_or_else(stalled)??
             {
                 return Err(Failed::Transport(Status::internal(
                     "the request ends within a message",
@@ -233,7 +235,7 @@ where
         let messages = Messages {
             body,
             kind,
-            account: caller.broker.account().clone(),
+            broker: caller.broker.clone(),
             nested: Nested::of(method),
             file_bytes_max: caller.broker.limits().file_bytes,
             is_settlement: matches!(method, "Settle" | "Consume"),

@@ -1,6 +1,9 @@
 //! Simulates whole nodes and a client in one thread, with virtual time and an in-memory network and disks.
 //! Requires the feature `simulation`.
 
+#[path = "simulation/slow_clients.rs"]
+mod slow_clients;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;

@@ -93,7 +93,7 @@ impl Broker {
             } else {
                 currency.started_at
             };
-            let until = from + CATCH_UP_WITHIN;
+            let until = from + CATCH_UP_WITHIN + self.root().consensus.recent_delay();
             is_current()
                 || (asked_at < until && tokio::time::timeout_at(until, caught_up).await.unwrap_or(false))
         })

@@ -104,7 +104,7 @@ use crate::error::BrokerError;
 use crate::events::EventLog;
 use crate::net::listener::{Listener, Task};
 use crate::net::memory::Budget;
-use crate::net::socket::{Socket, Sockets};
+use crate::net::socket::{Socket, SocketInfo, Sockets};
 use crate::net::stalls::Stalls;
 pub use crate::pipeline::Order;
 use crate::pipeline::Pipeline;
@@ -425,6 +425,12 @@ impl Broker {
 
     pub(crate) fn consensus(&self) -> &Consensus {
         &self.shard().consensus
+    }
+
+    /// The caller's socket. The default if it has none.
+    #[must_use]
+    pub fn socket_info(&self) -> SocketInfo {
+        self.socket().map(|socket| socket.info()).unwrap_or_default()
     }
 
     pub(crate) fn deadline(&self) -> Instant {

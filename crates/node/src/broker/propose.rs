@@ -19,12 +19,12 @@ use super::{Answered, Broker, Position, Route, unexpected};
 use crate::access::{Caller, Rights};
 use crate::error::BrokerError;
 use crate::pipeline::{Pending, Sender};
-use crate::placed::PATIENCE;
+use crate::placed::{Link, PATIENCE};
 use crate::shard::batcher::{Committed, Proposal, Sequence};
-use crate::shard::forward::{Decided, Submission};
+use crate::shard::forward::{Decided, Submission, transfer};
 use crate::shard::work;
 
-/// How long a call that is served on any node waits for a leader.
+/// How long a call that is served on any node waits for a leader. The time for its contents is added.
 const CALL_WITHIN: Duration = Duration::from_secs(15);
 
 /// The log position of a command, whether it repeated an earlier request, and its reply.
@@ -123,10 +123,11 @@ impl Broker {
                 return pending.with_position().await;
             }
             self.check_in(shard, &command, !self.uses_callers_ids()).await?;
+            let extension = transfer::time_for(&contents);
             let enqueued = self.enqueue(shard, Sender::call(id), command, contents);
             let enqueued = tokio::time::timeout(PATIENCE, enqueued).await;
             let pending = enqueued.map_err(|_| BrokerError::Overloaded)??;
-            answer_in_time(shard, pending, self.deadline()).await
+            answer_in_time(self.link(shard), pending, self.deadline(), extension).await
         })
     }
 
@@ -139,7 +140,8 @@ impl Broker {
     ) -> Result<BoxFuture<'static, Answered<Reply>>, BrokerError> {
         if shard != ShardId::ROOT {
             let pending = self.enqueue(shard, Sender::call(id), command, Vec::new()).await?;
-            return Ok(Box::pin(answer_in_time(shard, pending, self.deadline())));
+            let answer = answer_in_time(self.link(shard), pending, self.deadline(), Duration::ZERO);
+            return Ok(Box::pin(answer));
         }
         let (requests, contents) = (vec![self.rights_on_leader()?.request(id, command)?], Vec::new());
         let (batcher, sequence) = (&self.shard().batcher, Sequence::default());
@@ -240,6 +242,12 @@ impl Broker {
             command: self.authorize(command).await?,
         };
         work::weight(self.consensus(), &request.command)?;
+        let has_leader = || self.consensus().hears_leader();
+        let extension = if has_leader() {
+            transfer::time_for(&contents)
+        } else {
+            Duration::ZERO
+        };
         let mut submission = Submission::of(request, contents, Some(self.caller().clone()));
         submission.proposal.checked_bytes()?;
         on_id(*id);
@@ -248,9 +256,19 @@ impl Broker {
             on_id(*id);
             requests[0].id = Some(*id);
         };
-        let (give_up_at, on_failure) = (Instant::now() + CALL_WITHIN, &mut |_: &[Request]| ());
+        let (deadline, on_failure) = (Instant::now() + CALL_WITHIN, &mut |_: &[Request]| ());
+        let decided = super::until_applied(
+            self,
+            None,
+            &mut submission,
+            &mut renew,
+            on_failure,
+            deadline + extension,
+        );
+        // The retries end by themselves, and know whether anything was sent. This ends them sooner if the leader is gone.
         let decided =
-            super::until_applied(self, None, &mut submission, &mut renew, on_failure, give_up_at).await?;
+            transfer::within(deadline + PATIENCE, extension + CALL_WITHIN, has_leader, decided).await;
+        let decided = decided.ok_or_else(|| BrokerError::Unknown("no leader has answered".to_owned()))??;
         let applied = self.dispatch().wait_applied(decided.committed.index);
         let answered = decided.into_answers().next().expect("one answer for one request");
         // The contents are read from this node's log, and a revocation before the grant is then applied too.
@@ -407,10 +425,15 @@ impl Broker {
     }
 }
 
-async fn answer_in_time(shard: ShardId, pending: Pending, deadline: Instant) -> Answered<Reply> {
-    let answer = tokio::time::timeout_at(deadline, pending.with_position()).await;
-    let late = |_| BrokerError::Unknown(format!("shard {shard} has not answered in time"));
-    answer.map_err(late)?
+async fn answer_in_time(
+    link: Arc<Link>,
+    pending: Pending,
+    deadline: Instant,
+    extension: Duration,
+) -> Answered<Reply> {
+    let has_leader = || link.leader().is_some();
+    let answer = transfer::within(deadline, extension, has_leader, pending.with_position()).await;
+    answer.ok_or_else(|| BrokerError::Unknown(format!("shard {} has not answered in time", link.shard)))?
 }
 
 /// A transaction that acks at least as many messages as it publishes passes an alarm. It is a consumer in a

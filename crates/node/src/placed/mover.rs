@@ -22,6 +22,7 @@ use super::link::PATIENCE;
 use crate::broker::Broker;
 use crate::error::BrokerError;
 use crate::pipeline::{Pending, Pipeline};
+use crate::shard::forward::transfer;
 
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 /// A move is undone after this many copies have failed.
@@ -29,7 +30,7 @@ const COPIES_MAX: u32 = 5;
 /// It is also undone when one of its shards has had no leader for this long. That outlasts a restart, but not a client's default timeout.
 const LEADERS_WITHIN: Duration = Duration::from_secs(20);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// How long a target may take to apply one import.
+/// How long a target may take to apply one import. The time for the contents in flight is added.
 const IMPORT_WITHIN: Duration = Duration::from_secs(10);
 /// How long a move waits for the standbys to have its copy.
 const STANDBYS_WITHIN: Duration = Duration::from_secs(60);
@@ -63,7 +64,8 @@ struct Transfer {
     /// The highest fence of the sources that were read.
     grants: u64,
     leases: Vec<CopiedLease>,
-    in_flight: VecDeque<Pending>,
+    /// Each with its target, and the time for its contents.
+    in_flight: VecDeque<(Pending, ShardId, Duration)>,
 }
 
 pub(super) async fn run(broker: Broker) {
@@ -299,7 +301,9 @@ impl Transfer {
             let link = (shard != ShardId::ROOT).then(|| self.broker.link(shard));
             (pipeline, Task::spawn(commands.run(self.broker.clone(), link)))
         });
-        (self.in_flight).push_back(pipeline.submit_own(Some(SessionId(self.id)), Some(command), contents));
+        let time = transfer::time_for(&contents);
+        let pending = pipeline.submit_own(Some(SessionId(self.id)), Some(command), contents);
+        self.in_flight.push_back((pending, shard, time));
         Ok(())
     }
 
@@ -307,12 +311,19 @@ impl Transfer {
     async fn wait_for_imports(&mut self, left_max: usize) -> Result<u64, Failure> {
         let mut index = 0;
         while self.in_flight.len() > left_max
-            && let Some(import) = self.in_flight.pop_front()
+            && let Some((import, shard, time)) = self.in_flight.pop_front()
         {
-            let late = |_| BrokerError::Unknown("a target has not answered".to_owned());
-            let (position, _) = tokio::time::timeout(IMPORT_WITHIN, import.with_position())
-                .await
-                .map_err(late)??;
+            // The pipeline may send them in one batch.
+            let extension = time + self.in_flight.iter().map(|(.., time)| *time).sum::<Duration>();
+            let has_leader = || shard == ShardId::ROOT || self.broker.link(shard).leader().is_some();
+            let answer = transfer::within(
+                Instant::now() + IMPORT_WITHIN,
+                extension,
+                has_leader,
+                import.with_position(),
+            );
+            let late = || BrokerError::Unknown("a target has not answered".to_owned());
+            let (position, _) = answer.await.ok_or_else(late)??;
             index = position.index;
         }
         Ok(index)

@@ -15,6 +15,7 @@ use quorate_core::browse::Obstacle;
 use quorate_core::command::{Command, Publish, Selector};
 use quorate_core::effect::Leased;
 use quorate_core::ids::{ConsumerId, MessageId, Millis, QueueId, QueueName, RequestId, SessionId, ShardId};
+use quorate_core::limits::CONTENT_BYTES_MAX;
 use quorate_core::placement::{Cursor, Droppable, Excess, Export, PartitionUse};
 use quorate_core::schedule::{OccurrenceResult, Schedule};
 use quorate_core::{Broker as State, ConsumerView, LeaseHolders, MachineVersion};
@@ -29,7 +30,7 @@ use crate::access::Caller;
 use crate::broker::{Broker, Browse, BrowsedMessage, Head, Page, PartitionGauges, Redrive, Redriven, Undone};
 use crate::content::Content;
 use crate::error::BrokerError;
-use crate::shard::forward;
+use crate::shard::forward::{self, transfer::transfer_time};
 use crate::shard::stats::Dropped;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -190,21 +191,31 @@ impl Broker {
     /// Retries across a change of leader, for [`PATIENCE`].
     async fn ask<T: DeserializeOwned>(&self, shard: ShardId, query: Query) -> Result<T, BrokerError> {
         let is_write = matches!(query, Query::Redrive(..) | Query::Undo(..));
+        let extension = match query {
+            Query::Page(..)
+            | Query::Message(..)
+            | Query::Content(..)
+            | Query::Properties(..)
+            | Query::Export(..) => transfer_time(CONTENT_BYTES_MAX as usize),
+            _ => Duration::ZERO,
+        };
         let caller = Caller::clone(self.caller());
         let request = wire::encode(&Request {
             caller,
             revision: self.revision_of(shard),
             query,
         });
-        wire::decode(&self.send_query(shard, request, is_write).await?)
+        wire::decode(&self.send_query(shard, request, is_write, extension).await?)
     }
 
+    /// `extension` is the time for contents in a response from another node.
     #[inline(never)]
     fn send_query(
         &self,
         shard: ShardId,
         request: Bytes,
         is_write: bool,
+        extension: Duration,
     ) -> BoxFuture<'_, Result<Bytes, BrokerError>> {
         Box::pin(async move {
             let (link, until) = (self.link(shard), Instant::now() + PATIENCE);
@@ -212,8 +223,10 @@ impl Broker {
             loop {
                 let leader = self.wait_for_leader(shard).await?;
                 leadership.mark_unchanged();
+                let is_local = leader == self.root().consensus.node_id();
+                let deadline = self.deadline() + if is_local { Duration::ZERO } else { extension };
                 let call = async {
-                    if leader == self.root().consensus.node_id() {
+                    if is_local {
                         return Some(self.serve_query(shard, &request).await);
                     }
                     let (mut client, message) = self.call_node(leader, shard, request.clone()).ok()?;
@@ -223,7 +236,7 @@ impl Broker {
                     biased;
                     response = call => response,
                     _ = leadership.changed() => None,
-                    () = tokio::time::sleep_until(self.deadline()) => None,
+                    () = tokio::time::sleep_until(deadline) => None,
                 };
                 match response
                     .map(|payload| wire::decode::<Result<Bytes, Refusal>>(&payload))

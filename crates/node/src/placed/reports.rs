@@ -25,8 +25,10 @@ use crate::error::BrokerError;
 use crate::sites::Lags;
 
 const REPORT_EVERY: Duration = Duration::from_secs(1);
-/// A node whose last report is older counts as down.
+/// A node whose last report is older counts as down. The root's recent delay is added.
 const VALID_FOR: Duration = Duration::from_millis(3_500);
+/// A report may wait behind forwarded commands. The next ones are sent meanwhile.
+const SEND_WITHIN: Duration = Duration::from_secs(10);
 /// The least time between two reports.
 const PAUSE: Duration = Duration::from_millis(10);
 /// For this long after a move, reports may count its messages in both the source and the target.
@@ -49,6 +51,8 @@ pub(super) struct Reports {
     first_called_at: Mutex<BTreeMap<NodeId, Instant>>,
     /// This node's report has changed.
     changed: Notify,
+    /// What is added to [`VALID_FOR`].
+    recent_delay: Mutex<Duration>,
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -103,6 +107,7 @@ pub(super) async fn run(broker: Broker) {
     broker.wait_for_a_placement().await;
     let (own, mut calls) = (broker.node_id(), JoinSet::new());
     for count in 0.. {
+        *broker.shards().reports.recent_delay.lock() = broker.root().consensus.recent_delay();
         let report = broker.own_report(count);
         let payload = report.encode();
         broker.take_report(own, report);
@@ -112,7 +117,7 @@ pub(super) async fn run(broker: Broker) {
         broker.shards().reports.note_members(&members);
         for node in members.into_iter().filter(|node| *node != own) {
             let (broker, payload) = (broker.clone(), payload.clone());
-            calls.spawn(tokio::time::timeout(REPORT_EVERY, async move {
+            calls.spawn(tokio::time::timeout(SEND_WITHIN, async move {
                 let (mut client, message) = broker.call_node(node, ShardId::ROOT, payload).ok()?;
                 broker
                     .receive_report(node, &client.report(message).await.ok()?.get_ref().payload)
@@ -160,7 +165,11 @@ impl Reports {
         let first_called_at = self.first_called_at.lock();
         first_called_at
             .get(&node)
-            .is_some_and(|since| since.elapsed() >= VALID_FOR)
+            .is_some_and(|since| since.elapsed() >= self.valid_for())
+    }
+
+    fn valid_for(&self) -> Duration {
+        VALID_FOR + *self.recent_delay.lock()
     }
 
     fn note_members(&self, members: &[NodeId]) {
@@ -172,8 +181,8 @@ impl Reports {
     }
 
     fn unexpired(&self) -> MutexGuard<'_, BTreeMap<NodeId, (Instant, NodeReport)>> {
-        let mut reports = self.by_node.lock();
-        reports.retain(|_, (at, _)| at.elapsed() < VALID_FOR);
+        let (valid_for, mut reports) = (self.valid_for(), self.by_node.lock());
+        reports.retain(|_, (at, _)| at.elapsed() < valid_for);
         reports
     }
 

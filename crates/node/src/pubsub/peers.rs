@@ -14,6 +14,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::Instant;
 
 use super::{MAILBOX_BYTES_MAX, Message, Subscriptions};
+use crate::shard::forward::transfer::transfer_time;
 
 /// A batch is closed at this many bytes.
 const BATCH_BYTES: usize = 1 << 20;
@@ -21,7 +22,7 @@ const BATCH_BYTES: usize = 1 << 20;
 const PAUSE: Duration = Duration::from_millis(1);
 /// A node that is down would otherwise be dialled for each message.
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(50);
-/// Timeout for sending a batch, which is then dropped.
+/// Timeout for sending a batch, which is then dropped. The time for its bytes is added.
 const SEND_WITHIN: Duration = Duration::from_secs(5);
 /// How long the list of members is used before it is read again.
 const MEMBERS_FOR: Duration = Duration::from_millis(200);
@@ -113,7 +114,7 @@ async fn run(
         };
         let envelope = Some(consensus.envelope(node));
         let sent = tokio::time::timeout(
-            SEND_WITHIN,
+            SEND_WITHIN + transfer_time(bytes),
             client.broadcast(BroadcastRequest { envelope, messages }),
         )
         .await;

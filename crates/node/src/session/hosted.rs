@@ -27,8 +27,9 @@ use crate::placed::{Task, wire};
 
 /// Most chunks of one shard that are on their way or wait for the connection.
 const CHUNKS_MAX: usize = 2;
-/// How long one host may take to attach the session.
+/// How long one host may take to attach the session. It doubles with each attempt in a row that times out, up to the maximum.
 const ATTACH_WITHIN: Duration = Duration::from_secs(3);
+const ATTACH_WITHIN_MAX: Duration = Duration::from_secs(24);
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 const RETRY_PAUSE_MAX: Duration = Duration::from_millis(500);
 
@@ -104,6 +105,7 @@ async fn stay_attached(shared: Arc<Shared>, shard: ShardId, chunks: mpsc::Sender
         Arc::new(Semaphore::new(CHUNKS_MAX)),
         RETRY_PAUSE,
     );
+    let mut attach_within = ATTACH_WITHIN;
     while leadership.wait_for(|now| now.leader.is_some()).await.is_ok() {
         let is_local = match broker.in_replica(shard) {
             Some(replica) => replica
@@ -120,7 +122,7 @@ async fn stay_attached(shared: Arc<Shared>, shard: ShardId, chunks: mpsc::Sender
         let began = Instant::now();
         tokio::select! {
             biased;
-            is_lost = receive(&shared, shard, host, &space, &chunks) => if is_lost == Some(true) { return },
+            is_lost = receive(&shared, shard, host, &mut attach_within, &space, &chunks) => if is_lost == Some(true) { return },
             // A host that has vanished ends no stream.
             _ = leadership.wait_for(|now| now.leader.as_ref().is_some_and(|it| Some(it.node_id) != host)), if !is_local => {}
         }
@@ -138,6 +140,7 @@ async fn receive(
     shared: &Shared,
     shard: ShardId,
     host: Option<NodeId>,
+    attach_within: &mut Duration,
     space: &Arc<Semaphore>,
     chunks: &mpsc::Sender<Chunk>,
 ) -> Option<bool> {
@@ -146,9 +149,12 @@ async fn receive(
         let mut frames = open(shared, shard, host?, ReceiverStream::new(asked).boxed()).await?;
         Some((frames.next().await?, frames))
     };
-    let (Frame::Attached { epoch, is_resumed }, mut frames) =
-        tokio::time::timeout(ATTACH_WITHIN, attach).await.ok()??
-    else {
+    let attached = tokio::time::timeout(*attach_within, attach).await;
+    *attach_within = match attached {
+        Ok(_) => ATTACH_WITHIN,
+        Err(_) => (2 * *attach_within).min(ATTACH_WITHIN_MAX),
+    };
+    let (Frame::Attached { epoch, is_resumed }, mut frames) = attached.ok()?? else {
         return None;
     };
     let is_lost = !is_resumed && shared.reports.borrow().contains_key(&shard);

@@ -28,8 +28,8 @@ use crate::caller::Route;
 use crate::shard::Shard;
 use crate::shard::forward;
 
-/// Deliveries to a node stop after it has been silent for this long, a few heartbeats. A false alarm costs a
-/// connected client only the time of a resume.
+/// Deliveries to a node stop after it has been silent for this long, a few heartbeats, plus the group's recent delay.
+/// A false alarm costs a connected client only the time of a resume.
 const SILENT_AFTER: Duration = Duration::from_secs(1);
 
 const PROPOSE_WITHIN: Duration = Duration::from_secs(1);
@@ -92,7 +92,7 @@ pub(crate) async fn watch(shard: Arc<Shard>, down_after: Duration) {
             let command = if silence >= down_after {
                 tracing::warn!(node = node.0, "a node is down: ending its sessions");
                 Command::NodeDown { node, incarnation }
-            } else if silence < SILENT_AFTER {
+            } else if silence < SILENT_AFTER + shard.consensus.recent_delay() {
                 reported_silent.remove(&life);
                 continue;
             } else if reported_silent.insert(life) {

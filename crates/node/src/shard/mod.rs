@@ -140,12 +140,12 @@ impl Shard {
     /// passed or the node stops. Returns its index if it was applied.
     pub(crate) async fn propose_own(&self, command: Command, give_up: Duration) -> Option<u64> {
         let until = Instant::now() + give_up;
-        let mut pause = Duration::from_millis(20);
+        let (mut pause, mut attempt) = (Duration::from_millis(20), Duration::from_secs(2));
         let mut leadership = self.consensus.leadership();
         let own = self.own(command);
         loop {
             leadership.mark_unchanged();
-            let deadline = Instant::now() + Duration::from_secs(2);
+            let deadline = Instant::now() + attempt;
             let result = match self.is_leading() {
                 true => {
                     self.batcher
@@ -156,6 +156,9 @@ impl Shard {
                     .await
                     .map(|decided| decided.committed),
             };
+            if Instant::now() >= deadline {
+                attempt = (2 * attempt).min(self.request_timeout).max(attempt);
+            }
             match result {
                 Ok(Committed { index, .. }) => return Some(index),
                 Err(BrokerError::ShuttingDown) => return None,
@@ -172,7 +175,8 @@ impl Shard {
 
     /// Proposes a command of the node itself once, and only if this node leads. Returns whether it was applied.
     pub(crate) async fn propose_own_as_leader(&self, command: Command, within: Duration) -> bool {
-        let (proposal, deadline) = (self.own(command).proposal, Instant::now() + within);
+        let deadline = Instant::now() + within + self.consensus.recent_delay();
+        let proposal = self.own(command).proposal;
         self.batcher.propose(proposal, deadline).await.is_ok()
     }
 
@@ -186,6 +190,7 @@ impl Shard {
     pub(crate) fn read_barrier(&self, patience: Duration) -> BoxFuture<'_, Result<u64, BrokerError>> {
         Box::pin(async move {
             self.check_not_diverged()?;
+            let patience = patience + self.consensus.recent_delay();
             match tokio::time::timeout(patience, self.consensus.read_barrier()).await {
                 Ok(Ok(index)) => Ok(index),
                 Ok(Err(ReadError::NotLeader { leader: Some(leader) })) => Err(BrokerError::NotLeader(leader)),

@@ -257,7 +257,9 @@ impl Control {
         self.close_at.get().is_some() || matches!(self.closed(), Some(BrokerError::Busy(_)))
     }
 
-    pub(crate) fn info(&self) -> SocketInfo {
+    /// Its address and its counts of bytes.
+    #[must_use]
+    pub fn info(&self) -> SocketInfo {
         SocketInfo {
             server_address: self.tcp.as_ref().map(|tcp| tcp.local),
             is_tls: self.tcp.as_ref().is_some_and(|tcp| tcp.is_tls),

@@ -6,9 +6,11 @@
 //! | file | purpose |
 //! | --- | --- |
 //! | `stream` | keeps a stream to the leader open between batches |
+//! | `transfer` | extends a timeout by the time that its bytes need |
 //! | `wire` | converts to and from the messages of the peer port |
 
 mod stream;
+pub(crate) mod transfer;
 pub(crate) mod wire;
 
 use std::sync::Arc;
@@ -180,7 +182,11 @@ pub(crate) async fn holds_session(shard: &Shard, node: NodeId, session: SessionI
         envelope: Some(consensus.envelope(node)),
         session: session.0,
     };
-    let answer = tokio::time::timeout(Duration::from_secs(1), client.holds_session(request)).await;
+    let answer = tokio::time::timeout(
+        Duration::from_secs(1) + consensus.recent_delay(),
+        client.holds_session(request),
+    )
+    .await;
     matches!(answer, Ok(Ok(answer)) if answer.get_ref().holds)
 }
 
