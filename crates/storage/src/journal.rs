@@ -10,6 +10,7 @@
 //!   before it purges their log entries.
 //! - No failure stops the node. A chunk that cannot be written or read is *missing*: [`Journal::chunks`] shows a gap,
 //!   one warning is logged, and [`JournalStats`] counts it.
+//! - No call but [`Journal::read`] and [`Journal::discard`] waits for a disk that hangs for more than a few seconds.
 //!
 //! ```text
 //! journal/<first>-<last>.new    written, perhaps not durable
@@ -29,14 +30,14 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::mpsc::{self, SyncSender, TrySendError};
-use std::thread::JoinHandle;
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 
 use self::chunk::HEADER_BYTES;
-use self::writer::{WriteOp, Writer};
+use self::writer::WriteOp;
 use crate::Options;
 use crate::data_dir::DirLock;
 use crate::error::StorageError;
@@ -44,6 +45,9 @@ use crate::files;
 
 /// Maximum number of chunks queued for the disk. Further chunks are lost.
 const WAITING_MAX: usize = 32;
+/// How long a sync or a close waits for the writer, which then goes on in the background. The installation of a snapshot, and
+/// so apply, waits for two syncs.
+const WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// The log entries that a chunk was derived from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,7 +97,8 @@ struct Inner {
     shared: Arc<Shared>,
     /// `None` if the journal is off, or closed.
     ops: Mutex<Option<SyncSender<WriteOp>>>,
-    writer: Mutex<Option<JoinHandle<()>>>,
+    /// Disconnects when the writer thread has ended.
+    writer: Mutex<Option<Receiver<()>>>,
 }
 
 /// State shared by the handles and the writer thread.
@@ -118,6 +123,12 @@ struct State {
     lost_before: u64,
     /// The last write failed, so the next failure is not logged.
     failing: bool,
+    /// A sync has timed out and has not ended yet. Nothing waits for the writer meanwhile.
+    is_overdue: bool,
+    /// The journal has stopped waiting for its writer, which must not start further work in the directory.
+    is_abandoned: bool,
+    /// How often the writer has turned to another file, as a measure of its progress.
+    files_visited: u64,
 }
 
 #[derive(Clone)]
@@ -138,7 +149,7 @@ enum Place {
 impl Journal {
     /// Opens a node's journal without a store. It must not be open elsewhere.
     ///
-    /// If opening fails, the journal is off for this run, because nothing depends on it.
+    /// If opening fails or hangs, the journal is off for this run, because nothing depends on it.
     pub fn open(dir: &Path, node: u64, options: &Options) -> Self {
         Self::open_behind(None, dir, node, options)
     }
@@ -167,15 +178,7 @@ impl Journal {
         options: &Options,
     ) -> Self {
         let shared = Arc::new(Shared::new(dir_lock, dir, node, options));
-        let started = if options.journal_bytes == 0 {
-            files::remove_dir(dir).map(|()| None)
-        } else {
-            shared
-                .load()
-                .and_then(|()| Writer::start(Arc::clone(&shared)))
-                .map(Some)
-        };
-        let (ops, writer) = started
+        let (ops, writer) = writer::start(&shared)
             .unwrap_or_else(|error| {
                 shared.failed("open the journal", &error);
                 None
@@ -223,26 +226,43 @@ impl Journal {
             bytes: HEADER_BYTES as u64 + bytes.len() as u64,
             place: Place::Memory(bytes),
         };
-        shared.state.lock().insert(chunk);
-        match ops.try_send(WriteOp::Write(coverage.first)) {
-            Ok(()) => true,
-            Err(TrySendError::Full(_) | TrySendError::Disconnected(_)) => {
-                let error = StorageError::io("write the journal")(io::ErrorKind::TimedOut.into());
-                shared.lose(coverage.first, &error);
-                false
-            }
+        let mut state = shared.state.lock();
+        // One more is being written. The writer looks the chunk up under this lock.
+        if state.waiting() <= WAITING_MAX && ops.try_send(WriteOp::Write(coverage.first)).is_ok() {
+            state.insert(chunk);
+            return true;
         }
+        state.lost += 1;
+        drop(state);
+        shared.failed("write the journal", &timed_out("write the journal"));
+        false
     }
 
     /// Makes all appended chunks durable, as far as the disk allows. Returns `true` if none was lost since the previous
-    /// sync. Blocks on the disk.
+    /// sync. Blocks on the disk for at most 3 s, and not at all while an earlier sync is overdue. It then returns `false`, and
+    /// the chunks become durable when the disk catches up.
     pub fn sync(&self) -> bool {
         let Some(ops) = self.inner.ops.lock().clone() else {
             return false;
         };
         let (done, synced) = mpsc::sync_channel(1);
-        // An error: the thread has ended, which it does when the journal is closed.
-        ops.send(WriteOp::Sync(done)).is_ok() && synced.recv().unwrap_or(false)
+        let shared = &self.inner.shared;
+        let is_overdue = shared.state.lock().is_overdue;
+        if ops.try_send(WriteOp::Sync(done)).is_err() || is_overdue {
+            return false;
+        }
+        if let Ok(is_complete) = synced.recv_timeout(WAIT_MAX) {
+            return is_complete;
+        }
+        // The writer responds under this lock, so it clears the flag after it is set here.
+        let mut state = shared.state.lock();
+        if let Ok(is_complete) = synced.try_recv() {
+            return is_complete;
+        }
+        state.is_overdue = true;
+        drop(state);
+        tracing::warn!("the journal's disk is slow or stuck; a restart before it catches up leaves a gap");
+        false
     }
 
     /// The coverage of all chunks, in order. A gap between two means that chunks are missing.
@@ -287,7 +307,7 @@ impl Journal {
         }
     }
 
-    /// Writes the queued chunks and stops. Later appends are lost.
+    /// Writes the queued chunks, unless the disk is too slow, and stops. Later appends are lost.
     pub(crate) fn close(&self) {
         self.inner.stop();
     }
@@ -296,10 +316,15 @@ impl Journal {
 impl Inner {
     fn stop(&self) {
         drop(self.ops.lock().take());
-        if let Some(writer) = self.writer.lock().take()
-            && writer.join().is_err()
-        {
-            tracing::error!("the journal's writer panicked");
+        let mut writer = self.writer.lock();
+        let Some(ended) = writer.take() else { return };
+        let is_overdue = self.shared.state.lock().is_overdue;
+        let patience = if is_overdue { Duration::ZERO } else { WAIT_MAX };
+        if ended.recv_timeout(patience) == Err(RecvTimeoutError::Timeout) {
+            self.shared.state.lock().is_abandoned = true;
+            tracing::warn!(
+                "the journal's disk is slow or stuck; the journal is closed without its last writes"
+            );
         }
     }
 }
@@ -313,6 +338,14 @@ impl Drop for Inner {
 impl State {
     fn last(&self) -> Option<u64> {
         self.chunks.last_key_value().map(|(_, chunk)| chunk.coverage.last)
+    }
+
+    /// How many chunks are not written yet. They are the newest.
+    fn waiting(&self) -> usize {
+        let chunks = self.chunks.values().rev();
+        chunks
+            .take_while(|chunk| matches!(chunk.place, Place::Memory(_)))
+            .count()
     }
 
     fn insert(&mut self, chunk: Chunk) {
@@ -344,6 +377,9 @@ impl Shared {
         files::create_dir(&self.dir)?;
         files::make_private(&self.dir);
         for name in files::names(&self.dir)? {
+            if !self.visit_file() {
+                return Ok(());
+            }
             let path = self.dir.join(&name);
             if !name.ends_with(".chunk") {
                 files::remove_file(&path)?;
@@ -373,6 +409,13 @@ impl Shared {
         // A killed process may have renamed a chunk without syncing the directory. Indexed chunks must survive a power
         // cut.
         files::sync(&self.dir)
+    }
+
+    /// Notes progress. Returns `false` if the writer is abandoned.
+    fn visit_file(&self) -> bool {
+        let mut state = self.state.lock();
+        state.files_visited += 1;
+        !state.is_abandoned
     }
 
     fn path(&self, chunk: &Chunk) -> PathBuf {
@@ -406,7 +449,7 @@ impl Shared {
 
     /// Deletes the oldest chunks until the journal is within its size and age limits. The newest is always kept.
     fn prune(&self) {
-        loop {
+        while self.visit_file() {
             let mut state = self.state.lock();
             let Some((_, newest)) = state.chunks.last_key_value() else {
                 return;
@@ -473,4 +516,8 @@ impl Shared {
             tracing::info!("journal writes have resumed");
         }
     }
+}
+
+fn timed_out(action: &str) -> StorageError {
+    StorageError::io(action)(io::ErrorKind::TimedOut.into())
 }

@@ -229,6 +229,60 @@ fn a_disk_that_fails_costs_chunks_and_nothing_else() {
     assert_eq!(firsts(&open(&path)), [1, 11, 41]);
 }
 
+/// Opening a FIFO hangs until its other end is opened.
+fn hang_at(path: &Path) {
+    nix::unistd::mkfifo(path, nix::sys::stat::Mode::S_IRWXU).unwrap();
+}
+
+fn unsynced_file(dir: &Path, number: u64) -> PathBuf {
+    let Coverage { first, last, .. } = tenth(number);
+    dir.join(format!("{first:016x}-{last:016x}.new"))
+}
+
+#[test]
+fn a_disk_that_hangs_costs_chunks_and_holds_up_no_append_or_sync() {
+    let dir = tempfile::tempdir().unwrap();
+    let journal = open(dir.path());
+    let (fifo, full) = (unsynced_file(dir.path(), 0), WAITING_MAX as u64 + 1);
+    hang_at(&fifo);
+    append(&journal, 0..full, 10);
+    fs::write(unsynced_file(dir.path(), full), b"").unwrap();
+    assert!(!journal.append(tenth(full), body(full, 10)));
+    assert!(unsynced_file(dir.path(), full).exists(), "an append uses no file");
+    assert!((0..100).all(|_| !journal.sync()));
+
+    let moved = dir.path().join("moved");
+    fs::hard_link(&fifo, &moved).unwrap();
+    let writer_is_released = fs::File::open(&moved).unwrap();
+    fs::remove_file(&fifo).unwrap();
+    // A sync that has already opened the FIFO's name waits for a writer.
+    let _sync_is_released = fs::File::options().write(true).open(&moved).unwrap();
+    while !journal.sync() {
+        std::thread::yield_now();
+    }
+    drop(writer_is_released);
+    append(&journal, full + 1..full + 2, 10);
+    let stats = journal.stats();
+    assert_eq!((stats.lost, stats.gaps), (2, 1));
+}
+
+#[test]
+fn a_disk_that_hangs_does_not_hold_up_the_close() {
+    let dir = tempfile::tempdir().unwrap();
+    let journal = open(dir.path());
+    hang_at(&unsynced_file(dir.path(), 0));
+    append(&journal, 0..1, 10);
+    journal.close();
+    assert!(!journal.is_on());
+}
+
+#[test]
+fn a_disk_that_hangs_at_the_start_turns_the_journal_off() {
+    let dir = tempfile::tempdir().unwrap();
+    hang_at(&dir.path().join("1-2.chunk"));
+    assert!(!open(dir.path()).is_on());
+}
+
 #[test]
 fn a_directory_that_cannot_be_had_turns_the_journal_off() {
     let dir = tempfile::tempdir().unwrap();

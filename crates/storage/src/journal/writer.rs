@@ -1,13 +1,19 @@
-//! The background thread that writes journal chunks, so that appends never wait for the disk.
+//! The background thread that opens the journal and writes its chunks, so that no other thread hangs on the disk.
 
 use std::fs;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::thread::JoinHandle;
+use std::time::Duration;
 
-use super::{Place, Shared, WAITING_MAX, chunk};
+use super::{Place, Shared, WAITING_MAX, chunk, timed_out};
 use crate::error::StorageError;
 use crate::files;
+
+/// The journal stays off if opening it makes no progress for this long.
+const OPEN_SILENCE_MAX: Duration = Duration::from_secs(5);
+
+/// The thread's queue, and a channel that disconnects when the thread has ended.
+type Started = (SyncSender<WriteOp>, Receiver<()>);
 
 /// An operation for the writer thread.
 pub(super) enum WriteOp {
@@ -17,41 +23,64 @@ pub(super) enum WriteOp {
     Sync(SyncSender<bool>),
 }
 
-pub(super) struct Writer {
-    shared: Arc<Shared>,
-    ops: Receiver<WriteOp>,
+/// Starts the thread, and waits until it has opened the journal. `None` if the journal is off, and its files are removed.
+pub(super) fn start(shared: &Arc<Shared>) -> Result<Option<Started>, StorageError> {
+    // Half of it is for syncs, so that they need not wait for space.
+    let (sender, ops) = sync_channel(2 * WAITING_MAX);
+    let ((report, opened), (running, ended)) = (sync_channel(1), sync_channel(0));
+    let (own, is_on) = (Arc::clone(shared), shared.bytes_max > 0);
+    let work = move || {
+        let result = if is_on {
+            own.load()
+        } else {
+            files::remove_dir(&own.dir)
+        };
+        // Whoever sees this thread fail or end may open the directory again, so its lock is released first.
+        let own = (is_on && result.is_ok()).then_some(own);
+        let _ = report.send(result);
+        if let Some(own) = own {
+            run(&own, ops);
+        }
+        drop(running);
+    };
+    let thread = std::thread::Builder::new().name("journal".to_owned());
+    thread
+        .spawn(work)
+        .map_err(StorageError::io("start the journal's thread"))?;
+    let mut visited = 0;
+    loop {
+        if let Ok(result) = opened.recv_timeout(OPEN_SILENCE_MAX) {
+            return result.map(|()| is_on.then_some((sender, ended)));
+        }
+        let mut state = shared.state.lock();
+        if std::mem::replace(&mut visited, state.files_visited) == state.files_visited {
+            state.is_abandoned = true;
+            return Err(timed_out(&format!("read {}", shared.dir.display())));
+        }
+    }
 }
 
-impl Writer {
-    pub(super) fn start(shared: Arc<Shared>) -> Result<(SyncSender<WriteOp>, JoinHandle<()>), StorageError> {
-        let (sender, ops) = sync_channel(WAITING_MAX);
-        let writer = Writer { shared, ops };
-        let thread = std::thread::Builder::new()
-            .name("journal".to_owned())
-            .spawn(move || writer.run())
-            .map_err(StorageError::io("start the journal's thread"))?;
-        Ok((sender, thread))
-    }
-
-    fn run(self) {
-        for op in self.ops {
-            match op {
-                WriteOp::Write(first) => write(&self.shared, first),
-                WriteOp::Sync(done) => {
-                    let named = sync(&self.shared);
-                    let mut state = self.shared.state.lock();
-                    let lost = state.lost > state.lost_before;
-                    state.lost_before = state.lost;
-                    drop(state);
-                    // The caller may be gone.
-                    let _ = done.send(named && !lost);
-                }
+fn run(shared: &Shared, ops: Receiver<WriteOp>) {
+    for op in ops {
+        match op {
+            WriteOp::Write(first) => write(shared, first),
+            WriteOp::Sync(done) => {
+                let named = sync(shared);
+                let mut state = shared.state.lock();
+                let lost = state.lost > state.lost_before;
+                state.lost_before = state.lost;
+                state.is_overdue = false;
+                // The caller may be gone.
+                let _ = done.send(named && !lost);
             }
         }
     }
 }
 
 fn write(shared: &Shared, first: u64) {
+    if !shared.visit_file() {
+        return;
+    }
     let Some(chunk) = shared.state.lock().chunks.get(&first).cloned() else {
         return;
     };
@@ -80,6 +109,9 @@ fn sync(shared: &Shared) -> bool {
         written.cloned().collect()
     };
     for chunk in written {
+        if !shared.visit_file() {
+            return false;
+        }
         let first = chunk.coverage.first;
         let mut durable = chunk.clone();
         durable.place = Place::Durable;

@@ -195,7 +195,8 @@ impl Journal {
         tail.begin(index + 1);
     }
 
-    /// Makes the events up to the applied entry `index` durable. Blocks on the disk.
+    /// Makes the events up to the applied entry `index` durable. Blocks on the disk, for a few seconds at most: the events that
+    /// are not durable by then are a gap after a restart, unless the disk catches up before it.
     pub(crate) fn keep(&self, index: u64) {
         let Some(chunks) = self.chunks.get() else {
             return;
