@@ -120,6 +120,51 @@ tests:
             exp_annotations: { summary: a has a disk or memory alarm. Publishes may be refused. }
       - { alertname: QuorateDiskOrMemoryLow, eval_time: 3m }
 
+  - name: a stall, a stuck disk, a broken link, repeated elections and dropped log lines, but not for a moment
+    interval: 1m
+    input_series:
+      - { series: 'quorate_node_finding{instance="a", kind="stalled"}', values: 1x2 }
+      - { series: 'quorate_node_finding{instance="b", kind="stalled"}', values: 1 stale }
+      - { series: 'quorate_node_finding{instance="a", kind="stuck-disk"}', values: 1x2 }
+      - { series: 'quorate_node_finding{instance="b", kind="stuck-disk"}', values: 1 stale }
+      - { series: 'quorate_node_finding{instance="a", kind="broken-link"}', values: 1x2 }
+      - { series: 'quorate_node_finding{instance="b", kind="broken-link"}', values: 1 stale }
+      - { series: 'quorate_node_finding{instance="a", kind="repeated-elections"}', values: 1x2 }
+      - { series: 'quorate_node_finding{instance="b", kind="repeated-elections"}', values: 1 stale }
+      - { series: 'quorate_node_finding{instance="a", kind="dropped-log-lines"}', values: 1x2 }
+      - { series: 'quorate_node_finding{instance="b", kind="dropped-log-lines"}', values: 1 stale }
+    alert_rule_test:
+      - { alertname: QuorateNodeStalled, eval_time: 0m }
+      - alertname: QuorateNodeStalled
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: { severity: critical, instance: a, kind: stalled }
+            exp_annotations: { summary: "Commands on a do not commit. Run `quorate cluster status`." }
+      - { alertname: QuorateStuckDisk, eval_time: 0m }
+      - alertname: QuorateStuckDisk
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: { severity: critical, instance: a, kind: stuck-disk }
+            exp_annotations: { summary: "The disk of a is stuck. Check its volume and the kernel's log." }
+      - { alertname: QuorateBrokenLink, eval_time: 0m }
+      - alertname: QuorateBrokenLink
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: a, kind: broken-link }
+            exp_annotations: { summary: "a cannot send large requests to another node. Run `quorate cluster status`." }
+      - { alertname: QuorateRepeatedElections, eval_time: 0m }
+      - alertname: QuorateRepeatedElections
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: a, kind: repeated-elections }
+            exp_annotations: { summary: "a sees repeated elections. Check for restarts, a lack of CPU and packet loss." }
+      - { alertname: QuorateDroppedLogLines, eval_time: 0m }
+      - alertname: QuorateDroppedLogLines
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: a, kind: dropped-log-lines }
+            exp_annotations: { summary: "a has dropped log lines. Check the reader of its log." }
+
   - name: a slow disk and a wrong clock, but not for a moment
     interval: 1m
     input_series:

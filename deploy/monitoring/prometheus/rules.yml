@@ -107,6 +107,41 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has a disk or memory alarm. Publishes may be refused."
 
+      - alert: QuorateNodeStalled
+        expr: quorate_node_finding{kind="stalled"} == 1
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "Commands on {{ $labels.instance }} do not commit. Run `quorate cluster status`."
+
+      - alert: QuorateStuckDisk
+        expr: quorate_node_finding{kind="stuck-disk"} == 1
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is stuck. Check its volume and the kernel's log."
+
+      - alert: QuorateBrokenLink
+        expr: quorate_node_finding{kind="broken-link"} == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot send large requests to another node. Run `quorate cluster status`."
+
+      - alert: QuorateRepeatedElections
+        expr: quorate_node_finding{kind="repeated-elections"} == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} sees repeated elections. Check for restarts, a lack of CPU and packet loss."
+
+      - alert: QuorateDroppedLogLines
+        expr: quorate_node_finding{kind="dropped-log-lines"} == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has dropped log lines. Check the reader of its log."
+
       - alert: QuorateSlowDisk
         expr: quorate_node_finding{kind="slow-disk"} == 1
         for: 5m
