@@ -22,6 +22,7 @@ mod limits;
 mod lost_worker;
 mod many_queues;
 mod membership;
+mod optional_parts;
 mod overuse;
 mod placements;
 mod power_loss;

@@ -24,10 +24,12 @@ use quorate_node::{Broker, Class};
 mod connections;
 mod exposition;
 mod rabbitmq;
+mod unread;
 
 pub use connections::{Client, RequestMemory, authorization, serve_router, upgraded};
 
 use self::rabbitmq::Endpoint;
+use self::unread::UnreadPages;
 
 /// How the metrics under RabbitMQ's names are served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,8 +44,9 @@ pub struct RabbitmqMetrics {
 struct Metrics {
     broker: Broker,
     needs_login: bool,
-    /// Scrapes under RabbitMQ's names run one at a time, because each may hold the text of every queue.
-    turn: tokio::sync::Mutex<()>,
+    /// Scrapes run one at a time, because each may hold the text of every queue, and a thread of the pool that reads the disk.
+    turn: Arc<tokio::sync::Mutex<()>>,
+    unread: UnreadPages,
 }
 
 /// Answers on the health port until `shutdown` resolves.
@@ -109,8 +112,11 @@ fn metrics(broker: &Broker, has_own_names: bool, rabbitmq: Option<RabbitmqMetric
                     .scrape(has_own_names, endpoint, query.as_deref().unwrap_or_default())
                     .await
                 {
-                    Some(text) => ([(header::CONTENT_TYPE, exposition::CONTENT_TYPE)], text).into_response(),
-                    // A task panicked, and the panic is in the log.
+                    Some(text) => {
+                        let page = metrics.unread.add(text, client.socket.clone());
+                        ([(header::CONTENT_TYPE, exposition::CONTENT_TYPE)], page).into_response()
+                    }
+                    // A task panicked, or the measurement of the resources is stuck.
                     None => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
                 }
             },
@@ -129,7 +135,8 @@ fn metrics(broker: &Broker, has_own_names: bool, rabbitmq: Option<RabbitmqMetric
     router.with_state(Arc::new(Metrics {
         broker: broker.clone(),
         needs_login: has_own_names || !rabbitmq.is_some_and(|it| it.is_open),
-        turn: tokio::sync::Mutex::default(),
+        turn: Arc::default(),
+        unread: UnreadPages::default(),
     }))
 }
 
@@ -154,14 +161,18 @@ async fn refusal(broker: &Broker, client: &Client, headers: &HeaderMap) -> Optio
 
 impl Metrics {
     async fn scrape(&self, has_own_names: bool, endpoint: Option<Endpoint>, query: &str) -> Option<String> {
+        let turn = self.turn.clone().lock_owned().await;
         let mut text = String::new();
         if let Some(endpoint) = endpoint {
-            let _turn = self.turn.lock().await;
             text = rabbitmq::scrape(&self.broker, endpoint, query).await?;
         }
         if has_own_names {
             let broker = self.broker.clone();
-            let render = move || exposition::render(&quorate_node::metrics::collect(&broker)) + &text;
+            let render = move || {
+                // The thread goes on if the scraper leaves.
+                let _turn = turn;
+                exposition::render(&quorate_node::metrics::collect(&broker)) + &text
+            };
             return tokio::task::spawn_blocking(render).await.ok();
         }
         Some(text)

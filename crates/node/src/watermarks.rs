@@ -3,13 +3,17 @@
 //! Each Raft group decides by itself. Its members hold the same messages, so all would run out together. While its leader has an alarm, or no majority is
 //! without one, publishes are refused; everything that removes messages goes on, and the alarm ends by itself.
 //! Before a watermark is reached, the node releases its log and shrinks its caches.
+//!
+//! A measurement that hangs or fails neither raises nor ends an alarm, and does not stop the other measurement.
 
 use std::fs;
 use std::path::Path;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_core::Broker as State;
 use quorate_raft::{Alarm, DiskSpace};
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::broker::Broker;
@@ -18,6 +22,8 @@ use crate::net::Usage;
 use crate::shard::Shard;
 
 pub(crate) const MEASURE_EVERY: Duration = Duration::from_millis(100);
+/// A measurement is stuck once this many rounds have waited for it, which take 10 s. Rounds do not pass while the process is suspended.
+const STUCK_AFTER_ROUNDS: u32 = 50;
 /// The default for free disk space is a quarter of the file system, and at most this.
 const DISK_FREE_DEFAULT: u64 = 1 << 30;
 /// The default for memory. The rest is for snapshots, which keep old pages of the state, and for the page cache.
@@ -46,6 +52,10 @@ pub struct Levels {
     pub disk_free_min_bytes: u64,
     /// Whether this node has a disk alarm.
     pub has_disk_alarm: bool,
+    /// Whether the free disk space could be measured.
+    pub is_disk_known: bool,
+    /// Whether that measurement does not end.
+    pub is_disk_stuck: bool,
 }
 
 pub(crate) struct Watermarks {
@@ -66,6 +76,16 @@ struct MemoryFull {
     messages: u64,
     /// Resident bytes when the alarm ended; None while it lasts.
     ended_at: Option<u64>,
+}
+
+/// A value that is measured again and again, on at most one blocking thread.
+struct Measurement<T> {
+    running: Option<JoinHandle<Option<T>>>,
+    /// The rounds that have waited for `running` in vain.
+    rounds: u32,
+    /// The last value that was measured.
+    last: Option<T>,
+    has_failed: bool,
 }
 
 impl Watermarks {
@@ -90,17 +110,14 @@ impl Watermarks {
 
     pub(crate) async fn watch(mut self, broker: Broker) {
         let (consensus, mut raised) = (broker.consensus(), false);
+        let (mut space, mut usage) = (Measurement::new(), Measurement::new());
         loop {
             let node = consensus.clone();
-            let measure = move || {
-                (
-                    node.disk_space(),
-                    Usage::read().ok().map(|usage| usage.resident_bytes),
-                )
-            };
-            let Ok((disk, resident)) = tokio::task::spawn_blocking(measure).await else {
-                return;
-            };
+            tokio::join!(
+                space.update(move || node.disk_space()),
+                usage.update(|| Usage::read().ok().map(|usage| usage.resident_bytes)),
+            );
+            let (disk, resident) = (space.last, usage.last);
             let groups = Vec::from_iter(broker.in_replicas().into_iter().chain([broker.clone()]));
             let messages = || {
                 let counts = consensus.with_state(State::totals).counts;
@@ -111,13 +128,21 @@ impl Watermarks {
             let memory = resident.and_then(|resident| self.memory_alarm(resident, messages));
             let disk_alarm = disk.and_then(|disk| self.disk_alarm(disk));
             *broker.levels().lock() = Levels {
-                resident_bytes: resident.unwrap_or(0),
+                resident_bytes: usage.current().unwrap_or(0),
                 memory_max_bytes: self.memory_max.filter(|max| *max > 0),
                 has_memory_alarm: memory.is_some(),
-                disk_free_bytes: disk.map_or(0, |disk| disk.free_bytes),
+                disk_free_bytes: space.current().map_or(0, |disk| disk.free_bytes),
                 disk_free_min_bytes: disk.map_or(0, |disk| self.disk_free_min(disk)),
                 has_disk_alarm: disk_alarm.is_some(),
+                is_disk_known: space.current().is_some(),
+                is_disk_stuck: space.is_stuck(),
             };
+            let since = *broker.shard().alarm_since.lock();
+            let is_lasting = memory.is_some() && since.is_some_and(|at| at.elapsed() >= SHORT_ALARM);
+            broker
+                .sockets()
+                .has_memory_alarm
+                .store(is_lasting, Ordering::Relaxed);
             let alarm = disk_alarm.or(memory);
             match (&alarm, raised) {
                 (Some(alarm), false) => tracing::warn!("publishes are refused: {}", alarm.reason),
@@ -197,6 +222,42 @@ impl Watermarks {
     }
 }
 
+impl<T: Copy + Send + 'static> Measurement<T> {
+    fn new() -> Self {
+        Self {
+            running: None,
+            rounds: 0,
+            last: None,
+            has_failed: false,
+        }
+    }
+
+    /// Starts `measure` unless an earlier one still runs, and waits for at most [`MEASURE_EVERY`].
+    async fn update(&mut self, measure: impl FnOnce() -> Option<T> + Send + 'static) {
+        let running = self
+            .running
+            .get_or_insert_with(|| tokio::task::spawn_blocking(measure));
+        let Ok(ended) = tokio::time::timeout(MEASURE_EVERY, running).await else {
+            self.rounds = self.rounds.saturating_add(1);
+            return;
+        };
+        let measured = ended.ok().flatten();
+        *self = Self {
+            last: measured.or(self.last),
+            has_failed: measured.is_none(),
+            ..Self::new()
+        };
+    }
+
+    fn is_stuck(&self) -> bool {
+        self.rounds >= STUCK_AFTER_ROUNDS
+    }
+
+    fn current(&self) -> Option<T> {
+        self.last.filter(|_| !self.has_failed && !self.is_stuck())
+    }
+}
+
 /// Waits for the end of an alarm that began less than [`SHORT_ALARM`] ago.
 pub(crate) async fn wait_out_short_alarm(shard: &Shard) {
     let until = shard.alarm_since.lock().unwrap_or_else(Instant::now) + SHORT_ALARM;
@@ -241,6 +302,31 @@ mod tests {
     use super::*;
 
     const MIB: u64 = 1 << 20;
+
+    #[tokio::test]
+    async fn a_measurement_that_hangs_or_fails_is_unknown_and_is_not_started_twice() {
+        let mut measurement = Measurement::new();
+        let finish = async |measurement: &mut Measurement<u64>, value| {
+            measurement.update(move || value).await;
+            while measurement.running.is_some() {
+                measurement.update(|| Some(0)).await;
+            }
+            (measurement.current(), measurement.last)
+        };
+        assert_eq!(finish(&mut measurement, Some(1)).await, (Some(1), Some(1)));
+        assert_eq!(finish(&mut measurement, None).await, (None, Some(1)));
+        assert_eq!(finish(&mut measurement, Some(2)).await, (Some(2), Some(2)));
+
+        let (release, released) = std::sync::mpsc::channel();
+        measurement.update(move || released.recv().ok()).await;
+        assert_eq!(measurement.current(), Some(2));
+        measurement.rounds = STUCK_AFTER_ROUNDS - 1;
+        measurement.update(|| Some(0)).await;
+        assert!(measurement.is_stuck());
+        assert_eq!((measurement.current(), measurement.last), (None, Some(2)));
+        release.send(3).unwrap();
+        assert_eq!(finish(&mut measurement, Some(0)).await, (Some(3), Some(3)));
+    }
 
     #[test]
     fn the_default_for_the_disk_fits_small_and_large_file_systems() {

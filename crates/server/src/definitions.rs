@@ -13,7 +13,7 @@ use serde::Deserialize;
 use tracing::{error, info, warn};
 
 use crate::exit::Fatal;
-use crate::first_user::{retry, write_marker};
+use crate::first_user::{retry, store_marker};
 use crate::text_file;
 
 const HASH_FILE: &str = "DEFINITIONS_IMPORTED";
@@ -69,7 +69,8 @@ impl Definitions {
         let mut hasher = DefaultHasher::new();
         self.files.iter().for_each(|(_, text)| text.0.hash(&mut hasher));
         let (hash, hash_file) = (hasher.finish().to_string(), data.join(HASH_FILE));
-        let is_unchanged = std::fs::read_to_string(&hash_file).is_ok_and(|known| known == hash);
+        let known = tokio::fs::read_to_string(&hash_file).await;
+        let is_unchanged = known.is_ok_and(|known| known == hash);
         if self.files.is_empty() || (is_unchanged && !self.is_always_imported) {
             return Ok(());
         }
@@ -94,7 +95,7 @@ impl Definitions {
                 }
             }
         }
-        write_marker(&hash_file, if is_complete { &hash } else { "" })
+        store_marker(hash_file, if is_complete { hash } else { String::new() }).await
     }
 }
 

@@ -6,13 +6,13 @@
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 
-use anstream::println;
 use clap::Args;
 use quorate_test_cluster::{Cluster, Ports};
 
 use crate::commands::this_program;
 use crate::exit::{Exit, Fatal};
 use crate::log_engine::LogEngineArgs;
+use crate::output::print;
 use crate::signals::Signals;
 
 const NODES_DEFAULT: u16 = 3;
@@ -130,18 +130,21 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Fatal> {
     for (node, amqp) in amqp_urls.iter().enumerate() {
         let Ports { client, peer, http } = cluster.ports(node);
         let role = leader.map_or("", |leader| if node == leader { "leads" } else { "follows" });
-        println!(
+        print(format!(
             "node {node}  clients {}  {amqp}  peers 127.0.0.1:{peer}  http://127.0.0.1:{http}/metrics  pid {}  {role}",
             cluster.endpoint(node),
             cluster.process_id(node).unwrap_or_default(),
-        );
+        ));
         let others = OTHER_PORTS.map(|(_, offset, shown)| format!("{shown}127.0.0.1:{}", client + offset));
-        println!("        {}", others.join("  "));
+        print(format!("        {}", others.join("  ")));
         if node == 0 && !standard_urls.is_empty() {
-            println!("        also {}", standard_urls.join("  "));
+            print(format!("        also {}", standard_urls.join("  ")));
         }
     }
-    println!("data and logs are in {}; Ctrl-C stops all", args.data.display());
+    print(format!(
+        "data and logs are in {}; Ctrl-C stops all",
+        args.data.display()
+    ));
 
     // Nodes that exit are reported but not restarted, so that developers can test failures.
     let mut gone = Vec::new();
@@ -149,13 +152,13 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Fatal> {
         tokio::select! {
             signal = signals.next() => break signal,
             (node, status) = cluster.any_exit(&gone) => {
-                println!("node {node} has ended: {status}; its log is {}", cluster.log_file(node).display());
-                println!("to start it again, press Ctrl-C and repeat this command");
+                print(format!("node {node} has ended: {status}; its log is {}", cluster.log_file(node).display()));
+                print("to start it again, press Ctrl-C and repeat this command");
                 gone.push(node);
             }
         }
     };
-    println!("{signal}: stopping; a second signal stops immediately");
+    print(format!("{signal}: stopping; a second signal stops immediately"));
     let ended = tokio::select! {
         ended = cluster.terminate_all() => ended?,
         at_once = signals.at_once() => return Err(at_once),

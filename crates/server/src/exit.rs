@@ -21,9 +21,16 @@ use std::fmt;
 use std::io;
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
 
 use anstream::eprintln;
 use quorate_node::{Failure, StartError};
+
+use crate::output;
+
+/// How long a node that has stopped waits for its remaining threads. One may hang on a file for ever.
+const THREADS_END_WITHIN: Duration = Duration::from_secs(2);
 
 /// The exit codes of `serve`, `dev`, `demo` and `bench`; the operator commands
 /// bring their own.
@@ -90,10 +97,28 @@ pub(crate) fn report(result: Result<(), Fatal>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(fatal) => {
-            eprintln!("quorate: {fatal}");
+            output::log_last(output::plain(&format!("quorate: {fatal}")));
             fatal.exit.into()
         }
     }
+}
+
+/// Like [`report`], and ends the process if it still runs after [`THREADS_END_WITHIN`]. No confirmed data depends on those threads.
+pub(crate) fn report_and_end(result: Result<(), Fatal>) -> ExitCode {
+    let code = result.as_ref().map_or_else(|fatal| fatal.exit as i32, |()| 0);
+    let reported = report(result);
+    // Without this thread, the exit only lacks its time limit.
+    let _ = thread::Builder::new().name("exit".to_owned()).spawn(move || {
+        thread::sleep(THREADS_END_WITHIN);
+        now(code)
+    });
+    reported
+}
+
+/// Writes the buffered output, and ends the process without waiting for other threads.
+pub(crate) fn now(code: i32) -> ! {
+    output::flush();
+    std::process::exit(code)
 }
 
 /// Like [`report`], as one JSON object with the fields that the operator commands use.

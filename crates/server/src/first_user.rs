@@ -8,16 +8,16 @@ use std::env::{self, VarError};
 use std::fmt::Display;
 use std::fs::File;
 use std::io::Write as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anstream::println;
 use quorate_node::access::check_user_name;
 use quorate_node::types::{GUEST, Permissions, Role, Secret, UserName, VhostName};
 use quorate_node::{Broker, BrokerError, Reason};
 
 use crate::config::Config;
 use crate::exit::{Exit, Fatal};
+use crate::output;
 
 /// Testcontainers waits for the first three words, which RabbitMQ logs.
 const STARTED: &str = "Server startup complete; Quorate accepts clients.";
@@ -55,7 +55,7 @@ pub(crate) async fn set_up(config: &Config, broker: &Broker) -> Result<(), Fatal
     }
     if config.requires_login {
         broker.require_login();
-        write_marker(&data.join(LOGIN_MARKER_FILE), "")?;
+        store_marker(data.join(LOGIN_MARKER_FILE), String::new()).await?;
     }
     let is_rabbitmq = matches!(config.first_user, Some(FirstUser::Rabbitmq(_)));
     let operator = broker.for_operator();
@@ -64,7 +64,7 @@ pub(crate) async fn set_up(config: &Config, broker: &Broker) -> Result<(), Fatal
         .import(&operator, data, is_rabbitmq && is_first)
         .await?;
     if config.first_user.is_some() {
-        write_marker(&data.join(MARKER_FILE), "")?;
+        store_marker(data.join(MARKER_FILE), String::new()).await?;
     }
     if let Some(FirstUser::Rabbitmq(user)) = &config.first_user {
         let has_password = user.as_ref().is_none_or(|user| user.password.0 != GUEST);
@@ -80,7 +80,7 @@ pub(crate) async fn set_up(config: &Config, broker: &Broker) -> Result<(), Fatal
                  apply only at the first start; run `rabbitmqctl delete_user guest` or `rabbitmqctl change_password guest`"
             );
         }
-        println!("{STARTED}");
+        output::print(STARTED);
     }
     Ok(())
 }
@@ -221,6 +221,12 @@ pub(crate) async fn retry<T, F: Future<Output = Result<T, BrokerError>>>(
         }
         tokio::time::sleep(RETRY_AFTER).await;
     }
+}
+
+/// [`write_marker`] on a blocking thread, so that a slow disk does not delay consensus and the probes.
+pub(crate) async fn store_marker(path: PathBuf, content: String) -> Result<(), Fatal> {
+    let written = tokio::task::spawn_blocking(move || write_marker(&path, &content)).await;
+    written.map_err(|error| Fatal::new(Exit::Node, error.to_string()))?
 }
 
 /// Writes a file in the data directory durably.

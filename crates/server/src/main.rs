@@ -25,6 +25,7 @@ mod first_user;
 mod gateways;
 mod hyphens;
 mod log_engine;
+mod output;
 mod rabbitmq;
 mod ready_file;
 mod recovery;
@@ -48,6 +49,12 @@ use signals::Signals;
 const OPERATOR_THREADS: NonZeroU8 = NonZeroU8::new(2).unwrap();
 
 fn main() -> ExitCode {
+    let code = run_command();
+    output::flush();
+    code
+}
+
+fn run_command() -> ExitCode {
     // These have RabbitMQ's conventions for arguments and exit codes.
     let mut arguments = std::env::args_os().skip(1);
     if arguments.next().is_some_and(|first| first == tools::COMMAND) {
@@ -56,7 +63,10 @@ fn main() -> ExitCode {
     let threads = runtime::default_threads();
     match Cli::from_command_line().command {
         Command::Serve(args) => start(*args).unwrap_or_else(|fatal| exit::report(Err(fatal))),
-        Command::Dev(args) => runtime::run(threads, async { exit::report(dev::run(args).await) }),
+        Command::Dev(args) => match telemetry::start_output() {
+            Ok(()) => runtime::run(threads, async { exit::report(dev::run(args).await) }),
+            Err(fatal) => exit::report(Err(fatal)),
+        },
         Command::Demo(args) => runtime::run(threads, async { exit::report(demo::run(args).await) }),
         Command::Tls(command) => exit::report(tls_init::run(command)),
         Command::VerifyBackup(args) => exit::report(recovery::verify(&args)),
@@ -77,6 +87,7 @@ fn main() -> ExitCode {
 fn start(args: ServeArgs) -> Result<ExitCode, Fatal> {
     // Before the configuration is read, which may come from a pipe.
     allocator::restart_with_purge_delay(args.memory_max());
+    telemetry::start_output()?;
     // Load the configuration and start logging.
     if let Some(parent) = args.die_with_parent {
         signals::die_with_parent(parent)?;
@@ -98,7 +109,7 @@ fn start(args: ServeArgs) -> Result<ExitCode, Fatal> {
     // Before the signals are caught, so that Ctrl-C ends the wait for a pipe.
     let backup = config.prepare_recovery()?;
     Ok(runtime::run(config.threads, async {
-        exit::report(serve(config, backup).await)
+        exit::report_and_end(serve(config, backup).await)
     }))
 }
 
@@ -127,15 +138,17 @@ async fn serve(config: Config, backup: Option<recovery::PipeCopy>) -> Result<(),
         others,
     };
     if let Some(path) = &config.ready_file {
-        ready
-            .write(path)
+        let ready = ready.clone();
+        ready_file::write_optional(path, move |path| ready.write(path))
+            .await
             .map_err(|error| Fatal::usage(format!("ready-file {}: {error}", path.display())))?;
     }
     info!(%client, peer = %ready.peer, %http, others = ?ready.others, "listening");
     let broker = node.broker();
     if let Some(&address) = ready.others.get(gateways::CONTROL) {
         let (pid, token) = (ready.pid, broker.operator_token().0);
-        Control { pid, address, token }.write(config.data(), config.pid_file.as_deref())?;
+        let control = Control { pid, address, token };
+        control.write(config.data(), config.pid_file.as_deref()).await?;
     }
 
     // Probes are answered while the first user waits for a leader.

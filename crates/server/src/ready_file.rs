@@ -4,11 +4,15 @@ use std::fs;
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
+use std::time::Duration;
 
 use serde::Serialize;
 
+/// How long a start waits for a file that only other programs need.
+const WRITE_WITHIN: Duration = Duration::from_secs(3);
+
 /// The JSON content of the ready file.
-#[derive(Debug, Serialize)]
+#[derive(Clone, Debug, Serialize)]
 pub(crate) struct Ready {
     pub(crate) pid: u32,
     pub(crate) client: SocketAddr,
@@ -29,6 +33,20 @@ impl Ready {
         fs::write(&part, json)?;
         fs::rename(&part, path)
     }
+}
+
+/// Writes a file that the node does not need, on a blocking thread. A write that takes too long goes on in the background.
+pub(crate) async fn write_optional(
+    path: &Path,
+    write: impl FnOnce(&Path) -> io::Result<()> + Send + 'static,
+) -> io::Result<()> {
+    let own = path.to_owned();
+    let writing = tokio::task::spawn_blocking(move || write(&own));
+    let Ok(written) = tokio::time::timeout(WRITE_WITHIN, writing).await else {
+        tracing::warn!(file = %path.display(), "the write of a file does not end; the node starts without it");
+        return Ok(());
+    };
+    written?
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::time::Duration;
 use quorate_node::Node;
 use quorate_node::tls::{Reload, Tls};
 use tokio::signal::unix::Signal;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tracing::{error, warn};
 
@@ -15,13 +16,19 @@ use crate::first_user::{FirstUser, is_first_start};
 const READ_EVERY: Duration = Duration::from_secs(1);
 
 /// The tasks end when the set is dropped.
-pub(crate) fn start(config: &Config, node: &Node, hangups: Signal) -> JoinSet<()> {
+pub(crate) fn start(config: &Config, node: &Node, mut hangups: Signal) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
     let of_listeners = config.endpoints.iter().filter_map(|it| it.loaded_tls.clone());
-    let certificates = Vec::from_iter(of_listeners.chain(config.tls.clone()));
-    if !certificates.is_empty() {
-        tasks.spawn(reload_certificates(certificates, hangups));
+    let reloads = watch::Sender::new(());
+    // A task for each, so that a file that hangs does not stop the renewal of the others.
+    for tls in of_listeners.chain(config.tls.clone()) {
+        tasks.spawn(reload_certificates(tls, reloads.subscribe()));
     }
+    tasks.spawn(async move {
+        while hangups.recv().await.is_some() {
+            reloads.send_replace(());
+        }
+    });
     if let Some((user, password)) = config.reset_admin.clone() {
         let reset = node.reset_admin(user, password.0.into_bytes());
         tasks.spawn(async {
@@ -49,16 +56,12 @@ pub(crate) fn start(config: &Config, node: &Node, hangups: Signal) -> JoinSet<()
     tasks
 }
 
-async fn reload_certificates(certificates: Vec<Tls>, mut hangups: Signal) {
+async fn reload_certificates(tls: Tls, mut hangups: watch::Receiver<()>) {
     loop {
         let when = tokio::select! {
-            Some(()) = hangups.recv() => Reload::Now,
+            Ok(()) = hangups.changed() => Reload::Now,
             () = tokio::time::sleep(READ_EVERY) => Reload::OnceSettled,
         };
-        let certificates = certificates.clone();
-        let reload = move || certificates.iter().for_each(|tls| tls.reload(when));
-        if let Err(error) = tokio::task::spawn_blocking(reload).await {
-            error!(%error, "reload the certificates");
-        }
+        tls.reload(when).await;
     }
 }

@@ -1,6 +1,7 @@
 //! Logging to standard error, as human-readable lines or as JSON, and the panic hook.
 
-use std::panic;
+use std::cell::RefCell;
+use std::{io, panic};
 
 use clap::ValueEnum;
 use quorate_node::ENGINE_LOG_FILTER;
@@ -9,7 +10,16 @@ use serde::Serialize;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
 
-use crate::exit::{Exit, Fatal};
+use crate::exit::{self, Exit, Fatal};
+use crate::output;
+
+/// The target of the line that reports dropped lines. Like audit lines, it is logged at every level.
+const DROPPED_TARGET: &str = "quorate::dropped";
+
+thread_local! {
+    /// Takes this thread's lines instead of standard error, during [`formatted`].
+    static CAPTURED: RefCell<Option<Vec<u8>>> = const { RefCell::new(None) };
+}
 
 /// The format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
@@ -19,6 +29,16 @@ pub(crate) enum LogFormat {
     Human,
     /// One JSON object per line.
     Json,
+}
+
+/// Gets each line in one write.
+struct LineWriter;
+
+/// Starts the [buffered output](output), and the panic hook that uses it.
+pub(crate) fn start_output() -> Result<(), Fatal> {
+    output::start()?;
+    stop_on_panic();
+    Ok(())
 }
 
 /// Starts logging with a filter such as `info` or `info,quorate_raft=debug`. Audit lines are logged unless the filter
@@ -31,20 +51,18 @@ pub(crate) fn start(filter: &str, format: LogFormat) -> Result<(), Fatal> {
         .collect();
     // A later directive wins, so warnings are logged unless the filter sets a level.
     let filter = EnvFilter::try_new(format!(
-        "warn,{},{AUDIT_TARGET}=info,{}",
+        "warn,{},{AUDIT_TARGET}=info,{DROPPED_TARGET}=warn,{}",
         engine_defaults(&directives).join(","),
         directives.join(",")
     ))
     .map_err(|error| Fatal::usage(format!("log = \"{filter}\": {error}")))?;
     let logs = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        // It would report a closed standard error on standard error, and panic.
+        // It would write them directly to standard error, which may block.
         .log_internal_errors(false)
-        .with_writer(std::io::stderr);
+        .with_writer(|| LineWriter);
     match format {
-        LogFormat::Human => logs
-            .with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr()))
-            .init(),
+        LogFormat::Human => logs.with_ansi(io::IsTerminal::is_terminal(&io::stderr())).init(),
         LogFormat::Json => logs.json().flatten_event(true).init(),
     }
     let is_plain_word =
@@ -58,8 +76,36 @@ pub(crate) fn start(filter: &str, format: LogFormat) -> Result<(), Fatal> {
             "log: `{word}` is not one of error, warn, info, debug, trace and off; it is read as a module name"
         );
     }
-    stop_on_panic();
     Ok(())
+}
+
+/// The line that reports dropped lines.
+pub(crate) fn dropped_lines(count: u64) -> Vec<u8> {
+    formatted(|| {
+        tracing::warn!(target: DROPPED_TARGET, count, "log lines were dropped, because standard error did not take them");
+    })
+}
+
+/// Returns what `log` logs, instead of writing it.
+fn formatted(log: impl FnOnce()) -> Vec<u8> {
+    CAPTURED.set(Some(Vec::new()));
+    log();
+    CAPTURED.take().unwrap_or_default()
+}
+
+impl io::Write for LineWriter {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        // A thread that is ending may log after its locals are gone.
+        let captured = CAPTURED.try_with(|it| it.borrow_mut().as_mut().map(|it| it.extend(line)));
+        if captured != Ok(Some(())) {
+            output::log(line.to_vec());
+        }
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// The engines' default directives, without those whose target the user's directives cover. The more specific would win.
@@ -91,11 +137,14 @@ fn stop_on_panic() {
         if quorate_node::panic_is_caught() || quorate_node::types::Pattern::catches_panic() {
             return;
         }
-        let backtrace = std::backtrace::Backtrace::capture();
-        tracing::error!("bug: {panic}\n{backtrace}");
-        if !quorate_node::admin::panic_fails_only_a_read() {
-            std::process::exit(Exit::Bug as i32);
+        let bug = format!("bug: {panic}\n{}", std::backtrace::Backtrace::capture());
+        if quorate_node::admin::panic_fails_only_a_read() {
+            return tracing::error!("{bug}");
         }
+        // The line is empty while logging is off or has not started.
+        let line = Some(formatted(|| tracing::error!("{bug}"))).filter(|line| !line.is_empty());
+        output::log_last(line.unwrap_or_else(|| output::plain(&format!("quorate: {bug}"))));
+        exit::now(Exit::Bug as i32)
     }));
 }
 

@@ -75,12 +75,7 @@ pub(super) const RESOURCES: &[Group<Resources>] = &[
                 measured(it.levels.resident_bytes)
             }),
             ("disk_space_available_bytes", |it| {
-                let free = it.levels.disk_free_bytes;
-                if it.levels.has_disk_alarm {
-                    known(free)
-                } else {
-                    measured(free)
-                }
+                known(it.levels.disk_free_bytes).filter(|_| it.levels.is_disk_known)
             }),
         ],
     },
@@ -92,7 +87,7 @@ pub(super) const RESOURCES: &[Group<Resources>] = &[
                 known(it.levels.memory_max_bytes?)
             }),
             ("disk_space_available_limit_bytes", |it| {
-                known(it.levels.disk_free_min_bytes)
+                known(it.levels.disk_free_min_bytes).filter(|_| it.levels.is_disk_known)
             }),
         ],
     },
@@ -104,6 +99,7 @@ pub(super) const RESOURCES: &[Group<Resources>] = &[
             }),
             ("alarms_free_disk_space_watermark", |it| {
                 known(it.levels.has_disk_alarm.into())
+                    .filter(|_| it.levels.is_disk_known || it.levels.has_disk_alarm)
             }),
         ],
     },

@@ -7,7 +7,7 @@ use quorate_raft::{Role, Status};
 use super::Families;
 use super::table as metric;
 use crate::broker::Broker;
-use crate::monitoring::{clock_offset_ms, node_findings};
+use crate::monitoring::{clock_offset_ms, dropped_log_lines, node_findings};
 use crate::net::Usage;
 use crate::shard::stats::histogram::of_powers_of_two;
 
@@ -41,6 +41,7 @@ fn node(broker: &Broker, status: &Status, families: &mut Families) {
     for finding in node_findings(broker) {
         families.count(metric::NODE_FINDING, &[("kind", finding.kind.name())], 1);
     }
+    families.count(metric::DROPPED_LOG_LINES, &[], dropped_log_lines().0);
     for expiry in broker.sockets().certificate_expiries() {
         let labels = [("certificate", expiry.certificate.name())];
         families.number(metric::CERTIFICATE_EXPIRY, &labels, expiry.at.as_second() as f64);
@@ -117,7 +118,10 @@ fn standbys(broker: &Broker, families: &mut Families) {
 
 fn storage(status: &Status, families: &mut Families) {
     families.count(metric::LOG_BYTES, &[], status.log_bytes);
-    families.count(metric::DISK_BYTES, &[], status.disk_bytes);
+    // The root's parts are missing until they have been measured.
+    if status.disk.iter().any(|part| part.name == "log") {
+        families.count(metric::DISK_BYTES, &[], status.disk_bytes);
+    }
     families.count(metric::SNAPSHOT_BYTES, &[], status.snapshot_bytes);
     let log = &status.log;
     let flushes = of_powers_of_two(
@@ -149,8 +153,10 @@ fn journal(broker: &Broker, status: &Status, families: &mut Families) {
 
 fn watermarks(broker: &Broker, families: &mut Families) {
     let levels = *broker.levels().lock();
-    families.count(metric::DISK_FREE, &[], levels.disk_free_bytes);
-    families.count(metric::DISK_FREE_MIN, &[], levels.disk_free_min_bytes);
+    if levels.is_disk_known {
+        families.count(metric::DISK_FREE, &[], levels.disk_free_bytes);
+        families.count(metric::DISK_FREE_MIN, &[], levels.disk_free_min_bytes);
+    }
     families.count(metric::MEMORY_MAX, &[], levels.memory_max_bytes.unwrap_or(0));
 }
 

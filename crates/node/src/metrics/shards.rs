@@ -30,7 +30,10 @@ pub(super) fn collect(broker: &Broker, families: &mut Families) {
             }
             if let Some(replica) = shard.replicas.iter().find(|replica| replica.node == node) {
                 families.count(metric::SHARD_APPLIED_INDEX, &labels, replica.applied_index);
-                families.count(metric::SHARD_DISK_BYTES, &labels, replica.disk_bytes);
+                // It is 0 until it has been measured.
+                if replica.disk_bytes > 0 {
+                    families.count(metric::SHARD_DISK_BYTES, &labels, replica.disk_bytes);
+                }
                 families.count(
                     metric::SHARD_LEADING,
                     &labels,

@@ -38,6 +38,8 @@ metrics! {
         "The disk watermark: this node raises an alarm when less space is free.";
     DIVERGED = Gauge "quorate_diverged":
         "1 while this node's state differs from the cluster's; it serves no clients then.";
+    DROPPED_LOG_LINES = Counter "quorate_dropped_log_lines_total":
+        "Log lines that this process dropped, because its output did not take them.";
     ENTRIES = Counter "quorate_entries_total":
         "Log entries proposed by this node.";
     EXCHANGE_DUPLICATES = Counter "quorate_exchange_duplicates_total":

@@ -9,15 +9,19 @@
 //! | `losses` | the rules by which an exchange or a schedule loses work |
 //! | `node_findings` | the rules by which a node needs attention |
 //! | `changes` | records elections, alarms and changes of members as events |
+//! | `dropped_lines` | counts the log lines that the program has dropped |
 //! | `resources` | this node's limits and alarms |
 
 mod changes;
+mod dropped_lines;
 mod losses;
 mod node_findings;
 mod queues;
 mod resources;
 
 pub(crate) use self::changes::watch_cluster;
+pub use self::dropped_lines::count_dropped_log_line;
+pub(crate) use self::dropped_lines::dropped_log_lines;
 pub(crate) use self::losses::all_losses;
 pub use self::losses::{Loss, LossKind, losses};
 pub(crate) use self::node_findings::clock_offset_ms;

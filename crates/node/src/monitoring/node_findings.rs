@@ -6,13 +6,16 @@ use std::time::Duration;
 use quorate_core::ids::{Millis, ShardId};
 use quorate_raft::{CLOCK_TOLERANCE, ELECTIONS_WINDOW};
 
+use super::dropped_log_lines;
 use crate::broker::Broker;
-use crate::words::span;
+use crate::words::{count, span};
 
 /// A disk is slow if flushes take this long, which is then also the least time of a confirm.
 const SLOW_FLUSH: Duration = Duration::from_millis(200);
 /// This many unplanned elections within their window are repeated. A few restarts cause fewer.
 const ELECTIONS_REPEATED: usize = 6;
+/// Dropped log lines are a finding for this long, so that a scrape or an operator sees a short outage.
+const DROPPED_LINES_NOTICE: Duration = Duration::from_secs(5 * 60);
 /// An expiry is announced 30 days ahead, which leaves time for a renewal by hand.
 const EXPIRY_NOTICE_SECONDS: i64 = 30 * 24 * 60 * 60;
 
@@ -35,6 +38,8 @@ pub enum NodeFindingKind {
     CertificateExpiry,
     /// Its TLS files have changed, and cannot be used.
     CertificateRefused,
+    /// It has recently dropped lines of its log.
+    DroppedLogLines,
 }
 
 /// Something that an operator should repair on a node.
@@ -59,6 +64,7 @@ impl NodeFindingKind {
             Self::ClockOffset => "clock-offset",
             Self::CertificateExpiry => "certificate-expiry",
             Self::CertificateRefused => "certificate-refused",
+            Self::DroppedLogLines => "dropped-log-lines",
         }
     }
 
@@ -82,6 +88,9 @@ impl NodeFindingKind {
             Self::CertificateRefused => {
                 "correct the files before the node restarts, because a start uses them"
             }
+            Self::DroppedLogLines => {
+                "check the program or the disk that takes its standard error, or log less"
+            }
         }
     }
 }
@@ -94,13 +103,14 @@ pub fn node_findings(broker: &Broker) -> Vec<NodeFinding> {
             NodeFindingKind::Stalled,
             broker.stalled_group().map(|group| broker.stall_in(group)),
         ),
-        (NodeFindingKind::StuckDisk, broker.stuck_disk()),
+        (NodeFindingKind::StuckDisk, stuck_disk(broker)),
         (NodeFindingKind::BrokenLink, broker.broken_links()),
         (NodeFindingKind::RepeatedElections, repeated_elections(broker)),
         (NodeFindingKind::SlowDisk, slow_disk(broker)),
         (NodeFindingKind::ClockOffset, wrong_clock(broker)),
         (NodeFindingKind::CertificateExpiry, expiring_certificates(broker)),
         (NodeFindingKind::CertificateRefused, refused_certificates(broker)),
+        (NodeFindingKind::DroppedLogLines, dropped_lines()),
     ];
     let findings = found.into_iter().filter_map(|(kind, problem)| {
         Some(NodeFinding {
@@ -109,6 +119,14 @@ pub fn node_findings(broker: &Broker) -> Vec<NodeFinding> {
         })
     });
     findings.collect()
+}
+
+fn stuck_disk(broker: &Broker) -> Option<String> {
+    let is_measurement_stuck = broker.levels().lock().is_disk_stuck;
+    let of_measurement = || "has a stuck disk: the measurement of its free space does not end".to_owned();
+    broker
+        .stuck_disk()
+        .or_else(|| is_measurement_stuck.then(of_measurement))
 }
 
 fn repeated_elections(broker: &Broker) -> Option<String> {
@@ -159,6 +177,12 @@ fn expiring_certificates(broker: &Broker) -> Option<String> {
 fn refused_certificates(broker: &Broker) -> Option<String> {
     let refusals = broker.sockets().tls.get()?.refusals();
     (!refusals.is_empty()).then(|| format!("keeps its previous certificates: {}", refusals.join("; ")))
+}
+
+fn dropped_lines() -> Option<String> {
+    let (lines, since_last) = dropped_log_lines();
+    (since_last? < DROPPED_LINES_NOTICE)
+        .then(|| format!("has dropped {} since its start", count(lines, "log line")))
 }
 
 /// By how much this node's wall clock is ahead of the median of the voters'. None if no majority answers.

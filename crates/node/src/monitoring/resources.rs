@@ -3,10 +3,14 @@
 use std::fs;
 
 use quorate_core::access::Role;
+use tokio::sync::Semaphore;
 
 use crate::broker::Broker;
 use crate::error::BrokerError;
 use crate::watermarks::Levels;
+
+/// One measurement runs at a time, so that reads that hang occupy one thread.
+static MEASURING: Semaphore = Semaphore::const_new(1);
 
 /// See [`resources`].
 #[derive(Clone, Debug)]
@@ -31,13 +35,15 @@ pub struct Resources {
 ///
 /// # Errors
 ///
-/// If the caller lacks that role.
+/// If the caller lacks that role, or an earlier measurement does not end.
 pub async fn resources(broker: &Broker) -> Result<Resources, BrokerError> {
     broker.require_role(Role::Monitor)?;
     measure_resources(broker).await
 }
 
 pub(crate) async fn measure_resources(broker: &Broker) -> Result<Resources, BrokerError> {
+    let turn = tokio::time::timeout(broker.limits().request_timeout, MEASURING.acquire()).await;
+    let turn = turn.map_err(|_| BrokerError::Overloaded)?;
     let (levels, is_draining) = (*broker.levels().lock(), broker.is_draining());
     let run_queue = tokio::runtime::Handle::current().metrics().global_queue_depth();
     let measure = move || Resources {
@@ -49,8 +55,13 @@ pub(crate) async fn measure_resources(broker: &Broker) -> Result<Resources, Brok
         levels,
         is_draining,
     };
-    let measured = tokio::task::spawn_blocking(measure).await;
-    measured.map_err(|error| BrokerError::Internal(error.to_string()))
+    let measured = tokio::task::spawn_blocking(move || {
+        let _turn = turn;
+        measure()
+    });
+    measured
+        .await
+        .map_err(|error| BrokerError::Internal(error.to_string()))
 }
 
 fn open_files_max() -> Option<u64> {

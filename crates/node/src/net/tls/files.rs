@@ -51,6 +51,8 @@ pub(super) struct Credentials {
 /// The credentials in use, and the state of their files.
 pub(super) struct Files {
     paths: Paths,
+    /// Whether one was a pipe at the start. Otherwise no pipe is opened, because that might never return.
+    has_pipe: bool,
     pub(super) credentials: Credentials,
     in_use: Contents,
     last_read: Result<Contents, String>,
@@ -71,7 +73,7 @@ struct Contents {
 impl Files {
     /// A certificate with faults is loaded, because there is no other.
     pub(super) fn load(paths: Paths) -> Result<Self, String> {
-        let contents = paths.read()?;
+        let contents = paths.read(read)?;
         let credentials = paths.parse(&contents, None)?;
         if let Some(why) = credentials.faults.values().next() {
             let who = if paths.node.as_ref().is_some_and(|node| node.host.is_some()) {
@@ -81,7 +83,9 @@ impl Files {
             };
             warn!(file = %paths.cert.display(), "{who} will refuse this node's certificate: {why}");
         }
+        let has_pipe = paths.all().any(|path| !path.is_file());
         Ok(Self {
+            has_pipe,
             paths,
             credentials,
             last_read: Ok(contents.clone()),
@@ -94,7 +98,7 @@ impl Files {
     /// Reads the files, and uses them if they work. Refused files are tried at every call, because time may make them valid.
     /// Returns whether the credentials were replaced.
     pub(super) fn reload(&mut self, when: Reload) -> bool {
-        let read = self.paths.read();
+        let read = self.paths.read(if self.has_pipe { read } else { read_regular });
         let has_settled = read == self.last_read;
         self.is_logged &= has_settled && when == Reload::OnceSettled;
         self.last_read = read.clone();
@@ -134,7 +138,15 @@ impl Files {
 }
 
 impl Paths {
-    fn read(&self) -> Result<Contents, String> {
+    fn all(&self) -> impl Iterator<Item = &PathBuf> {
+        let cas = self
+            .node
+            .iter()
+            .flat_map(|node| node.client_ca.iter().chain([&node.ca]));
+        cas.chain([&self.cert, &self.key])
+    }
+
+    fn read(&self, read: fn(&Path) -> Result<Vec<u8>, String>) -> Result<Contents, String> {
         let node = self.node.as_ref();
         Ok(Contents {
             cert: read(&self.cert)?,
@@ -185,6 +197,13 @@ impl Paths {
             client_roots,
             expiries,
         })
+    }
+}
+
+fn read_regular(path: &Path) -> Result<Vec<u8>, String> {
+    match path.metadata() {
+        Ok(metadata) if !metadata.is_file() => Err(format!("{}: not a regular file", path.display())),
+        _ => read(path),
     }
 }
 

@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 use quorate_tls::rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
@@ -22,6 +23,9 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use self::files::{Files, NodePaths, Paths};
+
+/// A reload that takes this long is reported as a refusal, until it ends.
+const RELOAD_WITHIN: Duration = Duration::from_secs(5);
 
 /// A kind of listener.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -208,8 +212,23 @@ impl Tls {
     }
 
     /// Reads the files again, and logs the result. Certificates that peers or clients would refuse are not loaded. Open
-    /// connections are not touched. Blocks.
-    pub fn reload(&self, when: Reload) {
+    /// connections are not touched. It does not return while a read hangs, so a caller that awaits it occupies at most one thread.
+    pub async fn reload(&self, when: Reload) {
+        let own = self.clone();
+        let mut reload = tokio::task::spawn_blocking(move || own.reload_blocking(when));
+        if tokio::time::timeout(RELOAD_WITHIN, &mut reload).await.is_ok() {
+            return;
+        }
+        let file = self.0.settings.cert.display();
+        let why = format!("a read of {file} or of another TLS file does not end");
+        tracing::error!("certificates not reloaded, the previous ones stay in use: {why}");
+        self.0.refusals.lock().push(why.clone());
+        // It fails only if the runtime stops.
+        let _ = reload.await;
+        self.0.refusals.lock().retain(|refusal| *refusal != why);
+    }
+
+    fn reload_blocking(&self, when: Reload) {
         let (node, client_ports) = &mut *self.0.files.lock();
         let (mut has_changed, mut refusals) = (false, Vec::new());
         for files in [&mut *node].into_iter().chain(client_ports.as_mut()) {

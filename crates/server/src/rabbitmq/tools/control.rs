@@ -14,6 +14,7 @@ use serde_json::Value;
 
 use super::{Failure, Result, data_dir};
 use crate::exit::{Exit, Fatal};
+use crate::ready_file::write_optional;
 
 const FILE: &str = "CONTROL";
 
@@ -37,9 +38,10 @@ pub(super) struct Api {
 
 impl Control {
     /// Also writes the process id to the file that `RABBITMQ_PID_FILE` names.
-    pub(crate) fn write(&self, data: &Path, pid_file: Option<&Path>) -> std::result::Result<(), Fatal> {
+    pub(crate) async fn write(&self, data: &Path, pid_file: Option<&Path>) -> std::result::Result<(), Fatal> {
+        let pid = self.pid.to_string();
         if let Some(path) = pid_file
-            && let Err(error) = std::fs::write(path, self.pid.to_string())
+            && let Err(error) = write_optional(path, |path| std::fs::write(path, pid)).await
         {
             tracing::warn!("RABBITMQ_PID_FILE is ignored: {}: {error}", path.display());
         }
