@@ -86,19 +86,22 @@ impl Contact {
         }
     }
 
-    /// A request of a leader arrived.
-    pub(crate) fn heard(&self, leader: LeaderId, lacks_quorum: bool) {
+    /// A request of a leader arrived, while this node has voted for `known`.
+    pub(crate) fn heard(&self, leader: LeaderId, known: LeaderId, lacks_quorum: bool) {
         let (mut state, at) = (self.state.lock(), Instant::now());
+        if leader < known || state.last.is_some_and(|last| leader < last.leader) {
+            let deposed = [state.last, state.previous]
+                .into_iter()
+                .flatten()
+                .find(|it| it.leader == leader);
+            let silence = deposed.map(|it| at - it.at);
+            if let Some(silence) = silence.filter(|time| *time <= VAIN_WITHIN_LEASES * self.lease) {
+                self.timeout.observe(silence);
+            }
+            return;
+        }
         match state.last {
             Some(last) if leader == last.leader => self.timeout.observe(at - last.at),
-            Some(last) if leader < last.leader => {
-                let deposed = state.previous.take_if(|it| it.leader == leader);
-                let silence = deposed.map_or(Duration::ZERO, |it| at - it.at);
-                if silence <= VAIN_WITHIN_LEASES * self.lease {
-                    self.timeout.observe(silence);
-                }
-                return;
-            }
             last => {
                 state.previous = last;
                 self.new_leader.notify_one();
@@ -245,11 +248,9 @@ mod tests {
     /// The timeout after an election whose old leader was silent for this long.
     async fn after_election(silence: Duration) -> Duration {
         let contact = Contact::new(LEASE);
-        contact.heard(leader(1), false);
+        contact.heard(leader(1), leader(1), false);
         sleep(silence).await;
-        contact.heard(leader(2), false);
-        contact.heard(leader(1), false);
-        assert_eq!(contact.leader_after(leader(1)), Some(leader(2)));
+        contact.heard(leader(1), leader(2), false);
         contact.timeout.get()
     }
 
@@ -262,10 +263,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_late_leader_is_waited_for_but_a_dead_one_is_not() {
         let contact = Contact::new(LEASE);
-        contact.heard(leader(1), false);
+        contact.heard(leader(1), leader(1), false);
         assert!(!contact.defers_election());
         sleep(2 * LEASE).await;
-        contact.heard(leader(1), false);
+        contact.heard(leader(1), leader(1), false);
         sleep(3 * LEASE).await;
         assert!(contact.defers_election() && contact.is_led());
         contact.died(leader(1));
@@ -275,7 +276,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_follower_that_was_paused_starts_no_election() {
         let contact = Contact::new(LEASE);
-        contact.heard(leader(1), false);
+        contact.heard(leader(1), leader(1), false);
         contact.check(false);
         sleep(3 * LEASE).await;
         assert!(contact.defers_election());

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use crate::contact::Contact;
 use crate::epoch::{Epoch, LeaderInfo};
+use crate::health::links::Links;
 use crate::state_machine::Shared;
 use crate::types::{LeaderId, Raft};
 
@@ -47,7 +48,7 @@ pub(crate) fn describe(raft: &Raft, leader: Option<u64>) -> Option<LeaderInfo> {
 }
 
 /// Whether a quorum has acknowledged this leader within its lease.
-pub(crate) fn is_confirmed(raft: &Raft, lease: Duration) -> bool {
+fn is_confirmed(raft: &Raft, lease: Duration) -> bool {
     let acked = raft.data_metrics().borrow_watched().last_quorum_acked;
     let metrics = raft.server_metrics();
     let metrics = metrics.borrow_watched();
@@ -83,6 +84,7 @@ pub(crate) async fn run(
     raft: Raft,
     state: Arc<Shared>,
     contact: Arc<Contact>,
+    links: Links,
     leadership: watch::Sender<Leadership>,
     leader_changes: Arc<AtomicU64>,
 ) {
@@ -109,6 +111,9 @@ pub(crate) async fn run(
         let late_by = unconfirmed_since.map(|since| since.elapsed().checked_sub(contact.timeout.extension()));
         let lacks_quorum = late_by.flatten().is_some_and(|time| time >= lease / 2);
         state.lacks_quorum.store(lacks_quorum, Ordering::Relaxed);
+        if has_lapsed && !leading {
+            links.suspect();
+        }
         let awaits_quorum = has_lapsed && late_by == Some(None);
         state.awaits_quorum.store(awaits_quorum, Ordering::Relaxed);
         leadership.send_if_modified(|last| {

@@ -293,6 +293,7 @@ impl Consensus {
                 raft.clone(),
                 Arc::clone(&shared),
                 Arc::clone(&contact),
+                membership.groups.links.clone(),
                 leadership_in,
                 Arc::clone(&inner.leader_changes),
             )),

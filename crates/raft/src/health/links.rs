@@ -21,6 +21,8 @@ const VALID_FOR: Duration = Duration::from_millis(2_500);
 const SPREAD_MAX: usize = 2;
 /// A node is reported as reached only if it has answered within this time, so that one that has just failed is not.
 const ANSWERED_WITHIN: Duration = Duration::from_millis(600);
+/// A node whose report is older may have stopped, so its links count no more. That is too short for a leader to give way to it.
+const REACHED_FOR: Duration = Duration::from_secs(1);
 /// A link is slow if this many round trips in a row were.
 const SLOW_ROUND_TRIPS: usize = 4;
 /// A link is shown to operators once it has been broken for this long.
@@ -206,7 +208,11 @@ impl Links {
             .reports
             .iter()
             .filter(|(_, (at, _))| at.elapsed() < VALID_FOR);
-        let others = current.map(|(node, (_, report))| (*node, report.as_ref().unwrap_or(&presumed).clone()));
+        let others = current.map(|(node, (at, report))| {
+            let mut report = report.as_ref().unwrap_or(&presumed).clone();
+            report.reached.retain(|_| at.elapsed() < REACHED_FOR);
+            (*node, report)
+        });
         Some(others.chain([(own, own_report.clone())]).collect())
     }
 

@@ -24,7 +24,6 @@ use tokio::time::Instant;
 
 pub use self::waits::{Wait, Waits};
 use crate::election_hold::{ElectionHold, HOLD_MAX};
-use crate::leadership;
 use crate::membership::Membership;
 use crate::types::LeaderId;
 
@@ -208,9 +207,6 @@ impl Check {
         let cluster = &self.cluster;
         let own = cluster.raft.server_metrics().borrow_watched().vote.leader_id;
         let leads = leads && self.given_up != Some(own);
-        if leads && !leadership::is_confirmed(&cluster.raft, cluster.contact.lease) {
-            cluster.groups.links.suspect();
-        }
         let successor = leads.then(|| successor::of(cluster)).flatten();
         let is_unfit = self.unfit.update(successor.is_some(), own.term) >= GIVE_WAY_AFTER;
         let has_minority = leads && self.has_only_a_minority();

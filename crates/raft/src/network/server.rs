@@ -85,7 +85,9 @@ impl PeerService {
 
     fn note(&self, from: u64, vote: &Vote, lacks_quorum: bool) {
         if vote.committed && vote.leader_id.node_id == from {
-            self.membership.contact.heard(vote.leader_id, lacks_quorum);
+            self.membership
+                .contact
+                .heard(vote.leader_id, self.own_vote().leader_id, lacks_quorum);
         }
     }
 }

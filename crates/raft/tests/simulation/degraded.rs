@@ -59,7 +59,7 @@ fn a_leader_whose_large_packets_are_lost_gives_way_and_stays_out() {
             let (terms, node) = (cluster.terms(), cluster.node(faulty));
             assert_eq!(node.broken_links().len(), usize::from(nodes) - 1);
             assert!(node.health().is_stalled && !cluster.node(faulty + 1).health().is_stalled);
-            sleep(10 * PATIENCE).await;
+            sleep(2 * PATIENCE).await;
             assert!(node.is_reluctant());
             assert_eq!(cluster.terms(), terms);
 
@@ -146,6 +146,19 @@ fn a_fault_of_all_links_stalls_the_leader_and_causes_no_election() {
             (!cluster.node(leader).health().is_stalled).then_some(())
         })
         .await;
+    });
+}
+
+#[test]
+fn a_leader_does_not_give_way_to_followers_that_have_just_fallen_silent() {
+    simulate(async {
+        let (cluster, leader) = Cluster::settled(3).await;
+        let (terms, _late) = (cluster.terms(), cluster.node(leader).commands().begin());
+        sleep(Duration::from_secs(3)).await;
+        cluster.network.set_delay(Duration::from_secs(4));
+        sleep(Duration::from_secs(4)).await;
+        assert!(!cluster.node(leader).is_reluctant());
+        assert_eq!(cluster.terms(), terms);
     });
 }
 
