@@ -106,7 +106,9 @@ async fn a_lease_outlasts_an_outage_that_is_longer_than_itself() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_connection_that_a_client_drops_because_the_node_is_frozen_uses_no_attempt() -> Result<()> {
-    let cluster = Cluster::start(1).await?;
+    let impatient =
+        quorate_client::Client::builder().keepalive(Duration::from_millis(400), Duration::from_millis(800));
+    let cluster = Cluster::builder(1).client(impatient).start().await?;
     let client = cluster.client().await?;
     client.declare_queue("jobs").max_deliveries(1).send().await?;
     client.publish("jobs", "work").await?;

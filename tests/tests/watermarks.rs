@@ -128,8 +128,10 @@ async fn a_node_with_little_memory_serves_a_consumer_that_keeps_up() -> Result<(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_transaction_that_a_memory_alarm_blocks_does_not_keep_its_memory() -> Result<()> {
-    // An empty node raises no alarm, however small its watermark.
-    let cluster = amqp::AmqpCluster::of(Cluster::builder(1).setting("memory-max", "8MiB"), 1).await?;
+    let mut cluster = amqp::AmqpCluster::start(1).await?;
+    // A node without messages raises no alarm, however small its watermark.
+    cluster.nodes.set_setting(0, "memory-max", "8MiB");
+    harm::restart_all(&mut cluster.nodes).await?;
     let (connection, _) = cluster.channel(0).await?;
     let channel = connection.create_channel().await?;
     channel.tx_select().await?;

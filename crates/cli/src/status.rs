@@ -14,7 +14,7 @@ use self::findings::findings_text;
 use crate::body::escaped_line;
 use crate::exit::{Class, Failure, quoted};
 use crate::json::monitoring::Extended;
-use crate::json::{self, Answers, machine_version};
+use crate::json::{self, Answers, is_replaced, leader, machine_version};
 use crate::options::Context;
 use crate::placement;
 use crate::table::{Align, table, wrapped};
@@ -103,16 +103,6 @@ fn is_failure(error: &Error) -> bool {
 /// The nodes that claim to lead.
 fn claimants(answers: &Answers) -> impl Iterator<Item = (&String, &NodeDetails)> {
     answering(answers).filter(|(_, node)| node.role == "leader")
-}
-
-/// Whether another node of the same cluster claims to lead in a later term.
-fn is_replaced(answers: &Answers, node: &NodeDetails) -> bool {
-    claimants(answers).any(|(_, other)| other.cluster_id == node.cluster_id && other.term > node.term)
-}
-
-/// The leader of the highest term, if it is ready.
-fn leader(answers: &Answers) -> Option<&(String, Result<NodeDetails, Error>)> {
-    json::leader(answers).filter(|(_, answer)| answer.as_ref().is_ok_and(|node| !is_replaced(answers, node)))
 }
 
 /// Names the shards that serve no requests, if there are any.

@@ -36,6 +36,8 @@ const FRAMES_IN_FLIGHT: usize = 256;
 const ANSWERS_WAITING: usize = 64;
 /// A client that reads no confirm for this long is cut off.
 const STALL: Duration = Duration::from_secs(30);
+/// How long a stream waits for its confirms after another node has become the leader. This node may be unable to reach a shard.
+const DEPOSED_FOR: Duration = Duration::from_millis(500);
 
 type Answers = mpsc::Sender<Result<v1::PublishStreamResponse, Status>>;
 
@@ -72,6 +74,7 @@ async fn serve(
     let mut entering = std::pin::pin!(Fuse::terminated());
     // Once this is set, no more frames are submitted.
     let mut end: Option<Result<(), BrokerError>> = None;
+    let mut leave_at = None;
     let mut gone = std::pin::pin!(async {
         tokio::select! {
             biased;
@@ -96,6 +99,10 @@ async fn serve(
         tokio::select! {
             biased;
             () = answers.closed() => return Ok(()),
+            Some(()) = async { tokio::time::sleep_until(leave_at?).await; Some(()) } => {
+                let left = BrokerError::Unknown("this node has lost the leadership".to_owned());
+                return Err(error::status(&left, addresses));
+            }
             Some(confirms) = in_flight.next(), if !in_flight.is_empty() => match confirms {
                 Ok(mut confirms) => loop {
                     let rest = answer_size::split_off(&mut confirms);
@@ -115,7 +122,11 @@ async fn serve(
                 Err(BrokerError::NoLeader) if matches!(end, Some(Err(BrokerError::Overloaded))) => {}
                 Err(error) => return Err(error::status(&error, addresses)),
             },
-            moved = &mut gone, if end.is_none() => end = Some(Err(moved)),
+            moved = &mut gone, if end.is_none() => {
+                let is_deposed = matches!(moved, BrokerError::NotLeader(_));
+                leave_at = is_deposed.then(|| tokio::time::Instant::now() + DEPOSED_FOR);
+                end = Some(Err(moved));
+            }
             entered = &mut entering => match entered {
                 Ok((confirms, rest)) => {
                     in_flight.push(confirms);

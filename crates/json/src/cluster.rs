@@ -89,13 +89,24 @@ pub fn cluster_status(answers: &Answers) -> ClusterStatus {
 /// The node that leads and serves, by the highest term.
 pub fn leader(answers: &Answers) -> Option<&(String, Result<NodeDetails, Error>)> {
     let term = |(_, answer): &&(String, Result<NodeDetails, Error>)| match answer {
-        Ok(status) if status.role == "leader" && status.not_ready.is_none() => Some(status.term),
+        Ok(status)
+            if status.role == "leader" && status.not_ready.is_none() && !is_replaced(answers, status) =>
+        {
+            Some(status.term)
+        }
         _ => None,
     };
     answers
         .iter()
         .filter(|answer| term(answer).is_some())
         .max_by_key(term)
+}
+
+/// Whether another node of the same cluster claims to lead in a later term.
+pub fn is_replaced(answers: &Answers, node: &NodeDetails) -> bool {
+    let mut others = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
+    others
+        .any(|other| other.role == "leader" && other.cluster_id == node.cluster_id && other.term > node.term)
 }
 
 /// The highest version that a node has applied: it is committed.

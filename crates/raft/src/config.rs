@@ -10,6 +10,7 @@ use quorate_core::MachineVersion;
 use quorate_core::ids::ShardId;
 
 use crate::clock::Clock;
+use crate::contact::SILENCE_MAX;
 use crate::error::StartError;
 use crate::recovery::Recovery;
 use crate::transport::{Tcp, Transport};
@@ -135,7 +136,8 @@ pub(crate) fn raft_config(config: &Config) -> Result<Arc<openraft::Config>, Star
         heartbeat_interval: ms(config.heartbeat),
         heartbeat_min_interval: None,
         election_timeout_min: ms(config.election_timeout_min),
-        election_timeout_max: ms(config.election_timeout_max),
+        // It is the leader's lease, without which openraft refuses writes. `failover` ends the lease sooner.
+        election_timeout_max: ms(config.election_timeout_max.max(SILENCE_MAX)),
         // A restarted leader would campaign at once, without a pre-vote, and depose its successor.
         enable_leader_restore: Some(false),
         // A follower that was restored from an older copy is sent the entries it lacks. Leaving it behind
@@ -143,8 +145,7 @@ pub(crate) fn raft_config(config: &Config) -> Result<Arc<openraft::Config>, Star
         // id, and `history` checks leaders.
         allow_log_reversion: Some(true),
         enable_pre_vote: Some(true),
-        // It would silence a leader whose lease has lapsed for a moment, and so turn every delay into an election. `health` makes
-        // a leader step down that only a minority answers.
+        // `health` makes a leader step down that only a minority answers, and sooner.
         quorum_loss_probe_interval: None,
         // `compaction` triggers snapshots, by bytes.
         snapshot_policy: openraft::SnapshotPolicy::Never,

@@ -1,9 +1,9 @@
 //! What a node has heard from leaders, and when it therefore stays out of elections.
 //!
-//! openraft's election timeout is fixed. Every election begins with a pre-vote, so a node lengthens that timeout by neither asking
-//! for nor granting a pre-vote until its own, adaptive timeout has passed. That timeout grows after a long gap between two requests
-//! of one leader, after a pause of this process, and after an election whose old leader was only late. It does not delay the
-//! successor of a leader that has died or handed over. Safety does not depend on any of this.
+//! The lease of a leader is an adaptive timeout. It grows after a long gap between two requests of one leader, or between two answers of
+//! a leader's quorum, after a pause of this process, and after an election whose old leader was only late. It does not delay the
+//! successor of a leader that has died or handed over. Every election begins with a pre-vote, so a node stays out by neither asking for
+//! nor granting one. Safety does not depend on any of this.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -30,8 +30,9 @@ pub const ELECTIONS_WINDOW: Duration = Duration::from_secs(300);
 const ELECTIONS_MAX: usize = 15;
 
 pub(crate) struct Contact {
-    /// openraft's lease of a leader.
+    /// The least length of `timeout`.
     pub(crate) lease: Duration,
+    /// The current lease of a leader.
     pub(crate) timeout: AdaptiveTimeout,
     state: Mutex<State>,
     /// A later leader was heard.
@@ -189,16 +190,20 @@ impl Contact {
         }
     }
 
-    /// Whether this node still waits for its leader, or for the election in which it has voted, where openraft would not.
-    pub(crate) fn defers_election(&self) -> bool {
+    /// Until when this node waits for its leader, or for the election in which it has voted. None if it has done neither.
+    pub(crate) fn lease_end(&self) -> Option<Instant> {
         let state = self.state.lock();
         self.observe_pause(&state);
-        let extension = self.timeout.extension();
-        let is_awaited =
-            |last: Heard| state.left != Some(last.leader) && last.at.elapsed() < self.lease + extension;
-        !extension.is_zero()
-            && (state.last.is_some_and(is_awaited)
-                || state.voted_at.is_some_and(|at| at.elapsed() < extension))
+        let of_leader = state.last.map(|last| match state.left == Some(last.leader) {
+            true => last.at,
+            false => last.at + self.timeout.get(),
+        });
+        of_leader.max(state.voted_at.map(|at| at + self.timeout.extension()))
+    }
+
+    /// Whether this node stays out of elections.
+    pub(crate) fn defers_election(&self) -> bool {
+        self.lease_end().is_some_and(|end| Instant::now() < end)
     }
 
     /// Whether the others have had the time to elect one of them.
@@ -264,8 +269,8 @@ mod tests {
     async fn a_late_leader_is_waited_for_but_a_dead_one_is_not() {
         let contact = Contact::new(LEASE);
         contact.heard(leader(1), leader(1), false);
-        assert!(!contact.defers_election());
         sleep(2 * LEASE).await;
+        assert!(!contact.defers_election());
         contact.heard(leader(1), leader(1), false);
         sleep(3 * LEASE).await;
         assert!(contact.defers_election() && contact.is_led());

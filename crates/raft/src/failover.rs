@@ -1,6 +1,7 @@
-//! Starts an election early when the leader's process has died.
+//! Starts an election when the leader is silent, and early when its process has died.
 //!
-//! Normally a follower waits for the leader's lease plus a random time. But when the leader's process dies,
+//! openraft's lease is fixed, so it is configured as the longest, and this module ends it by the [adaptive one](Contact). Normally a
+//! follower waits for that lease plus a random time. But when the leader's process dies,
 //! the kernel closes its connections at once and refuses new ones. So if an append stream ends and no
 //! request follows, this node dials the leader. If the connection is refused, it drops the leader's lease and starts
 //! a pre-vote. Commits and reads are confirmed by a majority and do not rely on that lease. A false alarm costs one
@@ -10,8 +11,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::TransferLeaderRequest;
+use tokio::time::Instant;
 
 use crate::config::Config;
 use crate::contact::Contact;
@@ -24,8 +27,49 @@ const ROUNDS: u32 = 8;
 /// The time for a dying process to close its port, and for the other voters to notice.
 const CLOSE_DELAY: Duration = Duration::from_millis(5);
 
-/// Watches for ended streams until the node stops.
+/// Runs until the node stops.
 pub(crate) async fn run(raft: Raft, contact: Arc<Contact>, pool: Pool, config: Config) {
+    tokio::join!(biased; watch_silence(&raft, &contact, &config), watch_streams(&raft, &contact, &pool, &config));
+}
+
+/// Makes openraft forget the lease of its leader, so that it takes part in an election. A leader keeps its own.
+pub(crate) async fn end_lease(raft: &Raft) {
+    let (state, vote) = {
+        let metrics = raft.server_metrics();
+        let metrics = metrics.borrow_watched();
+        (metrics.state, metrics.vote)
+    };
+    if vote.committed && state != ServerState::Leader {
+        // A transfer to no node does only that. No node has the id 0. It fails only if this node stops.
+        drop(
+            raft.handle_transfer_leader(TransferLeaderRequest::new(vote, 0, None))
+                .await,
+        );
+    }
+}
+
+/// The election timer.
+async fn watch_silence(raft: &Raft, contact: &Contact, config: &Config) {
+    let mut earliest = Instant::now() + contact.lease;
+    loop {
+        let wait = rand::random_range(config.election_timeout_min..config.election_timeout_max);
+        let due = || contact.lease_end().map_or(earliest, |end| end.max(earliest)) + wait;
+        while Instant::now() < due() {
+            // A transfer ends the lease at once.
+            tokio::time::sleep_until(due().min(Instant::now() + wait)).await;
+        }
+        if raft.runtime_config().is_elect_enabled()
+            && raft.server_metrics().borrow_watched().state != ServerState::Leader
+        {
+            end_lease(raft).await;
+            // openraft ignores it on a node that does not vote.
+            drop(raft.trigger().elect(true).await);
+        }
+        earliest = Instant::now();
+    }
+}
+
+async fn watch_streams(raft: &Raft, contact: &Contact, pool: &Pool, config: &Config) {
     loop {
         contact.stream_ended.notified().await;
         let Some((leader, ended)) = contact.take_ended() else {
@@ -40,7 +84,7 @@ pub(crate) async fn run(raft: Raft, contact: Arc<Contact>, pool: Pool, config: C
             {
                 break;
             }
-            campaign(&raft, &contact, &pool, &config, leader).await;
+            campaign(raft, contact, pool, config, leader).await;
         }
     }
 }
@@ -68,11 +112,7 @@ async fn campaign(raft: &Raft, contact: &Contact, pool: &Pool, config: &Config, 
             );
         }
         contact.died(metrics.vote.leader_id);
-        // A transfer to no node only ends the lease. No node has the id 0.
-        let end_lease = TransferLeaderRequest::new(metrics.vote, 0, None);
-        if raft.handle_transfer_leader(end_lease).await.is_err() {
-            return;
-        }
+        end_lease(raft).await;
         // Voters stand in the order of their ids, each with time for two round trips and their flushes.
         let ahead = membership
             .voter_ids()

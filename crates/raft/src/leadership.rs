@@ -5,7 +5,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use openraft::ServerState;
 use openraft::async_runtime::{Instant as _, WatchReceiver as _};
@@ -47,14 +46,16 @@ pub(crate) fn describe(raft: &Raft, leader: Option<u64>) -> Option<LeaderInfo> {
     })
 }
 
-/// Whether a quorum has acknowledged this leader within its lease.
-fn is_confirmed(raft: &Raft, lease: Duration) -> bool {
+/// When this leader sent the last request that a quorum has acknowledged. A single voter is its own quorum.
+fn confirmed_at(raft: &Raft) -> Option<Instant> {
     let acked = raft.data_metrics().borrow_watched().last_quorum_acked;
     let metrics = raft.server_metrics();
     let metrics = metrics.borrow_watched();
-    // A single voter is its own quorum, and no peer renews its acknowledgement.
     let mut voters = metrics.membership_config.membership().voter_ids();
-    acked.is_some_and(|at| at.elapsed() < lease) || voters.all(|voter| voter == metrics.id)
+    match voters.all(|voter| voter == metrics.id) {
+        true => Some(Instant::now()),
+        false => acked.and_then(|at| Instant::now().checked_sub(at.elapsed())),
+    }
 }
 
 /// The leadership, its id, and whether this node is its leader.
@@ -73,7 +74,9 @@ fn observe(raft: &Raft, state: &Shared, contact: &Contact) -> (Leadership, Leade
     let leadership = Leadership {
         term: id.term,
         leader: describe(raft, later.map(|it| it.node_id).or(current)),
-        leading: leads && caught_up() && is_confirmed(raft, contact.lease),
+        leading: leads
+            && caught_up()
+            && confirmed_at(raft).is_some_and(|at| at.elapsed() < contact.timeout.get()),
         epoch: id.into(),
     };
     (leadership, id, leads)
@@ -91,16 +94,23 @@ pub(crate) async fn run(
     let mut server = raft.server_metrics();
     let mut data = raft.data_metrics();
     let (lease, mut unconfirmed_since) = (contact.lease, None::<Instant>);
-    // The last leadership that had a leader, and the last in which this node was leading.
-    let (mut last_led, mut last_leading) = (None, None);
+    // The last leadership that had a leader, and when this node's own was last confirmed.
+    let (mut last_led, mut last_confirmed) = (None, None);
     loop {
         state.applying.beat();
         let (now, id, leads) = observe(&raft, &state, &contact);
-        let (leading, has_lapsed) = (now.leading, leads && last_leading == Some(id));
-        if let Some(since) = unconfirmed_since.filter(|_| leading && has_lapsed) {
-            contact.timeout.observe(lease + since.elapsed());
+        let (leading, confirmed) = (now.leading, confirmed_at(&raft).filter(|_| leads));
+        if let Some(at) = confirmed {
+            if let Some((_, before)) = last_confirmed.replace((id, at)).filter(|(of, _)| *of == id) {
+                // Only one heartbeat is in flight, so a lease must outlast two gaps between their answers.
+                contact
+                    .timeout
+                    .observe(at.saturating_duration_since(before) * 5 / 4);
+            }
+            if at.elapsed() >= lease {
+                links.suspect();
+            }
         }
-        last_leading = leading.then_some(id).or(last_leading);
         if now.leader.is_some()
             && let Some(previous) = last_led.replace(id).filter(|previous| *previous != id)
         {
@@ -108,14 +118,9 @@ pub(crate) async fn run(
         }
         // A new leader is unconfirmed for a round trip, which its followers need not notice.
         unconfirmed_since = (leads && !leading).then(|| unconfirmed_since.unwrap_or_else(Instant::now));
-        let late_by = unconfirmed_since.map(|since| since.elapsed().checked_sub(contact.timeout.extension()));
-        let lacks_quorum = late_by.flatten().is_some_and(|time| time >= lease / 2);
+        let lacks_quorum =
+            unconfirmed_since.is_some_and(|since| since.elapsed() >= contact.timeout.get() / 2);
         state.lacks_quorum.store(lacks_quorum, Ordering::Relaxed);
-        if has_lapsed && !leading {
-            links.suspect();
-        }
-        let awaits_quorum = has_lapsed && late_by == Some(None);
-        state.awaits_quorum.store(awaits_quorum, Ordering::Relaxed);
         leadership.send_if_modified(|last| {
             let changed = *last != now;
             let leader = |known: &Leadership| known.leader.as_ref().map(|leader| leader.node_id);
@@ -136,8 +141,7 @@ pub(crate) async fn run(
         let ended = if leading {
             tokio::select! {
                 changed = server.changed() => changed.is_err(),
-                // Whether the quorum still answers; openraft refuses proposals
-                // as soon as it does not.
+                // Whether the quorum still answers.
                 () = tokio::time::sleep(lease / 4) => false,
             }
         } else if leads {

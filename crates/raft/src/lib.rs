@@ -31,8 +31,8 @@
 //! | `membership` | adds and removes nodes |
 //! | `leadership` | reports the current leader |
 //! | `epoch` | identifies a leadership and its leader |
-//! | `failover` | starts an election early when the leader's process has died |
-//! | `contact` | lengthens the election timeout while leaders are late, and counts elections |
+//! | `failover` | starts an election when the leader is silent, and early when its process has died |
+//! | `contact` | lengthens the lease while leaders are late, and counts elections |
 //! | `health` | measures progress, probes the links between nodes, and makes a leader that cannot commit give way |
 //! | `adaptive_timeout` | a timeout that grows after it has fired in vain |
 //! | `election_hold` | keeps a new election from interrupting one that waits for slow disks |

@@ -1,8 +1,11 @@
 //! The barrier before a linearizable read.
 
+use std::time::Duration;
+
 use openraft::ReadPolicy;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{LinearizableReadError, RaftError};
+use openraft::raft::linearizable_read::LinearizerOption;
 
 use crate::error::ReadError;
 use crate::leadership::describe;
@@ -12,7 +15,7 @@ use crate::types::Raft;
 ///
 /// The read is given up when this node's vote moves to another leader. openraft would wait for an entry of that leader,
 /// and then return an index that the log may never reach, for which the caller's node would wait.
-pub(crate) async fn barrier(raft: &Raft, own: u64) -> Result<u64, ReadError> {
+pub(crate) async fn barrier(raft: &Raft, own: u64, lease: Duration) -> Result<u64, ReadError> {
     let not_leader = |leader: Option<u64>| ReadError::NotLeader {
         leader: describe(raft, leader.filter(|id| *id != own)),
     };
@@ -28,9 +31,10 @@ pub(crate) async fn barrier(raft: &Raft, own: u64) -> Result<u64, ReadError> {
         // The node has stopped, and the read says why.
         std::future::pending().await
     };
+    let read_index = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(lease);
     tokio::select! {
         biased;
-        read = raft.ensure_linearizable(ReadPolicy::ReadIndex) => match read {
+        read = raft.ensure_linearizable(read_index) => match read {
             Ok(read) => Ok(read.index()),
             Err(RaftError::Fatal(fatal)) => Err(ReadError::Fatal(fatal.to_string())),
             Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => Err(not_leader(None)),

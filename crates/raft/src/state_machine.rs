@@ -60,8 +60,8 @@ pub trait Observer: Send + Sync + 'static {
     /// the entries that it skips will never be reported.
     fn restored(&self, index: u64, term: u64, state: &Broker);
     /// A restart is about to begin after `index`, so the effects and events reported up to there will not be
-    /// replayed. Data derived from them must be durable before this returns. Called on a thread that may
-    /// block.
+    /// replayed. Data derived from them should be durable before this returns. Called on a thread that may
+    /// block for a few seconds.
     fn keep(&self, index: u64);
 }
 
@@ -151,8 +151,6 @@ pub(crate) struct Shared {
     pub(crate) is_under_pressure: AtomicBool,
     /// Set while this node is elected, but no majority answers it.
     pub(crate) lacks_quorum: AtomicBool,
-    /// Set while this node's lease as the leader has lapsed for no longer than the recent delays explain.
-    pub(crate) awaits_quorum: AtomicBool,
     /// See [`Consensus::hold_additions`](crate::Consensus::hold_additions).
     pub(crate) holds_additions: watch::Sender<bool>,
     /// Woken when the log has grown.
@@ -192,7 +190,6 @@ impl StateMachine {
             alarm: Mutex::default(),
             is_under_pressure: AtomicBool::new(false),
             lacks_quorum: AtomicBool::new(false),
-            awaits_quorum: AtomicBool::new(false),
             holds_additions: watch::Sender::new(false),
             grown: Notify::new(),
             removed: watch::Sender::new(false),

@@ -84,7 +84,7 @@ impl Membership {
         let range = supported(hello);
         if *range.end() < MachineVersion::NEWEST {
             // An earlier leader's upgrade may be in the log and not applied yet.
-            reads::barrier(&self.raft, self.identity.node_id).await?;
+            reads::barrier(&self.raft, self.identity.node_id, self.contact.timeout.get()).await?;
         }
         let needed = self.state.broker.read().machine_version().max(*required);
         if range.contains(&needed) {

@@ -105,7 +105,11 @@ async fn a_malformed_frame_closes_its_connection_alone_and_says_why() -> Result<
         (b"\x16\x03\x01\x02\x00\x01\x00\x01", "a TLS handshake"),
     ] {
         assert_eq!(exchange(cluster.ports[0], bytes).await?, "AMQP\0\0\x09\x01");
-        assert!(std::fs::read_to_string(cluster.nodes.log_file(0))?.contains(logged));
+        let is_logged = async || {
+            let log = std::fs::read_to_string(cluster.nodes.log_file(0)).ok()?;
+            log.contains(logged).then_some(())
+        };
+        cluster.nodes.wait_until(logged, is_logged).await?;
     }
     declare(&channel, "jobs", table([])).await?;
     Ok(())

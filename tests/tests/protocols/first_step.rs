@@ -104,9 +104,9 @@ async fn every_route_checks_role_size_and_depth_and_audits_a_refusal_once() -> R
             cases.push(("root", &deep[..], "nested more than"));
         }
         for (user, body, expected) in cases {
-            let before = walk.audit_lines()?.len();
+            let before = walk.audit_lines().await?.len();
             let refusal = walk.refusal(&route, user, body).await.context(route.clone())?;
-            let lines = walk.audit_lines()?.split_off(before);
+            let lines = walk.audit_lines().await?.split_off(before);
             let is_right = match &refusal {
                 Some(why) => why.contains(expected) && lines.len() == usize::from(is_audited),
                 // There is no such connection to close.
@@ -128,7 +128,7 @@ async fn every_route_checks_role_size_and_depth_and_audits_a_refusal_once() -> R
         .context("it was done")?;
     walk.refusal(&format!("DELETE /api/users/{}", "x".repeat(50_000)), "nobody", "")
         .await?;
-    assert!(walk.audit_lines()?.iter().all(|line| line.len() < 3_000));
+    assert!(walk.audit_lines().await?.iter().all(|line| line.len() < 3_000));
     Ok(())
 }
 
@@ -193,10 +193,17 @@ impl Walk {
         Ok(refusal)
     }
 
-    /// A node writes the line before it responds.
-    fn audit_lines(&self) -> Result<Vec<String>> {
-        let log = std::fs::read_to_string(self.nodes.cluster().log_file(0))?;
-        let lines = log.lines().filter(|line| line.contains("administrative change"));
-        Ok(lines.map(str::to_owned).collect())
+    /// The lines of all earlier requests. The log is written in the background, in order, so this waits for the line of a further request.
+    async fn audit_lines(&self) -> Result<Vec<String>> {
+        let (cluster, marker) = (self.nodes.cluster(), format!("marker-{}", rand::random::<u64>()));
+        self.refusal(&format!("DELETE /api/users/{marker}"), "nobody", "")
+            .await?;
+        let read = async || {
+            let log = std::fs::read_to_string(cluster.log_file(0)).ok()?;
+            log.contains(&marker).then_some(log)
+        };
+        let log = cluster.wait_until("the marker's audit line", read).await?;
+        let is_wanted = |line: &&str| line.contains("administrative change") && !line.contains("/marker-");
+        Ok(log.lines().filter(is_wanted).map(str::to_owned).collect())
     }
 }

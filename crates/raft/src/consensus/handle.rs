@@ -120,9 +120,7 @@ impl Consensus {
     /// [`leadership`](Self::leadership) names the last known leader until there is a new one.
     #[must_use]
     pub fn hears_leader(&self) -> bool {
-        self.inner.leadership.borrow().leading
-            || self.inner.shared.awaits_quorum.load(Ordering::Relaxed)
-            || self.inner.membership.contact.is_led()
+        self.inner.leadership.borrow().leading || self.inner.membership.contact.is_led()
     }
 
     /// The health of this member, as of the last quarter of a second.
@@ -227,7 +225,12 @@ impl Consensus {
             if mutant!("stale-reads") || (mutant!("lease-reads") && mutants::holds_lease(&self.inner.raft)) {
                 return Ok(self.with_state(Broker::index));
             }
-            reads::barrier(&self.inner.raft, self.inner.identity.node_id).await
+            reads::barrier(
+                &self.inner.raft,
+                self.inner.identity.node_id,
+                self.inner.membership.contact.timeout.get(),
+            )
+            .await
         })
     }
 

@@ -313,7 +313,7 @@ impl Consensus {
         ];
         if is_root {
             inner.tasks.lock().push(spawn(bootstrap.run()));
-            // Only one heartbeat is in flight, so a lease must last two round trips.
+            // Only one heartbeat is in flight, so a lease lasts two round trips.
             let probes = health::probes::run(membership.clone(), lease / 2);
             inner.tasks.lock().push(spawn(probes));
             inner

@@ -22,11 +22,11 @@ use crate::state_machine::members;
 static PADDING: [u8; 10 << 10] = [0; 10 << 10];
 /// The pause between large probes, which thus take 80 kbit/s of a link. It is half as long after a failure.
 const LARGE_EVERY: Duration = Duration::from_secs(1);
-/// The bounds of a probe's timeout.
+/// The bounds of a probe's timeout. With the longest, a leader still gives way within five seconds.
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
-const ANSWER_WITHIN_MAX: Duration = Duration::from_secs(4);
+const ANSWER_WITHIN_MAX: Duration = Duration::from_secs(2);
 
-/// Runs in the root. A round trip of `slow` is too long for a leader's lease.
+/// Runs in the root. A round trip of `slow` is too long for a leader's least lease.
 pub(crate) async fn run(root: Membership, slow: Duration) {
     let links = &root.groups.links;
     let limit = AdaptiveTimeout::new(ANSWER_WITHIN, ANSWER_WITHIN_MAX);

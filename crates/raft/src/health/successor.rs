@@ -39,26 +39,29 @@ impl Voters {
     /// The best of the nodes that would do better than the leader.
     fn successors(&self) -> Option<(Vec<NodeId>, &'static str)> {
         let others = self.nodes.iter().copied().filter(|node| *node != self.leader);
-        let mut able = Vec::from_iter(others.filter(|node| self.can_lead(*node)));
+        let mut able = Vec::from_iter(others.filter(|node| self.has_majority(*node, |_| true)));
         let most = able.iter().map(|node| self.linked(*node).count()).max()?;
         able.retain(|node| self.linked(*node).count() == most);
+        let is_fast = |node| self.has_majority(node, |other| !self.either_lists(node, other, |it| &it.slow));
         let reason = if self.is_disk_stuck(self.leader) {
             "its disk is stuck"
         } else if self.linked(self.leader).count() < most {
             "another voter has working links to more nodes"
-        } else if !self.can_lead(self.leader) && !self.is_transferring {
-            "its links are too slow"
+        } else if !is_fast(self.leader) && !self.is_transferring {
+            able.retain(|node| is_fast(*node));
+            "its links are slow"
         } else {
             return None;
         };
-        Some((able, reason))
+        (!able.is_empty()).then_some((able, reason))
     }
 
-    /// Whether a node and a majority with it have working disks and fast links.
-    fn can_lead(&self, node: NodeId) -> bool {
-        let counts =
-            |other: &NodeId| !self.is_disk_stuck(*other) && !self.either_lists(node, *other, |it| &it.slow);
-        !self.is_disk_stuck(node) && self.linked(node).filter(counts).count() > self.nodes.len() / 2
+    /// Whether a node has a working disk, and links to a majority of such nodes that `counts`.
+    fn has_majority(&self, node: NodeId, counts: impl Fn(NodeId) -> bool) -> bool {
+        let counted = self
+            .linked(node)
+            .filter(|other| !self.is_disk_stuck(*other) && counts(*other));
+        !self.is_disk_stuck(node) && counted.count() > self.nodes.len() / 2
     }
 
     /// A node, and those with which it can exchange entries. A link without a result counts only for the leader.

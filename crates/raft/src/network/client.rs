@@ -40,7 +40,7 @@ use super::lazy_follower::{self, AckFeedback};
 use super::pool::{ChannelKind, Link, Pool};
 use super::{catch_up, commits, convert};
 use crate::codec::{self, Malformed};
-use crate::contact::Contact;
+use crate::contact::{Contact, SILENCE_MAX};
 use crate::election_hold::{ElectionHold, HELD, HOLD_MAX};
 use crate::health::links::Links;
 use crate::identity::{self, Identity};
@@ -285,9 +285,12 @@ impl NetVote<TypeConfig> for Peer {
         }
         let mut client = self.client(ChannelKind::Heartbeat)?;
         let request = convert::vote_request(&request, self.envelope());
-        let call = self.call(RPCTypes::Vote, contact.timeout.get(), client.pre_vote(request));
+        let call = self.call(RPCTypes::Vote, SILENCE_MAX, client.pre_vote(request));
+        let began = Instant::now();
         let response = self.network.election_hold.unless_held(call).await;
         let response = response.ok_or_else(held)??;
+        // The election that follows takes two more round trips.
+        contact.timeout.observe(began.elapsed());
         convert::vote_response_back(&response).map_err(garbled)
     }
 }

@@ -24,12 +24,12 @@ use super::groups::Frames;
 use crate::bootstrap::SeenPeers;
 use crate::codec::Malformed;
 use crate::election_hold::{ElectionHold, HELD};
-use crate::history;
 use crate::identity::Identity;
 use crate::membership::Membership;
 use crate::snapshot::Receiver;
 use crate::state_machine::Shared;
 use crate::types::{Raft, Vote};
+use crate::{failover, history};
 
 /// How long a heartbeat waits for openraft's own answer, which reports a conflict at once.
 const HEARTBEAT_FLUSH_WAIT: Duration = Duration::from_millis(5);
@@ -227,6 +227,9 @@ impl PeerService {
     ) -> Result<Response<wire::VoteResponse>, Status> {
         let request = request.into_inner();
         self.identity.admit(request.envelope.as_ref()).await?;
+        if !self.membership.contact.defers_election() {
+            failover::end_lease(&self.raft).await;
+        }
         let response = self
             .raft
             .vote(convert::vote_request_back(&request, self.own_vote())?)
@@ -248,6 +251,7 @@ impl PeerService {
         if self.membership.contact.defers_election() {
             return Err(Status::unavailable(HELD));
         }
+        failover::end_lease(&self.raft).await;
         let response = self.election_hold.unless_held(self.raft.pre_vote(request)).await;
         let response = response.ok_or_else(|| Status::unavailable(HELD))?.map_err(gone)?;
         Ok(Response::new(convert::vote_response(&response)))

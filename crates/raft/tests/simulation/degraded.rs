@@ -87,7 +87,7 @@ fn a_leader_that_a_follower_cannot_forward_to_gives_way() {
 }
 
 #[test]
-fn a_leader_whose_links_are_too_slow_for_its_lease_gives_way() {
+fn a_leader_whose_links_alone_are_slow_gives_way() {
     for delay_ms in [250, 350, 500] {
         simulate(async {
             let (cluster, faulty) = Cluster::settled(3).await;
@@ -97,6 +97,28 @@ fn a_leader_whose_links_are_too_slow_for_its_lease_gives_way() {
                 .set_faults(&[((Some(cluster.address(faulty)), None), delay)]);
             sleep(PAUSE_MAX).await;
             assert_ne!(cluster.leader().await, faulty, "{delay:?}");
+        });
+    }
+}
+
+#[test]
+fn a_cluster_whose_links_are_all_slow_commits_and_fails_over() {
+    for delay_ms in [125, 250, 500] {
+        simulate(async {
+            let (mut cluster, _) = Cluster::settled(3).await;
+            cluster.network.set_delay(Duration::from_millis(delay_ms));
+            sleep(Duration::from_secs(15)).await;
+            let (terms, leader) = (cluster.terms(), cluster.leader().await);
+            let mut leadership = cluster.node(leader).leadership();
+            leadership.mark_unchanged();
+            for _ in 0..20 {
+                timeout(PAUSE_MAX, cluster.publish_large()).await.unwrap();
+            }
+            assert!(!leadership.has_changed().unwrap(), "{delay_ms} ms");
+            assert_eq!(cluster.terms(), terms);
+
+            cluster.crash(leader, Unflushed::Kept).await;
+            timeout(3 * PAUSE_MAX, cluster.publish_large()).await.unwrap();
         });
     }
 }
