@@ -36,7 +36,7 @@ const FRAMES_IN_FLIGHT: usize = 256;
 const ANSWERS_WAITING: usize = 64;
 /// A client that reads no confirm for this long is cut off.
 const STALL: Duration = Duration::from_secs(30);
-/// How long a stream waits for its confirms after another node has become the leader. This node may be unable to reach a shard.
+/// How long a stream waits for its confirms after this node has lost a leadership. This node may be unable to reach a shard.
 const DEPOSED_FOR: Duration = Duration::from_millis(500);
 
 type Answers = mpsc::Sender<Result<v1::PublishStreamResponse, Status>>;
@@ -100,7 +100,7 @@ async fn serve(
             biased;
             () = answers.closed() => return Ok(()),
             Some(()) = async { tokio::time::sleep_until(leave_at?).await; Some(()) } => {
-                let left = BrokerError::Unknown("this node has lost the leadership".to_owned());
+                let left = BrokerError::Unknown("this node has lost a leadership".to_owned());
                 return Err(error::status(&left, addresses));
             }
             Some(confirms) = in_flight.next(), if !in_flight.is_empty() => match confirms {
@@ -123,7 +123,7 @@ async fn serve(
                 Err(error) => return Err(error::status(&error, addresses)),
             },
             moved = &mut gone, if end.is_none() => {
-                let is_deposed = matches!(moved, BrokerError::NotLeader(_));
+                let is_deposed = matches!(moved, BrokerError::NotLeader(_) | BrokerError::NoLeader);
                 leave_at = is_deposed.then(|| tokio::time::Instant::now() + DEPOSED_FOR);
                 end = Some(Err(moved));
             }

@@ -52,7 +52,7 @@ impl ServedBy {
     pub(crate) async fn gone(self, broker: &Broker) -> BrokerError {
         match self {
             Self::Leader => broker.gone().await,
-            Self::AnyNode => broker.stopped().await,
+            Self::AnyNode => broker.stopped_or_unfit().await,
         }
     }
 }

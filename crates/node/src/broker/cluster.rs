@@ -69,6 +69,16 @@ impl Broker {
         }
     }
 
+    /// Like [`stopped`](Self::stopped), for a stream that was directed to a shard's leader. It also ends when this node gives way, so that
+    /// its client moves to a healthy one.
+    pub async fn stopped_or_unfit(&self) -> BrokerError {
+        tokio::select! {
+            biased;
+            stopped = self.stopped() => stopped,
+            () = self.consensus().gives_way() => BrokerError::NoLeader,
+        }
+    }
+
     /// Adds the node at a peer address to the cluster, and waits until the shards that lacked a replica have one again.
     pub async fn add_node(&self, peer_address: &str) -> MembershipChange<NodeId> {
         self.check_login_is_not_required("address")?;

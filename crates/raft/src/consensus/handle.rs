@@ -152,6 +152,11 @@ impl Consensus {
         self.inner.groups.links.is_reluctant()
     }
 
+    /// Resolves when this node next gives up the leadership of any group, because it is slow or half broken.
+    pub async fn gives_way(&self) {
+        self.inner.groups.links.gave_way.notified().await;
+    }
+
     /// Whether bytes of this leader's log are moving to a follower.
     #[must_use]
     pub fn is_replicating(&self) -> bool {

@@ -36,6 +36,8 @@ pub(crate) struct Links {
     state: Arc<Mutex<State>>,
     /// There is a reason to probe.
     pub(super) wake: Arc<Notify>,
+    /// This node has given up the leadership of a group.
+    pub(crate) gave_way: Arc<Notify>,
 }
 
 #[derive(Default)]
@@ -88,6 +90,7 @@ impl Links {
 
     pub(super) fn note_giving_way(&self) {
         self.state.lock().reluctant_until = Some(Instant::now() + RELUCTANT_FOR);
+        self.gave_way.notify_waiters();
     }
 
     /// Whether this node should lead only if no other one can.
