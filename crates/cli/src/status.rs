@@ -80,6 +80,7 @@ pub(crate) async fn run(details: bool, context: &Context) -> Result<(), Failure>
         (None, Some(address)) => {
             format!("the leader's advertised address {address} cannot be reached from here")
         }
+        (None, None) if has_stalled_leader(&answers) => "the leader makes no progress".to_owned(),
         (None, None) => {
             "there is no leader: a majority of the voters must be running and able to reach each other"
                 .to_owned()
@@ -103,6 +104,11 @@ fn is_failure(error: &Error) -> bool {
 /// The nodes that claim to lead.
 fn claimants(answers: &Answers) -> impl Iterator<Item = (&String, &NodeDetails)> {
     answering(answers).filter(|(_, node)| node.role == "leader")
+}
+
+/// Whether a majority follows a leader that commits nothing.
+fn has_stalled_leader(answers: &Answers) -> bool {
+    claimants(answers).any(|(_, node)| node.findings.iter().any(|finding| finding.kind == "stalled"))
 }
 
 /// Names the shards that serve no requests, if there are any.
@@ -213,6 +219,7 @@ fn status_text(answers: &Answers, shards: &[Shard], queues: &str, is_checked: bo
         (None, _) if unreachable_leader(answers).is_some() => {
             "Unavailable: the leader cannot be reached from here".to_owned()
         }
+        (None, _) if has_stalled_leader(answers) => "Unavailable: the leader makes no progress".to_owned(),
         (None, _) => "Unavailable: there is no leader".to_owned(),
         (Some((address, _)), true) if !is_checked => {
             format!("Unknown: a check has failed, the leader is {address}")

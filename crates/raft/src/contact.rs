@@ -165,6 +165,14 @@ impl Contact {
         (state.left, state.handed_over) = (Some(leader), Some(leader));
     }
 
+    /// The election that follows a pre-vote takes two more such round trips. An answer that it did not wait for does not count.
+    pub(crate) fn pre_vote_answered(&self, asked_at: Instant) {
+        let state = self.state.lock();
+        if state.voted_at.max(state.last.map(|last| last.at)) < Some(asked_at) {
+            self.timeout.observe(asked_at.elapsed());
+        }
+    }
+
     /// This node has voted, for itself or another.
     pub(crate) fn voted(&self) {
         self.state.lock().voted_at = Some(Instant::now());
@@ -276,6 +284,17 @@ mod tests {
         assert!(contact.defers_election() && contact.is_led());
         contact.died(leader(1));
         assert!(!contact.defers_election() && !contact.is_led());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_pre_vote_that_an_election_waits_for_lengthens_the_timeout() {
+        let (contact, asked_at) = (Contact::new(LEASE), Instant::now());
+        sleep(LEASE).await;
+        contact.pre_vote_answered(asked_at);
+        contact.voted();
+        sleep(LEASE).await;
+        contact.pre_vote_answered(asked_at);
+        assert_eq!(contact.timeout.get(), 2 * LEASE);
     }
 
     #[tokio::test(start_paused = true)]

@@ -151,7 +151,7 @@ tests:
         eval_time: 1m
         exp_alerts:
           - exp_labels: { severity: warning, instance: a, kind: broken-link }
-            exp_annotations: { summary: "a cannot send large requests to another node. Run `quorate cluster status`." }
+            exp_annotations: { summary: "a cannot exchange large requests with another node. Run `quorate cluster status`." }
       - { alertname: QuorateRepeatedElections, eval_time: 0m }
       - alertname: QuorateRepeatedElections
         eval_time: 1m

@@ -126,7 +126,7 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} cannot send large requests to another node. Run `quorate cluster status`."
+          summary: "{{ $labels.instance }} cannot exchange large requests with another node. Run `quorate cluster status`."
 
       - alert: QuorateRepeatedElections
         expr: quorate_node_finding{kind="repeated-elections"} == 1

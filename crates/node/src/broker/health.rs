@@ -9,13 +9,15 @@ use crate::placed::Link;
 
 impl Broker {
     /// Why this node's clients make no progress, as the words that follow its name. It is the case if the root is stalled here, if a
-    /// replica is stalled by this node's disk, or if the commands for a shard are and no other command commits. A shard without a leader
+    /// replica is stalled by this node's disk or links, or if the commands for a shard are and no other command commits. A shard without a leader
     /// does not count, because another node would serve it no better.
     pub(crate) fn stall(&self) -> Option<String> {
         let root = &self.root().consensus;
         let stalls_node = |member: &Consensus| {
             let health = member.health();
-            health.is_stalled && (member.shard() == ShardId::ROOT || health.stuck_disk.is_some())
+            let is_at_fault =
+                || health.stuck_disk.is_some() || member.hears_leader() && self.fault().is_some();
+            health.is_stalled && (member.shard() == ShardId::ROOT || is_at_fault())
         };
         if let Some(member) = self.group_members().find(stalls_node) {
             return Some(self.stall_in(member.shard()));
@@ -25,6 +27,11 @@ impl Broker {
         let has_progress = commands.any(|it| it.has_progressed_within(STALLED_AFTER));
         let stalled = links.iter().find(|link| link.is_stalled() && !has_progress)?;
         Some(self.stall_in(stalled.shard))
+    }
+
+    /// The [stall](Self::stall), if this node's own disk or links cause it. Its clients would then do better on another node.
+    pub(crate) fn stall_by_fault(&self) -> Option<String> {
+        self.fault().and_then(|_| self.stall())
     }
 
     /// The first Raft group that has a leader and is stalled on this node, even if the node serves others.
@@ -73,7 +80,10 @@ impl Broker {
             .into_iter()
             .filter(|it| broken.contains(&it.node_id));
         let names = Vec::from_iter(members.map(|it| format!("node {} ({})", it.name, it.peer_address)));
-        Some(format!("cannot send large requests to {}", names.join(" or to ")))
+        Some(format!(
+            "cannot exchange large requests with {}",
+            names.join(" or with ")
+        ))
     }
 
     /// This node's members of the root and of shards.

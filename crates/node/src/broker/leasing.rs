@@ -87,7 +87,8 @@ impl Broker {
         let answered = match id.filter(|_| self.route() == Route::Redirect) {
             Some(id) => {
                 register(self.scoped_request(id));
-                self.propose(Some(id), command).await
+                // If a move refuses it, the caller chooses the group again.
+                self.propose_once(Some(id), command, Vec::new()).await
             }
             None => {
                 if self.route() == Route::Redirect {

@@ -265,10 +265,11 @@ impl Entry {
     }
 
     /// What the connection may do, and whether it is cut off, given the same for the root. Only the Raft groups that it
-    /// uses count.
+    /// uses count, unless the node itself is at fault.
     fn in_its_shards(&self, of_root: &Availability, is_cut_off: bool) -> (Availability, bool) {
         let has_used_root = self.used_groups.lock().contains(&ShardId::ROOT);
         let uses_root = has_used_root
+            || is_cut_off && self.broker.stall_by_fault().is_some()
             || self
                 .used_shards()
                 .all(|shard| self.broker.link(shard).leader().is_none());
@@ -382,7 +383,14 @@ pub(crate) async fn supervise(broker: Broker, down_after: Duration) {
         if consensus.hears_leader() {
             heard_at = Instant::now();
         }
-        let (silence, is_stalled) = (heard_at.elapsed(), consensus.health().is_stalled);
+        let (silence, by_fault) = (heard_at.elapsed(), broker.stall_by_fault());
+        let is_at_fault = by_fault.is_some();
+        let stall = by_fault.or_else(|| {
+            consensus
+                .health()
+                .is_stalled
+                .then(|| broker.stall_in(ShardId::ROOT))
+        });
         let of_node = match (broker.check_serving(), consensus.alarm()) {
             (Err(_), _) => {
                 let why = if broker.is_draining() {
@@ -401,11 +409,10 @@ pub(crate) async fn supervise(broker: Broker, down_after: Duration) {
             _ if silence > BLOCK_WITHOUT_LEADER_AFTER => {
                 Availability::Blocked("this node has no contact with a leader".to_owned())
             }
-            _ if is_stalled => Availability::Blocked(format!("this node {}", broker.stall_in(ShardId::ROOT))),
+            _ if let Some(stall) = &stall => Availability::Blocked(format!("this node {stall}")),
             _ => Availability::Open,
         };
-        // Its consumers would hold messages that they can neither get nor ack, while other nodes work.
-        let is_at_fault = is_stalled && broker.fault().is_some();
+        // With a fault, its consumers would hold messages that they can neither get nor ack.
         let is_cut_off = silence > down_after * 4 / 5 || is_at_fault;
         let entries = match before == (of_node.clone(), is_cut_off) {
             true => broker.registry().next_to_visit(next_id),

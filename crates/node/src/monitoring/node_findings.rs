@@ -26,7 +26,7 @@ pub enum NodeFindingKind {
     Stalled,
     /// A flush or a read of its disk does not end.
     StuckDisk,
-    /// Its large requests do not reach a node that runs.
+    /// Large requests do not pass between it and a node that runs.
     BrokenLink,
     /// One of its Raft groups keeps changing its leader.
     RepeatedElections,

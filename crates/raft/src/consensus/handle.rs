@@ -140,7 +140,7 @@ impl Consensus {
         self.inner.groups.links.suspect();
     }
 
-    /// The voters of the root that run, but have not taken this node's large requests for some seconds.
+    /// The voters of the root that run, but with which this node has been unable to exchange large requests for some seconds.
     #[must_use]
     pub fn broken_links(&self) -> Vec<NodeId> {
         self.inner.groups.links.lastingly_broken()

@@ -60,7 +60,7 @@ struct State {
 struct Link {
     /// The result of the last large probe.
     takes_large: Option<bool>,
-    /// Since when large probes fail although that node runs.
+    /// Since when large probes fail in either direction although that node runs.
     broken_since: Option<Instant>,
     answered_at: Option<Instant>,
     /// For each of the last round trips, whether it was slow.
@@ -154,15 +154,16 @@ impl Links {
     }
 
     /// Updates what follows from the probes, and returns whether they should go on. A fault keeps them going until it has ended.
-    pub(super) fn keeps_probing(&self) -> bool {
+    pub(super) fn keeps_probing(&self, own: NodeId) -> bool {
         let (mut state, now) = (self.state.lock(), Instant::now());
         let running = state.running();
-        let (mut good, mut bad) = (0, 0);
+        let (complaining, mut good, mut bad) = (state.failing_to_reach(own), 0, 0);
         for (node, link) in &mut state.links {
-            let is_broken = link.takes_large == Some(false) && running.contains(node);
+            let is_broken =
+                link.takes_large == Some(false) && running.contains(node) || complaining.contains(node);
             link.broken_since = is_broken.then(|| link.broken_since.unwrap_or(now));
             bad += usize::from(is_broken || link.is_slow());
-            good += usize::from(link.takes_large == Some(true) && !link.is_slow());
+            good += usize::from(link.takes_large == Some(true) && !is_broken && !link.is_slow());
         }
         if state.links.values().any(|link| link.broken_since.is_some()) {
             state.probes_until[SPREAD_MAX] = Some(now + VALID_FOR);
@@ -219,7 +220,7 @@ impl Links {
         Some(others.chain([(own, own_report.clone())]).collect())
     }
 
-    /// The nodes that run, and have not taken this node's large requests for some seconds.
+    /// The nodes that run, and with which this node has been unable to exchange large requests for some seconds.
     pub(crate) fn lastingly_broken(&self) -> Vec<NodeId> {
         let state = self.state.lock();
         let is_lasting = |link: &Link| link.broken_since.is_some_and(|at| at.elapsed() >= LASTING_AFTER);
@@ -229,6 +230,17 @@ impl Links {
 }
 
 impl State {
+    /// The nodes that report that their large probes do not reach a node.
+    fn failing_to_reach(&self, node: NodeId) -> BTreeSet<NodeId> {
+        let fails = |report: &HealthReport| report.broken.contains(&node.0);
+        let current = self
+            .reports
+            .iter()
+            .filter(|(_, (at, _))| at.elapsed() < VALID_FOR);
+        let failing = current.filter(|(_, (_, report))| report.as_ref().is_some_and(fails));
+        failing.map(|(from, _)| *from).collect()
+    }
+
     /// The nodes that this node or another one has heard from lately.
     fn running(&self) -> BTreeSet<NodeId> {
         let current = self

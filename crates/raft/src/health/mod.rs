@@ -191,7 +191,7 @@ impl Check {
         if applied >= *marker || last_index < *marker {
             *marker = last_index;
         }
-        if latency.update(applied < *marker, *marker).max(commands) >= SUSPECT_AFTER {
+        if latency.update(applied < *marker, *marker).max(commands) >= SUSPECT_AFTER || is_behind {
             links.suspect();
         }
         let log = self.applied.update(last_index > applied || is_behind, applied);

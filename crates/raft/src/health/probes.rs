@@ -28,11 +28,11 @@ const ANSWER_WITHIN_MAX: Duration = Duration::from_secs(2);
 
 /// Runs in the root. A round trip of `slow` is too long for a leader's least lease.
 pub(crate) async fn run(root: Membership, slow: Duration) {
-    let links = &root.groups.links;
+    let (links, own) = (&root.groups.links, NodeId(root.identity.node_id));
     let limit = AdaptiveTimeout::new(ANSWER_WITHIN, ANSWER_WITHIN_MAX);
     loop {
         let voters = other_voters(&root).into_iter();
-        let voters = Vec::from_iter(voters.filter(|_| links.keeps_probing()));
+        let voters = Vec::from_iter(voters.filter(|_| links.keeps_probing(own)));
         links.keep_only(&Vec::from_iter(voters.iter().map(|(node, _)| *node)));
         if voters.is_empty() {
             links.wake.notified().await;
@@ -47,7 +47,7 @@ pub(crate) async fn run(root: Membership, slow: Duration) {
             join(target.send_large(&limit), target.send_small(slow))
         });
         let ended = async {
-            while links.keeps_probing() && other_voters(&root) == voters {
+            while links.keeps_probing(own) && other_voters(&root) == voters {
                 sleep(CHECK_EVERY).await;
             }
         };

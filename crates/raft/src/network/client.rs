@@ -289,8 +289,7 @@ impl NetVote<TypeConfig> for Peer {
         let began = Instant::now();
         let response = self.network.election_hold.unless_held(call).await;
         let response = response.ok_or_else(held)??;
-        // The election that follows takes two more round trips.
-        contact.timeout.observe(began.elapsed());
+        contact.pre_vote_answered(began);
         convert::vote_response_back(&response).map_err(garbled)
     }
 }

@@ -148,6 +148,29 @@ fn the_fault_of_a_follower_causes_no_election() {
 }
 
 #[test]
+fn a_follower_that_receives_no_large_packets_names_its_links() {
+    simulate(async {
+        let (cluster, leader) = Cluster::settled(3).await;
+        let inbound = (None, Some(cluster.address(leader + 1)));
+        cluster.network.set_faults(&[(inbound, Fault::WrongMtu)]);
+        cluster.publish_large().await;
+        sleep(2 * STALLED_AFTER).await;
+        assert_eq!(cluster.node(leader + 1).broken_links().len(), 2);
+        let stalled = [0, 1, 2].map(|next| cluster.node(leader + next).health().is_stalled);
+        assert_eq!(stalled, [false, true, false]);
+
+        cluster.network.set_faults(&[]);
+        let is_repaired = || {
+            cluster
+                .nodes()
+                .all(|node| node.broken_links().is_empty())
+                .then_some(())
+        };
+        wait_for("the repair", is_repaired).await;
+    });
+}
+
+#[test]
 fn a_fault_of_all_links_stalls_the_leader_and_causes_no_election() {
     simulate(async {
         let (cluster, leader) = Cluster::settled(3).await;
