@@ -127,6 +127,47 @@ async fn a_node_with_little_memory_serves_a_consumer_that_keeps_up() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_that_a_memory_alarm_blocks_does_not_keep_its_memory() -> Result<()> {
+    let mut cluster = amqp::AmqpCluster::start(1).await?;
+    // A node without messages raises no alarm, however small its watermark.
+    cluster.nodes.set_setting(0, "memory-max", "8MiB");
+    harm::restart_all(&mut cluster.nodes).await?;
+    let (connection, _) = cluster.channel(0).await?;
+    let channel = connection.create_channel().await?;
+    channel.tx_select().await?;
+    amqp::send(&channel, "jobs", &"x".repeat(4 << 20)).await?;
+    amqp::declare(&channel, "jobs", amqp::table([])).await?;
+
+    cluster
+        .nodes
+        .client()
+        .await?
+        .publish("jobs", "raises the alarm")
+        .await?;
+    let is_closed = async || (!connection.status().connected()).then_some(());
+    cluster.nodes.wait_until("the close", is_closed).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_small_node_refuses_a_transaction_before_it_takes_half_of_the_memory() -> Result<()> {
+    let cluster = amqp::AmqpCluster::of(Cluster::builder(1).setting("memory-max", "128MiB"), 1).await?;
+    let (connection, _) = cluster.channel(0).await?;
+    let channel = connection.create_channel().await?;
+    channel.tx_select().await?;
+    let body = "x".repeat(1 << 20);
+    for _ in 0..40 {
+        // The channel may be closed already.
+        drop(amqp::send(&channel, "jobs", &body).await);
+    }
+    channel
+        .tx_rollback()
+        .await
+        .err()
+        .context("the node has held 40 MiB")?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn one_node_without_room_does_not_stop_publishes_and_two_do() -> Result<()> {
     let mut cluster = Cluster::builder(3)
         .setting_of(0, "disk-free-min", MORE_THAN_ANY_DISK)

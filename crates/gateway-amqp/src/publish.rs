@@ -20,7 +20,9 @@ use crate::frame;
 use crate::properties::{self, Inbound, PropertyList};
 
 const BASIC_PUBLISH: MethodId = (60, 40);
-/// Most bytes of one connection's messages that are half received or wait for `tx.commit`.
+/// The bounds of the bytes of one connection's messages that are half received or wait for `tx.commit`. Between them, the limit is
+/// the budget of all connections. The least has room for a full transaction and a message.
+const BUFFERED_BYTES_MIN: usize = 2 * BODY_BYTES_MAX + (1 << 20);
 const BUFFERED_BYTES_MAX: usize = 4 * BODY_BYTES_MAX;
 /// Bytes of a publish in a transaction, without its headers and its body.
 const PUBLISH_BYTES: usize = 512;
@@ -83,7 +85,7 @@ impl Connection {
     }
 
     pub(crate) async fn on_header(&mut self, id: u16, payload: Bytes) -> Result<()> {
-        let buffered_bytes = self.buffered_bytes;
+        let (buffered_bytes, budget) = (self.buffered_bytes, self.handle.limits().connection_bytes);
         let Some(incoming) = self
             .channel(id)?
             .incoming
@@ -102,11 +104,16 @@ impl Connection {
             .at(BASIC_PUBLISH));
         }
         PropertyList::parse(&encoded)?;
+        // It waits for its body, and a slice would keep its whole read buffer.
+        let encoded = Bytes::copy_from_slice(&encoded);
         let header = Header { body_bytes, encoded };
-        let bytes = header.bytes();
-        if buffered_bytes + bytes > BUFFERED_BYTES_MAX {
+        let (bytes, limit) = (
+            header.bytes(),
+            budget.clamp(BUFFERED_BYTES_MIN, BUFFERED_BYTES_MAX),
+        );
+        if buffered_bytes + bytes > limit {
             let problem = format!(
-                "the unfinished messages and transactions of a connection have at most {BUFFERED_BYTES_MAX} bytes"
+                "the unfinished messages and transactions of a connection have at most {limit} bytes"
             );
             return Err(Code::PreconditionFailed.because(problem).at(BASIC_PUBLISH));
         }
@@ -189,7 +196,7 @@ impl Connection {
         let target = self.target(&method, extra_keys, is_transactional).await?;
         let content = &mut publication.content;
         if is_transactional || method.mandatory {
-            // They are kept for long, and a slice would keep its whole read buffer.
+            // They are kept for long, and a slice would keep its whole buffer.
             content.body = Bytes::copy_from_slice(&content.body);
             content.amqp_properties = Bytes::copy_from_slice(&content.amqp_properties);
         }

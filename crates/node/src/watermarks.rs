@@ -6,6 +6,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_core::Broker as State;
@@ -118,6 +119,12 @@ impl Watermarks {
                 disk_free_min_bytes: disk.map_or(0, |disk| self.disk_free_min(disk)),
                 has_disk_alarm: disk_alarm.is_some(),
             };
+            let since = *broker.shard().alarm_since.lock();
+            let is_lasting = memory.is_some() && since.is_some_and(|at| at.elapsed() >= SHORT_ALARM);
+            broker
+                .sockets()
+                .has_memory_alarm
+                .store(is_lasting, Ordering::Relaxed);
             let alarm = disk_alarm.or(memory);
             match (&alarm, raised) {
                 (Some(alarm), false) => tracing::warn!("publishes are refused: {}", alarm.reason),

@@ -287,6 +287,12 @@ impl Connection {
         drop(tokio::join!(biased; applied, self.wait_for_answers()));
     }
 
+    /// This node's limits.
+    #[must_use]
+    pub fn limits(&self) -> &crate::config::Limits {
+        self.broker.limits()
+    }
+
     /// Waits for the connection's earlier publishes and settlements, which a move may have delayed: see
     /// [`Order::wait_for_answers`](crate::pipeline::Order::wait_for_answers).
     pub async fn wait_for_answers(&self) {

@@ -130,6 +130,8 @@ pub struct Charge {
 #[derive(Clone, Copy)]
 pub(crate) struct Holding {
     pub(crate) bytes: usize,
+    /// The part that is unfinished requests.
+    pub(crate) input_bytes: usize,
     pub(crate) is_largest: bool,
     /// It waits for more memory, so its client cannot make progress.
     pub(crate) is_paused: bool,
@@ -364,6 +366,7 @@ impl Account {
         let is_largest = bytes >= shared.largest();
         Some(Holding {
             bytes,
+            input_bytes: drawn(&[held[Use::Input as usize]]),
             is_largest,
             is_paused: !is_largest && shared.waiters.contains_key(&self.id),
         })

@@ -2,6 +2,7 @@
 //! an operator.
 
 use std::cmp::Reverse;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -28,6 +29,9 @@ const SLOW_DIVISOR: usize = 16;
 const FREE_DIVISOR: usize = 4;
 /// Slow sockets stay open while they together hold less than the budget divided by this: they do not cause the shortage.
 const TOLERATED_DIVISOR: usize = 8;
+/// In a memory alarm, slow sockets are closed if their unfinished requests hold the budget divided by this. The alarm blocks those
+/// requests, so they would keep it on.
+const IN_ALARM_DIVISOR: usize = 4;
 /// Slow sockets that are found within this time of each other suggest that the paused sockets will be slow too.
 const REPEATED_WITHIN: Duration = Duration::from_secs(5);
 /// How often retransmissions are read, while a socket has unanswered output.
@@ -41,6 +45,8 @@ const UNANSWERED_UNTIL: Duration = Duration::from_secs(600);
 pub struct Sockets {
     pub(crate) memory: Arc<Budget>,
     pub(crate) stalls: Stalls,
+    /// Set while a memory alarm of this node does not end by itself.
+    pub(crate) has_memory_alarm: AtomicBool,
     /// Those that were [announced](crate::listener::Listener::announce), and their certificates.
     pub(crate) listeners: Mutex<Vec<ListenerInfo>>,
     pub(crate) tls: OnceLock<Tls>,
@@ -81,6 +87,7 @@ impl Sockets {
         Arc::new(Self {
             memory: Budget::new(memory_bytes),
             stalls: Stalls::new(),
+            has_memory_alarm: AtomicBool::new(false),
             listeners: Mutex::default(),
             tls: OnceLock::new(),
             requires_login,
@@ -153,8 +160,14 @@ async fn supervise(sockets: &Sockets) {
             }
             true
         });
+        let mut is_short = budget.take_shortage();
+        if !is_short && sockets.has_memory_alarm.load(Relaxed) {
+            holders.retain(|holder| holder.holding.input_bytes > 0);
+            let unfinished: usize = holders.iter().map(|holder| holder.holding.input_bytes).sum();
+            is_short = unfinished >= budget.bytes() / IN_ALARM_DIVISOR;
+        }
         // A stall of this node makes every socket look slow.
-        if budget.take_shortage() && !sockets.stalls.is_recent() {
+        if is_short && !sockets.stalls.is_recent() {
             let is_repeated = closed_at.is_some_and(|at| now - at < REPEATED_WITHIN);
             if free_memory(&mut holders, budget.bytes(), is_repeated) {
                 closed_at = Some(now);
