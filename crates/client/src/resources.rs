@@ -32,6 +32,8 @@ pub struct NodeResources {
     pub disk_free_bytes: u64,
     /// The disk watermark.
     pub disk_free_min_bytes: u64,
+    /// The disk has not been measured, so its two figures mean nothing.
+    pub disk_unknown: bool,
     /// Whether this node has a disk alarm.
     pub disk_alarm: bool,
     /// Whether the node is shutting down.
@@ -82,6 +84,7 @@ impl Cluster {
             memory_alarm: wire.memory_alarm,
             disk_free_bytes: wire.disk_free_bytes,
             disk_free_min_bytes: wire.disk_free_min_bytes,
+            disk_unknown: wire.disk_unknown,
             disk_alarm: wire.disk_alarm,
             draining: wire.draining,
             listeners: listeners.collect(),

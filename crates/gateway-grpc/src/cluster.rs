@@ -258,6 +258,7 @@ impl v1::cluster_server::Cluster for Service {
                 memory_alarm: resources.levels.has_memory_alarm,
                 disk_free_bytes: resources.levels.disk_free_bytes,
                 disk_free_min_bytes: resources.levels.disk_free_min_bytes,
+                disk_unknown: !resources.levels.is_disk_known,
                 disk_alarm: resources.levels.has_disk_alarm,
                 draining: resources.is_draining,
                 listeners: listeners.collect(),

@@ -172,6 +172,7 @@ fn running(details: &NodeDetails, resources: &NodeResources) -> Value {
         .open_files_max
         .unwrap_or(u64::MAX)
         .min(u64::from(u32::MAX >> 1));
+    let of_disk = |bytes: u64| (!resources.disk_unknown).then_some(bytes);
     json!({
         "uptime": details.uptime.as_millis() as u64,
         "os_pid": resources.pid.to_string(),
@@ -185,8 +186,8 @@ fn running(details: &NodeDetails, resources: &NodeResources) -> Value {
         "mem_used": resources.resident_bytes,
         "mem_limit": resources.memory_max_bytes.unwrap_or(0),
         "mem_alarm": resources.memory_alarm,
-        "disk_free": resources.disk_free_bytes,
-        "disk_free_limit": resources.disk_free_min_bytes,
+        "disk_free": of_disk(resources.disk_free_bytes),
+        "disk_free_limit": of_disk(resources.disk_free_min_bytes),
         "disk_free_alarm": resources.disk_alarm,
         "being_drained": resources.draining,
         "partitions": [],

@@ -4654,6 +4654,9 @@ pub struct ResourcesResponse {
     pub draining: bool,
     #[prost(message, repeated, tag = "13")]
     pub listeners: ::prost::alloc::vec::Vec<ListenerInfo>,
+    /// The disk has not been measured, so its two figures mean nothing.
+    #[prost(bool, tag = "14")]
+    pub disk_unknown: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListenerInfo {
