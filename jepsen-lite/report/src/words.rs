@@ -354,10 +354,10 @@ mod tests {
 
     #[test]
     fn every_invariant_of_the_plan_has_a_sentence() {
-        for number in 1..=42 {
+        for number in 1..=44 {
             assert!(promise(&format!("I{number}")).is_some(), "I{number}");
         }
-        assert_eq!(promise("I43"), None);
+        assert_eq!(promise("I45"), None);
     }
 
     #[test]
