@@ -47,6 +47,8 @@ struct State {
     previous: Option<Heard>,
     /// A leader that has died, or is handing over.
     left: Option<LeaderId>,
+    /// A leader that this node no longer waits for although it is heard, and since when.
+    abandoned: Option<(LeaderId, Instant)>,
     /// The last leader that has begun a transfer.
     handed_over: Option<LeaderId>,
     /// When this node last voted, unless it has heard a leader since.
@@ -75,6 +77,7 @@ impl Contact {
                 last: None,
                 previous: None,
                 left: None,
+                abandoned: None,
                 handed_over: None,
                 voted_at: None,
                 gave_way_at: None,
@@ -159,6 +162,13 @@ impl Contact {
         self.state.lock().left = Some(leader);
     }
 
+    /// While the last leader is abandoned, its requests do not renew its lease.
+    pub(crate) fn set_abandoned(&self, is_abandoned: bool) {
+        let mut state = self.state.lock();
+        let begun = state.last.map(|last| (last.leader, Instant::now()));
+        state.abandoned = state.abandoned.or(begun).filter(|_| is_abandoned);
+    }
+
     /// A leader, which may be this node, has begun a transfer.
     pub(crate) fn hands_over(&self, leader: LeaderId) {
         let mut state = self.state.lock();
@@ -202,9 +212,10 @@ impl Contact {
     pub(crate) fn lease_end(&self) -> Option<Instant> {
         let state = self.state.lock();
         self.observe_pause(&state);
-        let of_leader = state.last.map(|last| match state.left == Some(last.leader) {
-            true => last.at,
-            false => last.at + self.timeout.get(),
+        let of_leader = state.last.map(|last| match state.abandoned {
+            Some((leader, since)) if leader == last.leader => last.at.min(since),
+            _ if state.left == Some(last.leader) => last.at,
+            _ => last.at + self.timeout.get(),
         });
         of_leader.max(state.voted_at.map(|at| at + self.timeout.extension()))
     }
@@ -284,6 +295,17 @@ mod tests {
         assert!(contact.defers_election() && contact.is_led());
         contact.died(leader(1));
         assert!(!contact.defers_election() && !contact.is_led());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_abandoned_leader_is_not_waited_for_but_its_successor_is() {
+        let contact = Contact::new(LEASE);
+        contact.heard(leader(1), leader(1), false);
+        contact.set_abandoned(true);
+        contact.heard(leader(1), leader(1), false);
+        assert!(!contact.defers_election());
+        contact.heard(leader(2), leader(1), false);
+        assert!(contact.defers_election());
     }
 
     #[tokio::test(start_paused = true)]

@@ -2,7 +2,7 @@
 //! through them status, the dashboard and the alerts all use these rules. [`quorate_raft::Health`] has the measurement.
 
 use quorate_core::ids::ShardId;
-use quorate_raft::{Consensus, DiskOperation, STALLED_AFTER, SUSPECT_AFTER};
+use quorate_raft::{BROKEN_AFTER, Consensus, DiskOperation, STALLED_AFTER, SUSPECT_AFTER};
 
 use super::Broker;
 use crate::placed::Link;
@@ -10,9 +10,13 @@ use crate::placed::Link;
 impl Broker {
     /// Why this node's clients make no progress, as the words that follow its name. It is the case if the root is stalled here, if a
     /// replica is stalled by this node's disk or links, or if the commands for a shard are and no other command commits. A shard without a leader
-    /// does not count, because another node would serve it no better.
+    /// does not count, and neither does a large transfer whose bytes move, because another node would serve no better.
     pub(crate) fn stall(&self) -> Option<String> {
-        let root = &self.root().consensus;
+        let group = self.group_that_stalls_node()?;
+        (!self.waits_for_transfer()).then(|| self.stall_in(group))
+    }
+
+    fn group_that_stalls_node(&self) -> Option<ShardId> {
         let stalls_node = |member: &Consensus| {
             let health = member.health();
             let is_at_fault =
@@ -20,13 +24,31 @@ impl Broker {
             health.is_stalled && (member.shard() == ShardId::ROOT || is_at_fault())
         };
         if let Some(member) = self.group_members().find(stalls_node) {
-            return Some(self.stall_in(member.shard()));
+            return Some(member.shard());
         }
+        let (broken, has_progress) = (self.root().consensus.broken_links(), self.has_progress());
+        // Deliveries may be stuck on a broken link while no command waits.
+        let is_cut_off = |link: &Link| {
+            link.leader().is_some_and(|node| broken.contains(&node))
+                && !link.commands.has_progressed_within(BROKEN_AFTER)
+        };
+        let mut links = self.used_links().into_iter();
+        let stalled = links.find(|link| link.is_stalled() && !has_progress || is_cut_off(link))?;
+        Some(stalled.shard)
+    }
+
+    /// Whether any command of this node has been applied lately, in any Raft group.
+    fn has_progress(&self) -> bool {
         let links = self.used_links();
-        let mut commands = links.iter().map(|link| &link.commands).chain([root.commands()]);
-        let has_progress = commands.any(|it| it.has_progressed_within(STALLED_AFTER));
-        let stalled = links.iter().find(|link| link.is_stalled() && !has_progress)?;
-        Some(self.stall_in(stalled.shard))
+        let mut commands = links
+            .iter()
+            .map(|link| &link.commands)
+            .chain([self.root().consensus.commands()]);
+        commands.any(|it| it.has_progressed_within(STALLED_AFTER))
+    }
+
+    fn waits_for_transfer(&self) -> bool {
+        self.root().consensus.waits_for_transfer(!self.has_progress())
     }
 
     /// The [stall](Self::stall), if this node's own disk or links cause it. Its clients would then do better on another node.
@@ -44,6 +66,10 @@ impl Broker {
             .map(|it| it.shard())
             .chain(links.map(|link| link.shard))
             .next()
+            .or_else(|| {
+                self.group_that_stalls_node()
+                    .filter(|group| *group != ShardId::ROOT)
+            })
     }
 
     /// Describes a stall, with its cause if that is on this node.
@@ -54,6 +80,9 @@ impl Broker {
         };
         match self.fault() {
             Some(cause) => format!("{stall}, because it {cause}"),
+            None if self.waits_for_transfer() => {
+                format!("{stall}, because it waits for a large transfer between nodes")
+            }
             None => stall,
         }
     }

@@ -48,6 +48,10 @@ impl Broker {
     pub fn caught_up(&self) -> Result<(), String> {
         if !self.node.has_caught_up.load(Ordering::Relaxed) {
             self.serves_as_voter()?;
+            // A node that hears the leader may still be unable to reach it.
+            if !*self.root().announced.borrow() {
+                return Err("has committed no command of its own yet".to_owned());
+            }
             self.check_zone_is_recorded()?;
             if !mutant!("ready-ignores-shards") {
                 self.replicas_caught_up()?;

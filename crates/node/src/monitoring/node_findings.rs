@@ -79,7 +79,7 @@ impl NodeFindingKind {
                 "check its volume and the kernel's log; replace the node if the disk does not recover"
             }
             Self::BrokenLink => {
-                "check the MTU and the firewall between the two nodes, and that the name resolves"
+                "check the MTU, the firewall and the bandwidth between the two nodes, and that the name resolves"
             }
             Self::RepeatedElections => "check whether nodes restart, are short of CPU, or lose packets",
             Self::SlowDisk => "check whether its volume is throttled or shared, or give it a faster one",

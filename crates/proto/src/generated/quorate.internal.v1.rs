@@ -201,6 +201,9 @@ pub struct HealthReport {
     /// A flush or a read of the disk does not end.
     #[prost(bool, tag = "5")]
     pub disk_stuck: bool,
+    /// A Raft group that this node leads waits for entries whose bytes are moving to a follower.
+    #[prost(bool, tag = "6")]
+    pub transferring: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JoinRequest {

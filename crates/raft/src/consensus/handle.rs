@@ -163,6 +163,14 @@ impl Consensus {
         self.inner.pool.is_replicating()
     }
 
+    /// Whether a large transfer between nodes explains why commands wait. Commands that this node forwards count only if it `awaits_all`
+    /// of them.
+    #[must_use]
+    pub fn waits_for_transfer(&self, awaits_all: bool) -> bool {
+        let is_forwarding = awaits_all && self.inner.pool.is_forwarding();
+        self.inner.groups.links.has_transfer(is_forwarding)
+    }
+
     /// By how much this node's election timeout has grown, because leaders were late. Other timeouts that wait for a node add it.
     #[must_use]
     pub fn recent_delay(&self) -> Duration {

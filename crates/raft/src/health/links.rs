@@ -26,7 +26,7 @@ const REACHED_FOR: Duration = Duration::from_secs(1);
 /// A link is slow if this many round trips in a row were.
 const SLOW_ROUND_TRIPS: usize = 4;
 /// A link is shown to operators once it has been broken for this long.
-pub(super) const LASTING_AFTER: Duration = Duration::from_secs(5);
+pub const BROKEN_AFTER: Duration = Duration::from_secs(4);
 /// How long a node that gave way lets the others lead. It starts again while most of its links are bad.
 const RELUCTANT_FOR: Duration = Duration::from_secs(60);
 
@@ -45,6 +45,7 @@ struct State {
     /// For each spread, until when this node probes and reports it.
     probes_until: [Option<Instant>; SPREAD_MAX + 1],
     disk_stuck_until: Option<Instant>,
+    transferring_until: Option<Instant>,
     reluctant_until: Option<Instant>,
     /// Of the nodes that are being probed.
     links: BTreeMap<NodeId, Link>,
@@ -86,6 +87,21 @@ impl Links {
     pub(super) fn note_stuck_disk(&self) {
         self.state.lock().disk_stuck_until = Some(Instant::now() + 2 * CHECK_EVERY);
         self.suspect();
+    }
+
+    /// Called at each check of a Raft group that this node leads, and that waits for entries whose bytes move.
+    pub(super) fn note_transfer(&self) {
+        self.state.lock().transferring_until = Some(Instant::now() + VALID_FOR);
+    }
+
+    /// Whether a leader waits for entries whose bytes move, or else this node for commands that it `is_forwarding`. A broken link or a
+    /// stuck disk makes a node send the same bytes again and again, so that does not count.
+    pub(crate) fn has_transfer(&self, is_forwarding: bool) -> bool {
+        let (own, state) = (self.own_report(), self.state.lock());
+        let reports = || state.current().filter_map(|(_, report)| report).chain([&own]);
+        (is_forwarding || reports().any(|it| it.transferring))
+            && !reports().any(|it| it.disk_stuck)
+            && !state.has_broken_link()
     }
 
     pub(super) fn note_giving_way(&self) {
@@ -165,7 +181,7 @@ impl Links {
             bad += usize::from(is_broken || link.is_slow());
             good += usize::from(link.takes_large == Some(true) && !is_broken && !link.is_slow());
         }
-        if state.links.values().any(|link| link.broken_since.is_some()) {
+        if state.has_broken_link() {
             state.probes_until[SPREAD_MAX] = Some(now + VALID_FOR);
         }
         if is_future(state.reluctant_until) && bad > good {
@@ -193,6 +209,7 @@ impl Links {
             broken: listed(|link| link.takes_large == Some(false)),
             slow: listed(Link::is_slow),
             disk_stuck: is_future(state.disk_stuck_until),
+            transferring: is_future(state.transferring_until) && !state.has_broken_link(),
         }
     }
 
@@ -223,38 +240,38 @@ impl Links {
     /// The nodes that run, and with which this node has been unable to exchange large requests for some seconds.
     pub(crate) fn lastingly_broken(&self) -> Vec<NodeId> {
         let state = self.state.lock();
-        let is_lasting = |link: &Link| link.broken_since.is_some_and(|at| at.elapsed() >= LASTING_AFTER);
+        let is_lasting = |link: &Link| link.broken_since.is_some_and(|at| at.elapsed() >= BROKEN_AFTER);
         let broken = state.links.iter().filter(|(_, link)| is_lasting(link));
         broken.map(|(node, _)| *node).collect()
     }
 }
 
 impl State {
-    /// The nodes that report that their large probes do not reach a node.
-    fn failing_to_reach(&self, node: NodeId) -> BTreeSet<NodeId> {
-        let fails = |report: &HealthReport| report.broken.contains(&node.0);
-        let current = self
+    /// The reports that are still valid.
+    fn current(&self) -> impl Iterator<Item = (NodeId, Option<&HealthReport>)> {
+        let valid = self
             .reports
             .iter()
             .filter(|(_, (at, _))| at.elapsed() < VALID_FOR);
-        let failing = current.filter(|(_, (_, report))| report.as_ref().is_some_and(fails));
-        failing.map(|(from, _)| *from).collect()
+        valid.map(|(node, (_, report))| (*node, report.as_ref()))
+    }
+
+    fn has_broken_link(&self) -> bool {
+        self.links.values().any(|link| link.broken_since.is_some())
+    }
+
+    /// The nodes that report that their large probes do not reach a node.
+    fn failing_to_reach(&self, node: NodeId) -> BTreeSet<NodeId> {
+        let fails = |report: &HealthReport| report.broken.contains(&node.0);
+        let failing = self.current().filter(|(_, report)| report.is_some_and(fails));
+        failing.map(|(from, _)| from).collect()
     }
 
     /// The nodes that this node or another one has heard from lately.
     fn running(&self) -> BTreeSet<NodeId> {
-        let current = self
-            .reports
-            .iter()
-            .filter(|(_, (at, _))| at.elapsed() < VALID_FOR);
-        let reached = current
-            .clone()
-            .flat_map(|(_, (_, report))| report)
-            .flat_map(|it| &it.reached);
-        current
-            .map(|(node, _)| *node)
-            .chain(reached.copied().map(NodeId))
-            .collect()
+        let reports = self.current().filter_map(|(_, report)| report);
+        let reached = reports.flat_map(|it| &it.reached).copied().map(NodeId);
+        self.current().map(|(node, _)| node).chain(reached).collect()
     }
 }
 

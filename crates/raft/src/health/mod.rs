@@ -22,6 +22,7 @@ use quorate_core::ids::NodeId;
 use quorate_mutants::mutant;
 use tokio::time::Instant;
 
+pub use self::links::BROKEN_AFTER;
 pub use self::waits::{Wait, Waits};
 use crate::election_hold::{ElectionHold, HOLD_MAX};
 use crate::membership::Membership;
@@ -36,6 +37,8 @@ pub const STALLED_AFTER: Duration = Duration::from_secs(8);
 const DISK_STUCK_AFTER: Duration = Duration::from_secs(2);
 /// A leader gives way when it has had a reason for this long. A node that has just returned is not reached by all at once.
 const GIVE_WAY_AFTER: Duration = Duration::from_secs(1);
+/// Followers stop waiting for a leader that has been unable to commit for this long. Its own transfer may not reach them.
+const ABANDON_AFTER: Duration = Duration::from_millis(1_250);
 /// A leader that only a minority answers for this long steps down, so that this minority may vote for another node.
 const MINORITY_MAX: Duration = Duration::from_secs(2);
 
@@ -88,6 +91,8 @@ pub(crate) struct Check {
     marker: (u64, Standstill),
     /// How long this leader has had a reason to give way.
     unfit: Standstill,
+    /// How long this follower's leader has been unable to commit, while another voter could.
+    replaceable: Standstill,
     /// How long only a minority has answered this leader.
     minority: Standstill,
     /// The last leadership that this node gave up.
@@ -135,6 +140,7 @@ impl Check {
             applied: Standstill::default(),
             marker: Default::default(),
             unfit: Standstill::default(),
+            replaceable: Standstill::default(),
             minority: Standstill::default(),
             given_up: None,
         }
@@ -148,7 +154,7 @@ impl Check {
             self.cluster.contact.check(leads);
             let health = Health {
                 stuck_disk: self.check_disk(),
-                is_stalled: self.check_progress(is_behind()),
+                is_stalled: self.check_progress(leads, is_behind()),
                 elections: self.cluster.contact.recent_elections(),
             };
             let (_, before) =
@@ -160,7 +166,10 @@ impl Check {
                 (true, false) => tracing::info!("this node makes progress again"),
                 _ => {}
             }
-            self.check_leadership(leads).await;
+            if !mutant!("leader-never-gives-way") {
+                self.check_leader(leads);
+                self.check_own_leadership(leads).await;
+            }
         }
     }
 
@@ -180,7 +189,7 @@ impl Check {
     }
 
     /// Returns whether the member is stalled.
-    fn check_progress(&mut self, is_behind: bool) -> bool {
+    fn check_progress(&mut self, leads: bool, is_behind: bool) -> bool {
         let (cluster, links) = (&self.cluster, &self.cluster.groups.links);
         let applied = cluster.state.applied().map_or(0, |id| id.index);
         let last_log = cluster.raft.data_metrics().borrow_watched().last_log;
@@ -191,19 +200,34 @@ impl Check {
         if applied >= *marker || last_index < *marker {
             *marker = last_index;
         }
-        if latency.update(applied < *marker, *marker).max(commands) >= SUSPECT_AFTER || is_behind {
+        let is_late = latency.update(applied < *marker, *marker).max(commands) >= SUSPECT_AFTER;
+        if is_late || is_behind || cluster.pool.has_silent_forwarding() {
             links.suspect();
         }
         let log = self.applied.update(last_index > applied || is_behind, applied);
+        if leads && log >= SUSPECT_AFTER && cluster.pool.is_replicating() {
+            links.note_transfer();
+        }
         let is_leader = |node| cluster.leader().and_then(|id| cluster.host_of(id)) == Some(node);
         // It stays stalled when its clients have left.
         let is_cut_from_leader = links.lastingly_broken().into_iter().any(is_leader)
-            && !self.progress.commands.has_progressed_within(links::LASTING_AFTER);
+            && !self.progress.commands.has_progressed_within(BROKEN_AFTER);
         let silence = log.max(commands).max(self.progress.reads.silence());
         (silence >= STALLED_AFTER || is_cut_from_leader) && !mutant!("stalled-node-is-ready")
     }
 
-    async fn check_leadership(&mut self, leads: bool) {
+    fn check_leader(&mut self, leads: bool) {
+        let cluster = &self.cluster;
+        let term = cluster.raft.server_metrics().borrow_watched().vote.leader_id.term;
+        let is_replaceable = !leads && successor::can_replace_leader(cluster);
+        let time = self.replaceable.update(is_replaceable, term);
+        if time == ABANDON_AFTER {
+            tracing::warn!("this node stops waiting for its leader, which has no working majority");
+        }
+        cluster.contact.set_abandoned(time >= ABANDON_AFTER);
+    }
+
+    async fn check_own_leadership(&mut self, leads: bool) {
         let cluster = &self.cluster;
         let own = cluster.raft.server_metrics().borrow_watched().vote.leader_id;
         let leads = leads && self.given_up != Some(own);
@@ -212,7 +236,6 @@ impl Check {
         let has_minority = leads && self.has_only_a_minority();
         let is_in_minority = self.minority.update(has_minority, own.term) >= MINORITY_MAX;
         let (to, reason) = match successor {
-            _ if mutant!("leader-never-gives-way") => return,
             Some(successor) if is_unfit => successor,
             // A transfer to itself ends the heartbeats and the followers' leases, and names no successor.
             _ if is_in_minority => (NodeId(own.node_id), "only a minority answers it"),

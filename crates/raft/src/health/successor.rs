@@ -8,7 +8,7 @@ use quorate_proto::internal::HealthReport;
 
 use crate::membership::Membership;
 
-/// The nodes of a Raft group's voters, as its leader sees them.
+/// The nodes of a Raft group's voters, and their reports.
 struct Voters {
     leader: NodeId,
     nodes: BTreeSet<NodeId>,
@@ -17,25 +17,37 @@ struct Voters {
     is_transferring: bool,
 }
 
-/// The member to which a leader should give way, and why.
+/// The member to which this leader should give way, and why.
 pub(super) fn of(cluster: &Membership) -> Option<(NodeId, &'static str)> {
-    let leader = cluster.groups.root_id()?;
-    let reports = cluster.groups.links.reports(leader)?;
-    let membership = cluster.effective();
-    let hosts = membership.voter_ids().map(|id| Some((cluster.host_of(id)?, id)));
-    let members: BTreeMap<NodeId, u64> = hosts.collect::<Option<_>>()?;
-    let voters = Voters {
-        leader,
-        nodes: members.keys().copied().collect(),
-        reports,
-        is_transferring: cluster.pool.is_replicating(),
-    };
+    let (voters, members) = Voters::of(cluster, cluster.groups.root_id()?)?;
     let (nodes, reason) = voters.successors()?;
     let member = cluster.most_advanced(&nodes.iter().map(|node| members[node]).collect())?;
     Some((NodeId(member), reason))
 }
 
+/// Whether this follower's leader cannot commit, and another voter could.
+pub(super) fn can_replace_leader(cluster: &Membership) -> bool {
+    let leader = cluster.leader().and_then(|id| cluster.host_of(id));
+    let voters = leader.and_then(|leader| Voters::of(cluster, leader));
+    voters.is_some_and(|(it, _)| !it.has_majority(it.leader, |_| true) && it.successors().is_some())
+}
+
 impl Voters {
+    /// With the member on each node. None while this node does not probe.
+    fn of(cluster: &Membership, leader: NodeId) -> Option<(Self, BTreeMap<NodeId, u64>)> {
+        let reports = cluster.groups.links.reports(cluster.groups.root_id()?)?;
+        let membership = cluster.effective();
+        let hosts = membership.voter_ids().map(|id| Some((cluster.host_of(id)?, id)));
+        let members: BTreeMap<NodeId, u64> = hosts.collect::<Option<_>>()?;
+        let voters = Self {
+            leader,
+            nodes: members.keys().copied().collect(),
+            reports,
+            is_transferring: cluster.pool.is_replicating(),
+        };
+        Some((voters, members))
+    }
+
     /// The best of the nodes that would do better than the leader.
     fn successors(&self) -> Option<(Vec<NodeId>, &'static str)> {
         let others = self.nodes.iter().copied().filter(|node| *node != self.leader);

@@ -151,9 +151,25 @@ impl Pool {
 
     /// Whether bytes of entries or of a snapshot are moving to any node.
     pub(crate) fn is_replicating(&self) -> bool {
+        self.has_moved(|link| &link.replication, self.shared.stream_stall)
+    }
+
+    /// Whether bytes of clients' commands are moving to any node.
+    pub(crate) fn is_forwarding(&self) -> bool {
+        self.has_moved(|link| &link.forwarding, KEEPALIVE)
+    }
+
+    fn has_moved(&self, traffic: fn(&Link) -> &Traffic, within: Duration) -> bool {
         let links = self.shared.links.lock();
-        let mut moved = links.values().filter_map(|link| link.replication.moved_at());
-        moved.any(|at| at.elapsed() < self.shared.stream_stall)
+        let mut moved = links.values().filter_map(|link| traffic(link).moved_at());
+        moved.any(|at| at.elapsed() < within)
+    }
+
+    /// Whether a connection for commands and deliveries has fallen silent since the last call. Nothing else shows that deliveries
+    /// do not arrive, because no command waits for them.
+    pub(crate) fn has_silent_forwarding(&self) -> bool {
+        let links = self.shared.links.lock();
+        links.values().any(|link| link.forwarding.take_suspicion())
     }
 
     /// A channel to a node, or None if the address is invalid.

@@ -5,6 +5,7 @@
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -22,6 +23,8 @@ use crate::transport::Connection;
 const STEP_BYTES: usize = 16 << 10;
 /// The longest silence of an open connection. A proxy may need that long to pass on what it has buffered.
 const SILENCE_MAX: Duration = Duration::from_secs(24);
+/// A connection is suspect after this silence, because a ping is then unanswered.
+const SUSPECT_AFTER: Duration = KEEPALIVE.saturating_add(crate::health::SUSPECT_AFTER);
 /// A timer that fires this late shows that this process did not run, so the silence may be its own.
 const TIMER_LATE: Duration = Duration::from_secs(1);
 
@@ -29,6 +32,7 @@ const TIMER_LATE: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug)]
 pub(crate) struct Traffic {
     moved_at: Arc<Mutex<Option<Instant>>>,
+    is_suspect: Arc<AtomicBool>,
     /// After this time without a byte from the peer and without a step of a transfer, a connection is closed.
     silence: AdaptiveTimeout,
 }
@@ -49,6 +53,7 @@ impl Default for Traffic {
     fn default() -> Self {
         Self {
             moved_at: Arc::default(),
+            is_suspect: Arc::default(),
             silence: AdaptiveTimeout::new(2 * KEEPALIVE, SILENCE_MAX),
         }
     }
@@ -60,6 +65,11 @@ impl Traffic {
         *self.moved_at.lock()
     }
 
+    /// Whether a connection has left a ping unanswered since the last call.
+    pub(crate) fn take_suspicion(&self) -> bool {
+        self.is_suspect.swap(false, Ordering::Relaxed)
+    }
+
     pub(crate) fn watch(&self, connection: Connection) -> Watched {
         Watched {
             connection,
@@ -67,7 +77,7 @@ impl Traffic {
             active_at: Instant::now(),
             written_bytes: 0,
             step_bytes: 0,
-            timer: Box::pin(sleep(self.silence.get())),
+            timer: Box::pin(sleep(SUSPECT_AFTER)),
         }
     }
 }
@@ -87,7 +97,10 @@ impl Watched {
                 let problem = format!("the other node has been silent for {limit:.0?}");
                 return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, problem)));
             }
-            self.timer.as_mut().reset(self.active_at + limit);
+            let is_suspect = now >= self.active_at + SUSPECT_AFTER;
+            self.traffic.is_suspect.fetch_or(is_suspect, Ordering::Relaxed);
+            let next = if is_suspect { limit } else { SUSPECT_AFTER };
+            self.timer.as_mut().reset(self.active_at + next);
         }
     }
 
@@ -200,7 +213,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn small_writes_do_not_keep_a_silent_connection_open() {
         let (near, _far) = duplex(1 << 20);
-        let (mut input, mut output) = tokio::io::split(Traffic::default().watch(Connection::new(near)));
+        let traffic = Traffic::default();
+        let (mut input, mut output) = tokio::io::split(traffic.watch(Connection::new(near)));
         tokio::spawn(async move {
             while output.write_all(b"ping").await.is_ok() {
                 sleep(KEEPALIVE / 10).await;
@@ -209,5 +223,6 @@ mod tests {
         let began = Instant::now();
         input.read_u8().await.unwrap_err();
         assert_eq!(began.elapsed(), 2 * KEEPALIVE);
+        assert!(traffic.take_suspicion() && !traffic.take_suspicion());
     }
 }

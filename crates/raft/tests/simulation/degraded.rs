@@ -243,6 +243,24 @@ fn a_large_entry_crosses_a_slow_link_once() {
 }
 
 #[test]
+fn only_bytes_that_arrive_count_as_a_transfer() {
+    for (fault, is_transfer) in [(Fault::BytesPerSecond(200_000), true), (Fault::WrongMtu, false)] {
+        simulate(async {
+            let (cluster, _) = Cluster::settled(3).await;
+            cluster.network.set_faults(&[((None, None), fault)]);
+            let body = "x".repeat(6 << 20);
+            assert!(timeout(STALLED_AFTER, cluster.publish(&body)).await.is_err());
+            for _ in 0..15 {
+                sleep(Duration::from_secs(1)).await;
+                for node in cluster.nodes() {
+                    assert_eq!(node.waits_for_transfer(false), is_transfer, "{fault:?}");
+                }
+            }
+        });
+    }
+}
+
+#[test]
 fn a_node_whose_disk_is_stuck_follows_its_successor_and_is_stalled() {
     simulate(async {
         let (cluster, stuck) = Cluster::settled(3).await;

@@ -96,11 +96,17 @@ pub fn healthy_majority_confirms(run: &Run) -> (Checked, Vec<String>) {
 }
 
 /// I44: a node whose publishers get no confirm, or whose consumers get none of the messages that wait, is not ready. While
-/// any such clients are stalled, or the native ones, the nodes report a problem.
+/// any such clients are stalled, or the native ones, the nodes report a problem. A node may stay ready while it waits for bodies that
+/// need seconds on their link.
 #[must_use]
 pub fn stalled_nodes_are_not_ready(run: &Run) -> Checked {
     let (mut finding, mut checked) = (Finding::new("a stalled node is not ready"), 0);
-    let (history, looks) = (&run.history, looks(run));
+    let (history, looks, periods) = (&run.history, looks(run), periods(run));
+    let has_shards = !shards(history).is_empty();
+    let waits_for_bytes = |from: Duration, at: Duration| {
+        let mut during = periods.iter().filter(|it| it.from <= at && from < it.until);
+        during.any(|it| it.transfer_time(history, from, has_shards) >= CONFIRM_WITHIN)
+    };
     for node in (0..run.schedule.nodes).map(Some).chain([None]) {
         let publishes = Vec::from_iter(history.publishes.iter().filter(|it| node_of(&it.queue) == node));
         let confirmed = publishes.iter().filter(|it| it.outcome.is_done());
@@ -130,7 +136,8 @@ pub fn stalled_nodes_are_not_ready(run: &Run) -> Checked {
                 continue;
             };
             checked += 1;
-            let is_ready = samples.iter().any(|it| Some(it.node) == node && it.ready);
+            let is_ready =
+                samples.iter().any(|it| Some(it.node) == node && it.ready) && !waits_for_bytes(from, asked);
             let is_wrong = is_ready || samples.iter().all(|it| it.ready && it.findings.is_empty());
             if is_wrong && !was_wrong {
                 finding.add(match node {
@@ -148,12 +155,12 @@ pub fn stalled_nodes_are_not_ready(run: &Run) -> Checked {
     (checked, finding.0)
 }
 
-/// I44: while all nodes are healthy and the flood has waited for seconds, some node is ready.
+/// I44: while all nodes are healthy and the flood or a large message has waited for seconds, some node is ready.
 #[must_use]
 pub fn overload_leaves_a_node_ready(run: &Run) -> Checked {
     let (mut finding, mut checked) = (Finding::new("overload leaves a node ready"), 0);
     let mut flood = waits(&run.history);
-    flood.retain(|(publish, _)| publish.queue == FLOOD);
+    flood.retain(|(publish, _)| publish.queue == FLOOD || body::is_large(publish.key));
     let periods = periods(run);
     for (_, at, samples) in looks(run) {
         let is_late = |(publish, confirmed): &(&Publish, Duration)| {
