@@ -141,7 +141,7 @@ pub use erased::ErasedArc;
 pub use error::{
     ContentError, Failure, MembershipError, ProposeError, ReadError, StartError, UpgradeBlocked,
 };
-pub use health::{BROKEN_AFTER, DiskOperation, Health, STALLED_AFTER, SUSPECT_AFTER, Wait, Waits};
+pub use health::{DiskOperation, Health, STALLED_AFTER, SUSPECT_AFTER, Wait, Waits};
 pub use identity::ClusterId;
 pub use leadership::Leadership;
 pub use log_end::LogEnd;

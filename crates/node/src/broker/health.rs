@@ -2,7 +2,7 @@
 //! through them status, the dashboard and the alerts all use these rules. [`quorate_raft::Health`] has the measurement.
 
 use quorate_core::ids::ShardId;
-use quorate_raft::{BROKEN_AFTER, Consensus, DiskOperation, STALLED_AFTER, SUSPECT_AFTER};
+use quorate_raft::{Consensus, DiskOperation, STALLED_AFTER, SUSPECT_AFTER};
 
 use super::Broker;
 use crate::placed::Link;
@@ -26,11 +26,11 @@ impl Broker {
         if let Some(member) = self.group_members().find(stalls_node) {
             return Some(member.shard());
         }
-        let (broken, has_progress) = (self.root().consensus.broken_links(), self.has_progress());
+        let (root, has_progress) = (&self.root().consensus, self.has_progress());
         // Deliveries may be stuck on a broken link while no command waits.
         let is_cut_off = |link: &Link| {
-            link.leader().is_some_and(|node| broken.contains(&node))
-                && !link.commands.has_progressed_within(BROKEN_AFTER)
+            link.leader()
+                .is_some_and(|node| root.is_cut_from(node, &link.commands))
         };
         let mut links = self.used_links().into_iter();
         let stalled = links.find(|link| link.is_stalled() && !has_progress || is_cut_off(link))?;

@@ -146,6 +146,12 @@ impl Consensus {
         self.inner.groups.links.lastingly_broken()
     }
 
+    /// Whether the link to the node that leads a group is too broken to serve this node's clients, given their `commands` for it.
+    #[must_use]
+    pub fn is_cut_from(&self, leader: NodeId, commands: &Waits) -> bool {
+        self.inner.groups.links.is_cut_from(leader, commands)
+    }
+
     /// Whether this node should lead no group: its disk is stuck, or it has lately given way.
     #[must_use]
     pub fn is_reluctant(&self) -> bool {

@@ -13,7 +13,7 @@ use quorate_proto::internal::{HealthReport, HelloResponse};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::CHECK_EVERY;
+use super::{CHECK_EVERY, Waits};
 
 /// How long a reason to probe, and a report, stay valid. It covers a round of the monitor.
 const VALID_FOR: Duration = Duration::from_millis(2_500);
@@ -26,7 +26,7 @@ const REACHED_FOR: Duration = Duration::from_secs(1);
 /// A link is slow if this many round trips in a row were.
 const SLOW_ROUND_TRIPS: usize = 4;
 /// A link is shown to operators once it has been broken for this long.
-pub const BROKEN_AFTER: Duration = Duration::from_secs(4);
+const BROKEN_AFTER: Duration = Duration::from_secs(4);
 /// How long a node that gave way lets the others lead. It starts again while most of its links are bad.
 const RELUCTANT_FOR: Duration = Duration::from_secs(60);
 
@@ -240,9 +240,17 @@ impl Links {
     /// The nodes that run, and with which this node has been unable to exchange large requests for some seconds.
     pub(crate) fn lastingly_broken(&self) -> Vec<NodeId> {
         let state = self.state.lock();
-        let is_lasting = |link: &Link| link.broken_since.is_some_and(|at| at.elapsed() >= BROKEN_AFTER);
-        let broken = state.links.iter().filter(|(_, link)| is_lasting(link));
+        let broken = state.links.iter().filter(|(_, link)| link.is_lastingly_broken());
         broken.map(|(node, _)| *node).collect()
+    }
+
+    /// Whether the link to a leader is too broken to serve clients. A link that is slow too may only be overloaded, so it counts only if
+    /// no `commands` pass. On any other, small commands that pass say nothing about deliveries.
+    pub(crate) fn is_cut_from(&self, leader: NodeId, commands: &Waits) -> bool {
+        self.state.lock().links.get(&leader).is_some_and(|link| {
+            let is_fast = link.has_just_answered() && !link.round_trips.contains(&true);
+            link.is_lastingly_broken() && (is_fast || !commands.has_progressed_within(BROKEN_AFTER))
+        })
     }
 }
 
@@ -277,7 +285,15 @@ impl State {
 
 impl Link {
     fn is_reached(&self) -> bool {
-        self.takes_large == Some(true) && self.answered_at.is_some_and(|at| at.elapsed() < ANSWERED_WITHIN)
+        self.takes_large == Some(true) && self.has_just_answered()
+    }
+
+    fn has_just_answered(&self) -> bool {
+        self.answered_at.is_some_and(|at| at.elapsed() < ANSWERED_WITHIN)
+    }
+
+    fn is_lastingly_broken(&self) -> bool {
+        self.broken_since.is_some_and(|at| at.elapsed() >= BROKEN_AFTER)
     }
 
     fn is_slow(&self) -> bool {

@@ -22,7 +22,6 @@ use quorate_core::ids::NodeId;
 use quorate_mutants::mutant;
 use tokio::time::Instant;
 
-pub use self::links::BROKEN_AFTER;
 pub use self::waits::{Wait, Waits};
 use crate::election_hold::{ElectionHold, HOLD_MAX};
 use crate::membership::Membership;
@@ -208,10 +207,9 @@ impl Check {
         if leads && log >= SUSPECT_AFTER && cluster.pool.is_replicating() {
             links.note_transfer();
         }
-        let is_leader = |node| cluster.leader().and_then(|id| cluster.host_of(id)) == Some(node);
+        let leader = cluster.leader().and_then(|id| cluster.host_of(id));
         // It stays stalled when its clients have left.
-        let is_cut_from_leader = links.lastingly_broken().into_iter().any(is_leader)
-            && !self.progress.commands.has_progressed_within(BROKEN_AFTER);
+        let is_cut_from_leader = leader.is_some_and(|node| links.is_cut_from(node, &self.progress.commands));
         let silence = log.max(commands).max(self.progress.reads.silence());
         (silence >= STALLED_AFTER || is_cut_from_leader) && !mutant!("stalled-node-is-ready")
     }

@@ -1,6 +1,6 @@
 //! Parts that are slow or half broken: a leader gives way if another would do better, and health follows progress.
 
-use quorate_raft::{DiskOperation, STALLED_AFTER};
+use quorate_raft::{DiskOperation, STALLED_AFTER, Waits};
 use tokio::time::{sleep, timeout};
 
 use super::network::Fault;
@@ -156,6 +156,10 @@ fn a_follower_that_receives_no_large_packets_names_its_links() {
         cluster.publish_large().await;
         sleep(2 * STALLED_AFTER).await;
         assert_eq!(cluster.node(leader + 1).broken_links().len(), 2);
+        // A small command that passes changes nothing.
+        let (faulty, commands) = (cluster.node(leader + 1), Waits::default());
+        commands.begin().done();
+        assert!(faulty.is_cut_from(cluster.node(leader).node_id(), &commands));
         let stalled = [0, 1, 2].map(|next| cluster.node(leader + next).health().is_stalled);
         assert_eq!(stalled, [false, true, false]);
 
