@@ -208,7 +208,7 @@ impl Shard {
 
     /// Returns the read index on any node, asking the leader if necessary, within the request timeout.
     pub(crate) async fn read_index(&self) -> Result<u64, BrokerError> {
-        if self.is_leading() {
+        if forward::is_elected(&self.consensus) {
             return self.read_index_here().await;
         }
         let asked = tokio::time::timeout(self.request_timeout, forward::read_index(&self.consensus));

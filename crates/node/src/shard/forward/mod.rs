@@ -116,6 +116,10 @@ pub(crate) async fn propose(
     deadline: Instant,
 ) -> Result<Decided, BrokerError> {
     let (group, stream) = (&shard.consensus, &shard.forward_stream);
+    // It would only refuse them, and a first look-up of this node's own name may hang.
+    if is_elected(group) {
+        return Err(BrokerError::NoLeader);
+    }
     let to = Addressee {
         group,
         node: leader_of(group)?,
@@ -188,6 +192,11 @@ pub(crate) async fn holds_session(shard: &Shard, node: NodeId, session: SessionI
     )
     .await;
     matches!(answer, Ok(Ok(answer)) if answer.get_ref().holds)
+}
+
+/// Whether this node is the leader, even if no majority has confirmed that yet.
+pub(super) fn is_elected(consensus: &Consensus) -> bool {
+    leader_of(consensus).is_ok_and(|leader| leader == consensus.node_id())
 }
 
 fn leader_of(consensus: &Consensus) -> Result<NodeId, BrokerError> {
