@@ -26,7 +26,7 @@ const REACHED_FOR: Duration = Duration::from_secs(1);
 /// A link is slow if this many round trips in a row were.
 const SLOW_ROUND_TRIPS: usize = 4;
 /// A link is shown to operators once it has been broken for this long.
-const BROKEN_AFTER: Duration = Duration::from_secs(4);
+const BROKEN_AFTER: Duration = Duration::from_secs(3);
 /// How long a node that gave way lets the others lead. It starts again while most of its links are bad.
 const RELUCTANT_FOR: Duration = Duration::from_secs(60);
 

@@ -416,6 +416,8 @@ impl Peer {
                         let unanswered = unanswered.lock();
                         match unanswered.sent.front() {
                             Some(sent) if let Err(late) = self.check_stall(&link, heard.max(*sent)) => {
+                                // The others may commit without that follower, which may not know that it lacks entries.
+                                self.network.links.suspect();
                                 return Some((Err(late), None));
                             }
                             None if unanswered.is_complete => return None,
