@@ -32,7 +32,7 @@ pub async fn connect(address: &str) -> io::Result<TcpStream> {
 /// Waits for the first look-up of a name, so that the timeout of a following [`connect`] need not include it.
 pub async fn resolve(address: &str) {
     if address.parse::<SocketAddr>().is_err() && !NAMES.knows(address) {
-        ended(&mut NAMES.look_up(address)).await;
+        ended(&NAMES.look_up(address)).await;
     }
 }
 
@@ -63,14 +63,14 @@ impl Names {
         if let Ok(address) = address.parse::<SocketAddr>() {
             return TcpStream::connect(address).await;
         }
-        let mut name = self.look_up(address);
-        drop(tokio::time::timeout(LOOKUP_WAIT, ended(&mut name)).await);
+        let name = self.look_up(address);
+        drop(tokio::time::timeout(LOOKUP_WAIT, ended(&name)).await);
         let known = name.borrow().addresses.clone();
         let first = TcpStream::connect(&known[..]).await;
         if first.is_ok() {
             return first;
         }
-        ended(&mut name).await;
+        ended(&name).await;
         let found = name.borrow().addresses.clone();
         match found {
             _ if found.is_empty() => Err(io::Error::other(name.borrow().error.clone())),
@@ -85,21 +85,26 @@ impl Names {
             .is_some_and(|name| !name.borrow().addresses.is_empty())
     }
 
-    /// Starts a look-up, unless one is running.
+    /// Starts a look-up, unless one is running. The receiver is notified only when a look-up ends.
     fn look_up(&self, address: &str) -> watch::Receiver<Name> {
         let mut all = self.by_address.lock().unwrap_or_else(PoisonError::into_inner);
         if all.len() >= NAMES_MAX {
             all.retain(|_, name| name.borrow().is_looking);
         }
         let name = all.entry(address.to_owned()).or_default();
-        if name.send_if_modified(|name| !std::mem::replace(&mut name.is_looking, true)) {
+        let (receiver, mut was_looking) = (name.subscribe(), false);
+        name.send_if_modified(|name| {
+            was_looking = std::mem::replace(&mut name.is_looking, true);
+            false
+        });
+        if !was_looking {
             let (address, resolver, result) = (address.to_owned(), self.resolver, name.clone());
             let thread = std::thread::Builder::new().name("name-lookup".to_owned());
             if let Err(error) = thread.spawn(move || end(&result, resolver(&address))) {
                 end(name, Err(error));
             }
         }
-        name.subscribe()
+        receiver
     }
 }
 
@@ -114,8 +119,9 @@ fn end(name: &watch::Sender<Name>, result: io::Result<Vec<SocketAddr>>) {
     });
 }
 
-async fn ended(name: &mut watch::Receiver<Name>) {
-    drop(name.wait_for(|name| !name.is_looking).await);
+/// Returns once the look-up has ended, also if another caller has begun the next one.
+async fn ended(name: &watch::Receiver<Name>) {
+    drop(name.clone().changed().await);
 }
 
 #[cfg(test)]
@@ -127,6 +133,28 @@ mod tests {
     use super::*;
 
     type Found = io::Result<Vec<SocketAddr>>;
+
+    #[tokio::test]
+    async fn a_caller_does_not_wait_for_the_look_up_after_its_own() {
+        static ANSWERS: Mutex<Option<mpsc::Receiver<Found>>> = Mutex::new(None);
+        let (answer, answers) = mpsc::channel();
+        *ANSWERS.lock().unwrap() = Some(answers);
+        let names = Names::new(|_| {
+            ANSWERS
+                .lock()
+                .unwrap()
+                .as_ref()
+                .unwrap()
+                .recv()
+                .unwrap_or(Ok(Vec::new()))
+        });
+        let [first, second] = [(); 2].map(|()| names.look_up("node:1"));
+        answer.send(Ok(Vec::new())).unwrap();
+        ended(&first).await;
+        let next = names.look_up("node:1");
+        assert!(second.has_changed().unwrap() && !next.has_changed().unwrap());
+        ended(&second).await;
+    }
 
     #[tokio::test]
     async fn the_last_address_is_used_while_the_name_server_hangs_or_fails() {
