@@ -132,6 +132,7 @@ async fn forge_next_entry(cluster: &Cluster, followers: &[usize], machine_versio
         let request = wire::AppendRequest {
             leaderships: Vec::new(),
             lacks_quorum: false,
+            applying: false,
             envelope: Some(wire::Envelope {
                 cluster_id: u128::from_str_radix(&leader.cluster_id, 16)?
                     .to_be_bytes()

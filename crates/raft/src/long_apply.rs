@@ -129,7 +129,7 @@ impl Watchdog {
         began.elapsed()
     }
 
-    /// Such a heartbeat names no entry, and its answer is ignored: it only renews the follower's timer.
+    /// Such a heartbeat names no entry, and its answer is ignored: it renews the follower's timer, and explains why its probes fail.
     async fn send_heartbeats(&self, pool: &Pool) {
         let metrics = self.raft.server_metrics().borrow_watched().clone();
         let Some(identity) = self
@@ -150,6 +150,7 @@ impl Watchdog {
             let request = wire::AppendRequest {
                 envelope: Some(identity.envelope(*id)),
                 vote: Some(convert::vote(&metrics.vote)),
+                applying: self.applying.index() != 0,
                 ..wire::AppendRequest::default()
             };
             Some(tokio::time::timeout(self.config.heartbeat, async move {

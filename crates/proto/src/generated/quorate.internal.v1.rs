@@ -317,6 +317,9 @@ pub struct AppendRequest {
     /// No majority answers the sender, so it can commit nothing.
     #[prost(bool, tag = "7")]
     pub lacks_quorum: bool,
+    /// The sender is applying one entry, and may answer nothing until that ends.
+    #[prost(bool, tag = "8")]
+    pub applying: bool,
 }
 /// The first entry of a recent leadership, as the sender applied it. A node that applied a different entry at
 /// this index has a divergent log.

@@ -64,6 +64,8 @@ struct Link {
     /// Since when large probes fail in either direction although that node runs.
     broken_since: Option<Instant>,
     answered_at: Option<Instant>,
+    /// When that node last said that it is in a long apply.
+    applying_at: Option<Instant>,
     /// For each of the last round trips, whether it was slow.
     round_trips: VecDeque<bool>,
 }
@@ -157,8 +159,18 @@ impl Links {
         state.reports.insert(from, (Instant::now(), report));
     }
 
-    pub(super) fn note_large_probe(&self, to: NodeId, has_passed: bool) {
-        self.state.lock().links.entry(to).or_default().takes_large = Some(has_passed);
+    /// A leader is in a long apply. A successor would have to apply the same entry, so the probes that fail meanwhile have no result.
+    pub(crate) fn note_applying(&self, leader: NodeId) {
+        let mut state = self.state.lock();
+        if state.probes_until.into_iter().any(is_future) {
+            state.links.entry(leader).or_default().applying_at = Some(Instant::now());
+        }
+    }
+
+    pub(super) fn note_large_probe(&self, to: NodeId, began: Instant, has_passed: bool) {
+        let mut state = self.state.lock();
+        let link = state.links.entry(to).or_default();
+        link.takes_large = (has_passed || link.applying_at < Some(began)).then_some(has_passed);
     }
 
     pub(super) fn note_round_trip(&self, to: NodeId, is_slow: bool) {

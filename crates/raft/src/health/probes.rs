@@ -89,7 +89,8 @@ impl Target<'_> {
             let began = Instant::now();
             let probe = self.probe(ChannelKind::Probe, Bytes::from_static(&PADDING));
             let has_passed = limit.wait(Duration::ZERO, probe).await == Ok(Ok(()));
-            self.root.groups.links.note_large_probe(self.node, has_passed);
+            let links = &self.root.groups.links;
+            links.note_large_probe(self.node, began, has_passed);
             if !has_passed {
                 // TCP would retransmit ever more rarely, and notice a repair late.
                 self.root

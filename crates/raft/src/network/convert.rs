@@ -72,6 +72,7 @@ pub(crate) fn append(
     wire::AppendRequest {
         leaderships,
         lacks_quorum,
+        applying: false,
         envelope: Some(envelope),
         vote: Some(vote(&request.vote)),
         prev_log_id: request.prev_log_id.as_ref().map(log_id),

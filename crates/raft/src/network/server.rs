@@ -387,6 +387,9 @@ impl PeerService {
         Status,
     > {
         let from = self.identity.admit(frame.envelope.as_ref()).await?;
+        if let Some(node) = frame.applying.then(|| self.membership.host_of(from)).flatten() {
+            self.membership.groups.links.note_applying(node);
+        }
         let (leaderships, lacks_quorum) = (std::mem::take(&mut frame.leaderships), frame.lacks_quorum);
         let request = convert::append_back(frame)?;
         let entries = request.entries.iter().map(|entry| entry.log_id);
