@@ -58,7 +58,7 @@ def test_connection_lists_and_audit_lines_have_the_client(node: Process, tmp_pat
     with socket.create_connection((HOST, PORTS["redis"] + OFFSET), source_address=("127.0.0.7", 0)) as redis:
         redis.sendall(b"AUTH guest wrong\r\n")
         assert redis.recv(100).startswith(b"-")
-        assert f"127.0.0.7:{redis.getsockname()[1]}" in node.output()
+        wait_for("the audit line", lambda: f"127.0.0.7:{redis.getsockname()[1]}" in node.output())
 
     status = call([binary(), "cluster", "status", "--json", f"--endpoint={HOST}:{PORTS['client'] + OFFSET}"])
     assert json.loads(status)["nodes"]
