@@ -134,7 +134,10 @@ async fn a_frame_with_a_wide_fan_out_becomes_several_entries_in_order() -> Resul
 #[tokio::test(flavor = "multi_thread")]
 async fn publishes_beyond_the_memory_for_receiving_are_refused_until_stalled_senders_are_cut_off()
 -> Result<()> {
-    let cluster = Cluster::start(1).await?;
+    let cluster = Cluster::builder(1)
+        .setting("memory-max", "512MiB")
+        .start()
+        .await?;
     cluster.client().await?.declare_queue("jobs").send().await?;
     let mut broker = raw::broker(&cluster.endpoint(0)).await?;
     let large = raw::publish("jobs", vec![0; 16 << 20]);

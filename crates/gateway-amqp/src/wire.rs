@@ -76,6 +76,9 @@ impl Wire {
         self.frame_max = frame_max as usize;
         self.heartbeat = (heartbeat_seconds > 0).then(|| {
             let period = Duration::from_secs(heartbeat_seconds.into()) / 2;
+            self.socket
+                .control()
+                .allow_silence(period * (SILENT_TICKS_MAX + 1));
             let mut ticks = tokio::time::interval_at(tokio::time::Instant::now() + period, period);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
             ticks

@@ -115,8 +115,8 @@ pub struct Limits {
     /// Largest body that the node accepts, at most [`BODY_BYTES_MAX`]. A 32nd of the machine's memory applies if that is
     /// less, because a body is copied about ten times on its way through a leader.
     pub body_bytes: usize,
-    /// The [budget](crate::memory) of all client connections, in bytes. A quarter of the memory watermark applies if that
-    /// is less.
+    /// The [budget](crate::memory) of all client connections, in bytes. It is a quarter of the memory watermark or of the
+    /// machine's memory, whichever is less. This value applies if neither is known.
     pub connection_bytes: usize,
     /// Maximum bytes of memory that a parsed definitions file may take.
     pub file_bytes: usize,
@@ -148,11 +148,13 @@ pub trait ShardDisks: std::fmt::Debug + Send + Sync {
 }
 
 impl Limits {
-    /// Lowers the limits to what a memory watermark and a machine's memory allow, both in bytes.
+    /// Adapts the limits to a memory watermark and a machine's memory, both in bytes. The largest number stands for none.
     pub(crate) fn fit(&mut self, watermark: usize, machine: usize) {
         const MIB: usize = 1024 * 1024;
         self.body_bytes = self.body_bytes.min((machine / 32).next_multiple_of(MIB));
-        self.connection_bytes = self.connection_bytes.min(watermark / 4);
+        if watermark.min(machine) < usize::MAX {
+            self.connection_bytes = watermark.min(machine) / 4;
+        }
         self.file_bytes = self.file_bytes.min(watermark / 2);
         self.proposal_bytes = self.proposal_bytes.min((watermark / 16).max(4 * MIB));
     }
@@ -221,13 +223,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_shrink_only_on_a_small_machine() {
+    fn limits_follow_the_memory() {
         let fitted = |watermark: usize, machine: usize| {
             let mut limits = Limits::default();
             limits.fit(watermark << 20, machine << 20);
             [limits.body_bytes, limits.connection_bytes, limits.proposal_bytes].map(|bytes| bytes >> 20)
         };
-        assert_eq!(fitted(1_200, 2_000), [16, 128, 64]);
+        assert_eq!(fitted(1_200, 2_000), [16, 300, 64]);
         assert_eq!(fitted(160, 2_000), [16, 40, 10]);
         assert_eq!(fitted(160, 256), [8, 40, 10]);
     }

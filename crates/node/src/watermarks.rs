@@ -8,6 +8,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -60,6 +61,7 @@ pub struct Levels {
 
 pub(crate) struct Watermarks {
     node_name: String,
+    data_dir: Arc<Path>,
     disk_free_min: Option<u64>,
     memory_max: Option<u64>,
     is_disk_low: bool,
@@ -92,6 +94,7 @@ impl Watermarks {
     pub(crate) fn new(config: &Config) -> Self {
         Self {
             node_name: config.name.clone(),
+            data_dir: config.data_dir.as_path().into(),
             disk_free_min: config.disk_free_min,
             memory_max: config
                 .memory_max
@@ -143,6 +146,13 @@ impl Watermarks {
                 .sockets()
                 .has_memory_alarm
                 .store(is_lasting, Ordering::Relaxed);
+            // Unread output takes only space that is well above the watermark.
+            let spare = |disk: DiskSpace| {
+                disk.free_bytes
+                    .saturating_sub(self.disk_free_min(disk).saturating_mul(2))
+            };
+            *broker.sockets().spill_space.lock() =
+                space.current().map(|disk| (self.data_dir.clone(), spare(disk)));
             let alarm = disk_alarm.or(memory);
             match (&alarm, raised) {
                 (Some(alarm), false) => tracing::warn!("publishes are refused: {}", alarm.reason),

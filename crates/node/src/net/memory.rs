@@ -9,7 +9,7 @@
 //!    completed, and partly received requests cannot deadlock.
 //! 3. Output may always be drawn while that of all accounts is less than a quarter of the budget. Requests that wait
 //!    for the end of an alarm therefore cannot stop the deliveries that end it.
-//! 4. Any other account waits. [`socket`](crate::socket) then closes the sockets that hold memory and are slow.
+//! 4. Any other account waits. [`socket`](crate::socket) then takes memory from the sockets that are slow.
 //! 5. A socket that still needs a login draws nothing for input or output.
 //! 6. The largest account may always decode one request, even beyond 80 MiB. So requests that are complete and wait to be
 //!    decoded cannot deadlock.
@@ -132,6 +132,8 @@ pub(crate) struct Holding {
     pub(crate) bytes: usize,
     /// The part that is unfinished requests.
     pub(crate) input_bytes: usize,
+    /// The part that is unread output.
+    pub(crate) output_bytes: usize,
     pub(crate) is_largest: bool,
     /// It waits for more memory, so its client cannot make progress.
     pub(crate) is_paused: bool,
@@ -367,6 +369,7 @@ impl Account {
         Some(Holding {
             bytes,
             input_bytes: drawn(&[held[Use::Input as usize]]),
+            output_bytes: drawn(&[held[Use::Output as usize]]),
             is_largest,
             is_paused: !is_largest && shared.waiters.contains_key(&self.id),
         })

@@ -16,6 +16,8 @@ use super::{Secured, all};
 const MEMORY_MAX: &str = "512MiB";
 /// Without a budget, so many connections hold more than `MEMORY_MAX`.
 const GREEDY: usize = 40;
+/// In the log line of a connection that is closed for its memory.
+const CLOSED: &str = "reads too slowly";
 const DELIVERY_BYTES: usize = 8 << 20;
 /// For connections without a login: 128 KiB each, and ample slack for the allocator and for code that is paged in.
 const GROWTH_BYTES_MAX: u64 = 24 << 20;
@@ -76,7 +78,7 @@ async fn answered_request_holds_nothing<D: Driver>(nodes: &Semaphore) -> Result<
     let mut connection = D::publisher(&caller, Body::Bytes(13_000_000)).await?;
     let greedy = join_all((0..GREEDY / 2).map(|_| D::publisher(&caller, Body::Unfinished)));
     let stays_open = async {
-        while !has_closed_a_slow_connection(&cluster) {
+        while !has_logged(&cluster, CLOSED) {
             connection.publish(&caller, Body::Bytes(1)).await?;
             sleep(Duration::from_millis(200)).await;
         }
@@ -101,7 +103,7 @@ async fn unread_deliveries_stop_nobody_else<D: Driver>(nodes: &Semaphore) -> Res
     let mut greedy = try_join_all(consumers).await?;
     // On a busy machine, encoding these deliveries stalls a debug build for longer than a client may be silent.
     let stay = async {
-        while !has_closed_a_slow_connection(&cluster) {
+        while !has_logged(&cluster, CLOSED) && !has_logged(&cluster, "unread output moves to disk") {
             join_all(greedy.iter_mut().map(D::keep_alive)).await;
             sleep(Duration::from_millis(200)).await;
         }
@@ -115,9 +117,9 @@ async fn start() -> Result<Secured> {
     Secured::of(Cluster::builder(1).setting("memory-max", MEMORY_MAX), 1).await
 }
 
-fn has_closed_a_slow_connection(cluster: &Secured) -> bool {
+fn has_logged(cluster: &Secured, text: &str) -> bool {
     let log = std::fs::read_to_string(cluster.nodes.cluster().log_file(0));
-    log.is_ok_and(|log| log.contains("reads too slowly"))
+    log.is_ok_and(|log| log.contains(text))
 }
 
 /// Keeps the greedy clients running during a check. The node may pause them or close them.

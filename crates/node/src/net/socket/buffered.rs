@@ -1,11 +1,13 @@
 //! A socket with its buffers, for a gateway that parses bytes. It keeps the socket's memory account up to date.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
 
+use super::spill::Spill;
 use super::{Control, Socket};
 use crate::net::memory::{ALLOWANCE_BYTES, Account, Charge, Decoding, Use};
 
@@ -25,12 +27,14 @@ pub const CLOSE_WITHIN: Duration = Duration::from_secs(2);
 pub struct Buffered {
     /// What was read and is not parsed yet. The parser bounds it.
     pub input: BytesMut,
-    /// Only to be appended to.
+    /// Only to be appended to. It is empty only when all output is written.
     pub output: Vec<u8>,
     /// Bytes that the gateway has taken from `input` and keeps for requests that the client has not finished.
     pub retained: usize,
     control: Arc<Control>,
     unwritten: Charge,
+    /// The output before `output`.
+    spill: Option<Box<Spill>>,
     /// Requests that were read and wait for the node.
     work: Charge,
     reader: ReadHalf<Socket>,
@@ -59,10 +63,12 @@ impl Buffered {
     #[must_use]
     pub fn new(socket: Socket) -> Self {
         let control = socket.control().clone();
+        control.can_spill.store(true, Relaxed);
         let (reader, writer) = tokio::io::split(socket);
         Self {
             retained: 0,
             unwritten: control.account.charge(Use::Output, 0),
+            spill: None,
             work: control.account.charge(Use::Work, 0),
             control,
             input: BytesMut::new(),
@@ -90,15 +96,19 @@ impl Buffered {
         } else {
             DELIVERY_BUFFER_BYTES
         };
-        !self.is_write_closed && self.output.len() < bytes_max
+        !self.is_write_closed && self.output_bytes() < bytes_max
     }
 
     /// Whether so much output is buffered that no further request may be read or served.
     #[must_use]
     pub fn is_output_full(&self) -> bool {
-        self.output.len() >= OUTPUT_BYTES_MAX
+        self.output_bytes() >= OUTPUT_BYTES_MAX
             || (self.output.len() >= OUTPUT_BYTES_FREE
                 && !self.control.account.has_space(Use::Output, self.output_wanted()))
+    }
+
+    fn output_bytes(&self) -> usize {
+        self.output.len() + self.spill.as_ref().map_or(0, |spill| spill.unsent_bytes())
     }
 
     fn output_wanted(&self) -> usize {
@@ -118,12 +128,16 @@ impl Buffered {
         tokio::task::coop::consume_budget().await;
         self.update_account(may_read);
         let is_output_full = self.is_output_full();
-        let lacks_memory = is_output_full && self.output.len() < OUTPUT_BYTES_MAX;
+        let lacks_memory = is_output_full && self.output_bytes() < OUTPUT_BYTES_MAX;
+        let may_spill = self.spill.is_none() && self.output.len() > ALLOWANCE_BYTES;
         let (may_read, wanted) = (may_read && !is_output_full, self.output_wanted());
         if may_read && self.input.capacity() - self.input.len() < READ_BYTES.0 {
             self.input.reserve(self.read_bytes);
         }
         let write = async {
+            if let Some(spill) = &mut self.spill {
+                return self.writer.write(spill.piece().await?).await.map(Some);
+            }
             match &self.output[self.written..] {
                 [] => self.writer.flush().await.map(|()| None),
                 unwritten => self.writer.write(unwritten).await.map(Some),
@@ -145,8 +159,24 @@ impl Buffered {
                 }
             },
             () = self.control.account.wait_for_space(Use::Output, wanted), if lacks_memory => Step::Wrote,
+            () = self.control.spill_wanted.notified(), if may_spill => {
+                self.start_spill();
+                Step::Wrote
+            }
             else => std::future::pending().await,
         }
+    }
+
+    /// The last byte stays, so that `output` is not empty.
+    fn start_spill(&mut self) {
+        let Some(dir) = self.control.spill_dir.get().cloned() else {
+            return;
+        };
+        let last = self.output.split_off(self.output.len() - 1);
+        let output = Bytes::from(std::mem::replace(&mut self.output, last));
+        let output = output.slice(std::mem::take(&mut self.written)..);
+        let charge = std::mem::replace(&mut self.unwritten, self.control.account.charge(Use::Output, 0));
+        self.spill = Some(Box::new(Spill::start(dir, output, charge)));
     }
 
     /// Awaits `work` while output continues to be written. Nothing is read meanwhile.
@@ -193,6 +223,9 @@ impl Buffered {
 
     /// Writes the rest of the output, and tells the client that there is no more.
     pub async fn shutdown(&mut self) {
+        while self.spill.is_some() {
+            self.step(false).await;
+        }
         let _ = self.writer.write_all(&self.output[self.written..]).await;
         let _ = self.writer.shutdown().await;
         (self.output, self.written, self.needs_flush) = (Vec::new(), 0, false);
@@ -238,10 +271,13 @@ impl Buffered {
 
     fn wrote(&mut self, bytes: Option<usize>) {
         self.needs_flush = matches!(bytes, Some(1..));
-        match bytes {
-            Some(bytes @ 1..) => self.written += bytes,
+        match (bytes, &mut self.spill) {
+            (Some(bytes @ 1..), Some(spill)) => spill.advance(bytes),
+            (Some(bytes @ 1..), None) => self.written += bytes,
             _ => (self.is_write_closed, self.written) = (true, self.output.len()),
         }
+        let is_closed = self.is_write_closed;
+        self.spill.take_if(|spill| is_closed || spill.unsent_bytes() == 0);
         // Moving the rest to the front costs no more than what was written.
         if self.written >= self.output.len() / 2 {
             self.output.drain(..std::mem::take(&mut self.written));

@@ -5,23 +5,26 @@
 //! - Input that the gateway has not [consumed](Control::consume_input) counts against the socket's
 //!   [memory account](crate::memory), and reading pauses while that has no space.
 //! - While authentication is enabled, a socket without a login is closed after [`LOGIN_WITHIN`].
-//! - While the node lacks memory, sockets that hold much and move little are closed.
+//! - While the node lacks memory, unread output moves to a file. Sockets that still hold much and move little are closed.
 //! - A socket whose client has vanished is closed.
 //!
 //! | file | purpose |
 //! | --- | --- |
 //! | `buffered` | a socket with buffers, for a gateway that parses bytes |
 //! | `body` | counts the unread part of an HTTP response |
+//! | `spill` | unread output in a file |
 //! | `supervisor` | the task that closes sockets |
 //! | `tcp` | keepalive, hang-ups and unanswered retransmissions |
 
 mod body;
 mod buffered;
+mod spill;
 mod supervisor;
 mod tcp;
 
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
+use std::path::Path;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
@@ -33,6 +36,7 @@ use parking_lot::Mutex;
 use quorate_core::ids::{SessionId, UserName};
 use quorate_raft::transport::Connection;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 pub use self::body::ChargedBody;
@@ -95,6 +99,12 @@ pub struct Control {
     input: Mutex<Charge>,
     /// After the login, the gateway charges each request itself.
     is_multiplexed: AtomicBool,
+    /// Whether it is [`Buffered`], and so can move its output to a file in `spill_dir`.
+    can_spill: AtomicBool,
+    spill_dir: OnceLock<Arc<Path>>,
+    spill_wanted: Notify,
+    /// For how long its protocol lets the client be silent.
+    silence_max: OnceLock<Duration>,
     /// Bytes so far.
     read: AtomicUsize,
     written: AtomicUsize,
@@ -136,6 +146,10 @@ impl Sockets {
             input: Mutex::new(account.charge(Use::Input, 0)),
             account,
             is_multiplexed: AtomicBool::new(false),
+            can_spill: AtomicBool::new(false),
+            spill_dir: OnceLock::new(),
+            spill_wanted: Notify::new(),
+            silence_max: OnceLock::new(),
             read: AtomicUsize::new(0),
             written: AtomicUsize::new(0),
             closed: OnceLock::new(),
@@ -223,6 +237,11 @@ impl Control {
     /// stop all its requests, so after the login its gateway charges each request's body itself.
     pub fn set_multiplexed(&self, is_multiplexed: bool) {
         self.is_multiplexed.store(is_multiplexed, Relaxed);
+    }
+
+    /// Declares for how long the client may be silent under its negotiated heartbeat. Its unread output does not close it sooner.
+    pub fn allow_silence(&self, span: Duration) {
+        self.silence_max.get_or_init(|| span);
     }
 
     /// Why the node has closed the socket, if it has.

@@ -1,7 +1,8 @@
 //! The task that closes sockets: without a login, slow while memory is short, with a client that has vanished, or for
-//! an operator.
+//! an operator. While memory is short, it first has unread output moved to files.
 
 use std::cmp::Reverse;
+use std::path::Path;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock, Weak};
@@ -11,7 +12,7 @@ use parking_lot::Mutex;
 
 use tokio::time::Instant;
 
-use super::{CLOSED_BY_OPERATOR, Control, LOGIN_WITHIN, tcp};
+use super::{CLOSED_BY_OPERATOR, Control, LOGIN_WITHIN, Origin, tcp};
 use crate::error::BrokerError;
 use crate::net::listener::ListenerInfo;
 use crate::net::memory::{Budget, Holding};
@@ -25,6 +26,8 @@ const IDLE_SKIPS: u8 = 4;
 /// A socket is slow if it holds memory for this long, and moves less than that divided by [`SLOW_DIVISOR`].
 const SLOW_WINDOW: Duration = Duration::from_secs(1);
 const SLOW_DIVISOR: usize = 16;
+/// A socket stays open for this long after it was asked to move its output to a file.
+const SPILL_WITHIN: Duration = Duration::from_secs(10);
 /// One check closes slow sockets until the budget divided by this is freed.
 const FREE_DIVISOR: usize = 4;
 /// Slow sockets stay open while they together hold less than the budget divided by this: they do not cause the shortage.
@@ -47,6 +50,8 @@ pub struct Sockets {
     pub(crate) stalls: Stalls,
     /// Set while a memory alarm of this node does not end by itself.
     pub(crate) has_memory_alarm: AtomicBool,
+    /// The directory for unread output, and the bytes that it may still take.
+    pub(crate) spill_space: Mutex<Option<(Arc<Path>, u64)>>,
     /// Those that were [announced](crate::listener::Listener::announce), and their certificates.
     pub(crate) listeners: Mutex<Vec<ListenerInfo>>,
     pub(crate) tls: OnceLock<Tls>,
@@ -66,6 +71,8 @@ struct Watched {
     /// The start of the current [`SLOW_WINDOW`], and the bytes that it had moved by then.
     window: Option<(Instant, usize)>,
     is_slow: bool,
+    /// When it was asked to move the output that it holds to a file.
+    spill_asked_at: Option<Instant>,
     /// When it first wrote after its output was last seen acknowledged.
     unacknowledged_since: Option<Instant>,
     /// How many more checks it skips.
@@ -88,6 +95,7 @@ impl Sockets {
             memory: Budget::new(memory_bytes),
             stalls: Stalls::new(),
             has_memory_alarm: AtomicBool::new(false),
+            spill_space: Mutex::default(),
             listeners: Mutex::default(),
             tls: OnceLock::new(),
             requires_login,
@@ -127,6 +135,7 @@ impl Sockets {
             holds_since: None,
             window: None,
             is_slow: false,
+            spill_asked_at: None,
             unacknowledged_since: None,
             skips: 0,
         });
@@ -140,7 +149,7 @@ async fn supervise(sockets: &Sockets) {
         sockets.update_login_requirement();
         watched.append(&mut sockets.added.lock());
         let (now, mut holders, mut has_unanswered) = (Instant::now(), Vec::new(), false);
-        let are_many = watched.len() > MANY_SOCKETS;
+        let (are_many, mut is_short) = (watched.len() > MANY_SOCKETS, budget.take_shortage());
         watched.retain_mut(|socket: &mut Watched| {
             if socket.skips > 0 {
                 socket.skips -= 1;
@@ -153,14 +162,18 @@ async fn supervise(sockets: &Sockets) {
             if control.close_at.get().is_some_and(|at| *at <= now) {
                 control.close(BrokerError::Busy(CLOSED_BY_OPERATOR));
             }
-            holders.extend(socket.holder(&control, now));
+            if let Some(holder) = socket.holder(&control, now) {
+                if is_short {
+                    socket.ask_to_spill(&holder, sockets, now);
+                }
+                holders.extend(Some(holder).filter(|holder| socket.may_close(holder, now)));
+            }
             has_unanswered |= control.tcp.is_some() && socket.has_unanswered_output(now);
             if are_many && socket.is_idle(now) {
                 socket.skips = IDLE_SKIPS;
             }
             true
         });
-        let mut is_short = budget.take_shortage();
         if !is_short && sockets.has_memory_alarm.load(Relaxed) {
             holders.retain(|holder| holder.holding.input_bytes > 0);
             let unfinished: usize = holders.iter().map(|holder| holder.holding.input_bytes).sum();
@@ -252,6 +265,7 @@ impl Watched {
         }
         let Some(holding) = control.account.holding().filter(|_| control.closed().is_none()) else {
             (self.holds_since, self.window, self.is_slow) = (None, None, false);
+            self.spill_asked_at = None;
             return None;
         };
         match self.window {
@@ -269,6 +283,38 @@ impl Watched {
             holding,
             since,
         })
+    }
+
+    /// Has the output of a client that does not read moved to a file, if the gateway can do that and the disk has space.
+    fn ask_to_spill(&mut self, Holder { control, holding, .. }: &Holder, sockets: &Sockets, now: Instant) {
+        let is_unread = holding.output_bytes > 0 && (self.is_slow || now - self.written.1 >= SLOW_WINDOW);
+        if is_unread
+            && self.spill_asked_at.is_none()
+            && control.can_spill.load(Relaxed)
+            && let Some((dir, space)) = &mut *sockets.spill_space.lock()
+            && let Some(left) = space.checked_sub(holding.output_bytes as u64)
+        {
+            let Origin { protocol, address } = control.origin;
+            tracing::info!(protocol, client = %address, "memory is short: a connection's unread output moves to disk");
+            (*space, self.spill_asked_at) = (left, Some(now));
+            control.spill_dir.get_or_init(|| dir.clone());
+            control.spill_wanted.notify_one();
+        }
+    }
+
+    /// A socket that holds only output is closed as a last resort: not while that moves to a file, nor within its heartbeat's limit.
+    fn may_close(
+        &self,
+        Holder {
+            control,
+            holding,
+            since,
+        }: &Holder,
+        now: Instant,
+    ) -> bool {
+        let is_spilling = self.spill_asked_at.is_some_and(|at| now - at < SPILL_WITHIN);
+        let may_be_silent = control.silence_max.get().is_some_and(|max| now - *since < *max);
+        holding.input_bytes > 0 || !(is_spilling || may_be_silent)
     }
 
     fn has_unanswered_output(&self, now: Instant) -> bool {
