@@ -30,6 +30,8 @@ pub(crate) struct Channel {
     pub(crate) reply_to: Option<(ConsumerId, ShortString)>,
     pub(crate) last_delivery_tag: u64,
     pub(crate) unacked: BTreeMap<u64, Token>,
+    /// The consumers of the unacked deliveries that have a [timeout](crate::timeout).
+    pub(crate) timed: BTreeMap<u64, ConsumerId>,
     /// What listings show of it.
     pub(crate) status: Arc<ChannelStatus>,
 }

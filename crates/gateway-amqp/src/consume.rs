@@ -19,6 +19,7 @@ use crate::channel::Mode;
 use crate::connection::{Connection, not_for_servers};
 use crate::error::{Code, Result};
 use crate::properties::{self, Outbound};
+use crate::timeout::Timeout;
 use crate::topology::{REPLY_TO, count, random_name};
 
 /// A consumer without acks is acked for as its deliveries are written. This many may be on their way to the socket.
@@ -45,6 +46,17 @@ pub(crate) struct Consumer {
     no_ack: bool,
     /// Its credit, if it acks and has no prefetch.
     sliding_credit: Option<u32>,
+    prefetch: u16,
+    pub(crate) timeout: Option<Box<Timeout>>,
+}
+
+impl Consumer {
+    pub(crate) fn credit(&self) -> u32 {
+        match self.no_ack {
+            true => NO_ACK_CREDIT,
+            false => self.sliding_credit.unwrap_or(self.prefetch.into()),
+        }
+    }
 }
 
 /// What a client says of a delivery.
@@ -89,7 +101,7 @@ impl Connection {
     }
 
     fn settle(&mut self, id: u16, tag: u64, multiple: bool, decision: Decision) -> Result<()> {
-        let taken = self.channel(id)?.take_unacked(tag, multiple)?.into_iter();
+        let taken = self.take_settled(id, tag, multiple)?.into_iter();
         let settled: Vec<_> = taken
             .map(|(tag, token)| (tag, self.settlement(token, decision)))
             .collect();
@@ -125,7 +137,7 @@ impl Connection {
         if !requeue {
             return Err(Code::NotImplemented.because("requeue=false"));
         }
-        for (_, token) in self.channel(id)?.take_unacked(0, true)? {
+        for (_, token) in self.take_settled(id, 0, true)? {
             self.settlements
                 .push(self.settlement(token, Decision::Requeue(Requeue::Recover)));
         }
@@ -151,8 +163,8 @@ impl Connection {
                 for (consumer_id, consumer) in &mut self.consumers {
                     if consumer.channel == id && !consumer.no_ack {
                         consumer.sliding_credit = (qos.prefetch_count == 0).then(|| credit_beyond(unacked));
-                        let credit = consumer.sliding_credit.unwrap_or(qos.prefetch_count.into());
-                        self.handle.set_credit(*consumer_id, credit);
+                        consumer.prefetch = qos.prefetch_count;
+                        self.handle.set_credit(*consumer_id, consumer.credit());
                     }
                 }
             }
@@ -216,11 +228,13 @@ impl Connection {
             .or_else(|| timeout_of_queue()?)
             .filter(|lease| *lease > Millis(0) && !no_ack);
         let prefetch = self.channel(id)?.prefetch;
-        let sliding_credit = (prefetch == 0 && !no_ack).then_some(CREDIT_AHEAD);
-        let credit = if no_ack {
-            NO_ACK_CREDIT
-        } else {
-            sliding_credit.unwrap_or(prefetch.into())
+        let state = Consumer {
+            channel: id,
+            tag: tag.clone(),
+            no_ack,
+            sliding_credit: (prefetch == 0 && !no_ack).then_some(CREDIT_AHEAD),
+            prefetch,
+            timeout: lease.map(Timeout::new),
         };
         let listed = ChannelConsumer {
             tag: tag.to_string(),
@@ -233,7 +247,7 @@ impl Connection {
         let subscription = Subscription {
             consumer,
             queue,
-            credit,
+            credit: state.credit(),
             leases: Leases::Held {
                 timeout: lease,
                 is_exclusive: exclusive,
@@ -247,15 +261,7 @@ impl Connection {
         channel
             .status
             .update(|setup| setup.consumers.insert(consumer, listed));
-        self.consumers.insert(
-            consumer,
-            Consumer {
-                channel: id,
-                tag: tag.clone(),
-                no_ack,
-                sliding_credit,
-            },
-        );
+        self.consumers.insert(consumer, state);
         self.reply(
             id,
             consume.nowait,
@@ -375,8 +381,10 @@ impl Connection {
                     content,
                     ..
                 } => {
-                    self.deliver_to(consumer, &leased, content)?;
-                    self.slide_credit(consumer)?;
+                    if !self.withholds(consumer, &leased) {
+                        self.deliver_to(consumer, &leased, content)?;
+                        self.slide_credit(consumer)?;
+                    }
                 }
                 Event::Cancelled { consumer, .. } => {
                     if let Some(Consumer { channel, tag, .. }) = self
@@ -433,6 +441,7 @@ impl Connection {
             self.settle_at = first_at.or(self.settle_at).filter(|_| may_wait);
         }
         let (delivery_tag, message) = self.hand_out(channel, leased, content, no_ack)?;
+        self.start_timeout(consumer, delivery_tag)?;
         let how = if no_ack {
             Count::DeliveredNoAck
         } else {

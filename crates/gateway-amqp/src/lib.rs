@@ -29,6 +29,7 @@ mod frame;
 mod handshake;
 mod properties;
 mod publish;
+mod timeout;
 mod topology;
 mod wire;
 

@@ -8,6 +8,7 @@ pub(crate) mod frames;
 mod late_routing;
 mod like_rabbitmq;
 mod outages;
+mod slow_workers;
 
 use std::time::Duration;
 
