@@ -340,7 +340,7 @@ impl Broker {
             .get_mut(&id)
             .expect("recipients are live consumers");
         let (lease, may_isolate) = (consumer.lease, from.may_isolate());
-        let has_credit = consumer.in_flight + 1 < consumer.credit;
+        let has_credit = consumer.in_flight + 1 < consumer.usable_credit();
         let goes_on = from.consumers.len() > limits::FEW_CONSUMERS
             && consumer.quantum.take(from.burst.add(self.index), has_credit);
         if !goes_on {

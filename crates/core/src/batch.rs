@@ -16,7 +16,8 @@
 //!      the contents, back to back up to the end
 //! ```
 //!
-//! One row of the table therefore locates a content, without decoding the requests.
+//! One row of the table therefore locates a content, without decoding the requests. A content is a `u32` with the length of its
+//! properties, the properties, and the body.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use xxhash_rust::xxh3::xxh3_64;
@@ -240,6 +241,18 @@ impl Batch {
     pub fn content_lengths(&self) -> Vec<u32> {
         let length = |content: &Bytes| u32::try_from(content.len()).expect("its place in the table says so");
         self.contents.iter().map(length).collect()
+    }
+
+    /// For each content, the bytes before its body. 0 for a content of another layout.
+    pub(crate) fn properties_lengths(&self) -> impl Iterator<Item = u32> {
+        let length = |content: &Bytes| {
+            let (length, rest) = content.split_first_chunk::<4>()?;
+            let length = u32::from_le_bytes(*length);
+            (length as usize <= rest.len()).then(|| 4 + length)
+        };
+        self.contents
+            .iter()
+            .map(move |content| length(content).unwrap_or(0))
     }
 }
 

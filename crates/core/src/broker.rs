@@ -1,12 +1,14 @@
 //! [`Broker`], the state of the state machine, and [`apply`](Broker::apply), which changes it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 
 use quorate_mutants::{elsewhere_ms, mutant, shuffle};
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
 use crate::assign::{Pull, Waiters};
+use crate::batch::Batch;
 use crate::cached_map::CachedMap;
 use crate::command::{Command, CopyLimits, Request};
 use crate::contents::{MovedContents, SharedContents};
@@ -122,6 +124,8 @@ pub struct Broker {
 
     /// The version that the current entry requests; in force after that entry.
     pub(crate) upgrade: Option<MachineVersion>,
+    /// For each content of the current entry, the bytes before its body. None before machine version 5, and between entries.
+    pub(crate) properties_bytes: Option<Arc<[u32]>>,
     /// Effects of the current entry; empty between entries.
     pub(crate) effects: Vec<Effect>,
     /// Retried requests of the current entry; empty between entries.
@@ -156,7 +160,21 @@ impl Broker {
         Self::default()
     }
 
-    /// Applies one entry: advances time, then executes its requests in order.
+    /// [Applies](Self::apply) the entry at this index, and tells the bodies of its contents from their properties.
+    ///
+    /// # Panics
+    ///
+    /// As `apply`.
+    pub fn apply_batch(&mut self, index: u64, batch: &Batch) -> Applied {
+        if self.version >= MachineVersion::V5 && !batch.contents.is_empty() {
+            self.properties_bytes = Some(batch.properties_lengths().collect());
+        }
+        let applied = self.apply(batch.meta(index), &batch.requests, &batch.content_lengths());
+        self.properties_bytes = None;
+        applied
+    }
+
+    /// Applies one entry: advances time, then executes its requests in order. Each content counts as a body without properties.
     ///
     /// `contents` has the length in bytes of each content of the entry, by number. Message *k* of the first publish
     /// takes content *k*, and so on in order; a rejected or retried publish still consumes its numbers.
@@ -543,6 +561,7 @@ impl Broker {
                 Some(Due::Orphan { session }) => self.end_session(session, Ending::Interrupted),
                 Some(Due::Suspects { queue }) => self.end_suspects_wait(queue),
                 Some(Due::Trial { session, consumer }) => self.end_trial(session, consumer),
+                Some(Due::Pause { session, consumer }) => self.end_timeout_pause(session, consumer),
                 Some(Due::Bucket { queue, key }) => self.refill_bucket(queue, key),
                 Some(Due::Queue { queue }) => self.queue_due(queue),
                 Some(Due::Backlog { queue }) => self.retry_backlog(queue),
@@ -568,6 +587,7 @@ impl Broker {
         match record.state {
             State::Leased(ref lease) => {
                 self.lease_ran_out(queue, lease.holder);
+                self.time_out_holder(queue, position);
                 self.fail(queue, position, Returned::LeaseExpired, "lease expired", None);
             }
             State::Delayed { .. } if self.held(queue).head.settings.is_delay_queue() => {

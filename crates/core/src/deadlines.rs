@@ -33,6 +33,11 @@ pub(crate) enum Due {
     },
     /// A [bucket](crate::rate_limit) has a token again, or is full.
     Bucket { queue: QueueId, key: u32 },
+    /// The pause of a [timed-out](crate::timed_out) consumer ends.
+    Pause {
+        session: SessionId,
+        consumer: ConsumerId,
+    },
 }
 
 /// An index: rebuilt on restore, equal to what was there before except for the deadlines of [pending deletes](crate::pending_deletes).

@@ -119,7 +119,7 @@ impl Queue {
 
     /// Whether even the smallest message would be rejected.
     fn refuses_all(&self) -> bool {
-        let smallest = Tally { count: 1, bytes: 1 };
+        let smallest = Tally::new(1, 1);
         self.limit_against(smallest, Tally::default()).is_some()
     }
 

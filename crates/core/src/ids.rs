@@ -32,6 +32,8 @@ pub struct QueueId(pub u64);
 /// A message keeps its id when its queue moves to another group. The id is then [marked](MessageId::moved_to), which its text
 /// does not show, and its content has [another key](crate::Broker::content_key).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+// Without padding, so that a record stays small.
+#[repr(Rust, packed(4))]
 pub struct MessageId {
     /// Index of the log entry.
     pub index: u64,

@@ -87,6 +87,7 @@ struct Checker<'a> {
 /// A queue's expected consumers and recipients, recomputed from sessions and waiting requests.
 #[derive(Default)]
 struct ExpectedConsumers {
+    expired_grants: BTreeMap<u64, (SessionId, ConsumerId)>,
     consumers: BTreeSet<(SessionId, ConsumerId)>,
     recipients: BTreeMap<Turn, Recipient>,
     attached: BTreeSet<(Turn, (SessionId, ConsumerId))>,
@@ -266,9 +267,10 @@ impl Checker<'_> {
         let waits = |record: &Record| matches!(record.state, State::Dead { backlog: true, .. });
         let records = queue.records.iter();
         let backlog = records.filter_map(|(position, record)| waits(record).then_some(position));
-        self.ensure(backlog.eq(queue.backlog.iter().copied()), || {
-            format!("queue {name}: its backlog is not that of the dead set")
-        });
+        self.ensure(
+            backlog.eq(queue.backlog.iter().copied()) && queue.backlog.is_consistent(),
+            || format!("queue {name}: its backlog is not that of the dead set"),
+        );
         self.ensure(queue.head.retry.is_some() != queue.backlog.is_empty(), || {
             format!("queue {name}: a backlog is not tried again, or one that is none is")
         });
@@ -293,10 +295,12 @@ impl Checker<'_> {
             consumers,
             recipients,
             attached,
+            expired_grants,
         } = self.expected_consumers.remove(&id).unwrap_or_default();
-        self.ensure(consumers == queue.consumers, || {
-            format!("queue {name}: its consumers are not those of the sessions")
-        });
+        self.ensure(
+            consumers == queue.consumers && expired_grants == queue.expired_grants,
+            || format!("queue {name}: its consumers are not those of the sessions"),
+        );
         self.ensure(recipients == queue.recipients, || {
             format!(
                 "queue {name}: recipients are {:?}, recounted {recipients:?}",
@@ -406,7 +410,10 @@ impl Checker<'_> {
             for (consumer_id, consumer) in &session.consumers {
                 let expected_consumers = self.expected_consumers.entry(consumer.queue).or_default();
                 expected_consumers.consumers.insert((*session_id, *consumer_id));
-                if !session.is_attached() {
+                let grants = consumer.timed_out.iter().flat_map(|it| &it.grants);
+                (expected_consumers.expired_grants)
+                    .extend(grants.map(|it| (*it, (*session_id, *consumer_id))));
+                if !session.is_attached() || !consumer.may_be_active() {
                     continue;
                 }
                 expected_consumers
@@ -439,6 +446,10 @@ impl Checker<'_> {
                 if let Some(at) = consumer.trial.and_then(Trial::deadline) {
                     let (session, consumer) = (*id, *consumer_id);
                     self.deadlines.push((at, Due::Trial { session, consumer }));
+                }
+                if let Some(at) = consumer.timed_out.as_ref().and_then(|it| it.paused_until) {
+                    let (session, consumer) = (*id, *consumer_id);
+                    self.deadlines.push((at, Due::Pause { session, consumer }));
                 }
                 let in_flight = held.count_of((*consumer_id, consumer.queue));
                 self.ensure(consumer.in_flight as usize == in_flight, || {

@@ -145,6 +145,7 @@ mod single_active;
 pub mod sites;
 pub mod snapshot;
 mod subject;
+mod timed_out;
 mod transact;
 mod usage;
 pub mod version;

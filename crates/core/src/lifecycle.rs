@@ -230,7 +230,7 @@ impl Broker {
         }
         match record.state {
             State::Dead { backlog: true, .. } => {
-                queue.backlog.remove(&position);
+                queue.backlog.remove(position);
                 self.follow_backlog(id);
             }
             State::Leased(_) => {

@@ -191,6 +191,10 @@ pub const BACKLOG_RETRY: Millis = Millis(1_000);
 /// Most unroutable or oversized dead letters that one round of a queue's backlog retry skips. The next round continues
 /// after them.
 pub const PASSED_OVER_MAX: u32 = 64;
+/// The longest pause of a consumer whose expired leases keep causing dead letters: 1 hour.
+pub const TIMEOUT_PAUSE_MAX: Millis = Millis(3_600_000);
+/// Most expired leases of a consumer whose late settlement is recognized as the consumer's.
+pub const EXPIRED_GRANTS_MAX: usize = 64;
 /// Once dead-letter exchanges have fanned out this many copies in one entry, further dead letters wait as backlog. From
 /// machine version 2 on, the work of routing counts as copies too.
 pub const COPIES_PER_ENTRY: usize = 65_536;

@@ -142,7 +142,7 @@ impl<'a> QueueProbe<'a> {
     /// Whether it drops a message for a new one of the average size.
     #[must_use]
     pub fn is_dropping(self) -> bool {
-        let more = self.average_message().unwrap_or(Tally { count: 1, bytes: 0 });
+        let more = self.average_message().unwrap_or(Tally::new(1, 0));
         let is_taken_at_once =
             self.0.tallies.ready.count == 0 && self.has_recipients() && self.0.may_deliver();
         let passes_ready_limit = !is_taken_at_once && self.0.ready_limit_passed_by(more).is_some();
@@ -154,9 +154,13 @@ impl<'a> QueueProbe<'a> {
     pub fn is_dropping_with(self, counts: &QueueCounts) -> bool {
         let live = counts.ready + counts.delayed + counts.leased;
         let average = counts.bytes.checked_div(live + counts.dead).unwrap_or(0);
+        let properties = self
+            .average_message()
+            .map_or(0, |it| it.properties_bytes.min(average));
         let one_more = |count| Tally {
             count: count + 1,
             bytes: (count + 1) * average,
+            properties_bytes: (count + 1) * properties,
         };
         let passes_ready_limit =
             counts.ready > 0 && self.0.ready_limit_passed_by(one_more(counts.ready)).is_some();
@@ -166,8 +170,11 @@ impl<'a> QueueProbe<'a> {
 
     fn average_message(self) -> Option<Tally> {
         let live = self.0.tallies.live();
-        let bytes = live.bytes.checked_div(live.count)?;
-        Some(Tally { count: 1, bytes })
+        Some(Tally {
+            count: 1,
+            bytes: live.bytes.checked_div(live.count)?,
+            properties_bytes: live.properties_bytes / live.count,
+        })
     }
 
     /// How its next message and its newest ready one came in, if both are dead letters of other queues. One of its own that is
@@ -204,7 +211,7 @@ impl<'a> QueueProbe<'a> {
         };
         let own = self.0.leases().filter(|lease| lease.holder == holder);
         Some(OldestHolder {
-            free_credit: consumer.map_or(0, |it| it.credit.saturating_sub(it.in_flight)),
+            free_credit: consumer.map_or(0, |it| it.usable_credit().saturating_sub(it.in_flight)),
             leased_at: own.map(|lease| lease.since).max()?,
         })
     }

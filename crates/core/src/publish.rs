@@ -34,6 +34,8 @@ pub(crate) struct Plan<'a> {
     extra_keys: &'a [String],
     /// Lengths in bytes, one for each message.
     contents: &'a [u32],
+    /// [Those](Broker::properties_bytes) of the entry.
+    properties_bytes: Option<Arc<[u32]>>,
     /// Number of the first content in the entry.
     first: u32,
     routes: Routes,
@@ -186,6 +188,7 @@ impl Broker {
             exchange: None,
             extra_keys: publish.target.extra_keys().unwrap_or_default(),
             contents,
+            properties_bytes: self.properties_bytes.clone(),
             first,
             routes: Routes::Many(Vec::new()),
             unroutable: Vec::new(),
@@ -371,6 +374,7 @@ impl Broker {
         Record {
             id: plan.id(self.index, place),
             content_bytes: plan.contents[place as usize],
+            properties_bytes: plan.properties_bytes(place),
             group: 0,
             failures: 0,
             priority: message.priority,
@@ -521,7 +525,14 @@ impl Plan<'_> {
         Tally {
             count: 1,
             bytes: u64::from(self.contents[place as usize]),
+            properties_bytes: self.properties_bytes(place).into(),
         }
+    }
+
+    fn properties_bytes(&self, place: u32) -> u32 {
+        let of_entry = self.properties_bytes.as_deref().unwrap_or_default();
+        let bytes = of_entry.get(self.first as usize + place as usize);
+        bytes.map_or(0, |bytes| self.contents[place as usize].min(*bytes))
     }
 
     fn count(&self) -> u32 {

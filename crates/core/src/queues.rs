@@ -14,9 +14,6 @@ use crate::queue::{Head, Queue, Recipient, State, Totals};
 use crate::session::Ending;
 use crate::version::MachineVersion;
 
-const NO_IF_EMPTY: &str =
-    "cannot be checked for messages and deleted in one step; delete the queue without that check";
-
 impl Broker {
     /// Whether a declare with these settings would succeed and change nothing, so that it needs no entry.
     #[must_use]
@@ -215,7 +212,7 @@ impl Broker {
     ) -> Outcome {
         let id = self.queue_id(name)?;
         if if_empty {
-            self.check_unplaced(id, NO_IF_EMPTY)?;
+            self.check_known_empty(id)?;
         }
         let tallies = self.held(id).tallies;
         let count = tallies.all().count - tallies.leased.count;
@@ -242,7 +239,7 @@ impl Broker {
     }
 
     pub(crate) fn check_empty(&self, name: &QueueName) -> Result<(), Rejection> {
-        self.check_unplaced(self.queue_id(name)?, NO_IF_EMPTY)?;
+        self.check_known_empty(self.queue_id(name)?)?;
         match self.held(self.queue_id(name)?).tallies.all().count {
             0 => Ok(()),
             count => Err(Rejection::QueueNotEmpty {

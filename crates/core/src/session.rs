@@ -18,6 +18,7 @@ use crate::positions::Positions;
 use crate::quantum::Quantum;
 use crate::queue::{Recipient, Record, Turn, invalid};
 use crate::shared_credit::SharedCredit;
+use crate::timed_out::TimedOut;
 use crate::version::MachineVersion;
 
 /// The epoch of a session that has ended and still has leases to return. It cannot be attached. Attaches count from 1.
@@ -97,6 +98,9 @@ pub(crate) struct Consumer {
     /// Persisted by itself.
     #[serde(skip)]
     pub(crate) trial: Option<Trial>,
+    /// Persisted by itself.
+    #[serde(skip)]
+    pub(crate) timed_out: Option<Box<TimedOut>>,
 }
 
 impl Session {
@@ -425,6 +429,7 @@ impl Broker {
             in_flight,
             quantum: Quantum::default(),
             trial: None,
+            timed_out: None,
         };
         held.consumers.insert(id, consumer);
         if in_flight > 0 {
@@ -498,6 +503,7 @@ impl Broker {
     /// Takes a consumer out of its session and its queue; its leases stay.
     pub(crate) fn remove_consumer(&mut self, session: SessionId, id: ConsumerId, ending: Ending) {
         self.set_trial(session, id, |_| None);
+        self.set_timed_out(session, id, None);
         self.step_down(session, id);
         let held = self.sessions.by_id.get_mut(&session).expect("the caller saw it");
         let consumer = held.consumers.remove(&id).expect("the caller saw it");
@@ -534,7 +540,7 @@ impl Broker {
             queue.recipients.remove(&consumer.turn());
         }
         if queue.head.settings.single_active_consumer {
-            if held.is_attached() {
+            if held.is_attached() && consumer.may_be_active() {
                 self.stand_by(session, id);
             } else {
                 self.step_down(session, id);

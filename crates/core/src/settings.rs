@@ -160,7 +160,7 @@ settings! {
         17 dedup_count_max "dedup_max_ids": u32 = 100_000,
         /// Most ready messages. Unlike `length_max`, it leaves out leased and delayed ones, and zero is a limit.
         18 ready_max "max_ready": Option<u64> = None,
-        /// Most bytes of ready messages.
+        /// Most bytes in the bodies of ready messages.
         19 ready_bytes_max "max_ready_bytes": Option<u64> = None,
         /// Higher priorities count as this one; zero = first in, first out.
         20 priority_max "max_priority": u8 = PRIORITY_MAX,
@@ -220,6 +220,8 @@ settings! {
         106 placed_by: crate::placement::PlacedBy,
         /// Set while it is being moved.
         107 seal: crate::placement::Seal,
+        /// Set while it takes no messages, because a delete checks that it is empty.
+        108 fence: crate::placement::Fence,
     }
 }
 

@@ -30,13 +30,15 @@ impl Broker {
 
     fn settle_one(&mut self, settlement: &Settlement) -> Result<Settled, Rejection> {
         let Settlement { token, verdict } = settlement;
-        let (queue, position) = self.current(*token)?;
+        let current = self.current(*token);
+        let (queue, position) = current.inspect_err(|_| self.note_late_settlement(*token, verdict))?;
         verdict.check()?;
         Ok(self.carry_out_verdict(queue, position, verdict))
     }
 
     /// Executes a validated verdict on a current lease.
     pub(crate) fn carry_out_verdict(&mut self, queue: QueueId, position: u64, verdict: &Verdict) -> Settled {
+        self.note_settlement(queue, position, verdict);
         let mut leased_until = None;
         match verdict {
             Verdict::Ack => self.remove(queue, position, RemovalReason::Acked),

@@ -3,7 +3,8 @@
 //! Only the active consumer of such a queue receives messages. The others are on standby, ordered by priority and then
 //! by turn. A consumer stays active until it is cancelled, its session ends or is orphaned, or one of its leases
 //! expires while a standby exists. The first standby then becomes active. It receives nothing while any message is
-//! leased to another holder, so two holders never work at the same time.
+//! leased to another holder, so two holders never work at the same time. A [timed-out](crate::timed_out) consumer that takes nothing
+//! is neither active nor on standby.
 //!
 //! In a queue with RabbitMQ's quorum type, a consumer that arrives also takes over from one of lower priority. Only its
 //! arrival does that, so one whose lease has expired does not become active again at once.
@@ -158,7 +159,10 @@ impl Broker {
             }
         }
         let consumers = self.held(queue).consumers.iter().copied();
-        let attached = consumers.filter(|(session, _)| self.sessions.by_id[session].is_attached());
+        let attached = consumers.filter(|(session, id)| {
+            let session = &self.sessions.by_id[session];
+            session.is_attached() && session.consumers[id].may_be_active()
+        });
         for (session, id) in attached.collect::<Vec<_>>() {
             self.stand_by(session, id);
         }

@@ -26,7 +26,7 @@ use crate::contents::MovedContent;
 use crate::dead_letter::{Ceilings, Fields, Unread};
 use crate::dedup::{DedupEntry, Window};
 use crate::exchange::{BindingArguments, Head as ExchangeHead};
-use crate::ids::{ClientId, ConsumerId, MessageId, SessionId, Timestamp};
+use crate::ids::{ClientId, ConsumerId, MessageId, QueueId, SessionId, Timestamp};
 use crate::leadership::LeadershipStart;
 use crate::pending_deletes::PendingDeletes;
 use crate::placement::{Moves, Placements, ShardRole};
@@ -89,6 +89,7 @@ struct SavedQueue {
     delivery_times: Pages<DeliveryTime>,
     fields: Pages<Arc<Fields>>,
     unread: Pages<Unread>,
+    full_targets: Pages<QueueId>,
     dedup: Pages<DedupEntry>,
     buckets: Pages<Bucket>,
     isolated: BTreeSet<u64>,
@@ -155,6 +156,7 @@ impl Broker {
                     delivery_times: queue.delivery_times.clone(),
                     fields: queue.fields.by_position.clone(),
                     unread: queue.unread.clone(),
+                    full_targets: queue.backlog.full_targets.clone(),
                     dedup: queue.dedup.remembered().clone(),
                     buckets: queue.buckets.clone(),
                     isolated: queue.isolated.clone(),

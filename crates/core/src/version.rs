@@ -38,6 +38,10 @@
 //! | 4 | the delete of a placement makes sessions check their groups | `placement` |
 //! | 4 | schedules count toward byte quotas | `quota` |
 //! | 4 | in a quorum queue, a new consumer of higher priority displaces the single active one | `single_active` |
+//! | 5 | a consumer whose lease has expired gets less until it settles one | `timed_out` |
+//! | 5 | a global parameter is the default queue type of vhosts without one | `vhost` |
+//! | 5 | a full target holds up only its own dead letters | `dead_letter` |
+//! | 5 | the limit on the bytes of ready messages counts only their bodies | `broker` |
 //!
 //! Each branch compares with [`MachineVersion::V1`] or a later constant and has a row here. Versions 1 to 4 are
 //! released and frozen, so a new command, rule or shape needs a later one.
@@ -64,8 +68,10 @@ impl MachineVersion {
     pub const V3: Self = Self(3);
     /// Release 0.4.0.
     pub const V4: Self = Self(4);
+    /// Release 0.5.0.
+    pub const V5: Self = Self(5);
     /// This program applies every version from 1 to this one.
-    pub const NEWEST: Self = Self::V4;
+    pub const NEWEST: Self = Self::V5;
 
     /// This version, if this program can apply it.
     ///
@@ -117,6 +123,9 @@ impl Command {
         };
         // No wildcard: a new command must name its version.
         match self {
+            Self::ChangePlacement(change) if matches!(**change, PlacementChange::Fence(..)) => {
+                MachineVersion::V5
+            }
             Self::SetWallOffset(_)
             | Self::RouteLetters { .. }
             | Self::SetCopyLimits(_)

@@ -13,6 +13,10 @@ use crate::outcome::{Outcome, Rejection, Reply};
 use crate::policy::QueueType;
 use crate::queue::invalid;
 use crate::quota::QuotaOwner;
+use crate::version::MachineVersion;
+
+/// The global parameter that is the default queue type of the vhosts without one of their own, from machine version 5 on.
+pub const DEFAULT_QUEUE_TYPE: &str = "default_queue_type";
 
 /// The properties of a vhost. Persisted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,7 +25,7 @@ pub struct VhostInfo {
     pub description: String,
     /// For people and their tools.
     pub tags: Vec<String>,
-    /// The type of a durable queue whose AMQP declare names none. None = classic.
+    /// The type of a durable queue whose AMQP declare names none. None = that of [`DEFAULT_QUEUE_TYPE`], or else classic.
     pub default_queue_type: Option<QueueType>,
     /// It cannot be deleted.
     pub is_protected: bool,
@@ -51,12 +55,19 @@ impl Broker {
         self.access.vhost_infos.get(vhost)
     }
 
+    /// The vhost's own default queue type, or else the global one. None = classic.
+    #[must_use]
+    pub fn default_queue_type(&self, vhost: &str) -> Option<QueueType> {
+        let global = self.access.parameters.get(DEFAULT_QUEUE_TYPE);
+        let is_quorum = self.version >= MachineVersion::V5 && global.is_some_and(|json| json == "\"quorum\"");
+        let own = self.vhost_info(vhost).and_then(|info| info.default_queue_type);
+        own.or(is_quorum.then_some(QueueType::Quorum))
+    }
+
     pub(crate) fn is_quorum_by_default(&self, vhost: &str, settings: &Settings) -> bool {
         !settings.transient
             && !settings.auto_delete
-            && self
-                .vhost_info(vhost)
-                .is_some_and(|info| info.default_queue_type == Some(QueueType::Quorum))
+            && self.default_queue_type(vhost) == Some(QueueType::Quorum)
     }
 
     /// The vhost of a queue or an exchange exists, and the names that it refers to are in the same one.

@@ -3,7 +3,7 @@
 //! ```text
 //! u32 little endian: length of the properties | properties (protobuf) | body
 //! ```
-//! The state machine knows only the total length, so a new property needs no new command. Decoding returns
+//! The state machine knows only the lengths of the two parts, so a new property needs no new command. Decoding returns
 //! both parts as slices of the stored bytes, without copying.
 
 use std::collections::BTreeMap;

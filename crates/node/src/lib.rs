@@ -133,7 +133,7 @@ pub mod types {
     pub use quorate_core::quota::{Quota, QuotaOwner};
     pub use quorate_core::rate_limit::{Rate, RateLimit};
     pub use quorate_core::schedule::{Next, Occurrence, OccurrenceResult, Schedule, ScheduleCounts, Timing};
-    pub use quorate_core::vhost::VhostInfo;
+    pub use quorate_core::vhost::{DEFAULT_QUEUE_TYPE, VhostInfo};
     pub use quorate_core::{
         ConsumerView, HeldLeases, MachineVersion, Partial, QueueCounts, QueueView, WallOffset,
     };

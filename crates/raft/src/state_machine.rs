@@ -294,14 +294,13 @@ impl Shared {
             }
             io::Error::new(io::ErrorKind::InvalidData, format!("entry {id}: {error}"))
         })?;
-        let (meta, lengths) = (batch.meta(id.index), batch.content_lengths());
         let applied = catch_unwind(AssertUnwindSafe(|| {
             let mut broker = self.broker.write();
             // As if the snapshot did not know its last entry.
             if mutant!("double-apply") && broker.index() == self.snapshot_index.load(Ordering::Acquire) {
-                broker.apply(meta, &batch.requests, &lengths);
+                broker.apply_batch(id.index, &batch);
             }
-            let applied = broker.apply(meta, &batch.requests, &lengths);
+            let applied = broker.apply_batch(id.index, &batch);
             self.hashes.lock().record(&broker);
             self.history.lock().record(&broker);
             self.observer.changed(&broker);

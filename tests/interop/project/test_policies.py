@@ -200,7 +200,6 @@ def test_a_policy_with_a_key_of_another_queue_type_is_passed_over(vhost: Vhost, 
     ("key", "values"),
     [
         (key, values)
-        # Quorate counts the bytes of properties too, so these limits lie between multiples of a body.
         for key, two, three, four in [("max-length", 2, 3, 4), ("max-length-bytes", 2500, 3500, 4500)]
         for values in [(two, three, four), (three, two, four), (three, four, two), (None, None, two)]
     ],

@@ -116,9 +116,8 @@ async fn operators_see_and_redrive_all_partitions(client: &Client) -> Result<()>
         events.len() >= 4 && events.iter().all(|event| event.message_id == *id),
         "{events:?}"
     );
-    ensure!(is_cross_placement(
-        client.delete_queue("orders").if_empty().send().await
-    ));
+    let refused = client.delete_queue("orders").if_empty().send().await;
+    ensure!(refused.err().and_then(|error| error.reason()) == Some(Reason::QueueNotEmpty));
     ensure!(client.purge_queue("orders").send().await?.count == 12);
     Ok(())
 }
@@ -458,4 +457,25 @@ async fn amqp_works_on_a_node_without_a_replica() -> Result<()> {
     program::run(&cluster.nodes, &["cluster", "status"])?
         .exits(0)
         .map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_delete_if_empty_and_a_publish_that_race_never_both_succeed() -> Result<()> {
+    let cluster = Cluster::start(1).await?;
+    let client = place(&cluster, "orders", 3).await?;
+    for round in 0..20 {
+        let queue = format!("orders.{round}");
+        client.declare_queue(&queue).placement("orders").send().await?;
+        let publish = async {
+            // Each round meets another step of the delete.
+            tokio::time::sleep(Duration::from_millis(2 * round)).await;
+            client.publish(&queue, Message::new("order")).await
+        };
+        match tokio::join!(client.delete_queue(&queue).if_empty().send(), publish) {
+            (Ok(_), published) => ensure!(published.is_err(), "round {round}"),
+            // The fence is gone with the refusal.
+            (Err(_), _) => drop(client.publish(&queue, Message::new("later")).await?),
+        }
+    }
+    Ok(())
 }

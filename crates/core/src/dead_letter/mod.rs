@@ -6,14 +6,15 @@
 //! queue's dead set permanently.
 //!
 //! If a target is full or missing, or no binding matches, the dead letter stays in the dead set as *backlog*. The
-//! broker retries the backlog every [`BACKLOG_RETRY`], in position order, and stops at the first dead letter whose
-//! target is full. One that is unroutable, or too large even for an empty target, does not block the others. So no
-//! message is lost and no limit is exceeded.
+//! broker retries the backlog every [`BACKLOG_RETRY`], in position order. A dead letter whose target is full holds up
+//! only those for the same target; before machine version 5, it holds up all. One that is unroutable, or too large even for an
+//! empty target, holds up none. So no message is lost and no limit is exceeded.
 //!
 //! Two settings change this. With `discard_dead_letters`, a dead letter that has no target is dropped. With
 //! `dead_letter_history`, a rejected message may return to queues that it has left, as in a retry through a queue with
 //! a TTL.
 
+mod backlog;
 mod backlog_queue;
 mod copy_limits;
 mod fields;
@@ -25,6 +26,7 @@ use std::sync::Arc;
 use quorate_mutants::mutant;
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::backlog::Backlog;
 pub(crate) use self::copy_limits::Ceilings;
 pub use self::copy_limits::CopyLimits;
 pub(crate) use self::fields::{Fields, KeptFields};
@@ -67,8 +69,8 @@ struct DeadLetterRoute {
 
 /// Why a dead letter is blocked.
 enum Blocked {
-    /// A target is full, which also blocks the dead letters behind it.
-    TargetFull,
+    /// This target is full, which also blocks the later dead letters for it. None blocks all later ones.
+    TargetFull(Option<QueueId>),
     /// Its target does not exist, or nothing routes it. `for_all`: the same holds for those after it.
     NoTarget {
         for_all: bool,
@@ -118,7 +120,7 @@ impl Broker {
         match route {
             Ok(route) => self.send_letter(queue, position, reason, &route, evictions),
             // Removes the message before its target has accepted it.
-            Err(Blocked::TargetFull | Blocked::NoTarget { for_all: true })
+            Err(Blocked::TargetFull(_) | Blocked::NoTarget { for_all: true })
                 if mutant!("dead-letter-in-two-steps") =>
             {
                 self.send_letter(queue, position, reason, &DeadLetterRoute::default(), evictions);
@@ -131,9 +133,11 @@ impl Broker {
             Err(Blocked::NoTarget { .. } | Blocked::ForGood) if discards => {
                 self.remove(queue, position, RemovalReason::Dropped);
             }
-            Err(Blocked::TargetFull | Blocked::Alone | Blocked::NoTarget { .. }) => {
+            Err(Blocked::TargetFull(target)) => {
                 self.die(queue, position, reason, true);
+                self.held_mut(queue).backlog.set_full_target(position, target);
             }
+            Err(Blocked::Alone | Blocked::NoTarget { .. }) => self.die(queue, position, reason, true),
             Err(Blocked::ForGood) => self.die(queue, position, reason, false),
         }
     }
@@ -203,10 +207,14 @@ impl Broker {
                 || target.limit_against(more, Tally::default()).is_some()
         };
         let bytes = letter.content_bytes;
-        if queues.iter().any(full)
+        let full_target = queues.iter().copied().find(full);
+        if full_target.is_some()
             || self.version >= MachineVersion::V4 && self.exceeds_copy_limits(queue, &queues, bytes)
         {
-            return Err(Blocked::TargetFull);
+            let target = full_target.or(queues.first().copied());
+            return Err(Blocked::TargetFull(
+                target.filter(|_| self.version >= MachineVersion::V5),
+            ));
         }
         let targets = queues.into_iter().collect();
         Ok(DeadLetterRoute {
@@ -234,7 +242,7 @@ impl Broker {
             routed.queues.insert(target);
         } else if let Some(name) = &queue.head.settings.dead_letter_exchange {
             if self.copies >= COPIES_PER_ENTRY {
-                return Err(Blocked::TargetFull);
+                return Err(Blocked::TargetFull(None));
             }
             let exchange = self
                 .exchanges
@@ -263,7 +271,7 @@ impl Broker {
             }
             // It keeps its place until bindings are removed, and costs one search at each retry.
             if routed.is_cut_short {
-                return Err(Blocked::TargetFull);
+                return Err(Blocked::TargetFull(None));
             }
             if routed.queues.is_empty() {
                 return Err(Blocked::NoTarget { for_all: false });
@@ -421,11 +429,26 @@ impl Broker {
                 self.read_backlog(queue, position);
                 self.retry_later(queue, position);
             }
-            Err(Blocked::TargetFull | Blocked::NoTarget { for_all: true }) => self.retry_later(queue, 0),
-            Err(Blocked::Alone | Blocked::NoTarget { .. }) if passed_over < PASSED_OVER_MAX => {
-                self.retry_now(queue, position + 1, passed_over + 1);
+            Err(Blocked::TargetFull(None) | Blocked::NoTarget { for_all: true }) => {
+                self.retry_later(queue, 0);
             }
-            Err(Blocked::Alone | Blocked::NoTarget { .. }) => self.retry_later(queue, position),
+            Err(Blocked::TargetFull(target)) => self.pass_over(queue, position, target, passed_over),
+            Err(Blocked::Alone | Blocked::NoTarget { .. }) => {
+                self.pass_over(queue, position, None, passed_over);
+            }
+        }
+    }
+
+    /// Goes on behind a dead letter that must wait. One that joins a line is not looked at again, and so does not count.
+    fn pass_over(&mut self, queue: QueueId, position: u64, full_target: Option<QueueId>, passed_over: u32) {
+        let backlog = &mut self.held_mut(queue).backlog;
+        backlog.set_full_target(position, full_target);
+        if backlog.next_retried(position) != Some(position) {
+            self.retry_now(queue, position + 1, passed_over);
+        } else if passed_over < PASSED_OVER_MAX {
+            self.retry_now(queue, position + 1, passed_over + 1);
+        } else {
+            self.retry_later(queue, position);
         }
     }
 
@@ -508,7 +531,7 @@ impl Queue {
 
     /// The position at which the retry of the backlog continues.
     fn next_retry(&self) -> Option<u64> {
-        self.backlog.range(self.head.retry?.from..).next().copied()
+        self.backlog.next_retried(self.head.retry?.from)
     }
 }
 

@@ -8,10 +8,10 @@ use std::fmt;
 use quorate_mutants::mutant;
 use serde::{Deserialize, Serialize};
 
-use super::{MoveStep, Placement, REPLICAS_DEFAULT, ROOT, Replica, ShardRecord};
+use super::{FenceStep, MoveStep, Placement, REPLICAS_DEFAULT, ROOT, Replica, ShardRecord};
 use crate::broker::Broker;
 use crate::command::Destination;
-use crate::ids::{NodeId, PlacementName, ShardId, VhostName};
+use crate::ids::{NodeId, PlacementName, QueueName, ShardId, VhostName};
 use crate::limits::{PARTITIONS_MAX, REPLICAS_PER_NODE_MAX};
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::queue::invalid;
@@ -76,6 +76,8 @@ pub enum PlacementChange {
         /// Of each shard.
         replicas: u8,
     },
+    /// A step of a delete with `if_empty`. From machine version 5 on.
+    Fence(QueueName, FenceStep),
 }
 
 impl Broker {
@@ -157,6 +159,7 @@ impl Broker {
             PlacementChange::Rebalance(is_rebalancing) => self.placements.is_rebalancing = *is_rebalancing,
             PlacementChange::SetUnavailable(shards) => self.set_unavailable(shards),
             PlacementChange::Move(step) => self.take_step(step)?,
+            PlacementChange::Fence(queue, step) => return self.change_fence(queue, *step).map(|()| reply),
         }
         self.assign_standbys();
         self.placements.changed_at = index;
@@ -400,6 +403,7 @@ impl fmt::Display for PlacementChange {
             Self::SetUnavailable(shards) => write!(f, "record {} shards as unavailable", shards.len()),
             Self::Restart(shard, node) => write!(f, "start the new shard {shard} on node {}", node.0),
             Self::Move(step) => step.fmt(f),
+            Self::Fence(queue, step) => write!(f, "{step} queue {queue}"),
             Self::Settle(shard, _) => write!(f, "settle shard {shard}"),
             Self::Recover { shard, node, since } => {
                 let how = if since.is_some() {

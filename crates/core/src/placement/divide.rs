@@ -142,12 +142,10 @@ impl Excess {
     fn of(settings: &Settings, live: Tally, ready: Tally) -> Option<Self> {
         let above = |held: u64, limit: Option<u64>| limit.map_or(0, |limit| held.saturating_sub(limit));
         let nonzero = |limit| Some(limit).filter(|limit| *limit != 0);
-        let excess = Tally {
-            count: above(live.count, nonzero(settings.length_max))
-                .max(above(ready.count, settings.ready_max)),
-            bytes: above(live.bytes, nonzero(settings.bytes_max))
-                .max(above(ready.bytes, settings.ready_bytes_max)),
-        };
+        let excess = Tally::new(
+            above(live.count, nonzero(settings.length_max)).max(above(ready.count, settings.ready_max)),
+            above(live.bytes, nonzero(settings.bytes_max)).max(above(ready.bytes, settings.ready_bytes_max)),
+        );
         (settings.overflow == Overflow::DropHead && excess != Tally::default()).then_some(Self(excess))
     }
 

@@ -42,6 +42,7 @@ pub struct Share {
 pub struct PartitionUse {
     pub(super) share: Share,
     pub(super) live: Tally,
+    /// Their bodies.
     pub(super) ready: Tally,
     pub(super) leased: u32,
     /// Its equal part of `max_leased`.
@@ -129,8 +130,8 @@ impl Broker {
             .filter(|(_, queue)| queue.head.settings.has_shared_limit());
         let use_of = |queue: &Queue| PartitionUse {
             share: queue.head.settings.share.unwrap_or_default(),
-            live: queue.tallies.live(),
-            ready: queue.tallies.ready,
+            live: Tally::new(queue.tallies.live().count, queue.tallies.live().bytes),
+            ready: queue.tallies.ready.bodies(),
             leased: u32::try_from(queue.tallies.leased.count).unwrap_or(u32::MAX),
             leased_part: queue.head.settings.leased_max,
             uses_rate: queue.lacks_tokens(),
@@ -169,7 +170,10 @@ impl Broker {
         let ready = ready.map(|(position, record)| Droppable {
             published_at: record.published_at,
             position,
-            bytes: record.content_bytes,
+            bytes: match queue.head.settings.bytes_max {
+                0 => record.content_bytes - record.properties_bytes,
+                _ => record.content_bytes,
+            },
         });
         let mut is_needed = excess.needs();
         ready.take_while(|it| is_needed(it)).collect()

@@ -323,6 +323,11 @@ impl Broker {
             index: self.index,
             number,
         };
+        let properties_bytes = self
+            .properties_bytes
+            .as_ref()
+            .and_then(|all| all.get(number as usize));
+        record.properties_bytes = properties_bytes.map_or(0, |bytes| record.content_bytes.min(*bytes));
         self.add_moved_content(&mut record, key);
         let (from, removal) = (self.held(queue).head.name.clone(), RemovalReason::Moved);
         self.tell(queue, record.id, Change::Arrived { from, removal });

@@ -29,7 +29,7 @@ pub(crate) use settings::{check_label, check_lease, check_span, invalid};
 pub(crate) use split::Garbage;
 
 use crate::command::{Overflow, Settings};
-use crate::dead_letter::{KeptFields, Retry, Unread};
+use crate::dead_letter::{Backlog, KeptFields, Retry, Unread};
 use crate::dedup::Window;
 use crate::ids::{ClientId, ConsumerId, QueueId, QueueName, SessionId, Timestamp};
 use crate::limits::IDLE_GROUPS_MAX;
@@ -39,8 +39,8 @@ use crate::quantum::Burst;
 use crate::rate_limit::Bucket;
 use crate::wall_time::DeliveryTime;
 
-/// A queue. `head`, `records`, `due_times`, `delivery_times`, `fields`, `unread`, `dedup`, `buckets`, `isolated`, `suspects_wait` and the
-/// heads of groups are its state; the rest are indexes that are rebuilt from the state of the broker.
+/// A queue. `head`, `records`, `due_times`, `delivery_times`, `fields`, `unread`, `dedup`, `buckets`, `isolated`, `suspects_wait`, the
+/// heads of groups and the full targets of its backlog are its state; the rest are indexes that are rebuilt from the state of the broker.
 #[derive(Debug)]
 pub(crate) struct Queue {
     pub(crate) head: Head,
@@ -66,8 +66,8 @@ pub(crate) struct Queue {
     /// Since its last break that left a [suspect](crate::poison).
     pub(crate) suspects_wait: Option<Period>,
     pub(crate) lookup: Lookup,
-    /// Positions of the dead letters that wait for their target.
-    pub(crate) backlog: BTreeSet<u64>,
+    /// The dead letters that wait for their target.
+    pub(crate) backlog: Backlog,
     pub(crate) tallies: Tallies,
     /// The recipients that could take a message now, ignoring a pause or a single active consumer, in service order.
     pub(crate) recipients: BTreeMap<Turn, Recipient>,
@@ -75,6 +75,8 @@ pub(crate) struct Queue {
     pub(crate) consumers: BTreeSet<(SessionId, ConsumerId)>,
     /// With a single active consumer: those that could become active.
     pub(crate) standby: BTreeMap<Turn, (SessionId, ConsumerId)>,
+    /// The expired leases of its [timed-out](crate::timed_out) consumers.
+    pub(crate) expired_grants: BTreeMap<u64, (SessionId, ConsumerId)>,
     pub(crate) burst: Burst,
 }
 
@@ -140,6 +142,9 @@ pub(crate) struct Tallies {
 pub(crate) struct Tally {
     pub(crate) count: u64,
     pub(crate) bytes: u64,
+    /// The part of `bytes` that is not in their bodies. 0 in a tally that is persisted or sent.
+    #[serde(skip)]
+    pub(crate) properties_bytes: u64,
 }
 
 /// A recipient of messages.
@@ -168,11 +173,12 @@ impl Queue {
             isolated: BTreeSet::new(),
             suspects_wait: None,
             lookup: Lookup::default(),
-            backlog: BTreeSet::new(),
+            backlog: Backlog::default(),
             tallies: Tallies::default(),
             recipients: BTreeMap::new(),
             consumers: BTreeSet::new(),
             standby: BTreeMap::new(),
+            expired_grants: BTreeMap::new(),
             burst: Burst::default(),
         }
     }
@@ -206,6 +212,9 @@ impl Queue {
             bytes_max,
             ..
         } = *self.head.settings;
+        if self.head.settings.fence.is_some() {
+            return Some("it is being deleted".to_owned());
+        }
         let elsewhere = self.head.settings.use_of_other_partitions();
         let mut held = self.tallies.live().minus(freed).plus(elsewhere.live_elsewhere);
         if self.head.settings.overflow == Overflow::DropHead {
@@ -241,7 +250,7 @@ impl Queue {
         let (settings, ready) = (&self.head.settings, self.tallies.ready.plus(more));
         match (settings.ready_max, settings.ready_bytes_max) {
             (Some(max), _) if ready.count > max => Some(("max_ready", max)),
-            (_, Some(max)) if ready.bytes > max => Some(("max_ready_bytes", max)),
+            (_, Some(max)) if ready.bodies().bytes > max => Some(("max_ready_bytes", max)),
             _ => None,
         }
     }
@@ -320,11 +329,26 @@ impl Sum for Tally {
 }
 
 impl Tally {
+    /// Of messages without properties.
+    pub(crate) fn new(count: u64, bytes: u64) -> Self {
+        Self {
+            count,
+            bytes,
+            properties_bytes: 0,
+        }
+    }
+
     pub(crate) fn of(record: &Record) -> Self {
         Self {
             count: 1,
             bytes: u64::from(record.content_bytes),
+            properties_bytes: u64::from(record.properties_bytes),
         }
+    }
+
+    /// The same messages without their properties.
+    pub(crate) fn bodies(self) -> Self {
+        Self::new(self.count, self.bytes - self.properties_bytes)
     }
 
     #[must_use]
@@ -332,6 +356,7 @@ impl Tally {
         Self {
             count: self.count + other.count,
             bytes: self.bytes + other.bytes,
+            properties_bytes: self.properties_bytes + other.properties_bytes,
         }
     }
 
@@ -340,6 +365,7 @@ impl Tally {
         Self {
             count: self.count - other.count,
             bytes: self.bytes - other.bytes,
+            properties_bytes: self.properties_bytes - other.properties_bytes,
         }
     }
 }

@@ -216,6 +216,10 @@ impl<T> Sparse<T> {
         self.items.remove(self.rank(number))
     }
 
+    pub(crate) fn items(&self) -> impl Iterator<Item = &T> {
+        self.items.iter()
+    }
+
     pub(crate) fn items_mut(&mut self) -> impl Iterator<Item = &mut T> {
         self.items.iter_mut()
     }

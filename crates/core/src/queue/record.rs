@@ -17,6 +17,9 @@ use crate::poison::Suspect;
 pub(crate) struct Record {
     pub(crate) id: MessageId,
     pub(crate) content_bytes: u32,
+    /// The part of its content before the body; 0 if it came before machine version 5. Persisted by itself.
+    #[serde(skip)]
+    pub(crate) properties_bytes: u32,
     /// Its group in this queue; none has 0.
     pub(crate) group: u32,
     /// Leases in this queue that ended in failure; saturating.
@@ -243,6 +246,7 @@ impl Record {
         Self {
             id,
             content_bytes: 1,
+            properties_bytes: 0,
             group: 0,
             failures: 0,
             priority: 0,

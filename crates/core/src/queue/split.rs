@@ -48,7 +48,7 @@ impl Queue {
         let mut removed = Pages::default();
         for &position in positions {
             self.strike(position);
-            self.backlog.remove(&position);
+            self.backlog.remove(position);
             removed.insert(position, self.remove(position));
         }
         removed
@@ -72,7 +72,7 @@ impl Queue {
             self.due_times.copy_from(&due_times, position);
             self.delivery_times.copy_from(&delivery_times, position);
             self.fields.copy_from(&fields, position);
-            self.backlog.extend(backlog.get(&position));
+            self.backlog.copy_from(&backlog, position);
             self.records.insert(position, record);
         }
         self.isolated.retain(|position| positions.contains(position));

@@ -16,8 +16,8 @@ use crate::dedup::DedupEntry;
 use crate::exchange::Head as ExchangeHead;
 use crate::history::History;
 use crate::ids::{
-    ClientId, ConsumerId, ExchangeName, Incarnation, NodeId, SessionId, ShardId, Timestamp, UserName,
-    VhostName,
+    ClientId, ConsumerId, ExchangeName, Incarnation, NodeId, QueueId, SessionId, ShardId, Timestamp,
+    UserName, VhostName,
 };
 use crate::leadership::LeadershipStart;
 use crate::pending_deletes::PendingDeleteHead;
@@ -31,6 +31,7 @@ use crate::requests::{ClientHead, Executed};
 use crate::schedule::Schedule;
 use crate::session::{Consumer, SessionHead};
 use crate::sites::Sites;
+use crate::timed_out::TimedOut;
 use crate::vhost::VhostInfo;
 use crate::wall_time::{DeliveryTime, WallOffset};
 
@@ -161,6 +162,12 @@ pub(super) enum Frame<'a> {
     ShardReplicas(ShardId, Option<u8>, Cow<'a, [Replica]>),
     /// After `ShardRole`, unless the shard has all of its last definitions.
     PartialRevision(u64),
+    /// Behind its session.
+    TimedOut(SessionId, ConsumerId, Cow<'a, TimedOut>),
+    /// The number and the items of a page of the full targets of the queue before it.
+    FullTargets(u64, Cow<'a, Page<QueueId>>),
+    /// For each record of the next `Page`, unless all are 0.
+    PropertiesBytes(Vec<u32>),
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

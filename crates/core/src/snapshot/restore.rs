@@ -169,6 +169,8 @@ struct Restoring {
     owner: Owner,
     last_client: Option<ClientId>,
     header_generation: Option<u64>,
+    /// Of the next page of records.
+    properties_bytes: Vec<u32>,
     /// The routing information of messages with several copies, so that the copies share it again.
     routing_infos: BTreeMap<MessageId, Arc<RoutingInfo>>,
 }
@@ -201,6 +203,9 @@ impl Restoring {
                 .is_some_and(|queue| queue.groups.heads.restore(number, page.into_owned())),
             Frame::Page { number, page } => {
                 let mut page = page.into_owned();
+                for (record, bytes) in page.items_mut().zip(std::mem::take(&mut self.properties_bytes)) {
+                    record.properties_bytes = bytes.min(record.content_bytes);
+                }
                 self.share_routing_info(&mut page);
                 page.items_mut().for_each(forget_part);
                 let pending_deletes = &mut self.broker.pending_deletes.queue;
@@ -274,6 +279,13 @@ impl Restoring {
             Frame::Unread(number, page) => self
                 .queue()
                 .is_some_and(|queue| queue.unread.restore(number, page.into_owned())),
+            Frame::FullTargets(number, page) => self
+                .queue()
+                .is_some_and(|queue| queue.backlog.full_targets.restore(number, page.into_owned())),
+            Frame::PropertiesBytes(bytes) => std::mem::replace(&mut self.properties_bytes, bytes).is_empty(),
+            Frame::TimedOut(session, id, timed_out) => self
+                .consumer(session, id)
+                .is_some_and(|it| it.timed_out.replace(Box::new(timed_out.into_owned())).is_none()),
             Frame::HeaderGeneration(generation) => self.header_generation.replace(generation).is_none(),
             Frame::CopyLimits(limits) => {
                 self.broker.copy_limits = limits.into_owned();
@@ -545,6 +557,10 @@ fn build_indexes(broker: &mut Broker) {
                 trial_end,
             );
             broker.held_mut(queue).consumers.insert((id, consumer));
+            // Setting it again enters it into the indexes.
+            let held = broker.sessions.by_id.get_mut(&id);
+            let timed_out = held.and_then(|it| it.consumers.get_mut(&consumer)?.timed_out.take());
+            broker.set_timed_out(id, consumer, timed_out);
             broker.refresh_recipient(id, consumer);
         }
     }

@@ -41,6 +41,7 @@ impl Snapshot {
             delivery_times,
             fields,
             unread,
+            full_targets,
             dedup,
             buckets,
             isolated,
@@ -86,6 +87,9 @@ impl Snapshot {
             }
             for (number, page) in unread.pages() {
                 writer.frame(&Frame::Unread(number, Cow::Borrowed(page)))?;
+            }
+            for (number, page) in full_targets.pages() {
+                writer.frame(&Frame::FullTargets(number, Cow::Borrowed(page)))?;
             }
             for (number, page) in buckets.pages() {
                 writer.frame(&Frame::Buckets(number, Cow::Borrowed(page)))?;
@@ -138,7 +142,19 @@ impl Snapshot {
             for (group, shared) in shared_credits {
                 writer.frame(&Frame::SharedCredit(*id, *group, shared.credit))?;
             }
-            for (consumer, Consumer { quantum, trial, .. }) in consumers {
+            for (
+                consumer,
+                Consumer {
+                    quantum,
+                    trial,
+                    timed_out,
+                    ..
+                },
+            ) in consumers
+            {
+                if let Some(timed_out) = timed_out {
+                    writer.frame(&Frame::TimedOut(*id, *consumer, Cow::Borrowed(timed_out)))?;
+                }
                 if let Some(trial) = trial {
                     writer.frame(&Frame::Trial(*id, *consumer, *trial))?;
                 }
@@ -273,6 +289,10 @@ impl<E> Writer<'_, E> {
 
     fn pages(&mut self, records: &Pages<Record>) -> Result<(), E> {
         for (number, page) in records.pages() {
+            let properties_bytes = || page.items().map(|record| record.properties_bytes);
+            if properties_bytes().any(|bytes| bytes > 0) {
+                self.frame(&Frame::PropertiesBytes(properties_bytes().collect()))?;
+            }
             self.frame(&Frame::Page {
                 number,
                 page: Cow::Borrowed(page),

@@ -20,7 +20,7 @@ use quorate_core::ids::{
 };
 use quorate_core::outcome::{Published, Rejection, Reply};
 use quorate_core::placement::{
-    Import, MoveRequest, MoveStep, PlacementChange, Selection, ShardChange, Share,
+    FenceStep, Import, MoveRequest, MoveStep, PlacementChange, Selection, ShardChange, Share,
 };
 use quorate_core::policy::{ApplyTo, Policy, PolicyId, PolicyKind, QueueType};
 use quorate_core::quota::QuotaOwner;
@@ -31,6 +31,8 @@ use quorate_core::schedule::{
 use quorate_core::sites::{SiteChange, Superseded};
 use quorate_core::vhost::VhostInfo;
 use quorate_core::{Broker, MachineVersion, RestoreError, UnsupportedVersion};
+
+use crate::log::patch;
 
 const V1: MachineVersion = MachineVersion::V1;
 const V2: MachineVersion = MachineVersion::V2;
@@ -1257,6 +1259,56 @@ fn the_declared_arguments_of_a_binding_stay_readable_and_end_with_it() {
     assert_eq!(arguments(&replay(log.into_iter().chain([again]))), None);
 }
 
+/// A timed-out consumer, a dead letter with a full target, a message with properties, and a fence.
+#[test]
+fn version_5_is_written_as_it_was() {
+    let name = |name| QueueName::new(name).unwrap();
+    let declare = |queue, settings| Command::DeclareQueue {
+        name: name(queue),
+        settings,
+    };
+    let full = patch!(ready_max: Some(0));
+    let jobs = patch!(deliveries_max: 1, lease: Millis(1_000), dead_letter_queue: Some(name("full")));
+    let fence = |step| Command::ChangePlacement(Box::new(PlacementChange::Fence(name("full"), step)));
+    let commands = [
+        declare("full", full),
+        declare("jobs", jobs),
+        crate::log::attach(),
+        Command::Consume {
+            session: crate::log::SESSION,
+            consumer: ConsumerId(1),
+            queue: name("jobs"),
+            credit: 1,
+            lease: None,
+            name: String::new(),
+            priority: 0,
+        },
+        Command::Publish(Publish::to_queue(name("jobs"), vec![NewMessage::default()])),
+        fence(FenceStep::Raise),
+        fence(FenceStep::Empty(2)),
+        fence(FenceStep::Lift(1)),
+    ];
+    let (version, requests) = (
+        MachineVersion::V5,
+        commands.map(|command| Request { id: None, command }),
+    );
+    let written = batch::encode(
+        version,
+        Timestamp(20_000),
+        &requests,
+        &[Bytes::from_static(b"\x01\0\0\0pbody")],
+    );
+    assert_eq!(kept("batch-v5.bin", &written), written);
+    let expiry = batch::encode(version, Timestamp(21_000), &[], &[]);
+    let broker = replay([
+        batch::encode(V1, Timestamp(1), &[upgrade(version)], &[]),
+        written,
+        expiry,
+    ]);
+    assert_eq!(broker.counts(&name("jobs")).unwrap().dead_letter_backlog, 1);
+    check_kept_snapshot("snapshot-v5.bin", &broker, version);
+}
+
 #[test]
 fn an_upgrade_is_in_force_from_the_next_entry_and_never_undone() {
     let entry = |to| batch::encode(V1, Timestamp(1), &[upgrade(to)], &[]);
@@ -1303,7 +1355,7 @@ fn replay(log: impl IntoIterator<Item = Bytes>) -> Broker {
     let mut broker = Broker::new();
     for (entry, index) in log.into_iter().zip(1..) {
         let batch = Batch::decode(entry).unwrap();
-        broker.apply(batch.meta(index), &batch.requests, &batch.content_lengths());
+        broker.apply_batch(index, &batch);
     }
     broker
 }

@@ -9,7 +9,7 @@ use quorate_core::access::{
 use quorate_core::command::Command;
 use quorate_core::ids::{ExchangeName, Millis, RequestId, ShardId, TokenName, UserName, VhostName};
 use quorate_core::quota::{Quota, QuotaOwner};
-use quorate_core::vhost::VhostInfo;
+use quorate_core::vhost::{DEFAULT_QUEUE_TYPE, VhostInfo};
 use quorate_core::{MachineVersion, Partial};
 
 use super::{Answered, Broker};
@@ -92,12 +92,13 @@ impl Broker {
             .await
     }
 
-    /// The properties of a vhost, as this node knows them.
+    /// The properties of a vhost, as this node knows them. Its default queue type may be the global one.
     #[must_use]
     pub fn vhost_info(&self, vhost: &VhostName) -> VhostInfo {
-        self.consensus()
-            .with_state(|state| state.vhost_info(vhost.as_str()).cloned())
-            .unwrap_or_default()
+        self.consensus().with_state(|state| VhostInfo {
+            default_queue_type: state.default_queue_type(vhost.as_str()),
+            ..state.vhost_info(vhost.as_str()).cloned().unwrap_or_default()
+        })
     }
 
     /// Sets or removes a global parameter.
@@ -107,6 +108,13 @@ impl Broker {
         name: String,
         json: Option<String>,
     ) -> Answered<()> {
+        // An earlier version would store it, and ignore it.
+        if name == DEFAULT_QUEUE_TYPE && json.is_some() && self.shard().machine_version() < MachineVersion::V5
+        {
+            return Err(BrokerError::UpgradePending(format!(
+                "{name} needs machine version 5"
+            )));
+        }
         self.change_access(id, AccessChange::SetParameter { name, json })
             .await
     }

@@ -19,7 +19,7 @@ use super::{Answered, Broker, Position, Route, unexpected};
 use crate::access::{Caller, Rights};
 use crate::error::BrokerError;
 use crate::pipeline::{Pending, Sender};
-use crate::placed::{Link, PATIENCE};
+use crate::placed::{DeleteIfEmpty, Link, PATIENCE};
 use crate::shard::batcher::{Committed, Proposal, Sequence};
 use crate::shard::forward::{Decided, Submission, transfer};
 use crate::shard::work;
@@ -74,6 +74,10 @@ impl Broker {
     ) -> BoxFuture<'_, Answered<(u64, Option<Partial>)>> {
         Box::pin(async move {
             self.prepare(&command).await?;
+            let if_empty = DeleteIfEmpty::of(&command).filter(|_| self.has_placements());
+            if if_empty.is_some() {
+                self.catch_up_if_possible().await;
+            }
             let delete = || async {
                 // A move changes which groups count the messages, and could end between the count and the delete.
                 if let Err(moving) = self.look_at_root(|state| state.check_command_not_moving(&command)) {
@@ -82,7 +86,12 @@ impl Broker {
                     return Err(moving.into());
                 }
                 let (placed, partial) = self.count_placed(&command).await?;
-                match self.propose_once(id, command.clone(), Vec::new()).await? {
+                let propose = async { self.propose_once(id, command.clone(), Vec::new()).await };
+                let answer = match &if_empty {
+                    Some(asked) => Box::pin(self.when_empty(asked, propose)).await?,
+                    None => propose.await?,
+                };
+                match answer {
                     (position, Reply::Deleted { count }) => Ok((position, (count + placed, partial))),
                     (_, other) => Err(unexpected(&other)),
                 }

@@ -9,6 +9,7 @@
 //! | --- | --- | --- |
 //! | `link` | origin | the leader and the pipeline of one shard |
 //! | `queues`, `messages` | origin | merges the partitions' counts; browses and redrives the messages of any queue |
+//! | `empty` | origin | shows that a queue is empty, for a delete with `if_empty` |
 //! | `ids` | both | makes message ids and positions unique across shards |
 //! | `queries`, `wire` | both | the reads that a replica serves, and their encoding |
 //! | `reports` | both | tells every node the leaders and the health of all shards |
@@ -27,6 +28,7 @@
 mod backup;
 mod controller;
 mod dirs;
+mod empty;
 mod ids;
 mod leader;
 mod lifetimes;
@@ -58,6 +60,7 @@ use quorate_raft::Failure;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+pub(crate) use self::empty::DeleteIfEmpty;
 pub(crate) use self::ids::Partition;
 pub(crate) use self::link::{Link, PATIENCE};
 pub use self::moves::{MoveMember, MoveOptions, MoveStatus, MoveView, PAUSE_MAX_DEFAULT, RunningMove};

@@ -318,9 +318,7 @@ fn changes(
         ));
     }
     if plan.to.is_some() && queues.iter().any(|queue| queue.settings.placement.is_none()) {
-        changes.push(
-            "A delete with if_empty is refused, and so is a transaction that acks a message and sends a direct reply.".to_owned(),
-        );
+        changes.push("A transaction that acks a message and sends a direct reply is refused.".to_owned());
     }
     if partitions > 1 && !queues.is_empty() {
         changes.push(format!(

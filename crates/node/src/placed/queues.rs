@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
 
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::{BoxFuture, join_all, try_join_all};
 use quorate_core::browse::{ExchangeView, Obstacle};
 use quorate_core::command::{Command, Subject};
 use quorate_core::ids::{ExchangeName, Millis, NodeId, QueueId, QueueName, SessionId, ShardId, Timestamp};
@@ -222,6 +222,23 @@ impl Broker {
             }
         }
         by_shard
+    }
+
+    /// The messages in the partitions of a queue, from a new read of each. Fails if one does not answer, or lacks the queue.
+    pub(super) async fn current_counts(&self, queue: &QueueView) -> Result<QueueCounts, BrokerError> {
+        let read = |shard| async move {
+            let summary = self
+                .query_summary(shard, Scope::Queues(vec![queue.name.clone()]))
+                .await?;
+            let part = summary.queues.get(&queue.id);
+            part.map(|it| it.counts)
+                .ok_or(BrokerError::ShardUnavailable(shard))
+        };
+        let mut counts = QueueCounts::default();
+        for part in try_join_all(self.shards_of_queue(&queue.name).into_iter().map(read)).await? {
+            counts.add(&part);
+        }
+        Ok(counts)
     }
 
     /// Those of these placed queues that every partition has, and reports as empty.

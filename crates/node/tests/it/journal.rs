@@ -307,7 +307,7 @@ async fn a_node_that_got_a_snapshot_knows_what_it_missed() {
     );
     let here = trace(&back, missed).await;
     assert!(here.events.is_empty(), "{:?}", here.events);
-    let contains = |gap: &RangeInclusive<u64>| gap.contains(&missed.index);
+    let contains = |gap: &RangeInclusive<u64>| gap.contains(&{ missed.index });
     assert!(here.gaps.iter().any(contains), "{:?}", here.gaps);
     assert!(
         here.gaps.iter().all(|gap| *gap.end() < late.index),

@@ -73,9 +73,8 @@ ALLOWED = (
     ),
     Row(
         "Length limits",
-        "`x-max-length-bytes` counts properties too. Requeued messages go to waiting consumers before a "
-        "limit drops any.",
-        [matchers.bytes_of_properties, matchers.requeued_over_the_limit],
+        "Requeued messages go to waiting consumers before a limit drops any.",
+        [matchers.requeued_over_the_limit],
     ),
     Row(
         "`x-delivery-limit`",
@@ -88,7 +87,7 @@ ALLOWED = (
     Row(
         "`x-consumer-timeout`",
         "There is no default. When it passes, the message is delivered again, the channel stays open, and a "
-        "late ack is ignored.",
+        "late ack is ignored. The consumer gets nothing more until it settles a delivery.",
     ),
     Row(
         "Dead letters",

@@ -221,7 +221,7 @@ class _Generator:
             headers[name] = self._random.choice(values.ODD_HEADERS[name])
         if headers:
             properties["headers"] = headers
-        # Three padded bodies exceed the usual `x-max-length-bytes`, with or without their properties.
+        # Three padded bodies exceed the usual `x-max-length-bytes`.
         padding = "b" * 40_000 if self._favourites["x-max-length-bytes"] else ""
         body = self._pick(Choice([f"m{len(self._steps)}{padding}"], ["", values.BINARY, "b" * 200_000]))
         flags = self._flags(mandatory=0.3, immediate=self._oddness / 20)

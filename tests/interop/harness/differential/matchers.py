@@ -164,14 +164,6 @@ def expired_in_other_order(case: Difference) -> bool:
     return is_expired and has_cause and _only_deliveries_differ(case)
 
 
-def bytes_of_properties(case: Difference) -> bool:
-    """Only where properties are a large part of the limit."""
-    has_large_headers = any(len(repr(step.properties)) > 10_000 for step in case.steps("basic.publish"))
-    limits = _numbers(case, "x-max-length-bytes")
-    is_near = any(isinstance(limit, int) and (limit <= 1000 or has_large_headers) for limit in limits)
-    return is_near and _only_messages_differ(case)
-
-
 def requeued_over_the_limit(case: Difference) -> bool:
     def redelivered(facts: Facts) -> int:
         return sum(value is True for path, value in facts.items() if path[4:] == ("redelivered",))

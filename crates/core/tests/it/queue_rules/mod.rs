@@ -11,6 +11,7 @@ mod random;
 mod rate_limits;
 mod schedules;
 mod takeover;
+mod version_5;
 mod wall_time;
 
 use quorate_core::MachineVersion;
