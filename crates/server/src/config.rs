@@ -139,6 +139,8 @@ pub(crate) struct Config {
     pub(crate) reset_admin: Option<(UserName, Secret<String>)>,
     pub(crate) first_user: Option<FirstUser>,
     pub(crate) requires_login: bool,
+    /// RabbitMQ's configuration makes `quorum` the default queue type.
+    pub(crate) is_quorum_default: bool,
     pub(crate) definitions: Definitions,
     pub(crate) pid_file: Option<PathBuf>,
     pub(crate) threads: NonZeroU8,
@@ -388,6 +390,7 @@ impl Config {
             reset_admin: None,
             first_user,
             requires_login,
+            is_quorum_default: translated.is_quorum_default,
             definitions,
             pid_file: translated.pid_file,
             threads: known(settings.threads, "threads")?,

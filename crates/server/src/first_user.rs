@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_node::access::check_user_name;
-use quorate_node::types::{GUEST, Permissions, Role, Secret, UserName, VhostName};
+use quorate_node::types::{DEFAULT_QUEUE_TYPE, GUEST, Permissions, Role, Secret, UserName, VhostName};
 use quorate_node::{Broker, BrokerError, Reason};
 
 use crate::config::Config;
@@ -26,6 +26,8 @@ const ADMIN_PASSWORD: &str = "QUORATE_INITIAL_ADMIN_PASSWORD";
 const MARKER_FILE: &str = "DEFAULTS_APPLIED";
 /// Keeps logins required when the password that was the reason is no longer configured.
 const LOGIN_MARKER_FILE: &str = "LOGIN_REQUIRED";
+/// `default_queue_type` was `quorum` at the last start, so a start without that removes the global parameter.
+const QUORUM_MARKER_FILE: &str = "QUORUM_DEFAULT";
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
 /// What a first start creates.
@@ -59,6 +61,9 @@ pub(crate) async fn set_up(config: &Config, broker: &Broker) -> Result<(), Fatal
     }
     let is_rabbitmq = matches!(config.first_user, Some(FirstUser::Rabbitmq(_)));
     let operator = broker.for_operator();
+    if is_rabbitmq {
+        set_default_queue_type(config, &operator).await?;
+    }
     config
         .definitions
         .import(&operator, data, is_rabbitmq && is_first)
@@ -81,6 +86,23 @@ pub(crate) async fn set_up(config: &Config, broker: &Broker) -> Result<(), Fatal
             );
         }
         output::print(STARTED);
+    }
+    Ok(())
+}
+
+/// Makes the global parameter follow RabbitMQ's configuration. A node that has never had that key waits for no leader.
+async fn set_default_queue_type(config: &Config, operator: &Broker) -> Result<(), Fatal> {
+    let marker = config.data().join(QUORUM_MARKER_FILE);
+    if !config.is_quorum_default && !marker.exists() {
+        return Ok(());
+    }
+    store_marker(marker.clone(), String::new()).await?;
+    let json = config.is_quorum_default.then(|| "\"quorum\"".to_owned());
+    let set = retry(|| operator.set_parameter(None, DEFAULT_QUEUE_TYPE.to_owned(), json.clone()));
+    set.await.map_err(|error| invalid(DEFAULT_QUEUE_TYPE, error))?;
+    if !config.is_quorum_default {
+        // If it stays, the next start repeats this.
+        drop(tokio::fs::remove_file(marker).await);
     }
     Ok(())
 }

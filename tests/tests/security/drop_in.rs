@@ -345,3 +345,29 @@ async fn a_cluster_with_logins_imports_its_definitions_again_only_when_they_chan
     root.describe_queue("parcels").await?;
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_default_queue_type_follows_the_configuration_and_a_printed_hash_logs_in() -> Result<()> {
+    let mut node = DropIn::new()?;
+    let hash = node.tool(0, "rabbitmqctl -q hash_password s3cret")?;
+    for (conf, queue, expected) in [
+        ("default_queue_type = quorum", "a", "quorum"),
+        ("", "b", "classic"),
+    ] {
+        assert!(node.start(conf).await?, "{}", node.log()?);
+        let connection = node.amqp("guest:guest").await?;
+        crate::amqp::declare(&connection.create_channel().await?, queue, Default::default()).await?;
+        let listed = node.tool(0, "rabbitmqctl list_queues -s name type")?;
+        assert!(listed.contains(&format!("{queue}\t{expected}")), "{listed}");
+    }
+    node.tool(
+        0,
+        &format!(
+            "rabbitmqctl add_user shop --pre-hashed-password -- {}",
+            hash.trim()
+        ),
+    )?;
+    node.amqp("shop:s3cret").await?;
+    assert!(node.amqp("shop:other").await.is_err());
+    Ok(())
+}

@@ -62,9 +62,11 @@ impl Call {
         self.head.method == Method::DELETE
     }
 
-    /// Whether a query parameter is `true`.
+    /// Whether a query parameter is `true`, in any case.
     pub(super) fn asks(&self, name: &str) -> bool {
-        self.query.get(name).is_some_and(|value| value == "true")
+        self.query
+            .get(name)
+            .is_some_and(|value| value.eq_ignore_ascii_case("true"))
     }
 
     /// Whether the route has this path parameter.

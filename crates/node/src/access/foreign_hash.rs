@@ -43,6 +43,15 @@ pub fn exported_password_hash(Secret(stored): &Secret<String>) -> (&'static str,
     }
 }
 
+/// A new RabbitMQ hash of a password. None if the `hashing_algorithm` is unknown.
+#[must_use]
+pub fn rabbitmq_password_hash(algorithm: &str, password: &[u8]) -> Option<String> {
+    let (_, algorithm) = RABBITMQ.iter().find(|(known, _)| *known == algorithm)?;
+    let salt: [u8; SALT_BYTES] = rand::random();
+    let digest = digest::digest(algorithm, &[&salt, password].concat());
+    Some(STANDARD.encode([&salt, digest.as_ref()].concat()))
+}
+
 /// Whether `stored` is a RabbitMQ hash of this password.
 pub(super) fn matches(stored: &str, password: &[u8]) -> bool {
     parse(stored).is_some_and(|(_, algorithm, hash)| {

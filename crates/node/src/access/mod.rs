@@ -40,7 +40,7 @@ mod topics;
 use quorate_core::access::Permissions;
 use quorate_core::ids::UserName;
 
-pub use self::foreign_hash::{exported_password_hash, imported_password_hash};
+pub use self::foreign_hash::{exported_password_hash, imported_password_hash, rabbitmq_password_hash};
 pub use self::login::Credentials;
 pub(crate) use self::login::{Login, new_api_token};
 pub use self::logins::{LoggedIn, Logins};

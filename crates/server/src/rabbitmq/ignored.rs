@@ -16,6 +16,7 @@ pub(super) const BUILT_IN_PLUGINS: [&str; 7] = [
     "rabbitmq_web_dispatch",
 ];
 
+const MEMBERS: &str = "cluster_formation.classic_config.nodes";
 const NO_CLUSTER: &str =
     "this is a single node, whose messages would not be replicated; see docs/install.md for a cluster";
 const OTHER_VOLUME: &str =
@@ -30,6 +31,27 @@ impl Translation<'_> {
         {
             let problem = format!("{key}: logins with a password cannot be turned off");
             self.unsafe_to_ignore.push(problem);
+        }
+    }
+
+    /// A list of cluster members that names only this node asks for a single node.
+    pub(super) fn check_members(&mut self, variables: &mut Variables) {
+        let hostname = variables.take_any("HOSTNAME");
+        let hostname = hostname.or_else(|| std::fs::read_to_string("/proc/sys/kernel/hostname").ok());
+        let hostname = hostname.unwrap_or_default();
+        let name = variables.get("NODENAME").unwrap_or("rabbit");
+        let (name, host) = name.split_once('@').unwrap_or((name, hostname.trim()));
+        let short = |host: &str| host.split('.').next().unwrap_or_default().to_ascii_lowercase();
+        let is_own = |key: &Key| match key.value.split_once('@') {
+            Some((its_name, its_host)) => {
+                let is_short_form =
+                    !(its_host.contains('.') && host.contains('.')) && short(its_host) == short(host);
+                its_name == name && (its_host == host || its_host == "localhost" || is_short_form)
+            }
+            None => matches!(key.value.as_str(), "disc" | "disk"),
+        };
+        if self.keys.iter().filter(|key| key.is_under(MEMBERS)).all(is_own) {
+            self.keys.take_all(MEMBERS);
         }
     }
 
@@ -68,16 +90,19 @@ fn is_as_here(key: &Key) -> bool {
     // In a pair of Erlang terms, the backend that authenticates has become a part of the name.
     (key.is_under("auth_backends") && is_internal && !key.name.contains("rabbit_"))
         || (key.is_under("auth_mechanisms") && key.value.ends_with("PLAIN"))
-        || (key.name == "log.console" && key.value == "true")
-        || (key.name == "log.file" && key.value == "false")
+        || (key.name == "log.console" && key.as_bool() == Some(true))
+        || (key.name == "log.file" && key.as_bool() == Some(false))
 }
 
 /// Why ignoring a key would open access or lose data.
 fn danger_of_key(key: &Key) -> Option<&'static str> {
-    let (name, is_on) = (key.name.as_str(), !matches!(key.value.as_str(), "false" | "none"));
+    let (name, is_on) = (
+        key.name.as_str(),
+        key.as_bool() != Some(false) && key.value != "none",
+    );
     let danger = match name {
         _ if key.is_under("auth_backends") => "only the users and permissions of this node are checked",
-        _ if key.is_under("cluster_formation.classic_config.nodes") && is_on => NO_CLUSTER,
+        _ if key.is_under(MEMBERS) && is_on => NO_CLUSTER,
         "cluster_formation.peer_discovery_backend" if !key.value.ends_with("classic_config") => NO_CLUSTER,
         "definitions.import_backend" | "definitions.https.url" => {
             "definitions are read from local files only"

@@ -42,6 +42,11 @@ impl Key {
         format!("{self}: {:?} is not {expected}", self.value)
     }
 
+    /// Its value as a boolean, in any case.
+    pub(super) fn as_bool(&self) -> Option<bool> {
+        self.value.to_ascii_lowercase().parse().ok()
+    }
+
     /// Whether it is this key, or one below it.
     pub(super) fn is_under(&self, prefix: &str) -> bool {
         let rest = self.name.strip_prefix(prefix);
@@ -171,7 +176,8 @@ impl Keys {
     }
 
     pub(super) fn take_bool(&mut self, name: &str) -> Result<Option<bool>, String> {
-        self.take(name).map(|key| key.parse("true or false")).transpose()
+        let value = |key: Key| key.as_bool().ok_or_else(|| key.invalid("true or false"));
+        self.take(name).map(value).transpose()
     }
 
     /// Removes a key and those below it.

@@ -50,6 +50,8 @@ pub(crate) struct Translated {
     pub(crate) restricts_access: bool,
     /// Definitions are imported even if they have not changed.
     pub(crate) always_imports: bool,
+    /// `default_queue_type` is `quorum`.
+    pub(crate) is_quorum_default: bool,
     pub(crate) pid_file: Option<PathBuf>,
     pub(crate) warnings: Vec<String>,
 }
@@ -90,6 +92,8 @@ pub(crate) fn translate(
         unsafe_to_ignore: Vec::new(),
     };
     translation.check_mechanisms();
+    translation.check_members(&mut variables);
+    translation.default_queue_type()?;
     translation.listeners()?;
     translation.resources()?;
     translation.users(&data, config_dir)?;
@@ -110,6 +114,20 @@ pub(crate) fn translate(
 }
 
 impl Translation<'_> {
+    fn default_queue_type(&mut self) -> Result<(), String> {
+        let Some(key) = self.keys.take("default_queue_type") else {
+            return Ok(());
+        };
+        // Erlang's format also has the names of modules.
+        match key.value.trim_start_matches("rabbit_").trim_end_matches("_queue") {
+            "classic" | "undefined" => {}
+            "quorum" => self.result.is_quorum_default = true,
+            "stream" => self.unsafe_to_ignore.push(format!("{key}: there are no streams")),
+            _ => return Err(key.invalid("classic or quorum")),
+        }
+        Ok(())
+    }
+
     /// Whether `source` may change a setting. If a flag has set it, that is named.
     fn may_set(&mut self, setting: &str, source: &dyn std::fmt::Display) -> bool {
         let is_flag = (self.is_flag)(&setting.replace('-', "_"));

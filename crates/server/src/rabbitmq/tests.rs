@@ -379,3 +379,52 @@ fn what_is_unsafe_to_ignore_refuses_only_the_first_start() {
     }
     conf("loopback_users.guest = true\ndefault_user = shop").unwrap();
 }
+
+#[test]
+fn a_cluster_list_may_name_only_the_node_itself() {
+    let starts = |text: &str, variables: &[(&str, &str)]| {
+        let setup = Setup::new(&[("rabbitmq.conf", text)]);
+        setup.translate(variables, &[]).is_ok()
+    };
+    let (own, on_mq) = (
+        "cluster_formation.classic_config.nodes.1 = rabbit@mq",
+        [("HOSTNAME", "mq")],
+    );
+    assert!(starts(own, &on_mq));
+    assert!(starts(own, &[("HOSTNAME", "mq.example.com")]));
+    assert!(starts(own, &[("RABBITMQ_NODENAME", "rabbit@mq")]));
+    assert!(starts(
+        "[{rabbit, [{cluster_nodes, {['rabbit@mq'], disc}}]}].",
+        &on_mq
+    ));
+    assert!(!starts(own, &[("HOSTNAME", "other")]));
+    assert!(!starts(own, &[("RABBITMQ_NODENAME", "hare@mq")]));
+    let two = format!("{own}\ncluster_formation.classic_config.nodes.2 = rabbit@other");
+    assert!(!starts(&two, &on_mq));
+}
+
+#[test]
+fn booleans_are_read_in_any_case() {
+    assert!(
+        !conf("definitions.skip_if_unchanged = True")
+            .unwrap()
+            .1
+            .always_imports
+    );
+    assert!(conf("loopback_users.guest = TRUE").is_err());
+    let (_, translated) = conf("management.disable_basic_auth = False\nlog.console = True").unwrap();
+    assert_eq!(translated.warnings.len(), 1, "{:?}", translated.warnings);
+}
+
+#[test]
+fn the_default_queue_type_is_honoured_or_refused() {
+    let is_quorum = |text| conf(text).map(|(_, translated)| translated.is_quorum_default);
+    assert_eq!(is_quorum("default_queue_type = quorum"), Ok(true));
+    assert_eq!(is_quorum("default_queue_type = classic"), Ok(false));
+    assert_eq!(
+        is_quorum("[{rabbit, [{default_queue_type, rabbit_quorum_queue}]}]."),
+        Ok(true)
+    );
+    assert!(is_quorum("default_queue_type = stream").is_err());
+    assert!(is_quorum("default_queue_type = fast").is_err());
+}

@@ -25,7 +25,7 @@ impl Translation<'_> {
         };
         for key in self.keys.take_all("loopback_users") {
             let name = key.name.trim_start_matches("loopback_users.");
-            if key.value == "true" && (name != GUEST || has_login(name)) {
+            if key.as_bool() == Some(true) && (name != GUEST || has_login(name)) {
                 let problem =
                     "the user could log in from any address; bind the listeners to 127.0.0.1 instead";
                 self.unsafe_to_ignore.push(format!("{key}: {problem}"));
@@ -95,7 +95,7 @@ impl Translation<'_> {
         let mut tags = vec!["administrator".to_owned()];
         let given = self.keys.take_all("default_user_tags");
         if !given.is_empty() {
-            let enabled = given.iter().filter(|key| key.value == "true");
+            let enabled = given.iter().filter(|key| key.as_bool() == Some(true));
             tags = enabled
                 .filter_map(|key| Some(key.name.split_once('.')?.1.to_owned()))
                 .collect();

@@ -73,6 +73,11 @@ impl Variables {
         self.take_any(&format!("{PREFIX}{name}"))
     }
 
+    /// Does not count as a use.
+    pub(super) fn get(&self, name: &str) -> Option<&str> {
+        self.values.get(&format!("{PREFIX}{name}")).map(String::as_str)
+    }
+
     /// A variable with any name.
     pub(super) fn take_any(&mut self, name: &str) -> Option<String> {
         self.used.insert(name.to_owned());

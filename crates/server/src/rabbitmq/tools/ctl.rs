@@ -6,6 +6,7 @@ use anstream::{eprintln, println};
 use clap::Parser;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use quorate_node::access::rabbitmq_password_hash;
 use serde_json::Value;
 
 use super::control::{Api, Fields, write_private};
@@ -108,6 +109,7 @@ pub(super) fn run(line: &[String]) -> Result {
             let definitions = read_definitions(arguments.words.first().map_or("-", String::as_str))?;
             api()?.send("POST", "definitions", &definitions).map(drop)
         }
+        ("hash_password", _) => hash_password(&arguments),
         ("export_definitions", [path]) => export(&api()?, path),
         (command, _) if command.starts_with("list_") => lists::run(&arguments, fields, api),
         _ => {
@@ -159,6 +161,22 @@ impl Arguments {
         }
         Err(usage.map_or_else(|| unsupported(&self.command), Failure::Usage))
     }
+}
+
+/// Needs no node. The hash is the last line. Unlike RabbitMQ's, the first line does not repeat the password.
+fn hash_password(arguments: &Arguments) -> Result {
+    let password = match &arguments.words[..] {
+        [] => std::io::stdin().lines().next().and_then(std::io::Result::ok),
+        [password] => Some(password.clone()),
+        _ => None,
+    };
+    let password = password.ok_or_else(|| Failure::Usage("usage: hash_password PASSWORD".to_owned()))?;
+    if !arguments.quiet && !arguments.silent {
+        println!("Will hash provided password");
+    }
+    let hash = rabbitmq_password_hash("rabbit_password_hashing_sha256", password.as_bytes());
+    println!("{}", hash.expect("the algorithm is known"));
+    Ok(())
 }
 
 /// The value of a field that is given as text.
