@@ -152,7 +152,6 @@ ALLOWED = (
 # By their numbers in the list of docs/guarantees.md. Without a placement, no error has these texts.
 PLACED = (
     Row("Placed queues, 2", "", [matchers.refused_with("cannot span partitions or placements")]),
-    Row("Placed queues, 3", "", [matchers.refused_with("cannot be checked for messages and deleted")]),
     Row("Placed queues, 11", "", [matchers.refused_with("partitions, and cannot have a single active")]),
 )
 
