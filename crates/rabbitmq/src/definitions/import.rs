@@ -30,7 +30,7 @@ const IDENTITY_PARAMETERS: [&str; 4] = [
 pub struct Report {
     /// For each kind of definition, in the order of the import.
     pub counts: Vec<Counts>,
-    /// One line for each definition that was skipped, and for each part that has no effect.
+    /// One line for each definition that was skipped, for each part that has no effect, and for each difference from RabbitMQ.
     pub notes: Vec<String>,
 }
 
@@ -224,6 +224,7 @@ async fn run(
         .notes
         .extend(unknown.map(|(key, _)| format!("the list {key} is ignored")));
     super::truncate(&mut report.notes);
+    report.notes.extend(super::differences::notes(&file));
     Ok(report)
 }
 

@@ -11,9 +11,11 @@
 //! | `topology` | what the cluster has |
 //! | `plan`, `plan_access` | compares one definition with the topology, and returns the change that it needs |
 //! | `import` | applies the changes and writes the report |
+//! | `differences` | the notes on what imported queues do otherwise than in RabbitMQ |
 //! | `export` | writes the topology as a file |
 //! | `offline` | plans an import and exports the result, without a cluster |
 
+mod differences;
 mod export;
 mod format;
 mod import;
