@@ -221,7 +221,7 @@ settings! {
         /// Set while it is being moved.
         107 seal: crate::placement::Seal,
         /// Set while it takes no messages, because a delete checks that it is empty.
-        108 fence: crate::placement::Fence,
+        108 delete_check: crate::placement::DeleteCheck,
     }
 }
 

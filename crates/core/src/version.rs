@@ -123,7 +123,7 @@ impl Command {
         };
         // No wildcard: a new command must name its version.
         match self {
-            Self::ChangePlacement(change) if matches!(**change, PlacementChange::Fence(..)) => {
+            Self::ChangePlacement(change) if matches!(**change, PlacementChange::DeleteCheck(..)) => {
                 MachineVersion::V5
             }
             Self::SetWallOffset(_)

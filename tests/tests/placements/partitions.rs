@@ -473,7 +473,7 @@ async fn a_delete_if_empty_and_a_publish_that_race_never_both_succeed() -> Resul
         };
         match tokio::join!(client.delete_queue(&queue).if_empty().send(), publish) {
             (Ok(_), published) => ensure!(published.is_err(), "round {round}"),
-            // The fence is gone with the refusal.
+            // The delete check has ended with the refusal.
             (Err(_), _) => drop(client.publish(&queue, Message::new("later")).await?),
         }
     }

@@ -8,7 +8,7 @@ use std::fmt;
 use quorate_mutants::mutant;
 use serde::{Deserialize, Serialize};
 
-use super::{FenceStep, MoveStep, Placement, REPLICAS_DEFAULT, ROOT, Replica, ShardRecord};
+use super::{DeleteCheckStep, MoveStep, Placement, REPLICAS_DEFAULT, ROOT, Replica, ShardRecord};
 use crate::broker::Broker;
 use crate::command::Destination;
 use crate::ids::{NodeId, PlacementName, QueueName, ShardId, VhostName};
@@ -77,7 +77,7 @@ pub enum PlacementChange {
         replicas: u8,
     },
     /// A step of a delete with `if_empty`. From machine version 5 on.
-    Fence(QueueName, FenceStep),
+    DeleteCheck(QueueName, DeleteCheckStep),
 }
 
 impl Broker {
@@ -159,7 +159,9 @@ impl Broker {
             PlacementChange::Rebalance(is_rebalancing) => self.placements.is_rebalancing = *is_rebalancing,
             PlacementChange::SetUnavailable(shards) => self.set_unavailable(shards),
             PlacementChange::Move(step) => self.take_step(step)?,
-            PlacementChange::Fence(queue, step) => return self.change_fence(queue, *step).map(|()| reply),
+            PlacementChange::DeleteCheck(queue, step) => {
+                return self.change_delete_check(queue, *step).map(|()| reply);
+            }
         }
         self.assign_standbys();
         self.placements.changed_at = index;
@@ -403,7 +405,7 @@ impl fmt::Display for PlacementChange {
             Self::SetUnavailable(shards) => write!(f, "record {} shards as unavailable", shards.len()),
             Self::Restart(shard, node) => write!(f, "start the new shard {shard} on node {}", node.0),
             Self::Move(step) => step.fmt(f),
-            Self::Fence(queue, step) => write!(f, "{step} queue {queue}"),
+            Self::DeleteCheck(queue, step) => write!(f, "{step} queue {queue}"),
             Self::Settle(shard, _) => write!(f, "settle shard {shard}"),
             Self::Recover { shard, node, since } => {
                 let how = if since.is_some() {

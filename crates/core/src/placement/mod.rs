@@ -10,14 +10,14 @@
 //! | `rules` | which placement a declare gets, and what cannot cross placements or partitions |
 //! | `links` | what must stay in one placement |
 //! | `define` | derives a shard's definitions from the root's, and applies them |
-//! | `fence` | lets the root delete a placed queue only if it is empty |
+//! | `delete_check` | lets the root delete a placed queue only if it is empty |
 //! | `plan`, `moves` | what a move to another placement includes, and its steps in the root |
 //! | `seal`, `transfer` | holds the queues of a move still, and copies their state |
 
 mod change;
 mod define;
+mod delete_check;
 mod divide;
-mod fence;
 mod links;
 mod moves;
 mod plan;
@@ -35,8 +35,8 @@ use xxhash_rust::xxh3::xxh3_64;
 pub use self::change::PlacementChange;
 pub(crate) use self::define::ShardRole;
 pub use self::define::{Define, Definitions};
+pub use self::delete_check::{DeleteCheck, DeleteCheckStep};
 pub use self::divide::{Division, Excess};
-pub use self::fence::{Fence, FenceStep};
 pub use self::moves::{
     Arrival, CopiedLease, EndedMove, Move, MoveRequest, MoveStep, MovedLease, Moves, PlacedBy,
 };

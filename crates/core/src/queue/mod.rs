@@ -212,7 +212,7 @@ impl Queue {
             bytes_max,
             ..
         } = *self.head.settings;
-        if self.head.settings.fence.is_some() {
+        if self.head.settings.delete_check.is_some() {
             return Some("it is being deleted".to_owned());
         }
         let elsewhere = self.head.settings.use_of_other_partitions();

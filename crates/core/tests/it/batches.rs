@@ -20,7 +20,7 @@ use quorate_core::ids::{
 };
 use quorate_core::outcome::{Published, Rejection, Reply};
 use quorate_core::placement::{
-    FenceStep, Import, MoveRequest, MoveStep, PlacementChange, Selection, ShardChange, Share,
+    DeleteCheckStep, Import, MoveRequest, MoveStep, PlacementChange, Selection, ShardChange, Share,
 };
 use quorate_core::policy::{ApplyTo, Policy, PolicyId, PolicyKind, QueueType};
 use quorate_core::quota::QuotaOwner;
@@ -1259,7 +1259,7 @@ fn the_declared_arguments_of_a_binding_stay_readable_and_end_with_it() {
     assert_eq!(arguments(&replay(log.into_iter().chain([again]))), None);
 }
 
-/// A timed-out consumer, a dead letter with a full target, a message with properties, and a fence.
+/// A timed-out consumer, a dead letter with a full target, a message with properties, and a delete check.
 #[test]
 fn version_5_is_written_as_it_was() {
     let name = |name| QueueName::new(name).unwrap();
@@ -1269,7 +1269,7 @@ fn version_5_is_written_as_it_was() {
     };
     let full = patch!(ready_max: Some(0));
     let jobs = patch!(deliveries_max: 1, lease: Millis(1_000), dead_letter_queue: Some(name("full")));
-    let fence = |step| Command::ChangePlacement(Box::new(PlacementChange::Fence(name("full"), step)));
+    let check = |step| Command::ChangePlacement(Box::new(PlacementChange::DeleteCheck(name("full"), step)));
     let commands = [
         declare("full", full),
         declare("jobs", jobs),
@@ -1284,9 +1284,9 @@ fn version_5_is_written_as_it_was() {
             priority: 0,
         },
         Command::Publish(Publish::to_queue(name("jobs"), vec![NewMessage::default()])),
-        fence(FenceStep::Raise),
-        fence(FenceStep::Empty(2)),
-        fence(FenceStep::Lift(1)),
+        check(DeleteCheckStep::Begin),
+        check(DeleteCheckStep::Empty(2)),
+        check(DeleteCheckStep::End(1)),
     ];
     let (version, requests) = (
         MachineVersion::V5,

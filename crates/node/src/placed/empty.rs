@@ -1,4 +1,4 @@
-//! Shows under a [fence](quorate_core::placement::Fence) that a placed queue is empty, so that a delete with `if_empty` loses no message.
+//! Shows by a [delete check](quorate_core::placement::DeleteCheck) that a placed queue is empty, so that a delete with `if_empty` loses no message.
 
 use std::time::Duration;
 
@@ -7,15 +7,15 @@ use quorate_core::MachineVersion;
 use quorate_core::command::{Command, Destination};
 use quorate_core::ids::{Millis, QueueName};
 use quorate_core::outcome::Rejection;
-use quorate_core::placement::{FenceStep, PlacementChange};
+use quorate_core::placement::{DeleteCheckStep, PlacementChange};
 
 use super::link::PATIENCE;
 use super::queues::stored;
 use crate::broker::Broker;
 use crate::error::BrokerError;
 
-/// An older fence was left behind, by a node that failed or a caller that went away.
-const FENCE_AGE_MAX: Millis = Millis(10_000);
+/// An older check was abandoned, by a node that failed or a caller that went away.
+const CHECK_AGE_MAX: Millis = Millis(10_000);
 const STEP_WITHIN: Duration = Duration::from_secs(5);
 
 /// A delete with `if_empty`.
@@ -59,37 +59,43 @@ impl Broker {
         if !is_placed || self.root().machine_version() < MachineVersion::V5 {
             return delete.await;
         }
-        // A queue that is in use gets no fence, which would refuse its publishers.
+        // A queue that is in use gets no check, which would refuse its publishers.
         self.check_deletable(asked).await?;
-        self.step_own_fence(name, FenceStep::Raise).await?;
+        self.propose_own_check_step(name, DeleteCheckStep::Begin).await?;
         // Without one, the queue is gone or moving, and the root says so.
-        let Some(fence) = self.look_at_root(|state| state.settings(name)?.fence) else {
+        let Some(check) = self.look_at_root(|state| state.settings(name)?.delete_check) else {
             return delete.await;
         };
         let deleted = async {
-            self.wait_for_fence(name).await?;
+            self.wait_for_partitions(name).await?;
             self.check_deletable(asked).await?;
-            self.step_own_fence(name, FenceStep::Empty(fence.id)).await?;
+            self.propose_own_check_step(name, DeleteCheckStep::Empty(check.id))
+                .await?;
             delete.await
         };
         let deleted = deleted.await;
-        if deleted.is_err() && self.step_own_fence(name, FenceStep::Lift(fence.id)).await.is_ok() {
-            drop(self.wait_for_fence(name).await);
+        if deleted.is_err()
+            && self
+                .propose_own_check_step(name, DeleteCheckStep::End(check.id))
+                .await
+                .is_ok()
+        {
+            drop(self.wait_for_partitions(name).await);
         }
         deleted
     }
 
     /// On the root's leader.
-    pub(super) async fn lift_abandoned_fences(&self) {
+    pub(super) async fn end_abandoned_delete_checks(&self) {
         let now = self.cluster_time();
-        let lifts = self.look_at_root(|state| {
+        let ends = self.look_at_root(|state| {
             let abandoned = state
-                .fences()
-                .filter(|(_, it)| now.since(it.since) > FENCE_AGE_MAX);
-            Vec::from_iter(abandoned.map(|(name, it)| command(name, FenceStep::Lift(it.id))))
+                .delete_checks()
+                .filter(|(_, it)| now.since(it.since) > CHECK_AGE_MAX);
+            Vec::from_iter(abandoned.map(|(name, it)| command(name, DeleteCheckStep::End(it.id))))
         });
-        let lift = |command| self.root().propose_own_as_leader(command, PATIENCE);
-        join_all(lifts.into_iter().map(lift)).await;
+        let end = |command| self.root().propose_own_as_leader(command, PATIENCE);
+        join_all(ends.into_iter().map(end)).await;
     }
 
     /// Fails if a partition does not answer.
@@ -108,7 +114,11 @@ impl Broker {
     }
 
     /// Returns when this node has applied the step.
-    async fn step_own_fence(&self, name: &QueueName, step: FenceStep) -> Result<(), BrokerError> {
+    async fn propose_own_check_step(
+        &self,
+        name: &QueueName,
+        step: DeleteCheckStep,
+    ) -> Result<(), BrokerError> {
         let index = self.root().propose_own(command(name, step), STEP_WITHIN).await;
         (self
             .root()
@@ -118,8 +128,8 @@ impl Broker {
         Ok(())
     }
 
-    /// Waits until every partition has the queue's fence, or its absence, as this node's root has it.
-    async fn wait_for_fence(&self, name: &QueueName) -> Result<(), BrokerError> {
+    /// Waits until every partition has the queue's delete check, or its absence, as this node's root has it.
+    async fn wait_for_partitions(&self, name: &QueueName) -> Result<(), BrokerError> {
         let shards = self.shards_of_queue(name);
         let defined = self
             .wait_until_defined(&shards, &[Destination::Queue(name.clone())])
@@ -128,6 +138,6 @@ impl Broker {
     }
 }
 
-fn command(name: &QueueName, step: FenceStep) -> Command {
-    Command::ChangePlacement(Box::new(PlacementChange::Fence(name.clone(), step)))
+fn command(name: &QueueName, step: DeleteCheckStep) -> Command {
+    Command::ChangePlacement(Box::new(PlacementChange::DeleteCheck(name.clone(), step)))
 }

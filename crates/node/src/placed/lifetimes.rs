@@ -1,5 +1,5 @@
 //! The root decides when a placed queue ends, and cannot see into its shards. So its leader tells it which shards are
-//! unavailable, lifts the fences of abandoned deletes, and deletes the backlog queues whose partitions are all empty.
+//! unavailable, ends abandoned delete checks, and deletes the backlog queues whose partitions are all empty.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -30,7 +30,7 @@ pub(super) async fn run(broker: Broker) {
     let backlogs = async {
         loop {
             if is_due() {
-                broker.lift_abandoned_fences().await;
+                broker.end_abandoned_delete_checks().await;
                 broker.delete_empty_backlog_queues().await;
             }
             tokio::time::sleep(BACKLOGS_EVERY).await;

@@ -6,7 +6,7 @@ use quorate_core::command::{
 };
 use quorate_core::ids::{ConsumerId, QueueName, VhostName};
 use quorate_core::outcome::{Rejection, Reply};
-use quorate_core::placement::{FenceStep, PlacementChange};
+use quorate_core::placement::{DeleteCheckStep, PlacementChange};
 use quorate_core::policy::Policy;
 use quorate_core::version::MachineVersion;
 
@@ -255,7 +255,7 @@ fn a_definition_needs_only_the_revision_of_its_own_last_change() {
 }
 
 #[test]
-fn a_delete_if_empty_is_refused_without_a_fence() {
+fn a_delete_if_empty_is_refused_without_a_delete_check() {
     let mut root = Log::root();
     root.declare("q", placed("one", patch!()));
     let (name, if_empty, if_unused) = (queue("q"), true, false);
@@ -405,23 +405,27 @@ fn a_create_is_idempotent_and_bounded() {
 }
 
 #[test]
-fn a_delete_if_empty_needs_the_count_that_was_taken_under_the_current_fence() {
+fn a_delete_if_empty_needs_the_count_that_was_taken_during_the_current_check() {
     let mut root = Log::root();
     root.declare("q", placed("one", patch!()));
-    let step = |step| Command::ChangePlacement(Box::new(PlacementChange::Fence(queue("q"), step)));
+    let step = |step| Command::ChangePlacement(Box::new(PlacementChange::DeleteCheck(queue("q"), step)));
     let delete = Command::DeleteQueue {
         name: queue("q"),
         if_empty: true,
         if_unused: false,
     };
-    root.run(step(FenceStep::Raise));
+    root.run(step(DeleteCheckStep::Begin));
     let first = root.broker.index();
     root.assert_crosses(delete.clone());
-    for next in [FenceStep::Lift(first), FenceStep::Raise, FenceStep::Empty(first)] {
+    for next in [
+        DeleteCheckStep::End(first),
+        DeleteCheckStep::Begin,
+        DeleteCheckStep::Empty(first),
+    ] {
         root.run(step(next));
     }
     root.assert_crosses(delete.clone());
-    let (_, second) = root.broker.fences().next().unwrap();
-    root.run(step(FenceStep::Empty(second.id)));
+    let (_, second) = root.broker.delete_checks().next().unwrap();
+    root.run(step(DeleteCheckStep::Empty(second.id)));
     root.run(delete);
 }

@@ -1,8 +1,8 @@
-//! Fences, which let the root delete a placed queue only if it is empty. From machine version 5 on.
+//! Delete checks, which let the root delete a placed queue only if it is empty. From machine version 5 on.
 //!
-//! The root cannot see into its shards. So a node raises a fence, which makes every partition refuse new messages, counts the
-//! messages, and records that there are none. Only then does the root accept a delete with `if_empty`. The root's leader lifts a
-//! fence that its node has left behind.
+//! The root cannot see into its shards. So a node begins a check, during which every partition refuses new messages. It counts the
+//! messages, and records that there are none. Only then does the root accept a delete with `if_empty`. The root's leader ends a
+//! check that its node has abandoned.
 
 use std::fmt;
 
@@ -16,56 +16,60 @@ use crate::outcome::Rejection;
 
 /// Persisted with the settings of a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fence {
-    /// The index of the entry that raised it.
+pub struct DeleteCheck {
+    /// The index of the entry that began it.
     pub id: u64,
     /// The root's time at that entry.
     pub since: Timestamp,
     is_empty: bool,
 }
 
-/// Each step is idempotent, and does nothing if the fence that it names is gone. Persisted: new variants go to the end.
+/// Each step is idempotent, and does nothing if the check that it names is gone. Persisted: new variants go to the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum FenceStep {
+pub enum DeleteCheckStep {
     /// Unless the queue has one.
-    Raise,
-    /// Every partition had this fence, and after that no message.
+    Begin,
+    /// Every partition had this check, and after that no message.
     Empty(u64),
     /// The queue takes messages again.
-    Lift(u64),
+    End(u64),
 }
 
 impl Broker {
-    /// In the root: the queues that have a fence. Walks through all queues.
-    pub fn fences(&self) -> impl Iterator<Item = (&QueueName, Fence)> {
+    /// In the root: the queues that have a delete check. Walks through all queues.
+    pub fn delete_checks(&self) -> impl Iterator<Item = (&QueueName, DeleteCheck)> {
         let heads = self.queues.values().map(|queue| &queue.head);
-        heads.filter_map(|head| Some((&head.name, head.settings.fence?)))
+        heads.filter_map(|head| Some((&head.name, head.settings.delete_check?)))
     }
 
-    pub(super) fn change_fence(&mut self, name: &QueueName, step: FenceStep) -> Result<(), Rejection> {
+    pub(super) fn change_delete_check(
+        &mut self,
+        name: &QueueName,
+        step: DeleteCheckStep,
+    ) -> Result<(), Rejection> {
         let queue = self.queue_id(name)?;
         let settings = &self.held(queue).head.settings;
-        let fence = match (step, settings.fence) {
-            (FenceStep::Raise, None) => {
+        let delete_check = match (step, settings.delete_check) {
+            (DeleteCheckStep::Begin, None) => {
                 self.check_not_sealed(Node::Queue(queue))?;
-                Some(Fence {
+                Some(DeleteCheck {
                     id: self.index,
                     since: self.now,
                     is_empty: false,
                 })
             }
-            (FenceStep::Empty(id), Some(fence)) if fence.id == id => Some(Fence {
+            (DeleteCheckStep::Empty(id), Some(check)) if check.id == id => Some(DeleteCheck {
                 is_empty: true,
-                ..fence
+                ..check
             }),
-            (FenceStep::Lift(id), Some(fence)) if fence.id == id => None,
+            (DeleteCheckStep::End(id), Some(check)) if check.id == id => None,
             _ => return Ok(()),
         };
         let settings = Settings {
-            fence,
+            delete_check,
             ..Settings::clone(settings)
         };
-        if !matches!(step, FenceStep::Empty(_)) {
+        if !matches!(step, DeleteCheckStep::Empty(_)) {
             self.revise(settings.placement.as_ref(), Node::Queue(queue));
         }
         self.held_mut(queue).head.settings = settings.into();
@@ -74,8 +78,8 @@ impl Broker {
 
     /// Refuses a delete with `if_empty` of a placed queue, unless its partitions are known to be empty.
     pub(crate) fn check_known_empty(&self, queue: QueueId) -> Result<(), Rejection> {
-        match self.held(queue).head.settings.fence {
-            Some(Fence { is_empty: true, .. }) => Ok(()),
+        match self.held(queue).head.settings.delete_check {
+            Some(DeleteCheck { is_empty: true, .. }) => Ok(()),
             _ => self.check_unplaced(
                 queue,
                 "cannot be checked for messages and deleted in one step; delete the queue without that check",
@@ -84,12 +88,12 @@ impl Broker {
     }
 }
 
-impl fmt::Display for FenceStep {
+impl fmt::Display for DeleteCheckStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Raise => "refuse publishes during a delete of",
+            Self::Begin => "refuse publishes during a delete of",
             Self::Empty(_) => "record no messages in",
-            Self::Lift(_) => "accept publishes again to",
+            Self::End(_) => "accept publishes again to",
         })
     }
 }
