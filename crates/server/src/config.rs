@@ -150,7 +150,7 @@ pub(crate) struct Config {
     pub(crate) log_format: LogFormat,
     advertise_host: String,
     advertise_client: Option<String>,
-    node: quorate_node::Config,
+    pub(crate) node: quorate_node::Config,
 }
 
 impl Config {

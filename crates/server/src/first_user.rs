@@ -12,7 +12,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_node::access::check_user_name;
-use quorate_node::types::{DEFAULT_QUEUE_TYPE, GUEST, Permissions, Role, Secret, UserName, VhostName};
+use quorate_node::types::{
+    DEFAULT_QUEUE_TYPE, GUEST, MachineVersion, Permissions, Role, Secret, UserName, VhostName,
+};
 use quorate_node::{Broker, BrokerError, Reason};
 
 use crate::config::Config;
@@ -94,6 +96,13 @@ pub(crate) async fn set_up(config: &Config, broker: &Broker) -> Result<(), Fatal
 async fn set_default_queue_type(config: &Config, operator: &Broker) -> Result<(), Fatal> {
     let marker = config.data().join(QUORUM_MARKER_FILE);
     if !config.is_quorum_default && !marker.exists() {
+        return Ok(());
+    }
+    // The start would wait for ever for a version that this node holds back.
+    if config.is_quorum_default && config.node.machine_version_max < MachineVersion::V5 {
+        tracing::warn!(
+            "not honoured: default_queue_type needs machine version 5; remove --machine-version-max"
+        );
         return Ok(());
     }
     store_marker(marker.clone(), String::new()).await?;

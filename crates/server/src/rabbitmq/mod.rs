@@ -93,7 +93,7 @@ pub(crate) fn translate(
     };
     translation.check_mechanisms();
     translation.check_members(&mut variables);
-    translation.default_queue_type()?;
+    translation.default_queue_type();
     translation.listeners()?;
     translation.resources()?;
     translation.users(&data, config_dir)?;
@@ -114,18 +114,17 @@ pub(crate) fn translate(
 }
 
 impl Translation<'_> {
-    fn default_queue_type(&mut self) -> Result<(), String> {
+    fn default_queue_type(&mut self) {
         let Some(key) = self.keys.take("default_queue_type") else {
-            return Ok(());
+            return;
         };
         // Erlang's format also has the names of modules.
         match key.value.trim_start_matches("rabbit_").trim_end_matches("_queue") {
             "classic" | "undefined" => {}
             "quorum" => self.result.is_quorum_default = true,
             "stream" => self.unsafe_to_ignore.push(format!("{key}: there are no streams")),
-            _ => return Err(key.invalid("classic or quorum")),
+            _ => self.unsafe_to_ignore.push(key.invalid("classic or quorum")),
         }
-        Ok(())
     }
 
     /// Whether `source` may change a setting. If a flag has set it, that is named.

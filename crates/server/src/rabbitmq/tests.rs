@@ -360,6 +360,7 @@ fn what_is_unsafe_to_ignore_refuses_only_the_first_start() {
         "loopback_users.guest = true",
         "cluster_formation.classic_config.nodes.1 = rabbit@b",
         "cluster_formation.peer_discovery_backend = k8s",
+        "default_queue_type = fast",
         "definitions.import_backend = https",
         "ssl_options.crl_check = peer",
         "prometheus.authentication.enabled = true",
