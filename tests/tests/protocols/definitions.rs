@@ -66,8 +66,11 @@ async fn an_import_is_idempotent_and_its_export_gives_the_same_cluster() -> Resu
     assert_eq!(export(&first).await?, empty);
     let notes = json!(["permissions and topic permissions take effect with `quorate auth enable`"]);
     let report = import(&first, "", &supported()).await?;
-    assert_eq!((total(&report, "created"), &report["notes"][0]), (13, &notes[0]));
-    assert!(report["notes"][1].to_string().contains("unlike in RabbitMQ 4.2"));
+    let is_difference = |note: &Value| note.to_string().starts_with("\"unlike in RabbitMQ 4.2, ");
+    let all = report["notes"].as_array().cloned().unwrap_or_default();
+    let (differences, others): (Vec<_>, Vec<_>) = all.into_iter().partition(is_difference);
+    assert_eq!((total(&report, "created"), &json!(others)), (13, &notes));
+    assert_eq!(differences.len(), 3);
     assert_eq!(total(&import(&first, "", &supported()).await?, "unchanged"), 13);
 
     let exported = export(&first).await?;
