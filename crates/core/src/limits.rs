@@ -188,8 +188,8 @@ pub const DISPLACEMENTS_MAX: usize = 16;
 pub const DEATHS_MAX: usize = 64;
 /// Dead letters that wait for their target are tried again after this: 1 second.
 pub const BACKLOG_RETRY: Millis = Millis(1_000);
-/// Most unroutable or oversized dead letters that one round of a queue's backlog retry skips. The next round continues
-/// after them.
+/// Most dead letters that one round of a queue's backlog retry skips: unroutable or oversized ones, and the first for each full
+/// target. The next round continues after them.
 pub const PASSED_OVER_MAX: u32 = 64;
 /// The longest pause of a consumer whose expired leases keep causing dead letters: 1 hour.
 pub const TIMEOUT_PAUSE_MAX: Millis = Millis(3_600_000);

@@ -34,7 +34,7 @@ pub(crate) struct Plan<'a> {
     extra_keys: &'a [String],
     /// Lengths in bytes, one for each message.
     contents: &'a [u32],
-    /// [Those](Broker::properties_bytes) of the entry.
+    /// For each content of the entry, the bytes before its body.
     properties_bytes: Option<Arc<[u32]>>,
     /// Number of the first content in the entry.
     first: u32,

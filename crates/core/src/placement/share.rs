@@ -42,7 +42,7 @@ pub struct Share {
 pub struct PartitionUse {
     pub(super) share: Share,
     pub(super) live: Tally,
-    /// Their bodies.
+    /// Its bytes count only bodies.
     pub(super) ready: Tally,
     pub(super) leased: u32,
     /// Its equal part of `max_leased`.

@@ -43,13 +43,12 @@ pub fn exported_password_hash(Secret(stored): &Secret<String>) -> (&'static str,
     }
 }
 
-/// A new RabbitMQ hash of a password. None if the `hashing_algorithm` is unknown.
+/// A new RabbitMQ hash of a password, with its default algorithm SHA-256.
 #[must_use]
-pub fn rabbitmq_password_hash(algorithm: &str, password: &[u8]) -> Option<String> {
-    let (_, algorithm) = RABBITMQ.iter().find(|(known, _)| *known == algorithm)?;
+pub fn rabbitmq_password_hash(password: &[u8]) -> String {
     let salt: [u8; SALT_BYTES] = rand::random();
-    let digest = digest::digest(algorithm, &[&salt, password].concat());
-    Some(STANDARD.encode([&salt, digest.as_ref()].concat()))
+    let digest = digest::digest(&digest::SHA256, &[&salt, password].concat());
+    STANDARD.encode([&salt, digest.as_ref()].concat())
 }
 
 /// Whether `stored` is a RabbitMQ hash of this password.

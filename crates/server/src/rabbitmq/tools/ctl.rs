@@ -143,7 +143,7 @@ impl Arguments {
                 let tags = words.split_off(1);
                 words.push(tags.join(","));
             } else if names.ends_with("password") && words.len() == 1 {
-                words.extend(std::io::stdin().lines().next().and_then(std::io::Result::ok));
+                words.extend(password_from_stdin());
             }
             if names.split_whitespace().count() != words.len() {
                 usage = Some(format!("usage: {} {}", self.command, names.to_uppercase()));
@@ -166,7 +166,7 @@ impl Arguments {
 /// Needs no node. The hash is the last line. Unlike RabbitMQ's, the first line does not repeat the password.
 fn hash_password(arguments: &Arguments) -> Result {
     let password = match &arguments.words[..] {
-        [] => std::io::stdin().lines().next().and_then(std::io::Result::ok),
+        [] => password_from_stdin(),
         [password] => Some(password.clone()),
         _ => None,
     };
@@ -174,9 +174,12 @@ fn hash_password(arguments: &Arguments) -> Result {
     if !arguments.quiet && !arguments.silent {
         println!("Will hash provided password");
     }
-    let hash = rabbitmq_password_hash("rabbit_password_hashing_sha256", password.as_bytes());
-    println!("{}", hash.expect("the algorithm is known"));
+    println!("{}", rabbitmq_password_hash(password.as_bytes()));
     Ok(())
+}
+
+fn password_from_stdin() -> Option<String> {
+    std::io::stdin().lines().next()?.ok()
 }
 
 /// The value of a field that is given as text.
