@@ -175,10 +175,14 @@ impl Budget {
 
     /// Whether memory is lacking, or was since the last call.
     pub(crate) fn take_shortage(&self) -> bool {
-        let shared = &mut *self.shared.lock();
-        // Tasks that still wait register again, and so report the shortage again.
-        shared.wake_all();
+        let shared = self.shared.lock();
         self.was_short.swap(false, Relaxed) || self.drawn.load(Relaxed) - shared.largest() > self.bytes
+    }
+
+    /// Tasks that still lack memory register again, and so report the shortage again. Until then, no account
+    /// [is paused](Holding::is_paused).
+    pub(crate) fn wake_waiters(&self) {
+        self.shared.lock().wake_all();
     }
 
     /// Rules 1 and 2 for an account that has drawn `own` bytes. `largest` is the most that any account has drawn.
@@ -579,6 +583,24 @@ mod tests {
         drop(held);
         assert_eq!(waiting.await.unwrap(), 6 * MIB);
         assert_eq!(budget.drawn.load(Relaxed), 0);
+    }
+
+    #[test]
+    fn an_account_that_waits_is_still_paused_when_the_shortage_is_read() {
+        let budget = Budget::new(8 * MIB);
+        let (largest, waiting) = (budget.open_account(), budget.open_account());
+        let _held = [
+            largest.charge(Use::Input, 16 * MIB),
+            waiting.charge(Use::Input, MIB),
+        ];
+        assert!(
+            waiting
+                .wait_for_space(Use::Input, 6 * MIB)
+                .now_or_never()
+                .is_none()
+        );
+        assert!(budget.take_shortage());
+        assert!(waiting.holding().unwrap().is_paused);
     }
 
     #[tokio::test]

@@ -174,6 +174,7 @@ async fn supervise(sockets: &Sockets) {
             }
             true
         });
+        budget.wake_waiters();
         if !is_short && sockets.has_memory_alarm.load(Relaxed) {
             holders.retain(|holder| holder.holding.input_bytes > 0);
             let unfinished: usize = holders.iter().map(|holder| holder.holding.input_bytes).sum();
@@ -207,22 +208,25 @@ fn free_memory(holders: &mut [Holder], budget: usize, is_repeated: bool) -> bool
         )
     });
     let is_largest_slow = holders.first().is_some_and(|holder| holder.holding.is_largest);
-    let candidates = holders
-        .iter()
-        .filter(|holder| !holder.holding.is_paused || (is_repeated && is_largest_slow));
-    let mut held: usize = candidates.clone().map(|holder| holder.holding.bytes).sum();
+    // Each group is tolerated by its own bytes, so that a slow socket that holds little is not closed for the paused ones.
+    let groups = holders
+        .chunk_by(|one, next| one.holding.is_paused == next.holding.is_paused)
+        .filter(|group| !group[0].holding.is_paused || (is_repeated && is_largest_slow));
     let (mut freed, mut has_closed) = (0, false);
-    for Holder { control, holding, .. } in candidates {
-        if !holding.is_largest && (held <= budget / TOLERATED_DIVISOR || freed >= budget / FREE_DIVISOR) {
-            break;
+    for group in groups {
+        let mut held: usize = group.iter().map(|holder| holder.holding.bytes).sum();
+        for Holder { control, holding, .. } in group {
+            if !holding.is_largest && (held <= budget / TOLERATED_DIVISOR || freed >= budget / FREE_DIVISOR) {
+                break;
+            }
+            control.close(BrokerError::Busy(
+                "this connection holds memory that others need, and sends or reads too slowly",
+            ));
+            held -= holding.bytes;
+            // The largest account is outside the budget.
+            freed += if holding.is_largest { 0 } else { holding.bytes };
+            has_closed = true;
         }
-        control.close(BrokerError::Busy(
-            "this connection holds memory that others need, and sends or reads too slowly",
-        ));
-        held -= holding.bytes;
-        // The largest account is outside the budget.
-        freed += if holding.is_largest { 0 } else { holding.bytes };
-        has_closed = true;
     }
     has_closed
 }
