@@ -90,7 +90,7 @@ remove_container
 docker run --rm --volume $name:/var/lib/rabbitmq --workdir /var/lib/rabbitmq $name \
     sh -c 'rm -r mnesia/quorate && mkdir -p mnesia/rabbit@old/msg_stores && chown -R 999:999 . && chmod -R 0700 .'
 mkdir "$files/conf.d"
-printf 'listeners.tcp.default = 5672\nconsumer_timeout = 1000\n' >"$files/rabbitmq.conf"
+printf 'listeners.tcp.default = 5672\nchannel_max = 1000\n' >"$files/rabbitmq.conf"
 echo 'load_definitions = /etc/rabbitmq/shop.json' >"$files/conf.d/20-shop.conf"
 echo '{"users": [{"name": "shop", "password": "third", "tags": "administrator"}],
        "queues": [{"name": "orders", "vhost": "/", "durable": true}]}' >"$files/shop.json"
@@ -99,7 +99,7 @@ start --volume $name:/var/lib/rabbitmq --volume "$files:/etc/rabbitmq:ro"
 answers 200 /api/queues/%2F/orders --user shop:third
 answers 401 /api/overview
 answers 401 /api/overview --user guest:guest
-wait_for 'consumer_timeout (/etc/rabbitmq/rabbitmq.conf:2) is ignored' docker logs $name
+wait_for 'channel_max (/etc/rabbitmq/rabbitmq.conf:2) is ignored' docker logs $name
 wait_for 'mnesia/rabbit@old has RabbitMQ' docker logs $name
 docker exec $name rabbitmq-diagnostics check_local_alarms
 

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use quorate_node::BrokerError;
 use quorate_node::connection::Connection as Handle;
 use quorate_node::memory::{Charge, Decoding};
-use quorate_node::types::{Command, ConsumerId, Reply, Settlement, Verdict};
+use quorate_node::types::{Command, ConsumerId, Millis, Reply, Settlement, Verdict};
 use quorate_rabbitmq::requeue::Requeue;
 use tokio::time::Instant;
 
@@ -29,6 +29,8 @@ pub(crate) struct Connection {
     pub(crate) wire: Wire,
     pub(crate) handle: Handle,
     pub(crate) peer: Peer,
+    /// See [`Config`](crate::Config).
+    pub(crate) consumer_timeout: Millis,
     channels: BTreeMap<u16, Channel>,
     pub(crate) consumers: BTreeMap<ConsumerId, Consumer>,
     pub(crate) last_consumer_number: u16,
@@ -43,12 +45,13 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    pub(crate) fn new(mut wire: Wire, Opened { handle, peer }: Opened) -> Self {
+    pub(crate) fn new(mut wire: Wire, Opened { handle, peer }: Opened, consumer_timeout: Millis) -> Self {
         wire.follow(Some(handle.availability()));
         Self {
             wire,
             handle,
             peer,
+            consumer_timeout,
             channels: BTreeMap::new(),
             consumers: BTreeMap::new(),
             last_consumer_number: 0,

@@ -226,6 +226,7 @@ impl Connection {
         };
         let lease = timeout
             .or_else(|| timeout_of_queue()?)
+            .or(Some(self.consumer_timeout))
             .filter(|lease| *lease > Millis(0) && !no_ack);
         let prefetch = self.channel(id)?.prefetch;
         let state = Consumer {

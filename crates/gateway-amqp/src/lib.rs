@@ -36,6 +36,7 @@ mod wire;
 use quorate_node::Broker;
 use quorate_node::listener::{Listener, Opening, Task};
 use quorate_node::socket::Socket;
+use quorate_node::types::Millis;
 pub use quorate_rabbitmq::message::stored_routing;
 
 use crate::connection::Connection;
@@ -47,19 +48,26 @@ const OPENING: Opening = Opening {
     needs_tls: b"\x01\0\0\0\0\0\x3a\0\x0a\0\x32\x02\x12\x2fNOT_ALLOWED - this port needs TLS; use amqps://\0\0\0\0\xce",
 };
 
-/// Serves clients until `shutdown` resolves and their connections are closed. They are offered a heartbeat of
-/// `heartbeat_seconds`.
+/// The settings of a listener.
+#[derive(Clone, Copy, Debug)]
+pub struct Config {
+    /// The heartbeat that clients are offered.
+    pub heartbeat_seconds: u16,
+    /// The timeout of a consumer if neither it nor its queue has one. Zero = none.
+    pub consumer_timeout: Millis,
+}
+
+/// Serves clients until `shutdown` resolves and their connections are closed.
 #[inline(never)]
-pub fn serve(listener: Listener, heartbeat_seconds: u16, broker: Broker, shutdown: Task) -> Task {
-    let serve =
-        move |broker, socket| -> Task { Box::pin(serve_connection(broker, socket, heartbeat_seconds)) };
+pub fn serve(listener: Listener, config: Config, broker: Broker, shutdown: Task) -> Task {
+    let serve = move |broker, socket| -> Task { Box::pin(serve_connection(broker, socket, config)) };
     broker.serve(listener.with_opening(OPENING), "amqp", shutdown, Box::new(serve))
 }
 
-async fn serve_connection(broker: Broker, socket: Socket, heartbeat_seconds: u16) {
+async fn serve_connection(broker: Broker, socket: Socket, config: Config) {
     let mut wire = Wire::new(socket);
-    match Box::pin(handshake::run(&mut wire, &broker, heartbeat_seconds)).await {
-        Ok(opened) => Box::pin(Connection::new(wire, opened).run()).await,
+    match Box::pin(handshake::run(&mut wire, &broker, config.heartbeat_seconds)).await {
+        Ok(opened) => Box::pin(Connection::new(wire, opened, config.consumer_timeout).run()).await,
         Err(fault) => wire.close(fault).await,
     }
 }

@@ -18,7 +18,7 @@ use quorate_node::Recovery;
 use quorate_node::audit::{Audit, AuditFile};
 use quorate_node::listener::{PeerTransport, Proxies};
 use quorate_node::tls::{Port, Tls, TlsSettings, Usage};
-use quorate_node::types::{MachineVersion, Secret, UserName};
+use quorate_node::types::{MachineVersion, Millis, SPAN_MAX, Secret, UserName};
 use quorate_values::{CLIENT_PORT, PEER_PORT, address, host, host_port, ip_address, items, text};
 use serde::Deserialize as _;
 
@@ -127,7 +127,7 @@ pub(crate) struct Config {
     pub(crate) http_port: u16,
     /// The listeners that are off until their port is set.
     pub(crate) endpoints: Vec<Endpoint>,
-    pub(crate) amqp_heartbeat_seconds: u16,
+    pub(crate) amqp: quorate_gateway_amqp::Config,
     /// None if the metrics under RabbitMQ's names have no plain listener. Their port is None unless a setting names it.
     pub(crate) rabbitmq_metrics_port: Option<Option<u16>>,
     pub(crate) rabbitmq_metrics: RabbitmqMetrics,
@@ -336,7 +336,7 @@ impl Config {
             Definitions::read(settings.definitions.as_deref().unwrap_or_default()).map_err(Fatal::usage)?;
         definitions.is_always_imported = translated.always_imports;
         let offered = known(settings.amqp_heartbeat, "amqp-heartbeat")?.0;
-        let Some(amqp_heartbeat_seconds) = offered
+        let Some(heartbeat_seconds) = offered
             .as_secs()
             .try_into()
             .ok()
@@ -344,6 +344,9 @@ impl Config {
         else {
             return refuse("amqp-heartbeat", "must be whole seconds, at most 65535");
         };
+        let consumer_timeout = known(settings.amqp_consumer_timeout, "amqp-consumer-timeout")?.0;
+        let consumer_timeout =
+            Millis(consumer_timeout.as_millis().try_into().unwrap_or(u64::MAX)).min(SPAN_MAX);
         Ok(Self {
             warnings: [translated.warnings, sizes_without_unit(&settings)].concat(),
             bind,
@@ -369,7 +372,10 @@ impl Config {
             .chain(translated.endpoints)
             .chain(is_rabbitmq.then(Endpoint::control))
             .collect(),
-            amqp_heartbeat_seconds,
+            amqp: quorate_gateway_amqp::Config {
+                heartbeat_seconds,
+                consumer_timeout,
+            },
             rabbitmq_metrics_port: Some(settings.rabbitmq_metrics_port)
                 .filter(|port| port.is_some() || (is_rabbitmq && !translated.lacks_metrics_port)),
             rabbitmq_metrics: RabbitmqMetrics {

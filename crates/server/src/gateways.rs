@@ -102,7 +102,7 @@ pub(crate) struct ClientListeners {
     /// Their connections count against the limit of the client listener.
     others: Vec<(Protocol, Listener)>,
     web_sites: Sites,
-    amqp_heartbeat_seconds: u16,
+    amqp: quorate_gateway_amqp::Config,
     rabbitmq_metrics: RabbitmqMetrics,
 }
 
@@ -150,7 +150,7 @@ impl Listeners {
                 client,
                 others,
                 web_sites: config.web_sites.clone(),
-                amqp_heartbeat_seconds: config.amqp_heartbeat_seconds,
+                amqp: config.amqp,
                 rabbitmq_metrics: config.rabbitmq_metrics,
                 client_aliases: config.client_aliases.clone(),
             },
@@ -220,9 +220,7 @@ impl Gateways {
             }
             let (broker, stop) = (broker.clone(), Box::pin(told(clients_stopped.clone())));
             let served = match protocol {
-                Protocol::Amqp => {
-                    quorate_gateway_amqp::serve(listener, listeners.amqp_heartbeat_seconds, broker, stop)
-                }
+                Protocol::Amqp => quorate_gateway_amqp::serve(listener, listeners.amqp, broker, stop),
                 Protocol::RabbitmqMetrics => {
                     quorate_gateway_http::serve_rabbitmq(listener, broker, listeners.rabbitmq_metrics, stop)
                 }

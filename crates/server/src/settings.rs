@@ -62,6 +62,10 @@ pub(crate) struct Settings {
     /// The heartbeat that AMQP clients are offered, in whole seconds; 0 = none [default: 60s]
     #[arg(long, value_name = "DURATION")]
     pub(crate) amqp_heartbeat: Option<Duration>,
+    /// Deliver a message again if an AMQP consumer has not settled it for this long, unless its queue has a timeout; 0 = never
+    /// [default: 0s]
+    #[arg(long, value_name = "DURATION")]
+    pub(crate) amqp_consumer_timeout: Option<Duration>,
     /// Port for the dashboard, the HTTP API and RabbitMQ's management API, usually 7407; 0 picks one [default: none]
     #[arg(long, value_name = "PORT")]
     pub(crate) web_port: Option<u16>,
@@ -297,6 +301,7 @@ impl Settings {
             peer_port: Some(PEER_PORT),
             http_port: Some(7480),
             amqp_heartbeat: Some(Duration(std::time::Duration::from_secs(60))),
+            amqp_consumer_timeout: Some(Duration(std::time::Duration::ZERO)),
             client_alias: Some(Vec::new()),
             peers: Some(Vec::new()),
             auto_join: Some(false),

@@ -116,20 +116,21 @@ async fn an_exchange_shows_its_policy_and_a_malformed_policy_changes_nothing() -
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_smaller_consumer_timeout_of_policy_and_argument_applies() -> Result<()> {
-    let nodes = Nodes::start(1).await?;
+async fn the_smaller_consumer_timeout_of_policy_and_argument_applies_or_else_the_nodes() -> Result<()> {
+    let builder = quorate_test_cluster::Cluster::builder(1).setting("amqp-consumer-timeout", "200s");
+    let nodes = Nodes::of(builder, 1).await?;
     let client = nodes.cluster().client().await?;
     client
-        .set_policy(Policy::new("p", ".*", r#"{"consumer-timeout":600000}"#))
+        .set_policy(Policy::new("p", "er$", r#"{"consumer-timeout":600000}"#))
         .await?;
     let (_connection, channel) = nodes.amqp.channel(0).await?;
-    for (queue, argument, expected) in [("longer", 900_000, 600_000), ("shorter", 300_000, 300_000)] {
-        declare(
-            &channel,
-            queue,
-            table([("x-consumer-timeout", i32::into(argument))]),
-        )
-        .await?;
+    let timeout = |millis: i32| table([("x-consumer-timeout", millis.into())]);
+    for (queue, arguments, expected) in [
+        ("longer", timeout(900_000), 600_000),
+        ("shorter", timeout(300_000), 300_000),
+        ("none", table([]), 200_000),
+    ] {
+        declare(&channel, queue, arguments).await?;
         publish(&channel, queue, "x", table([])).await?;
         let mut consumer = consume(&channel, queue).await?;
         next(&mut consumer).await?;

@@ -8,8 +8,10 @@ use super::format::{File, Queue};
 
 const DEDUPLICATION: &str = "every queue drops a message whose x-deduplication-header it has seen within 5 minutes; \
                              a policy with \"dedup_window_ms\": 0 turns that off";
+const HEADERS: &str = "the headers x-dedup-id, x-group and x-delay drop, hold back and delay messages on every queue; \
+                       rename them if they mean something else";
 const CONSUMER_TIMEOUT: &str = "a consumer that hangs keeps its messages unless its queue has a consumer timeout; \
-                                a policy with \"consumer-timeout\": 1800000 gives RabbitMQ's default";
+                                `quorate serve --amqp-consumer-timeout 30m` gives RabbitMQ's default";
 const DELIVERY_LIMIT: &str = "a quorum queue without a delivery limit redelivers a message for ever; \
                               a policy with \"delivery-limit\": 20 gives RabbitMQ's default";
 const NACKS: &str = "basic.nack and a consumer timeout count towards a delivery limit; \
@@ -24,6 +26,7 @@ pub(super) fn notes(file: &File) -> Vec<String> {
     let has_quorum = file.queues.iter().any(is_quorum);
     let notes = [
         (DEDUPLICATION, true),
+        (HEADERS, true),
         (CONSUMER_TIMEOUT, version < (4, 3) || has_quorum),
         (DELIVERY_LIMIT, version >= (4, 0) && has_quorum),
         (NACKS, version >= (4, 3) && has_quorum),
@@ -56,7 +59,7 @@ mod tests {
     #[test]
     fn the_notes_follow_the_version_and_the_queue_types() {
         for (version, of_classic, of_quorum) in
-            [("3.10.8", 2, 2), ("4.2.5", 2, 3), ("4.10.0", 1, 5), ("x", 0, 0)]
+            [("3.10.8", 3, 3), ("4.2.5", 3, 4), ("4.10.0", 2, 6), ("x", 0, 0)]
         {
             let fields = format!(r#""rabbit_version": "{version}","#);
             assert_eq!(

@@ -1,4 +1,4 @@
-//! The heartbeat, and the memory and disk limits.
+//! The heartbeat, the consumer timeout, and the memory and disk limits.
 
 use quorate_values::{Duration, Size};
 
@@ -15,6 +15,13 @@ impl Translation<'_> {
         {
             let seconds: u16 = key.parse("0 to 65535 seconds")?;
             self.settings.amqp_heartbeat = Some(Duration(std::time::Duration::from_secs(seconds.into())));
+        }
+        if let Some(key) = self.keys.take("consumer_timeout")
+            && self.may_set("amqp-consumer-timeout", &key)
+        {
+            let is_off = key.value == "undefined" || key.value == "infinity" || key.as_bool() == Some(false);
+            let millis = if is_off { 0 } else { key.parse("milliseconds")? };
+            self.settings.amqp_consumer_timeout = Some(Duration(std::time::Duration::from_millis(millis)));
         }
         let memory = self.keys.take("total_memory_available_override_value");
         let memory = memory.as_ref().map(bytes).transpose()?;

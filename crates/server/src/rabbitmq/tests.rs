@@ -418,6 +418,14 @@ fn booleans_are_read_in_any_case() {
 }
 
 #[test]
+fn the_consumer_timeout_is_honoured_or_refused() {
+    let seconds = |text| conf(text).map(|(settings, _)| settings.amqp_consumer_timeout.unwrap().0.as_secs());
+    assert_eq!(seconds("consumer_timeout = 1800000"), Ok(1_800));
+    assert_eq!(seconds("[{rabbit, [{consumer_timeout, undefined}]}]."), Ok(0));
+    assert!(seconds("consumer_timeout = soon").is_err());
+}
+
+#[test]
 fn the_default_queue_type_is_honoured_or_refused() {
     let is_quorum = |text| conf(text).map(|(_, translated)| translated.is_quorum_default);
     assert_eq!(is_quorum("default_queue_type = quorum"), Ok(true));

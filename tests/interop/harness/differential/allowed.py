@@ -86,8 +86,9 @@ ALLOWED = (
     ),
     Row(
         "`x-consumer-timeout`",
-        "There is no default. When it passes, the message is delivered again, the channel stays open, and a "
-        "late ack is ignored. The consumer gets nothing more until it settles a delivery.",
+        "There is no default without `--amqp-consumer-timeout`. When it passes, the message is delivered "
+        "again, the channel stays open, and a late ack is ignored. The consumer gets nothing more until it "
+        "settles a delivery.",
     ),
     Row(
         "Dead letters",
