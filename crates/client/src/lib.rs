@@ -115,6 +115,7 @@ mod explain;
 mod failure;
 mod filter;
 pub mod idempotent;
+mod import;
 #[cfg(feature = "json")]
 pub mod json;
 mod lease;
@@ -179,6 +180,7 @@ pub use exchange::{
 };
 pub use explain::{Explanation, Obstacle};
 pub use filter::MessageFilter;
+pub use import::ImportedMessage;
 pub use lease::Lease;
 pub use message::{Commit, Duplicate, Message, PUBLISH_BYTES_MAX, PUBLISH_MESSAGES_MAX, Published};
 pub use operate::{OPERATE_MAX, OperateResponse, OperateResult, Schedule};

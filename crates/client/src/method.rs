@@ -106,6 +106,7 @@ methods! {
     BindRequest => BindResponse, "bind", Repeatable;
     UnbindRequest => UnbindResponse, "unbind", Repeatable;
     PublishRequest => PublishResponse, "publish", Repeatable;
+    ImportMessagesRequest => ImportMessagesResponse, "import messages", Repeatable;
     LeaseRequest => LeaseResponse, "lease", Repeatable;
     SettleRequest => SettleResponse, "settle", Repeatable;
     TransactRequest => TransactResponse, "transact", Repeatable;

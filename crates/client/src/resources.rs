@@ -38,6 +38,8 @@ pub struct NodeResources {
     pub disk_alarm: bool,
     /// Whether the node is shutting down.
     pub draining: bool,
+    /// The largest body that the node accepts.
+    pub body_bytes_max: u64,
     /// The ports for clients.
     pub listeners: Vec<ListenerInfo>,
 }
@@ -87,6 +89,7 @@ impl Cluster {
             disk_unknown: wire.disk_unknown,
             disk_alarm: wire.disk_alarm,
             draining: wire.draining,
+            body_bytes_max: wire.body_bytes_max,
             listeners: listeners.collect(),
         })
     }

@@ -84,6 +84,18 @@ impl Broker {
         }
     }
 
+    /// Checks that a queue has capacity for `more` without evicting a message.
+    pub(crate) fn check_drops_nothing(&self, queue: QueueId, more: Tally) -> Result<(), Rejection> {
+        let queue = self.held(queue);
+        let limit = match queue.ready_limit_passed_by(more) {
+            Some((name, max)) => format!("{name} is {max}"),
+            None if queue.lacks_capacity(more) => "max_length or max_bytes is reached".to_owned(),
+            None => return Ok(()),
+        };
+        let queue = queue.head.name.clone();
+        Err(Rejection::QueueFull { queue, limit })
+    }
+
     /// Under the drop-head policy, evicts ready messages from the head until `more` fits. A queue that exceeds its
     /// lowered limits shrinks by at most [`EXCESS_DROPPED_MAX`] messages at a time.
     pub(crate) fn evict_to_fit(&mut self, queue: QueueId, more: Tally, evictions: &mut Evictions) {

@@ -455,6 +455,9 @@ pub enum Target {
         /// Up to 64.
         extra_keys: Vec<String>,
     },
+    /// As `Queue`, for messages that another broker has routed. A queue that would drop a message for them refuses them
+    /// instead. Their exchange and routing key are only in their contents, where a dead-letter exchange reads them.
+    Import(QueueName),
 }
 
 impl Target {
@@ -462,7 +465,7 @@ impl Target {
     #[must_use]
     pub fn exchange(&self) -> Option<&ExchangeName> {
         match self {
-            Self::Queue(_) => None,
+            Self::Queue(_) | Self::Import(_) => None,
             Self::Exchange { name, .. } | Self::ExchangeWithKeys { name, .. } => Some(name),
         }
     }
@@ -471,7 +474,7 @@ impl Target {
     #[must_use]
     pub fn vhost(&self) -> &str {
         match self {
-            Self::Queue(name) => name.vhost(),
+            Self::Queue(name) | Self::Import(name) => name.vhost(),
             Self::Exchange { name, .. } | Self::ExchangeWithKeys { name, .. } => name.vhost(),
         }
     }
@@ -481,7 +484,7 @@ impl Target {
     pub fn extra_keys(&self) -> Option<&[String]> {
         match self {
             Self::ExchangeWithKeys { extra_keys, .. } => Some(extra_keys),
-            Self::Queue(_) | Self::Exchange { .. } => None,
+            Self::Queue(_) | Self::Import(_) | Self::Exchange { .. } => None,
         }
     }
 }

@@ -49,6 +49,8 @@ pub(crate) struct Plan<'a> {
     pub(crate) dedup_hits: DedupHits,
     /// The full queues, which dead-letter these messages at once.
     overflowing: BTreeSet<QueueId>,
+    /// Its target is [`Target::Import`].
+    is_import: bool,
 }
 
 /// Where the messages of a plan go.
@@ -170,6 +172,9 @@ impl Broker {
         let plan = self.route_publish(publish, first, contents, reservations)?;
         plan.needs()
             .try_for_each(|(queue, more)| self.check_capacity(queue, more, reservations))?;
+        if plan.is_import {
+            (plan.needs()).try_for_each(|(queue, more)| self.check_drops_nothing(queue, more))?;
+        }
         self.check_byte_quotas(plan.needs(), reservations)?;
         Ok(plan)
     }
@@ -196,9 +201,10 @@ impl Broker {
             duplicates: Vec::new(),
             dedup_hits: DedupHits::default(),
             overflowing: BTreeSet::new(),
+            is_import: matches!(publish.target, Target::Import(_)),
         };
         match &publish.target {
-            Target::Queue(name) => plan.routes = Routes::One(self.queue_id(name)?),
+            Target::Queue(name) | Target::Import(name) => plan.routes = Routes::One(self.queue_id(name)?),
             Target::Exchange { name, mandatory } => self.route_all(&mut plan, name, *mandatory)?,
             Target::ExchangeWithKeys { name, extra_keys } => {
                 check_extra_keys(extra_keys)?;
@@ -357,7 +363,7 @@ impl Broker {
             };
             self.tell(queue, record.id, published);
             let position = self.insert(queue, record, message.group());
-            if has_exchange && !addressed {
+            if has_exchange && !addressed && !plan.is_import {
                 let fields = copies.fields(self, plan, place);
                 self.keep_fields(queue, position, &fields);
             }

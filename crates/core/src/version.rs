@@ -52,7 +52,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::AccessChange;
 use crate::codec::v1;
-use crate::command::{Command, ExchangeKind, Selector, SettingsPatch};
+use crate::command::{Command, ExchangeKind, Selector, SettingsPatch, Target};
 use crate::placement::PlacementChange;
 
 /// A version of the state machine. It is also the first byte of a batch and of a snapshot.
@@ -124,6 +124,9 @@ impl Command {
         // No wildcard: a new command must name its version.
         match self {
             Self::ChangePlacement(change) if matches!(**change, PlacementChange::DeleteCheck(..)) => {
+                MachineVersion::V5
+            }
+            _ if (self.publishes().iter()).any(|it| matches!(it.target, Target::Import(_))) => {
                 MachineVersion::V5
             }
             Self::SetWallOffset(_)

@@ -261,6 +261,7 @@ impl v1::cluster_server::Cluster for Service {
                 disk_unknown: !resources.levels.is_disk_known,
                 disk_alarm: resources.levels.has_disk_alarm,
                 draining: resources.is_draining,
+                body_bytes_max: broker.limits().body_bytes as u64,
                 listeners: listeners.collect(),
             })
         })

@@ -50,6 +50,7 @@ impl Nested {
             "Publish" => PUBLISH,
             "PublishStream" => Message(&[(1, PUBLISH)]),
             "Transact" => Message(&[(3, PUBLISH)]),
+            "ImportMessages" => Message(&[(3, Message(&[(3, Self::Unknown(0))]))]),
             "SetSchedule" => Message(&[(2, Message(&[(8, FLAT), (9, Json)]))]),
             "SetPolicy" => Message(&[(2, Message(&[(6, Json)]))]),
             "ImportDefinitions" => Message(&[(1, File)]),

@@ -6,8 +6,8 @@ use quorate_node::admin::Kind;
 pub(crate) fn of(method: &str) -> (Kind, &'static str) {
     use Kind::{AdminChange, AuditedChange};
     match method {
-        "Publish" | "PublishStream" | "Lease" | "Settle" | "Consume" | "Transact" | "OperateMessages"
-        | "Redrive" | "UndoRedrive" => (Kind::Messages, ""),
+        "Publish" | "PublishStream" | "Lease" | "Settle" | "Consume" | "Transact" | "ImportMessages"
+        | "OperateMessages" | "Redrive" | "UndoRedrive" => (Kind::Messages, ""),
         "Status" | "SafeToStop" | "Usage" | "Resources" | "ListPlacements" | "ListEvents"
         | "DescribeQueue" | "ExplainQueue" | "GetMessage" | "GetSchedule" | "GetHistory" | "PreviewRoute"
         | "Trace" | "GetMoveStatus" => (Kind::Read, ""),

@@ -1,7 +1,7 @@
 //! RPCs that publish, lease and settle messages, and transactions.
 
 use quorate_node::broker::LeaseOptions;
-use quorate_node::types::{Millis, VhostName};
+use quorate_node::types::{Millis, Role, VhostName};
 use quorate_node::{Broker, BrokerError};
 use quorate_proto::v1;
 
@@ -16,6 +16,18 @@ pub(crate) async fn publish(
 ) -> Answer<v1::PublishResponse> {
     let (position, published) = broker.publish(convert::publish(&vhost, request)?).await?;
     Ok(convert::published(position, published, broker.wall_offset()))
+}
+
+pub(crate) async fn import(
+    broker: Broker,
+    vhost: VhostName,
+    request: v1::ImportMessagesRequest,
+) -> Answer<v1::ImportMessagesResponse> {
+    // Before the properties are decoded.
+    broker.require_role(Role::Admin)?;
+    let (position, _) = broker.publish(convert::import(&vhost, request)?).await?;
+    let commit = Some(convert::commit(position, broker.wall_offset()));
+    Ok(v1::ImportMessagesResponse { commit })
 }
 
 pub(crate) async fn lease(

@@ -240,7 +240,10 @@ where
             file_bytes_max: caller.broker.limits().file_bytes,
             is_settlement: matches!(method, "Settle" | "Consume"),
             is_relayed: caller.broker.is_relayed(),
-            is_publish: matches!(method, "Publish" | "PublishStream" | "Transact"),
+            is_publish: matches!(
+                method,
+                "Publish" | "PublishStream" | "Transact" | "ImportMessages"
+            ),
             unread: Bytes::new(),
         };
         if matches!(method, "PublishStream" | "Consume") {

@@ -59,6 +59,7 @@ impl v1::broker_server::Broker for Service {
         lease(LeaseRequest) -> LeaseResponse = messages::lease;
         settle(SettleRequest) -> SettleResponse = messages::settle;
         transact(TransactRequest) -> TransactResponse = messages::transact;
+        import_messages(ImportMessagesRequest) -> ImportMessagesResponse = messages::import;
         browse(BrowseRequest) -> BrowseResponse = operate::browse;
         get_message(GetMessageRequest) -> GetMessageResponse = operate::get_message;
         operate_messages(OperateMessagesRequest) -> OperateMessagesResponse = operate::operate_messages;

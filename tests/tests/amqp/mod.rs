@@ -5,6 +5,7 @@ mod bench;
 mod extensions;
 mod failover;
 pub(crate) mod frames;
+mod import;
 mod late_routing;
 mod like_rabbitmq;
 mod outages;

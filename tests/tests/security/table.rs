@@ -138,6 +138,7 @@ fn rpcs(channel: &Channel, authorization: Option<String>, token: &str) -> Vec<Ro
         "wa" broker.publish PublishRequest { exchange: "x", messages: vec![raw::message("")] };
         "ra" broker.lease LeaseRequest { queue: "q", max_messages: 1_u32 };
         "ra" broker.settle SettleRequest { settlements: ack.clone() };
+        "a" broker.import_messages ImportMessagesRequest { queue: "q", messages: vec![v1::ImportedMessage { amqp_properties: vec![0, 0].into(), ..Default::default() }] };
         "ra" broker.transact TransactRequest { settlements: ack.clone() };
         "wa" broker.transact TransactRequest { publishes: vec![raw::publish("q", "")] };
         "a" broker.transact TransactRequest { settlements: ack, publishes: vec![raw::publish("q", "")] };

@@ -52,7 +52,7 @@ impl Broker {
     pub fn move_of_target(&self, target: &Target, routing_key: &str) -> Option<u64> {
         let current = self.moves.current.as_ref()?;
         let destination = match target {
-            Target::Queue(name) => Destination::Queue(name.clone()),
+            Target::Queue(name) | Target::Import(name) => Destination::Queue(name.clone()),
             Target::Exchange { name, .. } | Target::ExchangeWithKeys { name, .. } => match name.as_str() {
                 DEFAULT_EXCHANGE => Destination::Queue(QueueName::join(name.vhost(), routing_key).ok()?),
                 _ => Destination::Exchange(name.clone()),

@@ -27,7 +27,7 @@ pub(crate) use self::exchanges::{binding, exchange_info, exchange_kind, exchange
 pub(crate) use self::explain::explanation;
 pub(crate) use self::leasing::{delivery, settled, settled_result, settlements};
 pub(crate) use self::policies::{policy, policy_id, policy_info};
-pub(crate) use self::publish::{publish, published, target};
+pub(crate) use self::publish::{import, publish, published, target};
 pub(crate) use self::queues::{
     QUEUE_SETTINGS, partial, purge_states, queue_activity, queue_info, settings, settings_patch,
 };

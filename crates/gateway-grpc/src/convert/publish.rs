@@ -5,6 +5,7 @@ use quorate_node::broker::{Position, Publication, Publish, Published};
 use quorate_node::content::Content;
 use quorate_node::types::{Duplicate, Millis, Target, Timestamp, VhostName, WallOffset};
 use quorate_proto::v1;
+use quorate_rabbitmq::message::imported;
 
 use super::{commit, exchange_name, queue_name, request_id, state};
 use crate::error::invalid;
@@ -18,6 +19,25 @@ pub(crate) fn publish(vhost: &VhostName, request: v1::PublishRequest) -> Result<
             .into_iter()
             .map(publication)
             .collect::<Result<_, _>>()?,
+    })
+}
+
+pub(crate) fn import(vhost: &VhostName, request: v1::ImportMessagesRequest) -> Result<Publish, BrokerError> {
+    let publication = |message: v1::ImportedMessage| {
+        let content = Content {
+            exchange: message.exchange,
+            routing_key: message.routing_key,
+            amqp_properties: message.amqp_properties,
+            body: message.body,
+            ..Content::default()
+        };
+        imported(content, message.has_delivery_count)
+            .map_err(|error| error.into_refusal(|problem| invalid("messages", problem)))
+    };
+    Ok(Publish {
+        id: request_id(request.request_id)?,
+        target: Target::Import(queue_name(vhost, &request.queue)?),
+        messages: (request.messages.into_iter().map(publication)).collect::<Result<_, _>>()?,
     })
 }
 

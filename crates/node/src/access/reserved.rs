@@ -94,7 +94,7 @@ impl Rights<'_> {
                 ..
             } => check(queue),
             _ => (authorized_publishes(command).iter()).try_for_each(|publish| match &publish.target {
-                Target::Queue(queue) => check(queue),
+                Target::Queue(queue) | Target::Import(queue) => check(queue),
                 _ => Ok(()),
             }),
         }

@@ -286,6 +286,8 @@ impl Rights<'_> {
     fn publish(&self, publish: &Publish) -> Checked {
         match &publish.target {
             Target::Queue(queue) => self.write_to_queue(queue.vhost(), queue.as_str()),
+            // It may claim any exchange and any `user_id`.
+            Target::Import(_) => self.role(Role::Admin),
             Target::Exchange { name, .. } | Target::ExchangeWithKeys { name, .. } => {
                 self.write_to_exchange(name, publish.routing_keys())
             }

@@ -366,7 +366,7 @@ fn ms(span: Option<Millis>) -> Option<u64> {
 
 fn target(target: &Target) -> Object {
     match target {
-        Target::Queue(name) => object! { queue: text(name) },
+        Target::Queue(name) | Target::Import(name) => object! { queue: text(name) },
         Target::Exchange { name, .. } | Target::ExchangeWithKeys { name, .. } => {
             object! { exchange: text(name) }
         }

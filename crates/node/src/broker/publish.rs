@@ -25,7 +25,7 @@ const COMMAND_BYTES_MAX: usize = BODY_BYTES_MAX + HEADERS_BYTES_MAX;
 #[derive(Clone, Debug, Default)]
 pub struct Publication {
     /// Headers, body and the other properties that a consumer sees. The exchange is overwritten with the
-    /// publish's.
+    /// publish's, except in an [import](Target::Import).
     pub content: Content,
     /// Delay before the first delivery.
     pub delay: Millis,
@@ -359,12 +359,16 @@ impl<'a> Encoder<'a> {
         check_count("messages", messages.len())?;
         check_count("messages", self.contents.len() + messages.len())?;
         let exchange = target.exchange().map(ToString::to_string).unwrap_or_default();
-        let with_headers = !matches!(&target, Target::Queue(name) if !self.routed.contains(name));
+        let is_import = matches!(target, Target::Import(_));
+        let with_headers =
+            !is_import && !matches!(&target, Target::Queue(name) if !self.routed.contains(name));
         self.contents.reserve(messages.len());
         let mut encoded = Vec::with_capacity(messages.len());
         for mut publication in messages {
-            publication.content.exchange.clone_from(&exchange);
-            publication.content.extra_keys = target.extra_keys().unwrap_or_default().to_vec();
+            if !is_import {
+                publication.content.exchange.clone_from(&exchange);
+                publication.content.extra_keys = target.extra_keys().unwrap_or_default().to_vec();
+            }
             encoded.push(self.message(publication, with_headers)?);
         }
         Ok(command::Publish {

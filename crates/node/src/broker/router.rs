@@ -260,7 +260,7 @@ impl<'a> Route<'a> {
         mut routing_keys: impl Iterator<Item = &'k str>,
     ) -> Result<(), Rejection> {
         match target {
-            Target::Queue(queue) => self.add_queue(state, queue),
+            Target::Queue(queue) | Target::Import(queue) => self.add_queue(state, queue),
             Target::Exchange { name, .. } | Target::ExchangeWithKeys { name, .. } => {
                 if name.as_str() == DEFAULT_EXCHANGE {
                     let vhost = VhostName::new(name.vhost()).expect("it was checked with the name");

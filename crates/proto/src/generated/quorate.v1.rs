@@ -684,6 +684,38 @@ pub struct Duplicate {
     #[prost(enumeration = "MessageState", tag = "2")]
     pub state: i32,
 }
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ImportMessagesRequest {
+    #[prost(message, optional, tag = "1")]
+    pub request_id: ::core::option::Option<RequestId>,
+    #[prost(string, tag = "2")]
+    pub queue: ::prost::alloc::string::String,
+    /// 1 to 4,096 messages, together up to 16 MiB: all are accepted or none.
+    #[prost(message, repeated, tag = "3")]
+    pub messages: ::prost::alloc::vec::Vec<ImportedMessage>,
+}
+/// A delivery of AMQP 0-9-1.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ImportedMessage {
+    /// Empty = the default exchange. It need not exist.
+    #[prost(string, tag = "1")]
+    pub exchange: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub routing_key: ::prost::alloc::string::String,
+    /// The property flags and the property list of its content header.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub amqp_properties: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "4")]
+    pub body: ::prost::bytes::Bytes,
+    /// The other broker has set the headers `x-delivery-count` and `x-acquired-count`, so they are removed.
+    #[prost(bool, tag = "5")]
+    pub has_delivery_count: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ImportMessagesResponse {
+    #[prost(message, optional, tag = "1")]
+    pub commit: ::core::option::Option<Commit>,
+}
 /// The optional metadata `quorate-route-bin` of a PublishStream or Consume call. It spreads the streams of placed queues over
 /// the nodes. If the target is placed, any node serves the stream, whichever node leads the cluster. A node may first refuse
 /// the call unread, with the address of a better node in the metadata `quorate-serve-at`.
@@ -2356,6 +2388,33 @@ pub mod broker_client {
                 .insert(GrpcMethod::new("quorate.v1.Broker", "PublishStream"));
             self.inner.streaming(req, path, codec).await
         }
+        /// Appends messages from a queue of an AMQP broker to a queue, atomically. They keep their exchange, routing key and
+        /// properties, and are not routed, delayed or deduplicated. A queue that would drop a message to make room refuses them
+        /// with QUEUE_FULL. Needs the role admin.
+        pub async fn import_messages(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ImportMessagesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ImportMessagesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.v1.Broker/ImportMessages",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("quorate.v1.Broker", "ImportMessages"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Leases up to `max_messages` messages, waiting for the first if there is none.
         pub async fn lease(
             &mut self,
@@ -2722,6 +2781,16 @@ pub mod broker_server {
             request: tonic::Request<tonic::Streaming<super::PublishStreamRequest>>,
         ) -> std::result::Result<
             tonic::Response<Self::PublishStreamStream>,
+            tonic::Status,
+        >;
+        /// Appends messages from a queue of an AMQP broker to a queue, atomically. They keep their exchange, routing key and
+        /// properties, and are not routed, delayed or deduplicated. A queue that would drop a message to make room refuses them
+        /// with QUEUE_FULL. Needs the role admin.
+        async fn import_messages(
+            &self,
+            request: tonic::Request<super::ImportMessagesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ImportMessagesResponse>,
             tonic::Status,
         >;
         /// Leases up to `max_messages` messages, waiting for the first if there is none.
@@ -3576,6 +3645,51 @@ pub mod broker_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.v1.Broker/ImportMessages" => {
+                    #[allow(non_camel_case_types)]
+                    struct ImportMessagesSvc<T: Broker>(pub Arc<T>);
+                    impl<
+                        T: Broker,
+                    > tonic::server::UnaryService<super::ImportMessagesRequest>
+                    for ImportMessagesSvc<T> {
+                        type Response = super::ImportMessagesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ImportMessagesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Broker>::import_messages(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ImportMessagesSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -4657,6 +4771,9 @@ pub struct ResourcesResponse {
     /// The disk has not been measured, so its two figures mean nothing.
     #[prost(bool, tag = "14")]
     pub disk_unknown: bool,
+    /// The largest body that this node accepts.
+    #[prost(uint64, tag = "15")]
+    pub body_bytes_max: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListenerInfo {

@@ -25,6 +25,9 @@ use crate::table::{as_integer, field, label, short, string, table, text, typed_t
 const DELAY: &str = "x-delay";
 const GROUP: &str = "x-group";
 const DEDUP_ID: &str = "x-dedup-id";
+const DELIVERY_COUNT: &str = "x-delivery-count";
+/// RabbitMQ 4.3 sets it beside [`DELIVERY_COUNT`].
+const ACQUIRED_COUNT: &str = "x-acquired-count";
 /// A user with this tag may publish with any `user_id`, as a shovel does.
 const IMPERSONATOR: &str = "impersonator";
 const PERSISTENT: u8 = 2;
@@ -69,36 +72,21 @@ pub fn inbound(
         )));
     }
     let headers = &properties.headers()?;
-    let label_of = |name| {
-        field(headers, name)
-            .filter(|value| **value != AMQPValue::Void)
-            .map(label)
-    };
     let delay = delay(headers);
     let extra_keys = [keys(headers, "CC")?, keys(headers, "BCC")?].concat();
+    let content = Content {
+        body,
+        routing_key,
+        dedup_id: label_of(headers, DEDUP_ID)
+            .or_else(|| label_of(headers, DEDUPLICATION_HEADER))
+            .unwrap_or_default(),
+        amqp_properties: encoded.clone(),
+        ..Content::default()
+    };
     let mut publication = Publication {
         delay: Millis(delay.unsigned_abs()),
-        ttl: properties
-            .get(Property::Expiration)
-            .map_or(Ok(Millis(0)), expiration)?,
         typed_headers: typed_headers(&properties, headers, is_hashed),
-        content: Content {
-            headers: visible(headers)
-                .map(|(name, value)| (name.to_string(), text(value)))
-                .collect(),
-            body,
-            routing_key,
-            priority: properties
-                .get(Property::Priority)
-                .map_or(0, |priority| priority[0]),
-            group: label_of(GROUP).unwrap_or_default(),
-            dedup_id: label_of(DEDUP_ID)
-                .or_else(|| label_of(DEDUPLICATION_HEADER))
-                .unwrap_or_default(),
-            amqp_properties: encoded.clone(),
-            ..Content::default()
-        },
-        ..Publication::default()
+        ..queued(content, &properties, headers)?
     };
 
     let changes_headers = delay > 0 || headers.contains_key("BCC");
@@ -120,6 +108,52 @@ pub fn inbound(
         publication,
         extra_keys,
     })
+}
+
+/// A message from a queue of another broker. `content` has its exchange, routing key, properties and body. That broker has
+/// routed, delayed and deduplicated it, so those headers have no effect.
+pub fn imported(mut content: Content, has_delivery_count: bool) -> Result<Publication> {
+    if content.exchange.len() > u8::MAX.into() {
+        return Err(Error::Invalid(
+            "an exchange name has at most 255 bytes".to_owned(),
+        ));
+    }
+    let encoded = content.amqp_properties.clone();
+    let mut properties = PropertyList::parse(&encoded)?;
+    if has_delivery_count {
+        properties.change_headers(&[DELIVERY_COUNT, ACQUIRED_COUNT], &FieldTable::default())?;
+        if properties.get(Property::Headers) == Some(&[]) {
+            properties.set(Property::Headers, None);
+        }
+        content.amqp_properties = properties.encode();
+    }
+    queued(content, &properties, &properties.headers()?)
+}
+
+/// Adds the effects that properties have in a queue.
+fn queued(content: Content, properties: &PropertyList<'_>, headers: &FieldTable) -> Result<Publication> {
+    Ok(Publication {
+        ttl: properties
+            .get(Property::Expiration)
+            .map_or(Ok(Millis(0)), expiration)?,
+        content: Content {
+            headers: visible(headers)
+                .map(|(name, value)| (name.to_string(), text(value)))
+                .collect(),
+            priority: properties
+                .get(Property::Priority)
+                .map_or(0, |priority| priority[0]),
+            group: label_of(headers, GROUP).unwrap_or_default(),
+            ..content
+        },
+        ..Publication::default()
+    })
+}
+
+fn label_of(headers: &FieldTable, name: &str) -> Option<String> {
+    field(headers, name)
+        .filter(|value| **value != AMQPValue::Void)
+        .map(label)
 }
 
 /// What [`inbound`] has derived from the properties of a stored message for its routing.
@@ -255,7 +289,7 @@ pub(super) fn outbound_from(
         }
         if counts_deliveries {
             let count = AMQPValue::LongLongInt(i64::from(details.deliveries) - 1);
-            properties.change_headers(&[], &table([("x-delivery-count", count)]))?;
+            properties.change_headers(&[], &table([(DELIVERY_COUNT, count)]))?;
         }
         Ok(properties.encode())
     };
@@ -415,6 +449,36 @@ mod tests {
             .headers()
             .unwrap();
         assert_eq!(text(&AMQPValue::FieldTable(stored)), "{CC: [a], x-delay: -20}");
+    }
+
+    #[test]
+    fn an_imported_message_is_unchanged_but_for_the_other_brokers_delivery_count() {
+        let encoded = |headers: &[(&str, AMQPValue)]| {
+            let mut properties = PropertyList::default();
+            properties.set(Property::UserId, Some(b"someone".to_vec()));
+            if !headers.is_empty() {
+                properties.change_headers(&[], &table(headers.to_vec())).unwrap();
+            }
+            properties.encode()
+        };
+        let import = |amqp_properties, has_delivery_count| {
+            let content = Content {
+                amqp_properties,
+                ..Content::default()
+            };
+            imported(content, has_delivery_count).unwrap()
+        };
+        let count = (DELIVERY_COUNT, AMQPValue::LongLongInt(2));
+        let all = encoded(&[(DELAY, string("20")), (DEDUP_ID, string("a")), count.clone()]);
+        let Publication { content, delay, .. } = import(all.clone(), false);
+        assert_eq!(
+            (content.amqp_properties, &*content.dedup_id, delay),
+            (all, "", Millis(0))
+        );
+        assert_eq!(
+            import(encoded(&[count]), true).content.amqp_properties,
+            encoded(&[])
+        );
     }
 
     #[test]

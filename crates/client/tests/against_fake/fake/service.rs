@@ -188,6 +188,13 @@ impl Broker for Node {
         self.reply(request)
     }
 
+    async fn import_messages(
+        &self,
+        request: Request<v1::ImportMessagesRequest>,
+    ) -> Answer<v1::ImportMessagesResponse> {
+        self.reply(request)
+    }
+
     async fn browse(&self, request: Request<v1::BrowseRequest>) -> Answer<v1::BrowseResponse> {
         self.reply(request)
     }

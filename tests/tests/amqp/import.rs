@@ -1,0 +1,79 @@
+//! Messages that `quorate migrate` imports, as AMQP consumers see them.
+
+use anyhow::{Context as _, Result};
+use lapin::options::BasicRejectOptions;
+use quorate_client::{Binding, Destination, ImportedMessage, Reason};
+
+use super::{AmqpCluster, consume, declare, next, table, text};
+
+fn message(exchange: &str, routing_key: &str) -> ImportedMessage {
+    let mut message = ImportedMessage::default();
+    (message.exchange, message.routing_key) = (exchange.to_owned(), routing_key.to_owned());
+    // The headers {x-dedup-id: a}, and the `user_id` b.
+    message.amqp_properties = b"\x20\x10\0\0\0\x11\x0ax-dedup-idS\0\0\0\x01a\x01b"
+        .to_vec()
+        .into();
+    message.body = "body".into();
+    message
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_imported_message_keeps_its_route_also_as_a_dead_letter() -> Result<()> {
+    let nodes = AmqpCluster::start(1).await?;
+    let (client, (_connection, channel)) = (nodes.nodes.client().await?, nodes.channel(0).await?);
+    declare(&channel, "failed", table([])).await?;
+    declare(
+        &channel,
+        "jobs",
+        table([("x-dead-letter-exchange", text("amq.direct"))]),
+    )
+    .await?;
+    let routes = [("gone", ""), ("amq.direct", "eu"), ("", "jobs")];
+    for (_, key) in routes {
+        let binding = Binding::new("amq.direct", Destination::queue("failed"));
+        client.bind(binding.routing_key(key)).await?;
+    }
+    let messages = routes.map(|(exchange, key)| message(exchange, key));
+    client.import_messages("jobs", messages.to_vec()).await?;
+    assert_eq!(client.describe_queue("failed").await?.counts.published, 0);
+
+    let (mut jobs, mut failed) = (
+        consume(&channel, "jobs").await?,
+        consume(&channel, "failed").await?,
+    );
+    for (exchange, key) in routes {
+        let delivery = next(&mut jobs).await?;
+        assert_eq!(
+            (delivery.exchange.as_str(), delivery.routing_key.as_str()),
+            (exchange, key)
+        );
+        assert_eq!(*delivery.properties.user_id(), Some("b".into()));
+        delivery.reject(BasicRejectOptions { requeue: false }).await?;
+        let letter = next(&mut failed).await?;
+        let headers = letter
+            .properties
+            .headers()
+            .as_ref()
+            .context("no headers")?
+            .inner();
+        assert_eq!(letter.routing_key.as_str(), key);
+        assert_eq!(headers["x-first-death-exchange"], text(exchange));
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_queue_refuses_an_import_instead_of_dropping_its_head() -> Result<()> {
+    let nodes = AmqpCluster::start(1).await?;
+    let (client, (_connection, channel)) = (nodes.nodes.client().await?, nodes.channel(0).await?);
+    for (limit, value) in [("x-max-length", 3), ("x-max-length-bytes", 12)] {
+        declare(&channel, limit, table([(limit, i32::into(value))])).await?;
+        let import = async |count| client.import_messages(limit, vec![message("", ""); count]).await;
+        import(2).await?;
+        assert_eq!(import(2).await.unwrap_err().reason(), Some(Reason::QueueFull));
+        import(1).await?;
+        let counts = client.describe_queue(limit).await?.counts;
+        assert_eq!((counts.ready, counts.dropped), (3, 0));
+    }
+    Ok(())
+}
