@@ -86,6 +86,11 @@ bench-standby:
     cargo build --release
     bash -c '. tests/interop/venv.sh && python -u -m harness.standby'
 
+# Compares `quorate migrate` with RabbitMQ's shovel
+bench-migrate:
+    cargo build --release
+    bash -c '. tests/interop/venv.sh && python -u -m harness.migration_rate'
+
 # Benchmarks three temporary nodes, or a running cluster (`--endpoint`)
 bench *ARGS:
     cargo run --release -- bench {{ARGS}}

@@ -62,9 +62,19 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("quorate-values", &[]),
     (
         "quorate-cli",
-        &["quorate-client", "quorate-json", "quorate-values"],
+        &[
+            "quorate-amqp-client",
+            "quorate-client",
+            "quorate-json",
+            "quorate-tls",
+            "quorate-values",
+        ],
     ),
-    ("quorate-load", &["quorate-client", "quorate-values"]),
+    ("quorate-amqp-client", &["quorate-tls"]),
+    (
+        "quorate-load",
+        &["quorate-amqp-client", "quorate-client", "quorate-values"],
+    ),
     ("quorate-test-cluster", &["quorate-client", "quorate-disk-shim"]),
     ("quorate-disk-shim", &[]),
     ("quorate-fuzz", &["quorate-node", "quorate-rabbitmq"]),

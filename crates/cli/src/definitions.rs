@@ -20,8 +20,10 @@ use crate::{input, json};
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(300);
 const FILE_BYTES_MAX: usize = 1 << 30;
 /// The broker's limit. A larger file is sent in parts of [`PART_BYTES`].
-const REQUEST_BYTES_MAX: usize = 16 << 20;
+pub(crate) const REQUEST_BYTES_MAX: usize = 16 << 20;
 const PART_BYTES: usize = 4 << 20;
+/// The last line of a dry run.
+pub(crate) const DRY_RUN: &str = "\ndry run: nothing was changed\n";
 
 /// Arguments of `definitions`.
 #[derive(Debug, Args)]
@@ -64,9 +66,31 @@ pub(crate) async fn run(args: DefinitionsArgs, context: &Context) -> Result<(), 
 
 async fn import(file: &Path, dry_run: bool, context: &Context) -> Result<(), Failure> {
     let text = input::read_text(file, FILE_BYTES_MAX)?;
+    let report = import_text(text, &file.display().to_string(), dry_run, context).await?;
+    context.output.show(
+        || json::import_report(&report, dry_run),
+        || report_text(&report) + if dry_run { DRY_RUN } else { "" },
+    )?;
+    let verb = if dry_run { "would be" } else { "were" };
+    match skipped_count(&report) {
+        0 => Ok(()),
+        skipped => Err(Failure::Partly {
+            class: Class::Refused,
+            message: format!("{skipped} of the definitions {verb} skipped; the others {verb} imported"),
+        }),
+    }
+}
+
+/// Imports definitions of any size. An error calls them `name`.
+pub(crate) async fn import_text(
+    text: String,
+    name: &str,
+    dry_run: bool,
+    context: &Context,
+) -> Result<ImportReport, Failure> {
     let invalid = |problem: String| Failure::Partly {
         class: Class::Refused,
-        message: format!("{}: {problem}", file.display()),
+        message: format!("{name}: {problem}"),
     };
     if let Some(problem) = syntax_problem(&text) {
         return Err(invalid(problem));
@@ -90,18 +114,11 @@ async fn import(file: &Path, dry_run: bool, context: &Context) -> Result<(), Fai
         }
         report.merge(imported?);
     }
-    context.output.show(
-        || json::import_report(&report, dry_run),
-        || report_text(&report, dry_run),
-    )?;
-    let verb = if dry_run { "would be" } else { "were" };
-    match report.counts.iter().map(|counts| counts.skipped).sum::<u64>() {
-        0 => Ok(()),
-        skipped => Err(Failure::Partly {
-            class: Class::Refused,
-            message: format!("{skipped} of the definitions {verb} skipped; the others {verb} imported"),
-        }),
-    }
+    Ok(report)
+}
+
+pub(crate) fn skipped_count(report: &ImportReport) -> u64 {
+    report.counts.iter().map(|counts| counts.skipped).sum()
 }
 
 /// Explains the mistakes that come from saving or copying a file. The broker reports all others.
@@ -123,7 +140,7 @@ fn syntax_problem(text: &str) -> Option<String> {
     }
 }
 
-fn report_text(report: &ImportReport, dry_run: bool) -> String {
+pub(crate) fn report_text(report: &ImportReport) -> String {
     let rows: Vec<_> = report
         .counts
         .iter()
@@ -155,9 +172,6 @@ fn report_text(report: &ImportReport, dry_run: bool) -> String {
                 .iter()
                 .map(|line| format!("  {}\n", escaped_line(line))),
         );
-    }
-    if dry_run {
-        text += "\ndry run: nothing was changed\n";
     }
     text
 }

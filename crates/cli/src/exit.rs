@@ -134,7 +134,7 @@ impl Failure {
         }
     }
 
-    fn message(&self) -> String {
+    pub(crate) fn message(&self) -> String {
         match self {
             Failure::Client {
                 error: Error::Refused(refusal),

@@ -24,6 +24,7 @@
 //! | `placement` | placements, their shards, and the progress of moves |
 //! | `vhost`, `connections` | vhosts and client connections |
 //! | `definitions` | RabbitMQ's definitions files |
+//! | `migrate` | moves definitions and messages from a running RabbitMQ |
 //! | `user`, `permission`, `token`, `quota`, `auth` | access control |
 //! | `queue_settings`, `message_options`, `filter` | options that several commands share |
 //! | `worker` | runs the `--exec` command for a message |
@@ -57,6 +58,7 @@ mod login;
 mod message;
 mod message_options;
 mod message_text;
+mod migrate;
 mod options;
 mod permission;
 #[cfg_attr(not(unix), path = "pipe_unsupported.rs")]
@@ -143,6 +145,8 @@ pub enum Command {
     Vhost(vhost::VhostArgs),
     /// Import and export RabbitMQ's definitions JSON
     Definitions(definitions::DefinitionsArgs),
+    /// Move the definitions and the queued messages of a running RabbitMQ to this cluster
+    Migrate(migrate::MigrateArgs),
     /// Add, list and delete users, and change their passwords and roles
     User(user::UserArgs),
     /// Set, clear and list the permissions of users in vhosts
@@ -174,7 +178,14 @@ pub const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
     ),
     (
         "Cluster",
-        &["cluster", "placement", "vhost", "connections", "definitions"],
+        &[
+            "cluster",
+            "placement",
+            "vhost",
+            "connections",
+            "definitions",
+            "migrate",
+        ],
     ),
     ("Access", &["user", "permission", "token", "quota", "auth"]),
 ];
@@ -226,6 +237,7 @@ impl Command {
             Command::Placement(args) => &args.options,
             Command::Vhost(args) => &args.options,
             Command::Definitions(args) => &args.options,
+            Command::Migrate(args) => &args.options,
             Command::User(args) => &args.options,
             Command::Connections(args) => &args.options,
             Command::Permission(args) => &args.options,
@@ -261,6 +273,7 @@ impl Command {
             Command::Placement(args) => placement::run(args, context).await,
             Command::Vhost(args) => vhost::run(args, context).await,
             Command::Definitions(args) => definitions::run(args, context).await,
+            Command::Migrate(args) => Box::pin(migrate::run(args, context)).await,
             Command::User(args) => user::run(args, context).await,
             Command::Permission(args) => permission::run(args, context).await,
             Command::Token(args) => token::run(args, context).await,

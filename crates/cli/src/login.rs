@@ -104,7 +104,7 @@ fn secret(given: Option<String>, file: Option<&Path>) -> Result<Option<String>, 
     }
 }
 
-fn read(file: &Path) -> Result<Vec<u8>, String> {
+pub(crate) fn read(file: &Path) -> Result<Vec<u8>, String> {
     std::fs::read(file).map_err(|error| format!("{}: {error}", file.display()))
 }
 

@@ -62,6 +62,11 @@ pub(crate) struct Context {
 
 impl Context {
     pub(crate) fn new(options: &Options) -> Result<Self, Failure> {
+        Self::with_base_timeout(options, TIMEOUT_DEFAULT)
+    }
+
+    /// `base` applies without `--timeout`, and is extended for large messages.
+    pub(crate) fn with_base_timeout(options: &Options, base: Duration) -> Result<Self, Failure> {
         let given = options
             .endpoint
             .as_deref()
@@ -84,7 +89,7 @@ impl Context {
             .vhost(options.vhost.as_deref().unwrap_or("/"));
         let client = match options.timeout {
             Some(timeout) => client.timeout(timeout),
-            None => client.base_timeout(TIMEOUT_DEFAULT),
+            None => client.base_timeout(base),
         };
         let client = client.connect_lazy()?;
         Ok(Self {

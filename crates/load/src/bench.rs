@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 use anstream::{print, println};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
+use quorate_amqp_client::Url;
 use quorate_values::{Size, duration};
 
 use crate::BoxFuture;
-use crate::amqp::Url;
 use crate::disk_space;
 use crate::patterns::{Pattern, Run};
 use crate::progress::{Progress, grouped, short};

@@ -7,7 +7,6 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | [`workload`] | publishers, consumers and their live counters |
-//! | [`amqp`] | a minimal AMQP client |
 //! | [`ledger`] | per-message records and the verdict |
 //! | `timer` | a precise timer for pacing |
 //! | `stamp` | the sequence number and send time inside a body |
@@ -24,7 +23,6 @@
 
 #![allow(clippy::print_stdout, reason = "the report goes to standard output")]
 
-pub mod amqp;
 pub mod bench;
 pub mod disk_space;
 pub mod ledger;

@@ -8,9 +8,9 @@ use amq_protocol::protocol::basic::{self, AMQPMethod as Basic};
 use amq_protocol::protocol::{AMQPClass, confirm, queue};
 use anyhow::{Context as _, Result, bail};
 use clap::ValueEnum;
+use quorate_amqp_client::{Connection, Delivery, REPLY_WITHIN, Received, Url};
 use serde::Serialize;
 
-use crate::amqp::{Connection, REPLY_WITHIN, Url};
 use crate::report::Latency;
 use crate::workload::latencies;
 
@@ -103,7 +103,7 @@ impl Run<'_> {
         let mut server = Connection::open(url).await?;
         consume(&mut server, &self.queues[0], false).await?;
         loop {
-            if let Basic::Deliver(basic::Deliver { delivery_tag, .. }) = next(&mut server).await? {
+            if let Received::Delivery(Delivery { delivery_tag, .. }) = next(&mut server).await? {
                 server.publish(to(reply_queue), &self.body);
                 server.send(AMQPClass::Basic(Basic::Ack(basic::Ack {
                     delivery_tag,
@@ -121,7 +121,7 @@ impl Run<'_> {
         loop {
             // Half a window at a time, so that the output empties in between.
             while sent - confirmed > BULK_WINDOW / 2 {
-                if let Basic::Ack(ack) = next(&mut bulk).await? {
+                if let Received::Method(AMQPClass::Basic(Basic::Ack(ack))) = next(&mut bulk).await? {
                     confirmed = ack.delivery_tag.clamp(confirmed, sent);
                 }
             }
@@ -174,13 +174,16 @@ fn to(queue: &str) -> basic::Publish {
 }
 
 /// The next confirm or delivery.
-async fn next(connection: &mut Connection) -> Result<Basic> {
+async fn next(connection: &mut Connection) -> Result<Received> {
     loop {
-        match connection.reply().await? {
-            AMQPClass::Basic(Basic::Nack(_)) => bail!("the broker refused a publish"),
-            AMQPClass::Basic(Basic::Return(_)) => bail!("a queue of the run was deleted"),
-            AMQPClass::Basic(method) => return Ok(method),
-            _ => {}
+        match connection.take()? {
+            Some(Received::Method(AMQPClass::Basic(Basic::Nack(_)))) => bail!("the broker refused a publish"),
+            Some(Received::Method(AMQPClass::Basic(Basic::Return(_)))) => {
+                bail!("a queue of the run was deleted")
+            }
+            Some(next @ (Received::Method(AMQPClass::Basic(_)) | Received::Delivery(_))) => return Ok(next),
+            Some(_) => {}
+            None => connection.exchange().await?,
         }
     }
 }

@@ -113,6 +113,13 @@ impl Connector {
         Self(Arc::new(config))
     }
 
+    /// For protocols other than HTTP/2.
+    #[must_use]
+    pub fn without_alpn(mut self) -> Self {
+        Arc::make_mut(&mut self.0).alpn_protocols.clear();
+        self
+    }
+
     /// The server's certificate must name the host of `address`, a `host:port`.
     ///
     /// # Errors

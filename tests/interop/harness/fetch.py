@@ -7,7 +7,7 @@ import os
 import platform
 import shutil
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from .paths import CACHE
@@ -65,10 +65,11 @@ def rust_source(crate: str, version: str, sha256: str, into: Path) -> None:
     _unpack(Path(shutil.copy(archive, into)), sha256)
 
 
-def debian_packages(versions: dict[str, str], into: Path) -> None:
-    """Unpacks binary packages without installing them."""
+def debian_packages(versions: Mapping[str, str | None], into: Path) -> None:
+    """Unpacks binary packages without installing them. None is the version that apt would install."""
     _update_package_lists()
-    call(["apt-get", "download", *(f"{name}={version}" for name, version in versions.items())], cwd=into)
+    names = [f"{name}={version}" if version else name for name, version in versions.items()]
+    call(["apt-get", "download", *names], cwd=into)
     for package in into.glob("*.deb"):
         call(["dpkg", "--extract", package, into])
 

@@ -17,10 +17,16 @@ EPMD_PORT = 4369
 VERSION = "4.2.5"
 MANAGEMENT_PLUGIN = "rabbitmq_management"
 PROMETHEUS_PLUGIN = "rabbitmq_prometheus"
+DEBIAN_ERLANG = (
+    "base asn1 crypto eldap inets mnesia os-mon parsetools public-key runtime-tools ssl syntax-tools "
+    "tools xmerl"
+)
 
 
 class RabbitMq:
-    def __init__(self, prefix: Path, data: Path, logs: Path, port: int, plugins: Sequence[str]) -> None:
+    def __init__(
+        self, prefix: Path, data: Path, logs: Path, port: int, plugins: Sequence[str], config: str
+    ) -> None:
         self._logs = logs
         self._port = port
         self._server: Process | None = None
@@ -29,7 +35,7 @@ class RabbitMq:
         settings = f"management.tcp.port = {management_port(port)}\ncollect_statistics_interval = 250\n"
         if PROMETHEUS_PLUGIN in plugins:
             settings += f"prometheus.tcp.port = {metrics_port(port)}\n"
-        (data / "rabbitmq.conf").write_text(settings if MANAGEMENT_PLUGIN in plugins else "")
+        (data / "rabbitmq.conf").write_text((settings if MANAGEMENT_PLUGIN in plugins else "") + config)
         self.env = {
             "PATH": f"{prefix / 'bin'}:{os.environ['PATH']}",
             "HOME": str(data),
@@ -66,11 +72,14 @@ class RabbitMq:
 
 @contextmanager
 def running_rabbitmq(
-    prefix: Path, logs: Path, port: int = PORT, plugins: Sequence[str] = ()
+    prefix: Path, logs: Path, port: int = PORT, plugins: Sequence[str] = (), config: str = ""
 ) -> Iterator[RabbitMq]:
-    """`prefix` is an installation with bin/rabbitmq-server, such as a conda environment."""
+    """`prefix` is an installation with bin/rabbitmq-server, such as a conda environment.
+
+    `config` has further lines of rabbitmq.conf.
+    """
     with tempfile.TemporaryDirectory(prefix="data-", dir=CACHE) as data:
-        broker = RabbitMq(prefix, Path(data), logs, port, plugins)
+        broker = RabbitMq(prefix, Path(data), logs, port, plugins, config)
         # Erlang would otherwise start its port mapper as a daemon that outlives the run.
         with Process(["epmd"], logs / "epmd.log", broker.env):
             wait_for("epmd to listen", lambda: is_listening(EPMD_PORT))
@@ -99,3 +108,21 @@ def install() -> Path:
         call(["micromamba", "create", *options, f"rabbitmq-server={VERSION}"])
 
     return fetch.cached(f"rabbitmq-{VERSION}", create) / "env"
+
+
+def install_from_debian() -> Path:
+    """Debian's RabbitMQ, which is 3.10 in Debian 12. It is unpacked, so that no service starts."""
+
+    def create(directory: Path) -> None:
+        packages = ["rabbitmq-server", *(f"erlang-{name}" for name in DEBIAN_ERLANG.split())]
+        fetch.debian_packages(dict.fromkeys(packages), directory)
+        erlang, rabbitmq = directory / "usr/lib/erlang", directory / "usr/lib/rabbitmq"
+        for script in erlang.glob("**/bin/erl"):
+            script.write_text(script.read_text().replace("=/usr/lib/erlang", f"={erlang}"))
+        (directory / "bin").mkdir()
+        for program in (*erlang.glob("bin/e*"), *rabbitmq.glob("bin/rabbitmq*")):
+            wrapper = directory / "bin" / program.name
+            wrapper.write_text(f'#!/bin/sh\nexec "{program.resolve()}" "$@"\n')
+            wrapper.chmod(0o755)
+
+    return fetch.cached("rabbitmq-debian", create)

@@ -16,21 +16,19 @@ import pytest
 import redis
 from pika.adapters.blocking_connection import BlockingChannel
 
-from harness.broker import HOST
-from harness.cluster import Cluster, Node, binary
+from harness.broker import HOST, management_port
+from harness.cluster import Cluster, binary
 from harness.management import Management
 from harness.paths import ROOT
 from harness.process import HarnessError, Process, call, wait_for
-from harness.rabbitmq import RabbitMq, install, running_rabbitmq
+from harness.rabbitmq import MANAGEMENT_PLUGIN, RabbitMq, install, running_rabbitmq
 
 Json = dict[str, Any]
 
 RABBITMQ_PORT = 5772
-BACKLOG = range(100_000)
-LATE_ON_RABBITMQ = range(100_000, 101_000)
-ON_QUORATE = range(101_000, 102_000)
-# The page's src-prefetch-count.
-SHOVEL_PREFETCH = 1000
+BACKLOG = range(20_000)
+LATE_ON_RABBITMQ = range(20_000, 21_000)
+ON_QUORATE = range(21_000, 22_000)
 PASSWORD = "imported"
 
 
@@ -84,53 +82,50 @@ DEFINITIONS: Json = {
 
 @pytest.fixture
 def rabbit(logs: Path) -> Iterator[RabbitMq]:
-    with running_rabbitmq(install(), logs, RABBITMQ_PORT) as rabbit:
+    with running_rabbitmq(install(), logs, RABBITMQ_PORT, [MANAGEMENT_PLUGIN]) as rabbit:
         rabbit.rabbitmqctl(["await_startup"])
         yield rabbit
 
 
-def test_the_documented_move_loses_nothing_when_the_leader_dies(
-    rabbit: RabbitMq, cluster: Cluster, logs: Path, monkeypatch: pytest.MonkeyPatch
+def test_the_documented_move_and_the_way_back_lose_nothing(
+    rabbit: RabbitMq, cluster: Cluster, logs: Path
 ) -> None:
-    def run(step: str) -> str:
-        env = {**rabbit.env, "QUORATE_ENDPOINT": ",".join(node.address for node in cluster.nodes)}
-        return call(["bash", "-ec", f'quorate() {{ "{binary()}" "$@"; }}\n{step}'], env, logs)
+    env = {**rabbit.env, "QUORATE_ENDPOINT": ",".join(node.address for node in cluster.nodes)}
 
-    copy_definitions, add_user, start_shovel, list_queues, remove_shovel = documented_steps(cluster)
+    def script(step: str) -> list[str]:
+        return ["bash", "-ec", re.sub(r"(?m)^quorate ", f'"{binary()}" ', step)]
+
+    check, copy, follow, last_run, export, start_shovel = map(script, documented_steps(cluster))
     rabbit.rabbitmqctl(["import_definitions", write(logs, DEFINITIONS)])
+    Management(RABBITMQ_PORT).put("permissions/shop/root", configure=".*", write=".*", read=".*")
     publish(RABBITMQ_PORT, BACKLOG)
+    env["QUORATE_FROM_PASSWORD"] = PASSWORD
 
-    run(copy_definitions)
-    run(add_user)
-    monkeypatch.setenv("QUORATE_USER", "root")
-    monkeypatch.setenv("QUORATE_PASSWORD", PASSWORD)
-    run(start_shovel)
-
-    # The worst case: the shovel loses its connection together with the leader.
-    victim = wait_for("the shovel to connect", lambda: node_of_shovel(cluster))
-    cluster.make_leader(victim)
-    survivor = next(node for node in cluster.nodes if node is not victim)
+    assert f"messages on RabbitMQ: {len(BACKLOG)}" in call(check, env)
+    call(copy, env, logs)
+    env |= {"QUORATE_USER": "root", "QUORATE_PASSWORD": PASSWORD}
+    survivor = cluster.nodes[0]
     expected = {*BACKLOG, *LATE_ON_RABBITMQ, *ON_QUORATE}
-    received: set[int] = set()
-    with channel_to(survivor.amqp_port) as channel:
+    received: list[int] = []
+    with Process(follow, logs / "follow.log", env) as following, channel_to(survivor.amqp_port) as channel:
         channel.basic_qos(prefetch_count=1000)
-        consume(channel, received, distinct_count=5000)
-        victim.stop(signal.SIGKILL)
-        with channel_to(RABBITMQ_PORT) as source:
-            left_at_kill = ready_count(source, "orders")
-        assert left_at_kill > SHOVEL_PREFETCH, "the leader died too late"
-
+        consume(channel, received, count=100)
         publish(RABBITMQ_PORT, LATE_ON_RABBITMQ)
         publish(survivor.amqp_port, ON_QUORATE)
         consume(channel, received, len(expected))
-        wait_for("RabbitMQ to be empty", lambda: "orders\t0\n" in run(list_queues))
-        run(remove_shovel)
+        channel.basic_ack(0, multiple=True)
+        following.stop(signal.SIGINT)
+        assert following.status() == 0, following.output()
+    assert sorted(received) == sorted(expected)
+    assert "left on RabbitMQ: 0" in call(last_run, env)
 
-    assert received == expected
-    queue = json.loads(cluster.cli("queue", "show", "orders", "--vhost=shop", "--json"))
-    duplicate_count = queue["counts"]["published"] - len(expected)
-    print(f"{len(expected)} messages, {left_at_kill} on RabbitMQ at the kill, {duplicate_count} duplicates")
-    assert 0 <= duplicate_count <= SHOVEL_PREFETCH
+    publish(survivor.amqp_port, ON_QUORATE)
+    call(export, env, logs)
+    call(start_shovel, env)
+    received.clear()
+    with channel_to(RABBITMQ_PORT) as channel:
+        consume(channel, received, len(ON_QUORATE))
+    assert received == list(ON_QUORATE)
 
 
 def test_quorate_imports_the_export_of_rabbitmq(rabbit: RabbitMq, cluster: Cluster, logs: Path) -> None:
@@ -192,18 +187,9 @@ def test_dev_takes_each_default_port_that_is_free(logs: Path, tmp_path: Path) ->
 def documented_steps(cluster: Cluster) -> list[str]:
     page = (ROOT / "docs" / "rabbitmq.md").read_text()
     for host, node in zip("abc", cluster.nodes, strict=True):
-        page = page.replace(f"@{host}:5672/", f"@{HOST}:{node.amqp_port}/")
+        page = page.replace(f"admin:secret@{host}:5672/", f"root:{PASSWORD}@{HOST}:{node.amqp_port}/")
+    page = page.replace("admin@rabbit:15672", f"root@{HOST}:{management_port(RABBITMQ_PORT)}")
     return re.findall(r"moving-in runs it -->\n```sh\n(.*?)```", page, re.DOTALL)
-
-
-def node_of_shovel(cluster: Cluster) -> Node | None:
-    try:
-        connections = json.loads(cluster.cli("connections", "--json"))["connections"]
-    except HarnessError:
-        # On a busy machine, no node may answer the command's probe in time.
-        return None
-    names = [connection["node_name"] for connection in connections if connection["user"] == "shovel"]
-    return next((node for node in cluster.nodes if node.name in names), None)
 
 
 @contextmanager
@@ -225,15 +211,15 @@ def publish(port: int, numbers: range) -> None:
         channel.tx_commit()
 
 
-def consume(channel: BlockingChannel, received: set[int], distinct_count: int) -> None:
+def consume(channel: BlockingChannel, received: list[int], count: int) -> None:
     for delivery, properties, body in channel.consume("orders", inactivity_timeout=120):
         assert delivery and delivery.delivery_tag and properties and body, f"only {len(received)} arrived"
         number = int(body)
         assert (properties.user_id, (properties.headers or {})["n"]) == ("app", number)
-        received.add(number)
+        received.append(number)
         if delivery.delivery_tag % 100 == 0:
             channel.basic_ack(delivery.delivery_tag, multiple=True)
-        if len(received) == distinct_count:
+        if len(received) == count:
             return
 
 

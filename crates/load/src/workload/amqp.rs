@@ -10,10 +10,10 @@ use amq_protocol::protocol::basic::{self, AMQPMethod as Basic};
 use amq_protocol::protocol::{AMQPClass, confirm, queue};
 use amq_protocol::types::{AMQPValue, FieldTable, ShortString};
 use anyhow::{Result, anyhow, bail};
+use quorate_amqp_client::{Connection, REPLY_WITHIN, Received, Url};
 use tokio::sync::watch;
 
 use super::{Sent, Shared, Source, Stop, stopped};
-use crate::amqp::{Connection, REPLY_WITHIN, Url};
 use crate::ledger::AckOutcome;
 
 const RECONNECT_AFTER: Duration = Duration::from_millis(20);
@@ -120,7 +120,7 @@ async fn publish_to(url: &Url, source: &mut Source, unconfirmed: &mut BTreeMap<u
             exchanged = connection.exchange() => exchanged?,
             () = tokio::time::sleep(REPLY_WITHIN), if !unconfirmed.is_empty() => bail!("the broker does not confirm"),
         }
-        while let Some((method, _)) = connection.take()? {
+        while let Some(Received::Method(method)) = connection.take()? {
             let (tag, multiple, is_ack) = match method {
                 AMQPClass::Basic(Basic::Ack(ack)) => (ack.delivery_tag, ack.multiple, true),
                 AMQPClass::Basic(Basic::Nack(nack)) => (nack.delivery_tag, nack.multiple, false),
@@ -177,15 +177,15 @@ async fn consume_from(url: &Url, shared: &Shared, stop: &mut watch::Receiver<Sto
             exchanged = connection.exchange() => exchanged?,
             () = &mut stopped => break,
         }
-        while let Some((method, body)) = connection.take()? {
-            let AMQPClass::Basic(Basic::Deliver(deliver)) = method else {
+        while let Some(received) = connection.take()? {
+            let Received::Delivery(delivery) = received else {
                 continue;
             };
             connection.send(AMQPClass::Basic(Basic::Ack(basic::Ack {
-                delivery_tag: deliver.delivery_tag,
+                delivery_tag: delivery.delivery_tag,
                 multiple: false,
             })));
-            let (stamp, before) = shared.on_delivered(&body, "").unzip();
+            let (stamp, before) = shared.on_delivered(&delivery.body, "").unzip();
             if before.is_none_or(|before| before == 0) {
                 shared.on_acked(stamp, AckOutcome::Done);
             }

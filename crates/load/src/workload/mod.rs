@@ -14,13 +14,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use hdrhistogram::Histogram;
+use quorate_amqp_client::{REPLY_WITHIN, Url};
 use quorate_client::Client;
 use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 
 use crate::BoxFuture;
-use crate::amqp::{REPLY_WITHIN, Url};
 use crate::ledger::{AckOutcome, Ledger, Verdict};
 use crate::series::{Second, Series};
 use crate::stamp::{Stamp, filler};

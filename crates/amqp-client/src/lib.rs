@@ -1,0 +1,15 @@
+//! An AMQP 0-9-1 client for `quorate bench` and `quorate migrate`. A connection has one channel.
+//!
+//! A client library takes about as much CPU as the broker that it measures, and fails on properties that are not UTF-8. This
+//! client writes all waiting frames with one system call, has no task of its own, and leaves a delivery as it was on the wire.
+//! `amq-protocol` parses and generates the other methods.
+
+#![forbid(unsafe_code)]
+
+mod connection;
+mod delivery;
+mod url;
+
+pub use connection::{Closed, Connection, Options, REPLY_WITHIN, Received, Stream, dial};
+pub use delivery::Delivery;
+pub use url::Url;

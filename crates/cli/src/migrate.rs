@@ -1,0 +1,128 @@
+//! `quorate migrate`: moves the definitions and the queued messages of a running RabbitMQ to this cluster.
+//!
+//! A message is acked on RabbitMQ only after this cluster has stored it, so a failure can duplicate messages but not lose them.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | `address` | the URLs of RabbitMQ |
+//! | `source` | its management API, and its AMQP port |
+//! | `selection` | the queues and definitions that the options select |
+//! | `check` | what will not work here |
+//! | `transfer` | runs the drains of all queues |
+//! | `drain` | moves the messages of one queue |
+//! | `reader` | takes and settles them on RabbitMQ |
+//! | `report` | the result |
+
+mod address;
+mod check;
+mod drain;
+mod reader;
+mod report;
+mod selection;
+mod source;
+mod transfer;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use quorate_client::ImportReport;
+
+use self::address::Address;
+use self::report::Report;
+use self::selection::{QueuePattern, Selection};
+use self::source::Source;
+use self::transfer::Transfer;
+use crate::definitions::{REQUEST_BYTES_MAX, import_text};
+use crate::exit::Failure;
+use crate::options::{Context, Options};
+
+/// How long a run without `--follow` waits for a broker that does not answer, unless `--timeout` is given.
+const FAILED_FOR: Duration = Duration::from_secs(30);
+
+/// Arguments of `migrate`.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+It moves all vhosts, or only that of --vhost. It exits with 1 if a message stays on RabbitMQ or a definition is skipped, and is safe to run again.
+
+Examples:
+  quorate migrate --from http://admin:secret@rabbit:15672 --dry-run
+  QUORATE_FROM_PASSWORD=secret quorate migrate --from https://admin@rabbit:15671 --vhost shop --follow")]
+pub struct MigrateArgs {
+    #[command(flatten)]
+    pub(crate) options: Options,
+    /// RabbitMQ's management URL with an administrator's login. The password may be in QUORATE_FROM_PASSWORD instead
+    #[arg(long, env = "QUORATE_FROM", hide_env_values = true, value_name = "URL")]
+    from: Address,
+    /// Say what will not work here, and change nothing
+    #[arg(long, conflicts_with = "follow")]
+    dry_run: bool,
+    /// Move only the messages of this queue, or of those that match this regular expression; may be repeated
+    #[arg(long, value_name = "PATTERN")]
+    queue: Vec<QueuePattern>,
+    /// Go on with new messages and new queues until Ctrl-C
+    #[arg(long)]
+    follow: bool,
+    /// Import no definitions, so that users and policies that were changed here stay as they are
+    #[arg(long)]
+    no_definitions: bool,
+    /// Import the definitions, and move no messages
+    #[arg(long, conflicts_with_all = ["no_definitions", "follow", "queue"])]
+    no_messages: bool,
+    /// RabbitMQ's AMQP port, such as amqps://rabbit:5671, if it is mapped or behind a proxy [default: the port that RabbitMQ reports]
+    #[arg(long, value_name = "URL")]
+    from_amqp: Option<Address>,
+    /// The CA of RabbitMQ's certificates [default: the system's CAs]
+    #[arg(long, value_name = "FILE")]
+    from_ca: Option<PathBuf>,
+    /// Present this client certificate to RabbitMQ
+    #[arg(long, value_name = "FILE", requires = "from_key")]
+    from_cert: Option<PathBuf>,
+    /// Private key of that certificate
+    #[arg(long, value_name = "FILE", requires = "from_cert")]
+    from_key: Option<PathBuf>,
+}
+
+pub(crate) async fn run(args: MigrateArgs, context: &Context) -> Result<(), Failure> {
+    let source = Source::connect(&args).await?;
+    let selection = Selection::new(&args, &source).await?;
+    let queues = selection.queues().await?;
+    selection.check_found(&queues)?;
+    // The vhost of --vhost may not exist here yet.
+    let root = in_vhost(&args.options, "/")?;
+    let mut report = Report::new(&source.overview.rabbitmq_version, context.output, args.dry_run);
+    check::broker(&selection, &queues, &mut report).await?;
+    if !args.no_definitions {
+        let definitions = selection.definitions(&mut report).await?.to_string();
+        if args.dry_run && definitions.len() > REQUEST_BYTES_MAX {
+            report.note("the definitions are too large for a dry run, and were not checked".to_owned());
+        } else {
+            report.imported(import(definitions, args.dry_run, &root).await?)?;
+        }
+    }
+    if args.no_messages {
+        source.close_idle().await;
+        return report.finish();
+    }
+    let queues = report.without_immovable(queues);
+    if args.dry_run {
+        check::backlog(&args.options, &root, &selection, queues, &mut report).await?;
+    } else {
+        Transfer::new(&args, &selection, &root)
+            .run(queues, &mut report)
+            .await?;
+    }
+    report.finish()
+}
+
+fn in_vhost(options: &Options, vhost: &str) -> Result<Context, Failure> {
+    let options = Options {
+        vhost: Some(vhost.to_owned()),
+        ..options.clone()
+    };
+    Context::with_base_timeout(&options, FAILED_FOR)
+}
+
+async fn import(definitions: String, dry_run: bool, root: &Context) -> Result<ImportReport, Failure> {
+    import_text(definitions, "RabbitMQ's definitions", dry_run, root).await
+}

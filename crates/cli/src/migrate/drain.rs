@@ -1,0 +1,405 @@
+//! Moves the messages of one queue, in order: reads a batch, stores it here, and acks it on RabbitMQ.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_amqp_client::{Closed, Delivery};
+use quorate_client::{Client, ImportedMessage, Overflow, PUBLISH_MESSAGES_MAX, QueueDetails, Reason};
+use tokio::time::Instant;
+
+use super::reader::{BATCH_BYTES, Reader, size};
+use super::selection::Queue;
+use super::source::{Source, describe};
+use crate::values::{bytes, messages};
+
+/// The protocol's limit. A node may have a lower one.
+pub(super) const BODY_BYTES_MAX: u64 = 16 << 20;
+/// Each round may be this many times the one before it. The first has one message, so a run that can store nothing holds one.
+const ROUND_GROWTH: u16 = 8;
+/// The most messages that a failure duplicates, or returns to RabbitMQ.
+const ROUND_MAX: u16 = 2_000;
+/// RabbitMQ keeps unacked messages in memory, so a round of large messages is smaller.
+const ROUND_BYTES: usize = 32 << 20;
+/// A queue is given up once so many of its messages are refused.
+const REFUSED_MAX: u64 = 10_000;
+/// The refused messages of a queue that are named.
+const NAMED_MAX: usize = 100;
+
+pub(super) struct Drain {
+    pub(super) queue: Queue,
+    /// The ready messages on RabbitMQ at the first look, and at the last one together with those that this drain held.
+    pub(super) before: Option<u64>,
+    pub(super) left: Option<u64>,
+    pub(super) moved: u64,
+    /// Of the messages that were ready at the start of this pass, those that are neither stored nor refused.
+    goal: Option<u64>,
+    /// A sentence for each refused message.
+    pub(super) refused: BTreeSet<String>,
+    /// See [`Reader::copies`].
+    pub(super) copies: BTreeMap<String, u64>,
+    pub(super) problem: Option<Problem>,
+    /// Since when RabbitMQ may have unacked messages that this drain does not hold: it has consumers, or a connection broke.
+    pub(super) has_others_since: Option<Instant>,
+    /// Some while it holds messages.
+    reader: Option<Reader>,
+    round_max: u16,
+    /// Halved when a batch is refused, to find the message at fault.
+    batch_max: usize,
+}
+
+/// Why a drain does not advance.
+#[derive(Clone, Debug)]
+pub(super) struct Problem {
+    pub(super) kind: ProblemKind,
+    pub(super) text: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ProblemKind {
+    /// RabbitMQ has deleted the queue.
+    Deleted,
+    /// An operator must act.
+    Refused,
+    /// Consumers can end it.
+    Blocked,
+    /// A broker does not answer.
+    Failed,
+}
+
+/// What a queue here takes without dropping a message.
+pub(super) struct Room {
+    pub(super) count: u64,
+    /// A larger body never fits.
+    body_bytes_max: u64,
+    /// Only of a placed queue that drops messages, where a partition does not know the bytes of the others.
+    bytes: u64,
+}
+
+impl Drain {
+    pub(super) fn new(queue: Queue) -> Self {
+        Self {
+            has_others_since: (queue.messages_unacknowledged > Some(0)).then(Instant::now),
+            queue,
+            before: None,
+            left: None,
+            moved: 0,
+            goal: None,
+            refused: BTreeSet::new(),
+            copies: BTreeMap::new(),
+            problem: None,
+            reader: None,
+            round_max: 1,
+            batch_max: PUBLISH_MESSAGES_MAX,
+        }
+    }
+
+    /// Moves the next batch. Returns false if RabbitMQ has none. After a failure here, the messages stay held for the next step.
+    pub(super) async fn step(&mut self, source: &Source, client: &Client) -> Result<bool, Problem> {
+        let outcome = self.try_step(source, client).await;
+        self.after(source, outcome)
+    }
+
+    pub(super) fn holds_messages(&self) -> bool {
+        self.reader.is_some()
+    }
+
+    /// Whether it has taken as many messages as the queue had at the start of this pass. Publishers may have added more.
+    pub(super) fn is_at_goal(&self) -> bool {
+        self.goal == Some(0) && self.reader.as_ref().is_none_or(Reader::is_between_rounds)
+    }
+
+    /// Awaits a future while the connection that holds messages stays open.
+    pub(super) async fn beside<T>(&mut self, future: impl Future<Output = T>) -> T {
+        match &mut self.reader {
+            Some(reader) => beside(reader, future).await,
+            None => future.await,
+        }
+    }
+
+    /// Ends a pass: returns the held messages to RabbitMQ, and counts what is left there.
+    pub(super) async fn finish(&mut self, source: &Source) {
+        self.goal = None;
+        let outcome = async {
+            let reader = open(&mut self.reader, source, &self.queue).await?;
+            reader.release(source, &self.queue).await?;
+            let left = reader.counts().await?.ready + reader.held_count();
+            self.before.get_or_insert(left);
+            self.left = Some(left);
+            Ok(())
+        };
+        let outcome = outcome.await;
+        if let Err(problem) = self.after(source, outcome) {
+            self.problem = Some(problem);
+        }
+        if let Some(reader) = self.reader.take() {
+            reader.connection.close().await;
+        }
+    }
+
+    async fn try_step(&mut self, source: &Source, client: &Client) -> anyhow::Result<bool> {
+        let reader = open(&mut self.reader, source, &self.queue).await?;
+        let mut ready = None;
+        if reader.is_between_rounds() {
+            let counts = reader.counts().await?;
+            self.before.get_or_insert(counts.ready);
+            self.goal.get_or_insert(counts.ready);
+            if counts.consumers > 0 {
+                self.has_others_since.get_or_insert_with(Instant::now);
+            }
+            if counts.ready == 0 {
+                return Ok(false);
+            }
+            ready = Some(counts.ready);
+        }
+        let details = beside(reader, client.queue_details(&self.queue.name)).await;
+        let room = Room::of(&details.map_err(Problem::here)?);
+        if let Some(ready) = ready {
+            if room.count == 0 {
+                return Err(Problem::full("its length limit is reached").into());
+            }
+            if reader.held_count() >= REFUSED_MAX {
+                let text =
+                    format!("{REFUSED_MAX} of its messages were refused, and the others were not tried");
+                return Err(Problem::new(ProblemKind::Refused, text).into());
+            }
+            reader.begin_round(ready.min(room.count).min(self.round_max.into()).try_into()?);
+        }
+        reader.receive().await?;
+        if let Some(ready) = ready.filter(|_| reader.received.is_empty()) {
+            let text = format!(
+                "RabbitMQ delivers none of its {}; stop its consumers there",
+                messages(ready)
+            );
+            return Err(Problem::new(ProblemKind::Blocked, text).into());
+        }
+        if let Some(largest) = reader.received.iter().map(size).max() {
+            let fitting = (ROUND_BYTES / largest.max(1))
+                .clamp(1, ROUND_MAX.into())
+                .try_into()?;
+            self.round_max = self.round_max.saturating_mul(ROUND_GROWTH).min(fitting);
+        }
+        let stored = self.store(client, room).await;
+        self.reader
+            .as_mut()
+            .expect("it was opened")
+            .settle(source, &self.queue)
+            .await?;
+        stored?;
+        Ok(true)
+    }
+
+    /// Stores or refuses each received message.
+    async fn store(&mut self, client: &Client, mut room: Room) -> Result<(), Problem> {
+        let reader = self.reader.as_mut().expect("it was opened");
+        while let Some(first) = reader.received.front() {
+            let why_refused = match imported(first, &self.queue, &room) {
+                Err(why) => why,
+                Ok(_) => {
+                    let (batch, bytes) = batch(reader, &self.queue, &room, self.batch_max);
+                    let count = batch.len();
+                    if count == 0 {
+                        return Err(Problem::full("its byte limit is reached"));
+                    }
+                    let Err(error) = beside(reader, client.import_messages(&self.queue.name, batch)).await
+                    else {
+                        reader.mark_stored(count);
+                        room.bytes -= bytes;
+                        self.moved += count as u64;
+                        self.goal = self.goal.map(|goal| goal.saturating_sub(count as u64));
+                        self.batch_max = PUBLISH_MESSAGES_MAX.min(2 * self.batch_max);
+                        continue;
+                    };
+                    match error.refusal() {
+                        Some(refusal) if count > 1 && depends_on_batch(refusal.reason) => {
+                            self.batch_max = count / 2;
+                            continue;
+                        }
+                        Some(refusal) if is_about_message(refusal.reason) => refusal.message.clone(),
+                        _ => return Err(Problem::here(error)),
+                    }
+                }
+            };
+            if self.refused.len() < NAMED_MAX {
+                self.refused
+                    .insert(format!("{}: {why_refused}", name(&reader.received[0])));
+            }
+            reader.mark_refused();
+            self.goal = self.goal.map(|goal| goal.saturating_sub(1));
+        }
+        Ok(())
+    }
+
+    /// Gives up the connection if it has failed or holds nothing.
+    fn after<T>(&mut self, source: &Source, outcome: anyhow::Result<T>) -> Result<T, Problem> {
+        let is_broken = outcome.as_ref().is_err_and(|error| !error.is::<Problem>());
+        if let Some(mut reader) = self.reader.take() {
+            for (queue, count) in std::mem::take(&mut reader.copies) {
+                *self.copies.entry(queue).or_default() += count;
+            }
+            match reader.is_between_rounds() && reader.held_count() == 0 {
+                true if is_broken => {}
+                true => source.keep(&self.queue.vhost, reader.connection),
+                false if is_broken => self.has_others_since = Some(Instant::now()),
+                false => self.reader = Some(reader),
+            }
+        }
+        outcome.map_err(|error| {
+            let problem = error.downcast().unwrap_or_else(|error| Problem::there(&error));
+            if is_broken {
+                self.left = (problem.kind == ProblemKind::Deleted).then_some(0);
+                self.round_max = 1;
+            }
+            if is_broken && problem.kind == ProblemKind::Failed {
+                source.drop_idle();
+            }
+            problem
+        })
+    }
+}
+
+async fn open<'a>(
+    slot: &'a mut Option<Reader>,
+    source: &Source,
+    queue: &Queue,
+) -> anyhow::Result<&'a mut Reader> {
+    Ok(match slot {
+        Some(reader) => reader,
+        None => slot.insert(Reader::open(source, queue).await?),
+    })
+}
+
+async fn beside<T>(reader: &mut Reader, future: impl Future<Output = T>) -> T {
+    tokio::select! {
+        biased;
+        output = future => output,
+        never = reader.connection.keep_alive() => match never {},
+    }
+}
+
+/// The first received messages that fit one request and the room, and their bytes.
+fn batch(reader: &Reader, queue: &Queue, room: &Room, count_max: usize) -> (Vec<ImportedMessage>, u64) {
+    let (mut batch, mut bytes) = (Vec::new(), 0);
+    for delivery in reader.received.iter().take(count_max) {
+        let more = bytes + size(delivery) as u64;
+        match imported(delivery, queue, room) {
+            Ok(message) if more <= room.bytes && (batch.is_empty() || more <= BATCH_BYTES as u64) => {
+                batch.push(message);
+            }
+            _ => break,
+        }
+        bytes = more;
+    }
+    (batch, bytes)
+}
+
+/// The error says why the message cannot be taken.
+fn imported(delivery: &Delivery, queue: &Queue, room: &Room) -> Result<ImportedMessage, String> {
+    if delivery.body.len() as u64 > room.body_bytes_max {
+        return Err(format!("the limit for a body is {}", bytes(room.body_bytes_max)));
+    }
+    let text = |name: &[u8]| {
+        String::from_utf8(name.to_vec()).map_err(|_| "its exchange or routing key is not UTF-8")
+    };
+    let mut message = ImportedMessage::default();
+    message.exchange = text(&delivery.exchange)?;
+    message.routing_key = text(&delivery.routing_key)?;
+    message.amqp_properties = delivery.properties.clone();
+    message.body = delivery.body.clone();
+    message.has_delivery_count = delivery.redelivered && queue.kind == "quorum";
+    Ok(message)
+}
+
+fn name(delivery: &Delivery) -> String {
+    let id = delivery.message_id().map(String::from_utf8_lossy);
+    format!(
+        "the message {}of {} bytes with the routing key '{}'",
+        id.map(|id| format!("'{id}' ")).unwrap_or_default(),
+        delivery.body.len(),
+        String::from_utf8_lossy(&delivery.routing_key)
+    )
+}
+
+fn is_about_message(reason: Reason) -> bool {
+    matches!(
+        reason,
+        Reason::MessageTooLarge | Reason::HeadersTooLarge | Reason::InvalidArgument
+    )
+}
+
+/// Whether a part of a refused batch may be accepted.
+fn depends_on_batch(reason: Reason) -> bool {
+    is_about_message(reason)
+        || matches!(
+            reason,
+            Reason::QueueFull | Reason::LimitExceeded | Reason::CrossPlacement
+        )
+}
+
+impl Room {
+    pub(super) fn of(QueueDetails { info, settings, .. }: &QueueDetails) -> Self {
+        let counts = &info.counts;
+        let nonzero = |limit: Option<u64>| limit.filter(|limit| *limit > 0);
+        let free = |limit: Option<u64>, used| limit.map_or(u64::MAX, |limit| limit.saturating_sub(used));
+        let byte_limits = [
+            nonzero(settings.max_bytes()),
+            settings.max_ready_bytes().flatten(),
+        ];
+        let bytes_max = byte_limits.into_iter().flatten().min();
+        let is_placed = settings
+            .placement()
+            .is_some_and(|name| !matches!(name.as_str(), "" | "root"));
+        let drops_by_partition = is_placed && settings.overflow() == Some(Overflow::DropHead);
+        Self {
+            count: free(
+                nonzero(settings.max_length()),
+                counts.ready + counts.delayed + counts.leased,
+            )
+            .min(free(settings.max_ready().flatten(), counts.ready)),
+            body_bytes_max: BODY_BYTES_MAX.min(bytes_max.unwrap_or(u64::MAX)),
+            bytes: free(bytes_max.filter(|_| drops_by_partition), counts.bytes),
+        }
+    }
+}
+
+impl Problem {
+    pub(super) fn new(kind: ProblemKind, text: String) -> Self {
+        Self { kind, text }
+    }
+
+    fn full(limit: &str) -> Self {
+        let text = format!("it is full here: {limit}; consume from it, or raise the limit");
+        Self::new(ProblemKind::Blocked, text)
+    }
+
+    /// A failure of this cluster.
+    fn here(error: quorate_client::Error) -> Self {
+        match error.refusal() {
+            Some(refusal) if refusal.reason == Reason::QueueFull => Self::full(&refusal.message),
+            Some(refusal) if !refusal.retryable => {
+                Self::new(ProblemKind::Refused, format!("Quorate says: {}", refusal.message))
+            }
+            _ => Self::new(ProblemKind::Failed, format!("Quorate: {error}")),
+        }
+    }
+
+    /// A failure of RabbitMQ.
+    pub(super) fn there(error: &anyhow::Error) -> Self {
+        let kind = match error.downcast_ref() {
+            // A queue whose node is down has another text.
+            Some(Closed { code: 404, text }) if text.contains("no queue '") => ProblemKind::Deleted,
+            Some(Closed {
+                code: 403 | 405 | 530,
+                ..
+            }) => ProblemKind::Refused,
+            _ => ProblemKind::Failed,
+        };
+        Self::new(kind, format!("RabbitMQ: {}", describe(error)))
+    }
+}
+
+impl std::fmt::Display for Problem {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
+impl std::error::Error for Problem {}

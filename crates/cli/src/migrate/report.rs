@@ -1,0 +1,252 @@
+//! The result of a migration or a dry run: the counts of both sides, notes, problems, and the exit code.
+
+use quorate_client::{ImportReport, QueueDetails};
+use serde::Serialize;
+use serde_json::json;
+
+use super::drain::{Drain, ProblemKind};
+use super::selection::Queue;
+use crate::body::escaped_line;
+use crate::definitions::{DRY_RUN, report_text, skipped_count};
+use crate::exit::{Class, Failure};
+use crate::json;
+use crate::output::Output;
+use crate::table::{Align, table};
+use crate::values::messages;
+
+pub(super) struct Report {
+    output: Output,
+    is_dry_run: bool,
+    rabbitmq_version: String,
+    definitions: Option<ImportReport>,
+    rows: Vec<Row>,
+    notes: Vec<String>,
+    /// Each makes the command fail.
+    problems: Vec<String>,
+    class: Class,
+}
+
+/// The counts of one queue. None = unknown, or for `on_quorate` also that the queue does not exist.
+#[derive(Serialize)]
+pub(super) struct Row {
+    vhost: String,
+    queue: String,
+    #[serde(rename = "type")]
+    kind: String,
+    on_rabbitmq_before: Option<u64>,
+    moved: u64,
+    on_rabbitmq: Option<u64>,
+    on_quorate: Option<u64>,
+}
+
+/// Progress, on standard error. With `--json` that stream has only the error.
+pub(super) fn tell(output: Output, text: &str) {
+    if !output.is_json() {
+        note!("{}", escaped_line(text));
+    }
+}
+
+impl Report {
+    pub(super) fn new(rabbitmq_version: &str, output: Output, is_dry_run: bool) -> Self {
+        Self {
+            output,
+            is_dry_run,
+            rabbitmq_version: rabbitmq_version.to_owned(),
+            definitions: None,
+            rows: Vec::new(),
+            notes: Vec::new(),
+            problems: Vec::new(),
+            class: Class::Ok,
+        }
+    }
+
+    /// A run shows it at once, because a run may be long.
+    pub(super) fn note(&mut self, text: String) {
+        if !self.notes.contains(&text) {
+            if !self.is_dry_run {
+                tell(self.output, &format!("note: {text}"));
+            }
+            self.notes.push(text);
+        }
+    }
+
+    /// Something that will not work here. It fails a dry run, and is a note in a run.
+    pub(super) fn obstacle(&mut self, text: String) {
+        match self.is_dry_run {
+            true => self.problem(Class::Refused, text),
+            false => self.note(text),
+        }
+    }
+
+    pub(super) fn problem(&mut self, class: Class, text: String) {
+        self.class = self.class.max(class);
+        self.problems.push(text);
+    }
+
+    pub(super) fn imported(&mut self, import: ImportReport) -> Result<(), Failure> {
+        if !self.output.is_json() {
+            let version = &self.rabbitmq_version;
+            self.output.text(&format!(
+                "definitions of RabbitMQ {version}:\n{}\n",
+                report_text(&import)
+            ))?;
+        }
+        if let skipped @ 1.. = skipped_count(&import) {
+            let verb = if self.is_dry_run { "would be" } else { "were" };
+            self.problem(
+                Class::Refused,
+                format!("{skipped} of the definitions {verb} skipped"),
+            );
+        }
+        self.definitions = Some(import);
+        Ok(())
+    }
+
+    pub(super) fn add(&mut self, row: Row) {
+        self.rows.push(row);
+    }
+
+    /// Reports the queues whose messages cannot be moved at all, and returns the others.
+    pub(super) fn without_immovable(&mut self, mut queues: Vec<Queue>) -> Vec<Queue> {
+        queues.retain(|queue| {
+            let Some(why) = queue.why_immovable() else {
+                return true;
+            };
+            let text = format!("{} is not moved: {why}", queue.label());
+            // A live broker has many of those, for replies and events.
+            match queue.exclusive && queue.messages.is_none_or(|count| count == 0) {
+                true => self.note(text),
+                false => {
+                    self.problem(Class::Refused, text);
+                    self.add(Row::of(queue, None));
+                }
+            }
+            false
+        });
+        queues
+    }
+
+    pub(super) fn add_drained(&mut self, drain: Drain, on_quorate: Option<u64>) {
+        let label = drain.queue.label();
+        for message in &drain.refused {
+            self.problem(Class::Refused, format!("{label}: RabbitMQ keeps {message}"));
+        }
+        for (queue, count) in &drain.copies {
+            let count = messages(*count);
+            let text = format!(
+                "{label}: {count} reached RabbitMQ's delivery limit, and went to the end of its queue '{queue}' as copies"
+            );
+            self.problem(Class::Refused, text);
+        }
+        match (&drain.problem, drain.left) {
+            (Some(problem), Some(0)) if problem.kind == ProblemKind::Deleted => {
+                self.note(format!("{label} was deleted on RabbitMQ"));
+            }
+            (_, Some(0)) => {}
+            (Some(problem), _) if problem.kind == ProblemKind::Failed => {
+                self.problem(Class::Unreachable, format!("{label}: {problem}"));
+            }
+            (Some(problem), _) => self.problem(Class::Refused, format!("{label}: {problem}")),
+            (None, _) if !drain.refused.is_empty() => {}
+            (None, _) => {
+                let advice = "run this command again, or with --follow while publishers use RabbitMQ";
+                self.problem(Class::Refused, format!("{label} is not empty yet; {advice}"));
+            }
+        }
+        self.add(Row {
+            on_rabbitmq_before: drain.before,
+            moved: drain.moved,
+            on_rabbitmq: drain.left,
+            ..Row::of(&drain.queue, on_quorate)
+        });
+    }
+
+    /// Prints the result. Fails if there is a problem.
+    pub(super) fn finish(mut self) -> Result<(), Failure> {
+        (self.rows).sort_by(|one, other| (&one.vhost, &one.queue).cmp(&(&other.vhost, &other.queue)));
+        let to_json = || {
+            json!({
+                "dry_run": self.is_dry_run,
+                "rabbitmq_version": self.rabbitmq_version,
+                "definitions": self.definitions.as_ref().map(|it| json::import_report(it, self.is_dry_run)),
+                "queues": self.rows,
+                "notes": self.notes,
+                "problems": self.problems,
+            })
+        };
+        self.output.show(to_json, || self.text())?;
+        let message = match (self.class, self.is_dry_run) {
+            (Class::Ok, _) => return Ok(()),
+            (_, true) => "some of RabbitMQ's setup will not work here",
+            (_, false) => "the migration is not complete; it is safe to run it again",
+        };
+        Err(Failure::Partly {
+            class: self.class,
+            message: message.to_owned(),
+        })
+    }
+
+    fn text(&self) -> String {
+        let count = |count: Option<u64>| count.map_or_else(|| "?".to_owned(), |count| count.to_string());
+        let names = |it: &Row| [&it.vhost, &it.queue, &it.kind].map(|name| escaped_line(name));
+        let [vhost, queue, kind] = ["VHOST", "QUEUE", "TYPE"].map(|name| (name, Align::Left));
+        let [before, moved, there, here] =
+            ["BEFORE", "MOVED", "ON RABBITMQ", "ON QUORATE"].map(|name| (name, Align::Right));
+        let rows = self.rows.iter().map(|it| {
+            let [vhost, queue, kind] = names(it);
+            let [before, moved, there, here] = [
+                it.on_rabbitmq_before,
+                Some(it.moved),
+                it.on_rabbitmq,
+                it.on_quorate,
+            ]
+            .map(count);
+            [vhost, queue, kind, before, moved, there, here]
+        });
+        let left = count(self.rows.iter().map(|it| it.on_rabbitmq).sum());
+        let mut text = match self.is_dry_run {
+            _ if self.rows.is_empty() => String::new(),
+            true => {
+                let rows =
+                    Vec::from_iter(rows.map(|[vhost, queue, kind, before, ..]| [vhost, queue, kind, before]));
+                table([vhost, queue, kind, there], &rows) + &format!("\nmessages on RabbitMQ: {left}\n")
+            }
+            false => {
+                let total = messages(self.rows.iter().map(|it| it.moved).sum());
+                table(
+                    [vhost, queue, kind, before, moved, there, here],
+                    &Vec::from_iter(rows),
+                ) + &format!("\nmoved {total}; left on RabbitMQ: {left}\n")
+            }
+        };
+        let notes = if self.is_dry_run { &self.notes[..] } else { &[] };
+        for (heading, lines) in [("notes", notes), ("problems", &self.problems)] {
+            if !lines.is_empty() {
+                text += &format!("\n{heading}:\n");
+                text.extend(lines.iter().map(|line| format!("  {}\n", escaped_line(line))));
+            }
+        }
+        text + if self.is_dry_run { DRY_RUN } else { "" }
+    }
+}
+
+impl Row {
+    /// A queue as RabbitMQ lists it.
+    pub(super) fn of(queue: &Queue, on_quorate: Option<u64>) -> Self {
+        Self {
+            vhost: queue.vhost.clone(),
+            queue: queue.name.clone(),
+            kind: queue.kind.clone(),
+            on_rabbitmq_before: queue.messages,
+            moved: 0,
+            on_rabbitmq: queue.messages,
+            on_quorate,
+        }
+    }
+
+    /// The messages of a queue here, unless a partition did not answer.
+    pub(super) fn count_of(details: Option<QueueDetails>) -> Option<u64> {
+        let counts = details.filter(|details| details.partial.is_none())?.info.counts;
+        Some(counts.ready + counts.delayed + counts.leased + counts.dead)
+    }
+}

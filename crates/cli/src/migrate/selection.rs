@@ -1,0 +1,260 @@
+//! The queues and the definitions of RabbitMQ that `--vhost` and `--queue` select.
+
+use std::str::FromStr;
+
+use regex_lite::Regex;
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::MigrateArgs;
+use super::report::Report;
+use super::source::Source;
+use crate::exit::Failure;
+
+const QUEUES: &str = "queues?columns=vhost,name,type,exclusive,auto_delete,arguments,effective_policy_definition,\
+                      messages,messages_unacknowledged,message_bytes,consumers";
+
+pub(super) struct Selection<'a> {
+    args: &'a MigrateArgs,
+    pub(super) source: &'a Source,
+}
+
+/// A name, or a regular expression as in a policy. A dot alone does not make an expression, because many names have one.
+#[derive(Clone, Debug)]
+pub(super) enum QueuePattern {
+    Name(String),
+    Expression(Regex),
+}
+
+/// A queue in RabbitMQ's listing. Its counts are a few seconds old, and a new queue has none.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Queue {
+    pub(super) vhost: String,
+    pub(super) name: String,
+    #[serde(rename = "type")]
+    pub(super) kind: String,
+    pub(super) exclusive: bool,
+    pub(super) auto_delete: bool,
+    arguments: Value,
+    effective_policy_definition: Value,
+    pub(super) messages: Option<u64>,
+    pub(super) messages_unacknowledged: Option<u64>,
+    /// Of the bodies.
+    pub(super) message_bytes: Option<u64>,
+    pub(super) consumers: Option<u64>,
+}
+
+impl<'a> Selection<'a> {
+    pub(super) async fn new(args: &'a MigrateArgs, source: &'a Source) -> Result<Self, Failure> {
+        let vhosts: Vec<Value> = source.get("vhosts?columns=name").await?;
+        if let Some(vhost) = &args.options.vhost
+            && !vhosts.iter().any(|it| it["name"] == *vhost)
+        {
+            let names = Vec::from_iter(vhosts.iter().filter_map(|it| it["name"].as_str()));
+            return Err(Failure::NotFound {
+                message: format!("RabbitMQ has no vhost '{vhost}'"),
+                advice: format!("Its vhosts are: {}", names.join(", ")),
+            });
+        }
+        Ok(Self { args, source })
+    }
+
+    /// Whether a definition or a connection belongs to a selected vhost, or to none.
+    pub(super) fn includes(&self, item: &Value) -> bool {
+        item["vhost"].as_str().is_none_or(|vhost| self.has_vhost(vhost))
+    }
+
+    fn has_vhost(&self, vhost: &str) -> bool {
+        self.args.options.vhost.as_ref().is_none_or(|only| only == vhost)
+    }
+
+    pub(super) async fn queues(&self) -> Result<Vec<Queue>, Failure> {
+        let (mut queues, patterns): (Vec<Queue>, _) = (self.source.get(QUEUES).await?, &self.args.queue);
+        queues.retain(|queue| {
+            self.has_vhost(&queue.vhost)
+                && (patterns.is_empty() || patterns.iter().any(|it| it.matches(queue)))
+        });
+        queues.sort_by(|one, other| one.id().cmp(&other.id()));
+        Ok(queues)
+    }
+
+    /// A pattern without a match is probably mistyped.
+    pub(super) fn check_found(&self, queues: &[Queue]) -> Result<(), Failure> {
+        let is_unmatched = |pattern: &&QueuePattern| !queues.iter().any(|queue| pattern.matches(queue));
+        let message = match self.args.queue.iter().find(is_unmatched) {
+            Some(QueuePattern::Name(name)) => format!("RabbitMQ has no queue '{name}'"),
+            Some(QueuePattern::Expression(expression)) => {
+                format!("no queue of RabbitMQ matches {expression}")
+            }
+            None => return Ok(()),
+        };
+        let advice = "--queue takes a whole name, or a regular expression such as '^orders'.".to_owned();
+        Err(Failure::NotFound { message, advice })
+    }
+
+    /// The definitions of the selected vhosts, with the users who have permissions in them.
+    pub(super) async fn definitions(&self, report: &mut Report) -> Result<Value, Failure> {
+        let mut file = self.exported().await?;
+        if self.args.options.vhost.is_some() {
+            let permissions = file["permissions"].as_array().cloned().unwrap_or_default();
+            retain(&mut file, "users", |user| {
+                permissions.iter().any(|it| it["user"] == user["name"])
+            });
+            retain(&mut file, "global_parameters", |_| false);
+        }
+        // Another password or role would end this command's own login.
+        if let Some(own) = &self.args.options.login.user {
+            retain(&mut file, "users", |user| {
+                let is_own = user["name"] == *own;
+                if is_own {
+                    report.note(format!(
+                        "the user '{own}' runs this command, and keeps its password and role here"
+                    ));
+                }
+                !is_own
+            });
+        }
+        Ok(file)
+    }
+
+    /// The definitions that these queues need. Users and policies are left out, because an import would overwrite them.
+    pub(super) async fn definitions_of(&self, queues: &[Queue]) -> Result<Value, Failure> {
+        let mut file = self.exported().await?;
+        let is_listed = |item: &Value, name: &str| {
+            (queues.iter()).any(|queue| item["vhost"] == queue.vhost && item[name] == queue.name)
+        };
+        retain(&mut file, "queues", |queue| is_listed(queue, "name"));
+        retain(&mut file, "bindings", |it| {
+            it["destination_type"] == "queue" && is_listed(it, "destination")
+        });
+        let lists = ["vhosts", "exchanges", "queues", "bindings"];
+        Ok(Value::from_iter(lists.map(|list| (list, file[list].take()))))
+    }
+
+    async fn exported(&self) -> Result<Value, Failure> {
+        let mut file: serde_json::Map<String, Value> = self.source.get("definitions").await?;
+        // RabbitMQ leaves internal exchanges out of its export, but not their bindings.
+        let columns = "exchanges?columns=vhost,name,type,durable,auto_delete,internal,arguments";
+        let mut missing: Vec<Value> = self.source.get(columns).await?;
+        if let Some(Value::Array(exported)) = file.get_mut("exchanges") {
+            missing.retain(|it| {
+                it["internal"] == true
+                    && it["name"].as_str().is_some_and(|name| !name.starts_with("amq."))
+                    && !exported
+                        .iter()
+                        .any(|other| other["vhost"] == it["vhost"] && other["name"] == it["name"])
+            });
+            exported.append(&mut missing);
+        }
+        for list in file.values_mut().filter_map(Value::as_array_mut) {
+            list.retain(|item| self.includes(item));
+        }
+        let mut file = Value::Object(file);
+        retain(&mut file, "vhosts", |it| {
+            it["name"].as_str().is_none_or(|name| self.has_vhost(name))
+        });
+        Ok(file)
+    }
+}
+
+fn retain(file: &mut Value, list: &str, is_kept: impl FnMut(&Value) -> bool) {
+    if let Some(Value::Array(items)) = file.get_mut(list) {
+        items.retain(is_kept);
+    }
+}
+
+impl Queue {
+    pub(super) fn id(&self) -> (&str, &str) {
+        (&self.vhost, &self.name)
+    }
+
+    /// How a sentence names it.
+    pub(super) fn label(&self) -> String {
+        format!("queue '{}' in vhost '{}'", self.name, self.vhost)
+    }
+
+    /// Why its messages cannot be moved at all.
+    pub(super) fn why_immovable(&self) -> Option<String> {
+        match self.kind.as_str() {
+            _ if self.exclusive => {
+                Some("it is exclusive to a connection, whose client must declare it here".to_owned())
+            }
+            "classic" | "quorum" | "" => None,
+            kind => Some(format!("Quorate has no queues of the type {kind}")),
+        }
+    }
+
+    /// The lower of its argument `x-KEY` and its policy's `KEY`. A negative value is no limit, and yields `u64::MAX`.
+    pub(super) fn limit(&self, key: &str) -> Option<u64> {
+        let values = [
+            &self.arguments[format!("x-{key}")],
+            &self.effective_policy_definition[key],
+        ];
+        let limits = values.into_iter().filter_map(Value::as_i64);
+        limits.map(|limit| limit.try_into().unwrap_or(u64::MAX)).min()
+    }
+
+    /// How often RabbitMQ takes a message back before it drops or dead-letters the message.
+    pub(super) fn delivery_limit(&self, source: &Source) -> Option<u64> {
+        let limit = self.limit("delivery-limit").or(source.default_delivery_limit());
+        limit.filter(|_| self.kind == "quorum")
+    }
+}
+
+impl QueuePattern {
+    fn matches(&self, queue: &Queue) -> bool {
+        match self {
+            Self::Name(name) => queue.name == *name,
+            Self::Expression(expression) => {
+                queue.name == expression.as_str() || expression.is_match(&queue.name)
+            }
+        }
+    }
+}
+
+impl FromStr for QueuePattern {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if !text.contains(['^', '$', '*', '+', '?', '|', '\\', '(', '[', '{']) {
+            return Ok(Self::Name(text.to_owned()));
+        }
+        let invalid =
+            |error| format!("{error}; give a name, or a regular expression such as '^orders' or '.*'");
+        Regex::new(text).map(Self::Expression).map_err(invalid)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_name_selects_one_queue_and_an_expression_any_that_it_matches() {
+        let selected = |pattern: &str| {
+            let pattern: QueuePattern = pattern.parse().unwrap();
+            let queue = |name: &str| Queue::deserialize(json!({ "name": name })).unwrap();
+            ["orders", "orders.dead", "a+b"].map(|name| pattern.matches(&queue(name)))
+        };
+        assert_eq!(selected("orders"), [true, false, false]);
+        assert_eq!(selected("orders.dead"), [false, true, false]);
+        assert_eq!(selected("^orders"), [true, true, false]);
+        assert_eq!(selected("a+b"), [false, false, true]);
+        assert!("*".parse::<QueuePattern>().is_err());
+    }
+
+    #[test]
+    fn a_negative_limit_does_not_lift_another() {
+        let limit = |argument: Value, policy: Value| {
+            let fields =
+                json!({ "arguments": { "x-n": argument }, "effective_policy_definition": { "n": policy } });
+            Queue::deserialize(fields).unwrap().limit("n")
+        };
+        assert_eq!(limit(json!(5), json!(-1)), Some(5));
+        assert_eq!(limit(json!(null), json!(-1)), Some(u64::MAX));
+        assert_eq!(limit(json!(null), json!(null)), None);
+    }
+}

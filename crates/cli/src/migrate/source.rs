@@ -1,0 +1,264 @@
+//! The RabbitMQ that is migrated: its management API, and its AMQP port.
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow};
+use base64::Engine as _;
+use http_body_util::{BodyExt as _, Empty};
+use hyper::{Request, StatusCode};
+use hyper_util::rt::TokioIo;
+use quorate_amqp_client::{Closed, Connection, dial};
+use quorate_tls::Connector;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use tokio::time::timeout;
+
+use super::MigrateArgs;
+use super::address::{Address, Url};
+use crate::exit::{Class, Failure};
+use crate::login::read;
+
+const CONNECT_WITHIN: Duration = Duration::from_secs(10);
+/// RabbitMQ sends nothing while it builds a long list.
+const RESPONSE_WITHIN: Duration = Duration::from_secs(120);
+const RESPONSE_BYTES_MAX: usize = 1 << 30;
+/// RabbitMQ sends a heartbeat after half of this, which must be later than a reply is overdue.
+const HEARTBEAT_SECONDS: u16 = 90;
+/// Open connections that no queue uses.
+const IDLE_CONNECTIONS_MAX: usize = 64;
+
+pub(super) struct Source {
+    management: Url,
+    pub(super) user: String,
+    password: String,
+    tls: Connector,
+    pub(super) overview: Overview,
+    /// The candidates for AMQP. The first is the one that last accepted a connection.
+    amqp: RefCell<VecDeque<Url>>,
+    /// With their vhosts.
+    idle: RefCell<VecDeque<(String, Connection)>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Overview {
+    product_name: String,
+    pub(super) rabbitmq_version: String,
+    cluster_name: Option<String>,
+    node: String,
+    listeners: Vec<Listener>,
+}
+
+#[derive(Deserialize)]
+struct Listener {
+    node: String,
+    protocol: String,
+    port: u16,
+}
+
+impl Source {
+    pub(super) async fn connect(args: &MigrateArgs) -> Result<Self, Failure> {
+        let management = args.from.management().map_err(Failure::Usage)?;
+        let amqp = args.from_amqp.as_ref().map(Address::amqp);
+        let amqp = amqp.transpose().map_err(Failure::Usage)?;
+        let variable = std::env::var("QUORATE_FROM_PASSWORD")
+            .ok()
+            .filter(|it| !it.is_empty());
+        let (user, password) = match (management.user.clone(), management.password.clone().or(variable)) {
+            (None, password) => ("guest".to_owned(), password.unwrap_or_else(|| "guest".to_owned())),
+            (Some(user), Some(password)) => (user, password),
+            (Some(_), None) => {
+                let usage = "--from needs a password: set QUORATE_FROM_PASSWORD, or put it into the URL";
+                return Err(Failure::Usage(usage.to_owned()));
+            }
+        };
+        let mut this = Self {
+            management,
+            user,
+            password,
+            tls: connector(args).map_err(Failure::Usage)?,
+            overview: Overview::default(),
+            amqp: RefCell::default(),
+            idle: RefCell::default(),
+        };
+        this.overview = this.get("overview").await?;
+        if this.overview.product_name == "Quorate" {
+            let address = this.management.address();
+            return Err(Failure::Usage(format!(
+                "{address} is Quorate; --from takes the URL of RabbitMQ"
+            )));
+        }
+        this.amqp = RefCell::new(amqp.map_or_else(|| this.reported_ports(), |given| [given].into()));
+        Ok(this)
+    }
+
+    /// The AMQP listeners with TLS if the management API has TLS, and else those without, unless there are only others. The
+    /// node that has answered is reached by the host of `--from`, and the others by their names.
+    fn reported_ports(&self) -> VecDeque<Url> {
+        let Overview { listeners, node, .. } = &self.overview;
+        let with_tls = |has_tls| {
+            let protocol = if has_tls { "amqp/ssl" } else { "amqp" };
+            let mut urls = VecDeque::new();
+            for listener in listeners.iter().filter(|it| it.protocol == protocol) {
+                let mut url = Url {
+                    has_tls,
+                    port: listener.port,
+                    ..self.management.clone()
+                };
+                match listener.node.split_once('@') {
+                    Some((_, host)) if listener.node != *node => {
+                        host.clone_into(&mut url.host);
+                        urls.push_back(url);
+                    }
+                    _ => urls.push_front(url),
+                }
+            }
+            Some(urls).filter(|urls| !urls.is_empty())
+        };
+        let has_tls = self.management.has_tls;
+        with_tls(has_tls)
+            .or_else(|| with_tls(!has_tls))
+            .unwrap_or_default()
+    }
+
+    /// Whether `--from` has TLS, but the messages come in plain text.
+    pub(super) fn lacks_tls(&self) -> bool {
+        self.management.has_tls && self.amqp.borrow().iter().any(|url| !url.has_tls)
+    }
+
+    /// The delivery limit of a quorum queue that has none of its own.
+    pub(super) fn default_delivery_limit(&self) -> Option<u64> {
+        (!self.overview.rabbitmq_version.starts_with("3.")).then_some(20)
+    }
+
+    /// Reads `/api/PATH`.
+    pub(super) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
+        let (address, user) = (self.management.address(), &self.user);
+        let (status, body) = self.request(path).await.map_err(|error| Failure::Partly {
+            class: Class::Unreachable,
+            message: format!(
+                "could not reach RabbitMQ's management API at {address}: {}",
+                describe(&error)
+            ),
+        })?;
+        let problem = match status {
+            StatusCode::OK => match serde_json::from_slice(&body) {
+                Ok(value) => return Ok(value),
+                Err(error) => format!("{address} does not answer as RabbitMQ's management API does: {error}"),
+            },
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => format!(
+                "RabbitMQ refuses the user '{user}'; check the password, and that the user has the tag administrator"
+            ),
+            _ => {
+                format!("{address} answers a request for /api/{path} with {status}; check the URL of --from")
+            }
+        };
+        Err(Failure::Partly {
+            class: Class::Refused,
+            message: problem,
+        })
+    }
+
+    async fn request(&self, path: &str) -> anyhow::Result<(StatusCode, Vec<u8>)> {
+        let (url, address) = (&self.management, self.management.address());
+        let socket = timeout(CONNECT_WITHIN, dial(&address, url.has_tls.then_some(&self.tls))).await;
+        let socket = TokioIo::new(socket.context("it does not answer")??);
+        let (mut sender, connection) = hyper::client::conn::http1::handshake(socket).await?;
+        // It ends with the sender and the response.
+        tokio::spawn(connection);
+        let login =
+            base64::engine::general_purpose::STANDARD.encode(format!("{}:{}", self.user, self.password));
+        let request = Request::get(format!("{}/api/{path}", url.prefix))
+            .header("host", address)
+            .header("authorization", format!("Basic {login}"))
+            .body(Empty::<bytes::Bytes>::new())?;
+        let response = timeout(RESPONSE_WITHIN, sender.send_request(request)).await;
+        let response = response.context("it does not answer")?;
+        let mut response = response.context("no HTTP response came; check the port, and http or https")?;
+        let mut body = Vec::new();
+        while let Some(frame) = timeout(RESPONSE_WITHIN, response.frame()).await? {
+            body.extend_from_slice(&frame?.into_data().unwrap_or_default());
+            anyhow::ensure!(body.len() <= RESPONSE_BYTES_MAX, "its response exceeds 1 GiB");
+        }
+        Ok((response.status(), body))
+    }
+
+    /// An idle AMQP connection to the vhost, or a new one.
+    pub(super) async fn connection(&self, vhost: &str) -> anyhow::Result<Connection> {
+        let place = self.idle.borrow().iter().position(|(its, _)| its == vhost);
+        if let Some((_, connection)) = place.and_then(|place| self.idle.borrow_mut().remove(place)) {
+            return Ok(connection);
+        }
+        let (candidates, mut first_error) = (self.amqp.borrow().clone(), None);
+        for candidate in candidates {
+            let url = quorate_amqp_client::Url::new(
+                &candidate.host,
+                candidate.port,
+                &self.user,
+                &self.password,
+                vhost,
+            );
+            let options = quorate_amqp_client::Options {
+                tls: candidate.has_tls.then(|| self.tls.clone()),
+                heartbeat_seconds: HEARTBEAT_SECONDS,
+                // Behind a port mapping, the reported port may be another broker's, even this cluster's.
+                cluster_name: self.overview.cluster_name.clone(),
+            };
+            match Connection::open_with(&url, &options).await {
+                Ok(connection) => {
+                    let mut all = self.amqp.borrow_mut();
+                    let place = all.iter().position(|url| *url == candidate);
+                    all.rotate_left(place.unwrap_or(0));
+                    return Ok(connection);
+                }
+                Err(refusal) if refusal.is::<Closed>() => return Err(refusal),
+                Err(error) => first_error = first_error.or(Some(error)),
+            }
+        }
+        Err(first_error.unwrap_or_else(|| anyhow!("RabbitMQ reports no AMQP listener")))
+    }
+
+    /// Keeps a connection that holds no message for the next queue.
+    pub(super) fn keep(&self, vhost: &str, connection: Connection) {
+        let mut idle = self.idle.borrow_mut();
+        idle.push_back((vhost.to_owned(), connection));
+        if idle.len() > IDLE_CONNECTIONS_MAX {
+            idle.pop_front();
+        }
+    }
+
+    /// Drops the idle connections after another connection has broken, because they are likely to be broken too.
+    pub(super) fn drop_idle(&self) {
+        self.idle.take();
+    }
+
+    pub(super) async fn close_idle(&self) {
+        let idle = self.idle.take().into_iter();
+        let closed = futures_util::future::join_all(idle.map(|(_, connection)| connection.close()));
+        let _ = timeout(CONNECT_WITHIN, closed).await;
+    }
+}
+
+/// An error with its causes, and with the flags of this command in its advice.
+pub(super) fn describe(error: &anyhow::Error) -> String {
+    let text = format!("{error:#}").replace("--tls-ca", "--from-ca");
+    text.replace(", or give the node --tls-cert", "")
+}
+
+fn connector(args: &MigrateArgs) -> Result<Connector, String> {
+    let roots = match &args.from_ca {
+        Some(ca) => quorate_tls::roots(&read(ca)?).map_err(|error| format!("{}: {error}", ca.display()))?,
+        None => quorate_tls::system_roots(),
+    };
+    let identity = args
+        .from_cert
+        .as_ref()
+        .zip(args.from_key.as_ref())
+        .map(|(cert, key)| {
+            quorate_tls::identity(&read(cert)?, &read(key)?)
+                .map_err(|error| format!("{}: {error}", cert.display()))
+        });
+    Ok(Connector::new(roots, identity.transpose()?).without_alpn())
+}

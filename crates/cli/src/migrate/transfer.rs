@@ -1,0 +1,340 @@
+//! Runs the drains of all queues: their turns, retries and progress, and the end of a run.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
+use quorate_client::Client;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::{Instant, sleep};
+
+use super::drain::{Drain, Problem, ProblemKind};
+use super::report::{Report, Row, tell};
+use super::selection::{Queue, Selection};
+use super::{FAILED_FOR, MigrateArgs, import, in_vhost};
+use crate::exit::{Class, Failure};
+use crate::interrupts::Interrupts;
+use crate::options::Context;
+
+/// Queues that are moved at a time, each over a connection of its own.
+const TURNS: usize = 8;
+/// A run without `--follow` looks at each queue at most so often, for the messages that have come meanwhile.
+const PASSES_MAX: usize = 3;
+/// How long such a run waits for a queue that is blocked.
+const BLOCKED_FOR: Duration = Duration::from_secs(3);
+/// The pause of a drain without progress doubles from the first to the second. Each queue adds the third to the second.
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+const PAUSE_MAX: Duration = Duration::from_millis(500);
+const PAUSE_PER_QUEUE: Duration = Duration::from_millis(2);
+/// A step may go on for this long after Ctrl-C. One that is cut off may duplicate its batch.
+const STOP_WITHIN: Duration = Duration::from_secs(5);
+/// RabbitMQ's listing is up to this old, with its default settings.
+pub(super) const LISTING_AGE: Duration = Duration::from_secs(6);
+const PROGRESS_EVERY: Duration = Duration::from_secs(1);
+
+pub(super) struct Transfer<'a> {
+    args: &'a MigrateArgs,
+    selection: &'a Selection<'a>,
+    root: &'a Context,
+    /// By vhost.
+    clients: RefCell<BTreeMap<String, Client>>,
+    turns: Semaphore,
+    is_stopped: watch::Sender<bool>,
+    /// When a step last succeeded. If no queue's does for long, the run is abandoned without trying each queue.
+    succeeded_at: Cell<Instant>,
+    abandoned_for: RefCell<Option<Problem>>,
+    queue_count: Cell<u32>,
+    found: Cell<u64>,
+    moved: Cell<u64>,
+}
+
+impl<'a> Transfer<'a> {
+    pub(super) fn new(args: &'a MigrateArgs, selection: &'a Selection<'a>, root: &'a Context) -> Self {
+        Self {
+            args,
+            selection,
+            root,
+            clients: RefCell::default(),
+            turns: Semaphore::new(TURNS),
+            is_stopped: watch::Sender::new(false),
+            succeeded_at: Cell::new(Instant::now()),
+            abandoned_for: RefCell::default(),
+            queue_count: Cell::new(0),
+            found: Cell::new(0),
+            moved: Cell::new(0),
+        }
+    }
+
+    pub(super) async fn run(&self, queues: Vec<Queue>, report: &mut Report) -> Result<(), Failure> {
+        let mut interrupts = Interrupts::listen()?;
+        let interrupted = async {
+            interrupts.next().await;
+            self.tell("stopping; a second Ctrl-C ends at once");
+            self.is_stopped.send_replace(true);
+            interrupts.next().await;
+        };
+        let work = async {
+            let drains = Vec::from_iter(queues.into_iter().map(Drain::new));
+            let mut drains = match self.args.follow {
+                true => self.follow(drains, report).await,
+                false => self.pass_until_empty(drains).await,
+            };
+            self.count_unacked(&mut drains, report).await;
+            self.selection.source.close_idle().await;
+            self.report(drains, report).await;
+        };
+        tokio::select! {
+            () = work => Ok(()),
+            () = interrupted => Err(Failure::Interrupted),
+            never = self.show_progress() => match never {},
+        }
+    }
+
+    async fn pass_until_empty(&self, mut drains: Vec<Drain>) -> Vec<Drain> {
+        for pass in 0..PASSES_MAX {
+            let before = self.moved.get();
+            // Another look would return the messages that stay once more.
+            let is_open = |it: &&mut Drain| pass == 0 || (it.problem.is_none() && it.refused.is_empty());
+            join_all(drains.iter_mut().filter(is_open).map(|drain| self.drain(drain))).await;
+            if self.moved.get() == before || *self.is_stopped.borrow() {
+                break;
+            }
+        }
+        drains
+    }
+
+    async fn follow(&self, drains: Vec<Drain>, report: &mut Report) -> Vec<Drain> {
+        let id = |queue: &Queue| (queue.vhost.clone(), queue.name.clone());
+        let known = RefCell::new(BTreeSet::from_iter(drains.iter().map(|it| id(&it.queue))));
+        let run = async |mut drain: Drain| {
+            self.drain(&mut drain).await;
+            drain
+        };
+        let list = async || {
+            sleep(LISTING_AGE).await;
+            let mut new = self.selection.queues().await?;
+            new.retain(|queue| queue.why_immovable().is_none() && !known.borrow().contains(&id(queue)));
+            let mut notes = Vec::new();
+            if !new.is_empty() && !self.args.no_definitions {
+                let definitions = self.selection.definitions_of(&new).await?;
+                notes = import(definitions.to_string(), false, self.root).await?.notes;
+            }
+            Ok::<_, Failure>((new, notes))
+        };
+        self.tell("following RabbitMQ until Ctrl-C");
+        let mut running = FuturesUnordered::from_iter(drains.into_iter().map(run));
+        let (mut ended, mut listing) = (Vec::new(), list().boxed_local());
+        while !(running.is_empty() && *self.is_stopped.borrow()) {
+            tokio::select! {
+                Some(drain) = running.next() => {
+                    known.borrow_mut().remove(&id(&drain.queue));
+                    ended.push(drain);
+                }
+                listed = &mut listing, if !*self.is_stopped.borrow() => {
+                    listing = list().boxed_local();
+                    let (new, notes) = listed.unwrap_or_else(|failure| {
+                        (Vec::new(), vec![format!("a look for new queues failed: {}", failure.message())])
+                    });
+                    notes.into_iter().for_each(|note| report.note(note));
+                    known.borrow_mut().extend(new.iter().map(id));
+                    running.extend(new.into_iter().map(Drain::new).map(run));
+                }
+                () = self.stopped(), if running.is_empty() => {}
+            }
+        }
+        ended
+    }
+
+    /// Moves the messages that a queue has now, or with `--follow` all until the run stops.
+    async fn drain(&self, drain: &mut Drain) {
+        self.queue_count.update(|count| count + 1);
+        let (mut pause, mut advanced_at, mut told) = (PAUSE_MIN, Instant::now(), String::new());
+        while let Some(outcome) = self.step(drain).await {
+            drain.problem = outcome.clone().err();
+            let has_moved = match outcome {
+                Ok(has_moved) => {
+                    self.succeeded_at.set(Instant::now());
+                    (advanced_at, told) = (Instant::now(), String::new());
+                    has_moved
+                }
+                Err(problem) if self.gives_up(&problem, advanced_at.elapsed()) => break,
+                Err(problem) => {
+                    if advanced_at.elapsed() >= BLOCKED_FOR && told != problem.text {
+                        self.tell(&format!("{} waits: {problem}", drain.queue.label()));
+                        told = problem.text;
+                    }
+                    false
+                }
+            };
+            if !self.args.follow && drain.problem.is_none() && (!has_moved || drain.is_at_goal()) {
+                break;
+            }
+            if has_moved {
+                pause = PAUSE_MIN;
+                continue;
+            }
+            drain
+                .beside(self.unless_stopped(Duration::ZERO, sleep(pause)))
+                .await;
+            pause = (2 * pause).min(PAUSE_MAX + PAUSE_PER_QUEUE * self.queue_count.get());
+        }
+        let _turn = drain.beside(self.turns.acquire()).await;
+        let abandoned_for = self.abandoned_for.borrow().clone();
+        if abandoned_for.is_none() || drain.holds_messages() {
+            drain.finish(self.selection.source).await;
+        }
+        if drain.left != Some(0) {
+            drain.problem = drain.problem.take().or(abandoned_for);
+        }
+        self.queue_count.update(|count| count - 1);
+    }
+
+    /// One step of a drain, in its turn. None once the run is stopped.
+    async fn step(&self, drain: &mut Drain) -> Option<Result<bool, Problem>> {
+        let _turn = drain.beside(self.turns.acquire()).await;
+        if *self.is_stopped.borrow() {
+            return None;
+        }
+        let client = match self.client(&drain.queue.vhost) {
+            Ok(client) => client,
+            Err(failure) => return Some(Err(Problem::new(ProblemKind::Refused, failure.message()))),
+        };
+        let (was_counted, moved) = (drain.before.is_some(), drain.moved);
+        let outcome = self
+            .unless_stopped(STOP_WITHIN, drain.step(self.selection.source, &client))
+            .await;
+        self.found
+            .update(|found| found + drain.before.filter(|_| !was_counted).unwrap_or(0));
+        self.moved.update(|all| all + drain.moved - moved);
+        outcome
+    }
+
+    fn gives_up(&self, problem: &Problem, has_lasted: Duration) -> bool {
+        match problem.kind {
+            ProblemKind::Deleted => true,
+            _ if self.args.follow => false,
+            ProblemKind::Refused => true,
+            ProblemKind::Blocked => has_lasted >= BLOCKED_FOR,
+            ProblemKind::Failed => {
+                if self.succeeded_at.get().elapsed() >= self.patience() {
+                    self.abandoned_for.replace(Some(problem.clone()));
+                    self.is_stopped.send_replace(true);
+                }
+                has_lasted >= self.patience()
+            }
+        }
+    }
+
+    /// Adds the messages that other consumers hold. After a failure of RabbitMQ, they include those that it has yet to return.
+    async fn count_unacked(&self, drains: &mut [Drain], report: &mut Report) {
+        let is_doubtful = |it: &&mut Drain| it.has_others_since.is_some() && it.left.is_some();
+        let mut doubtful = Vec::from_iter(drains.iter_mut().filter(is_doubtful));
+        let Some(since) = doubtful.iter().filter_map(|it| it.has_others_since).max() else {
+            return;
+        };
+        tokio::time::sleep_until(since + LISTING_AGE).await;
+        // The listing may still show this command's own unacked messages.
+        let deadline = Instant::now() + LISTING_AGE;
+        let unacked = loop {
+            let Ok(listed) = self.selection.queues().await else {
+                return report.problem(
+                    Class::Unknown,
+                    "RabbitMQ's unacked messages could not be counted".to_owned(),
+                );
+            };
+            let of = |drain: &&mut Drain| {
+                let place = listed.binary_search_by_key(&drain.queue.id(), Queue::id);
+                place
+                    .ok()
+                    .and_then(|place| listed[place].messages_unacknowledged)
+                    .unwrap_or(0)
+            };
+            let unacked = Vec::from_iter(doubtful.iter().map(of));
+            if unacked.iter().all(|count| *count == 0) || Instant::now() >= deadline {
+                break unacked;
+            }
+            sleep(PAUSE_MAX).await;
+        };
+        let last_look = doubtful.iter_mut().zip(unacked).map(async |(drain, unacked)| {
+            if drain.problem.is_none() && drain.refused.is_empty() {
+                self.drain(drain).await;
+            }
+            if unacked > 0 {
+                drain.left = drain.left.map(|left| left + unacked);
+                let text =
+                    format!("its consumers there hold {unacked}; stop them, and run this command again");
+                drain
+                    .problem
+                    .get_or_insert(Problem::new(ProblemKind::Blocked, text));
+            }
+        });
+        join_all(last_look).await;
+    }
+
+    async fn report(&self, drains: Vec<Drain>, report: &mut Report) {
+        let is_abandoned = self.abandoned_for.borrow().is_some();
+        let with_count_here = async |drain: Drain| {
+            let client = self.client(&drain.queue.vhost).ok().filter(|_| !is_abandoned);
+            let details = async { client?.queue_details(&drain.queue.name).await.ok() }.await;
+            (Row::count_of(details), drain)
+        };
+        let mut counted = futures_util::stream::iter(drains)
+            .map(with_count_here)
+            .buffered(4 * TURNS);
+        while let Some((here, drain)) = counted.next().await {
+            report.add_drained(drain, here);
+        }
+    }
+
+    async fn show_progress(&self) -> Infallible {
+        let mut shown = 0;
+        loop {
+            sleep(PROGRESS_EVERY).await;
+            let (moved, found) = (self.moved.get(), self.found.get());
+            let rate = (moved - std::mem::replace(&mut shown, moved)) / PROGRESS_EVERY.as_secs();
+            if rate > 0 {
+                self.tell(&format!(
+                    "moved {moved} of {} messages, {rate} a second",
+                    found.max(moved)
+                ));
+            }
+        }
+    }
+
+    fn client(&self, vhost: &str) -> Result<Client, Failure> {
+        let mut clients = self.clients.borrow_mut();
+        if !clients.contains_key(vhost) {
+            clients.insert(vhost.to_owned(), in_vhost(&self.args.options, vhost)?.client);
+        }
+        Ok(clients[vhost].clone())
+    }
+
+    /// None if the future has not ended `grace` after the run was stopped.
+    async fn unless_stopped<T>(&self, grace: Duration, future: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            output = future => Some(output),
+            () = self.stopped().then(|()| sleep(grace)) => None,
+        }
+    }
+
+    async fn stopped(&self) {
+        let _ = self
+            .is_stopped
+            .subscribe()
+            .wait_for(|is_stopped| *is_stopped)
+            .await;
+    }
+
+    fn patience(&self) -> Duration {
+        self.root.timeout.unwrap_or(FAILED_FOR)
+    }
+
+    fn tell(&self, text: &str) {
+        tell(self.root.output, text);
+    }
+}

@@ -1,0 +1,336 @@
+"""`quorate migrate` from RabbitMQ 4.2 and from Debian's. Each test has a vhost of its own on both brokers."""
+
+import json
+import os
+import signal
+import socket
+import subprocess
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pika
+import pytest
+from pika.adapters.blocking_connection import BlockingChannel
+
+from harness import rabbitmq
+from harness.broker import HOST, management_port
+from harness.cluster import Cluster, binary, running_cluster
+from harness.management import Management
+from harness.process import Process, call, wait_for
+
+PORT = 5772
+TLS_PORT = 5771
+FROM = f"http://guest:guest@{HOST}:{management_port(PORT)}"
+QUORUM: dict[str, Any] = {"x-queue-type": "quorum"}
+OVERSIZED = bytes(17 << 20)
+ROUND_MAX = 2000
+
+Arguments = dict[str, Any]
+Received = list[tuple[Any, pika.BasicProperties, bytes]]
+
+
+@dataclass
+class Brokers:
+    rabbit: rabbitmq.RabbitMq
+    cluster: Cluster
+    logs: Path
+    vhost: str = "/"
+
+    def command(self, *arguments: str) -> list[str]:
+        endpoints = ",".join(node.address for node in self.cluster.nodes)
+        source = [] if any(it.startswith("--from=") for it in arguments) else [f"--from={FROM}"]
+        return [
+            str(binary()),
+            "migrate",
+            f"--endpoint={endpoints}",
+            f"--vhost={self.vhost}",
+            *source,
+            *arguments,
+        ]
+
+    def migrate(self, *arguments: str, code: int = 0) -> str:
+        done = subprocess.run(self.command(*arguments), capture_output=True, text=True, timeout=300)
+        assert done.returncode == code, done.stdout + done.stderr
+        return done.stdout + done.stderr
+
+    def start(self, *arguments: str) -> Process:
+        return Process(self.command(*arguments), self.logs / f"{self.vhost}.log")
+
+    @contextmanager
+    def channel(self, port: int) -> Iterator[BlockingChannel]:
+        with pika.BlockingConnection(pika.ConnectionParameters(HOST, port, self.vhost, heartbeat=0)) as it:
+            yield it.channel()
+
+    def there(self) -> AbstractContextManager[BlockingChannel]:
+        return self.channel(PORT)
+
+    def here(self) -> AbstractContextManager[BlockingChannel]:
+        return self.channel(self.cluster.nodes[0].amqp_port)
+
+    def fill(
+        self, queue: str, bodies: list[bytes], arguments: Arguments | None = None, **declare: bool
+    ) -> None:
+        with self.there() as channel:
+            channel.queue_declare(queue, durable=True, arguments=arguments, **declare)
+            before = ready(channel, queue)
+            for body in bodies:
+                channel.basic_publish("", queue, body, pika.BasicProperties(delivery_mode=2))
+            wait_for("the publishes", lambda: ready(channel, queue) >= before + len(bodies))
+
+    def count_here(self, queue: str) -> int:
+        try:
+            with self.here() as channel:
+                return ready(channel, queue)
+        except pika.exceptions.AMQPError:
+            return 0
+
+    def bodies_here(self, queue: str) -> list[bytes]:
+        with self.here() as channel:
+            return [body for _, _, body in take_all(channel, queue)]
+
+
+@pytest.fixture(scope="module", params=["4.2", "debian"])
+def both(request: pytest.FixtureRequest) -> Iterator[Brokers]:
+    logs = Path(os.environ["INTEROP_LOGS"], request.param)
+    logs.mkdir()
+    call([binary(), "tls", "init", "localhost", "--client", "ann", "--dir", logs])
+    files = {"cacertfile": "ca.pem", "certfile": "localhost.pem", "keyfile": "localhost.key"}
+    config = [
+        "max_message_size = 33554432",
+        f"listeners.tcp.default = {PORT}",
+        f"listeners.ssl.default = {TLS_PORT}",
+        f"management.ssl.port = {management_port(TLS_PORT)}",
+        "ssl_options.verify = verify_peer",
+        "ssl_options.fail_if_no_peer_cert = true",
+        *(
+            f"{of}.{key} = {logs / file}"
+            for of in ("ssl_options", "management.ssl")
+            for key, file in files.items()
+        ),
+    ]
+    prefix = rabbitmq.install() if request.param == "4.2" else rabbitmq.install_from_debian()
+    plugins = [rabbitmq.MANAGEMENT_PLUGIN, "rabbitmq_stomp"]
+    with (
+        rabbitmq.running_rabbitmq(prefix, logs, PORT, plugins, "\n".join([*config, ""])) as rabbit,
+        running_cluster(logs) as cluster,
+    ):
+        yield Brokers(rabbit, cluster, logs)
+
+
+@pytest.fixture
+def brokers(both: Brokers, request: pytest.FixtureRequest) -> Brokers:
+    both.vhost = request.function.__name__[5:45]
+    Management(PORT).put(f"vhosts/{both.vhost}")
+    Management(PORT).put(f"permissions/{both.vhost}/guest", configure=".*", write=".*", read=".*")
+    return both
+
+
+def test_a_message_keeps_its_order_properties_and_route(brokers: Brokers) -> None:
+    def properties(number: int) -> pika.BasicProperties:
+        headers = {"x-deduplication-header": "same", "x-delay": 60_000, "n": number, "t": {"a": [1, "b"]}}
+        return pika.BasicProperties(
+            "text/plain", None, headers, 2, 3, b"\xff\xfe", "back", "600000", f"m{number}", 7, "kind", "guest"
+        )
+
+    with brokers.there() as channel:
+        channel.confirm_delivery()
+        channel.exchange_declare("inner", "topic", durable=True, internal=True)
+        channel.exchange_bind("inner", "amq.topic", "#")
+        for queue, arguments in (("quorum", QUORUM), ("classic", None), ("other", None)):
+            channel.queue_declare(queue, durable=True, arguments=arguments)
+            channel.queue_bind(queue, "inner", "order.#")
+        for number in range(100):
+            channel.basic_publish("amq.topic", f"order.{number}", b"%d" % number, properties(number))
+    with brokers.there() as channel:
+        channel.basic_get("quorum")
+
+    report = json.loads(brokers.migrate("--queue=quorum", "--queue=^class", "--json"))
+    counts = [(it["queue"], it["moved"], it["on_rabbitmq"], it["on_quorate"]) for it in report["queues"]]
+    assert counts == [("classic", 100, 0, 100), ("quorum", 100, 0, 100)]
+    with brokers.here() as channel:
+        for queue in ("quorum", "classic"):
+            assert [
+                (it.exchange, it.routing_key, its, body) for it, its, body in take_all(channel, queue)
+            ] == [
+                ("amq.topic", f"order.{number}", properties(number), b"%d" % number) for number in range(100)
+            ]
+        assert ready(channel, "other") == 0
+        channel.confirm_delivery()
+        channel.basic_publish("amq.topic", "order.new", b"")
+        assert ready(channel, "other") == 1
+
+
+def test_a_full_queue_keeps_the_rest_on_rabbitmq_in_order(brokers: Brokers) -> None:
+    limits = {"count": {"x-max-length": 300}, "bytes": {"x-max-length-bytes": 300 * 5}}
+    for code, numbers in ((0, range(200)), (1, range(200, 500))):
+        for queue, limit in limits.items():
+            brokers.fill(queue, numbered(numbers), limit)
+        output = brokers.migrate(code=code)
+    assert output.count("it is full here") == 2 and "left on RabbitMQ: 400" in output
+    assert [brokers.bodies_here(queue) for queue in limits] == [numbered(range(300))] * 2
+    brokers.migrate()
+    assert [brokers.bodies_here(queue) for queue in limits] == [numbered(range(300, 500))] * 2
+
+
+def test_an_oversized_message_stays_through_any_number_of_runs(brokers: Brokers) -> None:
+    brokers.fill("jobs", [*numbered(range(100)), OVERSIZED, *numbered(range(100, 500))], QUORUM | limit_of(2))
+    for _ in range(5):
+        output = brokers.migrate(code=1)
+        assert f"of {len(OVERSIZED)} bytes" in output and "left on RabbitMQ: 1" in output
+    assert brokers.bodies_here("jobs") == numbered(range(500))
+
+    for number in range(5):
+        with brokers.start("--follow"):
+            for stored in range(2):
+                with brokers.there() as channel:
+                    channel.basic_publish("", "jobs", b"")
+                wait_for("a later message", lambda n=2 * number + stored: brokers.count_here("jobs") > n)
+    brokers.migrate(code=1)
+    with brokers.there() as channel:
+        wait_for("its return", lambda: ready(channel, "jobs"))
+        assert {body == OVERSIZED for _, _, body in take_all(channel, "jobs")} == {True}
+
+
+def test_a_message_at_its_delivery_limit_survives_when_both_queues_are_full(brokers: Brokers) -> None:
+    arguments = QUORUM | limit_of(0) | {"x-max-length-bytes": 50, "x-overflow": "reject-publish"}
+    brokers.fill("jobs", numbered(range(10)), arguments)
+    brokers.migrate()
+    brokers.fill("jobs", numbered(range(10, 20)), arguments)
+    Management(PORT).put(f"policies/{brokers.vhost}/full", pattern="^jobs$", definition={"max-length": 1})
+    path = f"queues/{brokers.vhost}/jobs"
+    wait_for("the policy", lambda: Management(PORT).get(path).get("policy"))
+    assert "'quorate-migrate.unmoved'" in brokers.migrate("--no-definitions", code=1)
+    with brokers.there() as channel:
+        assert (ready(channel, "jobs"), ready(channel, "quorate-migrate.unmoved")) == (9, 1)
+
+
+def test_an_auto_delete_queue_survives_with_the_message_that_stays(brokers: Brokers) -> None:
+    brokers.fill("jobs", numbered(range(50)), auto_delete=True)
+    with brokers.there() as channel:
+        channel.confirm_delivery()
+        channel.queue_bind("jobs", "amq.fanout")
+        channel.basic_publish("amq.fanout", b"\xff", b"", pika.BasicProperties(message_id="odd"))
+    assert "the message 'odd'" in brokers.migrate(code=1)
+    with brokers.there() as channel:
+        wait_for("its return", lambda: ready(channel, "jobs") == 1)
+    assert brokers.count_here("jobs") == 50
+
+
+def test_kills_of_the_command_and_of_either_side_lose_nothing(brokers: Brokers) -> None:
+    expected = numbered(range(40_000))
+    brokers.fill("jobs", expected, QUORUM)
+
+    def advance() -> None:
+        count = brokers.count_here("jobs")
+        wait_for("progress", lambda: brokers.count_here("jobs") > count)
+
+    with brokers.start():
+        advance()
+    with brokers.start("--timeout=5m") as process:
+        advance()
+        leader = brokers.cluster.kill_leader(spare=brokers.cluster.nodes[0])
+        advance()
+        brokers.rabbit.kill()
+        assert brokers.count_here("jobs") < len(expected), "the kills came too late"
+        brokers.rabbit.start()
+        assert process.wait(300) == 0, process.output()
+    brokers.cluster.start(leader)
+    received = brokers.bodies_here("jobs")
+    assert list(dict.fromkeys(received)) == expected
+    assert len(received) <= len(expected) + 4 * ROUND_MAX
+
+
+def test_follow_takes_new_messages_and_queues_until_it_is_stopped(brokers: Brokers) -> None:
+    brokers.fill("old", numbered(range(5)), QUORUM | limit_of(0))
+    with brokers.start("--follow") as process:
+        wait_for("the backlog", lambda: brokers.count_here("old") == 5)
+        with brokers.there() as channel:
+            channel.confirm_delivery()
+            channel.queue_declare("new", durable=True)
+            for body in numbered(range(5, 500)):
+                channel.basic_publish("", "old", body)
+            channel.basic_publish("", "new", b"")
+        wait_for("the rest", lambda: (brokers.count_here("old"), brokers.count_here("new")) == (500, 1))
+        process.stop(signal.SIGINT)
+        assert process.status() == 0 and "moved 501 messages; left on RabbitMQ: 0" in process.output()
+    assert brokers.bodies_here("old") == numbered(range(500))
+
+
+def test_messages_that_a_consumer_holds_are_counted(brokers: Brokers) -> None:
+    brokers.fill("jobs", numbered(range(10)))
+    brokers.fill("single", numbered(range(10)), {"x-single-active-consumer": True})
+    with brokers.there() as channel:
+        channel.basic_qos(prefetch_count=3)
+        for queue in ("jobs", "single"):
+            channel.basic_consume(queue, lambda *_: None)
+        output = brokers.migrate(code=1)
+    assert "its consumers there hold 3" in output and "RabbitMQ delivers none of its 7 messages" in output
+    assert "left on RabbitMQ: 13" in output
+    brokers.migrate()
+    assert [brokers.count_here(queue) for queue in ("jobs", "single")] == [10, 10]
+
+
+def test_a_dry_run_names_what_will_not_work_and_changes_nothing(brokers: Brokers) -> None:
+    brokers.fill("jobs", numbered(range(10)), QUORUM)
+    brokers.fill("large", [OVERSIZED])
+    brokers.fill("events", [], {"x-queue-type": "stream"})
+    with socket.create_connection((HOST, 61613)) as stomp:
+        stomp.sendall(
+            b"CONNECT\naccept-version:1.2\nhost:%s\nlogin:guest\npasscode:guest\n\n\0"
+            % brokers.vhost.encode()
+        )
+        assert stomp.recv(9) == b"CONNECTED"
+        output = wait_for(
+            "the listing", lambda: "STOMP" in (it := brokers.migrate("--dry-run", code=1)) and it
+        )
+    for finding in ("plugin rabbitmq_stomp", "type stream", "a message above the limit of 16", "of disk"):
+        assert finding in output
+    assert brokers.vhost not in brokers.cluster.cli("vhost", "list")
+    with brokers.there() as channel:
+        assert [it.redelivered for it, _, _ in take_all(channel, "jobs")] == [False] * 10
+
+
+def test_tls_and_logins_work_or_say_what_is_wrong(brokers: Brokers, monkeypatch: pytest.MonkeyPatch) -> None:
+    brokers.fill("jobs", [bytes(8 << 20)])
+    source = f"--from=https://guest@localhost:{management_port(TLS_PORT)}"
+    ca = f"--from-ca={brokers.logs}/ca.pem"
+    identity = [f"--from-cert={brokers.logs}/client-ann.pem", f"--from-key={brokers.logs}/client-ann.key"]
+    assert "QUORATE_FROM_PASSWORD" in brokers.migrate(source, code=2)
+    monkeypatch.setenv("QUORATE_FROM_PASSWORD", "hunter2")
+    output = brokers.migrate(source, ca, code=1)
+    assert "refuses the user 'guest'" in output and "hunter2" not in output
+    monkeypatch.setenv("QUORATE_FROM_PASSWORD", "guest")
+    assert "--from-ca" in brokers.migrate(source, code=4)
+    assert f"localhost:{TLS_PORT}" in brokers.migrate(source, ca, code=4)
+    quorate = f"--from-amqp={HOST}:{brokers.cluster.nodes[0].amqp_port}"
+    assert "belongs to the cluster" in brokers.migrate(quorate, code=4)
+    brokers.migrate(source, ca, *identity)
+    assert brokers.bodies_here("jobs") == [bytes(8 << 20)]
+
+
+def limit_of(attempts: int) -> dict[str, Any]:
+    return {"x-delivery-limit": attempts}
+
+
+def numbered(numbers: range) -> list[bytes]:
+    return [b"%05d" % number for number in numbers]
+
+
+def ready(channel: BlockingChannel, queue: str) -> int:
+    return channel.queue_declare(queue, passive=True).method.message_count or 0
+
+
+def take_all(channel: BlockingChannel, queue: str) -> Received:
+    count, received = ready(channel, queue), []
+    for delivery, properties, body in channel.consume(queue, inactivity_timeout=60) if count else []:
+        assert delivery, f"only {len(received)} of {count} arrived"
+        received.append((delivery, properties, body))
+        if len(received) % 100 == 0 or len(received) == count:
+            channel.basic_ack(delivery.delivery_tag, multiple=True)
+        if len(received) == count:
+            channel.cancel()
+            break
+    return received
