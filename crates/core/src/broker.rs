@@ -426,7 +426,7 @@ impl Broker {
                     priority: *priority,
                     exclusive: false,
                 };
-                check_credit(*credit)?;
+                check_credit(*credit, crate::limits::CREDIT_MAX)?;
                 check_lease("lease_ms", *lease)?;
                 self.consume(*session, *consumer, queue, &asked)
             }
@@ -448,7 +448,7 @@ impl Broker {
                     priority: *priority,
                     exclusive: *exclusive,
                 };
-                check_credit(*credit)?;
+                check_credit(*credit, self.version.credit_max())?;
                 self.consume(*session, *consumer, queue, &asked)
             }
             Command::Get {

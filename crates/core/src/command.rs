@@ -146,7 +146,7 @@ pub enum Command {
         session: SessionId,
         /// Within the session.
         consumer: ConsumerId,
-        /// Most unsettled deliveries: 0 (paused) to 65,535.
+        /// Most unsettled deliveries: 0 (paused) to [`MachineVersion::credit_max`].
         credit: u32,
     },
     /// A node's process has started. Waiting lease requests of its earlier incarnations are cancelled, and their
@@ -258,7 +258,7 @@ pub enum Command {
         consumer: ConsumerId,
         /// The queue.
         queue: QueueName,
-        /// Most unsettled deliveries: 0 (paused) to 65,535.
+        /// Most unsettled deliveries: 0 (paused) to [`MachineVersion::credit_max`].
         credit: u32,
         /// None = until the session ends.
         lease: Option<Millis>,

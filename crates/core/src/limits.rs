@@ -64,6 +64,8 @@ pub const SETTLEMENTS_MAX: usize = 4_096;
 pub const REASON_BYTES_MAX: usize = 1_024;
 /// Highest credit of a consumer.
 pub const CREDIT_MAX: u32 = 65_535;
+/// From machine version 5 on, the highest credit of a subscriber and of a change of credit. It stands for AMQP's "no prefetch".
+pub const UNLIMITED_CREDIT: u32 = 1_000_000;
 /// Most bytes of a consumer's name.
 pub const CONSUMER_NAME_BYTES_MAX: usize = 255;
 

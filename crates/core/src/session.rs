@@ -488,7 +488,7 @@ impl Broker {
     }
 
     pub(crate) fn set_credit(&mut self, session: SessionId, consumer: ConsumerId, credit: u32) -> Outcome {
-        check_credit(credit)?;
+        check_credit(credit, self.version.credit_max())?;
         match self.sessions.get_mut(session)?.consumers.get_mut(&consumer) {
             Some(found) => found.credit = credit,
             None => {
@@ -626,12 +626,9 @@ impl Broker {
     }
 }
 
-pub(crate) fn check_credit(credit: u32) -> Result<(), Rejection> {
-    if credit > limits::CREDIT_MAX {
-        return Err(invalid(
-            "credit",
-            format!("0 to {}, not {credit}", limits::CREDIT_MAX),
-        ));
+pub(crate) fn check_credit(credit: u32, max: u32) -> Result<(), Rejection> {
+    if credit > max {
+        return Err(invalid("credit", format!("0 to {max}, not {credit}")));
     }
     Ok(())
 }

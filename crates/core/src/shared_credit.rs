@@ -7,6 +7,7 @@ use std::ops::RangeInclusive;
 
 use crate::broker::Broker;
 use crate::ids::{ConsumerId, QueueId, SessionId};
+use crate::limits::CREDIT_MAX;
 use crate::outcome::{Outcome, Reply};
 use crate::session::{Consumer, Session, check_credit};
 
@@ -37,7 +38,7 @@ impl Session {
 
 impl Broker {
     pub(crate) fn set_shared_credit(&mut self, id: SessionId, group: u16, credit: Option<u32>) -> Outcome {
-        check_credit(credit.unwrap_or(0))?;
+        check_credit(credit.unwrap_or(0), CREDIT_MAX)?;
         let session = self.sessions.get_mut(id)?;
         match credit {
             Some(credit) => {

@@ -42,6 +42,7 @@
 //! | 5 | a global parameter is the default queue type of vhosts without one | `vhost` |
 //! | 5 | a full target holds up only its own dead letters | `dead_letter` |
 //! | 5 | the limit on the bytes of ready messages counts only their bodies | `broker` |
+//! | 5 | a subscriber's credit, and a changed one, may be up to a million | `session` |
 //!
 //! Each branch compares with [`MachineVersion::V1`] or a later constant and has a row here. Versions 1 to 4 are
 //! released and frozen, so a new command, rule or shape needs a later one.
@@ -53,6 +54,7 @@ use serde::{Deserialize, Serialize};
 use crate::access::AccessChange;
 use crate::codec::v1;
 use crate::command::{Command, ExchangeKind, Selector, SettingsPatch, Target};
+use crate::limits::{CREDIT_MAX, UNLIMITED_CREDIT};
 use crate::placement::PlacementChange;
 
 /// A version of the state machine. It is also the first byte of a batch and of a snapshot.
@@ -72,6 +74,16 @@ impl MachineVersion {
     pub const V5: Self = Self(5);
     /// This program applies every version from 1 to this one.
     pub const NEWEST: Self = Self::V5;
+
+    /// The highest credit of [`Command::Subscribe`] and [`Command::SetCredit`].
+    #[must_use]
+    pub fn credit_max(self) -> u32 {
+        if self >= Self::V5 {
+            UNLIMITED_CREDIT
+        } else {
+            CREDIT_MAX
+        }
+    }
 
     /// This version, if this program can apply it.
     ///

@@ -159,10 +159,10 @@ impl Connection {
             self.channel(id)?.prefetch = qos.prefetch_count;
             if self.peer.qos_changes_consumers {
                 self.wire.during(self.handle.wait_for_answers()).await?;
-                let unacked = self.channel(id)?.held();
+                let unlimited = self.credit_beyond_held(id)?;
                 for (consumer_id, consumer) in &mut self.consumers {
                     if consumer.channel == id && !consumer.no_ack {
-                        consumer.sliding_credit = (qos.prefetch_count == 0).then(|| credit_beyond(unacked));
+                        consumer.sliding_credit = (qos.prefetch_count == 0).then_some(unlimited);
                         consumer.prefetch = qos.prefetch_count;
                         self.handle.set_credit(*consumer_id, consumer.credit());
                     }
@@ -416,14 +416,25 @@ impl Connection {
         else {
             return Ok(());
         };
-        let wanted = credit_beyond(self.channel(channel)?.held());
-        if wanted.abs_diff(credit) >= CREDIT_AHEAD / 2 || wanted == CREDIT_MAX && credit < wanted {
+        let wanted = self.credit_beyond_held(channel)?;
+        if wanted.abs_diff(credit) >= CREDIT_AHEAD / 2 || credit < wanted && wanted == CREDIT_MAX {
             self.handle.set_credit(id, wanted);
             self.consumers
                 .entry(id)
                 .and_modify(|consumer| consumer.sliding_credit = Some(wanted));
         }
         Ok(())
+    }
+
+    /// The credit of a consumer without a prefetch.
+    fn credit_beyond_held(&mut self, channel: u16) -> Result<u32> {
+        Ok(
+            match count(self.channel(channel)?.held() as u64).saturating_add(CREDIT_AHEAD) {
+                // Every machine version allows it, so the state need not be read.
+                credit @ ..=CREDIT_MAX => credit,
+                credit => credit.min(self.handle.credit_max()),
+            },
+        )
     }
 
     fn deliver_to(&mut self, consumer: ConsumerId, leased: &Leased, content: Content) -> Result<()> {
@@ -506,10 +517,6 @@ fn listed_arguments(arguments: &FieldTable) -> String {
     } else {
         "{}".to_owned()
     }
-}
-
-fn credit_beyond(unacked: usize) -> u32 {
-    count(unacked as u64).saturating_add(CREDIT_AHEAD).min(CREDIT_MAX)
 }
 
 fn rejection(requeue: bool, how: Requeue) -> Decision {

@@ -12,7 +12,8 @@
 //! | `connection` | the loop, and the opening and closing of channels |
 //! | `channel` | the state of one channel |
 //! | `topology` | exchanges, queues and bindings |
-//! | `publish` | publishes, confirms, returns, transactions |
+//! | `publish` | publishes, confirms, returns |
+//! | `transaction` | `tx.select`, commits, rollbacks |
 //! | `consume` | consumers, deliveries, `basic.get`, acks |
 //! | `properties` | message properties, in and out |
 //! | `error` | the table of reply codes |
@@ -31,6 +32,7 @@ mod properties;
 mod publish;
 mod timeout;
 mod topology;
+mod transaction;
 mod wire;
 
 use quorate_node::Broker;

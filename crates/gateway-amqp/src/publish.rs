@@ -1,20 +1,20 @@
-//! Publishes, with their confirms and returns, and transactions.
+//! Publishes, with their confirms and returns.
 
-use amq_protocol::protocol::{basic, confirm, tx};
+use amq_protocol::protocol::{basic, confirm};
 use amq_protocol::types::ShortString;
 use bytes::Bytes;
 use quorate_node::BrokerError;
 use quorate_node::activity::Count;
 use quorate_node::broker::Publish;
-use quorate_node::config::{BODY_BYTES_MAX, MESSAGES_PER_REQUEST_MAX};
+use quorate_node::config::BODY_BYTES_MAX;
 use quorate_node::connection::{ChannelMode, Pending};
 use quorate_node::memory::{Charge, Decoding};
 use quorate_node::types::{ExchangeName, Rejection, Reply, Target};
 use quorate_rabbitmq::arguments::PROPERTY_PREFIX;
 use quorate_rabbitmq::exchanges;
 
-use crate::channel::{Header, Incoming, Mode, Transaction};
-use crate::connection::{Connection, not_for_servers};
+use crate::channel::{Header, Incoming, Mode};
+use crate::connection::Connection;
 use crate::error::{Code, Fault, MethodId, Result};
 use crate::frame;
 use crate::properties::{self, Inbound, PropertyList};
@@ -222,11 +222,6 @@ impl Connection {
                 Some(*published)
             }
             Mode::Transaction(transaction) => {
-                if transaction.publishes.len() >= MESSAGES_PER_REQUEST_MAX {
-                    return Err(Code::PreconditionFailed.because(format_args!(
-                        "a transaction has at most {MESSAGES_PER_REQUEST_MAX} messages; commit more often"
-                    )));
-                }
                 let bytes = bytes + headers_bytes + PUBLISH_BYTES;
                 transaction.publishes.push((publish, returnable));
                 transaction.bytes += bytes;
@@ -370,7 +365,7 @@ impl Connection {
     }
 
     /// For a message without a route.
-    fn drop_or_return(
+    pub(crate) fn drop_or_return(
         &mut self,
         channel: u16,
         exchange: Option<&ExchangeName>,
@@ -417,64 +412,6 @@ impl Connection {
             }
         }
         self.reply(id, nowait, confirm::AMQPMethod::SelectOk(confirm::SelectOk {}));
-        Ok(())
-    }
-
-    pub(crate) async fn on_tx_method(&mut self, id: u16, method: &tx::AMQPMethod) -> Result<()> {
-        use tx::AMQPMethod as Tx;
-        let channel = self.channel(id)?;
-        let buffered_bytes = channel.buffered_bytes();
-        let answer = match (method, &mut channel.mode) {
-            (Tx::Select(_), Mode::Confirm { .. }) => {
-                return Err(Code::PreconditionFailed.because("cannot switch from confirm to tx mode"));
-            }
-            (Tx::Select(_), Mode::Transaction(_)) => Tx::SelectOk(tx::SelectOk {}),
-            (Tx::Select(_), mode) => {
-                *mode = Mode::Transaction(Transaction::default());
-                self.channel(id)?
-                    .status
-                    .update(|setup| setup.mode = ChannelMode::Transaction);
-                Tx::SelectOk(tx::SelectOk {})
-            }
-            (Tx::Commit(_), Mode::Transaction(transaction)) => {
-                let publishes = std::mem::take(&mut transaction.publishes);
-                // They stay until the commit has succeeded, so that a channel that is closed for it requeues them.
-                let settlements: Vec<_> = transaction
-                    .settlements
-                    .iter()
-                    .map(|(_, settlement)| settlement.clone())
-                    .collect();
-                let (publishes, returnables): (Vec<_>, Vec<_>) = publishes.into_iter().unzip();
-                let exchanges = Vec::from_iter(publishes.iter().map(|it| it.target.exchange().cloned()));
-                self.handle.counter().acks(&settlements);
-                if let Reply::Transacted { published, .. } = self
-                    .wire
-                    .during(self.handle.transact(id, settlements, publishes))
-                    .await??
-                {
-                    for ((published, exchange), returnable) in
-                        published.iter().zip(exchanges).zip(returnables)
-                    {
-                        if !published.unroutable.is_empty() {
-                            self.drop_or_return(id, exchange.as_ref(), returnable);
-                        }
-                    }
-                }
-                self.channel(id)?.mode = Mode::Transaction(Transaction::default());
-                self.buffered_bytes -= buffered_bytes;
-                Tx::CommitOk(tx::CommitOk {})
-            }
-            (Tx::Rollback(_), Mode::Transaction(_)) => {
-                channel.roll_back();
-                self.buffered_bytes -= buffered_bytes;
-                Tx::RollbackOk(tx::RollbackOk {})
-            }
-            (Tx::Commit(_) | Tx::Rollback(_), _) => {
-                return Err(Code::PreconditionFailed.because("channel is not transactional"));
-            }
-            _ => return Err(not_for_servers()),
-        };
-        self.wire.send(id, answer);
         Ok(())
     }
 }

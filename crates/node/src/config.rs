@@ -16,6 +16,8 @@ use crate::content::{AmqpRouting, Content};
 pub const BODY_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Maximum total bytes of a message's header names and values: 64 KiB.
 pub const HEADERS_BYTES_MAX: usize = 64 * 1024;
+/// Maximum bytes of bodies and headers in a command with several messages.
+pub const COMMAND_BYTES_MAX: usize = BODY_BYTES_MAX + HEADERS_BYTES_MAX;
 /// Maximum bytes of the headers of an AMQP message as text. They fit a frame of 128 KiB, in which a byte that is not
 /// UTF-8 stands for three of the text.
 pub const AMQP_HEADERS_BYTES_MAX: usize = 3 * 128 * 1024;

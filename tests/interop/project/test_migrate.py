@@ -19,7 +19,7 @@ from harness import rabbitmq
 from harness.broker import HOST, management_port
 from harness.cluster import Cluster, binary, running_cluster
 from harness.management import Management
-from harness.process import Process, call, wait_for
+from harness.process import Process, call, wait_for, wait_for_count
 
 PORT = 5772
 TLS_PORT = 5771
@@ -187,7 +187,7 @@ def test_an_oversized_message_stays_through_any_number_of_runs(brokers: Brokers)
             for stored in range(2):
                 with brokers.there() as channel:
                     channel.basic_publish("", "jobs", b"")
-                wait_for("a later message", lambda n=2 * number + stored: brokers.count_here("jobs") > n)
+                wait_for_count("later messages", lambda: brokers.count_here("jobs"), 2 * number + stored + 1)
     brokers.migrate(code=1)
     with brokers.there() as channel:
         wait_for("its return", lambda: ready(channel, "jobs"))
@@ -212,7 +212,8 @@ def test_an_auto_delete_queue_survives_with_the_message_that_stays(brokers: Brok
     with brokers.there() as channel:
         channel.confirm_delivery()
         channel.queue_bind("jobs", "amq.fanout")
-        channel.basic_publish("amq.fanout", b"\xff", b"", pika.BasicProperties(message_id="odd"))
+        not_text: Any = b"\xff"
+        channel.basic_publish("amq.fanout", not_text, b"", pika.BasicProperties(message_id="odd"))
     assert "the message 'odd'" in brokers.migrate(code=1)
     with brokers.there() as channel:
         wait_for("its return", lambda: ready(channel, "jobs") == 1)
@@ -283,9 +284,8 @@ def test_a_dry_run_names_what_will_not_work_and_changes_nothing(brokers: Brokers
             % brokers.vhost.encode()
         )
         assert stomp.recv(9) == b"CONNECTED"
-        output = wait_for(
-            "the listing", lambda: "STOMP" in (it := brokers.migrate("--dry-run", code=1)) and it
-        )
+        wait_for("the listing", lambda: "STOMP" in brokers.migrate("--dry-run", code=1))
+        output = brokers.migrate("--dry-run", code=1)
     for finding in ("plugin rabbitmq_stomp", "type stream", "a message above the limit of 16", "of disk"):
         assert finding in output
     assert brokers.vhost not in brokers.cluster.cli("vhost", "list")
@@ -324,9 +324,11 @@ def ready(channel: BlockingChannel, queue: str) -> int:
 
 
 def take_all(channel: BlockingChannel, queue: str) -> Received:
-    count, received = ready(channel, queue), []
+    count = ready(channel, queue)
+    received: Received = []
     for delivery, properties, body in channel.consume(queue, inactivity_timeout=60) if count else []:
-        assert delivery, f"only {len(received)} of {count} arrived"
+        assert delivery and delivery.delivery_tag, f"only {len(received)} of {count} arrived"
+        assert properties and body is not None
         received.append((delivery, properties, body))
         if len(received) % 100 == 0 or len(received) == count:
             channel.basic_ack(delivery.delivery_tag, multiple=True)

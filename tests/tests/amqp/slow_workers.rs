@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use futures_util::future::try_join_all;
-use lapin::options::QueueDeclareOptions;
+use lapin::options::{BasicAckOptions, QueueDeclareOptions};
 use lapin::types::AMQPValue;
 use quorate_test_cluster::Cluster;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::frames::{method, opening, short, sized};
-use super::{AmqpCluster, PATIENCE, consume, declare, next, publish, table};
+use super::{AmqpCluster, PATIENCE, consume, declare, next, publish, send, table};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_consumer_that_has_timed_out_gets_nothing_until_it_settles() -> Result<()> {
@@ -49,6 +49,35 @@ async fn a_consumer_that_has_timed_out_gets_nothing_until_it_settles() -> Result
         );
         delivery.ack(Default::default()).await?;
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_beyond_the_limits_of_a_command_commits() -> Result<()> {
+    const COUNT: u64 = 4_100;
+    let cluster = AmqpCluster::start(1).await?;
+    let (connection, _) = cluster.channel(0).await?;
+    let (channel, client) = (connection.create_channel().await?, cluster.nodes.client().await?);
+    declare(&channel, "small", table([])).await?;
+    declare(&channel, "large", table([])).await?;
+    channel.tx_select().await?;
+    for number in 0..COUNT {
+        send(&channel, "small", &number.to_string()).await?;
+    }
+    channel.tx_commit().await?;
+    let mut consumer = consume(&channel, "small").await?;
+    for number in 0..COUNT {
+        assert_eq!(next(&mut consumer).await?.data, number.to_string().as_bytes());
+    }
+    channel
+        .basic_ack(COUNT, BasicAckOptions { multiple: true })
+        .await?;
+    for _ in 0..2 {
+        send(&channel, "large", &"x".repeat(9 << 20)).await?;
+    }
+    channel.tx_commit().await?;
+    assert_eq!(client.describe_queue("small").await?.counts.acked, COUNT);
+    assert_eq!(client.describe_queue("large").await?.counts.ready, 2);
     Ok(())
 }
 

@@ -68,6 +68,28 @@ fn deep_queue(version: MachineVersion) -> Log {
 }
 
 #[test]
+fn a_subscriber_may_hold_more_than_the_largest_prefetch_from_version_5_on() {
+    for (version, leased) in [
+        (MachineVersion::V4, CREDIT_MAX),
+        (MachineVersion::V5, CREDIT_MAX + 1),
+    ] {
+        let (mut log, (session, consumer)) = (deep_queue(version), (SESSION, ConsumerId(2)));
+        apply(&mut log, Command::CancelConsumer { session, consumer });
+        let (consumer, credit) = (ConsumerId(1), CREDIT_MAX + 1);
+        apply(
+            &mut log,
+            Command::SetCredit {
+                session,
+                consumer,
+                credit,
+            },
+        );
+        apply(&mut log, pause(false));
+        assert_eq!(log.counts("jobs").leased, u64::from(leased));
+    }
+}
+
+#[test]
 fn a_deep_queue_is_delivered_or_trimmed_over_several_entries_also_after_a_restore() {
     for command in [pause(false), update(patch!(ready_max: Some(0)))] {
         let mut released = deep_queue(MachineVersion::V3);

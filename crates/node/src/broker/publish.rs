@@ -11,15 +11,12 @@ use quorate_core::outcome::{self, Duplicate, Rejection, Reply};
 
 use super::{Answered, Broker, Position, Publisher, check_count, unexpected};
 use crate::access::Action;
-use crate::config::{BODY_BYTES_MAX, HEADERS_BYTES_MAX, Limits};
+use crate::config::{COMMAND_BYTES_MAX, Limits};
 use crate::content::Content;
 use crate::error::BrokerError;
 use crate::pipeline::{Pending, Sender};
 use crate::shard::batcher::{Committed, Proposal, Sequence, Submitted};
 use crate::shard::work;
-
-/// Maximum bytes of bodies and headers in a command with several messages.
-const COMMAND_BYTES_MAX: usize = BODY_BYTES_MAX + HEADERS_BYTES_MAX;
 
 /// One message of a publish.
 #[derive(Clone, Debug, Default)]
@@ -481,6 +478,7 @@ mod tests {
     use quorate_core::outcome::MessageState;
 
     use super::*;
+    use crate::config::BODY_BYTES_MAX;
 
     fn queue(name: &str) -> QueueName {
         QueueName::new(name).unwrap()

@@ -144,6 +144,12 @@ impl Connection {
         Ok(())
     }
 
+    /// The highest credit that a consumer may have.
+    #[must_use]
+    pub fn credit_max(&self) -> u32 {
+        self.broker.root().machine_version().credit_max()
+    }
+
     /// Sets a consumer's credit, if the consumer is still there.
     pub fn set_credit(&self, consumer: ConsumerId, credit: u32) {
         self.session

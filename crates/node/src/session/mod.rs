@@ -168,7 +168,7 @@ impl Broker {
 impl Prefetch {
     /// Sets it: 0 (paused) to 65,535.
     pub async fn set(&self, credit: u32) -> Result<(), BrokerError> {
-        if let Some(command) = self.command(credit) {
+        if let Some(command) = self.command(credit.min(CREDIT_MAX)) {
             self.broker.propose_change(None, command).await?;
         }
         Ok(())
@@ -177,7 +177,7 @@ impl Prefetch {
     /// Returns the command for the root, unless a task watches the prefetch.
     fn command(&self, credit: u32) -> Option<Command> {
         if let Some(prefetch) = &self.value {
-            prefetch.send_replace(credit.min(CREDIT_MAX));
+            prefetch.send_replace(credit);
             if !prefetch.is_closed() {
                 return None;
             }

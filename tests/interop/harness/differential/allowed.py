@@ -53,7 +53,8 @@ ALLOWED = (
     ),
     Row(
         "Transactions",
-        "They are routed and checked at the commit, and are atomic over all queues. Requeues come first.",
+        "They are routed and checked at the commit, and are atomic over all queues up to a "
+        "[size](limits.md#amqp). Requeues come first.",
         [
             matchers.refused_at_commit,
             matchers.routed_at_commit,
