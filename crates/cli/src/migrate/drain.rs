@@ -140,11 +140,12 @@ impl Drain {
         let mut ready = None;
         if reader.is_between_rounds() {
             let counts = reader.counts().await?;
-            self.before.get_or_insert(counts.ready);
-            self.goal.get_or_insert(counts.ready);
-            if counts.consumers > 0 {
+            // Later counts of a quorum queue may include the consumer of the last round.
+            if self.before.is_none() && counts.consumers > 0 {
                 self.has_others_since.get_or_insert_with(Instant::now);
             }
+            self.before.get_or_insert(counts.ready);
+            self.goal.get_or_insert(counts.ready);
             if counts.ready == 0 {
                 return Ok(false);
             }

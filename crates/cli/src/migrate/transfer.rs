@@ -32,8 +32,10 @@ const PAUSE_MAX: Duration = Duration::from_millis(500);
 const PAUSE_PER_QUEUE: Duration = Duration::from_millis(2);
 /// A step may go on for this long after Ctrl-C. One that is cut off may duplicate its batch.
 const STOP_WITHIN: Duration = Duration::from_secs(5);
-/// RabbitMQ's listing is up to this old, with its default settings.
-pub(super) const LISTING_AGE: Duration = Duration::from_secs(6);
+/// The counts in RabbitMQ's listing are up to this old: by default a queue reports them every 5 s, and they are collected every 5 s.
+pub(super) const LISTING_AGE: Duration = Duration::from_secs(12);
+/// How often `--follow` looks for new queues.
+const LIST_EVERY: Duration = Duration::from_secs(3);
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 
 pub(super) struct Transfer<'a> {
@@ -115,7 +117,7 @@ impl<'a> Transfer<'a> {
             drain
         };
         let list = async || {
-            sleep(LISTING_AGE).await;
+            sleep(LIST_EVERY).await;
             let mut new = self.selection.queues().await?;
             new.retain(|queue| queue.why_immovable().is_none() && !known.borrow().contains(&id(queue)));
             let mut notes = Vec::new();
@@ -236,9 +238,10 @@ impl<'a> Transfer<'a> {
         let Some(since) = doubtful.iter().filter_map(|it| it.has_others_since).max() else {
             return;
         };
-        tokio::time::sleep_until(since + LISTING_AGE).await;
-        // The listing may still show this command's own unacked messages.
+        // Until then, the listing may still show this command's own unacked messages.
         let deadline = Instant::now() + LISTING_AGE;
+        self.tell("waiting for RabbitMQ's statistics, to count the messages that its consumers hold");
+        tokio::time::sleep_until(since + LISTING_AGE).await;
         let unacked = loop {
             let Ok(listed) = self.selection.queues().await else {
                 return report.problem(
