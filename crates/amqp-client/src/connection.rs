@@ -25,6 +25,9 @@ use crate::{Delivery, Url};
 /// The longest wait for a connection, and for the reply to a method.
 pub const REPLY_WITHIN: Duration = Duration::from_secs(30);
 
+/// The `product` in the properties of a connection.
+pub const PRODUCT: &str = "quorate";
+
 const CHANNEL: u16 = 1;
 const FRAME_BYTES_MAX: usize = 128 << 10;
 /// A content header is one frame, which RabbitMQ sends even if it exceeds the negotiated size.
@@ -44,6 +47,8 @@ pub struct Options {
     pub tls: Option<Connector>,
     /// The timeout after which the broker closes a silent connection. Zero = none.
     pub heartbeat_seconds: u16,
+    /// The broker may send `connection.blocked`.
+    pub understands_blocked: bool,
     /// The login is sent only to a broker that announces this `cluster_name`.
     pub cluster_name: Option<String>,
 }
@@ -130,7 +135,7 @@ impl Connection {
         }
         let login = &url.0.authority.userinfo;
         let start = Control::StartOk(connection::StartOk {
-            client_properties: client_properties(),
+            client_properties: client_properties(options),
             mechanism: "PLAIN".into(),
             response: format!("\0{}\0{}", login.username, login.password).into(),
             locale: "en_US".into(),
@@ -206,7 +211,7 @@ impl Connection {
     }
 
     /// The next method that arrives. Deliveries are dropped. Cancel safe.
-    async fn reply(&mut self) -> Result<AMQPClass> {
+    pub async fn reply(&mut self) -> Result<AMQPClass> {
         loop {
             match self.take()? {
                 Some(Received::Method(method)) => return Ok(method),
@@ -333,12 +338,16 @@ fn cluster_name(greeting: &AMQPClass) -> Option<String> {
 }
 
 /// Without these capabilities, a broker gives no reason for a refused login and does not cancel a consumer.
-fn client_properties() -> FieldTable {
+fn client_properties(options: &Options) -> FieldTable {
     let (mut capabilities, mut properties) = (FieldTable::default(), FieldTable::default());
     for name in ["authentication_failure_close", "consumer_cancel_notify"] {
         capabilities.insert(name.into(), AMQPValue::Boolean(true));
     }
+    capabilities.insert(
+        "connection.blocked".into(),
+        AMQPValue::Boolean(options.understands_blocked),
+    );
     properties.insert("capabilities".into(), AMQPValue::FieldTable(capabilities));
-    properties.insert("product".into(), AMQPValue::LongString("quorate".into()));
+    properties.insert("product".into(), AMQPValue::LongString(PRODUCT.into()));
     properties
 }

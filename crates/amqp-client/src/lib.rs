@@ -10,6 +10,6 @@ mod connection;
 mod delivery;
 mod url;
 
-pub use connection::{Closed, Connection, Options, REPLY_WITHIN, Received, Stream, dial};
+pub use connection::{Closed, Connection, Options, PRODUCT, REPLY_WITHIN, Received, Stream, dial};
 pub use delivery::Delivery;
 pub use url::Url;

@@ -11,11 +11,13 @@
 //! | `transfer` | runs the drains of all queues |
 //! | `drain` | moves the messages of one queue |
 //! | `reader` | takes and settles them on RabbitMQ |
+//! | `pace` | how many it takes at a time |
 //! | `report` | the result |
 
 mod address;
 mod check;
 mod drain;
+mod pace;
 mod reader;
 mod report;
 mod selection;
@@ -43,7 +45,8 @@ const FAILED_FOR: Duration = Duration::from_secs(30);
 /// Arguments of `migrate`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-It moves all vhosts, or only that of --vhost. It exits with 1 if a message stays on RabbitMQ or a definition is skipped, and is safe to run again.
+Without --vhost it moves all vhosts. Without --timeout it waits 30s for a broker that does not answer.
+It exits with 1 if a message stays on RabbitMQ or a definition is skipped, and is safe to run again.
 
 Examples:
   quorate migrate --from http://admin:secret@rabbit:15672 --dry-run
@@ -92,7 +95,10 @@ pub(crate) async fn run(args: MigrateArgs, context: &Context) -> Result<(), Fail
     let root = in_vhost(&args.options, "/")?;
     let mut report = Report::new(&source.overview.rabbitmq_version, context.output, args.dry_run);
     check::broker(&selection, &queues, &mut report).await?;
-    if !args.no_definitions {
+    if args.no_definitions {
+        // Like an import, it fails without the role `admin`.
+        root.client.describe_access().await?;
+    } else {
         let definitions = selection.definitions(&mut report).await?.to_string();
         if args.dry_run && definitions.len() > REQUEST_BYTES_MAX {
             report.note("the definitions are too large for a dry run, and were not checked".to_owned());

@@ -194,6 +194,30 @@ def test_an_oversized_message_stays_through_any_number_of_runs(brokers: Brokers)
         assert {body == OVERSIZED for _, _, body in take_all(channel, "jobs")} == {True}
 
 
+def test_a_delivery_limit_counts_before_the_statistics_show_it(brokers: Brokers) -> None:
+    brokers.fill("jobs", [OVERSIZED], QUORUM)
+    limit = {"delivery-limit": 1}
+    Management(PORT).put(f"operator-policies/{brokers.vhost}/limit", pattern="^jobs$", definition=limit)
+    for _ in range(3):
+        assert "left on RabbitMQ: 1" in brokers.migrate(code=1)
+
+
+def test_a_message_at_its_delivery_limit_is_held_through_an_alarm(brokers: Brokers) -> None:
+    brokers.fill("jobs", [OVERSIZED, b"behind"], QUORUM | limit_of(0))
+    brokers.rabbit.rabbitmqctl(["set_vm_memory_high_watermark", "absolute", "1MB"])
+    with brokers.there() as channel:
+        blocked: list[object] = []
+        channel.connection.add_on_connection_blocked_callback(lambda *it: blocked.append(it))
+        while not blocked:
+            channel.basic_publish("", "", b"")
+            channel.connection.sleep(0.1)
+        with brokers.start() as process:
+            wait_for("the warning", lambda: "takes no copy" in process.output())
+            brokers.rabbit.rabbitmqctl(["set_vm_memory_high_watermark", "0.6"])
+            assert process.wait(120) == 1
+        assert (ready(channel, "jobs"), brokers.count_here("jobs")) == (1, 1)
+
+
 def test_a_message_at_its_delivery_limit_survives_when_both_queues_are_full(brokers: Brokers) -> None:
     arguments = QUORUM | limit_of(0) | {"x-max-length-bytes": 50, "x-overflow": "reject-publish"}
     brokers.fill("jobs", numbered(range(10)), arguments)
@@ -246,6 +270,7 @@ def test_kills_of_the_command_and_of_either_side_lose_nothing(brokers: Brokers) 
 
 def test_follow_takes_new_messages_and_queues_until_it_is_stopped(brokers: Brokers) -> None:
     brokers.fill("old", numbered(range(5)), QUORUM | limit_of(0))
+    brokers.fill("idle", [b""], {"x-expires": 8000})
     with brokers.start("--follow") as process:
         wait_for("the backlog", lambda: brokers.count_here("old") == 5)
         with brokers.there() as channel:
@@ -255,21 +280,28 @@ def test_follow_takes_new_messages_and_queues_until_it_is_stopped(brokers: Broke
                 channel.basic_publish("", "old", body)
             channel.basic_publish("", "new", b"")
         wait_for("the rest", lambda: (brokers.count_here("old"), brokers.count_here("new")) == (500, 1))
+        brokers.cluster.cli("queue", "declare", "clock", "--idle-ttl=10s", f"--vhost={brokers.vhost}")
+        wait_for(
+            "an expiry", lambda: "clock" not in brokers.cluster.cli("queue", "list", "--vhost", brokers.vhost)
+        )
+        assert brokers.count_here("idle") == 1
         process.stop(signal.SIGINT)
-        assert process.status() == 0 and "moved 501 messages; left on RabbitMQ: 0" in process.output()
+        assert process.status() == 0 and "moved 502 messages; left on RabbitMQ: 0" in process.output()
     assert brokers.bodies_here("old") == numbered(range(500))
 
 
 def test_messages_that_a_consumer_holds_are_counted(brokers: Brokers) -> None:
-    brokers.fill("jobs", numbered(range(10)))
+    brokers.fill("jobs", numbered(range(10)), QUORUM)
+    brokers.fill("polled", numbered(range(10)))
     brokers.fill("single", numbered(range(10)), {"x-single-active-consumer": True})
     with brokers.there() as channel:
         channel.basic_qos(prefetch_count=3)
         for queue in ("jobs", "single"):
             channel.basic_consume(queue, lambda *_: None)
+        channel.basic_get("polled")
         output = brokers.migrate(code=1)
     assert "its consumers there hold 3" in output and "RabbitMQ delivers none of its 7 messages" in output
-    assert "left on RabbitMQ: 13" in output
+    assert "left on RabbitMQ: 14" in output
     brokers.migrate()
     assert [brokers.count_here(queue) for queue in ("jobs", "single")] == [10, 10]
 

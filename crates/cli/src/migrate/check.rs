@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use quorate_amqp_client::Closed;
+use quorate_amqp_client::{Closed, PRODUCT};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
@@ -13,7 +13,6 @@ use super::in_vhost;
 use super::report::{Report, Row};
 use super::selection::{Queue, Selection};
 use super::source::describe;
-use super::transfer::LISTING_AGE;
 use crate::exit::{Class, Failure};
 use crate::options::{Context, Options};
 use crate::values::{bytes, messages};
@@ -34,6 +33,8 @@ const MEMORY_BYTES_PER_MESSAGE: u64 = 200;
 const DISK_FACTOR: u64 = 2;
 /// RabbitMQ does not report the size of properties, so each message counts this many bytes more.
 const PROPERTIES_BYTES: u64 = 200;
+/// The counts in RabbitMQ's listing are up to this old: by default a queue reports them every 5 s, and they are collected every 5 s.
+const LISTING_AGE: Duration = Duration::from_secs(12);
 /// Queues that are looked at concurrently.
 const LOOKS: usize = 8;
 
@@ -44,6 +45,10 @@ pub(super) async fn broker(
     report: &mut Report,
 ) -> Result<(), Failure> {
     let source = selection.source;
+    // Before this run has any.
+    let connections: Vec<Value> = source
+        .get("connections?columns=vhost,protocol,client_properties.product")
+        .await?;
     for vhost in BTreeSet::from_iter(queues.iter().map(|queue| &queue.vhost)) {
         match source.connection(vhost).await {
             Ok(connection) => source.keep(vhost, connection),
@@ -64,17 +69,17 @@ pub(super) async fn broker(
             "RabbitMQ's AMQP port has no TLS, so the login and the messages travel in plain text".to_owned(),
         );
     }
-    let mut protocols = BTreeMap::<String, u64>::new();
-    for connection in source
-        .get::<Vec<Value>>("connections?columns=vhost,protocol")
-        .await?
-    {
+    let mut protocols = BTreeMap::<&str, u64>::new();
+    for connection in connections.iter().filter(|it| selection.includes(it)) {
         // Shovels and federation links inside RabbitMQ are `Direct 0-9-1`, and the import names them.
-        let protocol = connection["protocol"]
-            .as_str()
-            .filter(|it| !it.ends_with("0-9-1") && !it.ends_with("0-9") && !it.ends_with("0-8"));
-        if let Some(protocol) = protocol.filter(|_| selection.includes(&connection)) {
-            *protocols.entry(protocol.to_owned()).or_default() += 1;
+        let is_served = |protocol: &&str| protocol.contains(" 0-9") || protocol.contains(" 0-8");
+        if let Some(protocol) = connection["protocol"].as_str().filter(|it| !is_served(it)) {
+            *protocols.entry(protocol).or_default() += 1;
+        }
+        if connection["client_properties"]["product"] == PRODUCT {
+            report.note(
+                "another run seems to be connected; two that move one queue change its order".to_owned(),
+            );
         }
     }
     for (protocol, count) in protocols {
@@ -103,12 +108,24 @@ pub(super) async fn broker(
             ));
         }
     }
-    for queue in queues
-        .iter()
-        .filter(|queue| queue.delivery_limit(source) == Some(0))
-    {
-        let label = queue.label();
-        report.note(format!("{label} has a delivery limit of 0, so RabbitMQ drops the messages under way if this command is killed"));
+    for queue in queues.iter().filter(|queue| queue.why_immovable().is_none()) {
+        let risks = [
+            (
+                queue.delivery_limit(source) == Some(0),
+                "has a delivery limit of 0, so it is moved one message at a time, and a kill of this command can lose that one",
+            ),
+            (
+                queue.auto_delete,
+                "is deleted on RabbitMQ with its last consumer, and gets no later messages; move its publishers with its consumers",
+            ),
+            (
+                queue.limit("expires").is_some(),
+                "expires with its messages here too, unless it has a consumer or this command runs",
+            ),
+        ];
+        for (_, risk) in risks.into_iter().filter(|(applies, _)| *applies) {
+            report.note(format!("{} {risk}", queue.label()));
+        }
     }
     Ok(())
 }
@@ -149,7 +166,7 @@ pub(super) async fn backlog(
             report.note(format!(
                 "{label}: RabbitMQ does not report its size, so disk and memory are checked without it"
             ));
-        } else if size > count.saturating_mul(body_bytes_max) {
+        } else if size > count.max(1).saturating_mul(body_bytes_max) {
             report.obstacle(format!(
                 "{label} has a message above the limit of {limit} for a body, which would stay"
             ));
@@ -217,6 +234,12 @@ async fn resources(root: &Context, count: u64, body_bytes: u64, report: &mut Rep
     report.note(format!(
         "the backlog needs about {needed_disk} of disk and {needed_memory} of memory on each node"
     ));
+    if !root.client.describe_access().await?.quotas.is_empty() {
+        report.note(
+            "this cluster has quotas, which a dry run does not check; `quorate quota list` shows them"
+                .to_owned(),
+        );
+    }
     let mut body_bytes_max = BODY_BYTES_MAX;
     for member in cluster.status().await?.members {
         let node = match cluster.resources_of(&member.client_address).await {

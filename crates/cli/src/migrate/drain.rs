@@ -1,11 +1,13 @@
 //! Moves the messages of one queue, in order: reads a batch, stores it here, and acks it on RabbitMQ.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use quorate_amqp_client::{Closed, Delivery};
 use quorate_client::{Client, ImportedMessage, Overflow, PUBLISH_MESSAGES_MAX, QueueDetails, Reason};
 use tokio::time::Instant;
 
+use super::pace::Pace;
 use super::reader::{BATCH_BYTES, Reader, size};
 use super::selection::Queue;
 use super::source::{Source, describe};
@@ -13,12 +15,6 @@ use crate::values::{bytes, messages};
 
 /// The protocol's limit. A node may have a lower one.
 pub(super) const BODY_BYTES_MAX: u64 = 16 << 20;
-/// Each round may be this many times the one before it. The first has one message, so a run that can store nothing holds one.
-const ROUND_GROWTH: u16 = 8;
-/// The most messages that a failure duplicates, or returns to RabbitMQ.
-const ROUND_MAX: u16 = 2_000;
-/// RabbitMQ keeps unacked messages in memory, so a round of large messages is smaller.
-const ROUND_BYTES: usize = 32 << 20;
 /// A queue is given up once so many of its messages are refused.
 const REFUSED_MAX: u64 = 10_000;
 /// The refused messages of a queue that are named.
@@ -41,7 +37,13 @@ pub(super) struct Drain {
     pub(super) has_others_since: Option<Instant>,
     /// Some while it holds messages.
     reader: Option<Reader>,
-    round_max: u16,
+    pace: Pace,
+    /// The last batch had a message that would not have survived a return, so the next ones may be at the delivery limit too.
+    is_at_limit: bool,
+    /// A connection broke while such messages were under way.
+    pub(super) may_have_lost: bool,
+    /// When this drain last postponed the queue's expiry here.
+    renewed_at: Option<Instant>,
     /// Halved when a batch is refused, to find the message at fault.
     batch_max: usize,
 }
@@ -87,13 +89,17 @@ impl Drain {
             copies: BTreeMap::new(),
             problem: None,
             reader: None,
-            round_max: 1,
+            pace: Pace::new(),
+            is_at_limit: false,
+            may_have_lost: false,
+            renewed_at: None,
             batch_max: PUBLISH_MESSAGES_MAX,
         }
     }
 
     /// Moves the next batch. Returns false if RabbitMQ has none. After a failure here, the messages stay held for the next step.
     pub(super) async fn step(&mut self, source: &Source, client: &Client) -> Result<bool, Problem> {
+        self.postpone_expiry(client).await;
         let outcome = self.try_step(source, client).await;
         self.after(source, outcome)
     }
@@ -115,7 +121,8 @@ impl Drain {
         }
     }
 
-    /// Ends a pass: returns the held messages to RabbitMQ, and counts what is left there.
+    /// Ends a pass: returns the held messages to RabbitMQ, and counts what is left there. It goes on holding them
+    /// if RabbitMQ would drop one.
     pub(super) async fn finish(&mut self, source: &Source) {
         self.goal = None;
         let outcome = async {
@@ -130,14 +137,27 @@ impl Drain {
         if let Err(problem) = self.after(source, outcome) {
             self.problem = Some(problem);
         }
-        if let Some(reader) = self.reader.take() {
+        if let Some(reader) = self.reader.take_if(|reader| !reader.has_refused_at_limit()) {
             reader.connection.close().await;
+        }
+    }
+
+    /// A queue with `x-expires` would be deleted here with its moved messages, while its consumers are still on RabbitMQ.
+    async fn postpone_expiry(&mut self, client: &Client) {
+        let every = self
+            .queue
+            .limit("expires")
+            .map(|millis| Duration::from_millis(millis / 4));
+        if every.is_some_and(|every| self.renewed_at.is_none_or(|at| at.elapsed() >= every)) {
+            self.renewed_at = Some(Instant::now());
+            // A failure shows in the step that follows.
+            let _ = self.beside(client.update_queue(&self.queue.name).send()).await;
         }
     }
 
     async fn try_step(&mut self, source: &Source, client: &Client) -> anyhow::Result<bool> {
         let reader = open(&mut self.reader, source, &self.queue).await?;
-        let mut ready = None;
+        let (mut ready, began) = (None, Instant::now());
         if reader.is_between_rounds() {
             let counts = reader.counts().await?;
             // Later counts of a quorum queue may include the consumer of the last round.
@@ -148,6 +168,11 @@ impl Drain {
             self.goal.get_or_insert(counts.ready);
             if counts.ready == 0 {
                 return Ok(false);
+            }
+            // It is typically a client's queue for replies or events, which nobody would read here.
+            if self.queue.auto_delete && counts.consumers > 0 {
+                let text = "it is an auto-delete queue, and is left to its consumers there".to_owned();
+                return Err(Problem::new(ProblemKind::Blocked, text).into());
             }
             ready = Some(counts.ready);
         }
@@ -162,7 +187,8 @@ impl Drain {
                     format!("{REFUSED_MAX} of its messages were refused, and the others were not tried");
                 return Err(Problem::new(ProblemKind::Refused, text).into());
             }
-            reader.begin_round(ready.min(room.count).min(self.round_max.into()).try_into()?);
+            let round_max = if self.is_at_limit { 1 } else { self.pace.round_max };
+            reader.begin_round(ready.min(room.count).min(round_max.into()).try_into()?);
         }
         reader.receive().await?;
         if let Some(ready) = ready.filter(|_| reader.received.is_empty()) {
@@ -172,19 +198,17 @@ impl Drain {
             );
             return Err(Problem::new(ProblemKind::Blocked, text).into());
         }
-        if let Some(largest) = reader.received.iter().map(size).max() {
-            let fitting = (ROUND_BYTES / largest.max(1))
-                .clamp(1, ROUND_MAX.into())
-                .try_into()?;
-            self.round_max = self.round_max.saturating_mul(ROUND_GROWTH).min(fitting);
-        }
+        let (count, largest_bytes) = (reader.received.len(), reader.received.iter().map(size).max());
+        self.is_at_limit = reader.has_received_at_limit();
         let stored = self.store(client, room).await;
-        self.reader
-            .as_mut()
-            .expect("it was opened")
-            .settle(source, &self.queue)
-            .await?;
+        let reader = self.reader.as_mut().expect("it was opened");
+        reader.settle(source, &self.queue).await?;
         stored?;
+        // A round of several batches is judged by its first.
+        if ready.is_some() {
+            self.pace
+                .observe(count, largest_bytes.unwrap_or(0), began.elapsed());
+        }
         Ok(true)
     }
 
@@ -239,7 +263,11 @@ impl Drain {
             match reader.is_between_rounds() && reader.held_count() == 0 {
                 true if is_broken => {}
                 true => source.keep(&self.queue.vhost, reader.connection),
-                false if is_broken => self.has_others_since = Some(Instant::now()),
+                false if is_broken => {
+                    self.has_others_since = Some(Instant::now());
+                    self.may_have_lost |=
+                        reader.has_received_at_limit() || self.is_at_limit && !reader.is_between_rounds();
+                }
                 false => self.reader = Some(reader),
             }
         }
@@ -247,7 +275,7 @@ impl Drain {
             let problem = error.downcast().unwrap_or_else(|error| Problem::there(&error));
             if is_broken {
                 self.left = (problem.kind == ProblemKind::Deleted).then_some(0);
-                self.round_max = 1;
+                self.pace = Pace::new();
             }
             if is_broken && problem.kind == ProblemKind::Failed {
                 source.drop_idle();

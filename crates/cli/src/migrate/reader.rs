@@ -14,9 +14,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use amq_protocol::protocol::basic::{self, AMQPMethod as Basic};
-use amq_protocol::protocol::{AMQPClass, queue, tx};
+use amq_protocol::protocol::{AMQPClass, confirm, queue, tx};
 use amq_protocol::types::ShortString;
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail};
 use quorate_amqp_client::{Connection, Delivery, REPLY_WITHIN, Received};
 use tokio::time::timeout;
 
@@ -27,6 +27,8 @@ use super::source::Source;
 pub(super) const BATCH_BYTES: usize = 2 << 20;
 /// After this silence in a round, the reader asks whether RabbitMQ is slow or has no more.
 const SILENCE: Duration = Duration::from_secs(1);
+/// Long enough for a large message on a slow link, and shorter than the heartbeat timeout of the connection that holds it.
+const COPY_WITHIN: Duration = Duration::from_secs(80);
 /// Takes the copies that their own queue refuses, because it is full.
 const SPARE_QUEUE: &str = "quorate-migrate.unmoved";
 
@@ -192,37 +194,42 @@ impl Reader {
         self.ack(&tags, multiple).await?;
         // A kill of this command returns them too. With a limit of 0, a copy would be no safer.
         if self.delivery_limit.is_some_and(|limit| limit > 0) {
-            self.replace_those_at_limit(source, queue, &queue.name).await?;
+            self.replace_those_at_limit(source, queue, None).await?;
         }
         Ok(())
     }
 
-    /// Prepares the close of the connection: the round ends, and each message is acked or will survive its return.
+    /// Prepares the close of the connection: the round ends, and each message is acked or will survive its return, unless
+    /// RabbitMQ takes no copies.
     pub(super) async fn release(&mut self, source: &Source, queue: &Queue) -> Result<()> {
         while !self.is_between_rounds() {
             self.receive().await?;
             (0..self.received.len()).for_each(|_| self.mark_refused());
         }
         self.settle(source, queue).await?;
-        self.replace_those_at_limit(source, queue, &queue.name).await?;
-        self.replace_those_at_limit(source, queue, SPARE_QUEUE).await?;
-        let count = self.refused.iter().filter(|it| has_content(it)).count();
-        ensure!(
-            count == 0,
-            "it takes no copies, and drops or dead-letters {count} messages at their delivery limit"
-        );
-        Ok(())
+        self.replace_those_at_limit(source, queue, Some(SPARE_QUEUE))
+            .await
     }
 
-    /// The copies go over another connection, because a full queue closes the channel that publishes to it.
-    async fn replace_those_at_limit(&mut self, source: &Source, queue: &Queue, to: &str) -> Result<()> {
+    /// Whether RabbitMQ would drop a message that stays, if the connection closed now.
+    pub(super) fn has_refused_at_limit(&self) -> bool {
+        self.refused.iter().any(has_content)
+    }
+
+    /// Stops at the first copy that fails. `spare` takes the copies that a full queue refuses.
+    async fn replace_those_at_limit(
+        &mut self,
+        source: &Source,
+        queue: &Queue,
+        spare: Option<&str>,
+    ) -> Result<()> {
         while let Some(place) = self.refused.iter().position(has_content) {
-            if publish_copy(source, queue, to, &self.refused[place])
-                .await
-                .is_err()
-            {
-                break;
-            }
+            let copy = async |to| publish_copy(source, queue, to, &self.refused[place]).await;
+            let to = match (copy(&queue.name).await, spare) {
+                (Ok(true), _) => &queue.name,
+                (Ok(false), Some(spare)) if matches!(copy(spare).await, Ok(true)) => spare,
+                _ => break,
+            };
             let original = self.refused.remove(place);
             *self.copies.entry(to.to_owned()).or_default() += 1;
             self.ack(&[original.delivery_tag], false).await?;
@@ -231,20 +238,15 @@ impl Reader {
     }
 
     async fn ack(&mut self, tags: &[u64], multiple: bool) -> Result<()> {
+        if tags.is_empty() {
+            return Ok(());
+        }
         for &delivery_tag in tags {
             self.send(Basic::Ack(basic::Ack {
                 delivery_tag,
                 multiple,
             }));
         }
-        if tags.is_empty() {
-            Ok(())
-        } else {
-            self.commit().await
-        }
-    }
-
-    async fn commit(&mut self) -> Result<()> {
         self.connection
             .send(AMQPClass::Tx(tx::AMQPMethod::Commit(tx::Commit {})));
         while !matches!(
@@ -252,6 +254,11 @@ impl Reader {
             AMQPClass::Tx(tx::AMQPMethod::CommitOk(_))
         ) {}
         Ok(())
+    }
+
+    /// Whether one of the received messages would not survive its return.
+    pub(super) fn has_received_at_limit(&self) -> bool {
+        self.received.iter().any(|delivery| self.is_at_limit(delivery))
     }
 
     /// Whether RabbitMQ would drop the message at its next return.
@@ -283,26 +290,43 @@ impl Reader {
     }
 }
 
-/// A copy has the queue's name as its routing key, because any other route could reach other queues.
-async fn publish_copy(source: &Source, queue: &Queue, to: &str, original: &Delivery) -> Result<()> {
-    let mut other = Reader::open(source, queue).await?;
+/// False if the queue is full. A copy has the queue's name as its routing key, because any other route could reach other queues. It needs a connection of its
+/// own for a confirm: the commit of a transaction succeeds although a full quorum queue has refused the message.
+async fn publish_copy(source: &Source, queue: &Queue, to: &str, original: &Delivery) -> Result<bool> {
+    let mut connection = source.open(&queue.vhost).await?;
     if to != queue.name {
-        other
-            .connection
-            .send(AMQPClass::Queue(queue::AMQPMethod::Declare(queue::Declare {
-                queue: to.into(),
-                durable: true,
-                ..queue::Declare::default()
-            })));
+        let declare = queue::Declare {
+            queue: to.into(),
+            durable: true,
+            ..queue::Declare::default()
+        };
+        connection
+            .call(AMQPClass::Queue(queue::AMQPMethod::Declare(declare)))
+            .await?;
     }
+    let select = confirm::AMQPMethod::Select(confirm::Select::default());
+    connection.call(AMQPClass::Confirm(select)).await?;
+    // This one reaches no queue. During an alarm the reply is `connection.blocked`, and a real copy would arrive unconfirmed.
+    connection.publish(basic::Publish::default(), &[]);
+    confirmed(&mut connection).await?;
     let publish = basic::Publish {
         routing_key: to.into(),
+        mandatory: true,
         ..basic::Publish::default()
     };
-    (other.connection).publish_with(publish, &original.properties_for(&source.user), &original.body);
-    other.commit().await?;
-    source.keep(&queue.vhost, other.connection);
-    Ok(())
+    connection.publish_with(publish, &original.properties_for(&source.user), &original.body);
+    let is_stored = confirmed(&mut connection).await?;
+    connection.close().await;
+    Ok(is_stored)
+}
+
+/// False for a nack.
+async fn confirmed(connection: &mut Connection) -> Result<bool> {
+    match timeout(COPY_WITHIN, connection.reply()).await?? {
+        AMQPClass::Basic(Basic::Ack(_)) => Ok(true),
+        AMQPClass::Basic(Basic::Nack(_)) => Ok(false),
+        _ => bail!("the publish was blocked or returned"),
+    }
 }
 
 fn has_content(delivery: &Delivery) -> bool {

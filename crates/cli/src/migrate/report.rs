@@ -113,8 +113,8 @@ impl Report {
                 return true;
             };
             let text = format!("{} is not moved: {why}", queue.label());
-            // A live broker has many of those, for replies and events.
-            match queue.exclusive && queue.messages.is_none_or(|count| count == 0) {
+            // A live broker has many exclusive queues, for replies and events.
+            match queue.messages.map_or(queue.exclusive, |count| count == 0) {
                 true => self.note(text),
                 false => {
                     self.problem(Class::Refused, text);
@@ -134,9 +134,21 @@ impl Report {
         for (queue, count) in &drain.copies {
             let count = messages(*count);
             let text = format!(
-                "{label}: {count} reached RabbitMQ's delivery limit, and went to the end of its queue '{queue}' as copies"
+                "{label}: RabbitMQ's delivery limit was reached by {count}; a copy of each is at the end of '{queue}' there"
             );
             self.problem(Class::Refused, text);
+        }
+        if let (Some(before), Some(left)) = (drain.before, drain.left)
+            && let missing @ 1.. = before.saturating_sub(drain.moved + left)
+        {
+            let missing = messages(missing);
+            self.note(format!(
+                "{label}: {missing} left it meanwhile, by other consumers, a TTL or a limit of RabbitMQ"
+            ));
+        }
+        if drain.may_have_lost {
+            let text = "a connection broke while messages were at RabbitMQ's delivery limit, so RabbitMQ may have dropped or dead-lettered them";
+            self.problem(Class::Unknown, format!("{label}: {text}"));
         }
         match (&drain.problem, drain.left) {
             (Some(problem), Some(0)) if problem.kind == ProblemKind::Deleted => {

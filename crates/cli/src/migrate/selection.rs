@@ -1,7 +1,5 @@
 //! The queues and the definitions of RabbitMQ that `--vhost` and `--queue` select.
 
-use std::str::FromStr;
-
 use regex_lite::Regex;
 use serde::Deserialize;
 use serde_json::Value;
@@ -13,6 +11,8 @@ use crate::exit::Failure;
 
 const QUEUES: &str = "queues?columns=vhost,name,type,exclusive,auto_delete,arguments,effective_policy_definition,\
                       messages,messages_unacknowledged,message_bytes,consumers";
+const TOTALS: &str =
+    "queues?disable_stats=true&enable_queue_totals=true&columns=vhost,name,messages_unacknowledged";
 
 pub(super) struct Selection<'a> {
     args: &'a MigrateArgs,
@@ -70,7 +70,17 @@ impl<'a> Selection<'a> {
     }
 
     pub(super) async fn queues(&self) -> Result<Vec<Queue>, Failure> {
-        let (mut queues, patterns): (Vec<Queue>, _) = (self.source.get(QUEUES).await?, &self.args.queue);
+        self.source.read_policies().await?;
+        self.list(QUEUES).await
+    }
+
+    /// The queues with only their unacked messages, which RabbitMQ reads past its statistics. Those of classic queues are current.
+    pub(super) async fn totals(&self) -> Result<Vec<Queue>, Failure> {
+        self.list(TOTALS).await
+    }
+
+    async fn list(&self, path: &str) -> Result<Vec<Queue>, Failure> {
+        let (mut queues, patterns): (Vec<Queue>, _) = (self.source.get(path).await?, &self.args.queue);
         queues.retain(|queue| {
             self.has_vhost(&queue.vhost)
                 && (patterns.is_empty() || patterns.iter().any(|it| it.matches(queue)))
@@ -195,9 +205,13 @@ impl Queue {
         limits.map(|limit| limit.try_into().unwrap_or(u64::MAX)).min()
     }
 
-    /// How often RabbitMQ takes a message back before it drops or dead-letters the message.
+    /// How often RabbitMQ takes a message back, at least, before it drops or dead-letters the message.
     pub(super) fn delivery_limit(&self, source: &Source) -> Option<u64> {
         let limit = self.limit("delivery-limit").or(source.default_delivery_limit());
+        let limit = limit
+            .into_iter()
+            .chain(source.delivery_limit_of_policies(&self.vhost, &self.name))
+            .min();
         limit.filter(|_| self.kind == "quorum")
     }
 }
@@ -213,16 +227,14 @@ impl QueuePattern {
     }
 }
 
-impl FromStr for QueuePattern {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        if !text.contains(['^', '$', '*', '+', '?', '|', '\\', '(', '[', '{']) {
-            return Ok(Self::Name(text.to_owned()));
+impl From<String> for QueuePattern {
+    fn from(text: String) -> Self {
+        match Regex::new(&text) {
+            Ok(expression) if text.contains(['^', '$', '*', '+', '?', '|', '\\', '(', '[', '{']) => {
+                Self::Expression(expression)
+            }
+            _ => Self::Name(text),
         }
-        let invalid =
-            |error| format!("{error}; give a name, or a regular expression such as '^orders' or '.*'");
-        Regex::new(text).map(Self::Expression).map_err(invalid)
     }
 }
 
@@ -235,7 +247,7 @@ mod tests {
     #[test]
     fn a_name_selects_one_queue_and_an_expression_any_that_it_matches() {
         let selected = |pattern: &str| {
-            let pattern: QueuePattern = pattern.parse().unwrap();
+            let pattern = QueuePattern::from(pattern.to_owned());
             let queue = |name: &str| Queue::deserialize(json!({ "name": name })).unwrap();
             ["orders", "orders.dead", "a+b"].map(|name| pattern.matches(&queue(name)))
         };
@@ -243,7 +255,7 @@ mod tests {
         assert_eq!(selected("orders.dead"), [false, true, false]);
         assert_eq!(selected("^orders"), [true, true, false]);
         assert_eq!(selected("a+b"), [false, false, true]);
-        assert!("*".parse::<QueuePattern>().is_err());
+        assert_eq!(selected("*"), [false; 3]);
     }
 
     #[test]

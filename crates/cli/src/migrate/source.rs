@@ -11,8 +11,10 @@ use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use quorate_amqp_client::{Closed, Connection, dial};
 use quorate_tls::Connector;
+use regex_lite::Regex;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 use tokio::time::timeout;
 
 use super::MigrateArgs;
@@ -37,6 +39,8 @@ pub(super) struct Source {
     pub(super) overview: Overview,
     /// The candidates for AMQP. The first is the one that last accepted a connection.
     amqp: RefCell<VecDeque<Url>>,
+    /// Of each policy that has one, with its vhost and pattern.
+    delivery_limits: RefCell<Vec<(String, Option<Regex>, u64)>>,
     /// With their vhosts.
     idle: RefCell<VecDeque<(String, Connection)>>,
 }
@@ -81,6 +85,7 @@ impl Source {
             tls: connector(args).map_err(Failure::Usage)?,
             overview: Overview::default(),
             amqp: RefCell::default(),
+            delivery_limits: RefCell::default(),
             idle: RefCell::default(),
         };
         this.overview = this.get("overview").await?;
@@ -126,6 +131,31 @@ impl Source {
     /// Whether `--from` has TLS, but the messages come in plain text.
     pub(super) fn lacks_tls(&self) -> bool {
         self.management.has_tls && self.amqp.borrow().iter().any(|url| !url.has_tls)
+    }
+
+    /// Reads the policies again. The listing of queues shows their effects only seconds later.
+    pub(super) async fn read_policies(&self) -> Result<(), Failure> {
+        let mut policies: Vec<Value> = self.get("policies").await?;
+        policies.extend(self.get::<Vec<Value>>("operator-policies").await?);
+        let limit = |policy: &Value| {
+            let pattern = Regex::new(policy["pattern"].as_str()?).ok();
+            Some((
+                policy["vhost"].as_str()?.to_owned(),
+                pattern,
+                policy["definition"]["delivery-limit"].as_u64()?,
+            ))
+        };
+        self.delivery_limits
+            .replace(policies.iter().filter_map(limit).collect());
+        Ok(())
+    }
+
+    /// The lowest delivery limit of the policies that may apply to a queue. One with an unknown kind of pattern may.
+    pub(super) fn delivery_limit_of_policies(&self, vhost: &str, queue: &str) -> Option<u64> {
+        let limits = self.delivery_limits.borrow();
+        let matching = (limits.iter())
+            .filter(|(its, pattern, _)| its == vhost && pattern.as_ref().is_none_or(|it| it.is_match(queue)));
+        matching.map(|(.., limit)| *limit).min()
     }
 
     /// The delivery limit of a quorum queue that has none of its own.
@@ -191,6 +221,11 @@ impl Source {
         if let Some((_, connection)) = place.and_then(|place| self.idle.borrow_mut().remove(place)) {
             return Ok(connection);
         }
+        self.open(vhost).await
+    }
+
+    /// A new AMQP connection, to the first node that accepts it.
+    pub(super) async fn open(&self, vhost: &str) -> anyhow::Result<Connection> {
         let (candidates, mut first_error) = (self.amqp.borrow().clone(), None);
         for candidate in candidates {
             let url = quorate_amqp_client::Url::new(
@@ -203,6 +238,7 @@ impl Source {
             let options = quorate_amqp_client::Options {
                 tls: candidate.has_tls.then(|| self.tls.clone()),
                 heartbeat_seconds: HEARTBEAT_SECONDS,
+                understands_blocked: true,
                 // Behind a port mapping, the reported port may be another broker's, even this cluster's.
                 cluster_name: self.overview.cluster_name.clone(),
             };

@@ -26,14 +26,16 @@ const TURNS: usize = 8;
 const PASSES_MAX: usize = 3;
 /// How long such a run waits for a queue that is blocked.
 const BLOCKED_FOR: Duration = Duration::from_secs(3);
+/// A drain that cannot store its messages returns them before RabbitMQ's default consumer timeout would, which makes no copies.
+const HOLD_MAX: Duration = Duration::from_secs(25 * 60);
 /// The pause of a drain without progress doubles from the first to the second. Each queue adds the third to the second.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 const PAUSE_PER_QUEUE: Duration = Duration::from_millis(2);
 /// A step may go on for this long after Ctrl-C. One that is cut off may duplicate its batch.
 const STOP_WITHIN: Duration = Duration::from_secs(5);
-/// The counts in RabbitMQ's listing are up to this old: by default a queue reports them every 5 s, and they are collected every 5 s.
-pub(super) const LISTING_AGE: Duration = Duration::from_secs(12);
+/// A quorum queue updates its totals every 5 s by default.
+const QUORUM_TOTALS_AGE: Duration = Duration::from_secs(7);
 /// How often `--follow` looks for new queues.
 const LIST_EVERY: Duration = Duration::from_secs(3);
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
@@ -85,7 +87,9 @@ impl<'a> Transfer<'a> {
                 true => self.follow(drains, report).await,
                 false => self.pass_until_empty(drains).await,
             };
-            self.count_unacked(&mut drains, report).await;
+            if self.abandoned_for.borrow().is_none() {
+                self.count_unacked(&mut drains, report).await;
+            }
             self.selection.source.close_idle().await;
             self.report(drains, report).await;
         };
@@ -134,7 +138,12 @@ impl<'a> Transfer<'a> {
             tokio::select! {
                 Some(drain) = running.next() => {
                     known.borrow_mut().remove(&id(&drain.queue));
-                    ended.push(drain);
+                    // Temporary queues come and go for as long as the run lasts.
+                    if drain.moved > 0 || *self.is_stopped.borrow() {
+                        ended.push(drain);
+                    } else {
+                        self.tell(&format!("{} was deleted on RabbitMQ", drain.queue.label()));
+                    }
                 }
                 listed = &mut listing, if !*self.is_stopped.borrow() => {
                     listing = list().boxed_local();
@@ -154,45 +163,74 @@ impl<'a> Transfer<'a> {
     /// Moves the messages that a queue has now, or with `--follow` all until the run stops.
     async fn drain(&self, drain: &mut Drain) {
         self.queue_count.update(|count| count + 1);
-        let (mut pause, mut advanced_at, mut told) = (PAUSE_MIN, Instant::now(), String::new());
-        while let Some(outcome) = self.step(drain).await {
+        let (mut pause, mut failing_since, mut told) = (PAUSE_MIN, None, String::new());
+        loop {
+            let moved = drain.moved;
+            let Some(outcome) = self.step(drain).await else {
+                break;
+            };
             drain.problem = outcome.clone().err();
-            let has_moved = match outcome {
-                Ok(has_moved) => {
-                    self.succeeded_at.set(Instant::now());
-                    (advanced_at, told) = (Instant::now(), String::new());
-                    has_moved
+            if outcome.is_ok() || drain.moved > moved {
+                self.succeeded_at.set(Instant::now());
+                (failing_since, told) = (None, String::new());
+            }
+            match outcome {
+                Ok(has_more) if !self.args.follow && (!has_more || drain.is_at_goal()) => break,
+                Ok(true) => {
+                    pause = PAUSE_MIN;
+                    continue;
                 }
-                Err(problem) if self.gives_up(&problem, advanced_at.elapsed()) => break,
+                Ok(false) => {}
                 Err(problem) => {
-                    if advanced_at.elapsed() >= BLOCKED_FOR && told != problem.text {
+                    let has_lasted = failing_since.get_or_insert_with(Instant::now).elapsed();
+                    if self.gives_up(&problem, has_lasted) {
+                        break;
+                    }
+                    if has_lasted >= HOLD_MAX && drain.holds_messages() {
+                        drain.finish(self.selection.source).await;
+                        failing_since = None;
+                    }
+                    let is_worth_telling = has_lasted >= BLOCKED_FOR || problem.kind == ProblemKind::Failed;
+                    if is_worth_telling && told != problem.text {
                         self.tell(&format!("{} waits: {problem}", drain.queue.label()));
                         told = problem.text;
                     }
-                    false
                 }
-            };
-            if !self.args.follow && drain.problem.is_none() && (!has_moved || drain.is_at_goal()) {
-                break;
-            }
-            if has_moved {
-                pause = PAUSE_MIN;
-                continue;
             }
             drain
                 .beside(self.unless_stopped(Duration::ZERO, sleep(pause)))
                 .await;
             pause = (2 * pause).min(PAUSE_MAX + PAUSE_PER_QUEUE * self.queue_count.get());
         }
-        let _turn = drain.beside(self.turns.acquire()).await;
-        let abandoned_for = self.abandoned_for.borrow().clone();
-        if abandoned_for.is_none() || drain.holds_messages() {
-            drain.finish(self.selection.source).await;
-        }
+        let abandoned_for = self.finish(drain).await;
         if drain.left != Some(0) {
             drain.problem = drain.problem.take().or(abandoned_for);
         }
         self.queue_count.update(|count| count - 1);
+    }
+
+    /// Ends a drain's pass, and waits for as long as that would lose a message. Returns why the run was abandoned, if it was.
+    async fn finish(&self, drain: &mut Drain) -> Option<Problem> {
+        let mut is_told = false;
+        loop {
+            let turn = drain.beside(self.turns.acquire()).await;
+            let abandoned_for = self.abandoned_for.borrow().clone();
+            if abandoned_for.is_none() || drain.holds_messages() {
+                drain.finish(self.selection.source).await;
+            }
+            drop(turn);
+            if !drain.holds_messages() {
+                return abandoned_for;
+            }
+            if !std::mem::replace(&mut is_told, true) {
+                let why = "RabbitMQ takes no copy of a message at its delivery limit, probably because of an alarm there";
+                self.tell(&format!(
+                    "{} waits: {why}; ending this command now loses the message",
+                    drain.queue.label()
+                ));
+            }
+            drain.beside(sleep(BLOCKED_FOR)).await;
+        }
     }
 
     /// One step of a drain, in its turn. None once the run is stopped.
@@ -231,49 +269,53 @@ impl<'a> Transfer<'a> {
         }
     }
 
-    /// Adds the messages that other consumers hold. After a failure of RabbitMQ, they include those that it has yet to return.
+    /// Adds the messages that other clients hold. After a failure of RabbitMQ, they include those that it has yet to return.
     async fn count_unacked(&self, drains: &mut [Drain], report: &mut Report) {
-        let is_doubtful = |it: &&mut Drain| it.has_others_since.is_some() && it.left.is_some();
-        let mut doubtful = Vec::from_iter(drains.iter_mut().filter(is_doubtful));
-        let Some(since) = doubtful.iter().filter_map(|it| it.has_others_since).max() else {
-            return;
-        };
-        // Until then, the listing may still show this command's own unacked messages.
-        let deadline = Instant::now() + LISTING_AGE;
-        self.tell("waiting for RabbitMQ's statistics, to count the messages that its consumers hold");
-        tokio::time::sleep_until(since + LISTING_AGE).await;
+        // A quorum queue's count is old, and may be this command's own. It is worth waiting for only if others may hold some.
+        let is_quorum = |drain: &Drain| drain.queue.kind == "quorum";
+        let is_counted =
+            |it: &&mut Drain| it.left.is_some() && (!is_quorum(it) || it.has_others_since.is_some());
+        let mut counted = Vec::from_iter(drains.iter_mut().filter(is_counted));
+        let mut deadline = Instant::now() + PAUSE_MAX;
+        if let Some(since) = counted
+            .iter()
+            .filter_map(|it| it.has_others_since.filter(|_| is_quorum(it)))
+            .max()
+        {
+            self.tell("waiting for RabbitMQ's statistics, to count the messages that its consumers hold");
+            deadline += QUORUM_TOTALS_AGE;
+            tokio::time::sleep_until(since + QUORUM_TOTALS_AGE).await;
+        }
         let unacked = loop {
-            let Ok(listed) = self.selection.queues().await else {
-                return report.problem(
-                    Class::Unknown,
-                    "RabbitMQ's unacked messages could not be counted".to_owned(),
-                );
+            let listed = match self.selection.totals().await {
+                Ok(listed) => listed,
+                Err(failure) => return report.problem(Class::Unreachable, failure.message()),
             };
             let of = |drain: &&mut Drain| {
                 let place = listed.binary_search_by_key(&drain.queue.id(), Queue::id);
-                place
-                    .ok()
-                    .and_then(|place| listed[place].messages_unacknowledged)
-                    .unwrap_or(0)
+                place.map_or(Some(0), |place| listed[place].messages_unacknowledged)
             };
-            let unacked = Vec::from_iter(doubtful.iter().map(of));
-            if unacked.iter().all(|count| *count == 0) || Instant::now() >= deadline {
+            let unacked = Vec::from_iter(counted.iter().map(of));
+            if unacked.iter().all(|count| *count == Some(0)) || Instant::now() >= deadline {
                 break unacked;
             }
             sleep(PAUSE_MAX).await;
         };
-        let last_look = doubtful.iter_mut().zip(unacked).map(async |(drain, unacked)| {
-            if drain.problem.is_none() && drain.refused.is_empty() {
+        let last_look = counted.iter_mut().zip(unacked).map(async |(drain, unacked)| {
+            if drain.has_others_since.is_some() && drain.problem.is_none() && drain.refused.is_empty() {
                 self.drain(drain).await;
             }
-            if unacked > 0 {
-                drain.left = drain.left.map(|left| left + unacked);
-                let text =
-                    format!("its consumers there hold {unacked}; stop them, and run this command again");
-                drain
-                    .problem
-                    .get_or_insert(Problem::new(ProblemKind::Blocked, text));
-            }
+            let text = match unacked {
+                Some(0) => return,
+                Some(count) => {
+                    format!("its consumers there hold {count}; stop them, and run this command again")
+                }
+                None => "RabbitMQ does not report how many messages its consumers hold".to_owned(),
+            };
+            drain.left = drain.left.zip(unacked).map(|(left, unacked)| left + unacked);
+            drain
+                .problem
+                .get_or_insert(Problem::new(ProblemKind::Blocked, text));
         });
         join_all(last_look).await;
     }
