@@ -4,6 +4,9 @@ use std::fmt;
 
 use percent_encoding::percent_decode_str;
 
+/// RabbitMQ's defaults without and with TLS.
+pub(super) const AMQP_PORTS: [u16; 2] = [5672, 5671];
+
 /// A URL that is not parsed yet, because clap's error would repeat it.
 #[derive(Clone)]
 pub(super) struct Address(String);
@@ -29,7 +32,7 @@ impl Address {
 
     pub(super) fn amqp(&self) -> Result<Url, String> {
         let usage = "--from-amqp takes a URL such as amqp://rabbit:5672 or amqps://rabbit:5671";
-        self.parse("amqp", [5672, 5671]).ok_or_else(|| usage.to_owned())
+        self.parse("amqp", AMQP_PORTS).ok_or_else(|| usage.to_owned())
     }
 
     /// `ports` are RabbitMQ's defaults without and with TLS. An HTTP URL has the default of its scheme, as in a browser.

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow};
+use anyhow::Context as _;
 use base64::Engine as _;
 use http_body_util::{BodyExt as _, Empty};
 use hyper::{Request, StatusCode};
@@ -18,7 +18,7 @@ use serde_json::Value;
 use tokio::time::timeout;
 
 use super::MigrateArgs;
-use super::address::{Address, Url};
+use super::address::{AMQP_PORTS, Address, Url};
 use crate::exit::{Class, Failure};
 use crate::login::read;
 
@@ -123,9 +123,14 @@ impl Source {
             Some(urls).filter(|urls| !urls.is_empty())
         };
         let has_tls = self.management.has_tls;
+        // Without statistics, RabbitMQ reports no listeners.
+        let default = Url {
+            port: AMQP_PORTS[usize::from(has_tls)],
+            ..self.management.clone()
+        };
         with_tls(has_tls)
             .or_else(|| with_tls(!has_tls))
-            .unwrap_or_default()
+            .unwrap_or_else(|| [default].into())
     }
 
     /// Whether `--from` has TLS, but the messages come in plain text.
@@ -253,7 +258,7 @@ impl Source {
                 Err(error) => first_error = first_error.or(Some(error)),
             }
         }
-        Err(first_error.unwrap_or_else(|| anyhow!("RabbitMQ reports no AMQP listener")))
+        Err(first_error.expect("there is a candidate"))
     }
 
     /// Keeps a connection that holds no message for the next queue.
