@@ -49,8 +49,8 @@ pub struct Options {
     pub heartbeat_seconds: u16,
     /// The broker may send `connection.blocked`.
     pub understands_blocked: bool,
-    /// The login is sent only to a broker that announces this `cluster_name`.
-    pub cluster_name: Option<String>,
+    /// Unless this is empty, the login is sent only to a broker whose `cluster_name` begins with one of these.
+    pub cluster_names: Vec<String>,
 }
 
 /// A logged-in connection with one open channel. It does IO only while one of its methods is awaited.
@@ -126,10 +126,14 @@ impl Connection {
         this.put(&AMQPFrame::ProtocolHeader(ProtocolVersion::amqp_0_9_1()));
         let greeting = this.reply().await;
         let greeting = greeting.context("no AMQP greeting came: check the port, and that the broker runs")?;
-        if let Some(expected) = &options.cluster_name {
+        if let [expected, ..] = &options.cluster_names[..] {
             let name = cluster_name(&greeting).unwrap_or_default();
+            let is_expected = options
+                .cluster_names
+                .iter()
+                .any(|prefix| name.starts_with(prefix));
             ensure!(
-                name == *expected,
+                is_expected,
                 "it belongs to the cluster {name:?}, not to {expected:?}"
             );
         }

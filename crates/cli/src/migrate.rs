@@ -50,7 +50,7 @@ It exits with 1 if a message stays on RabbitMQ or a definition is skipped, and i
 
 Examples:
   quorate migrate --from http://admin:secret@rabbit:15672 --dry-run
-  QUORATE_FROM_PASSWORD=secret quorate migrate --from https://admin@rabbit:15671 --vhost shop --follow")]
+  quorate migrate --from https://admin@rabbit:15671 --vhost shop --follow")]
 pub struct MigrateArgs {
     #[command(flatten)]
     pub(crate) options: Options,

@@ -33,10 +33,11 @@ pub(super) struct Drain {
     /// See [`Reader::copies`].
     pub(super) copies: BTreeMap<String, u64>,
     pub(super) problem: Option<Problem>,
-    /// Since when RabbitMQ may have unacked messages that this drain does not hold: it has consumers, or a connection broke.
-    pub(super) has_others_since: Option<Instant>,
+    /// Since when RabbitMQ may have more than a declare counts: the queue has consumers, a connection broke, or it is empty too soon.
+    pub(super) in_doubt_since: Option<Instant>,
     /// Some while it holds messages.
     reader: Option<Reader>,
+    was_empty: bool,
     pace: Pace,
     /// The last batch had a message that would not have survived a return, so the next ones may be at the delivery limit too.
     is_at_limit: bool,
@@ -79,7 +80,7 @@ pub(super) struct Room {
 impl Drain {
     pub(super) fn new(queue: Queue) -> Self {
         Self {
-            has_others_since: (queue.messages_unacknowledged > Some(0)).then(Instant::now),
+            in_doubt_since: (queue.messages_unacknowledged > Some(0)).then(Instant::now),
             queue,
             before: None,
             left: None,
@@ -89,6 +90,7 @@ impl Drain {
             copies: BTreeMap::new(),
             problem: None,
             reader: None,
+            was_empty: false,
             pace: Pace::new(),
             is_at_limit: false,
             may_have_lost: false,
@@ -102,6 +104,11 @@ impl Drain {
         self.postpone_expiry(client).await;
         let outcome = self.try_step(source, client).await;
         self.after(source, outcome)
+    }
+
+    /// Whether another pass can help. It would return the messages that stay once more.
+    pub(super) fn is_unhindered(&self) -> bool {
+        self.problem.is_none() && self.refused.is_empty()
     }
 
     pub(super) fn holds_messages(&self) -> bool {
@@ -162,8 +169,18 @@ impl Drain {
             let counts = reader.counts().await?;
             // Later counts of a quorum queue may include the consumer of the last round.
             if self.before.is_none() && counts.consumers > 0 {
-                self.has_others_since.get_or_insert_with(Instant::now);
+                self.in_doubt_since.get_or_insert_with(Instant::now);
             }
+            // A quorum queue without a leader reports no messages.
+            let expected = if self.before.is_none() {
+                self.queue.messages
+            } else {
+                self.goal.or(self.left)
+            };
+            if counts.ready == 0 && expected != Some(0) && !self.was_empty {
+                self.in_doubt_since = Some(Instant::now());
+            }
+            self.was_empty = counts.ready == 0;
             self.before.get_or_insert(counts.ready);
             self.goal.get_or_insert(counts.ready);
             if counts.ready == 0 {
@@ -264,7 +281,7 @@ impl Drain {
                 true if is_broken => {}
                 true => source.keep(&self.queue.vhost, reader.connection),
                 false if is_broken => {
-                    self.has_others_since = Some(Instant::now());
+                    self.in_doubt_since = Some(Instant::now());
                     self.may_have_lost |=
                         reader.has_received_at_limit() || self.is_at_limit && !reader.is_between_rounds();
                 }

@@ -12,7 +12,7 @@ use crate::exit::Failure;
 const QUEUES: &str = "queues?columns=vhost,name,type,exclusive,auto_delete,arguments,effective_policy_definition,\
                       messages,messages_unacknowledged,message_bytes,consumers";
 const TOTALS: &str =
-    "queues?disable_stats=true&enable_queue_totals=true&columns=vhost,name,messages_unacknowledged";
+    "queues?disable_stats=true&enable_queue_totals=true&columns=vhost,name,messages,messages_unacknowledged";
 
 pub(super) struct Selection<'a> {
     args: &'a MigrateArgs,
@@ -74,7 +74,7 @@ impl<'a> Selection<'a> {
         self.list(QUEUES).await
     }
 
-    /// The queues with only their unacked messages, which RabbitMQ reads past its statistics. Those of classic queues are current.
+    /// The queues with only their counts, which RabbitMQ reads past its statistics. Those of classic queues are current.
     pub(super) async fn totals(&self) -> Result<Vec<Queue>, Failure> {
         self.list(TOTALS).await
     }

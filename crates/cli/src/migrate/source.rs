@@ -245,7 +245,7 @@ impl Source {
                 heartbeat_seconds: HEARTBEAT_SECONDS,
                 understands_blocked: true,
                 // Behind a port mapping, the reported port may be another broker's, even this cluster's.
-                cluster_name: self.overview.cluster_name.clone(),
+                cluster_names: self.overview.cluster_names(),
             };
             match Connection::open_with(&url, &options).await {
                 Ok(connection) => {
@@ -282,6 +282,26 @@ impl Source {
     }
 }
 
+impl Overview {
+    /// The beginnings of the cluster names that its nodes announce. Until one is set, each node announces its own name, with the
+    /// name of its machine as the host.
+    fn cluster_names(&self) -> Vec<String> {
+        let of_node = |node: &str| {
+            let (name, host) = node.split_once('@').unwrap_or((node, ""));
+            let machine = host
+                .split('.')
+                .next()
+                .filter(|it| *it != "localhost" && it.parse::<u8>().is_err());
+            format!("{name}@{}", machine.unwrap_or_default())
+        };
+        let mut names = Vec::from_iter(self.cluster_name.clone());
+        if names.iter().any(|name| name.starts_with(&of_node(&self.node))) {
+            names.extend(self.listeners.iter().map(|it| of_node(&it.node)));
+        }
+        names
+    }
+}
+
 /// An error with its causes, and with the flags of this command in its advice.
 pub(super) fn describe(error: &anyhow::Error) -> String {
     let text = format!("{error:#}").replace("--tls-ca", "--from-ca");
@@ -302,4 +322,23 @@ fn connector(args: &MigrateArgs) -> Result<Connector, String> {
                 .map_err(|error| format!("{}: {error}", cert.display()))
         });
     Ok(Connector::new(roots, identity.transpose()?).without_alpn())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_nodes_of_a_cluster_without_a_name_announce_their_own() {
+        let names = |cluster_name: &str| {
+            let listeners = ["r@b.example", "s@localhost"]
+                .map(|node| json!({ "node": node, "protocol": "amqp", "port": 1 }));
+            let overview = json!({ "cluster_name": cluster_name, "node": "r@a", "listeners": listeners });
+            Overview::deserialize(overview).unwrap().cluster_names()
+        };
+        assert_eq!(names("r@a.example"), ["r@a.example", "r@b", "s@"]);
+        assert_eq!(names("shop"), ["shop"]);
+    }
 }

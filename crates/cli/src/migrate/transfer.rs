@@ -16,7 +16,7 @@ use super::drain::{Drain, Problem, ProblemKind};
 use super::report::{Report, Row, tell};
 use super::selection::{Queue, Selection};
 use super::{FAILED_FOR, MigrateArgs, import, in_vhost};
-use crate::exit::{Class, Failure};
+use crate::exit::Failure;
 use crate::interrupts::Interrupts;
 use crate::options::Context;
 
@@ -88,7 +88,7 @@ impl<'a> Transfer<'a> {
                 false => self.pass_until_empty(drains).await,
             };
             if self.abandoned_for.borrow().is_none() {
-                self.count_unacked(&mut drains, report).await;
+                self.count_unseen(&mut drains).await;
             }
             self.selection.source.close_idle().await;
             self.report(drains, report).await;
@@ -103,8 +103,7 @@ impl<'a> Transfer<'a> {
     async fn pass_until_empty(&self, mut drains: Vec<Drain>) -> Vec<Drain> {
         for pass in 0..PASSES_MAX {
             let before = self.moved.get();
-            // Another look would return the messages that stay once more.
-            let is_open = |it: &&mut Drain| pass == 0 || (it.problem.is_none() && it.refused.is_empty());
+            let is_open = |it: &&mut Drain| pass == 0 || it.is_unhindered();
             join_all(drains.iter_mut().filter(is_open).map(|drain| self.drain(drain))).await;
             if self.moved.get() == before || *self.is_stopped.borrow() {
                 break;
@@ -269,55 +268,42 @@ impl<'a> Transfer<'a> {
         }
     }
 
-    /// Adds the messages that other clients hold. After a failure of RabbitMQ, they include those that it has yet to return.
-    async fn count_unacked(&self, drains: &mut [Drain], report: &mut Report) {
-        // A quorum queue's count is old, and may be this command's own. It is worth waiting for only if others may hold some.
+    /// Adds the messages that a declare does not count: those that clients hold, and all of a quorum queue without a leader.
+    async fn count_unseen(&self, drains: &mut [Drain]) {
+        // A quorum queue's totals are old, and may show messages that were moved since. They are worth waiting for only in doubt.
         let is_quorum = |drain: &Drain| drain.queue.kind == "quorum";
         let is_counted =
-            |it: &&mut Drain| it.left.is_some() && (!is_quorum(it) || it.has_others_since.is_some());
+            |it: &&mut Drain| it.left.is_some() && (!is_quorum(it) || it.in_doubt_since.is_some());
         let mut counted = Vec::from_iter(drains.iter_mut().filter(is_counted));
-        let mut deadline = Instant::now() + PAUSE_MAX;
-        if let Some(since) = counted
+        let since = counted
             .iter()
-            .filter_map(|it| it.has_others_since.filter(|_| is_quorum(it)))
-            .max()
-        {
-            self.tell("waiting for RabbitMQ's statistics, to count the messages that its consumers hold");
-            deadline += QUORUM_TOTALS_AGE;
+            .filter(|it| is_quorum(it))
+            .filter_map(|it| it.in_doubt_since)
+            .max();
+        if let Some(since) = since {
+            self.tell("waiting for RabbitMQ's statistics, to count what is left there");
             tokio::time::sleep_until(since + QUORUM_TOTALS_AGE).await;
         }
-        let unacked = loop {
-            let listed = match self.selection.totals().await {
-                Ok(listed) => listed,
-                Err(failure) => return report.problem(Class::Unreachable, failure.message()),
-            };
-            let of = |drain: &&mut Drain| {
-                let place = listed.binary_search_by_key(&drain.queue.id(), Queue::id);
-                place.map_or(Some(0), |place| listed[place].messages_unacknowledged)
-            };
-            let unacked = Vec::from_iter(counted.iter().map(of));
-            if unacked.iter().all(|count| *count == Some(0)) || Instant::now() >= deadline {
-                break unacked;
+        let is_open = |it: &&mut &mut Drain| it.in_doubt_since.is_some() && it.is_unhindered();
+        join_all(counted.iter_mut().filter(is_open).map(|drain| self.drain(drain))).await;
+        let deadline = Instant::now() + since.map_or(PAUSE_MAX, |_| QUORUM_TOTALS_AGE);
+        let unseen = loop {
+            let totals = self.selection.totals().await;
+            let unseen = Vec::from_iter(counted.iter().map(|drain| match &totals {
+                Ok(totals) => unseen(drain, totals),
+                Err(failure) => Some((None, Problem::new(ProblemKind::Failed, failure.message()))),
+            }));
+            if unseen.iter().all(Option::is_none) || Instant::now() >= deadline {
+                break unseen;
             }
             sleep(PAUSE_MAX).await;
         };
-        let last_look = counted.iter_mut().zip(unacked).map(async |(drain, unacked)| {
-            if drain.has_others_since.is_some() && drain.problem.is_none() && drain.refused.is_empty() {
-                self.drain(drain).await;
+        for (drain, unseen) in counted.into_iter().zip(unseen) {
+            if let Some((left, problem)) = unseen {
+                drain.left = left;
+                drain.problem.get_or_insert(problem);
             }
-            let text = match unacked {
-                Some(0) => return,
-                Some(count) => {
-                    format!("its consumers there hold {count}; stop them, and run this command again")
-                }
-                None => "RabbitMQ does not report how many messages its consumers hold".to_owned(),
-            };
-            drain.left = drain.left.zip(unacked).map(|(left, unacked)| left + unacked);
-            drain
-                .problem
-                .get_or_insert(Problem::new(ProblemKind::Blocked, text));
-        });
-        join_all(last_look).await;
+        }
     }
 
     async fn report(&self, drains: Vec<Drain>, report: &mut Report) {
@@ -382,4 +368,26 @@ impl<'a> Transfer<'a> {
     fn tell(&self, text: &str) {
         tell(self.root.output, text);
     }
+}
+
+/// The corrected count of what is left on RabbitMQ, and why it differs. None if RabbitMQ's totals agree with the drain's count.
+fn unseen(drain: &Drain, totals: &[Queue]) -> Option<(Option<u64>, Problem)> {
+    let listed = &totals[totals.binary_search_by_key(&drain.queue.id(), Queue::id).ok()?];
+    let left = drain.left?;
+    let (count, text) = match (listed.messages, listed.messages_unacknowledged) {
+        (_, Some(held @ 1..)) => (
+            Some(left + held),
+            format!("its consumers there hold {held}; stop them, and run this command again"),
+        ),
+        (Some(count), _) if count <= left => return None,
+        (Some(count), _) => (
+            Some(count),
+            "it has new messages, or no leader on RabbitMQ; run this command again".to_owned(),
+        ),
+        (None, _) => (
+            None,
+            "RabbitMQ does not report its messages; check that it runs there".to_owned(),
+        ),
+    };
+    Some((count, Problem::new(ProblemKind::Blocked, text)))
 }
