@@ -244,7 +244,7 @@ impl<'a> Transfer<'a> {
         };
         let (was_counted, moved) = (drain.before.is_some(), drain.moved);
         let outcome = self
-            .unless_stopped(STOP_WITHIN, drain.step(self.selection.source, &client))
+            .unless_stopped(STOP_WITHIN, Box::pin(drain.step(self.selection.source, &client)))
             .await;
         self.found
             .update(|found| found + drain.before.filter(|_| !was_counted).unwrap_or(0));
