@@ -3,6 +3,7 @@
 #
 # tests/tests/protocols/released_json runs it in an empty folder. QUORATE_ENDPOINT names a cluster of one, whose placement
 # `parcels` has lost its shard, and whose queue `held` has an AMQP consumer. A spare node waits to be added.
+# QUORATE_FROM names a management API with one queue, and AMQP_ADDRESS an AMQP port.
 #
 # A JSON string names the outputs after it, and those of one name are merged. Add calls, but keep the names and the
 # state: a later run must show every recorded field. Wait for each list or object that can be empty at first.
@@ -188,6 +189,7 @@ sample 'cluster snapshot'
 sample 'cluster backup' backup
 sample 'definitions export' definitions.json
 sample 'definitions import' definitions.json
+sample migrate --dry-run --from-amqp "$AMQP_ADDRESS"
 # One publish at a time, so that deliveries arrive before the last confirm ends the phase.
 output=$("$quorate" bench --endpoint "$QUORATE_ENDPOINT" --count 200 --publishers 1 --window 1 --json)
 show bench

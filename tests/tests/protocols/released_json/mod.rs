@@ -6,6 +6,8 @@
 mod fields;
 
 use std::fs;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -175,10 +177,34 @@ async fn script_outputs(nodes: &mut Nodes) -> Result<String> {
         .arg(nodes.port(0, "web").to_string())
         .arg(format!("127.0.0.1:{}", nodes.cluster().ports(spare).peer))
         .env("QUORATE_ENDPOINT", nodes.cluster().endpoint(0))
+        .env("QUORATE_FROM", fake_management_api()?.to_string())
+        .env("AMQP_ADDRESS", format!("127.0.0.1:{}", nodes.amqp.ports[0]))
         .current_dir(&folder);
     let ran = script.output()?;
     ensure!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr));
     Ok(String::from_utf8(ran.stdout)?)
+}
+
+/// As much of RabbitMQ's management API as a dry run of `migrate` reads.
+fn fake_management_api() -> Result<SocketAddr> {
+    let listener = TcpListener::bind("127.0.0.1:0")?;
+    let address = listener.local_addr()?;
+    std::thread::spawn(move || {
+        for socket in listener.incoming().flatten() {
+            let lines = BufReader::new(&socket).lines().map_while(Result::ok);
+            let head = String::from_iter(lines.take_while(|line| !line.is_empty()));
+            let body = match head.split(['/', '?', ' ']).nth(3) {
+                Some("overview") => json!({ "rabbitmq_version": "4.2.5" }),
+                Some("definitions") => json!({ "queues": [{ "vhost": "/", "name": "migrated" }] }),
+                Some("queues") => json!([{
+                    "vhost": "/", "name": "frames", "type": "classic", "arguments": { "x-expires": 1 }, "messages": 0,
+                }]),
+                _ => json!([]),
+            };
+            let _ = write!(&socket, "HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n{body}");
+        }
+    });
+    Ok(address)
 }
 
 /// The commands that take `--json` and need no subcommand, according to their man pages.
