@@ -1,6 +1,7 @@
 //! `quorate migrate`: moves the definitions and the queued messages of a running RabbitMQ to this cluster.
 //!
-//! A message is acked on RabbitMQ only after this cluster has stored it, so a failure can duplicate messages but not lose them.
+//! A message is acked on RabbitMQ only after this cluster has stored it, so a failure can duplicate messages. It loses only
+//! a message in transit that is at RabbitMQ's delivery limit.
 //!
 //! | module | purpose |
 //! | --- | --- |

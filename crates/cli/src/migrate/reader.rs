@@ -290,8 +290,10 @@ impl Reader {
     }
 }
 
-/// False if the queue is full. A copy has the queue's name as its routing key, because any other route could reach other queues. It needs a connection of its
-/// own for a confirm: the commit of a transaction succeeds although a full quorum queue has refused the message.
+/// Publishes a copy to the queue `to`, and returns false if that queue is full.
+///
+/// The copy goes through the default exchange, because any other route could reach other queues. It needs a connection of its own
+/// for a confirm: the commit of a transaction succeeds although a full quorum queue has refused the message.
 async fn publish_copy(source: &Source, queue: &Queue, to: &str, original: &Delivery) -> Result<bool> {
     let mut connection = source.open(&queue.vhost).await?;
     if to != queue.name {
@@ -306,7 +308,7 @@ async fn publish_copy(source: &Source, queue: &Queue, to: &str, original: &Deliv
     }
     let select = confirm::AMQPMethod::Select(confirm::Select::default());
     connection.call(AMQPClass::Confirm(select)).await?;
-    // This one reaches no queue. During an alarm the reply is `connection.blocked`, and a real copy would arrive unconfirmed.
+    // An empty publish that reaches no queue tests for an alarm. A copy that an alarm blocks would arrive later, unconfirmed.
     connection.publish(basic::Publish::default(), &[]);
     confirmed(&mut connection).await?;
     let publish = basic::Publish {

@@ -99,8 +99,8 @@ impl Source {
         Ok(this)
     }
 
-    /// The AMQP listeners with TLS if the management API has TLS, and else those without, unless there are only others. The
-    /// node that has answered is reached by the host of `--from`, and the others by their names.
+    /// The AMQP listeners that match `--from` in having TLS, or the other listeners if none does. The node that has answered is
+    /// reached by the host of `--from`, and the other nodes by their names.
     fn reported_ports(&self) -> VecDeque<Url> {
         let Overview { listeners, node, .. } = &self.overview;
         let with_tls = |has_tls| {

@@ -26,9 +26,10 @@ const TURNS: usize = 8;
 const PASSES_MAX: usize = 3;
 /// How long such a run waits for a queue that is blocked.
 const BLOCKED_FOR: Duration = Duration::from_secs(3);
-/// A drain that cannot store its messages returns them before RabbitMQ's default consumer timeout would, which makes no copies.
+/// A drain that cannot store its messages returns them after this time, with copies of those at the delivery limit. RabbitMQ's
+/// default consumer timeout would return them after 30 minutes, without copies.
 const HOLD_MAX: Duration = Duration::from_secs(25 * 60);
-/// The pause of a drain without progress doubles from the first to the second. Each queue adds the third to the second.
+/// The pause of a drain without progress doubles from this minimum, up to `PAUSE_MAX` plus `PAUSE_PER_QUEUE` for each queue.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 const PAUSE_PER_QUEUE: Duration = Duration::from_millis(2);
@@ -252,6 +253,7 @@ impl<'a> Transfer<'a> {
         outcome
     }
 
+    /// Also abandons the whole run if a broker has answered no drain for the timeout.
     fn gives_up(&self, problem: &Problem, has_lasted: Duration) -> bool {
         match problem.kind {
             ProblemKind::Deleted => true,
