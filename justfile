@@ -19,6 +19,15 @@ fix:
 proto:
     cargo run -p quorate-proto-generate
 
+# Generates the tables of docs/settings.md from `quorate serve --help`
+settings:
+    cargo build
+    python3 .ci/docs/settings.py "${CARGO_TARGET_DIR:-target}/debug/quorate"
+
+# Builds the manual as a searchable book in target/book, and checks its links (needs micromamba)
+book:
+    .ci/docs/book
+
 # Three nodes on this machine until Ctrl-C
 dev *ARGS:
     cargo run --release -- dev {{ARGS}}
@@ -182,6 +191,17 @@ storage-suite *ARGS:
 compose:
     docker compose up --build -d
     deploy/smoke.sh
+
+# Upgrades, rollbacks and restarts of the chart and kubernetes.yaml under Kubernetes' own controllers (needs root and micromamba)
+kubernetes *ARGS:
+    #!/usr/bin/env bash
+    set -euo pipefail
+    [ "${QUORATE_BIN:-}" ] || cargo build --release
+    tools=$PWD/target/kubernetes-1.34.3
+    [ -x "$tools/bin/helm" ] || micromamba create --yes --quiet --prefix "$tools" --channel conda-forge \
+        kubernetes-server=1.34.3 kubernetes-client=1.34.3 kubernetes-helm=4.2.0 etcd
+    . tests/interop/venv.sh
+    PATH=$tools/bin:$PATH unshare --net --mount pytest -v -p no:cacheprovider tests/interop/project/test_rollouts.py {{ARGS}}
 
 # Licences, advisories, sources (needs `cargo install --locked cargo-deny`)
 deny:

@@ -60,6 +60,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         &["quorate-http2", "quorate-proto", "quorate-tls"],
     ),
     ("quorate-values", &[]),
+    ("quorate-chart", &[]),
     (
         "quorate-cli",
         &[
@@ -73,14 +74,19 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("quorate-amqp-client", &["quorate-tls"]),
     (
         "quorate-load",
-        &["quorate-amqp-client", "quorate-client", "quorate-values"],
+        &[
+            "quorate-amqp-client",
+            "quorate-chart",
+            "quorate-client",
+            "quorate-values",
+        ],
     ),
     ("quorate-test-cluster", &["quorate-client", "quorate-disk-shim"]),
     ("quorate-disk-shim", &[]),
     ("quorate-fuzz", &["quorate-node", "quorate-rabbitmq"]),
     ("jepsen-lite-core", &[]),
     ("jepsen-lite-mutants", &["jepsen-lite-core"]),
-    ("jepsen-lite-report", &["jepsen-lite-core"]),
+    ("jepsen-lite-report", &["jepsen-lite-core", "quorate-chart"]),
     (
         "jepsen-lite-processes",
         &[
@@ -188,6 +194,7 @@ const TEST_ARROWS: &[(&str, &[&str])] = &[
     (
         "quorate-end-to-end",
         &[
+            "quorate-amqp-client",
             "quorate-client",
             "quorate-disk-shim",
             "quorate-load",
@@ -273,58 +280,101 @@ fn arrows_between_our_crates_are_the_drawn_ones() {
     assert_none(&faults);
 }
 
-/// The table at the top of `node` gives each module its layer, the highest first.
+/// The table at the top of `node` lists its modules, the highest first. A module that uses only lower ones is in no cycle.
 #[test]
-fn the_layers_of_node_depend_one_way() {
-    let source = Path::new("crates/node/src");
-    let lib = read(&source.join("lib.rs"));
-    let rows = lib.lines().filter_map(|line| line.strip_prefix("//! | "));
-    let (mut names, mut layers) = (Vec::new(), BTreeMap::new());
-    for row in rows.skip(2) {
-        let mut cells = row.split(" | ").map(|cell| cell.trim_matches(['[', '`', ']']));
-        let (layer, module) = (cells.next().unwrap(), cells.next().unwrap());
-        names.extend((names.last() != Some(&layer)).then_some(layer));
-        layers.insert(module, names.len());
-    }
-    assert_eq!(
-        names,
-        ["wiring", "monitoring", "routing", "group", "sockets", "types"]
-    );
+fn the_modules_of_node_depend_one_way() {
+    let lib = read(&Path::new(NODE_SOURCE).join("lib.rs"));
+    let rows = lib.lines().filter_map(|line| line.strip_prefix("//! | ")).skip(2);
+    let modules =
+        Vec::from_iter(rows.filter_map(|row| Some(row.split(" | ").nth(1)?.trim_matches(['[', '`', ']']))));
+    let rank = |module: &str| modules.iter().position(|it| *it == module);
 
     let mut faults = Vec::new();
-    for path in text_files() {
-        let Some(first) = path.strip_prefix(source).ok().and_then(|it| it.iter().next()) else {
+    for (path, module, code) in node_sources() {
+        let Some(own) = rank(&module) else {
+            faults.push(format!("{module} is not in the table of {NODE_SOURCE}/lib.rs"));
             continue;
         };
-        let module = first.to_str().unwrap().trim_end_matches(".rs");
-        if module == "lib" || path.extension().is_none_or(|it| it != "rs") {
-            continue;
-        }
-        let Some(&own) = layers.get(module) else {
-            faults.push(format!("{module} has no layer in crates/node/src/lib.rs"));
-            continue;
-        };
-        let code = String::from_iter(read(&path).lines().map(without_comment));
-        // Its methods would be callable from every layer that has a handle.
-        if code.contains("impl Broker {") && names[own - 1] != "routing" {
-            faults.push(format!("{} adds methods to Broker", path.display()));
+        // In a module's top file, `super` is the crate. Its tests are indented.
+        let is_top =
+            path.ends_with(format!("src/{module}.rs")) || path.ends_with(format!("src/{module}/mod.rs"));
+        if code.contains("super::super") || is_top && code.contains("\nuse super::") {
+            faults.push(format!("{} must name other modules by `crate::`", path.display()));
         }
         for rest in code.split("crate::").skip(1) {
             let paths = rest.strip_prefix('{').map_or(vec![rest], |list| {
                 Vec::from_iter(list.split('}').next().unwrap().split(',').map(str::trim))
             });
-            for used in paths
-                .iter()
-                .filter_map(|it| it.split(|c: char| !c.is_alphanumeric() && c != '_').next())
-            {
-                // A name that the crate only exports again would hide its layer.
-                if !used.is_empty() && layers.get(used).is_none_or(|layer| *layer < own) {
-                    faults.push(format!("{} uses crate::{used}", path.display()));
+            for used in paths.into_iter().map(first_word) {
+                // A name that the crate only exports again would hide its module.
+                if !used.is_empty() && rank(used).is_none_or(|rank| rank < own) {
+                    faults.push(format!(
+                        "{} uses crate::{used}, which is above it",
+                        path.display()
+                    ));
                 }
             }
         }
     }
     assert_none(&faults);
+}
+
+/// A method in a higher module could be called from a lower one without an import, which would hide a cycle.
+#[test]
+fn a_type_of_node_has_its_methods_in_one_module() {
+    const BROKER_METHODS_MAX: usize = 200;
+    let sources = node_sources();
+    let defines = |module: &str, name: &str| {
+        let own = sources.iter().filter(|(_, other, _)| other == module);
+        own.flat_map(|(.., code)| code.split("struct ").chain(code.split("enum ")))
+            .any(|rest| first_word(rest) == name)
+    };
+    let (mut faults, mut broker_methods) = (Vec::new(), 0);
+    for (path, module, code) in &sources {
+        for block in code.split("\nimpl").skip(1) {
+            let (head, body) = block.split_once('{').unwrap();
+            let name = head
+                .split_whitespace()
+                .rfind(|word| word.starts_with(char::is_uppercase) && !word.ends_with(':'));
+            let name = first_word(name.unwrap_or_default());
+            if name == "Broker" {
+                broker_methods += body.split("\n}").next().unwrap().matches(" fn ").count();
+            }
+            // A trait would add methods to `Broker` just as well.
+            if (name == "Broker" || !head.contains(" for ")) && !defines(module, name) {
+                faults.push(format!(
+                    "{} adds methods to {name}, which another module defines",
+                    path.display()
+                ));
+            }
+        }
+    }
+    assert_none(&faults);
+    assert!(
+        (1..=BROKER_METHODS_MAX).contains(&broker_methods),
+        "Broker has {broker_methods} methods: move those that serve no client operation to a lower layer"
+    );
+}
+
+const NODE_SOURCE: &str = "crates/node/src";
+
+/// Each source file of `node`, with its top-level module and its code without comments.
+fn node_sources() -> Vec<(PathBuf, String, String)> {
+    let sources = text_files().into_iter().filter_map(|path| {
+        let first = path.strip_prefix(NODE_SOURCE).ok()?.iter().next()?;
+        let module = first.to_str()?.trim_end_matches(".rs").to_owned();
+        (module != "lib" && path.extension()? == "rs").then(|| {
+            let code = Vec::from_iter(read(&path).lines().map(without_comment)).join("\n");
+            (path, module, code)
+        })
+    });
+    sources.collect()
+}
+
+fn first_word(text: &str) -> &str {
+    text.split(|c: char| !c.is_alphanumeric() && c != '_')
+        .next()
+        .unwrap_or_default()
 }
 
 #[test]
@@ -588,11 +638,18 @@ fn links_between_pages_lead_somewhere() {
     {
         let folder = path.parent().unwrap_or(Path::new(""));
         for target in links(&read(&path)) {
-            if target.contains("://") || target.starts_with('#') || target.starts_with("mailto:") {
+            if target.contains("://") || target.starts_with("mailto:") {
                 continue;
             }
-            let file = target.split('#').next().unwrap_or_default();
-            if !root_of_repository().join(folder).join(file).exists() {
+            let (file, anchor) = target.split_once('#').unwrap_or((&target, ""));
+            let linked = if file.is_empty() {
+                path.clone()
+            } else {
+                folder.join(file)
+            };
+            if !root_of_repository().join(&linked).exists()
+                || !anchor.is_empty() && !anchors(&read(&linked)).any(|it| it == anchor)
+            {
                 faults.push(format!(
                     "{} links to {target}, which does not exist",
                     path.display()
@@ -775,6 +832,19 @@ fn has_word(code: &str, form: &str) -> bool {
             .chars()
             .next_back()
             .is_some_and(|c| c.is_alphanumeric() || c == '_')
+    })
+}
+
+/// The anchors of a page's headings, as GitHub derives them.
+fn anchors(page: &str) -> impl Iterator<Item = String> {
+    page.lines().filter(|line| line.starts_with('#')).map(|line| {
+        let mut anchor = line
+            .trim_start_matches('#')
+            .trim()
+            .to_lowercase()
+            .replace(' ', "-");
+        anchor.retain(|it| it.is_alphanumeric() || "-_".contains(it));
+        anchor
     })
 }
 

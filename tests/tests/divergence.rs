@@ -130,6 +130,7 @@ async fn forge_next_entry(cluster: &Cluster, followers: &[usize], machine_versio
     batch[0] = machine_version;
     for &follower in followers {
         let request = wire::AppendRequest {
+            revision: 0,
             leaderships: Vec::new(),
             lacks_quorum: false,
             applying: false,

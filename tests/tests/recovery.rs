@@ -85,7 +85,7 @@ async fn the_survivor_of_two_lost_disks_becomes_a_new_cluster_and_grows() -> Res
     assert!(code == Some(2) && said.contains("no data"), "{said}");
     cluster.restart(0).await?;
     let status = program::run(&cluster, &["cluster", "status"])?.exits(4)?;
-    assert!(status.output.contains("--force-new-cluster"), "{status:?}");
+    assert!(status.output.contains("cluster recover"), "{status:?}");
 
     cluster.kill(0).await?;
     cluster.start_with(0, FORCE).await?;

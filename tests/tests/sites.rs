@@ -11,11 +11,11 @@ use quorate_tests::program::{self, Told};
 
 use crate::placements::{nodes_of, place, settled, spread};
 
-fn run(cluster: &Cluster, command: &str) -> Result<Told> {
+pub(crate) fn run(cluster: &Cluster, command: &str) -> Result<Told> {
     program::run(cluster, &Vec::from_iter(command.split(' ')))
 }
 
-async fn add_standby(cluster: &mut Cluster) -> Result<usize> {
+pub(crate) async fn add_standby(cluster: &mut Cluster) -> Result<usize> {
     let node = cluster.start_spare().await?;
     run(
         cluster,

@@ -114,6 +114,36 @@ async fn a_standalone_node_that_starts_before_its_old_cluster_reports_the_second
 }
 
 #[test]
+fn the_check_of_a_file_warns_of_tls_settings_that_would_fail() -> Result<()> {
+    let file = tempfile::NamedTempFile::new()?;
+    std::fs::write(
+        &file,
+        "tls-ca = '/no/ca.pem'\ntls-cert = '/no/a.pem'\ntls-key = '/no/a.key'",
+    )?;
+    let mut check = std::process::Command::new(program::path()?);
+    check
+        .args(["serve", "--standalone", "--print-config", "--config"])
+        .arg(file.path());
+    let output = check.env("QUORATE_TLS_CERT", "/no/client.pem").output()?;
+    let warnings = String::from_utf8(output.stderr)?;
+    assert!(output.status.success(), "{warnings}");
+    assert!(
+        warnings.contains("a start would fail") && warnings.contains("QUORATE_TLS_CERT overrides"),
+        "{warnings}"
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_that_calls_the_peer_port_is_told_so() -> Result<()> {
+    let cluster = Cluster::builder(1).start().await?;
+    let peer = format!("127.0.0.1:{}", cluster.ports(0).peer);
+    let told = program::at(&peer, &["queue", "list", "--timeout=3s"])?.exits(4)?;
+    assert!(told.error.contains("not the client port"), "{told:?}");
+    Ok(())
+}
+
+#[test]
 fn standalone_with_peers_is_a_usage_error() -> Result<()> {
     let arguments = [
         "serve",

@@ -169,6 +169,41 @@ async fn a_cluster_with_the_released_binary_serves_placed_queues_through_kills_a
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs QUORATE_BIN_OLD"]
+async fn the_released_binary_sends_and_receives_snapshots_beside_a_backlog() -> Result<()> {
+    let (old, new) = (released()?, program::path()?);
+    let mut cluster = small_snapshots(3).binary(&old).start().await?;
+    let client = cluster.client().await?;
+    client.declare_queue("backlog").send().await?;
+    let body = |number: usize| format!("{number:16384}");
+    let mut published = 0;
+
+    // Node 2 gets all contents from an old leader, then only some from a new one, and then all again as an old node.
+    for (leader_binary, binary) in [(&old, &old), (&old, &new), (&new, &new), (&new, &old)] {
+        cluster.kill(0).await?;
+        cluster.set_binary(0, leader_binary);
+        harm::restart_together(&mut cluster, &[0]).await?;
+        harm::lead(&cluster, &client, 0).await?;
+        cluster.kill(2).await?;
+        let missed_from = cluster.status(0).await?.applied_index;
+        while cluster.status(0).await?.purged_index <= missed_from {
+            client.publish("backlog", body(published)).await?;
+            published += 1;
+        }
+        cluster.set_binary(2, binary);
+        harm::restart_together(&mut cluster, &[2]).await?;
+    }
+    harm::lead(&cluster, &client, 2).await?;
+    let mut consumer = client.consume("backlog").open().await?;
+    for number in 0..published {
+        let delivery = consumer.next().await.context("the consumer has ended")??;
+        ensure!(delivery.body() == body(number).as_bytes(), "message {number}");
+        delivery.ack().await?;
+    }
+    no_bugs_in_logs(&cluster, &[])
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs QUORATE_BIN_OLD"]
 async fn the_commands_of_the_released_binary_work_against_a_new_cluster() -> Result<()> {
     run_released_commands(&Cluster::start(3).await?).await
 }

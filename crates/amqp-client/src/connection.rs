@@ -28,7 +28,6 @@ pub const REPLY_WITHIN: Duration = Duration::from_secs(30);
 /// The `product` in the properties of a connection.
 pub const PRODUCT: &str = "quorate";
 
-const CHANNEL: u16 = 1;
 const FRAME_BYTES_MAX: usize = 128 << 10;
 /// A content header is one frame, which RabbitMQ sends even if it exceeds the negotiated size.
 const RECEIVED_FRAME_BYTES_MAX: usize = 64 << 20;
@@ -53,9 +52,11 @@ pub struct Options {
     pub cluster_names: Vec<String>,
 }
 
-/// A logged-in connection with one open channel. It does IO only while one of its methods is awaited.
+/// A logged-in connection whose channel 1 is open. It does IO only while one of its methods is awaited.
 pub struct Connection {
     socket: Box<dyn Stream>,
+    /// Of the frames that it sends.
+    channel: u16,
     input: BytesMut,
     output: Vec<u8>,
     /// Bytes of `output` that were written.
@@ -116,6 +117,7 @@ impl Connection {
     async fn log_in(url: &Url, options: &Options) -> Result<Self> {
         let mut this = Self {
             socket: dial(&url.address(), options.tls.as_ref()).await?,
+            channel: 1,
             input: BytesMut::new(),
             output: Vec::new(),
             written: 0,
@@ -152,7 +154,7 @@ impl Connection {
             this.frame_bytes_max = tune.frame_max as usize;
         }
         this.send(AMQPClass::Connection(Control::TuneOk(connection::TuneOk {
-            channel_max: CHANNEL,
+            channel_max: tune.channel_max,
             frame_max: this.frame_bytes_max.try_into()?,
             heartbeat: options.heartbeat_seconds,
         })));
@@ -172,10 +174,19 @@ impl Connection {
         Ok(this)
     }
 
+    /// Sends on this channel from now on. What arrives is not told apart by its channel, so the frames of two messages must not mix.
+    pub fn on_channel(&mut self, channel: u16) -> &mut Self {
+        self.channel = channel;
+        self
+    }
+
     /// Adds a method to the output.
     pub fn send(&mut self, method: AMQPClass) {
         let is_control = matches!(method, AMQPClass::Connection(_));
-        self.put(&AMQPFrame::Method(if is_control { 0 } else { CHANNEL }, method));
+        self.put(&AMQPFrame::Method(
+            if is_control { 0 } else { self.channel },
+            method,
+        ));
     }
 
     /// Adds a persistent message to the output.
@@ -200,7 +211,7 @@ impl Connection {
 
     fn put_parts(&mut self, kind: u8, payload: &[&[u8]]) {
         self.output.put_u8(kind);
-        self.output.put_u16(CHANNEL);
+        self.output.put_u16(self.channel);
         self.output
             .put_u32(payload.iter().map(|part| part.len() as u32).sum());
         payload.iter().for_each(|part| self.output.put_slice(part));

@@ -1,4 +1,4 @@
-//! An AMQP 0-9-1 client for `quorate bench` and `quorate migrate`. A connection has one channel.
+//! An AMQP 0-9-1 client for `quorate bench` and `quorate migrate`.
 //!
 //! A client library takes about as much CPU as the broker that it measures, and fails on properties that are not UTF-8. This
 //! client writes all waiting frames with one system call, has no task of its own, and leaves a delivery as it was on the wire.

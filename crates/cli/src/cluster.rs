@@ -1,6 +1,7 @@
 //! `quorate cluster …`
 
 pub(crate) mod history;
+mod recover;
 mod safe_to_stop;
 mod switch;
 
@@ -60,6 +61,9 @@ enum ClusterCommand {
         /// Ids, names or client addresses of the new voters
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
+        /// Skip the check that the nodes can serve all that is served now
+        #[arg(long)]
+        force: bool,
         /// Return once it has started
         #[arg(long)]
         no_wait: bool,
@@ -69,8 +73,16 @@ enum ClusterCommand {
     Remove {
         /// Id, name or client address of the member
         node: String,
+        /// Skip the check that the nodes can serve all that is served now
+        #[arg(long)]
+        force: bool,
     },
-    /// Check that every Raft group on a member keeps a caught-up majority without it; exits with 1 if not
+    /// Continue without nodes that are lost for good, from the best surviving copy of each Raft group; this can lose confirmed messages
+    #[command(
+        after_help = "Examples:\n  quorate cluster recover --lost node-2,node-3 --dry-run\n  quorate cluster recover --lost node-2,node-3"
+    )]
+    Recover(recover::RecoverArgs),
+    /// Check that the other nodes can serve all that is served now without a member; exits with 1 if not
     #[command(after_help = "Example:\n  quorate cluster safe-to-stop node-2 --wait")]
     SafeToStop {
         /// Id, name or client address of the member
@@ -82,6 +94,9 @@ enum ClusterCommand {
     /// Spread the replicas and leaders of shards evenly over the nodes, and show the progress
     #[command(after_help = "Example:\n  quorate cluster rebalance")]
     Rebalance {
+        /// Skip the check that the nodes can serve all that is served now
+        #[arg(long)]
+        force: bool,
         /// Return once it has started
         #[arg(long)]
         no_wait: bool,
@@ -127,10 +142,15 @@ pub(crate) async fn run(args: ClusterArgs, context: &Context) -> Result<(), Fail
             peer_address,
             standby,
         } => add(&peer_address, standby, context).await,
-        ClusterCommand::Switch { nodes, no_wait } => switch::run(&nodes, no_wait, context).await,
-        ClusterCommand::Remove { node } => remove(&node, context).await,
+        ClusterCommand::Switch {
+            nodes,
+            force,
+            no_wait,
+        } => switch::run(&nodes, force, no_wait, context).await,
+        ClusterCommand::Remove { node, force } => remove(&node, force, context).await,
+        ClusterCommand::Recover(args) => recover::run(args, context).await,
         ClusterCommand::SafeToStop { node, wait } => safe_to_stop::run(&node, wait, context).await,
-        ClusterCommand::Rebalance { no_wait } => rebalance(no_wait, context).await,
+        ClusterCommand::Rebalance { force, no_wait } => rebalance(force, no_wait, context).await,
         ClusterCommand::TransferLeader { node } => transfer_leader(node.as_deref(), context).await,
         ClusterCommand::Backup {
             file,
@@ -164,9 +184,9 @@ async fn add(peer_address: &str, is_standby: bool, context: &Context) -> Result<
     )
 }
 
-async fn remove(node: &str, context: &Context) -> Result<(), Failure> {
+async fn remove(node: &str, force: bool, context: &Context) -> Result<(), Failure> {
     let node_id = resolve(node, context).await?;
-    match context.client.cluster().remove(node_id).await {
+    match context.client.cluster().force(force).remove(node_id).await {
         Err(unknown @ Error::Unknown { .. }) => await_removal(node_id, unknown, context).await?,
         result => result?,
     }
@@ -191,9 +211,9 @@ async fn await_removal(node_id: u64, unknown: Error, context: &Context) -> Resul
     }
 }
 
-async fn rebalance(no_wait: bool, context: &Context) -> Result<(), Failure> {
+async fn rebalance(force: bool, no_wait: bool, context: &Context) -> Result<(), Failure> {
     let mut progress = Progress::new(context, None);
-    let mut moves_left = context.client.cluster().rebalance().await?;
+    let mut moves_left = context.client.cluster().force(force).rebalance().await?;
     if !no_wait {
         while progress.follow("rebalance").await?.rebalancing {}
         moves_left = 0;

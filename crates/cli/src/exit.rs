@@ -210,6 +210,7 @@ impl Class {
 fn advice(error: &Error, subject: Option<&Subject>) -> Option<String> {
     match error {
         Error::Refused(refusal) => refused_advice(refusal, subject),
+        Error::Unknown { action: "the salvage", .. } => None,
         Error::Unknown { .. } if matches!(subject, Some(Subject::Schedule(_))) => {
             Some("It may have been applied. Check with `quorate cron list` before you retry.".to_owned())
         }

@@ -25,7 +25,7 @@
 //! | `vhost`, `connections` | vhosts and client connections |
 //! | `definitions` | RabbitMQ's definitions files |
 //! | `migrate` | moves definitions and messages from a running RabbitMQ |
-//! | `user`, `permission`, `token`, `quota`, `auth` | access control |
+//! | `user`, `permission`, `token`, `issuer`, `quota`, `auth` | access control |
 //! | `queue_settings`, `message_options`, `filter` | options that several commands share |
 //! | `worker` | runs the `--exec` command for a message |
 //! | `exit`, `hint`, `interrupts` | exit codes, advice and signal handling |
@@ -53,6 +53,7 @@ mod filter;
 mod hint;
 mod input;
 mod interrupts;
+mod issuer;
 mod lease;
 mod login;
 mod message;
@@ -86,6 +87,7 @@ use std::process::ExitCode;
 
 use clap::Subcommand;
 use futures_util::future::LocalBoxFuture;
+use quorate_client::Client;
 use quorate_json as json;
 
 use exit::Failure;
@@ -137,7 +139,7 @@ pub enum Command {
     Redrive(redrive::RedriveArgs),
     /// Show the history of a message
     Trace(trace::TraceArgs),
-    /// Show cluster status, change members, rebalance, and write backups and snapshots
+    /// Show cluster status, change members, rebalance, recover, and write backups and snapshots
     Cluster(cluster::ClusterArgs),
     /// Manage placements, which spread queues over Raft groups and nodes, and move queues between them
     Placement(placement::PlacementArgs),
@@ -153,6 +155,8 @@ pub enum Command {
     Permission(permission::PermissionArgs),
     /// Create, list and revoke API tokens
     Token(token::TokenArgs),
+    /// Accept the tokens of identity providers and Kubernetes service accounts
+    Issuer(issuer::IssuerArgs),
     /// Limit the connections, queues and bytes of a vhost or a user
     Quota(quota::QuotaArgs),
     /// Turn the enforcement of logins and permissions on or off
@@ -187,7 +191,10 @@ pub const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
             "migrate",
         ],
     ),
-    ("Access", &["user", "permission", "token", "quota", "auth"]),
+    (
+        "Access",
+        &["user", "permission", "token", "issuer", "quota", "auth"],
+    ),
 ];
 
 /// Executes a command, reports any failure, and returns the exit code. Must be awaited within a Tokio runtime.
@@ -208,6 +215,22 @@ pub fn run(mut command: Command) -> LocalBoxFuture<'static, ExitCode> {
             Err(failure) => failure.report(context.output.is_json(), context.vhost.as_deref()),
         }
     })
+}
+
+/// Executes a command of the program that needs more than the client API. The command returns its output as JSON and as text.
+pub async fn run_external(
+    options: &Options,
+    command: impl AsyncFnOnce(Client) -> quorate_client::Result<(serde_json::Value, String)>,
+) -> ExitCode {
+    let run = async {
+        let context = Context::new(options)?;
+        let (json, text) = command(context.client).await?;
+        context.output.show(|| json, || text)
+    };
+    run.await.map_or_else(
+        |failure| failure.report(options.json, None),
+        |()| ExitCode::SUCCESS,
+    )
 }
 
 impl Command {
@@ -242,6 +265,7 @@ impl Command {
             Command::Connections(args) => &args.options,
             Command::Permission(args) => &args.options,
             Command::Token(args) => &args.options,
+            Command::Issuer(args) => &args.options,
             Command::Quota(args) => &args.options,
             Command::Auth(args) => &args.options,
         }
@@ -277,6 +301,7 @@ impl Command {
             Command::User(args) => user::run(args, context).await,
             Command::Permission(args) => permission::run(args, context).await,
             Command::Token(args) => token::run(args, context).await,
+            Command::Issuer(args) => issuer::run(args, context).await,
             Command::Quota(args) => quota::run(args, context).await,
             Command::Auth(args) => auth::run(args, context).await,
             Command::Connections(args) => connections::run(args, context).await,

@@ -1,7 +1,8 @@
 //! The login and TLS options of commands that connect to a cluster.
 
-use std::fmt;
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+use std::{fmt, io};
 
 use clap::Args;
 use quorate_client::{Builder, Tls};
@@ -22,11 +23,11 @@ pub struct LoginOptions {
     /// Read the password from the first line of this file
     #[arg(long, env = "QUORATE_PASSWORD_FILE", value_name = "FILE", global = true, help_heading = HEADING)]
     password_file: Option<PathBuf>,
-    /// Log in with an API token, unless --user is given
+    /// Log in with an API token or an identity provider's token, unless --user is given
     #[arg(long, env = "QUORATE_API_TOKEN", hide_env_values = true, value_name = "TOKEN", global = true, help_heading = HEADING)]
     api_token: Option<String>,
-    /// Read the API token from the first line of this file
-    #[arg(long, env = "QUORATE_API_TOKEN_FILE", value_name = "FILE", global = true, help_heading = HEADING)]
+    /// Read the token from the first line of this file, and again when that token has ended
+    #[arg(long, visible_alias = "token-file", env = "QUORATE_API_TOKEN_FILE", value_name = "FILE", global = true, help_heading = HEADING)]
     api_token_file: Option<PathBuf>,
     /// Use TLS, and trust this CA. An endpoint https://HOST:PORT uses the system's CAs instead
     #[arg(long, env = "QUORATE_TLS_CA", value_name = "FILE", global = true, help_heading = HEADING)]
@@ -70,12 +71,16 @@ impl LoginOptions {
         if self.password.is_some() {
             return Err("--password needs --user".to_owned());
         }
-        Ok(
-            match secret(self.api_token.clone(), self.api_token_file.as_deref())? {
-                Some(token) => client.api_token(&token),
-                None => client,
-            },
-        )
+        let Some(token) = secret(self.api_token.clone(), self.api_token_file.as_deref())? else {
+            return Ok(client);
+        };
+        Ok(match &self.api_token_file {
+            // A pipe can be read only once.
+            Some(file) if file.is_file() && self.api_token.as_ref().is_none_or(String::is_empty) => {
+                with_token_file(client, token, file.clone())
+            }
+            _ => client.api_token(&token),
+        })
     }
 
     fn tls(&self) -> Result<Option<Tls>, String> {
@@ -93,6 +98,16 @@ impl LoginOptions {
             _ => Err("--tls-cert and --tls-key must be given together".to_owned()),
         }
     }
+}
+
+/// Logs in with `first`, which is the file's present token, and later with what the file has then.
+fn with_token_file(client: Builder, first: String, file: PathBuf) -> Builder {
+    let first = Mutex::new(Some(first));
+    client.token_callback(move || {
+        let first = first.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let token = secret(first, Some(&file)).map_err(io::Error::other);
+        std::future::ready(token.map(Option::unwrap_or_default))
+    })
 }
 
 fn secret(given: Option<String>, file: Option<&Path>) -> Result<Option<String>, String> {

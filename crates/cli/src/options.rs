@@ -39,7 +39,7 @@ pub struct Options {
     #[arg(long, global = true)]
     pub(crate) json: bool,
 
-    /// Timeout of a request, including its retries [default: 10s, plus the time for large messages; 5m for `cluster add`, `backup` and `snapshot`].
+    /// Timeout of a request, including its retries [default: 10s, plus the time for large messages; 5m for `cluster add`, `recover`, `backup` and `snapshot`].
     /// It also limits how long a command waits for replicas of shards
     #[arg(long, value_name = "DURATION", value_parser = duration, global = true)]
     pub(crate) timeout: Option<Duration>,

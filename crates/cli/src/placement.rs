@@ -75,7 +75,7 @@ enum PlacementCommand {
         #[arg(value_parser = NonEmptyStringValueParser::new())]
         name: String,
     },
-    /// Restart a shard that has lost its majority for good; this can lose confirmed messages
+    /// Restart one shard that has lost its majority for good, which `cluster recover` does for all; this can lose confirmed messages
     #[command(after_help = "Example:\n  quorate placement recover 3 --force")]
     Recover {
         /// Id of the shard, as `quorate cluster status` names it
@@ -362,7 +362,7 @@ fn replicas_text(shard: &Shard) -> String {
         .join(", ")
 }
 
-pub(crate) fn node_text(replica: &Replica) -> String {
+fn node_text(replica: &Replica) -> String {
     replica
         .node_name
         .clone()

@@ -182,7 +182,7 @@ fn version_text(answers: &Answers) -> String {
     let supported = answering(answers).map(|(_, node)| node.machine_version_max);
     let newest = supported.max().unwrap_or(in_force);
     let mut text = format!("\nMachine version {in_force}.");
-    if newest > in_force {
+    if newest > in_force && members(answers).next().is_some() {
         text += &format!(" Version {newest} is activated once every member is running and supports it.");
         for (address, node) in answering(answers).filter(|(_, node)| node.machine_version_max < newest) {
             text += &format!(
@@ -206,7 +206,7 @@ shards: the replicas of placements, if the node has any.
 /// Health first, then the nodes. `is_checked` is false if the queues or the shards could not be checked.
 fn status_text(answers: &Answers, shards: &[Shard], queues: &str, is_checked: bool, details: bool) -> String {
     let (answers, strangers) = &without_strangers(answers);
-    let problems = problems_text(answers, shards) + &placement::problems_text(shards);
+    let problems = problems_text(answers) + &placement::problems_text(shards);
     let leading = leader(answers).and_then(|(_, leader)| leader.as_ref().ok());
     let latest = answering(answers)
         .map(|(_, node)| node)
@@ -356,8 +356,10 @@ fn disk_table(answers: &Answers) -> String {
 }
 
 /// A paragraph for each problem, with its repair.
-fn problems_text(answers: &Answers, shards: &[Shard]) -> String {
-    let mut text = String::new();
+fn problems_text(answers: &Answers) -> String {
+    // It comes first, because the repairs of single nodes need a majority.
+    let lost_majority = lost_majority_text(answers).filter(|_| unreachable_leader(answers).is_none());
+    let mut text = lost_majority.unwrap_or_default();
     let standbys = Vec::from_iter(answering(answers).flat_map(|(_, node)| &node.standbys));
     let is_standby = |member: &Member| standbys.iter().any(|it| it.node_id == member.node_id);
     for (address, answer) in answers {
@@ -374,6 +376,13 @@ fn problems_text(answers: &Answers, shards: &[Shard]) -> String {
     }
     for (address, node) in answering(answers) {
         for finding in &node.findings {
+            // Several nodes may have heard from one former member.
+            if finding.kind == "superseded-copy"
+                && finding.problem.contains("former")
+                && text.contains(&finding.problem)
+            {
+                continue;
+            }
             text += &format!("\n{address} {}: {}.\n", finding.problem, finding.repair);
         }
     }
@@ -387,8 +396,8 @@ fn problems_text(answers: &Answers, shards: &[Shard]) -> String {
     for (address, node) in answering(answers).filter(|(_, node)| !node.cluster_id.is_empty()) {
         if leading.is_some_and(|leader| leader.cluster_id != node.cluster_id) {
             text.push_str(&format!(
-                "\n{address} belongs to another cluster than the leader. To bring it into this one, consume its messages, stop it, empty its \
-                 data directory, start it, and run `quorate cluster add` with its peer address.\n"
+                "\n{address} belongs to another cluster than the leader. To bring it into this one, stop it, run `quorate salvage` on its \
+                 data directory, empty that, start it, and run `quorate cluster add` with its peer address.\n"
             ));
         }
     }
@@ -401,67 +410,24 @@ fn problems_text(answers: &Answers, shards: &[Shard]) -> String {
         };
         text.push_str(&format!("\n{effect}: {alarm}.\n"));
     }
-    text.extend(lost_majority_text(answers, shards).filter(|_| unreachable_leader(answers).is_none()));
     text
 }
 
 /// Recovery advice, if there is no leader and no majority of the voters responds with its data.
-fn lost_majority_text(answers: &Answers, shards: &[Shard]) -> Option<String> {
-    // As in an election: a deposed leader may have a longer log that lacks confirmed entries. Older releases report no term.
-    let has_terms = answering(answers).all(|(_, node)| node.last_log_term > 0 || node.last_log_index == 0);
-    let (address, best) = answering(answers).max_by_key(|(_, node)| {
-        // An idle root is the same on all of them.
-        let in_shards: u64 = shards.iter().filter_map(|it| applied_on(it, node.node_id)).sum();
-        (
-            has_terms.then_some(node.last_log_term),
-            node.last_log_index,
-            in_shards,
-        )
-    })?;
-    let voters: Vec<_> = best.members.iter().filter(|member| member.voter).collect();
-    let answers_as = |member: &&&Member| answering(answers).any(|(_, node)| node.node_id == member.node_id);
-    let present = voters.iter().filter(answers_as).count();
-    (leader(answers).is_none() && !voters.is_empty() && present <= voters.len() / 2).then(|| {
-        format!(
-            "\nThere is no majority: {present} of {} voters answer with their data. Start the others. If their data is \
-             lost forever, stop all nodes, start {address} once with `quorate serve --force-new-cluster` and its usual \
-             flags, and add empty nodes with `quorate cluster add`.{}{}{}\n",
-            voters.len(),
-            match shards {
-                [] => "",
-                _ => " That recovers the shards too; `quorate placement recover` needs a majority.",
-            },
-            copies_text(shards, best.node_id),
-            match present {
-                0 => " First make sure that no client can reach the old voters if they return.",
-                _ => "",
-            },
-        )
+fn lost_majority_text(answers: &Answers) -> Option<String> {
+    let (_, best) = answering(answers).max_by_key(|(_, node)| (node.last_log_term, node.last_log_index))?;
+    let is_silent = |member: &&Member| answering(answers).all(|(_, node)| node.node_id != member.node_id);
+    let silent = Vec::from_iter(best.members.iter().filter(is_silent));
+    let voters = best.members.iter().filter(|member| member.voter).count();
+    let present = voters - silent.iter().filter(|member| member.voter).count();
+    (leader(answers).is_none() && voters > 0 && present <= voters / 2).then(|| {
+        let names = Vec::from_iter(silent.iter().map(|member| quoted(&member.name))).join(",");
+        let text = format!(
+            "There is no majority: {present} of {voters} voters answer with their data. Start the others. If they are lost for \
+             good, run `quorate cluster recover --lost {names}`, which first shows what may be lost."
+        );
+        format!("\n{}\n", escaped_line(&text))
     })
-}
-
-/// None if the node has no replica of the shard.
-fn applied_on(shard: &Shard, node: u64) -> Option<u64> {
-    let mut replicas = shard.replicas.iter().chain(&shard.standbys);
-    replicas.find(|it| it.node_id == node).map(|it| it.applied_index)
-}
-
-/// Names the replicas that must be copied to the survivor of a lost majority, because it has none of their shards, or an older one.
-fn copies_text(shards: &[Shard], survivor: u64) -> String {
-    let copies = Vec::from_iter(shards.iter().filter_map(|shard| {
-        let running = (shard.replicas.iter().chain(&shard.standbys)).filter(|replica| replica.role != "down");
-        let source = running.max_by_key(|replica| replica.applied_index)?;
-        (applied_on(shard, survivor) < Some(source.applied_index))
-            .then(|| format!("shards/{}-* from {}", shard.id, placement::node_text(source)))
-    }));
-    match copies.is_empty() {
-        true => String::new(),
-        false => escaped_line(&format!(
-            " That node lacks some shards, or is behind in them. Before you start it, move its own directories of those away, and \
-             copy into its data directory: {}.",
-            copies.join(", ")
-        )),
-    }
 }
 
 /// Describes a node's problem and how to repair it. `member` is the member registered at `address`.
@@ -493,7 +459,7 @@ fn problem_text(
         ))
     } else if member.is_some_and(|member| member.node_id != node.node_id) && node.role == "waiting" {
         Some(format!(
-            "{address} has lost its data, and is not a member any more. Run {add}."
+            "{address} has lost its data, and is not a member any more. Run {add}, which needs a majority."
         ))
     } else {
         node.why_not_ready()
@@ -582,6 +548,18 @@ mod tests {
     }
 
     #[test]
+    fn a_recovery_is_advised_before_the_repairs_that_need_a_majority() {
+        let mut answers = cluster();
+        answers[0].1.as_mut().unwrap().status.role = "follower".to_owned();
+        answers[0].1.as_mut().unwrap().status.leader = None;
+        let text = problems_text(&answers);
+        assert!(
+            text.find("cluster recover").unwrap() < text.find("cluster add").unwrap(),
+            "{text}"
+        );
+    }
+
+    #[test]
     fn the_endpoint_of_a_removed_node_does_not_count_in_the_health() {
         let mut answers = cluster();
         answers[0].1.as_mut().unwrap().status.members.truncate(1);
@@ -636,26 +614,23 @@ mod tests {
     }
 
     #[test]
-    fn the_survivor_is_chosen_by_term_then_by_the_root_and_then_by_its_shards() {
-        let survivor = |node_id: u64, last_log_term, last_log_index| {
+    fn without_a_majority_the_recovery_names_the_silent_members_of_the_latest_log() {
+        let survivor = |node_id: u64, last_log_term, last_log_index, members: u64| {
             let mut node = NodeDetails::default();
             node.last_log_term = last_log_term;
             node.status = NodeStatus {
                 node_id,
                 last_log_index,
-                members: (1..=5).map(|id| member(id, "", "")).collect(),
+                members: (1..=members)
+                    .map(|id| member(id, &format!("n{id}"), ""))
+                    .collect(),
                 ..NodeStatus::default()
             };
             (format!("h:{node_id}"), Ok(node))
         };
-        let text = lost_majority_text(&vec![survivor(1, 3, 10), survivor(2, 2, 99)], &[]).unwrap();
-        assert!(text.contains("start h:1 once"), "{text}");
-
-        let mut shard = placement::tests::sick_shard("degraded");
-        (shard.replicas[0].node_id, shard.replicas[0].applied_index) = (1, 9);
-        let text = lost_majority_text(&vec![survivor(1, 3, 10), survivor(2, 3, 10)], &[shard]).unwrap();
+        let text = lost_majority_text(&vec![survivor(1, 3, 10, 5), survivor(2, 2, 99, 4)]).unwrap();
         assert!(
-            text.contains("start h:1 once") && !text.contains("copy"),
+            text.contains("`quorate cluster recover --lost n3,n4,n5`"),
             "{text}"
         );
     }
@@ -695,16 +670,6 @@ mod tests {
         (leader.node_id, leader.client_address) = (22, "h:2".to_owned());
         let text = status_text(&answers, &[], "", true, false);
         assert!(text.contains("advertised") && !text.contains("Start"), "{text}");
-    }
-
-    #[test]
-    fn the_survivor_of_a_lost_majority_is_told_which_shards_to_copy() {
-        let mut shard = placement::tests::sick_shard("degraded");
-        shard.replicas[0].applied_index = 9;
-        let shards = [shard];
-        assert!(copies_text(&shards, 44).ends_with("shards/3-* from a."));
-        assert!(copies_text(&shards, 22).ends_with("shards/3-* from a."));
-        assert_eq!(copies_text(&shards, 11), "");
     }
 
     #[test]

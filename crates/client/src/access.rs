@@ -375,11 +375,7 @@ impl Client {
 }
 
 fn user_info(user: v1::UserInfo) -> UserInfo {
-    let role = match user.role() {
-        v1::Role::Unspecified | v1::Role::User => Role::User,
-        v1::Role::Monitor => Role::Monitor,
-        v1::Role::Admin => Role::Admin,
-    };
+    let role = Role::from_wire(user.role());
     let in_vhost = |(
         vhost,
         v1::Permissions {
@@ -418,6 +414,14 @@ impl Role {
             Self::User => "user",
             Self::Monitor => "monitor",
             Self::Admin => "admin",
+        }
+    }
+
+    pub(crate) fn from_wire(role: v1::Role) -> Self {
+        match role {
+            v1::Role::Unspecified | v1::Role::User => Self::User,
+            v1::Role::Monitor => Self::Monitor,
+            v1::Role::Admin => Self::Admin,
         }
     }
 

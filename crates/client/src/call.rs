@@ -158,7 +158,7 @@ impl Caller {
             };
             let failure = match answer {
                 Ok(Ok(answer)) => return Ok(answer),
-                Ok(Err(status)) => Failure::from_status(&status),
+                Ok(Err(status)) => link.credentials.retry_if_renewed(Failure::from_status(&status)),
                 Err(cause) => Failure::lost(cause, true),
             };
             match failure.after_attempt(retry_state.maybe) {
@@ -211,6 +211,9 @@ impl Caller {
                 .await
             {
                 Ok(Ok(answer)) => Ok(answer),
+                Ok(Err(status)) if link.credentials.renew_after(&Failure::from_status(&status)) => {
+                    self.on_node(address, call, limits).await
+                }
                 Ok(Err(status)) => Err(match Failure::from_status(&status) {
                     Failure::Final(refusal) | Failure::Forgotten(refusal) | Failure::SessionLost(refusal) => {
                         refusal.into()

@@ -17,6 +17,7 @@ use crate::wire::from_wire;
 #[derive(Clone, Debug)]
 pub struct Cluster {
     pub(crate) client: Client,
+    pub(crate) is_forced: bool,
 }
 
 /// A node's view of itself and its cluster.
@@ -121,7 +122,7 @@ impl NodeDetails {
 #[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct NodeFinding {
     /// `stalled`, `stuck-disk`, `broken-link`, `repeated-elections`, `slow-disk`, `clock-offset`, `certificate-expiry`,
-    /// `certificate-refused` or `dropped-log-lines`. Later releases may add kinds.
+    /// `certificate-refused`, `dropped-log-lines`, `superseded-copy` or `issuer-unavailable`. Later releases may add kinds.
     pub kind: String,
     /// What is wrong, as the words that follow the node's name.
     pub problem: String,
@@ -129,7 +130,7 @@ pub struct NodeFinding {
     pub repair: String,
 }
 
-/// A Raft group that would have no caught-up majority without a node.
+/// A Raft group that would have no caught-up majority without a node, or would refuse publishes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 #[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema), schema(as = GroupWithoutMajority))]
@@ -210,11 +211,21 @@ impl Client {
     /// Returns a handle for cluster administration.
     #[must_use]
     pub fn cluster(&self) -> Cluster {
-        Cluster { client: self.clone() }
+        Cluster {
+            client: self.clone(),
+            is_forced: false,
+        }
     }
 }
 
 impl Cluster {
+    /// With `true`, [`remove`](Self::remove), [`switch`](Self::switch) and [`rebalance`](Self::rebalance) skip the check that the
+    /// nodes can serve all that is served now.
+    #[must_use]
+    pub fn force(self, is_forced: bool) -> Self {
+        Self { is_forced, ..self }
+    }
+
     /// Returns the leader's status.
     ///
     /// # Errors
@@ -332,13 +343,16 @@ impl Cluster {
     /// [`Unknown`](crate::Error::Unknown) or [`Unreachable`](crate::Error::Unreachable) if no response
     /// arrives. After an unknown outcome, check [`status`](Self::status).
     pub async fn remove(&self, node_id: u64) -> Result<()> {
-        let request = v1::RemoveNodeRequest { node_id };
+        let request = v1::RemoveNodeRequest {
+            node_id,
+            force: self.is_forced,
+        };
         self.client.call_slow(request).await?;
         Ok(())
     }
 
-    /// Returns the Raft groups on a member that would have no caught-up majority without it. The member is safe to stop if
-    /// there are none. It needs no leader.
+    /// Returns the Raft groups on a member that would have no caught-up majority without it, or would refuse publishes. The
+    /// member is safe to stop if there are none. It needs no leader.
     ///
     /// # Errors
     ///

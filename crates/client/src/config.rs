@@ -1,18 +1,16 @@
 //! Client options and their defaults.
 
 use std::io;
+use std::path::PathBuf;
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use percent_encoding::{CONTROLS, utf8_percent_encode};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
-use tonic::metadata::AsciiMetadataValue;
 
 use crate::client::Client;
 use crate::connector::Connector;
 use crate::error::{Error, Result};
+use crate::login::{Login, read_token};
 use crate::random::Random;
 use crate::tls::Tls;
 use crate::vhost::DEFAULT_VHOST;
@@ -29,8 +27,7 @@ pub(crate) struct Config {
     pub(crate) endpoints: Vec<String>,
     pub(crate) vhost: String,
     pub(crate) tls: Option<Tls>,
-    /// Marked as sensitive, so `Debug` does not show it.
-    pub(crate) authorization: Option<AsciiMetadataValue>,
+    pub(crate) login: Login,
     pub(crate) timeout: Duration,
     /// Whether the time for large transfers is added to `timeout`.
     pub(crate) is_timeout_extended: bool,
@@ -73,7 +70,7 @@ impl Default for Config {
             endpoints: Vec::new(),
             vhost: DEFAULT_VHOST.to_owned(),
             tls: None,
-            authorization: None,
+            login: Login::default(),
             timeout: Duration::from_secs(30),
             is_timeout_extended: true,
             fixed: FixedTimeouts::default(),
@@ -174,23 +171,53 @@ impl Builder {
 
     /// Logs in with a password. Without [TLS](Self::tls), the password is sent unencrypted.
     #[must_use]
-    pub fn password(self, user: &str, password: impl AsRef<[u8]>) -> Self {
-        let pair = [user.as_bytes(), b":", password.as_ref()].concat();
-        self.authorization(&format!("Basic {}", STANDARD.encode(pair)))
+    pub fn password(mut self, user: &str, password: impl AsRef<[u8]>) -> Self {
+        self.config.login = Login::password(user, password.as_ref());
+        self
     }
 
-    /// Logs in with an API token, instead of a password.
+    /// Logs in with an API token or the token of an identity provider, instead of a password.
     #[must_use]
-    pub fn api_token(self, token: &str) -> Self {
-        // Encoding never changes a valid token. It only makes an invalid one safe to send, and the broker
-        // refuses it.
-        self.authorization(&format!("Bearer {}", utf8_percent_encode(token.trim(), CONTROLS)))
+    pub fn api_token(mut self, token: &str) -> Self {
+        self.config.login = Login::token(token);
+        self
     }
 
-    fn authorization(mut self, value: &str) -> Self {
-        let mut value: AsciiMetadataValue = value.parse().expect("it is printable ASCII");
-        value.set_sensitive(true);
-        self.config.authorization = Some(value);
+    /// Logs in with the token in the first line of a file, and reads the file again when that token has expired or
+    /// was revoked. [`token_callback`](Self::token_callback) has the rules.
+    #[must_use]
+    pub fn token_file(self, path: impl Into<PathBuf>) -> Self {
+        let path = path.into();
+        self.token_callback(move || {
+            let path = path.clone();
+            async move { read_token(&path).await }
+        })
+    }
+
+    /// Logs in with the token that `fetch` returns. The client calls it for the first connection, and again after a
+    /// node has refused the token. Calls and publishers then retry with the new token, and consumers keep their leases
+    /// if both tokens are of the same user.
+    ///
+    /// The new token must be available before the old one ends: a call fails with `LOGIN_REFUSED` if the new token is
+    /// refused too. If `fetch` fails or takes more than 15 s, it is called again until the call's timeout.
+    ///
+    /// ```no_run
+    /// # async fn read_from_vault() -> std::io::Result<String> { Ok(String::new()) }
+    /// # async fn example() -> quorate_client::Result<()> {
+    /// let client = quorate_client::Client::builder()
+    ///     .endpoint("broker-0:7400")
+    ///     .token_callback(read_from_vault)
+    ///     .connect()
+    ///     .await?;
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn token_callback<F, T>(mut self, fetch: F) -> Self
+    where
+        F: Fn() -> T + Send + Sync + 'static,
+        T: Future<Output = io::Result<String>> + Send + 'static,
+    {
+        self.config.login = Login::renewed(move || Box::pin(fetch()));
         self
     }
 

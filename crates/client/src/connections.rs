@@ -34,8 +34,10 @@ pub struct Connections {
 /// A client's connection to a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct ConnectionInfo {
-    /// The node id.
+    /// The id of its node.
+    #[cfg_attr(feature = "json", serde(serialize_with = "crate::json::id"), schema(value_type = String))]
     pub node_id: u64,
     /// The configured name of the node.
     pub node_name: String,
@@ -55,9 +57,10 @@ pub struct ConnectionInfo {
     pub connected_at_ms: u64,
     /// Set to the reason while the connection is blocked from publishing.
     pub blocked: Option<String>,
-    /// The [session](ConsumerInfo::session) of the connection's consumers.
+    /// The session of its consumers. Absent for gRPC, where each consumer has its own.
+    #[cfg_attr(feature = "json", serde(serialize_with = "crate::json::optional_id"), schema(value_type = Option<String>))]
     pub session: Option<u64>,
-    /// The id for [`Client::close_connections`]. Empty if the node is too old to close connections.
+    /// The id by which it can be closed. Empty if the node is too old to close connections.
     pub id: String,
     /// `host:port` that the client connected to.
     pub server_address: String,
@@ -72,16 +75,22 @@ pub struct ConnectionInfo {
     /// The same for `sent_bytes`.
     pub sent_bytes_per_second: Option<u64>,
     /// The SASL mechanism. This and the following fields are set for AMQP only.
+    #[cfg_attr(feature = "json", serde(skip))]
     pub auth_mechanism: Option<String>,
     /// The negotiated heartbeat. Zero means none.
+    #[cfg_attr(feature = "json", serde(skip))]
     pub heartbeat: Duration,
     /// The negotiated maximum bytes of a frame.
+    #[cfg_attr(feature = "json", serde(skip))]
     pub frame_max: u32,
     /// The negotiated highest channel number.
+    #[cfg_attr(feature = "json", serde(skip))]
     pub channel_max: u32,
     /// The client's properties as a JSON object; see [`Client::list_connection_details`].
+    #[cfg_attr(feature = "json", serde(skip))]
     pub client_properties: Option<String>,
     /// The channels, sorted by number; see [`Client::list_connection_details`].
+    #[cfg_attr(feature = "json", serde(skip))]
     pub channel_details: Vec<ChannelInfo>,
 }
 
@@ -148,14 +157,17 @@ pub struct Consumers {
 /// A consumer of any protocol.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct ConsumerInfo {
     /// The consumer's session.
+    #[cfg_attr(feature = "json", serde(serialize_with = "crate::json::id"), schema(value_type = String))]
     pub session: u64,
     /// The consumer's number within its session.
     pub consumer: u32,
     /// The consumer's name or AMQP consumer tag. It may contain control characters.
     pub name: Option<String>,
     /// The node that the consumer is connected to, or was last connected to.
+    #[cfg_attr(feature = "json", serde(serialize_with = "crate::json::id"), schema(value_type = String))]
     pub node_id: u64,
     /// The maximum number of unsettled deliveries.
     pub credit: u32,
@@ -163,6 +175,7 @@ pub struct ConsumerInfo {
     pub in_flight: u32,
     /// How long its leases last. `None` if they last until they are settled or the connection ends, or if the leader runs
     /// release 0.2.0.
+    #[cfg_attr(feature = "json", serde(rename = "lease_ms", serialize_with = "crate::json::optional_millis"), schema(value_type = Option<u64>))]
     pub lease: Option<Duration>,
     /// When its oldest lease began, in cluster time (milliseconds since the Unix epoch). `None` if it holds none, or if the
     /// leader runs release 0.2.0.
@@ -171,6 +184,7 @@ pub struct ConsumerInfo {
     pub node_name: Option<String>,
     /// Its connection. `None` if it is disconnected, if its node does not respond, or if it is another user's and the
     /// caller lacks the role `monitor`.
+    #[cfg_attr(feature = "json", serde(skip))]
     pub connection: Option<ConnectionInfo>,
 }
 

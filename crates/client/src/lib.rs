@@ -116,10 +116,12 @@ mod failure;
 mod filter;
 pub mod idempotent;
 mod import;
+mod issuer;
 #[cfg(feature = "json")]
 pub mod json;
 mod lease;
 mod lease_timer;
+mod login;
 mod message;
 mod method;
 pub mod monitoring;
@@ -136,6 +138,7 @@ mod queue;
 mod queue_settings;
 mod random;
 mod reason;
+pub mod recovery;
 mod redrive;
 mod request_id;
 mod resources;
@@ -181,6 +184,7 @@ pub use exchange::{
 pub use explain::{Explanation, Obstacle};
 pub use filter::MessageFilter;
 pub use import::ImportedMessage;
+pub use issuer::{IssuerInfo, IssuerMapping, IssuerSettings, TokenRights, TokenRule};
 pub use lease::Lease;
 pub use message::{Commit, Duplicate, Message, PUBLISH_BYTES_MAX, PUBLISH_MESSAGES_MAX, Published};
 pub use operate::{OPERATE_MAX, OperateResponse, OperateResult, Schedule};

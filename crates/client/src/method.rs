@@ -137,6 +137,11 @@ methods! {
     SetPermissionsRequest => SetPermissionsResponse, "set permissions", Repeatable;
     SetTopicPermissionsRequest => SetTopicPermissionsResponse, "set topic permissions", Repeatable;
     CreateTokenRequest => CreateTokenResponse, "create token", Once;
+    SetIssuerRequest => SetIssuerResponse, "set issuer", Repeatable;
+    DeleteIssuerRequest => DeleteIssuerResponse, "remove issuer", Repeatable;
+    MapIssuerClaimRequest => MapIssuerClaimResponse, "map claim", Repeatable;
+    ListIssuersRequest => ListIssuersResponse, "list issuers", None;
+    ExplainTokenRequest => ExplainTokenResponse, "explain token", None;
     RevokeTokenRequest => RevokeTokenResponse, "revoke token", Repeatable;
     SetQuotaRequest => SetQuotaResponse, "set quota", Repeatable;
     SetAuthRequest => SetAuthResponse, "switch authentication", Repeatable;
@@ -171,6 +176,9 @@ methods! {
     ListPlacementsRequest => ListPlacementsResponse, "list placements", None;
     RebalanceRequest => RebalanceResponse, "rebalance", Idempotent;
     RecoverShardRequest => RecoverShardResponse, "recover shard", Once;
+    RecoverClusterRequest => RecoverClusterResponse, "recover cluster", Idempotent;
+    ListForksRequest => ListForksResponse, "list forks", None;
+    SalvageRequest => SalvageResponse, "salvage", Once;
     MoveQueuesRequest => MoveQueuesResponse, "move queues", Idempotent;
     CancelMoveRequest => CancelMoveResponse, "cancel move", Idempotent;
     GetMoveStatusRequest => GetMoveStatusResponse, "get move status", None;
@@ -197,7 +205,9 @@ fn unary<'a>(
         let ready = grpc.ready().await;
         ready.map_err(|error| Status::unknown(format!("the connection is not ready: {error}")))?;
         let path = tonic::codegen::http::uri::PathAndQuery::from_static(path);
-        Ok(grpc.unary(link.request(request), path, codec).await?.into_inner())
+        let answer = grpc.unary(link.request(request), path, codec).await?;
+        link.credentials.note_accepted();
+        Ok(answer.into_inner())
     })
 }
 

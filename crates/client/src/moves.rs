@@ -40,7 +40,7 @@ pub struct MovePlan {
     /// For how long the clients of those queues will wait.
     #[cfg_attr(feature = "json", serde(rename = "estimated_pause_ms", serialize_with = "crate::json::millis"), schema(value_type = u64))]
     pub estimated_pause: Duration,
-    /// A move with a longer estimated pause is refused.
+    /// A move with a longer estimated pause is refused, and one that lasts longer is undone.
     #[cfg_attr(feature = "json", serde(rename = "max_pause_ms", serialize_with = "crate::json::millis"), schema(value_type = u64))]
     pub max_pause: Duration,
     /// What clients and operators can notice afterwards, in sentences.
@@ -208,9 +208,16 @@ impl MoveBuilder {
         self
     }
 
-    /// Sets the longest estimated pause that is accepted. It does not end a move that takes longer. Default: 10 s.
+    /// Sets the longest pause. A move with a longer estimate is refused, and from machine version 5 on one that lasts longer is
+    /// undone. Default: 10 s.
     pub fn max_pause(mut self, pause: Duration) -> Self {
         self.request.max_pause_ms = Some(millis(pause));
+        self
+    }
+
+    /// With `true`, skips the check that the target's nodes can take the messages.
+    pub fn force(mut self, is_forced: bool) -> Self {
+        self.request.force = is_forced;
         self
     }
 

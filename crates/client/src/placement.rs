@@ -238,7 +238,10 @@ impl Cluster {
     /// [`Refused`](Error::Refused) if the leader rejects the request. [`Unknown`](Error::Unknown) or
     /// [`Unreachable`](Error::Unreachable) if no response arrives.
     pub async fn rebalance(&self) -> Result<u32> {
-        Ok(self.client.call(v1::RebalanceRequest {}).await?.moves_left)
+        let request = v1::RebalanceRequest {
+            force: self.is_forced,
+        };
+        Ok(self.client.call(request).await?.moves_left)
     }
 
     /// Restarts a shard that has lost its majority for good with one replica, and returns the node of that replica.

@@ -18,12 +18,13 @@ use futures_util::stream::FuturesUnordered;
 use quorate_mutants::mutant;
 use quorate_proto::v1;
 use tokio::time::{Instant, timeout, timeout_at};
-use tonic::metadata::AsciiMetadataValue;
+use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::config::{ANSWER_MAX, BUSY_ANSWER_WITHIN, Config, bare};
 use crate::error::{CallTarget, Error, Refusal};
 use crate::failure::{Failure, describe};
+use crate::login::Credentials;
 use crate::method::{Call as _, Method as _};
 use crate::reason::Reason;
 use crate::traffic::Traffic;
@@ -90,7 +91,7 @@ pub(crate) struct Link {
     pub(crate) address: String,
     pub(crate) channel: Channel,
     pub(crate) vhost: Option<Arc<Vhost>>,
-    pub(crate) authorization: Option<AsciiMetadataValue>,
+    pub(crate) credentials: Arc<Credentials>,
     pub(crate) traffic: Arc<Traffic>,
 }
 
@@ -254,10 +255,24 @@ impl Pool {
             let link = pool.connected(&address, ANSWER_MAX).await.map_err(failed)?;
             let answer = v1::StatusRequest {}.send(&link, None).await;
             let answer = answer.inspect_err(|_| pool.retire(&link));
+            if let Err(status) = &answer
+                && link.credentials.renew_after(&Failure::from_status(status))
+            {
+                return pool.ask(&address).await;
+            }
             let status = answer.map(v1::StatusRequest::answer);
             let status = status.map_err(|status| match Failure::from_status(&status) {
                 Failure::Final(refusal) if refusal.reason == Reason::LoginRefused => refusal.into(),
                 _ if describe(&status).contains(NEEDS_TLS) => failed(NEEDS_TLS.to_owned()),
+                // The peer port has other services, and an HTTP port answers with a body that is not gRPC.
+                _ if status.code() == Code::Unimplemented
+                    || status.message().contains("compression flag") =>
+                {
+                    failed("this is not the client port of a node, which is 7400 by default".to_owned())
+                }
+                _ if status.message().contains("status code 431") => {
+                    failed("the node refuses the size of the token".to_owned())
+                }
                 _ => failed(describe(&status)),
             })?;
             pool.identify(&address, status.node_id);
@@ -399,7 +414,9 @@ impl Pool {
     }
 
     async fn connected(&self, address: &str, limit: Duration) -> Result<Link, String> {
-        if let Some(connection) = self.lock().connections.get(address) {
+        if let Some(connection) = self.lock().connections.get(address)
+            && !connection.link.credentials.is_stale()
+        {
             return Ok(connection.link.clone());
         }
         let link = Box::pin(self.dial(address, limit)).await?;
@@ -408,6 +425,7 @@ impl Pool {
 
     async fn dial(&self, address: &str, limit: Duration) -> Result<Link, String> {
         let config = self.config();
+        let credentials = config.login.credentials().await?;
         let limit = config
             .fixed
             .connect
@@ -431,7 +449,7 @@ impl Pool {
             address: address.to_owned(),
             channel: connected.map_err(|error| in_words(&error))?,
             vhost: Vhost::new(&config.vhost),
-            authorization: config.authorization.clone(),
+            credentials,
             traffic,
         })
     }
@@ -448,6 +466,7 @@ impl Pool {
 impl State {
     /// Adds a connection unless its node has one, and returns that of the node.
     fn share(&mut self, link: Link) -> Link {
+        self.connections.retain(|_, it| !it.link.credentials.is_stale());
         let connection = self
             .connections
             .entry(link.address.clone())

@@ -173,6 +173,14 @@ impl Writer {
         self.shared.lock().clear();
     }
 
+    /// Releases the buffered deliveries.
+    pub(crate) fn release_all(&self) {
+        let mut buffer = self.shared.lock();
+        while let Some(delivery) = buffer.remove(0) {
+            drop(delivery.release());
+        }
+    }
+
     /// Sets the error that follows the buffered deliveries.
     pub(crate) fn fail(&self, error: Error) {
         let mut buffer = self.shared.lock();

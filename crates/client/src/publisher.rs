@@ -23,6 +23,7 @@ use tonic::{Status, Streaming};
 use crate::client::Client;
 use crate::error::{Error, Refusal, Result};
 use crate::failure::{Failure, RetryHint};
+use crate::login::Credentials;
 use crate::message::{Message, Published};
 use crate::method::broker;
 use crate::pipeline::{Pipeline, RetryDecision};
@@ -306,6 +307,7 @@ struct Stream {
     address: String,
     frames: mpsc::Sender<v1::PublishStreamRequest>,
     confirms: Streaming<v1::PublishStreamResponse>,
+    credentials: Arc<Credentials>,
 }
 
 /// Why a stream ended.
@@ -370,10 +372,12 @@ impl Task {
         let opened = watchdog.guard(call, deadline, false).await;
         match opened {
             Ok(Ok(answer)) => {
+                link.credentials.note_accepted();
                 let stream = Stream {
                     address: link.address,
                     frames,
                     confirms: answer.into_inner(),
+                    credentials: link.credentials,
                 };
                 Ok((stream, watchdog))
             }
@@ -387,7 +391,7 @@ impl Task {
                 if matches!(&failure, Failure::Final(refusal) if refusal.reason != Reason::Other) {
                     self.pipeline.unsend();
                 }
-                Err((link.address, failure))
+                Err((link.address, link.credentials.retry_if_renewed(failure)))
             }
             Err(cause) => Err((link.address, Failure::lost(cause, true))),
         }
@@ -433,9 +437,9 @@ impl Task {
                     watchdog.expect_none();
                     let oldest = self.pipeline.oldest();
                     let failed = match answer {
-                        Ok(Some(answer)) => self.confirm(answer),
+                        Ok(Some(answer)) => self.confirm(answer, &stream.credentials),
                         Ok(None) => Some(Failure::lost("the broker ended the stream", true)),
-                        Err(status) => Some(self.ended(&status)),
+                        Err(status) => Some(stream.credentials.retry_if_renewed(self.ended(&status))),
                     };
                     if self.pipeline.oldest() != oldest {
                         advanced_at = Some(Instant::now());
@@ -470,7 +474,7 @@ impl Task {
     }
 
     /// Resolves the confirms in a response. Returns a failure if the stream must be reopened.
-    fn confirm(&mut self, answer: v1::PublishStreamResponse) -> Option<Failure> {
+    fn confirm(&mut self, answer: v1::PublishStreamResponse, credentials: &Credentials) -> Option<Failure> {
         let mut failed = None;
         for confirm in answer.confirms {
             match confirm.outcome {
@@ -485,7 +489,8 @@ impl Task {
                     }
                 }
                 Some(Outcome::Error(detail)) => {
-                    match self.pipeline.fail(confirm.sequence, Failure::from_detail(detail)) {
+                    let failure = credentials.retry_if_renewed(Failure::from_detail(detail));
+                    match self.pipeline.fail(confirm.sequence, failure) {
                         Some(RetryDecision::Tell(outgoing, error)) => self.tell(outgoing, Err(error)),
                         Some(RetryDecision::Reopen(hint)) => failed = Some(Failure::Retryable(hint)),
                         Some(RetryDecision::SessionLost(refusal)) => {

@@ -20,9 +20,11 @@ use crate::delivery::{ConsumerOrigin, Delivery, Notice};
 use crate::error::{Error, Result};
 use crate::failure::Failure;
 use crate::lease_timer::LeaseTimer;
+use crate::login::Credentials;
 use crate::method::broker;
 use crate::pipeline::{Pipeline, RetryDecision};
 use crate::prefetch::Writer;
+use crate::reason::Reason;
 use crate::retry_policy::RetryPolicy;
 use crate::route::Route;
 use crate::settle::{QueuedSettlement, Verdict, results, wire};
@@ -75,6 +77,7 @@ pub(crate) struct Link {
     answers: Streaming<v1::ConsumeResponse>,
     watchdog: Watchdog,
     traffic: Arc<Traffic>,
+    credentials: Arc<Credentials>,
 }
 
 /// Why a stream ended.
@@ -188,8 +191,17 @@ impl Session {
                 Ok(next) => link = next,
                 Err(error) => {
                     let cause = error.to_string();
+                    let has_login_ended = error.reason() == Some(Reason::LoginRefused);
+                    if has_login_ended {
+                        self.deliveries.release_all();
+                    }
                     self.deliveries.fail(error);
                     self.give_up(&cause);
+                    if has_login_ended {
+                        let credentials = link.credentials.clone();
+                        drop(link);
+                        Box::pin(self.settle_by_calls(&credentials, &mut notices, &mut commands)).await;
+                    }
                     break;
                 }
             }
@@ -199,6 +211,41 @@ impl Session {
         while let Some(notice) = notices.recv().await {
             if let Notice::Settle(queued) = notice {
                 self.client.place(queued);
+            }
+        }
+    }
+
+    /// Keeps the leases that the application works on, after its token has ended. The broker takes an expired token in single calls
+    /// for some minutes, and a late successor is picked up.
+    async fn settle_by_calls(
+        &mut self,
+        credentials: &Credentials,
+        notices: &mut mpsc::UnboundedReceiver<Notice>,
+        commands: &mut mpsc::Receiver<Command>,
+    ) {
+        let mut taken = Vec::new();
+        while self.has_lease_in_use() || !notices.is_empty() {
+            tokio::select! {
+                biased;
+                _ = notices.recv_many(&mut taken, FRAME_SETTLEMENTS) => self.hear(taken.drain(..)),
+                command = commands.recv() => if command.is_none() { return },
+                () = reached(self.extend_at) => self.extend_due(),
+            }
+            while let Some(request) = self.next_settle() {
+                let sequence = request.request_id.map_or(0, |id| id.sequence);
+                match self.client.call(request).await {
+                    Ok(answer) => {
+                        let outcome = Some(Outcome::Response(answer));
+                        self.settled(v1::Settled { sequence, outcome }, credentials);
+                    }
+                    Err(error) => {
+                        let batch = self.settles.answer(sequence);
+                        self.tell_all(batch.map(|batch| (batch, error.clone())));
+                        if error.reason() == Some(Reason::LoginRefused) {
+                            return self.give_up(&error.to_string());
+                        }
+                    }
+                }
             }
         }
     }
@@ -235,7 +282,7 @@ impl Session {
                 let link = link.map_err(|cause| Failure::lost(cause, false))?;
                 return Box::pin(self.open_on(link, deadline)).await;
             }
-            Ok(Err(status)) => return Err(Failure::from_status(&status)),
+            Ok(Err(status)) => return Err(link.credentials.retry_if_renewed(Failure::from_status(&status))),
             Err(cause) => return Err(Failure::lost(cause, true)),
         };
         match first.and_then(|answer| answer.response) {
@@ -246,15 +293,19 @@ impl Session {
                 }
                 self.opened_before = true;
                 self.settles.rewind();
+                link.credentials.note_accepted();
                 Ok(Link {
                     address: link.address,
                     frames,
                     answers,
                     watchdog,
                     traffic: link.traffic,
+                    credentials: link.credentials,
                 })
             }
-            Some(Response::Ended(detail)) => Err(Failure::from_detail(detail)),
+            Some(Response::Ended(detail)) => {
+                Err(link.credentials.retry_if_renewed(Failure::from_detail(detail)))
+            }
             _ => Err(Failure::lost(
                 format!("{} did not open the session", link.address),
                 true,
@@ -293,12 +344,12 @@ impl Session {
                 answer = link.answers.message() => {
                     watchdog.expect_none();
                     let failed = match answer {
-                        Ok(Some(answer)) => self.take(answer),
+                        Ok(Some(answer)) => self.take(answer, &link.credentials),
                         Ok(None) => Some(Failure::lost("the broker ended the stream", true)),
                         Err(status) => Some(Failure::from_status(&status)),
                     };
                     if let Some(failure) = failed {
-                        return End::Failed(failure);
+                        return End::Failed(link.credentials.retry_if_renewed(failure));
                     }
                     self.retry_policy.reset();
                 }
@@ -412,13 +463,13 @@ impl Session {
     }
 
     /// Handles a response. Returns a failure if the stream has ended.
-    fn take(&mut self, answer: v1::ConsumeResponse) -> Option<Failure> {
+    fn take(&mut self, answer: v1::ConsumeResponse, credentials: &Credentials) -> Option<Failure> {
         match answer.response {
             Some(Response::Deliveries(deliveries)) => {
                 self.pass_on(deliveries.deliveries);
                 None
             }
-            Some(Response::Settled(settled)) => self.settled(settled),
+            Some(Response::Settled(settled)) => self.settled(settled, credentials),
             Some(Response::Ended(detail)) => Some(Failure::from_detail(detail)),
             Some(Response::Opened(_)) | None => None,
         }
@@ -486,7 +537,7 @@ impl Session {
         self.extend_at = next.map(|due| due.max(now + EXTENSION_GAP));
     }
 
-    fn settled(&mut self, settled: v1::Settled) -> Option<Failure> {
+    fn settled(&mut self, settled: v1::Settled, credentials: &Credentials) -> Option<Failure> {
         match settled.outcome? {
             Outcome::Response(answer) => {
                 let id = self.settles.id(settled.sequence);
@@ -499,10 +550,8 @@ impl Session {
                 None
             }
             Outcome::Error(detail) => {
-                match self
-                    .settles
-                    .fail(settled.sequence, Failure::from_detail(detail))?
-                {
+                let failure = credentials.retry_if_renewed(Failure::from_detail(detail));
+                match self.settles.fail(settled.sequence, failure)? {
                     RetryDecision::Tell(batch, error) => {
                         self.tell_all([(batch, error)]);
                         None

@@ -62,13 +62,17 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// [`Refused`](crate::Error::Refused) if one of them is down or has not caught up, or while replicas are moving.
+    /// [`Refused`](crate::Error::Refused) if one of them is down or has not caught up, while replicas are moving, or if they
+    /// could not serve all that is served now.
     /// [`Unknown`](crate::Error::Unknown) or [`Unreachable`](crate::Error::Unreachable) if no response arrives. The call can
     /// be repeated.
     pub async fn switch(&self, node_ids: impl IntoIterator<Item = u64>) -> Result<()> {
         let node_ids = node_ids.into_iter().collect();
         self.client
-            .call(v1::SwitchVotersRequest { node_ids })
+            .call(v1::SwitchVotersRequest {
+                node_ids,
+                force: self.is_forced,
+            })
             .await
             .map(drop)
     }

@@ -66,7 +66,7 @@ impl Link {
     /// Builds a request with the client's credentials and vhost.
     pub(crate) fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
-        if let Some(authorization) = &self.authorization {
+        if let Some(authorization) = &self.credentials.authorization {
             request
                 .metadata_mut()
                 .insert("authorization", authorization.clone());

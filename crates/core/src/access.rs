@@ -10,7 +10,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::broker::Broker;
-use crate::ids::{ExchangeName, Millis, Timestamp, TokenName, UserName, VhostName};
+use crate::ids::{ExchangeName, IssuerName, Millis, Timestamp, TokenName, UserName, VhostName};
+use crate::issuer::{Issuer, IssuerChange};
 use crate::limits::{
     API_TOKENS_MAX, METADATA_BYTES_MAX, PARAMETERS_MAX, PASSWORD_HASH_BYTES_MAX, PATTERN_BYTES_MAX,
     PERMISSIONS_MAX, USERS_MAX,
@@ -39,6 +40,23 @@ pub(crate) struct Access {
     pub(crate) vhost_infos: BTreeMap<VhostName, VhostInfo>,
     #[serde(skip)]
     pub(crate) parameters: BTreeMap<String, String>,
+    #[serde(skip)]
+    pub(crate) login_rule: LoginRule,
+    #[serde(skip)]
+    pub(crate) issuers: BTreeMap<IssuerName, Arc<Issuer>>,
+}
+
+/// Whether logins and permissions are enforced although authentication is not enabled. As in RabbitMQ, `guest` is a user like any
+/// other then, and there need not be an administrator. Persisted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LoginRule {
+    /// They are not.
+    #[default]
+    Optional,
+    /// The rule becomes `Required` when `guest` is deleted or gets another password.
+    RequiredOnceGuestChanges,
+    /// They are, until authentication is disabled.
+    Required,
 }
 
 /// A value that `Debug` does not show.
@@ -131,7 +149,7 @@ pub enum AccessChange {
         /// Its role.
         role: Option<Role>,
     },
-    /// Deletes a user, with its tokens and its quota.
+    /// Deletes a user, with its tokens, its mappings and its quota.
     DeleteUser(UserName),
     /// Sets what a user may do in a vhost.
     SetPermissions {
@@ -193,6 +211,10 @@ pub enum AccessChange {
         /// None removes it.
         json: Option<String>,
     },
+    /// Replaces the rule, except that only `Optional` replaces `Required`. From machine version 5 on.
+    SetLoginRule(LoginRule),
+    /// From machine version 5 on.
+    ChangeIssuer(IssuerName, IssuerChange),
 }
 
 impl Default for Access {
@@ -209,6 +231,8 @@ impl Default for Access {
             quotas: BTreeMap::new(),
             vhost_infos: BTreeMap::new(),
             parameters: BTreeMap::new(),
+            login_rule: LoginRule::default(),
+            issuers: BTreeMap::new(),
         }
     }
 }
@@ -218,6 +242,19 @@ impl Broker {
     #[must_use]
     pub fn is_auth_enabled(&self) -> bool {
         self.access.is_enabled
+    }
+
+    /// Whether they are enforced without that.
+    #[must_use]
+    pub fn login_rule(&self) -> LoginRule {
+        self.access.login_rule
+    }
+
+    /// The password hash of `guest`, if that user exists and has one.
+    #[must_use]
+    pub fn guest_hash(&self) -> Option<&Secret<String>> {
+        let guest = self.access.users.get(&UserName::new(GUEST).ok()?)?;
+        guest.password_hash.as_ref()
     }
 
     /// All users.
@@ -253,7 +290,13 @@ impl Broker {
             _ => Reply::Done,
         };
         self.ignored_by_quotas = None;
+        let guest_hash = self.guest_hash().cloned();
         self.access.change(change, self.now)?;
+        if self.access.login_rule == LoginRule::RequiredOnceGuestChanges
+            && self.guest_hash() != guest_hash.as_ref()
+        {
+            self.access.login_rule = LoginRule::Required;
+        }
         self.follow_quotas();
         Ok(reply)
     }
@@ -302,6 +345,7 @@ impl Access {
                 }
                 self.users.remove(name);
                 self.tokens.retain(|_, token| token.user != *name);
+                self.remove_mappings_to(name);
                 self.quotas.remove(&QuotaOwner::User(name.clone()));
             }
             AccessChange::SetPermissions {
@@ -379,6 +423,15 @@ impl Access {
                     self.check_has_admin(None)?;
                 }
                 self.is_enabled = *is_enabled;
+                if !is_enabled && self.login_rule == LoginRule::Required {
+                    self.login_rule = LoginRule::Optional;
+                }
+            }
+            AccessChange::ChangeIssuer(name, change) => self.change_issuer(name, change)?,
+            AccessChange::SetLoginRule(rule) => {
+                if self.login_rule != LoginRule::Required || *rule == LoginRule::Optional {
+                    self.login_rule = *rule;
+                }
             }
             AccessChange::PutUser {
                 name,
@@ -641,6 +694,12 @@ impl fmt::Display for AccessChange {
             Self::SetVhostInfo(vhost, info) => write!(f, "set vhost {vhost} to {info:?}"),
             Self::SetParameter { name, json: None } => write!(f, "clear the global parameter {name:?}"),
             Self::SetParameter { name, .. } => write!(f, "set the global parameter {name:?}"),
+            Self::SetLoginRule(rule) => f.write_str(match rule {
+                LoginRule::Optional => "require no logins unless authentication is enabled",
+                LoginRule::RequiredOnceGuestChanges => "require logins once guest changes",
+                LoginRule::Required => "require logins",
+            }),
+            Self::ChangeIssuer(name, change) => change.describe(name, f),
             Self::SetEnabled(true) => f.write_str("enable authentication"),
             Self::SetEnabled(false) => f.write_str("disable authentication"),
         }

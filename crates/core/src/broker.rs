@@ -18,6 +18,7 @@ use crate::dirty_queues::DirtyQueues;
 use crate::effect::Effect;
 use crate::event::{Change, Event, Returned};
 use crate::exchange::Exchanges;
+use crate::fork::Forks;
 use crate::hash::RollingHash;
 use crate::ids::{Incarnation, Millis, NodeId, QueueId, QueueName, RequestId, Timestamp};
 use crate::leadership::LeadershipStart;
@@ -104,6 +105,7 @@ pub struct Broker {
     pub(crate) placements: Placements,
     pub(crate) moves: Moves,
     pub(crate) sites: Sites,
+    pub(crate) forks: Forks,
     /// Index: for each placed queue and exchange, a revision of its placement that includes its last change and that of the
     /// bindings to it. No rule of apply reads it, so a restore may set a later one.
     pub(crate) revisions: BTreeMap<crate::exchange::Node, u64>,
@@ -529,7 +531,8 @@ impl Broker {
         if mutant!("time-goes-back") {
             return stamp;
         }
-        if mutant!("local-clock") {
+        // From the first entry on, the nodes would stop before they have formed a cluster.
+        if mutant!("local-clock") && self.grants > 0 {
             return self.now.max(stamp).after(Millis(elsewhere_ms()));
         }
         self.now.max(stamp)

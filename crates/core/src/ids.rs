@@ -6,8 +6,8 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 pub use crate::names::{
-    ExchangeName, NAME_BYTES_MAX, PlacementName, PolicyName, QueueName, ScheduleName, TokenName, UserName,
-    VhostName, ZoneName,
+    ExchangeName, IssuerName, NAME_BYTES_MAX, PlacementName, PolicyName, QueueName, ScheduleName, TokenName,
+    UserName, VhostName, ZoneName,
 };
 
 /// Cluster time: milliseconds since the Unix epoch, as stamped by a leader and

@@ -95,6 +95,14 @@ pub const ARGUMENT_BYTES_MAX: usize = 4 * 1024;
 pub const VHOSTS_MAX: usize = 1_000;
 /// Most users.
 pub const USERS_MAX: usize = 10_000;
+/// Most identity providers.
+pub const ISSUERS_MAX: usize = 16;
+/// Most encoded bytes of an issuer's settings, and of its fetched keys.
+pub const ISSUER_BYTES_MAX: usize = 64 << 10;
+/// Most mappings of one issuer.
+pub const MAPPINGS_MAX: usize = 1_000;
+/// Most bytes of the name of a mapped claim, and of its value.
+pub const CLAIM_BYTES_MAX: usize = 512;
 /// Most API tokens of all users.
 pub const API_TOKENS_MAX: usize = 5_000;
 /// Most pairs of a user and a vhost that have permissions.

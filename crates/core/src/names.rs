@@ -152,6 +152,11 @@ name! {
 }
 
 name! {
+    /// Name of an identity provider; the same rules as for queues, and no colon.
+    IssuerName, "an issuer name", new
+}
+
+name! {
     /// Name of a policy; the same rules as for queues.
     PolicyName, "a policy name", new
 }

@@ -1,12 +1,15 @@
-//! Keeps a recovered group from reusing message ids and fences.
+//! Prepares the state of a recovered group, and keeps it from reusing message ids and fences.
 //!
 //! A recovery does not know how far the lost log had come, and the same backup may be restored twice. So the log continues at
 //! an index that follows from the wall clock, and that no log can have reached yet. Message ids derive from the index, and the
 //! fences skip in proportion.
 
+use std::collections::BTreeSet;
+
 use crate::broker::Broker;
-use crate::ids::Timestamp;
+use crate::ids::{NodeId, Timestamp};
 use crate::placement::PARTITION_BITS;
+use crate::sites::Superseded;
 
 /// Every recovery continues at this index or above, which no log reaches otherwise.
 pub const RECOVERED_INDEX_MIN: u64 = 1 << 40;
@@ -42,6 +45,27 @@ impl Broker {
         let skipped = (index - self.index) * GRANTS_PER_ENTRY;
         let skipped = skipped.max((index * GRANTS_PER_ENTRY).saturating_sub(self.grants));
         self.grants += skipped.next_multiple_of(1 << PARTITION_BITS);
+    }
+
+    /// Makes a root that is recovered at `index` switch to these voters and standbys, which keep their replicas of shards. As with
+    /// the fences, no entry records this.
+    pub fn continue_with(
+        &mut self,
+        index: u64,
+        voters: BTreeSet<NodeId>,
+        standbys: BTreeSet<NodeId>,
+        superseded: impl IntoIterator<Item = Superseded>,
+    ) {
+        (self.sites.switching_to, self.sites.standbys) = (Some(voters), standbys);
+        superseded.into_iter().for_each(|old| self.sites.supersede(old));
+        if self.placements.changed_at != 0 {
+            self.assign_standbys();
+            self.placements.changed_at = index;
+            // The lost entries may have used the next revisions.
+            for placement in self.placements.by_name.values_mut() {
+                placement.revision = placement.revision.max(index);
+            }
+        }
     }
 }
 

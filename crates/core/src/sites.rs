@@ -8,6 +8,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::broker::Broker;
+use crate::fork::Fork;
 use crate::ids::{NodeId, ZoneName};
 use crate::outcome::{Outcome, Reply};
 use crate::queue::invalid;
@@ -61,6 +62,19 @@ pub enum SiteChange {
     EndSwitch(BTreeSet<NodeId>),
     /// One node continues as a new cluster. A restore supersedes none.
     Recovered(Option<Superseded>),
+    /// A shard has been recovered, or a superseded log has been salvaged up to here. From machine version 5 on.
+    RecordFork(Fork),
+    /// All copies of a former member have been salvaged. From machine version 5 on.
+    RecordSalvaged(NodeId),
+}
+
+impl Sites {
+    pub(crate) fn supersede(&mut self, old: Superseded) {
+        self.superseded.push_back(old);
+        if self.superseded.len() > SUPERSEDED_MAX {
+            self.superseded.pop_front();
+        }
+    }
 }
 
 impl Broker {
@@ -78,6 +92,14 @@ impl Broker {
                     Some(zone) => sites.zones.insert(*node, zone.clone()),
                     None => sites.zones.remove(node),
                 };
+                return Ok(Reply::Done);
+            }
+            SiteChange::RecordFork(fork) => {
+                self.forks.record(*fork);
+                return Ok(Reply::Done);
+            }
+            SiteChange::RecordSalvaged(node) => {
+                self.forks.record_salvaged(*node);
                 return Ok(Reply::Done);
             }
             SiteChange::AddStandby(node) => drop(sites.standbys.insert(*node)),
@@ -101,10 +123,7 @@ impl Broker {
             SiteChange::EndSwitch(voters) => drop(sites.switching_to.take_if(|running| running == voters)),
             SiteChange::Recovered(superseded) => {
                 (sites.standbys, sites.switching_to) = (BTreeSet::new(), None);
-                sites.superseded.extend(superseded.clone());
-                if sites.superseded.len() > SUPERSEDED_MAX {
-                    sites.superseded.pop_front();
-                }
+                superseded.iter().for_each(|old| sites.supersede(old.clone()));
             }
         }
         if self.placements.changed_at != 0 {
@@ -127,6 +146,8 @@ impl fmt::Display for SiteChange {
             Self::Switch { voters, .. } => write!(f, "switch to the nodes {:?}", ids(voters)),
             Self::EndSwitch(voters) => write!(f, "end the switch to the nodes {:?}", ids(voters)),
             Self::Recovered(_) => f.write_str("continue as a new cluster"),
+            Self::RecordFork(fork) => write!(f, "record a superseded log up to index {}", fork.index),
+            Self::RecordSalvaged(node) => write!(f, "record that node {} is salvaged", node.0),
         }
     }
 }

@@ -26,6 +26,7 @@ use crate::contents::MovedContent;
 use crate::dead_letter::{Ceilings, Fields, Unread};
 use crate::dedup::{DedupEntry, Window};
 use crate::exchange::{BindingArguments, Head as ExchangeHead};
+use crate::fork::Forks;
 use crate::ids::{ClientId, ConsumerId, MessageId, QueueId, SessionId, Timestamp};
 use crate::leadership::LeadershipStart;
 use crate::pending_deletes::PendingDeletes;
@@ -63,6 +64,7 @@ pub struct Snapshot {
     placements: Placements,
     moves: Moves,
     sites: Sites,
+    forks: Forks,
     moved_contents: Pages<MovedContent>,
     shard_role: Option<ShardRole>,
     evicted: Option<VecDeque<(ClientId, u64)>>,
@@ -185,6 +187,7 @@ impl Broker {
             placements: self.placements.clone(),
             moves: self.moves.clone(),
             sites: self.sites.clone(),
+            forks: self.forks.clone(),
             moved_contents: self.moved_contents.entries.clone(),
             shard_role: self.shard_role,
             evicted: self.requests.evicted.clone(),

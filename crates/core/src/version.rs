@@ -43,6 +43,9 @@
 //! | 5 | a full target holds up only its own dead letters | `dead_letter` |
 //! | 5 | the limit on the bytes of ready messages counts only their bodies | `broker` |
 //! | 5 | a subscriber's credit, and a changed one, may be up to a million | `session` |
+//! | 5 | the pause of a move extends TTLs | `placement::seal` |
+//! | 5 | a recovered state records its fork | `fork` |
+//! | 5 | a shard that is being recovered gets no other replicas | `placement::change` |
 //!
 //! Each branch compares with [`MachineVersion::V1`] or a later constant and has a row here. Versions 1 to 4 are
 //! released and frozen, so a new command, rule or shape needs a later one.
@@ -55,7 +58,8 @@ use crate::access::AccessChange;
 use crate::codec::v1;
 use crate::command::{Command, ExchangeKind, Selector, SettingsPatch, Target};
 use crate::limits::{CREDIT_MAX, UNLIMITED_CREDIT};
-use crate::placement::PlacementChange;
+use crate::placement::{MoveStep, PlacementChange};
+use crate::sites::SiteChange;
 
 /// A version of the state machine. It is also the first byte of a batch and of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -135,7 +139,28 @@ impl Command {
         };
         // No wildcard: a new command must name its version.
         match self {
-            Self::ChangePlacement(change) if matches!(**change, PlacementChange::DeleteCheck(..)) => {
+            Self::ChangePlacement(change)
+                if matches!(
+                    **change,
+                    PlacementChange::DeleteCheck(..) | PlacementChange::Move(MoveStep::BeginWithin(..))
+                ) =>
+            {
+                MachineVersion::V5
+            }
+            Self::ChangeSites(change)
+                if matches!(
+                    **change,
+                    SiteChange::RecordFork(_) | SiteChange::RecordSalvaged(_)
+                ) =>
+            {
+                MachineVersion::V5
+            }
+            Self::ChangeAccess(change)
+                if matches!(
+                    **change,
+                    AccessChange::SetLoginRule(_) | AccessChange::ChangeIssuer(..)
+                ) =>
+            {
                 MachineVersion::V5
             }
             _ if (self.publishes().iter()).any(|it| matches!(it.target, Target::Import(_))) => {

@@ -15,9 +15,11 @@ use crate::publish::Returnable;
 
 #[derive(Default)]
 pub(crate) struct Channel {
-    /// `channel.close` was sent, and frames are dropped until it is answered.
+    /// It is being closed, and its frames are dropped until the close is answered.
     pub(crate) is_closing: bool,
     pub(crate) mode: Mode,
+    /// Its publishes that are in flight.
+    pub(crate) unanswered: usize,
     pub(crate) incoming: Option<Box<Incoming>>,
     /// What an empty queue name stands for.
     pub(crate) last_queue: Option<ShortString>,

@@ -1,15 +1,17 @@
 //! The loop of an open connection, and the opening and closing of its channels.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use amq_protocol::protocol::{AMQPClass, access, basic, channel, confirm, connection};
 use bytes::Bytes;
 use quorate_node::BrokerError;
 use quorate_node::connection::Connection as Handle;
-use quorate_node::memory::{Charge, Decoding};
-use quorate_node::types::{Command, ConsumerId, Millis, Reply, Settlement, Verdict};
+use quorate_node::memory::{Charge, Decoding, Use};
+use quorate_node::types::{ConsumerId, Millis, Settlement, Verdict};
 use quorate_rabbitmq::requeue::Requeue;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::channel::Channel;
@@ -18,6 +20,7 @@ use crate::error::{Code, Fault, Refusal, Result};
 use crate::frame::{self, Frame, Payload};
 use crate::handshake::{Opened, Peer};
 use crate::publish::InFlight;
+use crate::running::Running;
 use crate::wire::Wire;
 
 /// Publishes of one connection that wait for their answer; beyond, the socket is not read.
@@ -27,13 +30,18 @@ const RELEASE_WITHIN: Duration = Duration::from_secs(1);
 
 pub(crate) struct Connection {
     pub(crate) wire: Wire,
-    pub(crate) handle: Handle,
+    pub(crate) handle: Arc<Handle>,
     pub(crate) peer: Peer,
     /// See [`Config`](crate::Config).
     pub(crate) consumer_timeout: Millis,
-    channels: BTreeMap<u16, Channel>,
+    pub(crate) channels: BTreeMap<u16, Channel>,
+    pub(crate) running: Running,
     pub(crate) consumers: BTreeMap<ConsumerId, Consumer>,
+    /// The consumers whose `basic.consume` is not answered yet.
+    pub(crate) starting: Vec<ConsumerId>,
     pub(crate) last_consumer_number: u16,
+    /// Limits the bytes of the messages that running methods have read. The first such method creates it.
+    pub(crate) content_bytes: Option<Arc<Semaphore>>,
     /// Oldest first, which is the order of their answers.
     pub(crate) in_flight: VecDeque<InFlight>,
     /// Those of the frames that were read together go in one command, before any other.
@@ -49,11 +57,14 @@ impl Connection {
         wire.follow(Some(handle.availability()));
         Self {
             wire,
-            handle,
+            handle: Arc::new(handle),
             peer,
             consumer_timeout,
             channels: BTreeMap::new(),
             consumers: BTreeMap::new(),
+            running: Running::default(),
+            starting: Vec::new(),
+            content_bytes: None,
             last_consumer_number: 0,
             in_flight: VecDeque::new(),
             settlements: Vec::new(),
@@ -64,13 +75,13 @@ impl Connection {
 
     pub(crate) async fn run(mut self) {
         let Err(fault) = self.serve().await;
+        self.running.stop().await;
         self.flush_settlements();
         if fault.is_caused_by_client() {
             self.requeue_counted();
         }
-        let Self {
-            mut wire, mut handle, ..
-        } = self;
+        let Self { mut wire, handle, .. } = self;
+        let mut handle = Arc::into_inner(handle).expect("the tasks of the methods have ended");
         match fault {
             // The answer tells the client that its exclusive queues are gone and its messages are back.
             Fault::ClosedByClient => drop(wire.during(handle.close()).await),
@@ -102,28 +113,41 @@ impl Connection {
     }
 
     async fn serve(&mut self) -> Result<std::convert::Infallible> {
+        let mut waiting = self.wire.socket.control().account().charge(Use::Work, 0);
+        let mut has_input_ended = false;
         loop {
+            self.answer_publishes(false).await?;
+            self.finish_methods()?;
             while !self.wire.socket.is_output_full()
-                && let Some(frame) = self.wire.take_frame()?
+                && let Some(frame) = self.next_frame()?
             {
                 let channel = frame.channel;
                 let result = self.on_frame(frame).await;
                 self.close_channel_on_error(channel, result).await?;
+                self.finish_methods()?;
             }
-            self.answer_publishes(false).await?;
             self.deliver()?;
             self.wire.socket.retained = self.retained_bytes();
+            waiting.set(self.running.bytes());
             if self.settle_at.is_none_or(|at| at <= Instant::now()) {
                 self.flush_settlements();
             }
             let settle_at = self.settle_at;
-            let has_in_flight = !self.in_flight.is_empty();
-            let (may_read, can_deliver) = (self.in_flight.len() < IN_FLIGHT_MAX, self.wire.can_deliver());
+            let (has_in_flight, is_idle) = (!self.in_flight.is_empty(), self.running.is_idle());
+            let may_read = self.in_flight.len() < IN_FLIGHT_MAX
+                && self.running.may_read()
+                && (is_idle || !has_input_ended);
+            let can_deliver = self.wire.can_deliver();
             tokio::select! {
                 () = async { self.in_flight[0].wait().await }, if has_in_flight => {}
-                () = self.handle.wait_for_event(can_deliver) => {}
+                () = self.running.wait(), if !is_idle => {}
+                () = self.handle.wait_for_event_before(can_deliver, &self.starting) => {}
                 Some(()) = async { tokio::time::sleep_until(settle_at?).await; Some(()) } => {}
-                stepped = self.wire.step(may_read) => stepped?,
+                stepped = self.wire.step(may_read) => match stepped {
+                    // What the client has sent before is still carried out. The next read then fails again.
+                    Err(Fault::Broken(_)) if may_read && !is_idle => has_input_ended = true,
+                    stepped => stepped?,
+                },
             }
         }
     }
@@ -153,19 +177,14 @@ impl Connection {
     }
 
     async fn on_method(&mut self, id: u16, payload: &Bytes) -> Result<()> {
-        use basic::AMQPMethod::{Ack, Nack, Publish, Reject};
-        let _decoded = self.reserve(frame::method_decoding(payload)).await?;
+        let decoded = self.reserve(frame::method_decoding(payload)).await?;
         let method = frame::method(payload)?;
-        if !matches!(
-            method,
-            AMQPClass::Basic(Publish(_) | Ack(_) | Nack(_) | Reject(_))
-        ) {
-            // A publish that is refused closes its channel, and then this method must not run.
+        let is_nowait = frame::is_nowait(&method);
+        if !frame::is_pipelined(payload) {
             self.flush_settlements();
-            self.answer_publishes(true).await?;
         }
         match method {
-            AMQPClass::Connection(method) if id == 0 => self.on_connection_method(&method),
+            AMQPClass::Connection(method) if id == 0 => self.on_connection_method(&method).await,
             _ if id == 0 => Err(Code::CommandInvalid.because("channel 0 takes connection methods only")),
             AMQPClass::Channel(channel::AMQPMethod::Open(_)) => self.open_channel(id),
             // The answer to a close that crossed the client's own.
@@ -177,23 +196,27 @@ impl Connection {
             _ if self.channel(id)?.incoming.is_some() => {
                 Err(Code::UnexpectedFrame.because("expected the content of basic.publish, got a method"))
             }
-            AMQPClass::Basic(Publish(publish)) => self.on_publish(id, publish).await,
-            // Boxed: their futures are large, and every connection would hold that space.
-            AMQPClass::Basic(method) => Box::pin(self.on_consumer_method(id, method, payload)).await,
-            AMQPClass::Channel(method) => Box::pin(self.on_channel_method(id, &method)).await,
-            AMQPClass::Exchange(method) => Box::pin(self.on_exchange_method(id, method)).await,
-            AMQPClass::Queue(method) => Box::pin(self.on_queue_method(id, method)).await,
-            AMQPClass::Tx(method) => Box::pin(self.on_tx_method(id, &method)).await,
-            AMQPClass::Confirm(confirm::AMQPMethod::Select(select)) => {
-                self.select_confirms(id, select.nowait)
+            AMQPClass::Basic(basic::AMQPMethod::Publish(publish)) => self.on_publish(id, publish).await,
+            AMQPClass::Basic(method) => self.on_consumer_method(id, method, payload),
+            AMQPClass::Channel(method) => self.on_channel_method(id, &method),
+            AMQPClass::Exchange(method) => {
+                self.on_topology_method(id, is_nowait, |scope| scope.on_exchange_method(method))
             }
+            AMQPClass::Queue(method) => {
+                self.on_topology_method(id, is_nowait, |scope| scope.on_queue_method(method))
+            }
+            AMQPClass::Tx(method) => self.on_tx_method(id, &method),
+            AMQPClass::Confirm(confirm::AMQPMethod::Select(_)) => self.select_confirms(id, is_nowait),
             AMQPClass::Access(access::AMQPMethod::Request(_)) => {
                 self.wire
                     .send(id, access::AMQPMethod::RequestOk(access::RequestOk {}));
                 Ok(())
             }
             AMQPClass::Connection(_) | AMQPClass::Confirm(_) | AMQPClass::Access(_) => Err(not_for_servers()),
-        }
+        }?;
+        self.running
+            .describe(id, frame::method_id(payload), is_nowait, decoded);
+        Ok(())
     }
 
     /// Waits for the memory to decode a frame. None if it is small. A channel may be closed meanwhile.
@@ -208,22 +231,31 @@ impl Connection {
                 reserved = account.reserve_decoded(decoding) => return Ok(Some(reserved?)),
                 () = std::future::ready(()) => {}
             }
-            // Publishes that are in flight hold memory until they are answered here, and may wait for these acks.
+            // Publishes and methods hold memory until they are answered here, and may wait for these acks.
             self.flush_settlements();
             self.answer_publishes(true).await?;
+            self.finish_all_methods().await?;
             Ok(Some(self.wire.during(account.reserve_decoded(decoding)).await??))
         })
         .await
     }
 
-    fn on_connection_method(&mut self, method: &connection::AMQPMethod) -> Result<()> {
+    async fn on_connection_method(&mut self, method: &connection::AMQPMethod) -> Result<()> {
         match method {
             connection::AMQPMethod::Close(_) => return Err(Fault::ClosedByClient),
-            // A password does not expire, so there is nothing to renew.
-            connection::AMQPMethod::UpdateSecret(_) => self.wire.send(
-                0,
-                connection::AMQPMethod::UpdateSecretOk(connection::UpdateSecretOk {}),
-            ),
+            connection::AMQPMethod::UpdateSecret(update) => {
+                let renewed = Box::pin(self.handle.renew(update.new_secret.as_bytes()));
+                match self.wire.during(renewed).await? {
+                    Err(BrokerError::LoginRefused(why)) => {
+                        return Err(Code::NotAllowed.because(format_args!("New secret was refused: {why}")));
+                    }
+                    renewed => renewed?,
+                }
+                self.wire.send(
+                    0,
+                    connection::AMQPMethod::UpdateSecretOk(connection::UpdateSecretOk {}),
+                );
+            }
             connection::AMQPMethod::Blocked(_) | connection::AMQPMethod::Unblocked(_) => {}
             _ => return Err(not_for_servers()),
         }
@@ -257,13 +289,10 @@ impl Connection {
         Ok(())
     }
 
-    async fn on_channel_method(&mut self, id: u16, method: &channel::AMQPMethod) -> Result<()> {
+    fn on_channel_method(&mut self, id: u16, method: &channel::AMQPMethod) -> Result<()> {
         match method {
             channel::AMQPMethod::Close(_) => {
-                self.release_channel(id).await?;
-                self.remove_channel(id);
-                self.wire
-                    .send(id, channel::AMQPMethod::CloseOk(channel::CloseOk {}));
+                self.release_channel(id, move |connection| connection.confirm_close(id))?;
             }
             channel::AMQPMethod::Flow(channel::Flow { active: true }) => self
                 .wire
@@ -277,13 +306,15 @@ impl Connection {
     fn on_method_while_closing(&mut self, id: u16, method: &AMQPClass) {
         match method {
             AMQPClass::Channel(channel::AMQPMethod::CloseOk(_)) => self.remove_channel(id),
-            AMQPClass::Channel(channel::AMQPMethod::Close(_)) => {
-                self.remove_channel(id);
-                self.wire
-                    .send(id, channel::AMQPMethod::CloseOk(channel::CloseOk {}));
-            }
+            AMQPClass::Channel(channel::AMQPMethod::Close(_)) => self.confirm_close(id),
             _ => {}
         }
+    }
+
+    fn confirm_close(&mut self, id: u16) {
+        self.remove_channel(id);
+        self.wire
+            .send(id, channel::AMQPMethod::CloseOk(channel::CloseOk {}));
     }
 
     fn remove_channel(&mut self, id: u16) {
@@ -295,63 +326,63 @@ impl Connection {
     async fn close_channel_on_error(&mut self, id: u16, result: Result<()>) -> Result<()> {
         match result {
             Err(Fault::Refused(refusal)) if !refusal.is_fatal => {
-                Box::pin(async {
-                    self.answer_publishes(true).await?;
-                    self.close_channel(id, &refusal).await
-                })
-                .await
+                if self.channel(id)?.unanswered > 0 {
+                    Box::pin(self.answer_publishes(true)).await?;
+                }
+                self.close_channel(id, refusal)
             }
-            result => result,
+            result => result.or_else(|fault| self.running.fail(id, fault)),
         }
     }
 
-    pub(crate) async fn close_channel(&mut self, id: u16, refusal: &Refusal) -> Result<()> {
+    pub(crate) fn close_channel(&mut self, id: u16, refusal: Refusal) -> Result<()> {
         if self.channel(id)?.is_closing {
             return Ok(());
         }
         tracing::debug!(client = %self.wire.address, channel = id, reason = ?refusal.text, "closing an AMQP channel");
-        self.release_channel(id).await?;
-        self.channel(id)?.is_closing = true;
-        self.wire.send(
-            id,
-            channel::AMQPMethod::Close(channel::Close {
-                reply_code: refusal.code as u16,
-                reply_text: refusal.reply_text(),
-                class_id: refusal.method.0,
-                method_id: refusal.method.1,
-            }),
-        );
-        Ok(())
+        let close = channel::AMQPMethod::Close(channel::Close {
+            reply_code: refusal.code as u16,
+            reply_text: refusal.reply_text(),
+            class_id: refusal.method.0,
+            method_id: refusal.method.1,
+        });
+        self.release_channel(id, move |connection| connection.wire.send(id, close))
     }
 
-    /// Cancels the consumers of a channel and requeues what it holds. A channel that holds nothing costs no command.
-    async fn release_channel(&mut self, id: u16) -> Result<()> {
-        let mut channel = std::mem::take(self.channel(id)?);
+    /// Cancels the consumers of a channel, requeues what it holds, and then calls `finish`. A channel that holds nothing costs no command.
+    fn release_channel(&mut self, id: u16, finish: impl FnOnce(&mut Self) + Send + 'static) -> Result<()> {
+        let closing = self.channel(id)?;
+        let mut channel = std::mem::take(closing);
+        (closing.is_closing, closing.unanswered) = (true, channel.unanswered);
         self.buffered_bytes -= channel.buffered_bytes();
         channel.roll_back();
         channel.status.reset();
         self.flush_settlements();
-        let consumers: Vec<ConsumerId> = channel.consumers.into_values().collect();
+        let (consumers, unacked) = (Vec::from_iter(channel.consumers.into_values()), channel.unacked);
         self.consumers.retain(|_, consumer| consumer.channel != id);
-        let unsent = self.wire.during(self.handle.cancel(&consumers)).await??;
-        for token in channel.unacked.into_values() {
-            self.settlements
-                .push(self.settlement(token, Decision::Requeue(Requeue::Close)));
-        }
-        self.settlements
-            .extend(unsent.into_iter().map(|(_, leased)| Settlement {
+        // The channel is gone for its client, so a failure ends the connection.
+        let fatal = |error: BrokerError| Fault::from(error).fatal();
+        let cancel = async move |handle: Arc<Handle>| handle.cancel(&consumers).await.map_err(fatal);
+        self.wait_for(id, cancel, move |connection, unsent| {
+            let requeue = |token| connection.settlement(token, Decision::Requeue(Requeue::Close));
+            let mut released = Vec::from_iter(unacked.into_values().map(requeue));
+            released.extend(unsent?.into_iter().map(|(_, leased)| Settlement {
                 token: leased.token,
                 verdict: Verdict::Release,
             }));
-        let has_released = !self.settlements.is_empty();
-        self.flush_settlements();
-        if channel.has_shared_prefetch {
-            self.wire
-                .during(self.handle.set_shared_credit(id, None))
-                .await??;
-        } else if has_released {
-            self.catch_up().await?;
-        }
+            connection.flush_settlements();
+            connection.handle.settle(&released);
+            let wait =
+                async move |handle: Arc<Handle>| match (channel.has_shared_prefetch, released.is_empty()) {
+                    (true, _) => handle.set_shared_credit(id, None).await,
+                    (false, false) => handle.catch_up().await,
+                    (false, true) => Ok(()),
+                };
+            connection.wait_for(id, wait, move |connection, applied| {
+                applied.map(|()| finish(connection)).map_err(fatal)
+            });
+            Ok(())
+        });
         Ok(())
     }
 
@@ -364,24 +395,15 @@ impl Connection {
         self.settle_at = None;
         self.handle.settle(&std::mem::take(&mut self.settlements));
     }
+}
 
-    /// The outer error ends the connection; the inner one is the command's.
-    pub(crate) async fn execute(&mut self, command: Command) -> Result<Result<Reply, BrokerError>> {
-        self.wire.during(self.handle.execute(command)).await
+/// Asks this node's state. It may lag, so a refusal counts only if it stands after catching up.
+pub(crate) async fn check<T>(handle: &Handle, check: impl Fn(&Handle) -> Result<T>) -> Result<T> {
+    if let Ok(passed) = check(handle) {
+        return Ok(passed);
     }
-
-    pub(crate) async fn catch_up(&mut self) -> Result<()> {
-        Ok(self.wire.during(self.handle.catch_up()).await??)
-    }
-
-    /// Asks this node's state. It may lag, so a refusal counts only if it stands after catching up.
-    pub(crate) async fn check<T>(&mut self, check: impl Fn(&Handle) -> Result<T>) -> Result<T> {
-        if let Ok(passed) = check(&self.handle) {
-            return Ok(passed);
-        }
-        self.catch_up().await?;
-        check(&self.handle)
-    }
+    Box::pin(handle.catch_up()).await?;
+    check(handle)
 }
 
 pub(crate) fn not_for_servers() -> Fault {

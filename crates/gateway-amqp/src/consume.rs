@@ -1,26 +1,29 @@
 //! Consumers and their deliveries, `basic.get`, acks, nacks and rejects.
 
+use std::sync::Arc;
 use std::time::Duration;
+use std::vec;
 
 use amq_protocol::protocol::basic::{self, AMQPMethod as Basic};
 use amq_protocol::protocol::queue;
 use amq_protocol::types::{FieldTable, ShortString};
 use quorate_node::activity::Count;
-use quorate_node::connection::ChannelConsumer;
+use quorate_node::connection::{ChannelConsumer, Connection as Handle};
 use quorate_node::content::Content;
 use quorate_node::session::{Event, Leases, Subscription};
 use quorate_node::types::{CREDIT_MAX, ConsumerId, Leased, Millis, QueueName, Settlement, Token, Verdict};
 use quorate_rabbitmq::arguments::{self, CONSUMER_TIMEOUT};
 use quorate_rabbitmq::requeue::Requeue;
 use quorate_rabbitmq::table::json_object;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use crate::channel::Mode;
 use crate::connection::{Connection, not_for_servers};
-use crate::error::{Code, Result};
+use crate::error::{Code, Fault, Result};
 use crate::properties::{self, Outbound};
 use crate::timeout::Timeout;
-use crate::topology::{REPLY_TO, count, random_name};
+use crate::topology::{REPLY_TO, Scope, count, random_name};
 
 /// A consumer without acks is acked for as its deliveries are written. This many may be on their way to the socket.
 const NO_ACK_CREDIT: u32 = 1_000;
@@ -37,6 +40,8 @@ const AUTO_ACKS_MAX: usize = 64;
 const UNLIMITED_GROUP: u16 = 0;
 /// Most unacked deliveries of one channel. A tag stays until it is acked, also after its consumer timed out.
 const UNACKED_MAX: usize = 1 << 20;
+/// The bytes of messages that the gets and cancels of a connection have read and not sent. A larger message is read alone.
+const READ_BYTES_MAX: u32 = 1 << 20;
 /// Listings show a consumer's arguments up to this size as JSON. Those that have an effect are much smaller.
 const LISTED_ARGUMENTS_BYTES_MAX: usize = 256;
 
@@ -69,7 +74,7 @@ pub(crate) enum Decision {
 
 impl Connection {
     /// `payload` is the method as it was on the wire.
-    pub(crate) async fn on_consumer_method(&mut self, id: u16, method: Basic, payload: &[u8]) -> Result<()> {
+    pub(crate) fn on_consumer_method(&mut self, id: u16, method: Basic, payload: &[u8]) -> Result<()> {
         match method {
             Basic::Ack(ack) => self.settle(id, ack.delivery_tag, ack.multiple, Decision::Ack),
             Basic::Nack(nack) => self.settle(
@@ -88,10 +93,10 @@ impl Connection {
             Basic::Qos(_) if payload.get(4..8) != Some(&[0; 4]) => {
                 Err(Code::NotImplemented.because("prefetch_size!=0"))
             }
-            Basic::Qos(qos) => Box::pin(self.set_prefetch(id, &qos)).await,
-            Basic::Consume(consume) => Box::pin(self.consume(id, consume)).await,
-            Basic::Cancel(cancel) => Box::pin(self.cancel(id, cancel)).await,
-            Basic::Get(get) => Box::pin(self.get(id, &get)).await,
+            Basic::Qos(qos) => self.set_prefetch(id, qos),
+            Basic::Consume(consume) => self.consume(id, consume),
+            Basic::Cancel(cancel) => self.cancel(id, cancel),
+            Basic::Get(get) => self.get(id, &get),
             Basic::Recover(recover) => self.recover(id, recover.requeue, false),
             Basic::RecoverAsync(recover) => self.recover(id, recover.requeue, true),
             // Some clients answer the broker's cancel.
@@ -145,31 +150,44 @@ impl Connection {
         Ok(())
     }
 
-    async fn set_prefetch(&mut self, id: u16, qos: &basic::Qos) -> Result<()> {
-        self.list_prefetch(id, qos)?;
-        let channel = self.channel(id)?;
+    fn set_prefetch(&mut self, id: u16, qos: basic::Qos) -> Result<()> {
+        self.list_prefetch(id, &qos)?;
         // As in RabbitMQ, a prefetch per consumer lifts that of the channel.
         let limit = Some(qos.prefetch_count.into()).filter(|count| qos.global && *count > 0);
-        if std::mem::replace(&mut channel.has_shared_prefetch, limit.is_some()) || limit.is_some() {
-            self.wire
-                .during(self.handle.set_shared_credit(id, limit))
-                .await??;
-        }
-        if !qos.global {
-            self.channel(id)?.prefetch = qos.prefetch_count;
-            if self.peer.qos_changes_consumers {
-                self.wire.during(self.handle.wait_for_answers()).await?;
-                let unlimited = self.credit_beyond_held(id)?;
-                for (consumer_id, consumer) in &mut self.consumers {
-                    if consumer.channel == id && !consumer.no_ack {
-                        consumer.sliding_credit = (qos.prefetch_count == 0).then_some(unlimited);
-                        consumer.prefetch = qos.prefetch_count;
-                        self.handle.set_credit(*consumer_id, consumer.credit());
-                    }
-                }
+        let had_limit = std::mem::replace(&mut self.channel(id)?.has_shared_prefetch, limit.is_some());
+        let changes_consumers = !qos.global && self.peer.qos_changes_consumers;
+        let work = async move |handle: Arc<Handle>| {
+            if had_limit || limit.is_some() {
+                handle.set_shared_credit(id, limit).await?;
+            }
+            if changes_consumers {
+                handle.wait_for_answers().await;
+            }
+            Ok::<_, Fault>(())
+        };
+        self.wait_for(id, work, move |connection, shared| {
+            shared?;
+            if !qos.global {
+                connection.channel(id)?.prefetch = qos.prefetch_count;
+            }
+            if changes_consumers {
+                connection.set_prefetch_of_consumers(id, qos.prefetch_count)?;
+            }
+            connection.wire.send(id, Basic::QosOk(basic::QosOk {}));
+            Ok(())
+        });
+        Ok(())
+    }
+
+    fn set_prefetch_of_consumers(&mut self, id: u16, prefetch: u16) -> Result<()> {
+        let unlimited = self.credit_beyond_held(id)?;
+        for (consumer_id, consumer) in &mut self.consumers {
+            if consumer.channel == id && !consumer.no_ack {
+                consumer.sliding_credit = (prefetch == 0).then_some(unlimited);
+                consumer.prefetch = prefetch;
+                self.handle.set_credit(*consumer_id, consumer.credit());
             }
         }
-        self.wire.send(id, Basic::QosOk(basic::QosOk {}));
         Ok(())
     }
 
@@ -191,7 +209,7 @@ impl Connection {
         Ok(())
     }
 
-    async fn consume(&mut self, id: u16, consume: basic::Consume) -> Result<()> {
+    fn consume(&mut self, id: u16, consume: basic::Consume) -> Result<()> {
         let basic::Consume {
             no_ack, exclusive, ..
         } = consume;
@@ -209,10 +227,12 @@ impl Connection {
         } else {
             id
         });
-        let queue = match consume.queue.as_str() {
-            REPLY_TO => self.declare_reply_queue(id, consumer, no_ack).await?,
-            _ => self.named_queue(id, &consume.queue)?,
-        };
+        let is_for_replies = consume.queue.as_str() == REPLY_TO;
+        let reply_queue = is_for_replies
+            .then(|| self.name_reply_queue(id, no_ack))
+            .transpose()?;
+        let scope = self.scope(id)?;
+        let queue = scope.named_queue(reply_queue.as_ref().unwrap_or(&consume.queue))?;
         let timeout_of_queue = || {
             self.handle.queue_settings(&queue, |settings| {
                 let argument = settings.arguments.get(CONSUMER_TIMEOUT);
@@ -256,18 +276,33 @@ impl Connection {
             name: tag.to_string(),
             priority,
         };
-        self.wire.during(self.handle.subscribe(subscription)).await??;
-        let channel = self.channel(id)?;
-        channel.consumers.insert(tag.clone(), consumer);
-        channel
-            .status
-            .update(|setup| setup.consumers.insert(consumer, listed));
-        self.consumers.insert(consumer, state);
-        self.reply(
-            id,
-            consume.nowait,
-            Basic::ConsumeOk(basic::ConsumeOk { consumer_tag: tag }),
-        );
+        self.starting.push(consumer);
+        let declares_queue = reply_queue.is_some();
+        let subscribe = async move |_| {
+            if declares_queue {
+                declare_reply_queue(&scope, &subscription.queue).await?;
+            }
+            Ok::<_, Fault>(scope.handle.subscribe(subscription).await?)
+        };
+        self.wait_for(id, subscribe, move |connection, subscribed| {
+            connection.starting.retain(|other| *other != consumer);
+            subscribed?;
+            let channel = connection.channel(id)?;
+            if let Some(queue) = reply_queue {
+                channel.reply_to = Some((consumer, queue));
+            }
+            channel.consumers.insert(tag.clone(), consumer);
+            channel
+                .status
+                .update(|setup| setup.consumers.insert(consumer, listed));
+            connection.consumers.insert(consumer, state);
+            connection.reply(
+                id,
+                consume.nowait,
+                Basic::ConsumeOk(basic::ConsumeOk { consumer_tag: tag }),
+            );
+            Ok(())
+        });
         Ok(())
     }
 
@@ -276,62 +311,79 @@ impl Connection {
         loop {
             self.last_consumer_number = self.last_consumer_number.checked_add(1).unwrap_or(1);
             let id = ConsumerId::in_group(group, self.last_consumer_number);
-            if !self.consumers.contains_key(&id) {
+            if !self.consumers.contains_key(&id) && !self.starting.contains(&id) {
                 return id;
             }
         }
     }
 
     /// Direct replies go through an exclusive queue that ends with its consumer.
-    async fn declare_reply_queue(
-        &mut self,
-        id: u16,
-        consumer: ConsumerId,
-        no_ack: bool,
-    ) -> Result<QueueName> {
+    fn name_reply_queue(&mut self, id: u16, no_ack: bool) -> Result<ShortString> {
         if !no_ack {
             return Err(Code::PreconditionFailed.because("reply consumer cannot acknowledge"));
         }
         if self.channel(id)?.reply_to.is_some() {
             return Err(Code::PreconditionFailed.because("reply consumer already set"));
         }
-        let queue = random_name(&format!("{REPLY_TO}."));
-        let name = self.handle.queue_name(queue.as_str())?;
-        let flags = queue::Declare {
-            exclusive: true,
-            auto_delete: true,
-            ..queue::Declare::default()
-        };
-        self.ensure_queue(
-            &name,
-            &flags,
-            arguments::queue_settings(&self.handle.client().vhost, &FieldTable::default())?,
-        )
-        .await?;
-        self.channel(id)?.reply_to = Some((consumer, queue));
-        Ok(name)
+        Ok(random_name(&format!("{REPLY_TO}.")))
     }
 
-    async fn cancel(&mut self, id: u16, basic::Cancel { consumer_tag, nowait }: basic::Cancel) -> Result<()> {
-        if let Some(consumer) = self.channel(id)?.consumers.get(&consumer_tag).copied() {
-            // Its remaining leases are delivered before `cancel-ok` while the output buffer has space, and released otherwise.
-            for (_, leased) in self.wire.during(self.handle.cancel(&[consumer])).await?? {
-                if self.wire.can_deliver()
-                    && let Some(content) = self.wire.during(self.handle.content(&leased)).await?
-                {
-                    self.deliver_to(consumer, &leased, content)?;
-                } else {
-                    self.settlements.push(Settlement {
-                        token: leased.token,
-                        verdict: Verdict::Release,
-                    });
-                }
-            }
-            self.flush_settlements();
-            self.forget_consumer(consumer)?;
+    fn cancel(&mut self, id: u16, cancel: basic::Cancel) -> Result<()> {
+        match self.channel(id)?.consumers.get(&cancel.consumer_tag).copied() {
+            Some(consumer) => self.wait_for(
+                id,
+                async move |handle: Arc<Handle>| handle.cancel(&[consumer]).await,
+                move |connection, unsent| connection.finish_cancel(id, consumer, unsent?.into_iter(), cancel),
+            ),
+            None => self.confirm_cancel(id, cancel),
         }
-        self.reply(id, nowait, Basic::CancelOk(basic::CancelOk { consumer_tag }));
         Ok(())
+    }
+
+    /// The consumer's remaining leases are delivered before `cancel-ok` while the output buffer has space, and released otherwise.
+    fn finish_cancel(
+        &mut self,
+        id: u16,
+        consumer: ConsumerId,
+        mut unsent: vec::IntoIter<(ConsumerId, Leased)>,
+        cancel: basic::Cancel,
+    ) -> Result<()> {
+        let release = |leased: Leased| Settlement {
+            token: leased.token,
+            verdict: Verdict::Release,
+        };
+        if self.wire.can_deliver()
+            && let Some((_, leased)) = unsent.next()
+        {
+            let reader = self.content_reader();
+            let read = async move |_| (reader.read(&leased).await, leased);
+            self.wait_for(id, read, move |connection, (read, leased)| {
+                match read {
+                    Some((content, _counted)) => connection.deliver_to(consumer, &leased, content)?,
+                    None => connection.settlements.push(release(leased)),
+                }
+                connection.finish_cancel(id, consumer, unsent, cancel)
+            });
+            return Ok(());
+        }
+        self.settlements.extend(unsent.map(|(_, leased)| release(leased)));
+        self.flush_settlements();
+        self.forget_consumer(consumer)?;
+        self.confirm_cancel(id, cancel);
+        Ok(())
+    }
+
+    fn confirm_cancel(&mut self, id: u16, basic::Cancel { consumer_tag, nowait }: basic::Cancel) {
+        self.reply(id, nowait, Basic::CancelOk(basic::CancelOk { consumer_tag }));
+    }
+
+    fn content_reader(&mut self) -> ContentReader {
+        let bytes =
+            (self.content_bytes).get_or_insert_with(|| Arc::new(Semaphore::new(READ_BYTES_MAX as usize)));
+        ContentReader {
+            bytes: Arc::clone(bytes),
+            handle: Arc::clone(&self.handle),
+        }
     }
 
     fn forget_consumer(&mut self, id: ConsumerId) -> Result<Option<Consumer>> {
@@ -345,35 +397,50 @@ impl Connection {
         Ok(Some(consumer))
     }
 
-    async fn get(&mut self, id: u16, get: &basic::Get) -> Result<()> {
-        let queue = self.named_queue(id, &get.queue)?;
-        if let Some(leased) = self.wire.during(self.handle.get(queue)).await??
-            && let Some(content) = self.wire.during(self.handle.content(&leased)).await?
-        {
-            let counts = self.wire.during(self.handle.queue_counts(&leased.queue)).await?;
-            let (delivery_tag, message) = self.hand_out(id, &leased, content, get.no_ack)?;
-            let how = if get.no_ack { Count::GotNoAck } else { Count::Got };
-            self.handle.counter().delivery(&leased, how);
-            let method = basic::GetOk {
+    fn get(&mut self, id: u16, basic::Get { queue, no_ack }: &basic::Get) -> Result<()> {
+        let (queue, no_ack, reader) = (
+            self.scope(id)?.named_queue(queue)?,
+            *no_ack,
+            self.content_reader(),
+        );
+        let get = async move |handle: Arc<Handle>| {
+            let Some(leased) = handle.get(queue).await? else {
+                return Ok::<_, Fault>(None);
+            };
+            let ready = handle
+                .queue_counts(&leased.queue)
+                .await
+                .map_or(0, |counts| counts.ready);
+            Ok(reader.read(&leased).await.map(|read| (leased, read, ready)))
+        };
+        self.wait_for(id, get, move |connection, got| {
+            let Some((leased, (content, _counted), ready)) = got? else {
+                connection.wire.send(id, Basic::GetEmpty(basic::GetEmpty {}));
+                return Ok(());
+            };
+            let (delivery_tag, message) = connection.hand_out(id, &leased, content, no_ack)?;
+            let how = if no_ack { Count::GotNoAck } else { Count::Got };
+            connection.handle.counter().delivery(&leased, how);
+            let method = Basic::GetOk(basic::GetOk {
                 delivery_tag,
                 redelivered: leased.redelivered,
                 exchange: message.exchange,
                 routing_key: message.routing_key,
-                message_count: count(counts.map_or(0, |counts| counts.ready)),
-            };
-            self.wire
-                .send_content(id, Basic::GetOk(method), &message.properties, &message.body);
-            self.settle_at = get.no_ack.then(|| Instant::now() + NEXT_GET_WITHIN);
-        } else {
-            self.wire.send(id, Basic::GetEmpty(basic::GetEmpty {}));
-        }
+                message_count: count(ready),
+            });
+            connection
+                .wire
+                .send_content(id, method, &message.properties, &message.body);
+            connection.settle_at = no_ack.then(|| Instant::now() + NEXT_GET_WITHIN);
+            Ok(())
+        });
         Ok(())
     }
 
     /// Passes on what the broker has for this connection's consumers, while the output buffer has space.
     pub(crate) fn deliver(&mut self) -> Result<()> {
         while self.wire.can_deliver()
-            && let Some(event) = self.handle.next_event()
+            && let Some(event) = self.handle.next_event_before(&self.starting)
         {
             match event {
                 Event::Deliver {
@@ -392,13 +459,7 @@ impl Connection {
                         .forget_consumer(consumer)?
                         .filter(|_| self.peer.understands_cancel)
                     {
-                        self.wire.send(
-                            channel,
-                            Basic::Cancel(basic::Cancel {
-                                consumer_tag: tag,
-                                nowait: true,
-                            }),
-                        );
+                        self.announce_cancel(channel, tag);
                     }
                 }
             }
@@ -508,6 +569,33 @@ impl Connection {
         }
         Ok((tag, message))
     }
+}
+
+/// Reads messages for the running methods of a connection.
+struct ContentReader {
+    handle: Arc<Handle>,
+    bytes: Arc<Semaphore>,
+}
+
+impl ContentReader {
+    /// None if the message is gone. It counts against [`READ_BYTES_MAX`] until the permit is dropped.
+    async fn read(self, leased: &Leased) -> Option<(Content, OwnedSemaphorePermit)> {
+        let counted = self
+            .bytes
+            .acquire_many_owned(leased.content_bytes.min(READ_BYTES_MAX));
+        let counted = counted.await.expect("it is never closed");
+        Some((self.handle.content(leased).await?, counted))
+    }
+}
+
+async fn declare_reply_queue(scope: &Scope, name: &QueueName) -> Result<()> {
+    let flags = queue::Declare {
+        exclusive: true,
+        auto_delete: true,
+        ..queue::Declare::default()
+    };
+    let settings = arguments::queue_settings(&scope.handle.client().vhost, &FieldTable::default())?;
+    scope.ensure_queue(name, &flags, settings).await
 }
 
 fn listed_arguments(arguments: &FieldTable) -> String {

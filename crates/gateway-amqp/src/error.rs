@@ -107,6 +107,15 @@ impl Fault {
             Self::Broken(_) => false,
         }
     }
+
+    /// The same, but it ends the connection.
+    pub(crate) fn fatal(mut self) -> Self {
+        if let Self::Refused(refusal) = &mut self {
+            refusal.is_fatal = true;
+        }
+        self
+    }
+
     /// Names the method that caused it, unless one is named.
     pub(crate) fn at(mut self, method: MethodId) -> Self {
         if let Self::Refused(refusal) = &mut self

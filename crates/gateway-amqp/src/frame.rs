@@ -4,7 +4,7 @@
 
 use amq_protocol::frame::{SerializeFn, WriteContext};
 use amq_protocol::protocol::constants::{FRAME_BODY, FRAME_END, FRAME_HEADER, FRAME_HEARTBEAT, FRAME_METHOD};
-use amq_protocol::protocol::{AMQPClass, gen_class, parse_class};
+use amq_protocol::protocol::{AMQPClass, basic, confirm, exchange, gen_class, parse_class, queue};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use quorate_node::memory::Decoding;
 use quorate_rabbitmq::message::NESTING_MAX;
@@ -32,6 +32,24 @@ pub(crate) enum Payload {
     Header(Bytes),
     Body(Bytes),
     Heartbeat,
+}
+
+impl Payload {
+    pub(crate) fn len(&self) -> usize {
+        match self {
+            Self::Method(bytes) | Self::Header(bytes) | Self::Body(bytes) => bytes.len(),
+            Self::Heartbeat => 0,
+        }
+    }
+
+    pub(crate) fn map(self, change: impl FnOnce(Bytes) -> Bytes) -> Self {
+        match self {
+            Self::Method(bytes) => Self::Method(change(bytes)),
+            Self::Header(bytes) => Self::Header(change(bytes)),
+            Self::Body(bytes) => Self::Body(change(bytes)),
+            Self::Heartbeat => self,
+        }
+    }
 }
 
 /// Takes the first frame, if all of it is there.
@@ -71,6 +89,43 @@ pub(crate) fn method_id(mut payload: &[u8]) -> MethodId {
         payload.try_get_u16().unwrap_or(0),
         payload.try_get_u16().unwrap_or(0),
     )
+}
+
+/// Whether a method is `basic.publish`, `ack`, `reject` or `nack`, which wait for no answer.
+pub(crate) fn is_pipelined(payload: &[u8]) -> bool {
+    matches!(method_id(payload), (BASIC_CLASS, 40 | 80 | 90 | 120))
+}
+
+/// Whether a method has `nowait`. One that is too long to decode without a reservation counts as if it had.
+pub(crate) fn may_be_nowait(payload: &[u8]) -> bool {
+    const DECODED_BYTES_MAX: usize = 1024;
+    !is_pipelined(payload)
+        && (payload.len() > DECODED_BYTES_MAX || method(payload).is_ok_and(|it| is_nowait(&it)))
+}
+
+pub(crate) fn is_nowait(method: &AMQPClass) -> bool {
+    use basic::AMQPMethod as Basic;
+    use exchange::AMQPMethod as Exchange;
+    use queue::AMQPMethod as Queue;
+    match method {
+        AMQPClass::Basic(
+            Basic::Consume(basic::Consume { nowait, .. }) | Basic::Cancel(basic::Cancel { nowait, .. }),
+        )
+        | AMQPClass::Exchange(
+            Exchange::Declare(exchange::Declare { nowait, .. })
+            | Exchange::Delete(exchange::Delete { nowait, .. })
+            | Exchange::Bind(exchange::Bind { nowait, .. })
+            | Exchange::Unbind(exchange::Unbind { nowait, .. }),
+        )
+        | AMQPClass::Queue(
+            Queue::Declare(queue::Declare { nowait, .. })
+            | Queue::Bind(queue::Bind { nowait, .. })
+            | Queue::Purge(queue::Purge { nowait, .. })
+            | Queue::Delete(queue::Delete { nowait, .. }),
+        )
+        | AMQPClass::Confirm(confirm::AMQPMethod::Select(confirm::Select { nowait })) => *nowait,
+        _ => false,
+    }
 }
 
 /// The upper bound of decoded properties.

@@ -6,7 +6,7 @@ use amq_protocol::protocol::AMQPClass;
 use amq_protocol::protocol::connection::{AMQPMethod, OpenOk, Start, StartOk, Tune, TuneOk};
 use amq_protocol::types::{AMQPValue, FieldTable};
 use bytes::Buf as _;
-use quorate_node::access::Credentials;
+use quorate_node::access::{Credentials, LOGIN_BYTES_MAX, audit_oversized_login};
 use quorate_node::activity::Count;
 use quorate_node::connection::{Connection as Handle, Handshake};
 use quorate_node::types::{Rejection, Secret, VhostName};
@@ -70,7 +70,10 @@ pub(crate) async fn run(wire: &mut Wire, broker: &Broker, heartbeat_seconds: u16
 async fn open(wire: &mut Wire, broker: &Broker, heartbeat_seconds: u16) -> Result<Opened> {
     read_protocol_header(wire).await?;
     wire.send(0, AMQPMethod::Start(start(broker.certificate_name().is_some())));
-    let AMQPMethod::StartOk(mut start_ok) = next_method(wire).await? else {
+    let AMQPMethod::StartOk(mut start_ok) = next_method(wire)
+        .await
+        .inspect_err(|_| audit_if_oversized(wire))?
+    else {
         return Err(unexpected("start-ok"));
     };
     let client = ClientProperties::of(&std::mem::take(&mut start_ok.client_properties));
@@ -101,7 +104,7 @@ async fn open(wire: &mut Wire, broker: &Broker, heartbeat_seconds: u16) -> Resul
         };
         let name = client.name.as_deref().or(client.product.as_deref());
         let name = short(name.unwrap_or_default()).into();
-        let handle = match wire.during(broker.connect(vhost, name)).await? {
+        let handle = match wire.during(Handle::open(&broker, vhost, name)).await? {
             Err(
                 error @ (BrokerError::AccessRefused(_) | BrokerError::Rejected(Rejection::LimitExceeded(_))),
             ) => return Err(Code::NotAllowed.because(error)),
@@ -285,15 +288,30 @@ fn has_capability(properties: &FieldTable, name: &str) -> bool {
     capabilities.and_then(|all| field(all, name)) == Some(&AMQPValue::Boolean(true))
 }
 
+/// No method of the handshake exceeds the smallest frame, whatever was negotiated, except for the token in `start-ok`.
+fn is_short(method: &[u8]) -> bool {
+    let tables_bytes = match *method {
+        [0, 10, 0, 11, a, b, c, d, ..] => u32::from_be_bytes([a, b, c, d]) as usize,
+        _ => method.len(),
+    };
+    tables_bytes <= FRAME_MIN as usize && method.len() <= LOGIN_BYTES_MAX
+}
+
+/// A refused frame stays in the input.
+fn audit_if_oversized(wire: &Wire) {
+    if let [1, 0, 0, a, b, c, d, ..] = wire.socket.input[..]
+        && u32::from_be_bytes([a, b, c, d]) as usize > LOGIN_BYTES_MAX
+    {
+        audit_oversized_login(wire.socket.control().origin());
+    }
+}
+
 async fn next_method(wire: &mut Wire) -> Result<AMQPMethod> {
     loop {
         let frame = wire.next_frame().await?;
         let method = match (frame.channel, frame.payload) {
             (0, Payload::Heartbeat) => continue,
-            // No method of the handshake is longer, whatever was negotiated.
-            (0, Payload::Method(method)) if method.len() <= FRAME_MIN as usize => {
-                Some(frame::method(&method)?)
-            }
+            (0, Payload::Method(method)) if is_short(&method) => Some(frame::method(&method)?),
             _ => None,
         };
         return match method {

@@ -1,8 +1,8 @@
 //! AMQP 0-9-1, as RabbitMQ speaks it.
 //!
 //! Each connection is one task over a [`quorate_node::connection::Connection`], which takes its commands to the leader
-//! in order and across leader changes. Publishes and acks are pipelined. Any other method waits for the publishes before
-//! it and is answered before the next frame is looked at. `docs/amqp.md` lists the differences from RabbitMQ.
+//! in order and across leader changes. Publishes and acks are pipelined. Any other method waits for the publishes of
+//! its channel, and is answered before that channel's next frame is handled. `docs/amqp.md` lists the differences from RabbitMQ.
 //!
 //! | file | what it is |
 //! | --- | --- |
@@ -10,6 +10,7 @@
 //! | `wire` | the socket: buffers, heartbeats, `connection.blocked` |
 //! | `handshake` | from the protocol header to `connection.open-ok` |
 //! | `connection` | the loop, and the opening and closing of channels |
+//! | `running` | methods that wait for the cluster, and the frames that wait for them |
 //! | `channel` | the state of one channel |
 //! | `topology` | exchanges, queues and bindings |
 //! | `publish` | publishes, confirms, returns |
@@ -30,6 +31,7 @@ mod frame;
 mod handshake;
 mod properties;
 mod publish;
+mod running;
 mod timeout;
 mod topology;
 mod transaction;

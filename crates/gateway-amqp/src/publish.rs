@@ -14,7 +14,7 @@ use quorate_rabbitmq::arguments::PROPERTY_PREFIX;
 use quorate_rabbitmq::exchanges;
 
 use crate::channel::{Header, Incoming, Mode};
-use crate::connection::Connection;
+use crate::connection::{Connection, check};
 use crate::error::{Code, Fault, MethodId, Result};
 use crate::frame;
 use crate::properties::{self, Inbound, PropertyList};
@@ -75,7 +75,10 @@ impl Connection {
         }
         // Acks free the room that a blocked publish waits for.
         self.flush_settlements();
-        self.wire.wait_until_open(self.peer.understands_blocked).await?;
+        if self.wire.is_blocked(self.peer.understands_blocked)? {
+            Box::pin(self.finish_all_methods()).await?;
+            self.wire.wait_until_open().await?;
+        }
         self.channel(id)?.incoming = Some(Box::new(Incoming {
             method,
             header: None,
@@ -85,15 +88,15 @@ impl Connection {
     }
 
     pub(crate) async fn on_header(&mut self, id: u16, payload: Bytes) -> Result<()> {
-        let (buffered_bytes, budget) = (self.buffered_bytes, self.handle.limits().connection_bytes);
-        let Some(incoming) = self
+        let budget = self.handle.limits().connection_bytes;
+        if self
             .channel(id)?
             .incoming
-            .as_mut()
-            .filter(|incoming| incoming.header.is_none())
-        else {
+            .as_ref()
+            .is_none_or(|it| it.header.is_some())
+        {
             return Err(Code::UnexpectedFrame.because("a content header without basic.publish"));
-        };
+        }
         let (body_bytes, encoded) = frame::content_header(payload)?;
         let body_bytes = usize::try_from(body_bytes).unwrap_or(usize::MAX);
         if body_bytes > BODY_BYTES_MAX {
@@ -111,13 +114,18 @@ impl Connection {
             header.bytes(),
             budget.clamp(BUFFERED_BYTES_MIN, BUFFERED_BYTES_MAX),
         );
-        if buffered_bytes + bytes > limit {
+        if self.buffered_bytes + self.running.bytes() + bytes > limit {
+            Box::pin(self.finish_all_methods()).await?;
+        }
+        if self.buffered_bytes + bytes > limit {
             let problem = format!(
                 "the unfinished messages and transactions of a connection have at most {limit} bytes"
             );
             return Err(Code::PreconditionFailed.because(problem).at(BASIC_PUBLISH));
         }
-        incoming.header = Some(header);
+        if let Some(incoming) = &mut self.channel(id)?.incoming {
+            incoming.header = Some(header);
+        }
         self.buffered_bytes += bytes;
         if body_bytes == 0 {
             self.on_body(id, Bytes::new()).await
@@ -188,7 +196,7 @@ impl Connection {
             body,
             method.routing_key.to_string(),
             &user,
-            || self.handle.own_user(),
+            || self.handle.identity(),
             reply_queue,
             || self.handle.routes_by_header(PROPERTY_PREFIX),
         )?;
@@ -234,6 +242,7 @@ impl Connection {
         if let Some(decoded) = &mut decoded {
             decoded.shrink_to(headers_bytes);
         }
+        self.channel(id)?.unanswered += 1;
         self.in_flight.push_back(InFlight {
             _headers: decoded,
             channel: id,
@@ -261,11 +270,11 @@ impl Connection {
             return Ok(Target::Queue(queue));
         }
         let name = exchanges::name(&self.handle.client().vhost, method.exchange.as_str())?;
-        self.check(|handle| match handle.exchange(&name) {
+        let exists = check(&self.handle, |handle| match handle.exchange(&name) {
             None => Err(BrokerError::from(Rejection::ExchangeNotFound(name.clone())).into()),
             Some(_) => Ok(()),
-        })
-        .await?;
+        });
+        self.wire.during(exists).await??;
         Ok(if extra_keys.is_empty() {
             Target::Exchange {
                 name,
@@ -291,7 +300,9 @@ impl Connection {
                 returnable,
                 ..
             } = self.in_flight.pop_front().expect("it has an answer");
+            self.running.may_resume = true;
             let state = self.channel(channel)?;
+            state.unanswered -= 1;
             state.status.set_confirmed(number.unwrap_or(0));
             if state.is_closing {
                 continue;
@@ -307,7 +318,7 @@ impl Connection {
                 Err(BrokerError::Rejected(Rejection::QueueNotFound(_))) => false,
                 Err(error) => {
                     self.send_confirms(confirms.take());
-                    self.refuse_publish(channel, error).await?;
+                    self.refuse_publish(channel, error)?;
                     continue;
                 }
             };
@@ -349,11 +360,9 @@ impl Connection {
     }
 
     /// Closes the channel or the connection.
-    async fn refuse_publish(&mut self, channel: u16, error: BrokerError) -> Result<()> {
+    fn refuse_publish(&mut self, channel: u16, error: BrokerError) -> Result<()> {
         match Fault::from(error).at(BASIC_PUBLISH) {
-            Fault::Refused(refusal) if !refusal.is_fatal => {
-                Box::pin(self.close_channel(channel, &refusal)).await
-            }
+            Fault::Refused(refusal) if !refusal.is_fatal => self.close_channel(channel, refusal),
             fault => Err(fault),
         }
     }

@@ -1,9 +1,12 @@
 //! Exchanges, queues and bindings.
 
-use amq_protocol::protocol::{exchange, queue};
+use std::sync::Arc;
+
+use amq_protocol::protocol::{AMQPClass, exchange, queue};
 use amq_protocol::types::{FieldTable, ShortString};
 use quorate_node::BrokerError;
 pub(crate) use quorate_node::access::{DEFAULT_EXCHANGE, REPLY_TO};
+use quorate_node::connection::Connection as Handle;
 use quorate_node::types::{
     Binding, Command, Destination, ExchangeKind, ExchangeName, Millis, PurgeStates, QueueName, Rejection,
     Reply, SettingsPatch,
@@ -13,7 +16,7 @@ use quorate_rabbitmq::declared;
 use quorate_rabbitmq::exchanges::{self, RESERVED_PREFIX};
 use quorate_rabbitmq::table::short;
 
-use crate::connection::{Connection, not_for_servers};
+use crate::connection::{Connection, check, not_for_servers};
 use crate::error::{Code, Fault, Result};
 use crate::wire::Method;
 
@@ -37,13 +40,60 @@ fn reserved(what: &str, name: &dyn std::fmt::Display) -> Fault {
     ))
 }
 
+/// What a method of these classes needs of its connection and its channel.
+pub(crate) struct Scope {
+    pub(crate) handle: Arc<Handle>,
+    last_queue: Option<ShortString>,
+}
+
 impl Connection {
-    pub(crate) async fn on_exchange_method(&mut self, id: u16, method: exchange::AMQPMethod) -> Result<()> {
+    /// Runs a method of the class `exchange` or `queue`.
+    pub(crate) fn on_topology_method<F>(
+        &mut self,
+        id: u16,
+        nowait: bool,
+        method: impl FnOnce(Scope) -> F,
+    ) -> Result<()>
+    where
+        F: Future<Output = Result<AMQPClass>> + Send + 'static,
+    {
+        let scope = self.scope(id)?;
+        self.wait_for(
+            id,
+            |_| method(scope),
+            move |connection, answer| {
+                let answer = answer?;
+                if let AMQPClass::Queue(queue::AMQPMethod::DeclareOk(declared)) = &answer {
+                    connection.channel(id)?.last_queue = Some(declared.queue.clone());
+                }
+                connection.reply(id, nowait, answer);
+                Ok(())
+            },
+        );
+        Ok(())
+    }
+
+    pub(crate) fn scope(&mut self, id: u16) -> Result<Scope> {
+        Ok(Scope {
+            last_queue: self.channel(id)?.last_queue.clone(),
+            handle: Arc::clone(&self.handle),
+        })
+    }
+
+    pub(crate) fn reply(&mut self, id: u16, nowait: bool, method: impl Method) {
+        if !nowait {
+            self.wire.send(id, method);
+        }
+    }
+}
+
+impl Scope {
+    pub(crate) async fn on_exchange_method(self, method: exchange::AMQPMethod) -> Result<AMQPClass> {
         use exchange::AMQPMethod as Exchange;
-        match method {
+        Ok(AMQPClass::Exchange(match method {
             Exchange::Declare(declare) => {
                 self.declare_exchange(&declare).await?;
-                self.reply(id, declare.nowait, Exchange::DeclareOk(exchange::DeclareOk {}));
+                Exchange::DeclareOk(exchange::DeclareOk {})
             }
             Exchange::Delete(delete) => {
                 let name = self.named_exchange(&delete.exchange)?;
@@ -54,11 +104,11 @@ impl Connection {
                     true => Command::DeleteExchangeIfNoSource { name },
                     if_unused => Command::DeleteExchange { name, if_unused },
                 };
-                match self.execute(command).await? {
+                match self.handle.execute(command).await {
                     Ok(_) | Err(BrokerError::Rejected(Rejection::ExchangeNotFound(_))) => {}
                     Err(error) => return Err(error.into()),
                 }
-                self.reply(id, delete.nowait, Exchange::DeleteOk(exchange::DeleteOk {}));
+                Exchange::DeleteOk(exchange::DeleteOk {})
             }
             Exchange::Bind(bind) => {
                 let to = Destination::Exchange(self.named_exchange(&bind.destination)?);
@@ -70,7 +120,7 @@ impl Connection {
                     &bind.arguments,
                 )
                 .await?;
-                self.reply(id, bind.nowait, Exchange::BindOk(exchange::BindOk {}));
+                Exchange::BindOk(exchange::BindOk {})
             }
             Exchange::Unbind(unbind) => {
                 let to = Destination::Exchange(self.named_exchange(&unbind.destination)?);
@@ -82,18 +132,17 @@ impl Connection {
                     &unbind.arguments,
                 )
                 .await?;
-                self.reply(id, unbind.nowait, Exchange::UnbindOk(exchange::UnbindOk {}));
+                Exchange::UnbindOk(exchange::UnbindOk {})
             }
             _ => return Err(not_for_servers()),
-        }
-        Ok(())
+        }))
     }
 
-    async fn declare_exchange(&mut self, declare: &exchange::Declare) -> Result<()> {
+    async fn declare_exchange(&self, declare: &exchange::Declare) -> Result<()> {
         let name = self.named_exchange(&declare.exchange)?;
         // RabbitMQ refuses a passive declare of the default exchange like any other.
         if declare.passive && name.as_str() != DEFAULT_EXCHANGE {
-            self.catch_up().await?;
+            self.handle.catch_up().await?;
             self.handle.check_may_inspect_exchange(&name)?;
             self.handle
                 .exchange(&name)
@@ -106,8 +155,10 @@ impl Connection {
             arguments::exchange_kind(declare.kind.as_str(), &declare.arguments)?
         };
         if name.as_str().starts_with(RESERVED_PREFIX) {
-            self.check(|handle| handle.exchange(&name).ok_or_else(|| reserved("exchange", &name)))
-                .await?;
+            check(&self.handle, |handle| {
+                handle.exchange(&name).ok_or_else(|| reserved("exchange", &name))
+            })
+            .await?;
         }
         let flags = ExchangeFlags {
             durable: declare.durable,
@@ -116,8 +167,9 @@ impl Connection {
         };
         let settings =
             arguments::exchange_settings(&self.handle.client().vhost, kind, flags, &declare.arguments)?;
-        self.execute(Command::DeclareExchange { name, kind, settings })
-            .await??;
+        self.handle
+            .execute(Command::DeclareExchange { name, kind, settings })
+            .await?;
         Ok(())
     }
 
@@ -127,7 +179,7 @@ impl Connection {
     }
 
     async fn bind(
-        &mut self,
+        &self,
         command: fn(Binding) -> Command,
         source: &ShortString,
         destination: Destination,
@@ -137,7 +189,7 @@ impl Connection {
         let source = self.named_exchange(source)?;
         if !table.inner().is_empty() {
             // What the arguments mean depends on the kind of the exchange.
-            self.catch_up().await?;
+            self.handle.catch_up().await?;
         }
         let kind = self.handle.exchange(&source).map(|(kind, _)| kind);
         let headers = arguments::header_match(table, kind);
@@ -150,76 +202,76 @@ impl Connection {
         match (headers, command) {
             // No binding has invalid arguments, and removing a missing one succeeds.
             (Err(_), unbind @ Command::Unbind(_)) => {
-                self.check(|handle| Ok(handle.authorize(&unbind)?)).await?;
+                check(&self.handle, |handle| Ok(handle.authorize(&unbind)?)).await?;
             }
             (Err(invalid), _) => return Err(invalid.into()),
             (Ok(Some(_)), Command::Bind(binding)) => {
                 let bind = declared::bind(binding, kind.unwrap_or(ExchangeKind::Direct), table);
-                self.execute(bind).await??;
+                self.handle.execute(bind).await?;
             }
-            (Ok(_), command) => drop(self.execute(command).await??),
+            (Ok(_), command) => drop(self.handle.execute(command).await?),
         }
         Ok(())
     }
 
-    pub(crate) async fn on_queue_method(&mut self, id: u16, method: queue::AMQPMethod) -> Result<()> {
+    pub(crate) async fn on_queue_method(self, method: queue::AMQPMethod) -> Result<AMQPClass> {
         use queue::AMQPMethod as Queue;
-        match method {
+        Ok(AMQPClass::Queue(match method {
             Queue::Declare(declare) => {
                 let declared = self.declare_queue(&declare).await?;
-                self.channel(id)?.last_queue = Some(declared.queue.clone());
-                self.reply(id, declare.nowait, Queue::DeclareOk(declared));
+                Queue::DeclareOk(declared)
             }
             Queue::Bind(bind) => {
-                let (to, key) = self.binding_ends(id, &bind.queue, bind.routing_key)?;
+                let (to, key) = self.binding_ends(&bind.queue, bind.routing_key)?;
                 self.bind(Command::Bind, &bind.exchange, to, &key, &bind.arguments)
                     .await?;
-                self.reply(id, bind.nowait, Queue::BindOk(queue::BindOk {}));
+                Queue::BindOk(queue::BindOk {})
             }
             Queue::Unbind(unbind) => {
-                let (to, key) = self.binding_ends(id, &unbind.queue, unbind.routing_key)?;
+                let (to, key) = self.binding_ends(&unbind.queue, unbind.routing_key)?;
                 self.bind(Command::Unbind, &unbind.exchange, to, &key, &unbind.arguments)
                     .await?;
-                self.wire.send(id, Queue::UnbindOk(queue::UnbindOk {}));
+                Queue::UnbindOk(queue::UnbindOk {})
             }
             Queue::Purge(purge) => {
-                let name = self.named_queue(id, &purge.queue)?;
+                let name = self.named_queue(&purge.queue)?;
                 let message_count = removed(
                     &self
+                        .handle
                         .execute(Command::PurgeQueue {
                             name,
                             states: PurgeStates::WAITING,
                         })
-                        .await??,
+                        .await?,
                 );
-                self.reply(id, purge.nowait, Queue::PurgeOk(queue::PurgeOk { message_count }));
+                Queue::PurgeOk(queue::PurgeOk { message_count })
             }
             Queue::Delete(queue::Delete {
                 queue,
                 if_unused,
                 if_empty,
-                nowait,
+                ..
             }) => {
-                let name = self.named_queue(id, &queue)?;
+                let name = self.named_queue(&queue)?;
                 let message_count = match self
+                    .handle
                     .execute(Command::DeleteQueueIgnoringLeases {
                         name,
                         if_empty,
                         if_unused,
                     })
-                    .await?
+                    .await
                 {
                     Err(BrokerError::Rejected(Rejection::QueueNotFound(_))) => 0,
                     reply => removed(&reply?),
                 };
-                self.reply(id, nowait, Queue::DeleteOk(queue::DeleteOk { message_count }));
+                Queue::DeleteOk(queue::DeleteOk { message_count })
             }
             _ => return Err(not_for_servers()),
-        }
-        Ok(())
+        }))
     }
 
-    async fn declare_queue(&mut self, declare: &queue::Declare) -> Result<queue::DeclareOk> {
+    async fn declare_queue(&self, declare: &queue::Declare) -> Result<queue::DeclareOk> {
         let (queue, is_generated) = match stripped(&declare.queue).as_str() {
             REPLY_TO => {
                 return Ok(queue::DeclareOk {
@@ -235,9 +287,9 @@ impl Connection {
         let name = self.handle.queue_name(queue.as_str())?;
         if queue.as_str().starts_with(REPLY_TO) {
             // A server asks this way whether the client that it would answer is still there.
-            self.catch_up().await?;
+            self.handle.catch_up().await?;
         } else if declare.passive {
-            self.catch_up().await?;
+            self.handle.catch_up().await?;
             self.handle.check_may_inspect_queue(&name)?;
             if self
                 .handle
@@ -245,15 +297,16 @@ impl Connection {
                 == Some(true)
             {
                 // An update that changes nothing counts as a use.
-                self.execute(Command::UpdateQueue {
-                    name: name.clone(),
-                    settings: SettingsPatch::default(),
-                })
-                .await??;
+                self.handle
+                    .execute(Command::UpdateQueue {
+                        name: name.clone(),
+                        settings: SettingsPatch::default(),
+                    })
+                    .await?;
             }
         } else {
             if !is_generated && queue.as_str().starts_with(RESERVED_PREFIX) {
-                self.check(|handle| {
+                check(&self.handle, |handle| {
                     handle
                         .queue_settings(&name, |_| ())
                         .ok_or_else(|| reserved("queue", &name))
@@ -265,18 +318,14 @@ impl Connection {
                 arguments::keep_consumer_timeout(&mut settings, existing);
             });
             self.ensure_queue(&name, declare, settings).await?;
-            let counts = self
-                .wire
-                .during(self.handle.queue_counts(&name))
-                .await?
-                .unwrap_or_default();
+            let counts = self.handle.queue_counts(&name).await.unwrap_or_default();
             return Ok(queue::DeclareOk {
                 queue,
                 message_count: count(counts.ready),
                 consumer_count: count(counts.consumers),
             });
         }
-        let counts = self.wire.during(self.handle.known_queue_counts(&name)).await??;
+        let counts = self.handle.known_queue_counts(&name).await?;
         Ok(queue::DeclareOk {
             queue,
             message_count: count(counts.ready),
@@ -286,7 +335,7 @@ impl Connection {
 
     /// Declares a queue with the flags of a method.
     pub(crate) async fn ensure_queue(
-        &mut self,
+        &self,
         name: &QueueName,
         flags: &queue::Declare,
         settings: SettingsPatch,
@@ -298,26 +347,20 @@ impl Connection {
             auto_delete: Some(flags.auto_delete),
             ..settings
         };
-        let (handle, name) = (&mut self.handle, name.clone());
         match flags.exclusive {
             true => {
-                self.wire
-                    .during(handle.declare_exclusive_queue(name, settings))
-                    .await??
+                self.handle
+                    .declare_exclusive_queue(name.clone(), settings)
+                    .await?
             }
-            false => self.wire.during(handle.declare_queue(name, settings)).await??,
+            false => self.handle.declare_queue(name.clone(), settings).await?,
         };
         Ok(())
     }
 
     /// With an empty queue name, an empty key stands for the last declared queue too.
-    fn binding_ends(
-        &mut self,
-        id: u16,
-        queue: &ShortString,
-        key: ShortString,
-    ) -> Result<(Destination, ShortString)> {
-        let name = self.named_queue(id, queue)?;
+    fn binding_ends(&self, queue: &ShortString, key: ShortString) -> Result<(Destination, ShortString)> {
+        let name = self.named_queue(queue)?;
         let key = if queue.as_str().is_empty() && key.as_str().is_empty() {
             short(name.as_str())
         } else {
@@ -327,19 +370,13 @@ impl Connection {
     }
 
     /// The queue that a method names. It need not exist.
-    pub(crate) fn named_queue(&mut self, id: u16, name: &ShortString) -> Result<QueueName> {
-        let name = match (name.as_str(), &self.channel(id)?.last_queue) {
+    pub(crate) fn named_queue(&self, name: &ShortString) -> Result<QueueName> {
+        let name = match (name.as_str(), &self.last_queue) {
             ("", None) => return Err(Code::NotFound.because("no previously declared queue")),
             ("", Some(last)) => stripped(last),
             _ => stripped(name),
         };
         Ok(self.handle.queue_name(&name)?)
-    }
-
-    pub(crate) fn reply(&mut self, id: u16, nowait: bool, method: impl Method) {
-        if !nowait {
-            self.wire.send(id, method);
-        }
     }
 }
 

@@ -1,10 +1,12 @@
 //! The methods of the class `tx`.
 
+use std::sync::Arc;
+
 use amq_protocol::protocol::tx;
 use quorate_node::broker::Publish;
 use quorate_node::config::{COMMAND_BYTES_MAX, MESSAGES_PER_REQUEST_MAX};
-use quorate_node::connection::ChannelMode;
-use quorate_node::types::{Reply, SETTLEMENTS_MAX, Settlement};
+use quorate_node::connection::{ChannelMode, Connection as Handle};
+use quorate_node::types::{ExchangeName, Reply, SETTLEMENTS_MAX, Settlement};
 
 use crate::channel::{Mode, Transaction};
 use crate::connection::{Connection, not_for_servers};
@@ -12,9 +14,11 @@ use crate::error::{Code, Result};
 use crate::publish::Returnable;
 
 type Buffered = (Publish, Option<Box<Returnable>>);
+/// A message without a route, and its exchange.
+type Unrouted = (Option<ExchangeName>, Option<Box<Returnable>>);
 
 impl Connection {
-    pub(crate) async fn on_tx_method(&mut self, id: u16, method: &tx::AMQPMethod) -> Result<()> {
+    pub(crate) fn on_tx_method(&mut self, id: u16, method: &tx::AMQPMethod) -> Result<()> {
         use tx::AMQPMethod as Tx;
         let channel = self.channel(id)?;
         let buffered_bytes = channel.buffered_bytes();
@@ -34,10 +38,11 @@ impl Connection {
                 let publishes = std::mem::take(&mut transaction.publishes);
                 // They stay until the commit has succeeded, so that a channel that is closed for it requeues them.
                 let settlements = Vec::from_iter(transaction.settlements.iter().map(|(_, it)| it.clone()));
-                self.commit(id, publishes, &settlements).await?;
-                self.channel(id)?.mode = Mode::Transaction(Transaction::default());
+                transaction.bytes = 0;
                 self.buffered_bytes -= buffered_bytes;
-                Tx::CommitOk(tx::CommitOk {})
+                self.running.count_bytes(id, buffered_bytes);
+                self.start_commit(id, publishes, settlements);
+                return Ok(());
             }
             (Tx::Rollback(_), Mode::Transaction(_)) => {
                 channel.roll_back();
@@ -53,48 +58,54 @@ impl Connection {
         Ok(())
     }
 
-    /// Commits in one atomic command if that is within the limits of a command. A larger transaction takes several, with the
-    /// settlements last, so that a failure can repeat messages but not lose them.
-    async fn commit(
-        &mut self,
-        id: u16,
-        mut publishes: Vec<Buffered>,
-        settlements: &[Settlement],
-    ) -> Result<()> {
-        self.handle.counter().acks(settlements);
-        while let count = count_of_first_command(&publishes)
-            && count < publishes.len()
-        {
-            let rest = publishes.split_off(count);
-            self.transact(id, std::mem::replace(&mut publishes, rest), &[])
-                .await?;
-        }
-        let mut parts = settlements.chunks(SETTLEMENTS_MAX);
-        self.transact(id, publishes, parts.next().unwrap_or_default())
-            .await?;
-        for part in parts {
-            self.transact(id, Vec::new(), part).await?;
-        }
-        Ok(())
-    }
-
-    async fn transact(
-        &mut self,
-        id: u16,
-        publishes: Vec<Buffered>,
-        settlements: &[Settlement],
-    ) -> Result<()> {
-        let (publishes, returnables): (Vec<_>, Vec<_>) = publishes.into_iter().unzip();
-        let exchanges = Vec::from_iter(publishes.iter().map(|it| it.target.exchange().cloned()));
-        let reply = self.handle.transact(id, settlements.to_vec(), publishes);
-        if let Reply::Transacted { published, .. } = self.wire.during(reply).await?? {
-            for ((published, exchange), returnable) in published.iter().zip(exchanges).zip(returnables) {
-                if !published.unroutable.is_empty() {
-                    self.drop_or_return(id, exchange.as_ref(), returnable);
-                }
+    fn start_commit(&mut self, id: u16, publishes: Vec<Buffered>, settlements: Vec<Settlement>) {
+        self.handle.counter().acks(&settlements);
+        let work = async move |handle: Arc<Handle>| {
+            let mut unrouted = Vec::new();
+            let committed = commit(&handle, id, publishes, &settlements, &mut unrouted).await;
+            (committed, unrouted)
+        };
+        self.wait_for(id, work, move |connection, (committed, unrouted)| {
+            for (exchange, returnable) in unrouted {
+                connection.drop_or_return(id, exchange.as_ref(), returnable);
             }
+            committed?;
+            connection.channel(id)?.mode = Mode::Transaction(Transaction::default());
+            connection
+                .wire
+                .send(id, tx::AMQPMethod::CommitOk(tx::CommitOk {}));
+            Ok(())
+        });
+    }
+}
+
+/// Commits in one atomic command if that is within the limits of a command. A larger transaction takes several, with the
+/// settlements last, so that a failure can repeat messages but not lose them.
+async fn commit(
+    handle: &Handle,
+    id: u16,
+    mut publishes: Vec<Buffered>,
+    settlements: &[Settlement],
+    unrouted: &mut Vec<Unrouted>,
+) -> Result<()> {
+    let mut parts = settlements.chunks(SETTLEMENTS_MAX);
+    loop {
+        let rest = publishes.split_off(count_of_first_command(&publishes).min(publishes.len()));
+        let (first, returnables): (Vec<_>, Vec<_>) =
+            std::mem::replace(&mut publishes, rest).into_iter().unzip();
+        let exchanges = Vec::from_iter(first.iter().map(|it| it.target.exchange().cloned()));
+        let part = publishes.is_empty().then(|| parts.next()).flatten();
+        let reply = handle.transact(id, part.unwrap_or_default().to_vec(), first);
+        if let Reply::Transacted { published, .. } = reply.await? {
+            let all = published.iter().zip(exchanges.into_iter().zip(returnables));
+            unrouted.extend(
+                all.filter(|(it, _)| !it.unroutable.is_empty())
+                    .map(|(_, message)| message),
+            );
         }
-        Ok(())
+        if publishes.is_empty() && parts.len() == 0 {
+            return Ok(());
+        }
     }
 }
 

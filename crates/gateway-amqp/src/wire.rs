@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use amq_protocol::protocol::{AMQPClass, access, basic, channel, confirm, connection, exchange, queue, tx};
 use quorate_node::BrokerError;
+use quorate_node::access::LOGIN_BYTES_MAX;
 use quorate_node::connection::Availability;
 use quorate_node::socket::{Buffered, CLOSE_WITHIN, Socket, Step};
 use quorate_rabbitmq::table::short;
@@ -44,6 +45,12 @@ pub(crate) trait Method {
     fn into_class(self) -> AMQPClass;
 }
 
+impl Method for AMQPClass {
+    fn into_class(self) -> AMQPClass {
+        self
+    }
+}
+
 macro_rules! methods {
     ($($module:ident $class:ident),*) => {$(
         impl Method for $module::AMQPMethod {
@@ -61,7 +68,7 @@ impl Wire {
         Self {
             address: socket.control().origin().address,
             socket: Buffered::new(socket),
-            frame_max: FRAME_MIN as usize,
+            frame_max: LOGIN_BYTES_MAX,
             heartbeat: None,
             silent_ticks: 0,
             has_written: false,
@@ -138,9 +145,14 @@ impl Wire {
         }
     }
 
-    /// Waits until the connection may publish. `tell`: the client understands `connection.blocked`.
-    pub(crate) async fn wait_until_open(&mut self, tell: bool) -> Result<()> {
+    /// Whether a publish has to wait. `tell`: the client understands `connection.blocked`.
+    pub(crate) fn is_blocked(&mut self, tell: bool) -> Result<bool> {
         self.reports_blocked = tell;
+        self.check_availability()
+    }
+
+    /// Waits until the connection may publish.
+    pub(crate) async fn wait_until_open(&mut self) -> Result<()> {
         while self.check_availability()? {
             // The end of a client's input may wait behind what it has sent. Its machine answers a frame with a reset instead.
             match tokio::time::timeout(PROBE_BLOCKED_EVERY, self.step(false)).await {

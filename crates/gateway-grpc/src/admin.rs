@@ -8,7 +8,7 @@ use quorate_rabbitmq::definitions::{self, Exported, Report};
 use tonic::Request;
 
 use crate::service::{Answer, Service, unary};
-use crate::{answer_size, convert, monitoring, queues, schedules};
+use crate::{answer_size, convert, issuers, monitoring, queues, schedules};
 
 /// Maximum bytes of connections with their details in one response: about 100,000 with one channel each.
 const CONNECTION_DETAILS_BYTES_MAX: usize = 64 << 20;
@@ -25,6 +25,15 @@ impl v1::admin_server::Admin for Service {
         list_schedules(ListSchedulesRequest) -> ListSchedulesResponse = schedules::list;
         list_consumers(ListConsumersRequest) -> ListConsumersResponse = queues::list_consumers;
         list_queue_activity(ListQueueActivityRequest) -> ListQueueActivityResponse = monitoring::queue_activity;
+    }
+
+    unary! {
+        answer_without_vhost:
+        set_issuer(SetIssuerRequest) -> SetIssuerResponse = issuers::set;
+        delete_issuer(DeleteIssuerRequest) -> DeleteIssuerResponse = issuers::delete;
+        map_issuer_claim(MapIssuerClaimRequest) -> MapIssuerClaimResponse = issuers::map;
+        list_issuers(ListIssuersRequest) -> ListIssuersResponse = issuers::list;
+        explain_token(ExplainTokenRequest) -> ExplainTokenResponse = issuers::explain;
     }
 
     async fn declare_vhost(

@@ -10,9 +10,11 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, Fuse, FusedFuture as _, FutureExt as _};
+use http_body_util::BodyExt as _;
 use percent_encoding::percent_decode;
 use quorate_http2::Cork;
-use quorate_node::access::{LOGIN_BYTES_MAX, LoggedIn, Logins};
+use quorate_node::access::LOGIN_BYTES_MAX;
+use quorate_node::connection::{LoggedIn, Logins};
 use quorate_node::memory::Use;
 use quorate_node::socket::{ChargedBody, Socket};
 use quorate_node::types::{Role, VhostName};
@@ -35,7 +37,8 @@ const RECHECK_EVERY: Duration = Duration::from_millis(200);
 /// After a login is revoked, the connection's streams have this long to report the reason before it closes.
 const CLOSE_AFTER: Duration = Duration::from_millis(400);
 
-/// A socket and its client's logins. It is closed when one of them is revoked, or the client is silent.
+/// A socket and its client's logins. It is closed when the client is silent, its last login is revoked, or a call
+/// outlasts the revocation of its login.
 pub(crate) struct Connection {
     io: Cork<Socket>,
     client: Arc<Client>,
@@ -78,16 +81,27 @@ impl Connection {
 impl Client {
     async fn revoked(self: Arc<Self>) {
         self.has_logged_in.notified().await;
-        while !self.logins.has_revoked() {
+        loop {
             tokio::time::sleep(RECHECK_EVERY).await;
+            let revoked = self.logins.remove_revoked();
+            if revoked.is_empty() {
+                continue;
+            }
+            tokio::time::sleep(CLOSE_AFTER).await;
+            if !self.logins.has_user() || revoked.iter().any(|login| login.strong_count() > 0) {
+                return;
+            }
         }
-        tokio::time::sleep(CLOSE_AFTER).await;
     }
 
-    async fn login(&self, is_status: bool, authorization: Option<&[u8]>) -> Result<Caller, BrokerError> {
-        let login = match self.logins.login(authorization).await {
+    async fn login(&self, path: &str, authorization: Option<&[u8]>) -> Result<Caller, BrokerError> {
+        let login = match path {
+            "/quorate.v1.Broker/Settle" => self.logins.login_to_settle(authorization).await,
+            _ => self.logins.login(authorization).await,
+        };
+        let login = match login {
             // The status of a node that waits to be added is open to all, and shows an operator why it cannot check a login.
-            Err(error @ BrokerError::NotCurrent) if is_status => {
+            Err(error @ BrokerError::NotCurrent) if path == "/quorate.v1.Cluster/Status" => {
                 let anonymous = self.logins.anonymous();
                 anonymous.require_role(Role::User).map_err(|_| error)?;
                 Arc::new(anonymous.clone().into())
@@ -177,20 +191,23 @@ where
             let admitted = if request.uri().path().starts_with("/grpc.") {
                 account.try_reserve(Use::Work, LOGIN_BYTES_MAX).map(Some)
             } else {
-                let is_status = request.uri().path() == "/quorate.v1.Cluster/Status";
+                let uri = request.uri().clone();
                 let caller = client
-                    .login(is_status, authorization.as_ref().map(HeaderValue::as_bytes))
+                    .login(uri.path(), authorization.as_ref().map(HeaderValue::as_bytes))
                     .await;
                 caller
                     .map(|caller| request.extensions_mut().insert(caller))
                     .map(|_| None)
             };
+            let caller = request.extensions().get::<Caller>().cloned();
             Ok(match admitted {
-                Ok(held) => ready
-                    .0
-                    .call(request)
-                    .await?
-                    .map(|body| Body::new(ChargedBody::new(body, account, held))),
+                Ok(held) => ready.0.call(request).await?.map(|body| {
+                    // The call holds its login until its response ends.
+                    Body::new(ChargedBody::new(body, account, held).map_err(move |status| {
+                        let _ = &caller;
+                        status
+                    }))
+                }),
                 Err(error) => error::status(&error, &Addresses::default()).into_http(),
             })
         })

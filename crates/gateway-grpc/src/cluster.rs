@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status};
 use crate::addresses::Addresses;
 use crate::caller::Caller;
 use crate::service::{Answer, Service, unary};
-use crate::{error, moves, placements};
+use crate::{error, moves, placements, recovery};
 
 const BACKUP_PART_BYTES: usize = 1024 * 1024;
 /// A client that reads nothing of a backup for this long is cut off.
@@ -31,6 +31,9 @@ impl v1::cluster_server::Cluster for Service {
         list_placements(ListPlacementsRequest) -> ListPlacementsResponse = placements::list;
         rebalance(RebalanceRequest) -> RebalanceResponse = placements::rebalance;
         recover_shard(RecoverShardRequest) -> RecoverShardResponse = placements::recover;
+        recover_cluster(RecoverClusterRequest) -> RecoverClusterResponse = recovery::recover;
+        list_forks(ListForksRequest) -> ListForksResponse = recovery::list_forks;
+        salvage(SalvageRequest) -> SalvageResponse = recovery::salvage;
         move_queues(MoveQueuesRequest) -> MoveQueuesResponse = moves::start;
         cancel_move(CancelMoveRequest) -> CancelMoveResponse = moves::cancel;
         get_move_status(GetMoveStatusRequest) -> GetMoveStatusResponse = moves::status;
@@ -154,7 +157,7 @@ impl v1::cluster_server::Cluster for Service {
     ) -> Answer<v1::SwitchVotersResponse> {
         self.answer_without_vhost(request, |broker, request| async move {
             broker
-                .switch_voters(request.node_ids.into_iter().map(NodeId).collect())
+                .switch_voters(request.node_ids.into_iter().map(NodeId).collect(), request.force)
                 .await?;
             Ok(v1::SwitchVotersResponse {})
         })
@@ -163,9 +166,9 @@ impl v1::cluster_server::Cluster for Service {
 
     async fn remove_node(&self, request: Request<v1::RemoveNodeRequest>) -> Answer<v1::RemoveNodeResponse> {
         let (addresses, broker) = (Addresses::of(&request), Caller::broker(&request)?);
-        let node = NodeId(request.into_inner().node_id);
+        let v1::RemoveNodeRequest { node_id, force } = request.into_inner();
         broker
-            .remove_node(node)
+            .remove_node(NodeId(node_id), force)
             .await
             .map_err(|error| error::status(&error, &addresses))?
             .map_err(|error| error::membership(&error, &addresses))?;

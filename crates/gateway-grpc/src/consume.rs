@@ -132,7 +132,7 @@ async fn serve(
         ServedBy::AnyNode => broker.on_any_node(),
     };
     let (mut session, credit) = open_session(&holder, vhost, open, answers).await?;
-    let (prefetch, mut has_moved) = (session.prefetch(CONSUMER), false);
+    let (prefetch, settler, mut has_moved) = (session.prefetch(CONSUMER), broker.for_settling(), false);
     let result = tokio::select! {
         biased;
         () = answers.sender.closed() => Err(End::Gone),
@@ -142,12 +142,12 @@ async fn serve(
         }
         refused = broker.revoked(vhost, queue.as_ref()) => Err(End::Told(refused)),
         result = deliver(broker, &mut session, &credit, with_properties, answers) => result,
-        result = take(broker, addresses, &prefetch, &credit, &mut requests, answers) => result,
+        result = take(&settler, addresses, &prefetch, &credit, &mut requests, answers) => result,
     };
     let broke = match result {
         Err(End::Broken) => true,
         Err(End::Gone) => {
-            let rest = read_to_end(broker, addresses, &credit, &mut requests);
+            let rest = read_to_end(&settler, addresses, &credit, &mut requests);
             tokio::time::timeout(END_WITHIN, rest).await.unwrap_or(false)
         }
         _ => false,
@@ -157,7 +157,10 @@ async fn serve(
     } else if has_moved {
         session.keep_for_resume();
     }
-    drop(session);
+    match result {
+        Err(End::Told(_)) => session.end_unless_token_ended(),
+        _ => drop(session),
+    }
     result
 }
 
@@ -330,7 +333,7 @@ async fn take(
                     Some(Err(_)) => return Err(End::Gone),
                     Some(Ok(v1::ConsumeRequest { request: Some(Request::Credit(update)) })) => {
                         let set = checked_credit(update.credit).map_err(End::Told)?;
-                        answer_during(order.wait_for_answers(broker), &mut in_flight, answers).await?;
+                        answer_during(broker.wait_for_answers(&order), &mut in_flight, answers).await?;
                         prefetch.set(set).await.map_err(End::Told)?;
                         credit.0.store(set, Ordering::Relaxed);
                     }

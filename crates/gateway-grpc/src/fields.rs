@@ -29,10 +29,6 @@ struct Count {
     file_bytes_max: usize,
 }
 
-const FLAT: Nested = Nested::Message(&[]);
-const PUBLISH: Nested = Nested::Message(&[(3, FLAT)]);
-/// Deep enough for the requests that carry no messages, whose nested fields are not listed one by one.
-const DEPTH_MAX: usize = 3;
 /// Unknown bytes may be a packed list, whose items of one byte take up to eight. This many count as a field.
 const PACKED_BYTES: usize = 16;
 /// Bytes of a publish or a message without its fields: decoded, converted, and as part of a command.
@@ -41,23 +37,6 @@ const MESSAGE_BYTES: usize = 512;
 const MESSAGES_MAX: usize = PROPOSAL_MESSAGES_MAX + MESSAGES_PER_REQUEST_MAX;
 /// Copies of a request's bytes that exist beside it: decoded, and encoded for the log.
 const COPIES: usize = 2;
-
-impl Nested {
-    /// For the requests of a method.
-    pub(crate) fn of(method: &str) -> Self {
-        use Nested::{File, Json, Message};
-        match method {
-            "Publish" => PUBLISH,
-            "PublishStream" => Message(&[(1, PUBLISH)]),
-            "Transact" => Message(&[(3, PUBLISH)]),
-            "ImportMessages" => Message(&[(3, Message(&[(3, Self::Unknown(0))]))]),
-            "SetSchedule" => Message(&[(2, Message(&[(8, FLAT), (9, Json)]))]),
-            "SetPolicy" => Message(&[(2, Message(&[(6, Json)]))]),
-            "ImportDefinitions" => Message(&[(1, File)]),
-            _ => Self::Unknown(DEPTH_MAX),
-        }
-    }
-}
 
 /// Malformed input counts as far as it can be read. Refuses a request that is too large to be decoded.
 pub(crate) fn decoding(
@@ -150,6 +129,7 @@ mod tests {
     use quorate_proto::v1;
 
     use super::*;
+    use crate::rpcs::Rpc;
 
     fn count(request: &[u8], nested: Nested) -> usize {
         let mut count = Count::default();
@@ -173,18 +153,24 @@ mod tests {
             }),
             ..Default::default()
         };
-        assert_eq!(count(&schedule.encode_to_vec(), Nested::of("SetSchedule")), 13);
+        assert_eq!(
+            count(&schedule.encode_to_vec(), Rpc::of("SetSchedule").nested),
+            13
+        );
         let publish = v1::PublishRequest {
             messages: vec![message; 100],
             ..Default::default()
         };
-        assert_eq!(count(&publish.encode_to_vec(), Nested::of("Publish")), 100 * 12);
+        assert_eq!(
+            count(&publish.encode_to_vec(), Rpc::of("Publish").nested),
+            100 * 12
+        );
         let publishes = vec![publish; 2];
         let frame = v1::PublishStreamRequest {
             publishes: publishes.clone(),
         };
         assert_eq!(
-            count(&frame.encode_to_vec(), Nested::of("PublishStream")),
+            count(&frame.encode_to_vec(), Rpc::of("PublishStream").nested),
             2 * 1_201
         );
         let transact = v1::TransactRequest {
@@ -192,7 +178,7 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(
-            count(&transact.encode_to_vec(), Nested::of("Transact")),
+            count(&transact.encode_to_vec(), Rpc::of("Transact").nested),
             2 * 1_201
         );
     }
@@ -207,9 +193,9 @@ mod tests {
             request: Some(v1::consume_request::Request::Settle(settle)),
         }
         .encode_to_vec();
-        assert_eq!(count(&request, Nested::of("Consume")), 51);
+        assert_eq!(count(&request, Rpc::of("Consume").nested), 51);
         assert_eq!(
-            count(&request[..40], Nested::of("Consume")),
+            count(&request[..40], Rpc::of("Consume").nested),
             1 + 40 / PACKED_BYTES
         );
     }

@@ -18,11 +18,12 @@
 //! | `monitoring` | findings, rates, history and cluster events |
 //! | `caller` | the login and the vhost of a call, from its metadata |
 //! | `cluster` | status, membership and backup |
+//! | `issuers` | identity providers |
 //! | `placements` | placements, their shards, and rebalancing |
 //! | `moves` | moves of queues to another placement |
 //! | `receive` | reads requests within the node's memory budget, and takes their first step |
 //! | `silence` | timeouts that do not end a transfer whose bytes move |
-//! | `kinds` | the kind of each RPC, for that step |
+//! | `rpcs` | the table of RPCs: the kind of each for that step, and the shape of its request |
 //! | `fields` | counts the fields of a request before it is decoded |
 //! | `answer_size` | keeps responses within the size that gRPC libraries accept |
 //! | `addresses` | selects the client addresses that a caller sees |
@@ -40,7 +41,7 @@ mod convert;
 mod error;
 mod exchanges;
 mod fields;
-mod kinds;
+mod issuers;
 mod messages;
 mod monitoring;
 mod moves;
@@ -49,7 +50,9 @@ mod placements;
 mod publish_stream;
 mod queues;
 mod receive;
+mod recovery;
 mod route;
+mod rpcs;
 mod schedules;
 mod service;
 mod silence;
@@ -254,7 +257,7 @@ async fn run_server(
                 .max_encoding_message_size(usize::MAX),
         )
         .add_service(AdminServer::new(service::Service).max_decoding_message_size(REQUEST_BYTES_MAX))
-        .add_service(ClusterServer::new(service::Service))
+        .add_service(ClusterServer::new(service::Service).max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(health.max_decoding_message_size(LOGIN_BYTES_MAX))
         .add_service(
             reflection()

@@ -32,6 +32,7 @@ pub(crate) async fn start(broker: Broker, request: v1::MoveQueuesRequest) -> Ans
         to: convert::named("to", &request.to, PlacementName::new)?,
         pause_max,
         is_dry_run: request.dry_run,
+        is_forced: request.force,
     };
     let view = broker.move_queues(options).await?;
     let (mut members, mut changes) = (view.members, view.changes);

@@ -78,8 +78,15 @@ pub(crate) async fn list(broker: Broker, _: v1::ListPlacementsRequest) -> Answer
     })
 }
 
-pub(crate) async fn rebalance(broker: Broker, _: v1::RebalanceRequest) -> Answer<v1::RebalanceResponse> {
-    let moves_left = broker.rebalance().await?.try_into().unwrap_or(u32::MAX);
+pub(crate) async fn rebalance(
+    broker: Broker,
+    request: v1::RebalanceRequest,
+) -> Answer<v1::RebalanceResponse> {
+    let moves_left = broker
+        .rebalance(request.force)
+        .await?
+        .try_into()
+        .unwrap_or(u32::MAX);
     Ok(v1::RebalanceResponse { moves_left })
 }
 

@@ -26,8 +26,8 @@ use tower::Service;
 
 use crate::addresses::Addresses;
 use crate::caller::Caller;
-use crate::fields::{self, Nested};
-use crate::{REQUEST_BYTES_MAX, error, kinds, silence};
+use crate::rpcs::Rpc;
+use crate::{REQUEST_BYTES_MAX, error, fields, silence};
 
 /// A flag for compression, and the length of the message (gRPC's Length-Prefixed-Message).
 const PREFIX_BYTES: usize = 5;
@@ -64,11 +64,8 @@ impl Failed {
 pub(crate) struct Messages {
     body: Body,
     broker: Broker,
-    nested: Nested,
+    rpc: Rpc,
     file_bytes_max: usize,
-    kind: Kind,
-    is_publish: bool,
-    is_settlement: bool,
     /// An HTTP request, which holds memory for the same bytes, waits for this call.
     is_relayed: bool,
     /// Read from the body, and not taken yet.
@@ -98,11 +95,11 @@ impl Messages {
                 "the request has {length} bytes, the limit is {REQUEST_BYTES_MAX}; send it in smaller parts"
             ))));
         }
-        self.kind.check_size(length).map_err(Failed::Refused)?;
+        self.rpc.kind.check_size(length).map_err(Failed::Refused)?;
         let reserved = match length + extra_bytes {
             bytes @ ..=SMALL_BYTES => self.broker.account().charge(Use::Input, bytes),
             bytes if self.is_relayed => self.broker.account().charge(Use::Input, bytes),
-            bytes if self.is_publish => self
+            bytes if self.rpc.is_publish => self
                 .broker
                 .account()
                 .try_reserve(Use::Input, bytes)
@@ -112,8 +109,8 @@ impl Messages {
         let message = self.take(length).await?;
         let _received = reserved.used_for(Use::Work);
         let decoding =
-            fields::decoding(&message, self.nested, self.file_bytes_max).map_err(Failed::Refused)?;
-        let decoding = decoding.urgent(self.is_settlement || self.is_relayed);
+            fields::decoding(&message, self.rpc.nested, self.file_bytes_max).map_err(Failed::Refused)?;
+        let decoding = decoding.urgent(self.rpc.is_settlement || self.is_relayed);
         let decoded = self
             .broker
             .account()
@@ -154,9 +151,10 @@ impl Messages {
     }
 
     /// Adds the subject of a call to its name, if that is in the first part of the body.
-    async fn describe(&mut self, what: &str) -> Result<String, Failed> {
+    async fn describe(&mut self) -> Result<String, Failed> {
+        let what = self.rpc.action;
         // A file may hold passwords.
-        if !self.kind.is_audited() || self.kind.is_large() {
+        if !self.rpc.kind.is_audited() || self.rpc.kind.is_large() {
             return Ok(what.to_owned());
         }
         self.fill().await?;
@@ -231,22 +229,16 @@ where
         };
         let body = std::mem::take(request.body_mut());
         let method = request.uri().path().rsplit('/').next().unwrap_or_default();
-        let (kind, what) = kinds::of(method);
+        let rpc = Rpc::of(method);
         let messages = Messages {
             body,
-            kind,
+            rpc,
             broker: caller.broker.clone(),
-            nested: Nested::of(method),
             file_bytes_max: caller.broker.limits().file_bytes,
-            is_settlement: matches!(method, "Settle" | "Consume"),
             is_relayed: caller.broker.is_relayed(),
-            is_publish: matches!(
-                method,
-                "Publish" | "PublishStream" | "Transact" | "ImportMessages"
-            ),
             unread: Bytes::new(),
         };
-        if matches!(method, "PublishStream" | "Consume") {
+        if rpc.is_stream {
             request
                 .extensions_mut()
                 .insert(Withheld(Arc::new(Mutex::new(Some(messages)))));
@@ -254,12 +246,10 @@ where
         }
         let fresh = self.clone();
         let ready = std::mem::replace(self, fresh);
-        Either::Right(match kind {
+        Either::Right(match rpc.kind {
             Kind::Messages => Box::pin(ready.unary(request, messages)),
             _ => Box::pin(async move {
-                let answered = ready
-                    .administrative(&caller.broker, what, request, messages)
-                    .await;
+                let answered = ready.administrative(&caller.broker, request, messages).await;
                 answered.unwrap_or_else(|failed| Ok(failed.into_status().into_http()))
             }),
         })
@@ -287,13 +277,12 @@ where
     async fn administrative(
         mut self,
         broker: &Broker,
-        what: &str,
         mut request: http::Request<Body>,
         mut messages: Messages,
     ) -> Result<Result<S::Response, S::Error>, Failed> {
-        let what = messages.describe(what).await?;
+        let what = messages.describe().await?;
         let admitted = broker
-            .admit_request(messages.kind, &what)
+            .admit_request(messages.rpc.kind, &what)
             .await
             .map_err(Failed::Refused)?;
         let _reservation = match messages.put_into(&mut request).await {

@@ -13,7 +13,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use parking_lot::Mutex;
-use quorate_node::access::{LoggedIn, Logins};
+use quorate_node::connection::{LoggedIn, Logins};
 use quorate_node::listener::{Listener, Opening, Task};
 use quorate_node::memory::{ALLOWANCE_BYTES, Charge, Use};
 use quorate_node::socket::{Buffered, ChargedBody, Control, LOGIN_WITHIN, Socket};
@@ -129,7 +129,7 @@ async fn serve_socket(broker: Broker, socket: Socket, router: Router, shutdown: 
         std::pin::pin!(builder.serve_connection_with_upgrades(TokioIo::new(socket), service));
     let without_login = async {
         tokio::time::sleep(LOGIN_WITHIN - LAST_REQUEST_BEFORE).await;
-        while !control.account().needs_login() && !revoked.logins.has_revoked() {
+        while !control.account().needs_login() && revoked.logins.remove_revoked().is_empty() {
             tokio::time::sleep(LAST_REQUEST_BEFORE).await;
         }
     };

@@ -6,7 +6,7 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_node::access::LOGIN_BYTES_MAX;
+use quorate_node::access::{LOGIN_BYTES_MAX, audit_oversized_login};
 use quorate_node::broker::{Publication, Publish, Published};
 use quorate_node::config::BODY_BYTES_MAX;
 use quorate_node::connection::{Availability, Connection as Handle, Pending};
@@ -124,7 +124,12 @@ impl Connection {
                 {
                     return Err(End::Refused(Reason::LoginRefused, "send AUTH first".to_owned()));
                 }
-                Err(mistake) if mistake.is_fatal => return Err(mistake.error.into()),
+                Err(mistake) if mistake.is_fatal => {
+                    if self.handle.is_none() && self.socket.input.len() >= LOGIN_BYTES_MAX {
+                        audit_oversized_login(self.socket.control().origin());
+                    }
+                    return Err(mistake.error.into());
+                }
                 Err(mistake) => Err(mistake.error),
             };
             self.answers
@@ -167,7 +172,7 @@ impl Connection {
 
     async fn login(&mut self, password: Option<(&[u8], &[u8])>) -> Result<(), BrokerError> {
         let (broker, vhost) = self.broker.login_to_vhost(password).await?;
-        self.handle = Some(broker.connect(vhost, String::new()).await?);
+        self.handle = Some(Handle::open(&broker, vhost, String::new()).await?);
         Ok(())
     }
 

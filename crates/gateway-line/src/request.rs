@@ -10,9 +10,10 @@ use std::fmt::Write as _;
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use quorate_node::BrokerError;
+use quorate_node::access::LOGIN_BYTES_MAX;
 use quorate_node::types::CREDIT_MAX;
 
-/// The longest line, without a body.
+/// The longest line, without a body. `AUTH` may be longer, for a token.
 const LINE_BYTES_MAX: usize = 4096;
 
 const USAGE: &str = "the commands are PUBLISH queue id length, SUBSCRIBE queue worker [prefetch], ACK id, NACK id, \
@@ -86,10 +87,14 @@ impl Parser {
         if input.first() == Some(&0x16) {
             return Err(fatal("this is a TLS handshake, and the port is plain text"));
         }
-        let Some(end) = input.iter().take(LINE_BYTES_MAX).position(|byte| *byte == b'\n') else {
-            return match input.len() < LINE_BYTES_MAX {
+        let is_login = input
+            .get(..5)
+            .is_some_and(|start| start.eq_ignore_ascii_case(b"AUTH "));
+        let bytes_max = if is_login { LOGIN_BYTES_MAX } else { LINE_BYTES_MAX };
+        let Some(end) = input.iter().take(bytes_max).position(|byte| *byte == b'\n') else {
+            return match input.len() < bytes_max {
                 true => Ok(None),
-                false => Err(fatal(format!("a line has at most {LINE_BYTES_MAX} bytes"))),
+                false => Err(fatal(format!("a line has at most {bytes_max} bytes"))),
             };
         };
         let line = Bytes::copy_from_slice(input[..end].strip_suffix(b"\r").unwrap_or(&input[..end]));

@@ -1,7 +1,7 @@
 //! The loop of one connection, and the commands that are about the connection.
 
 use bytes::Bytes;
-use quorate_node::access::LOGIN_BYTES_MAX;
+use quorate_node::access::{LOGIN_BYTES_MAX, audit_oversized_login};
 use quorate_node::config::BODY_BYTES_MAX;
 use quorate_node::pubsub::{Kind, PubSub};
 use quorate_node::socket::{Buffered, Socket, Step};
@@ -54,14 +54,20 @@ impl Connection {
         loop {
             self.execute(&mut transaction).await;
             while !self.socket.is_output_full()
-                && let Some(mut command) = parser.take(
-                    &mut self.socket.input,
-                    if self.handle.is_some() {
-                        COMMAND_BYTES_MAX
-                    } else {
-                        LOGIN_BYTES_MAX
-                    },
-                )?
+                && let Some(mut command) = parser
+                    .take(
+                        &mut self.socket.input,
+                        if self.handle.is_some() {
+                            COMMAND_BYTES_MAX
+                        } else {
+                            LOGIN_BYTES_MAX
+                        },
+                    )
+                    .inspect_err(|error| {
+                        if error.0 == crate::resp::too_large(LOGIN_BYTES_MAX).0 {
+                            audit_oversized_login(self.socket.control().origin());
+                        }
+                    })?
             {
                 let bytes = command.iter().map(|part| part.len() + ARGUMENT_OVERHEAD_BYTES);
                 let _copy = self.socket.reserve_copy(bytes.sum()).await;
@@ -222,7 +228,7 @@ impl Connection {
     async fn login(&mut self, password: Option<(&[u8], &[u8])>) -> Result<(), BrokerError> {
         let (broker, vhost) = self.broker.login_to_vhost(password).await?;
         self.listed
-            .set_owner(self.handle.insert(broker.connect_pubsub(vhost).await?).client());
+            .set_owner(self.handle.insert(PubSub::open(&broker, vhost).await?).client());
         Ok(())
     }
 

@@ -130,7 +130,7 @@ fn line_end(input: &[u8], bytes_max: usize) -> Result<Option<usize>> {
     }
 }
 
-fn too_large(bytes_max: usize) -> Error {
+pub(crate) fn too_large(bytes_max: usize) -> Error {
     malformed(format_args!(
         "a command has at most {bytes_max} bytes, and each of its parts counts {ARGUMENT_OVERHEAD_BYTES} more"
     ))

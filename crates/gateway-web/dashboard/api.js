@@ -72,7 +72,7 @@ export function now() {
 }
 
 /**
- * Keeps the credentials for this tab. An API token is accepted as the password.
+ * Keeps the credentials for this tab. A token is accepted as the password.
  * @param {string} user
  * @param {string} password
  */
@@ -80,6 +80,23 @@ export function logIn(user, password) {
   const bytes = new TextEncoder().encode(`${user}:${password}`);
   sessionStorage.setItem("authorization", `Basic ${btoa(String.fromCharCode(...bytes))}`);
   sessionStorage.setItem("user", user);
+}
+
+/**
+ * Keeps the token of an identity provider for this tab, if the node accepts it.
+ * @param {string} token
+ * @returns {Promise<void>}
+ */
+export async function logInWithToken(token) {
+  const authorization = `Bearer ${token}`;
+  const response = await fetch("api/whoami", {
+    headers: { "X-Requested-With": "dashboard", authorization },
+    signal: AbortSignal.timeout(READ_TIMEOUT_MS),
+  });
+  const answer = await response.json();
+  if (!response.ok) throw new ApiError(answer.reason, response.status);
+  sessionStorage.setItem("authorization", authorization);
+  sessionStorage.setItem("user", answer.name);
 }
 
 export function logOut() {

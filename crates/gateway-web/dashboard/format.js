@@ -60,6 +60,14 @@ export function bytes(value) {
 }
 
 /**
+ * @param {number | null} [value] Absent if it is unknown.
+ * @returns {string}
+ */
+export function bytesPerSecond(value) {
+  return typeof value === "number" ? `${bytes(value)}/s` : "?";
+}
+
+/**
  * @param {number} ms
  * @param {number} [unitsMax]
  * @returns {string} Such as `1h 30m`.
@@ -105,22 +113,23 @@ export function age(sinceMs) {
 
 /**
  * @param {number} ms
- * @returns {string} In the browser's time zone, which it names.
+ * @param {number} [east] Minutes east of UTC. The default is the browser's offset at that time.
+ * @returns {string} It names the offset.
  */
-export function time(ms) {
-  const local = new Date(ms - new Date(ms).getTimezoneOffset() * 60_000);
+export function time(ms, east = -new Date(ms).getTimezoneOffset()) {
+  const local = new Date(ms + east * 60_000);
   return local
     .toISOString()
     .replace("T", " ")
-    .replace("Z", ` ${zone(ms)}`);
+    .replace("Z", ` ${zone(ms, east)}`);
 }
 
 /**
  * @param {number} ms
- * @returns {string} The browser's offset at that time, such as `UTC+5:30`.
+ * @param {number} [east] As for `time`.
+ * @returns {string} Such as `UTC+5:30`.
  */
-export function zone(ms) {
-  const east = -new Date(ms).getTimezoneOffset();
+export function zone(ms, east = -new Date(ms).getTimezoneOffset()) {
   const [hours, minutes] = [Math.floor(Math.abs(east) / 60), Math.abs(east) % 60];
   return east ? `UTC${east > 0 ? "+" : "-"}${hours}${minutes ? `:${minutes}` : ""}` : "UTC";
 }

@@ -6,6 +6,7 @@ import { closeDialog, dismiss, errorText, refresh } from "./actions.js";
 import { ApiError, currentNode, get, loadNodes, logIn, logOut, user } from "./api.js";
 import { byId, h, update } from "./dom.js";
 import { duration } from "./format.js";
+import { loadProviders, providers, signIn } from "./provider-login.js";
 import { View } from "./route.js";
 import { usersView, vhostsView } from "./views/access.js";
 import { connectionsView, connectionView } from "./views/connections.js";
@@ -19,7 +20,7 @@ import { routingView } from "./views/routing.js";
 import { schedulesView, scheduleView } from "./views/schedules.js";
 import { loadSettings } from "./views/settings.js";
 import { traceView } from "./views/trace.js";
-import { alert, badge, button, formValues, input, note, tabs } from "./widgets.js";
+import { alert, badge, button, formValues, input, link, note, tabs } from "./widgets.js";
 
 /** @typedef {import("./dom.js").Child} Child */
 
@@ -28,6 +29,8 @@ const REFRESH_EVERY_MS = 2_000;
 const PAUSE_FACTOR = 5;
 /** Data is stale when a refresh has failed, or has taken this long. */
 const STALE_AFTER_MS = 3_000;
+/** The node reads all users to say whether authentication is on, so it is asked less often. */
+const AUTH_EVERY_MS = 20_000;
 
 /** @type {[segment: string, title: string, content: (view: View, ...rest: string[]) => Promise<Child[]>][]} */
 const VIEWS = [
@@ -47,6 +50,10 @@ const VIEWS = [
 const main = byId("view");
 /** @type {string[]} */
 let vhosts = [];
+let isAuthOff = false;
+/** @type {string | false} Why the sign-in through a provider failed. */
+let signInFailure = false;
+let authAskedAtMs = 0;
 /** Numbers the refreshes. Only the latest may change the page. */
 let generation = 0;
 let timer = 0;
@@ -77,13 +84,16 @@ async function load() {
   if (content) {
     show(view, content);
     loadVhosts(view);
+    loadAuth(view);
   } else if (status === 401) {
     // Polling with a wrong password would get this address throttled.
-    const failure = user() !== null && errorText(error);
+    const failure = user() === null ? signInFailure : errorText(error);
+    signInFailure = false;
     logOut();
     closeDialog();
     dismiss();
     vhosts = [];
+    isAuthOff = false;
     show(currentView(), [loginForm(failure)]);
     return;
   } else if (status >= 400 && status < 429) {
@@ -122,6 +132,19 @@ async function loadVhosts(view) {
   if (view.isCurrent() && view.vhost === "/" && vhosts.length && !vhosts.includes("/")) {
     location.replace(view.url(view.path, { vhost: vhosts[0] }));
   }
+  showHeader();
+}
+
+/**
+ * @param {View} view
+ * @returns {Promise<void>}
+ */
+async function loadAuth(view) {
+  if (Date.now() - authAskedAtMs < AUTH_EVERY_MS) return;
+  authAskedAtMs = Date.now();
+  /** @type {{ enabled: boolean } | null} Only an administrator may ask, and without authentication everyone is one. */
+  const answer = await get(view, ["auth"]).catch(() => null);
+  if (answer) isAuthOff = !answer.enabled;
   showHeader();
 }
 
@@ -195,6 +218,7 @@ function showHeader() {
       "div",
       { class: "row" },
       options.length > 1 && h("form", { key: view.vhost, onchange }, chooser),
+      isAuthOff && link(view, badge("authentication off", "warning"), ["users"]),
       h(
         "span",
         { id: "live", title: `Data from ${currentNode()}` },
@@ -222,7 +246,7 @@ function loginForm(failure) {
     input({ name: "name", label: "User", autocomplete: "username" }),
     input({
       name: "password",
-      label: "Password or API token",
+      label: "Password or token",
       type: "password",
       required: true,
       autocomplete: "current-password",
@@ -239,6 +263,15 @@ function loginForm(failure) {
     { class: "login", key: "login" },
     h("h1", {}, "Log in"),
     failure && alert("danger", failure),
+    providers.map((provider) =>
+      isSecureContext
+        ? h(
+            "p",
+            {},
+            button(`Sign in with ${provider.issuer}`, () => signIn(provider)),
+          )
+        : note(`To sign in with ${provider.issuer}, open the dashboard over HTTPS.`),
+    ),
     form,
   );
 }
@@ -258,4 +291,7 @@ addEventListener("keydown", (event) => {
 });
 showHeader();
 update(main, [note("Loading…")]);
-Promise.allSettled([loadNodes(), loadSettings()]).then(load);
+const signedIn = loadProviders().then((failure) => {
+  signInFailure = failure;
+});
+Promise.allSettled([loadNodes(), loadSettings(), signedIn]).then(load);

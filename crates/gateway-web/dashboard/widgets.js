@@ -1,7 +1,7 @@
 // The building blocks of views.
 
 import { h } from "./dom.js";
-import { duration } from "./format.js";
+import { count, duration, number } from "./format.js";
 
 /**
  * @typedef {import("./dom.js").Child} Child
@@ -35,16 +35,74 @@ export function section(title, ...children) {
 export function table(rows, key, ifEmpty, columns) {
   if (!rows.length) return note(ifEmpty);
   const head = columns.map(([title, , kind]) => h("th", { class: kind }, title));
+  const labels = columns.map(([title]) => (title instanceof HTMLElement ? title.dataset.label : String(title || "")));
   const body = rows.map((row) =>
     h(
       "tr",
       { key: key(row) },
-      columns.map(([title, cell, kind]) =>
-        h("td", { class: kind, "data-label": typeof title === "string" && title }, cell(row)),
-      ),
+      columns.map(([, cell, kind], at) => h("td", { class: kind, "data-label": labels[at] }, cell(row))),
     ),
   );
   return h("div", { class: "scroll" }, h("table", {}, h("thead", {}, h("tr", {}, head)), h("tbody", {}, body)));
+}
+
+/**
+ * The title of a column that sets the parameter `sort` of the URL.
+ * @param {View} view
+ * @param {string} title
+ * @param {string} key
+ * @param {string} [first] The order after a first click. `-` is descending.
+ * @param {string} [unsorted] The order without the parameter.
+ * @returns {HTMLElement}
+ */
+export function sortable(view, title, key, first = "-", unsorted = "") {
+  const sort = view.params.get("sort") ?? unsorted;
+  const arrow = sort === key ? " ↑" : sort === `-${key}` && " ↓";
+  const next = arrow ? `${sort === key ? "-" : ""}${key}` : first + key;
+  return h(
+    "a",
+    { class: "sort", href: view.withParams({ sort: next, from: null }), "data-label": title },
+    title,
+    arrow,
+  );
+}
+
+/**
+ * For a list that the node does not sort.
+ * @template T
+ * @param {View} view
+ * @param {T[]} rows
+ * @param {Record<string, (row: T) => number | null | undefined>} values By the key of `sortable`.
+ * @returns {T[]} In the order that the URL names. Rows with an unknown value come last.
+ */
+export function sorted(view, rows, values) {
+  const sort = view.params.get("sort") ?? "";
+  const [, value] = Object.entries(values).find(([key]) => sort === key || sort === `-${key}`) ?? [];
+  if (!value) return rows;
+  /** @type {(row: T) => number} */
+  const rank = (row) => {
+    const known = value(row) ?? null;
+    return known === null ? Number.MAX_VALUE : sort.startsWith("-") ? -known : known;
+  };
+  return [...rows].sort((one, other) => rank(one) - rank(other));
+}
+
+/**
+ * The position of a page in its list, with links that set the parameter `from` of the URL.
+ * @param {View} view
+ * @param {{ from: number, size: number, total: number }} page
+ * @param {string} noun In the singular.
+ * @returns {HTMLElement}
+ */
+export function pager(view, { from, size, total }, noun) {
+  const position = `${number(from + 1)} to ${number(Math.min(from + size, total))} of ${count(total, noun)}`;
+  return h(
+    "div",
+    { class: "row" },
+    from < total && h("span", { class: "muted" }, position),
+    from > 0 && h("a", { href: view.withParams({ from: Math.max(0, from - size) }) }, "Previous"),
+    from + size < total && h("a", { href: view.withParams({ from: from + size }) }, "Next"),
+  );
 }
 
 /**

@@ -10,8 +10,8 @@ use axum::http::request::Parts;
 use parking_lot::Mutex;
 use quorate_client::Client;
 use quorate_gateway_http::{Client as Peer, authorization};
-use quorate_node::access::{Credentials, LoggedIn};
-use quorate_node::connection::Connection;
+use quorate_node::access::Credentials;
+use quorate_node::connection::{Connection, LoggedIn};
 use quorate_node::relay::RelayedClient;
 use quorate_node::types::{ExchangeName, QueueName, VhostName};
 use quorate_node::{Broker, BrokerError, Reason};
@@ -32,6 +32,9 @@ pub(crate) struct Messenger {
     pub(crate) broker: Broker,
     pub(crate) vhost: VhostName,
 }
+
+/// A [`Messenger`] for settlements only, which also takes a token that has just expired.
+pub(crate) struct Settler(pub(crate) Messenger);
 
 /// A client that administers the vhost that the query names, for the sender of a request.
 pub(crate) struct Caller(pub(crate) Client);
@@ -85,6 +88,18 @@ impl FromRequestParts<Arc<Web>> for Messenger {
     }
 }
 
+impl FromRequestParts<Arc<Web>> for Settler {
+    type Rejection = Problem;
+
+    async fn from_request_parts(parts: &mut Parts, web: &Arc<Web>) -> Result<Self> {
+        Visitor::from_request_parts(parts, web)
+            .await?
+            .enter_to_settle()
+            .await
+            .map(Self)
+    }
+}
+
 impl FromRequestParts<Arc<Web>> for Caller {
     type Rejection = Problem;
 
@@ -133,7 +148,21 @@ impl Visitor {
 
     /// Logs in, and counts the socket against the quotas of the vhost and the user.
     pub(crate) async fn enter(&self) -> Result<Messenger> {
-        let (login, vhost) = (self.logged_in().await?, vhost_name(&self.vhost)?);
+        self.enter_as(&*self.logged_in().await?).await
+    }
+
+    /// [`enter`](Self::enter) for a request that only settles.
+    pub(crate) async fn enter_to_settle(&self) -> Result<Messenger> {
+        let login = self
+            .peer
+            .logins
+            .login_to_settle(self.authorization.as_deref())
+            .await?;
+        self.enter_as(&login).await
+    }
+
+    async fn enter_as(&self, login: &LoggedIn) -> Result<Messenger> {
+        let vhost = vhost_name(&self.vhost)?;
         login.enter(&vhost).await?;
         Ok(Messenger {
             broker: login.on_any_node(),
@@ -144,10 +173,7 @@ impl Visitor {
     /// A connection for one event stream or WebSocket.
     pub(crate) async fn connect(&self, login: &LoggedIn) -> Result<Connection, BrokerError> {
         self.peer.logins.leave_vhosts();
-        login
-            .broker
-            .connect(vhost_name(&self.vhost)?, String::new())
-            .await
+        Connection::open(&login.broker, vhost_name(&self.vhost)?, String::new()).await
     }
 
     /// A client that is shared with the caller's other requests.

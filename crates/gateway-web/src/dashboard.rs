@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::extract::State;
-use axum::http::header;
+use axum::http::{Uri, header};
 use axum::routing::get;
 use axum::{Json, Router};
 use quorate_client::{QUEUE_SETTINGS, SettingKind};
@@ -26,6 +26,7 @@ const FILES: &[(&str, &str)] = files![
     "icon.svg",
     "index.html",
     "main.js",
+    "provider-login.js",
     "route.js",
     "style.css",
     "views/access.js",
@@ -60,8 +61,10 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 
 pub(crate) fn router() -> Router<Arc<Web>> {
     let nodes = get(async |State(web): State<Arc<Web>>| Json(web.sites.nodes.clone()));
+    let providers = get(async |State(web): State<Arc<Web>>| Json(web.broker.provider_logins()));
     FILES.iter().fold(
         Router::new()
+            .route("/dashboard/providers.json", providers)
             .route("/dashboard/nodes.json", nodes)
             .route("/dashboard/settings.json", get(async || Json(settings()))),
         |router, &(name, content)| {
@@ -72,7 +75,7 @@ pub(crate) fn router() -> Router<Arc<Web>> {
                 _ => (format!("/dashboard/{name}"), "text/javascript; charset=utf-8"),
             };
             let serve = async move |State(web): State<Arc<Web>>| {
-                let policy = format!("{POLICY} {}", web.sites.nodes.join(" "));
+                let policy = policy(&web);
                 (
                     [(header::CONTENT_TYPE, content_type)],
                     [(header::CONTENT_SECURITY_POLICY, policy)],
@@ -82,6 +85,19 @@ pub(crate) fn router() -> Router<Arc<Web>> {
             router.route(&path, get(serve))
         },
     )
+}
+
+/// The page may also call the other nodes, and the providers that it signs in through.
+fn policy(web: &Web) -> String {
+    let logins = web.broker.provider_logins().into_iter();
+    let providers = logins.filter_map(|it| {
+        Some(format!(
+            "https://{}",
+            it.token_endpoint.parse::<Uri>().ok()?.authority()?
+        ))
+    });
+    let origins = Vec::from_iter(web.sites.nodes.iter().cloned().chain(providers));
+    format!("{POLICY} {}", origins.join(" "))
 }
 
 /// The fields of the form for queue settings. `views/settings.js` defines the kinds.

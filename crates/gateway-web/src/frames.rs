@@ -13,7 +13,7 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use bytes::{Buf as _, Bytes, BytesMut};
 use hyper::upgrade::OnUpgrade;
-use quorate_node::access::LOGIN_BYTES_MAX;
+use quorate_node::access::{LOGIN_BYTES_MAX, audit_oversized_login};
 use quorate_node::listener::Task;
 use quorate_node::socket::{Buffered, Step};
 use quorate_node::{BrokerError, Class};
@@ -220,6 +220,9 @@ impl Frames {
                 return Err(failed(CloseCode::Protocol, "a fragment is out of order"));
             }
             OpCode::Data(_) if bytes.saturating_add(self.socket.retained) > bytes_max => {
+                if !is_logged_in {
+                    audit_oversized_login(self.socket.control().origin());
+                }
                 return Err(failed(
                     CloseCode::Size,
                     format!("a message{when} has at most {bytes_max} bytes"),

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_node::access::{Credentials, LoggedIn};
-use quorate_node::connection::{Availability, Connection as Handle};
+use quorate_node::access::Credentials;
+use quorate_node::connection::{Availability, Connection as Handle, LoggedIn};
 use quorate_node::memory::{Charge, Decoding};
 use quorate_node::session::Event;
 use quorate_node::types::{ConsumerId, Role, Secret};
@@ -250,7 +250,7 @@ impl Connection {
             }
         };
         parse::<Settle>(fields)?
-            .send(action, &messenger.broker)
+            .send(action, &login.broker.for_settling().on_any_node())
             .await
             .map(|results| json!(results))
     }

@@ -82,7 +82,7 @@ async fn handshake(socket: &mut Buffered, peers: Peers, broker: &Broker) -> Resu
             .as_ref()
             .map(|(user, password)| (&user[..], &password[..]));
         let (broker, vhost) = broker.login_to_vhost(password).await?;
-        broker.connect_pubsub(vhost).await
+        PubSub::open(&broker, vhost).await
     };
     let handle = login.await.inspect_err(|error| {
         // After an ERROR, libzmq never connects again. The status is that of RFC 27, which it reports to a socket's monitor.

@@ -6,7 +6,7 @@ use serde_json::Value;
 use utoipa::ToSchema;
 
 use crate::outcome::FailedNode;
-use crate::{embedded, id, millis};
+use crate::{embedded, millis};
 
 /// The connections of all nodes.
 #[derive(Serialize, ToSchema)]
@@ -22,38 +22,8 @@ pub struct ConnectionList {
 /// A client's connection to a node.
 #[derive(Serialize, ToSchema)]
 struct Connection {
-    /// The id by which it can be closed.
-    id: String,
-    /// The id of its node.
-    node_id: String,
-    /// The name of its node.
-    node_name: String,
-    /// Such as `amqp` or `grpc`.
-    protocol: String,
-    /// The user, or `guest` without a login.
-    user: String,
-    /// Its vhost.
-    vhost: String,
-    /// `host:port` of the client.
-    address: String,
-    /// `host:port` that the client connected to.
-    server_address: String,
-    /// Whether it uses TLS.
-    tls: bool,
-    /// The name that the client gave.
-    name: Option<String>,
-    /// Open channels.
-    channels: u64,
-    /// When the client connected, by the node's clock.
-    connected_at_ms: u64,
-    /// Bytes that the node has read.
-    received_bytes: u64,
-    /// Bytes that the node has written.
-    sent_bytes: u64,
-    /// The reason, while it must not publish.
-    blocked: Option<String>,
-    /// The session of its consumers. Null for gRPC, where each consumer has its own.
-    session: Option<String>,
+    #[serde(flatten)]
+    info: ConnectionInfo,
     /// Only for AMQP, and if details were asked for.
     #[serde(skip_serializing_if = "Option::is_none")]
     amqp: Option<AmqpConnection>,
@@ -95,24 +65,8 @@ pub struct ConsumerList {
 /// A consumer of any protocol.
 #[derive(Serialize, ToSchema)]
 struct Consumer {
-    /// Its name or AMQP consumer tag.
-    name: Option<String>,
-    /// The node that it is connected to, or was last connected to.
-    node_id: String,
-    /// The name of that node.
-    node_name: Option<String>,
-    /// Its prefetch.
-    credit: u32,
-    /// The messages that are leased to it.
-    in_flight: u32,
-    /// How long its leases last. Null: until they are settled or the connection ends.
-    lease_ms: Option<u64>,
-    /// When its oldest lease began. Null if it holds none.
-    held_since_ms: Option<u64>,
-    /// Its session.
-    session: String,
-    /// Its number within the session.
-    consumer: u32,
+    #[serde(flatten)]
+    info: ConsumerInfo,
     /// Null if it is disconnected, its node does not respond, or the caller may not see that user's connections.
     connection: Option<Connection>,
 }
@@ -141,22 +95,7 @@ impl From<&Connections> for ConnectionList {
 impl From<&ConnectionInfo> for Connection {
     fn from(connection: &ConnectionInfo) -> Self {
         Self {
-            id: connection.id.clone(),
-            node_id: id(connection.node_id),
-            node_name: connection.node_name.clone(),
-            protocol: connection.protocol.clone(),
-            user: connection.user.clone(),
-            vhost: connection.vhost.clone(),
-            address: connection.address.clone(),
-            server_address: connection.server_address.clone(),
-            tls: connection.tls,
-            name: connection.name.clone(),
-            channels: connection.channels,
-            connected_at_ms: connection.connected_at_ms,
-            received_bytes: connection.received_bytes,
-            sent_bytes: connection.sent_bytes,
-            blocked: connection.blocked.clone(),
-            session: connection.session.map(id),
+            info: connection.clone(),
             amqp: connection.client_properties.is_some().then(|| connection.into()),
         }
     }
@@ -178,15 +117,7 @@ impl From<&ConnectionInfo> for AmqpConnection {
 impl From<&ConsumerInfo> for Consumer {
     fn from(consumer: &ConsumerInfo) -> Self {
         Self {
-            name: consumer.name.clone(),
-            node_id: id(consumer.node_id),
-            node_name: consumer.node_name.clone(),
-            credit: consumer.credit,
-            in_flight: consumer.in_flight,
-            lease_ms: consumer.lease.map(millis),
-            held_since_ms: consumer.held_since_ms,
-            session: id(consumer.session),
-            consumer: consumer.consumer,
+            info: consumer.clone(),
             connection: consumer.connection.as_ref().map(Into::into),
         }
     }

@@ -2,10 +2,11 @@
 
 use std::convert::Infallible;
 use std::fmt;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use amq_protocol::protocol::basic::{self, AMQPMethod as Basic};
-use amq_protocol::protocol::{AMQPClass, confirm, queue};
+use amq_protocol::protocol::{AMQPClass, channel, confirm, queue, tx};
 use anyhow::{Context as _, Result, bail};
 use clap::ValueEnum;
 use quorate_amqp_client::{Connection, Delivery, REPLY_WITHIN, Received, Url};
@@ -20,6 +21,9 @@ const BULK_BODY_BYTES: usize = 16 << 10;
 const BULK_WINDOW: u64 = 1_024;
 /// The neighbour purges its queue after this many publishes, so that a long run fills no disk.
 const BULK_PURGE_EVERY: u64 = 32_768;
+/// The channels that take a step together.
+const CHANNELS: Range<u16> = 2..52;
+const COMMIT: AMQPClass = AMQPClass::Tx(tx::AMQPMethod::Commit(tx::Commit {}));
 
 #[derive(Clone, Copy, Debug, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
@@ -28,6 +32,10 @@ pub(crate) enum Pattern {
     RequestReply,
     /// A confirm, while another connection to the same node publishes 16 KiB bodies to another queue at full speed
     Neighbour,
+    /// A publish and a commit on each of 50 channels of one connection
+    ChannelsCommit,
+    /// A `basic.get` on each of 50 channels of one connection
+    ChannelsGet,
 }
 
 /// What to run. The queues exist and are empty.
@@ -50,7 +58,7 @@ impl Pattern {
     /// How many queues it needs.
     pub(crate) fn queues(self) -> usize {
         match self {
-            Self::RequestReply => 1,
+            Self::RequestReply | Self::ChannelsCommit | Self::ChannelsGet => 1,
             Self::Neighbour => 2,
         }
     }
@@ -63,14 +71,18 @@ impl Run<'_> {
         let reply_queue = match self.pattern {
             Pattern::RequestReply => Some(subscribe(&mut client).await?),
             Pattern::Neighbour => select_confirms(&mut client).await.map(|()| None)?,
+            Pattern::ChannelsCommit | Pattern::ChannelsGet => {
+                self.open_channels(&mut client).await.map(|()| None)?
+            }
         };
         let other = async {
-            let (url, ended) = match &reply_queue {
-                Some(reply_queue) => {
+            let (url, ended) = match (&reply_queue, self.pattern) {
+                (Some(reply_queue), _) => {
                     let url = &self.urls[1 % self.urls.len()];
                     (url, self.serve(url, reply_queue).await)
                 }
-                None => (&self.urls[0], self.publish_in_bulk().await),
+                (None, Pattern::Neighbour) => (&self.urls[0], self.publish_in_bulk().await),
+                (None, _) => std::future::pending().await,
             };
             ended.with_context(|| format!("the other connection, to {}", url.address()))
         };
@@ -88,15 +100,63 @@ impl Run<'_> {
     async fn time_steps(&self, client: &mut Connection) -> Result<Latency> {
         let (mut latencies, start) = (latencies(), Instant::now());
         while latencies.is_empty() || start.elapsed() < self.warm_up.saturating_add(self.duration) {
-            let began = Instant::now();
-            client.publish(to(&self.queues[0]), &self.body);
-            let answer = tokio::time::timeout(REPLY_WITHIN, next(client)).await;
-            answer.context("the broker does not answer")??;
+            let began = tokio::time::timeout(REPLY_WITHIN, self.step(client)).await;
+            let began = began.context("the broker does not answer")??;
             if began - start >= self.warm_up {
                 latencies.saturating_record(began.elapsed().as_micros().try_into()?);
             }
         }
         Ok(Latency::of(&latencies))
+    }
+
+    /// Returns when its timed part began.
+    async fn step(&self, client: &mut Connection) -> Result<Instant> {
+        let (queue, mut began) = (self.queues[0].as_str(), Instant::now());
+        let answers = match self.pattern {
+            Pattern::RequestReply | Pattern::Neighbour => {
+                client.publish(to(queue), &self.body);
+                1
+            }
+            Pattern::ChannelsCommit => {
+                for number in CHANNELS {
+                    client.on_channel(number).publish(to(queue), &self.body);
+                    client.send(COMMIT);
+                }
+                CHANNELS.len()
+            }
+            Pattern::ChannelsGet => {
+                CHANNELS.for_each(|_| client.on_channel(1).publish(to(queue), &self.body));
+                client.call(COMMIT).await?;
+                began = Instant::now();
+                for number in CHANNELS {
+                    client
+                        .on_channel(number)
+                        .send(AMQPClass::Basic(Basic::Get(basic::Get {
+                            queue: queue.into(),
+                            no_ack: true,
+                        })));
+                }
+                CHANNELS.len()
+            }
+        };
+        for _ in 0..answers {
+            next(client).await?;
+        }
+        Ok(began)
+    }
+
+    /// Channel 1 commits the messages for the gets.
+    async fn open_channels(&self, client: &mut Connection) -> Result<()> {
+        let select = || AMQPClass::Tx(tx::AMQPMethod::Select(tx::Select {}));
+        client.call(select()).await?;
+        for number in CHANNELS {
+            let open = AMQPClass::Channel(channel::AMQPMethod::Open(channel::Open {}));
+            client.on_channel(number).call(open).await?;
+            if matches!(self.pattern, Pattern::ChannelsCommit) {
+                client.call(select()).await?;
+            }
+        }
+        Ok(())
     }
 
     async fn serve(&self, url: &Url, reply_queue: &str) -> Result<Infallible> {
@@ -173,7 +233,7 @@ fn to(queue: &str) -> basic::Publish {
     }
 }
 
-/// The next confirm or delivery.
+/// The next confirm, delivery or answer to a commit or a get.
 async fn next(connection: &mut Connection) -> Result<Received> {
     loop {
         match connection.take()? {
@@ -181,7 +241,9 @@ async fn next(connection: &mut Connection) -> Result<Received> {
             Some(Received::Method(AMQPClass::Basic(Basic::Return(_)))) => {
                 bail!("a queue of the run was deleted")
             }
-            Some(next @ (Received::Method(AMQPClass::Basic(_)) | Received::Delivery(_))) => return Ok(next),
+            Some(
+                next @ (Received::Method(AMQPClass::Basic(_) | AMQPClass::Tx(_)) | Received::Delivery(_)),
+            ) => return Ok(next),
             Some(_) => {}
             None => connection.exchange().await?,
         }
@@ -194,6 +256,7 @@ impl fmt::Display for Report {
         let name = match self.pattern {
             Pattern::RequestReply => "  until replied",
             Pattern::Neighbour => "  until confirmed",
+            Pattern::ChannelsCommit | Pattern::ChannelsGet => "  until all are answered",
         };
         self.latency.row(f, name)
     }

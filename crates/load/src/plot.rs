@@ -6,6 +6,8 @@
 
 use std::fmt::Write as _;
 
+use quorate_chart::{Linear, Logarithmic, Text, path, plain, round_step, ticks};
+
 use crate::progress::grouped;
 use crate::series::{Quantiles, Second};
 
@@ -32,6 +34,22 @@ const DELIVER: &str = "#d1611a";
 struct Panel {
     top: f64,
     bottom: f64,
+}
+
+impl Panel {
+    /// The coordinate at this share of its height from its top.
+    fn y(&self, down: f64) -> f64 {
+        self.top + (self.bottom - self.top) * down
+    }
+
+    /// Draws a grid line, with a label if `value` is given.
+    fn grid_line(&self, out: &mut String, down: f64, colour: &str, value: Option<f64>) {
+        let y = self.y(down);
+        rule(out, (LEFT, y), (RIGHT, y), colour);
+        if let Some(value) = value {
+            text(out, LEFT - 8.0, y + 4.0, "text-anchor=\"end\"", &number(value));
+        }
+    }
 }
 
 /// A phase of a run.
@@ -94,7 +112,7 @@ pub(crate) fn svg(title: &str, subtitle: &str, parts: &[Part<'_>]) -> String {
          viewBox=\"0 0 {WIDTH} {HEIGHT}\" font-family=\"sans-serif\" font-size=\"12\" fill=\"#333\">\n\
          <title>{title}</title>\n\
          <rect width=\"{WIDTH}\" height=\"{HEIGHT}\" fill=\"#fff\"/>",
-        title = escaped(title)
+        title = Text(title)
     );
     text(
         &mut out,
@@ -174,7 +192,7 @@ fn latencies(out: &mut String, time: &Time, drawn: &[Drawn<'_>]) {
         .flatten()
         .flat_map(|of| STYLES.map(|(_, value, _)| value(&of)))
         .collect();
-    let Some(scale) = Logarithmic::over(&values) else {
+    if values.is_empty() {
         let middle = f64::midpoint(LATENCY.top, LATENCY.bottom);
         text(
             out,
@@ -184,8 +202,9 @@ fn latencies(out: &mut String, time: &Time, drawn: &[Drawn<'_>]) {
             "no latency was measured",
         );
         return;
-    };
-    scale.axis(out);
+    }
+    let scale = Logarithmic::around(values);
+    latency_axis(out, scale);
     let mut legend = Legend::new(&LATENCY);
     for (kind, colour, of) in kinds {
         if all().all(|point| of(point).is_none()) {
@@ -202,7 +221,7 @@ fn latencies(out: &mut String, time: &Time, drawn: &[Drawn<'_>]) {
             for (_, _, points) in drawn {
                 let places = points
                     .iter()
-                    .map(|point| Some((time.x(point.at), scale.y(value(&of(point)?)))));
+                    .map(|point| Some((time.x(point.at), LATENCY.y(scale.down(value(&of(point)?))))));
                 line(out, places, colour, style);
             }
         }
@@ -231,14 +250,16 @@ fn throughput(out: &mut String, time: &Time, drawn: &[Drawn<'_>]) {
         .map(|point| point.confirmed.max(point.acked))
         .fold(0.0, f64::max);
     let scale = Linear::up_to(highest);
-    scale.axis(out);
+    for tick in scale.ticks() {
+        THROUGHPUT.grid_line(out, scale.down(tick), "#ddd", Some(tick));
+    }
     let mut legend = Legend::new(&THROUGHPUT);
     for (name, colour, of, style) in kinds {
         legend.entry(out, name, colour, style);
         for (_, _, points) in drawn {
             let places = points
                 .iter()
-                .map(|point| Some((time.x(point.at), scale.y(of(point)))));
+                .map(|point| Some((time.x(point.at), THROUGHPUT.y(scale.down(of(point))))));
             line(out, places, colour, style);
         }
     }
@@ -258,8 +279,7 @@ impl Time {
     }
 
     fn axis(&self, out: &mut String) {
-        let step = step(self.length, 12.0).max(1.0);
-        for tick in ticks(step, self.length) {
+        for tick in ticks(0.0, self.length, round_step(self.length / 12.0).max(1.0)) {
             let x = self.x(tick);
             for panel in [&LATENCY, &THROUGHPUT] {
                 rule(out, (x, panel.top), (x, panel.bottom), "#eee");
@@ -287,93 +307,20 @@ impl Time {
     }
 }
 
-/// A vertical logarithmic axis.
-struct Logarithmic {
-    /// Powers of ten.
-    lowest: f64,
-    highest: f64,
-}
-
-impl Logarithmic {
-    /// The decades around all values; none if there are none.
-    fn over(values: &[f64]) -> Option<Self> {
-        const LEAST_MS: f64 = 0.001;
-        let logs = || values.iter().map(|value| value.max(LEAST_MS).log10());
-        let lowest = logs().reduce(f64::min)?.floor();
-        let highest = logs().reduce(f64::max)?.ceil().max(lowest + 1.0);
-        Some(Self { lowest, highest })
-    }
-
-    fn y(&self, value: f64) -> f64 {
-        let part = (value.log10().max(self.lowest) - self.lowest) / (self.highest - self.lowest);
-        LATENCY.bottom - (LATENCY.bottom - LATENCY.top) * part
-    }
-
-    fn axis(&self, out: &mut String) {
-        let decades = self.highest - self.lowest;
-        for decade in ticks(1.0, decades).map(|decade| 10_f64.powf(self.lowest + decade)) {
-            // Minor grid lines, if there is space for them.
-            let digits = if decades <= 3.0 { 1..10_u8 } else { 1..2 };
-            for digit in digits {
-                let value = decade * f64::from(digit);
-                if value.log10() > self.highest + 1e-9 {
-                    break;
-                }
-                let y = self.y(value);
-                let colour = if digit == 1 { "#ccc" } else { "#f0f0f0" };
-                rule(out, (LEFT, y), (RIGHT, y), colour);
-                if digit == 1 || (decades <= 2.0 && matches!(digit, 2 | 5)) {
-                    text(out, LEFT - 8.0, y + 4.0, "text-anchor=\"end\"", &number(value));
-                }
-            }
+/// Draws a line for each power of ten, and minor lines between them if there is space.
+fn latency_axis(out: &mut String, scale: Logarithmic) {
+    let powers = scale.ticks();
+    let decades = powers.len() - 1;
+    for power in powers[..decades].iter().filter(|_| decades <= 3) {
+        for digit in 2..10_u8 {
+            let value = power * f64::from(digit);
+            let label = (decades <= 2 && matches!(digit, 2 | 5)).then_some(value);
+            LATENCY.grid_line(out, scale.down(value), "#f0f0f0", label);
         }
     }
-}
-
-/// A vertical linear axis from zero.
-struct Linear {
-    step: f64,
-    highest: f64,
-}
-
-impl Linear {
-    fn up_to(highest: f64) -> Self {
-        let highest = highest.max(1.0);
-        let step = step(highest, 5.0);
-        Self {
-            step,
-            highest: (highest / step).ceil() * step,
-        }
+    for power in powers {
+        LATENCY.grid_line(out, scale.down(power), "#ccc", Some(power));
     }
-
-    fn y(&self, value: f64) -> f64 {
-        THROUGHPUT.bottom - (THROUGHPUT.bottom - THROUGHPUT.top) * value / self.highest
-    }
-
-    fn axis(&self, out: &mut String) {
-        for tick in ticks(self.step, self.highest) {
-            let y = self.y(tick);
-            rule(out, (LEFT, y), (RIGHT, y), "#ddd");
-            text(out, LEFT - 8.0, y + 4.0, "text-anchor=\"end\"", &number(tick));
-        }
-    }
-}
-
-/// A tick spacing of 1, 2 or 5 times a power of ten that gives about `count` ticks up to `length`.
-fn step(length: f64, count: f64) -> f64 {
-    let least = length / count;
-    let decade = 10_f64.powf(least.log10().floor());
-    let fitting = [1.0, 2.0, 5.0].map(|digit| digit * decade);
-    fitting
-        .into_iter()
-        .find(|step| *step >= least)
-        .unwrap_or(10.0 * decade)
-}
-
-/// Multiples of `step` from zero to `length`, inclusive.
-fn ticks(step: f64, length: f64) -> impl Iterator<Item = f64> {
-    let count = (length / step + 1e-6).floor() as u32;
-    (0..=count).map(move |tick| f64::from(tick) * step)
 }
 
 /// Formats a number without trailing zeros: `20,000`, `0.05`.
@@ -381,8 +328,7 @@ fn number(value: f64) -> String {
     if value >= 1.0 {
         grouped(value.round() as u64)
     } else {
-        let text = format!("{value:.3}");
-        text.trim_end_matches('0').trim_end_matches('.').to_owned()
+        plain(value)
     }
 }
 
@@ -418,27 +364,11 @@ impl Legend {
 
 /// Draws a line through the points, with a gap at each `None`. An isolated point is drawn as a dot.
 fn line(out: &mut String, places: impl Iterator<Item = Option<(f64, f64)>>, colour: &str, style: &str) {
-    let places: Vec<_> = places.collect();
-    for run in places.split(Option::is_none) {
-        let run: Vec<(f64, f64)> = run.iter().flatten().copied().collect();
-        match run[..] {
-            [] => {}
-            [(x, y)] => {
-                let _ = writeln!(
-                    out,
-                    "<circle cx=\"{x:.1}\" cy=\"{y:.1}\" r=\"2\" fill=\"{colour}\"/>"
-                );
-            }
-            _ => {
-                let points: Vec<String> = run.iter().map(|(x, y)| format!("{x:.1},{y:.1}")).collect();
-                let _ = writeln!(
-                    out,
-                    "<polyline points=\"{}\" fill=\"none\" stroke=\"{colour}\" {style}/>",
-                    points.join(" ")
-                );
-            }
-        }
-    }
+    let _ = writeln!(
+        out,
+        "<path fill=\"none\" d=\"{}\" stroke=\"{colour}\" stroke-linecap=\"round\" {style}/>",
+        path(places)
+    );
 }
 
 fn heading(out: &mut String, panel: &Panel, what: &str) {
@@ -457,14 +387,8 @@ fn text(out: &mut String, x: f64, y: f64, attributes: &str, what: &str) {
     let _ = writeln!(
         out,
         "<text x=\"{x:.1}\" y=\"{y:.1}\" {attributes}>{}</text>",
-        escaped(what)
+        Text(what)
     );
-}
-
-fn escaped(text: &str) -> String {
-    text.replace('&', "&amp;")
-        .replace('<', "&lt;")
-        .replace('>', "&gt;")
 }
 
 #[cfg(test)]
@@ -543,23 +467,15 @@ mod tests {
         assert_eq!((open.as_slice(), roots, rest), (&[][..], 1, ""));
     }
 
-    /// Lines, as their lists of points.
+    /// The unbroken parts of all lines, as their lists of points.
     fn lines(svg: &str) -> Vec<Vec<(f64, f64)>> {
-        let lists = svg.split("<polyline points=\"").skip(1);
+        let paths = svg.split("<path fill=\"none\" d=\"").skip(1);
+        let parts = paths.flat_map(|rest| rest[..rest.find('"').expect("a quote")].split('M').skip(1));
         let point = |text: &str| {
-            let (x, y) = text.split_once(',').expect("a point");
+            let (x, y) = text.trim_end_matches("h0").split_once(' ').expect("a point");
             (x.parse().expect("x"), y.parse().expect("y"))
         };
-        lists
-            .map(|list| {
-                list.split('"')
-                    .next()
-                    .unwrap_or_default()
-                    .split(' ')
-                    .map(point)
-                    .collect()
-            })
-            .collect()
+        parts.map(|part| part.split('L').map(point).collect()).collect()
     }
 
     #[test]
@@ -638,32 +554,15 @@ mod tests {
         .collect();
         let svg = drawn(&seconds);
         let counts: Vec<usize> = lines(&svg).iter().map(Vec::len).collect();
-        assert_eq!(counts, [2, 2, 2, 2, 2, 2, 7, 7, 7, 7, 7]);
-        assert_eq!(svg.matches("<circle ").count(), 3, "one second by itself is dots");
-        let confirmed = &lines(&svg)[9];
+        assert_eq!(counts, [2, 1, 2, 2, 1, 2, 2, 1, 2, 7, 7, 7, 7, 7]);
+        let confirmed = &lines(&svg)[12];
         assert!((confirmed[2].1 - THROUGHPUT.bottom).abs() < 0.1, "{confirmed:?}");
     }
 
     #[test]
-    fn a_scale_has_room_for_all_and_says_what_it_is() {
-        let scale = Logarithmic::over(&[0.9, 45.0]).expect("there are values");
-        assert!((scale.y(0.1) - LATENCY.bottom).abs() < 1e-6);
-        assert!((scale.y(100.0) - LATENCY.top).abs() < 1e-6);
-        // A half of the decades is a half of the height.
-        let middle = f64::midpoint(LATENCY.top, LATENCY.bottom);
-        assert!((scale.y(10_f64.powf(0.5)) - middle).abs() < 1e-6);
-        assert!(Logarithmic::over(&[]).is_none());
-
-        for (highest, top, step) in [(44_100.0, 50_000.0, 10_000.0), (3.0, 3.0, 1.0), (0.0, 1.0, 0.2)] {
-            let scale = Linear::up_to(highest);
-            assert_eq!(
-                (scale.highest.round(), scale.step),
-                (f64::round(top), step),
-                "{highest}"
-            );
-        }
-        let numbers = [0.001, 0.05, 1.0, 200.0, 20_000.0].map(number);
-        assert_eq!(numbers, ["0.001", "0.05", "1", "200", "20,000"]);
+    fn labels_have_no_trailing_zeros() {
+        let numbers = [0.0, 0.05, 1.0, 200.0, 20_000.0].map(number);
+        assert_eq!(numbers, ["0", "0.05", "1", "200", "20,000"]);
     }
 
     #[test]

@@ -10,26 +10,29 @@ use quorate_core::MachineVersion;
 use quorate_raft::{Clock, LogEngine, Recovery, Transport};
 
 use crate::audit::Audit;
+pub use crate::content::{AMQP_HEADERS_BYTES_MAX, HEADERS_BYTES_MAX};
 use crate::content::{AmqpRouting, Content};
+use crate::error::BrokerError;
 
 /// Largest body of a message: 16 MiB.
 pub const BODY_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Maximum total bytes of a message's header names and values: 64 KiB.
-pub const HEADERS_BYTES_MAX: usize = 64 * 1024;
+
 /// Maximum bytes of bodies and headers in a command with several messages.
 pub const COMMAND_BYTES_MAX: usize = BODY_BYTES_MAX + HEADERS_BYTES_MAX;
-/// Maximum bytes of the headers of an AMQP message as text. They fit a frame of 128 KiB, in which a byte that is not
-/// UTF-8 stands for three of the text.
-pub const AMQP_HEADERS_BYTES_MAX: usize = 3 * 128 * 1024;
+
 /// Maximum messages that one command publishes, operates on or settles.
 pub const MESSAGES_PER_REQUEST_MAX: usize = 4096;
+
 /// Maximum encoded bytes that one request, or one frame of a publish stream, adds to the log: 48 MiB.
 /// Together with the requests batched with it, an entry stays below the 64 MiB that a peer accepts.
 pub const PROPOSAL_BYTES_MAX: usize = 48 * 1024 * 1024;
+
 /// Maximum messages in one frame of a publish stream.
 pub const PROPOSAL_MESSAGES_MAX: usize = 65_536;
+
 /// Maximum [steps](quorate_core::work) that applying one request may take, which is a fraction of a second.
 pub const REQUEST_STEPS_MAX: usize = 8_000_000;
+
 /// Maximum batches that a node has in flight to one Raft group. More would only wait for the leader's entries in flight.
 pub(crate) const BATCHES_MAX: usize = 4;
 
@@ -55,6 +58,8 @@ pub struct Config {
     pub is_standalone: bool,
     /// A node without data asks the cluster at `peers` to add it, in place of a member that had its address.
     pub auto_join: bool,
+    /// The node requires logins by its setting. It adds no member until the cluster [does](crate::Broker::set_login_rule).
+    pub requires_login: bool,
     /// The nodes that can fail together with this one. The replicas of a shard are spread over the zones.
     pub zone: Option<quorate_core::ids::ZoneName>,
     /// Overrides the address that is dialled for a peer: `advertised -> dialled`.
@@ -191,6 +196,7 @@ impl Default for Config {
             peers: Vec::new(),
             is_standalone: false,
             auto_join: false,
+            requires_login: false,
             zone: None,
             amqp_routing: |_| AmqpRouting::default(),
             peer_dial: BTreeMap::new(),
@@ -218,6 +224,15 @@ impl Default for Config {
             limits: Limits::default(),
         }
     }
+}
+
+/// Checks that a count is at least one and within the limit for one request.
+pub(crate) fn check_count(field: &'static str, count: usize) -> Result<(), BrokerError> {
+    if (1..=MESSAGES_PER_REQUEST_MAX).contains(&count) {
+        return Ok(());
+    }
+    let problem = format!("1 to {MESSAGES_PER_REQUEST_MAX}, not {count}");
+    Err(BrokerError::Invalid { field, problem })
 }
 
 #[cfg(test)]

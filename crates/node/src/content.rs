@@ -10,13 +10,19 @@ use std::collections::BTreeMap;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use prost::Message as _;
+use quorate_core::command::RoutingFields;
 use quorate_core::history::LeaseDetails;
 use quorate_proto::internal::Properties;
-
 use serde::{Deserialize, Serialize};
 
-use crate::config::{AMQP_HEADERS_BYTES_MAX, HEADERS_BYTES_MAX};
 use crate::error::BrokerError;
+
+/// Maximum total bytes of a message's header names and values: 64 KiB.
+pub const HEADERS_BYTES_MAX: usize = 64 * 1024;
+
+/// Maximum bytes of the headers of an AMQP message as text. They fit a frame of 128 KiB, in which a byte that is not
+/// UTF-8 stands for three of the text.
+pub const AMQP_HEADERS_BYTES_MAX: usize = 3 * 128 * 1024;
 
 const LENGTH_BYTES: usize = 4;
 
@@ -133,6 +139,27 @@ impl Content {
             return Err(BrokerError::HeadersTooLarge { bytes, limit });
         }
         Ok(())
+    }
+}
+
+impl Content {
+    /// The routing fields that the state machine needs, or None if all are empty.
+    pub(crate) fn routing_fields(&self, with_headers: bool) -> Option<Box<RoutingFields>> {
+        let with_headers = with_headers && !self.headers.is_empty();
+        let texts = [&self.routing_key, &self.group, &self.dedup_id];
+        if !with_headers && texts.iter().all(|text| text.is_empty()) {
+            return None;
+        }
+        Some(Box::new(RoutingFields {
+            routing_key: self.routing_key.clone(),
+            group: self.group.clone(),
+            dedup_id: self.dedup_id.clone(),
+            headers: if with_headers {
+                self.headers.clone()
+            } else {
+                Default::default()
+            },
+        }))
     }
 }
 

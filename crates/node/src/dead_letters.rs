@@ -2,101 +2,70 @@
 //!
 //! It reads the contents of dead letters whose route needs a key or headers that the state does not keep, and proposes
 //! those fields. It also replicates the alarm and the quotas of all groups, at which dead letters make no copies.
-//! On any node, a change that would delete such dead letters or their route waits until they are routed.
 
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_core::command::{Command, CopyLimits, LettersOf, StoredFields, UnreadLetter};
-use quorate_core::ids::{ExchangeName, QueueId, ShardId, VhostName};
+use quorate_core::command::{Command, CopyLimits, StoredFields, UnreadLetter};
+use quorate_core::ids::{ExchangeName, QueueId, VhostName};
 use quorate_core::{Broker as State, MachineVersion};
 use tokio::time::Instant;
 
-use crate::broker::{Broker, Route};
 use crate::content::{AmqpRouting, Content};
-use crate::error::BrokerError;
+use crate::groups::Member;
 
 /// Under load the state is read at most this often.
 const RESOLUTION: Duration = Duration::from_millis(4);
+
 /// The limits are compared at most this often, which is also how often the watermarks are measured.
 const LIMITS_EVERY: Duration = Duration::from_millis(100);
+
 /// Queues that are served at the same time, each with about 1 MiB of contents.
 const QUEUES_AT_ONCE: usize = 8;
+
 const PROPOSE_WITHIN: Duration = Duration::from_secs(10);
-/// A change waits this long for dead letters, and is then refused.
-const ROUTED_WITHIN: Duration = Duration::from_secs(30);
 
-/// Dead letters arise and are retried only in entries, so this sleeps while none is applied.
-pub(crate) async fn run(broker: Broker, amqp_routing: fn(&Content) -> AmqpRouting) {
-    let mut leadership = broker.leadership();
-    let (mut after, mut compared) = (None, None::<Instant>);
-    while leadership.wait_for(|now| now.leading).await.is_ok() {
-        let (index, version) =
-            (broker.consensus()).with_state(|state| (state.index(), state.machine_version()));
-        if version >= MachineVersion::V4 && compared.is_none_or(|at| at.elapsed() >= LIMITS_EVERY) {
-            compared = Some(Instant::now());
-            broker.replicate_copy_limits().await;
-        }
-        let queues = broker
-            .consensus()
-            .with_state(|state| next_queues(state, &mut after));
-        let routed = queues
-            .into_iter()
-            .map(|(queue, letters)| broker.route_letters(queue, letters, amqp_routing));
-        if !join_all(routed).await.contains(&true) {
-            if broker
+/// The task of one group's leader.
+pub(crate) struct DeadLetterRouter {
+    pub(crate) member: Member,
+    pub(crate) amqp_routing: fn(&Content) -> AmqpRouting,
+}
+
+impl DeadLetterRouter {
+    /// Dead letters arise and are retried only in entries, so this sleeps while none is applied.
+    pub(crate) async fn run(self) {
+        let mut leadership = self.member.consensus().leadership();
+        let (mut after, mut compared) = (None, None::<Instant>);
+        while leadership.wait_for(|now| now.leading).await.is_ok() {
+            let (index, version) =
+                (self.member.consensus()).with_state(|state| (state.index(), state.machine_version()));
+            if version >= MachineVersion::V4 && compared.is_none_or(|at| at.elapsed() >= LIMITS_EVERY) {
+                compared = Some(Instant::now());
+                self.replicate_copy_limits().await;
+            }
+            let queues = self
+                .member
                 .consensus()
-                .with_state(|state| state.unread_letters(None).is_none())
-            {
-                broker.dispatch().wait_applied(index + 1).await;
-            }
-            tokio::time::sleep(RESOLUTION).await;
-        }
-    }
-}
-
-/// The queues take turns.
-fn next_queues(state: &State, after: &mut Option<QueueId>) -> Vec<(QueueId, Vec<UnreadLetter>)> {
-    let first = state
-        .unread_letters(*after)
-        .or_else(|| state.unread_letters(None));
-    let next = std::iter::successors(first, |(last, _)| state.unread_letters(Some(*last)));
-    let queues = Vec::from_iter(next.take(QUEUES_AT_ONCE));
-    *after = queues.last().map(|(last, _)| *last);
-    queues
-}
-
-impl Broker {
-    /// Whether a change to these queues must call [`wait_for_letters`](Self::wait_for_letters) first.
-    pub(crate) fn routes_letters(&self, of: &LettersOf) -> bool {
-        self.consensus().with_state(|state| state.routes_letters(of))
-    }
-
-    /// Waits until the dead letters that these queues have now, after the caller's earlier commands, are read and routed.
-    pub(crate) async fn wait_for_letters(&self, of: &LettersOf) -> Result<(), BrokerError> {
-        match self.route() {
-            Route::Redirect => {}
-            Route::Forward => drop(self.catch_up_if_possible().await),
-            Route::Pipeline => {
-                let (position, _) = self.submit_own(ShardId::ROOT, None).with_position().await?;
-                self.dispatch().wait_applied(position.index).await;
+                .with_state(|state| next_queues(state, &mut after));
+            let routed = queues
+                .into_iter()
+                .map(|(queue, letters)| self.route_letters(queue, letters));
+            if !join_all(routed).await.contains(&true) {
+                if self
+                    .member
+                    .consensus()
+                    .with_state(|state| state.unread_letters(None).is_none())
+                {
+                    self.member.shard().dispatch().wait_applied(index + 1).await;
+                }
+                tokio::time::sleep(RESOLUTION).await;
             }
         }
-        let now = self.consensus().with_state(State::now);
-        let is_routed = (self.shard()).wait_for(ROUTED_WITHIN, |state| !state.has_unread_letters(of, now));
-        is_routed.await.then_some(()).ok_or(BrokerError::Busy(
-            "dead letters that this change would lose are still being routed; try again in a moment",
-        ))
     }
 
     /// Returns whether the command was applied.
-    async fn route_letters(
-        &self,
-        queue: QueueId,
-        unread: Vec<UnreadLetter>,
-        amqp_routing: fn(&Content) -> AmqpRouting,
-    ) -> bool {
-        let (vhost, with_headers) = self.consensus().with_state(|state| {
+    async fn route_letters(&self, queue: QueueId, unread: Vec<UnreadLetter>) -> bool {
+        let (vhost, with_headers) = self.member.consensus().with_state(|state| {
             let vhost = state
                 .name_of_queue(queue)
                 .and_then(|name| VhostName::new(name.vhost()).ok());
@@ -105,11 +74,16 @@ impl Broker {
         let mut letters = std::collections::BTreeMap::new();
         for letter in unread {
             // The message has left meanwhile, or the node is failing.
-            let Ok(stored) = self.consensus().content(letter.id, letter.content_bytes).await else {
+            let Ok(stored) = self
+                .member
+                .consensus()
+                .content(letter.id, letter.content_bytes)
+                .await
+            else {
                 continue;
             };
             let fields = Content::decode(&stored).ok().map(|mut content| {
-                let AmqpRouting { headers, extra_keys } = amqp_routing(&content);
+                let AmqpRouting { headers, extra_keys } = (self.amqp_routing)(&content);
                 content.headers.extend(headers);
                 StoredFields {
                     exchange: ExchangeName::in_vhost(&vhost, &content.exchange).ok(),
@@ -125,20 +99,38 @@ impl Broker {
             letters.insert(letter.position, fields);
         }
         let command = Command::RouteLetters { queue, letters };
-        self.shard().propose_own_as_leader(command, PROPOSE_WITHIN).await
+        self.member
+            .shard()
+            .propose_own_as_leader(command, PROPOSE_WITHIN)
+            .await
     }
 
     async fn replicate_copy_limits(&self) {
         let limits = CopyLimits {
-            is_alarm: self.consensus().alarm().is_some(),
-            bytes: self.quotas_for_copies(),
+            is_alarm: self.member.consensus().alarm().is_some(),
+            bytes: self.member.quotas_for_copies(),
         };
         if self
+            .member
             .consensus()
             .with_state(|state| *state.copy_limits() != limits)
         {
             let command = Command::SetCopyLimits(limits);
-            self.shard().propose_own_as_leader(command, PROPOSE_WITHIN).await;
+            self.member
+                .shard()
+                .propose_own_as_leader(command, PROPOSE_WITHIN)
+                .await;
         }
     }
+}
+
+/// The queues take turns.
+fn next_queues(state: &State, after: &mut Option<QueueId>) -> Vec<(QueueId, Vec<UnreadLetter>)> {
+    let first = state
+        .unread_letters(*after)
+        .or_else(|| state.unread_letters(None));
+    let next = std::iter::successors(first, |(last, _)| state.unread_letters(Some(*last)));
+    let queues = Vec::from_iter(next.take(QUEUES_AT_ONCE));
+    *after = queues.last().map(|(last, _)| *last);
+    queues
 }

@@ -5,12 +5,9 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use parking_lot::Mutex;
-use quorate_core::access::Role;
 use quorate_core::ids::{Timestamp, UserName};
 
 use crate::access::without_secrets;
-use crate::broker::Broker;
-use crate::error::BrokerError;
 
 /// Events kept of each kind. With the longest names and reasons, all of them take about 1 MiB.
 const EVENTS_PER_KIND_MAX: usize = 250;
@@ -42,7 +39,7 @@ pub struct ClusterEvent {
     /// For people. It may contain text that a client chose.
     pub message: String,
     /// The user of the connection.
-    user: Option<UserName>,
+    pub(crate) user: Option<UserName>,
 }
 
 #[derive(Default)]
@@ -63,28 +60,19 @@ impl EventKind {
     }
 }
 
-impl Broker {
-    /// This node's events, oldest first. Without the role `monitor`, it leaves out the connections of other users.
-    pub fn events(&self) -> Result<Vec<ClusterEvent>, BrokerError> {
-        let sees_all = self.rights()?.role(Role::Monitor).is_ok();
-        let mut events = self.event_log().all();
-        events.retain(|event| sees_all || event.user.is_none() || event.user.as_ref() == self.user());
-        Ok(events)
-    }
-
-    pub(crate) fn record_event(&self, kind: EventKind, message: String, user: Option<UserName>) {
-        let at = Timestamp(self.consensus().clock().wall_ms());
-        self.event_log().push(ClusterEvent {
+impl EventLog {
+    /// `at` is the time of this node's wall clock.
+    pub(crate) fn record(&self, at: Timestamp, kind: EventKind, message: &str, user: Option<UserName>) {
+        let message = without_secrets(message);
+        self.push(ClusterEvent {
             at,
             kind,
-            message: without_secrets(&message),
+            message,
             user,
         });
     }
-}
 
-impl EventLog {
-    fn push(&self, event: ClusterEvent) {
+    pub(crate) fn push(&self, event: ClusterEvent) {
         let mut kinds = self.0.lock();
         let events = kinds.entry(event.kind).or_default();
         if events.len() == EVENTS_PER_KIND_MAX {
@@ -93,7 +81,7 @@ impl EventLog {
         events.push_back(event);
     }
 
-    fn all(&self) -> Vec<ClusterEvent> {
+    pub(crate) fn all(&self) -> Vec<ClusterEvent> {
         let mut events: Vec<_> = self.0.lock().values().flatten().cloned().collect();
         events.sort_by_key(|event| event.at);
         events

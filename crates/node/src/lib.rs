@@ -3,37 +3,50 @@
 //! A gateway turns a protocol into calls on [`Broker`]. The broker turns calls into commands, batches
 //! commands into log entries, and turns the state machine's output into results and deliveries.
 //!
-//! A module uses only those of its own layer and of the layers below it in this table. The architecture test checks that.
+//! A module uses only the modules below it in this table, and the methods of a type are all in the module that defines it.
+//! The architecture test checks both rules.
 //!
 //! | layer | module | purpose |
 //! | --- | --- | --- |
 //! | wiring | `node` | starts, drains and stops a node |
 //! | wiring | `peer_service` | serves the calls of other nodes |
-//! | monitoring | [`monitoring`] | queues and nodes that need attention, history, cluster events |
 //! | monitoring | [`metrics`] | metric names, help texts and values |
-//! | routing | [`broker`] | the handle, with one method per client operation |
-//! | routing | [`access`] | authentication and authorization |
-//! | routing | [`admin`] | the first step of every administrative request, and audit lines |
-//! | routing | [`connection`] | a client connection, for the protocols that every node serves |
-//! | routing | [`session`] | the consumers and leases of a connection, and the delivery loop |
-//! | routing | `pipeline` | sends commands to a group's leader, in order and exactly once |
-//! | routing | `sites` | zones, standbys and the switch to them |
-//! | routing | `placed` | the shards of placed queues: links, queries, replicas and their moves |
-//! | routing | [`pubsub`] | pub/sub channels without consensus, and their bridge to queues |
-//! | routing | [`relay`] | connections to the native API of any node, for administration over HTTP |
-//! | routing | [`schedule`] | computes the times of schedules, and proposes their occurrences |
-//! | routing | `dead_letters` | reads the contents that the route of a dead letter needs |
-//! | routing | `watermarks` | raises an alarm when disk or memory run short |
-//! | routing | `events` | the cluster events that this node has seen |
-//! | group | `shard` | the runtime of one Raft group |
+//! | monitoring | [`monitoring`] | queues and nodes that need attention, history, cluster events |
+//! | clients | [`pubsub`] | a pub/sub client, and its bridge to queues |
+//! | clients | [`connection`] | a client connection, for the protocols that every node serves |
+//! | broker | [`broker`] | one caller's handle, with one method per client operation |
+//! | services | [`session`] | the consumers and leases of a client, and the delivery loop |
+//! | services | `registry` | this node's connections, which it blocks and closes |
+//! | services | `channels` | this node's pub/sub subscriptions |
+//! | services | [`admin`] | the first step of every administrative request |
+//! | services | [`relay`] | connections to the native API of any node, for administration over HTTP |
+//! | services | `trace` | traces messages in this node's journals |
+//! | services | `events` | the cluster events that this node has seen |
+//! | controllers | `replicas` | opens, supervises and deletes this node's replicas |
+//! | controllers | `recovery` | recovers a running cluster from lost nodes |
+//! | controllers | `sites` | zones, standbys and the switch to them |
+//! | controllers | `step_check` | whether a stop, a removal, a switch, a move or a rebalance is safe |
+//! | controllers | `placed` | decides which nodes hold each shard |
+//! | controllers | `moves` | moves queues to another placement |
+//! | controllers | `summaries` | adds up the counts of a queue's partitions |
+//! | controllers | [`schedule`] | computes the times of schedules, and proposes their occurrences |
+//! | controllers | `dead_letters` | reads the contents that the route of a dead letter needs |
+//! | controllers | [`issuers`] | fetches the keys of identity providers |
+//! | controllers | `watermarks` | raises an alarm when disk or memory run short |
+//! | requests | `requests` | one caller's commands and queries, for any Raft group |
+//! | groups | `groups` | this node's replicas, links and pipelines, and the health of all groups |
+//! | access | [`access`] | logins and rights |
+//! | shard | `shard` | the runtime of one Raft group |
 //! | sockets | `net` | sockets, TLS and memory |
+//! | types | `publication` | messages as gateways publish them |
 //! | types | [`config`] | settings and limits |
-//! | types | [`content`] | the stored format of a message's properties and body |
-//! | types | [`error`] | errors, and whether a request may be retried or may have been applied |
-//! | types | `reason` | the reason code and context of an error, for every protocol |
-//! | types | `caller` | whom a command is for |
-//! | types | `position` | the log position of a request |
 //! | types | [`audit`] | a record of applied entries for checkers; off by default |
+//! | types | [`content`] | the stored format of a message's properties and body |
+//! | types | `position` | the log position of a request |
+//! | types | [`error`] | errors, their reason codes, and whether a request may be retried or may have been applied |
+//! | types | `caller` | whom a command is for |
+//! | types | `grant` | what the token of an identity provider allows |
+//! | types | `task` | a task that ends with its owner |
 //! | types | `words` | counts and durations in messages for people |
 //!
 //! Guarantees:
@@ -57,6 +70,7 @@ pub mod config;
 pub mod connection;
 pub mod content;
 pub mod error;
+pub mod issuers;
 pub mod metrics;
 pub mod monitoring;
 pub mod pubsub;
@@ -65,15 +79,28 @@ pub mod schedule;
 pub mod session;
 
 mod caller;
+mod channels;
+mod grant;
+mod groups;
+mod moves;
+mod publication;
+mod registry;
+mod replicas;
+mod requests;
+mod step_check;
+mod summaries;
+mod task;
+mod trace;
+
 mod dead_letters;
 mod events;
 mod net;
 mod node;
 mod peer_service;
-mod pipeline;
+
 mod placed;
 mod position;
-mod reason;
+mod recovery;
 mod shard;
 mod sites;
 mod watermarks;
@@ -85,12 +112,14 @@ pub use shard::journal;
 pub use shard::stats::{activity, rates};
 
 pub use config::Config;
-pub use error::BrokerError;
+pub use error::{BrokerError, Class, Reason};
+pub use groups::{SUPERSEDED_PREFIX, UNUSED_PREFIX};
 pub use node::{Failure, Node, StartError};
 pub use quorate_raft::{
-    Backup, BackupSection, ENGINE_LOG_FILTER, LogEngine, RESTORE_FILE, Recovery, panic_is_caught,
+    Backup, BackupSection, ENGINE_LOG_FILTER, LogEngine, OpenError, RESTORE_FILE, Recovery, StoredGroup,
+    Survivors, panic_is_caught, restore,
 };
-pub use reason::{Class, Reason};
+
 pub use watermarks::memory_limit;
 
 /// A node's replaceable transport and clock: see [`Config::transport`] and [`Config::clock`].
@@ -105,7 +134,9 @@ pub mod environment {
 
 /// The value types of the state machine, for gateways.
 pub mod types {
-    pub use quorate_core::access::{ApiToken, GUEST, Permissions, Role, Secret, TopicPermissions, User};
+    pub use quorate_core::access::{
+        ApiToken, GUEST, LoginRule, Permissions, Role, Secret, TopicPermissions, User,
+    };
     pub use quorate_core::browse::{ExchangeView, Filter, LeaseView, MessageView, Obstacle};
     pub use quorate_core::command::{
         Binding, Command, DelayedRetry, DelayedReturns, Destination, ExchangeKind, ExchangeSettings,
@@ -114,12 +145,14 @@ pub mod types {
     };
     pub use quorate_core::effect::{DeadLetter, DeadReason, Leased};
     pub use quorate_core::event::{Change, Event, LeasedBy, Returned};
+    pub use quorate_core::fork::{Fork, StoredMessage};
     pub use quorate_core::history::{Death, History, LeaseDetails, Route};
     pub use quorate_core::ids::{
-        ClientId, ConsumerId, ExchangeName, MessageId, Millis, NodeId, ParseError, PlacementName, PolicyName,
-        QueueId, QueueName, RequestId, ScheduleName, SessionId, ShardId, Timestamp, Token, TokenName,
-        UserName, VhostName, ZoneName,
+        ClientId, ConsumerId, ExchangeName, IssuerName, MessageId, Millis, NodeId, ParseError, PlacementName,
+        PolicyName, QueueId, QueueName, RequestId, ScheduleName, SessionId, ShardId, Timestamp, Token,
+        TokenName, UserName, VhostName, ZoneName,
     };
+    pub use quorate_core::issuer::{Claim, Issuer, IssuerSettings};
     pub use quorate_core::limits::{
         ARGUMENT_BYTES_MAX, CREDIT_MAX, DELIVERIES_MAX, EXTRA_KEYS_MAX, LABEL_BYTES_MAX, METADATA_BYTES_MAX,
         PARTITIONS_MAX, PRIORITY_MAX, RATE_COUNT_MAX, REASON_BYTES_MAX, ROUTING_KEY_BYTES_MAX,
@@ -138,5 +171,5 @@ pub mod types {
     pub use quorate_core::{
         ConsumerView, HeldLeases, MachineVersion, Partial, QueueCounts, QueueView, WallOffset,
     };
-    pub use quorate_raft::{LeaderInfo, MembershipError, Status};
+    pub use quorate_raft::{LeaderInfo, MemberStatus, MembershipError, Status};
 }

@@ -6,23 +6,24 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, join_all};
 use quorate_core::ids::UserName;
 use quorate_raft::Consensus;
+pub use quorate_raft::{Failure, StartError};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use crate::broker::Broker;
+use crate::broker::{Broker, Services};
+use crate::channels::Subscriptions;
 use crate::config::Config;
+use crate::dead_letters::DeadLetterRouter;
 use crate::error::BrokerError;
-use crate::pipeline::Pipeline;
-use crate::pubsub::Subscriptions;
-use crate::schedule::scheduler;
-use crate::shard::Shard;
+use crate::groups::{Groups, Pipeline, send_reports};
+use crate::placed::Lifetimes;
+use crate::replicas::Replicas;
+use crate::schedule::Scheduler;
 use crate::shard::dispatch::Dispatch;
 use crate::shard::observers::Observers;
-use crate::shard::{liveness, stats};
+use crate::shard::{Shard, liveness, stats};
 use crate::watermarks::{Watermarks, memory_limit};
-use crate::{connection, monitoring, peer_service, placed};
-
-pub use quorate_raft::{Failure, StartError};
+use crate::{monitoring, peer_service};
 
 /// A running node. Dropping it does not stop it; see [`drain`](Self::drain).
 pub struct Node {
@@ -55,6 +56,7 @@ impl Node {
             peers: config.peers,
             is_standalone: config.is_standalone,
             auto_join: config.auto_join,
+            requires_login: config.requires_login,
             peer_dial: config.peer_dial,
             heartbeat: config.heartbeat,
             election_timeout_min: config.election_timeout_min,
@@ -96,8 +98,10 @@ impl Node {
         let machine = memory_limit().and_then(|bytes| bytes.try_into().ok());
         limits.fit(watermarks.memory_max(), machine.unwrap_or(usize::MAX));
         let root = Shard::start(consensus, observers, &limits);
-        let broker = Broker::new(root.clone(), pipeline, subscriptions, limits, config.zone);
-        let replicas = match placed::Replicas::new(broker.clone(), &settings, has_resources).await {
+        let groups = Groups::new(root.clone(), pipeline, limits);
+        let services = Arc::new(Services::new(groups.clone(), subscriptions, config.zone));
+        let broker = Broker::new(services.clone());
+        let replicas = match Replicas::new(groups.clone(), &settings, has_resources).await {
             Ok(replicas) => replicas,
             Err(error) => {
                 Self {
@@ -109,7 +113,7 @@ impl Node {
                 return Err(error);
             }
         };
-        let _ = forwarded.set(broker.clone());
+        let _ = forwarded.set(services.clone());
 
         let down_after = config.node_down_after;
         let mut tasks = Vec::from_iter(
@@ -117,27 +121,41 @@ impl Node {
                 .into_iter()
                 .map(tokio::spawn),
         );
+        let dead_letters = DeadLetterRouter {
+            member: groups.root_member(),
+            amqp_routing: config.amqp_routing,
+        };
         tasks.extend([
-            tokio::spawn(crate::dead_letters::run(broker.clone(), config.amqp_routing)),
-            tokio::spawn(scheduler::run(broker.clone())),
-            tokio::spawn(crate::sites::run(broker.clone())),
-            tokio::spawn(commands.run(broker.clone(), None)),
-            tokio::spawn(broker.sockets().clone().supervise()),
-            tokio::spawn(connection::supervise(broker.clone(), down_after)),
+            tokio::spawn(dead_letters.run()),
+            tokio::spawn(Scheduler::new(&groups).run()),
+            spawn(&services, |it| async move { it.sites.run().await }),
+            tokio::spawn(commands.run(groups.clone(), None)),
+            tokio::spawn(groups.sockets().clone().supervise()),
+            spawn(
+                &services,
+                |it| async move { it.registry.supervise(down_after).await },
+            ),
             tokio::spawn(liveness::watch_processes(root.clone())),
             tokio::spawn(liveness::release_unclaimed(root.clone(), unclaimed)),
+            // These sleep until there is a placement.
+            tokio::spawn(replicas.run()),
+            tokio::spawn(send_reports(groups.clone())),
+            spawn(&services, |it| async move { it.placements.run().await }),
+            spawn(&services, |it| async move { it.mover.run().await }),
+            spawn(&services, |it| async move { it.summaries.follow().await }),
+            tokio::spawn(Lifetimes::new(&groups).run()),
         ]);
-        tasks.extend(placed::spawn(&broker, replicas));
         if has_resources {
             tasks.extend([
                 tokio::spawn(stats::follow_progress(root)),
+                tokio::spawn(crate::issuers::keep_keys_current(groups.clone())),
                 tokio::spawn(monitoring::record_history(
                     broker.clone(),
                     watermarks.memory_max(),
                 )),
                 tokio::spawn(monitoring::watch_cluster(broker.clone(), config.name)),
-                tokio::spawn(broker.clone().sample_activity()),
-                tokio::spawn(watermarks.watch(broker.clone())),
+                spawn(&services, |it| async move { it.sample_activity().await }),
+                tokio::spawn(watermarks.watch(groups, services.levels.clone())),
             ]);
         }
         Ok(Self { broker, tasks })
@@ -164,15 +182,15 @@ impl Node {
     /// Where the peer listener is bound.
     #[must_use]
     pub fn peer_addr(&self) -> std::net::SocketAddr {
-        self.broker.consensus().peer_addr()
+        self.broker.root().consensus.peer_addr()
     }
 
     /// Resolves with the reason when the node must stop.
     pub async fn failed(&self) -> Failure {
-        let mut of_replica = self.broker.shards().failure.subscribe();
+        let mut of_replica = self.broker.groups().shards().failure.subscribe();
         tokio::select! {
         biased;
-        failure = self.broker.consensus().failed() => failure,
+        failure = self.broker.root().consensus.failed() => failure,
         Ok(failure) = of_replica.wait_for(Option::is_some) => failure.clone().expect("it was waited for"),
         }
     }
@@ -183,10 +201,15 @@ impl Node {
     pub fn drain(&self, deadline: Duration) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let until = Instant::now() + deadline;
-            self.broker.start_draining();
-            let groups = self.broker.in_replicas().into_iter().chain([self.broker()]);
+            self.broker.groups().start_draining();
+            let groups = self
+                .broker
+                .groups()
+                .replicas()
+                .into_iter()
+                .chain([self.broker.groups().root_member()]);
             join_all(groups.map(async |group| hand_over(group.consensus(), until).await)).await;
-            self.broker.close_streams();
+            self.broker.groups().close_streams();
         })
     }
 
@@ -195,9 +218,17 @@ impl Node {
         for task in &self.tasks {
             task.abort();
         }
-        self.broker.stop_shards().await;
-        self.broker.consensus().shutdown().await;
+        self.broker.groups().stop_shards().await;
+        self.broker.root().consensus.shutdown().await;
     }
+}
+
+/// Starts the task of a service.
+fn spawn<F>(services: &Arc<Services>, run: impl FnOnce(Arc<Services>) -> F) -> tokio::task::JoinHandle<()>
+where
+    F: Future<Output = ()> + Send + 'static,
+{
+    tokio::spawn(run(services.clone()))
 }
 
 /// Transfers the leadership of one Raft group, if this node has it.

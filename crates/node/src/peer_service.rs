@@ -1,5 +1,7 @@
 //! Serves the calls that other nodes make on the peer port.
 
+use std::sync::Arc;
+
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use quorate_core::command::Command;
@@ -12,9 +14,12 @@ use quorate_proto::internal::{
 };
 use tonic::{Request as GrpcRequest, Response, Status, Streaming};
 
-use crate::broker::Broker;
+use crate::broker::Services;
 use crate::error::BrokerError;
-use crate::placed::wire::{decode, encode, message};
+use crate::groups::Member;
+use crate::groups::wire::{decode, encode, message};
+use crate::requests::serve_query;
+use crate::session::host_session;
 use crate::shard::forward::{CALL_BYTES_MAX, wire};
 
 /// A forwarded batch of up to this many bytes is latency-sensitive, so its sender gets prompt replication.
@@ -22,32 +27,33 @@ const PROMPT_BYTES_MAX: usize = 16 * 1024;
 
 /// Serves the requests that other nodes forward.
 #[derive(Clone)]
-pub(crate) struct Service(pub(crate) std::sync::Arc<std::sync::OnceLock<Broker>>);
+pub(crate) struct Service(pub(crate) std::sync::Arc<std::sync::OnceLock<Arc<Services>>>);
 
 impl Service {
-    fn broker(&self) -> Result<&Broker, Status> {
+    fn services(&self) -> Result<&Arc<Services>, Status> {
         self.0
             .get()
             .ok_or_else(|| Status::unavailable("the node is starting"))
     }
 
-    /// Checks the envelope of another member's request, and returns the handle of its Raft group, and the sender.
-    fn admit(&self, envelope: Option<&Envelope>) -> Result<(Broker, NodeId), Status> {
+    /// Checks the envelope of another member's request, and returns this node's member of its Raft group, and the sender.
+    fn admit(&self, envelope: Option<&Envelope>) -> Result<(Member, NodeId), Status> {
         let member = self
-            .broker()?
-            .in_member(shard_id(envelope.map_or(0, |envelope| envelope.shard))?);
-        let broker = member.ok_or_else(|| Status::unavailable("there is no such replica"))?;
-        let sender = broker.consensus().admit(envelope).map_err(|refusal| *refusal)?;
-        Ok((broker, sender))
+            .services()?
+            .groups
+            .member(shard_id(envelope.map_or(0, |envelope| envelope.shard))?);
+        let member = member.ok_or_else(|| Status::unavailable("there is no such replica"))?;
+        let sender = member.consensus().admit(envelope).map_err(|refusal| *refusal)?;
+        Ok((member, sender))
     }
 
     async fn decide(self, request: ForwardRequest) -> Result<ForwardResponse, Status> {
-        let (broker, sender) = self.admit(request.envelope.as_ref())?;
+        let (member, sender) = self.admit(request.envelope.as_ref())?;
         let (shard, revision) = (shard_id(request.shard)?, request.revision);
         if request.batch.len() <= PROMPT_BYTES_MAX {
             match shard {
-                ShardId::ROOT => broker.consensus().replicate_promptly_to(sender),
-                _ => broker.replicate_promptly_in(shard, sender),
+                ShardId::ROOT => member.consensus().replicate_promptly_to(sender),
+                _ => member.groups().replicate_promptly_in(shard, sender),
             }
         }
         let mut submission = wire::submission(request)
@@ -55,14 +61,16 @@ impl Service {
         for request in &mut submission.proposal.requests {
             // A firewall between two followers also refuses connections.
             if let Command::NodeGone { node, .. } = request.command
-                && !broker.consensus().is_process_gone(node).await
+                && !member.consensus().is_process_gone(node).await
             {
                 request.command = Command::Tick;
             }
         }
-        let result = match broker.check_running() {
-            Ok(()) if shard != ShardId::ROOT => broker.decide_in_shard(shard, revision, submission).await,
-            Ok(()) => broker.decide(submission, broker.deadline()).await,
+        let result = match member.check_running() {
+            Ok(()) if shard != ShardId::ROOT => {
+                member.groups().decide_in_shard(shard, revision, submission).await
+            }
+            Ok(()) => member.decide(submission, member.shard().deadline()).await,
             Err(error) => Err(error),
         };
         Ok(ForwardResponse {
@@ -104,7 +112,7 @@ impl Forward for Service {
         requests: GrpcRequest<Streaming<ForwardRequest>>,
     ) -> Result<Response<Self::ProposeEachStream>, Status> {
         let service = self.clone();
-        let mut leadership = self.broker()?.consensus().leadership();
+        let mut leadership = self.services()?.groups.root().consensus.leadership();
         // An idle stream would keep the store of a stopped node open.
         let stopped = async move { while leadership.changed().await.is_ok() {} };
         let requests = requests.into_inner().take_until(stopped);
@@ -116,9 +124,9 @@ impl Forward for Service {
         &self,
         request: GrpcRequest<ReadIndexRequest>,
     ) -> Result<Response<ReadIndexResponse>, Status> {
-        let (broker, sender) = self.admit(request.get_ref().envelope.as_ref())?;
-        broker.consensus().replicate_promptly_to(sender);
-        let state_index = broker
+        let (member, sender) = self.admit(request.get_ref().envelope.as_ref())?;
+        member.consensus().replicate_promptly_to(sender);
+        let state_index = member
             .shard()
             .read_index_here()
             .await
@@ -130,8 +138,11 @@ impl Forward for Service {
         &self,
         request: GrpcRequest<HoldsSessionRequest>,
     ) -> Result<Response<HoldsSessionResponse>, Status> {
-        let (broker, _) = self.admit(request.get_ref().envelope.as_ref())?;
-        let holds = broker.dispatch().holds(SessionId(request.get_ref().session));
+        let (member, _) = self.admit(request.get_ref().envelope.as_ref())?;
+        let holds = member
+            .shard()
+            .dispatch()
+            .holds(SessionId(request.get_ref().session));
         Ok(Response::new(HoldsSessionResponse { holds }))
     }
 
@@ -140,8 +151,8 @@ impl Forward for Service {
         request: GrpcRequest<BroadcastRequest>,
     ) -> Result<Response<BroadcastResponse>, Status> {
         let BroadcastRequest { envelope, messages } = request.into_inner();
-        let (broker, _) = self.admit(envelope.as_ref())?;
-        broker.subscriptions().receive(messages);
+        self.admit(envelope.as_ref())?;
+        self.services()?.subscriptions.receive(messages);
         Ok(Response::new(BroadcastResponse {}))
     }
 
@@ -149,15 +160,16 @@ impl Forward for Service {
         &self,
         request: GrpcRequest<CountSubscribersRequest>,
     ) -> Result<Response<CountSubscribersResponse>, Status> {
-        let (broker, _) = self.admit(request.get_ref().envelope.as_ref())?;
+        self.admit(request.get_ref().envelope.as_ref())?;
         Ok(Response::new(
-            broker.subscriptions().count_here(request.get_ref()).await,
+            self.services()?.subscriptions.count_here(request.get_ref()).await,
         ))
     }
 
     async fn report(&self, request: GrpcRequest<ShardMessage>) -> Result<Response<ShardMessage>, Status> {
-        let (broker, sender) = self.admit(request.get_ref().envelope.as_ref())?;
-        let own = broker
+        let (member, sender) = self.admit(request.get_ref().envelope.as_ref())?;
+        let own = member
+            .groups()
             .receive_report(sender, &request.get_ref().payload)
             .map_err(|error| malformed(&error))?;
         Ok(Response::new(message(own)))
@@ -169,16 +181,18 @@ impl Forward for Service {
             shard,
             payload,
         } = request.into_inner();
-        let (broker, _) = self.admit(envelope.as_ref())?;
+        let (member, _) = self.admit(envelope.as_ref())?;
         Ok(Response::new(message(
-            broker.serve_query(shard_id(shard)?, &payload).await,
+            serve_query(member.groups(), shard_id(shard)?, &payload).await,
         )))
     }
 
     async fn activity(&self, request: GrpcRequest<ShardMessage>) -> Result<Response<ShardMessage>, Status> {
-        let (broker, _) = self.admit(request.get_ref().envelope.as_ref())?;
+        let (member, _) = self.admit(request.get_ref().envelope.as_ref())?;
         let rows = decode(&request.get_ref().payload).map_err(|error| malformed(&error))?;
-        Ok(Response::new(message(encode(&broker.activity().read(&rows)))))
+        Ok(Response::new(message(encode(
+            &member.groups().activity().read(&rows),
+        ))))
     }
 
     type HostSessionStream = BoxStream<'static, Result<ShardMessage, Status>>;
@@ -193,10 +207,10 @@ impl Forward for Service {
             shard,
             payload,
         } = requests.message().await?.unwrap_or_default();
-        let (broker, _) = self.admit(envelope.as_ref())?;
+        let (member, _) = self.admit(envelope.as_ref())?;
         let caller = decode(&payload).map_err(|error| malformed(&error))?;
         let requests = tokio_stream::StreamExt::map_while(requests, |request| request.ok().map(drop));
-        let frames = broker.host_session(shard_id(shard)?, caller, requests.boxed());
+        let frames = host_session(member.groups(), shard_id(shard)?, caller, requests.boxed());
         Ok(Response::new(
             frames.map(|frame| Ok(message(encode(&frame)))).boxed(),
         ))
@@ -208,8 +222,11 @@ impl Forward for Service {
         &self,
         request: GrpcRequest<ShardMessage>,
     ) -> Result<Response<Self::BackUpShardStream>, Status> {
-        let (broker, _) = self.admit(request.get_ref().envelope.as_ref())?;
-        let parts = broker.back_up_replica(shard_id(request.get_ref().shard)?).await;
+        let (member, _) = self.admit(request.get_ref().envelope.as_ref())?;
+        let parts = member
+            .groups()
+            .back_up_replica(shard_id(request.get_ref().shard)?)
+            .await;
         let parts = parts.map_err(|error| Status::unavailable(error.to_string()))?;
         let messages = parts
             .map_ok(message)
@@ -233,7 +250,11 @@ impl Forward for Service {
             .await?
             .and_then(|first| first.open)
             .unwrap_or_default();
-        let (broker, _) = self.admit(open.envelope.as_ref())?;
-        broker.serve_relay(open, incoming).await.map(Response::new)
+        self.admit(open.envelope.as_ref())?;
+        self.services()?
+            .relays
+            .serve_relay(open, incoming)
+            .await
+            .map(Response::new)
     }
 }

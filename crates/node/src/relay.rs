@@ -19,7 +19,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio::sync::{Mutex, mpsc};
 use tonic::{Status, Streaming};
 
-use crate::broker::Broker;
+use crate::access::Login;
+use crate::groups::Groups;
 use crate::net::socket::{Origin, Socket};
 
 /// The protocol of the clients for which connections are relayed.
@@ -27,6 +28,7 @@ const PROTOCOL: &str = "http";
 
 /// Names this node while it is not a member, and so has no address in the cluster.
 const THIS_NODE: &str = "this-node:1";
+
 /// Bytes of buffer in each direction.
 const BUFFER_BYTES: usize = 64 * 1024;
 
@@ -42,46 +44,49 @@ pub struct RelayedClient {
 type Incoming = (DuplexStream, RelayedClient);
 
 pub(crate) struct Relays {
+    groups: Groups,
     incoming: mpsc::Sender<Incoming>,
     waiting: Mutex<mpsc::Receiver<Incoming>>,
 }
 
-impl Default for Relays {
-    fn default() -> Self {
+impl Relays {
+    pub(crate) fn new(groups: Groups) -> Self {
         let (incoming, waiting) = mpsc::channel(64);
         Self {
+            groups,
             incoming,
             waiting: Mutex::new(waiting),
         }
     }
-}
 
-impl Broker {
     /// This node's address for [`open_relay`](Self::open_relay).
-    #[must_use]
-    pub fn relay_address(&self) -> String {
+    pub(crate) fn relay_address(&self) -> String {
         let own = self
+            .groups
             .status()
             .members
             .into_iter()
-            .find(|member| member.node_id == self.consensus().node_id());
+            .find(|member| member.node_id == self.groups.root().consensus.node_id());
         own.map_or(THIS_NODE.to_owned(), |member| member.client_address)
     }
 
     /// A connection to the native API of the member with this client address.
     #[inline(never)]
-    pub fn open_relay<'a>(
+    pub(crate) fn open_relay<'a>(
         &'a self,
         address: &str,
         client: RelayedClient,
     ) -> BoxFuture<'a, io::Result<DuplexStream>> {
         let member = self
+            .groups
             .status()
             .members
             .into_iter()
             .find(|member| member.client_address == address);
         match member.map(|member| member.node_id) {
-            Some(node) if node != self.consensus().node_id() => Box::pin(self.open_remote(node, client)),
+            Some(node) if node != self.groups.root().consensus.node_id() => {
+                Box::pin(self.open_remote(node, client))
+            }
             None if address != THIS_NODE => {
                 Box::pin(async { Err(io::Error::other("no member has this client address")) })
             }
@@ -89,32 +94,25 @@ impl Broker {
         }
     }
 
-    /// The next connection that is relayed to this node, for the native gateway to serve. Cancel-safe.
-    pub async fn accept_relay(&self) -> Socket {
-        let next = self.relays().waiting.lock().await.recv().await;
+    /// The next connection that is relayed to this node, for the native gateway to serve.
+    pub(crate) async fn accept_relay(&self) -> Socket {
+        let next = self.waiting.lock().await.recv().await;
         let (stream, client) = next.expect("the sender lives as long as the receiver");
         let origin = Origin {
             protocol: PROTOCOL,
             address: client.address,
         };
-        self.sockets()
+        self.groups
+            .sockets()
             .admit_from(Connection::new(stream), origin, client.certificate_name, None)
     }
 
-    /// Whether this handle's socket is a relay. The node that its client is connected to counts that connection.
-    #[must_use]
-    pub fn is_relayed(&self) -> bool {
-        self.socket()
-            .is_some_and(|socket| socket.origin.protocol == PROTOCOL && !socket.is_tcp())
-    }
-
     async fn open_local(&self, client: RelayedClient) -> io::Result<DuplexStream> {
-        if self.is_draining() {
+        if self.groups.is_draining() {
             return Err(io::Error::other("the node is shutting down"));
         }
         let (near, far) = tokio::io::duplex(BUFFER_BYTES);
-        self.relays()
-            .incoming
+        self.incoming
             .send((far, client))
             .await
             .map_err(io::Error::other)?;
@@ -123,12 +121,14 @@ impl Broker {
 
     async fn open_remote(&self, node: NodeId, client: RelayedClient) -> io::Result<DuplexStream> {
         let channel = self
-            .consensus()
+            .groups
+            .root()
+            .consensus
             .peer_channel(node)
             .ok_or(io::ErrorKind::NotFound)?;
         let open = RelayBytes {
             open: Some(RelayOpen {
-                envelope: Some(self.consensus().envelope(node)),
+                envelope: Some(self.groups.root().consensus.envelope(node)),
                 client_address: client.address.to_string(),
                 certificate_name: client.certificate_name,
             }),
@@ -188,4 +188,11 @@ async fn write(mut incoming: Streaming<RelayBytes>, mut writer: tokio::io::Write
     {}
     // The other half may keep the pipe open.
     let _ = writer.shutdown().await;
+}
+
+/// Whether the socket of a login is a relay.
+pub(crate) fn is_relayed(login: &Login) -> bool {
+    login
+        .socket()
+        .is_some_and(|socket| socket.origin.protocol == PROTOCOL && !socket.is_tcp())
 }

@@ -10,32 +10,36 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_core::Broker as State;
-use quorate_raft::{Alarm, DiskSpace};
+use quorate_raft::{Alarm, Condition, DiskSpace};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::broker::Broker;
 use crate::config::Config;
+use crate::groups::Groups;
 use crate::net::Usage;
 use crate::shard::Shard;
+use crate::shard::alarm::{MEASURE_EVERY, SHORT_ALARM};
 
-pub(crate) const MEASURE_EVERY: Duration = Duration::from_millis(100);
 /// A measurement is stuck once this many rounds have waited for it, which take 10 s. Rounds do not pass while the process is suspended.
 const STUCK_AFTER_ROUNDS: u32 = 50;
+
 /// The default for free disk space is a quarter of the file system, and at most this.
 const DISK_FREE_DEFAULT: u64 = 1 << 30;
+
 /// The default for memory. The rest is for snapshots, which keep old pages of the state, and for the page cache.
 const MEMORY_DEFAULT_PERCENT: u64 = 60;
+
 /// An alarm ends this far on the safe side of its watermark, so that it does not flap.
 const HYSTERESIS_PERCENT: u64 = 5;
+
 /// Memory is short from this share of its watermark on.
 const MEMORY_PRESSURE_PERCENT: u64 = 80;
-/// Publishes wait for the first part of an alarm instead of being refused. On a small node at full speed, an alarm lasts
-/// until the next snapshot has released the log.
-const SHORT_ALARM: Duration = Duration::from_secs(3);
+
+const DIVERGED: &str = "has diverged";
+
 const REMEDY: &str = "consume or purge messages, or add disk space or memory";
 
 /// The last measurement of memory and disk space. A value that cannot be measured is 0.
@@ -67,6 +71,8 @@ pub(crate) struct Watermarks {
     is_disk_low: bool,
     /// Set while resident memory is past its watermark.
     memory_full: Option<MemoryFull>,
+    /// The memory alarm began while the copy of a move was growing.
+    is_full_by_move: bool,
 }
 
 /// State of a memory alarm. Caches and the allocator keep and reuse the memory of removed messages, so an
@@ -101,6 +107,7 @@ impl Watermarks {
                 .or_else(|| Some(memory_limit()? / 100 * MEMORY_DEFAULT_PERCENT)),
             is_disk_low: false,
             memory_full: None,
+            is_full_by_move: false,
         }
     }
 
@@ -111,8 +118,8 @@ impl Watermarks {
             .unwrap_or(usize::MAX)
     }
 
-    pub(crate) async fn watch(mut self, broker: Broker) {
-        let (consensus, mut raised) = (broker.consensus(), false);
+    pub(crate) async fn watch(mut self, groups: Groups, published: Arc<Mutex<Levels>>) {
+        let (consensus, mut raised) = (&groups.root().consensus, false);
         let (mut space, mut usage) = (Measurement::new(), Measurement::new());
         loop {
             let node = consensus.clone();
@@ -121,16 +128,23 @@ impl Watermarks {
                 usage.update(|| Usage::read().ok().map(|usage| usage.resident_bytes)),
             );
             let (disk, resident) = (space.last, usage.last);
-            let groups = Vec::from_iter(broker.in_replicas().into_iter().chain([broker.clone()]));
+            let members = Vec::from_iter(groups.replicas().into_iter().chain([groups.root_member()]));
             let messages = || {
                 let counts = consensus.with_state(State::totals).counts;
-                counts.ready + counts.delayed + counts.leased + counts.dead + broker.messages_in_replicas()
+                counts.ready + counts.delayed + counts.leased + counts.dead + groups.messages_in_replicas()
             };
             let is_disk_short = disk.is_some_and(|disk| disk.free_bytes / 2 < self.disk_free_min(disk));
             let is_memory_short = resident > Some(self.memory_max() as u64 / 100 * MEMORY_PRESSURE_PERCENT);
-            let memory = resident.and_then(|resident| self.memory_alarm(resident, messages));
+            let memory = resident.and_then(|resident| {
+                let had_alarm = self.has_memory_alarm();
+                let is_moving = resident > self.memory_max() as u64 / 2 && groups.current_move().is_some();
+                self.end_alarm_of_move(resident, is_moving);
+                let alarm = self.memory_alarm(resident, messages);
+                self.is_full_by_move = alarm.is_some() && is_moving && (self.is_full_by_move || !had_alarm);
+                alarm
+            });
             let disk_alarm = disk.and_then(|disk| self.disk_alarm(disk));
-            *broker.levels().lock() = Levels {
+            let levels = Levels {
                 resident_bytes: usage.current().unwrap_or(0),
                 memory_max_bytes: self.memory_max.filter(|max| *max > 0),
                 has_memory_alarm: memory.is_some(),
@@ -140,9 +154,11 @@ impl Watermarks {
                 is_disk_known: space.current().is_some(),
                 is_disk_stuck: space.is_stuck(),
             };
-            let since = *broker.shard().alarm_since.lock();
+            *published.lock() = levels;
+            groups.set_past_watermark(levels.has_disk_alarm || levels.has_memory_alarm);
+            let since = *groups.root().alarm_since.lock();
             let is_lasting = memory.is_some() && since.is_some_and(|at| at.elapsed() >= SHORT_ALARM);
-            broker
+            groups
                 .sockets()
                 .has_memory_alarm
                 .store(is_lasting, Ordering::Relaxed);
@@ -151,7 +167,7 @@ impl Watermarks {
                 disk.free_bytes
                     .saturating_sub(self.disk_free_min(disk).saturating_mul(2))
             };
-            *broker.sockets().spill_space.lock() =
+            *groups.sockets().spill_space.lock() =
                 space.current().map(|disk| (self.data_dir.clone(), spare(disk)));
             let alarm = disk_alarm.or(memory);
             match (&alarm, raised) {
@@ -160,14 +176,32 @@ impl Watermarks {
                 _ => {}
             }
             raised = alarm.is_some();
-            for group in groups {
+
+            let unfit = (groups
+                .root()
+                .check_not_diverged()
+                .is_err()
+                .then(|| DIVERGED.to_owned()))
+            .or_else(|| levels.is_disk_stuck.then(|| "has a stuck disk".to_owned()))
+            .or_else(|| groups.stall());
+            for member in members {
                 let Shard {
                     consensus,
                     alarm_since,
                     ..
-                } = &**group.shard();
+                } = &**member.shard();
                 consensus.set_pressure(is_disk_short, is_memory_short);
                 consensus.set_alarm(alarm.clone());
+                let has_diverged = consensus.divergence().borrow().is_some();
+                consensus.set_condition(Condition {
+                    unfit: unfit
+                        .clone()
+                        .or_else(|| has_diverged.then(|| DIVERGED.to_owned())),
+                    spare_memory_bytes: (levels.memory_max_bytes.zip(usage.current()))
+                        .map(|(max, resident)| max.saturating_sub(resident)),
+                    spare_disk_bytes: (levels.is_disk_known)
+                        .then(|| levels.disk_free_bytes.saturating_sub(levels.disk_free_min_bytes)),
+                });
                 let since = alarm_since.lock().unwrap_or_else(Instant::now);
                 *alarm_since.lock() = consensus.alarm().map(|_| since);
             }
@@ -193,9 +227,23 @@ impl Watermarks {
         })
     }
 
+    fn has_memory_alarm(&self) -> bool {
+        self.memory_full.is_some_and(|full| full.ended_at.is_none())
+    }
+
+    /// The end of a move frees its source or its copy. So the alarm that it has raised ends, until resident memory grows further.
+    fn end_alarm_of_move(&mut self, resident: u64, is_moving: bool) {
+        if self.is_full_by_move && !is_moving {
+            self.memory_full = Some(MemoryFull {
+                messages: u64::MAX,
+                ended_at: Some(resident),
+            });
+        }
+    }
+
     fn memory_alarm(&mut self, resident: u64, messages: impl FnOnce() -> u64) -> Option<Alarm> {
         let max = self.memory_max.filter(|max| *max > 0)?;
-        let is_raised = self.memory_full.is_some_and(|full| full.ended_at.is_none());
+        let is_raised = self.has_memory_alarm();
         if resident <= max - if is_raised { hysteresis(max) } else { 0 } {
             self.memory_full = None;
             return None;
@@ -265,14 +313,6 @@ impl<T: Copy + Send + 'static> Measurement<T> {
 
     fn current(&self) -> Option<T> {
         self.last.filter(|_| !self.has_failed && !self.is_stuck())
-    }
-}
-
-/// Waits for the end of an alarm that began less than [`SHORT_ALARM`] ago.
-pub(crate) async fn wait_out_short_alarm(shard: &Shard) {
-    let until = shard.alarm_since.lock().unwrap_or_else(Instant::now) + SHORT_ALARM;
-    while shard.consensus.alarm().is_some() && Instant::now() < until {
-        tokio::time::sleep(MEASURE_EVERY / 4).await;
     }
 }
 

@@ -36,6 +36,13 @@ pub mod v1 {
         }
     }
 
+    /// Leaves out the token.
+    impl std::fmt::Debug for ExplainTokenRequest {
+        fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            f.debug_struct("ExplainTokenRequest").finish_non_exhaustive()
+        }
+    }
+
     /// Leaves out the password.
     impl std::fmt::Debug for PutUserRequest {
         fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

@@ -9,10 +9,9 @@
 //!   what the operator has to do, or with `auto_join` asks the leader to add it. It does not vote meanwhile, because no node
 //!   requests its vote.
 //! - If the list is empty, the node waits to be added.
-//! - A standalone node may replace the first member of a cluster that has grown since. The members of that cluster call
-//!   its address once a second, so it listens for them first, and then waits to be added. If they start later,
-//!   `second_cluster` detects the mistake. A node with `auto_join` listens too, because its list may name only a part
-//!   of a cluster that has grown.
+//! - The list may name only a part of a cluster, such as one site, whose nodes have all lost their data. The other members
+//!   call those addresses once a second, so a node listens for them first, and then waits to be added. If they start later,
+//!   `second_cluster` detects the mistake. A recovered cluster calls its lost nodes too. Only a standalone node ignores that.
 //!
 //! The nodes must agree on the set, because otherwise two nodes with different lists could each have the
 //! lowest id and form two clusters.
@@ -42,6 +41,8 @@ pub(crate) struct SeenPeers {
     pub(crate) peers: u32,
     /// The address of the last caller that is a member of a cluster, and not of this node's.
     pub(crate) caller: Option<String>,
+    /// The address of a recovered cluster that calls this one because a lost node had it.
+    pub(crate) successor: Option<String>,
 }
 
 const ASK_EVERY: Duration = Duration::from_millis(100);
@@ -70,7 +71,7 @@ impl Bootstrap {
                 self.identity.member.peer_address
             );
         }
-        if self.listens() && !self.is_member() {
+        if !self.config.peers.is_empty() && !self.is_member() {
             tokio::time::sleep(LISTEN_FOR).await;
         }
         let mut said = String::new();
@@ -86,10 +87,6 @@ impl Bootstrap {
         }
         // Later requests are judged by the cluster id alone.
         self.seen.lock().ids.clear();
-    }
-
-    fn listens(&self) -> bool {
-        self.config.is_standalone || self.config.auto_join
     }
 
     fn is_voter(&self) -> bool {
@@ -112,9 +109,12 @@ impl Bootstrap {
 
     /// Polls the peers once. Returns a description of what this node is waiting for.
     async fn look_around(&self) -> String {
-        let caller = self.seen.lock().caller.clone();
+        let SeenPeers {
+            caller, successor, ..
+        } = self.seen.lock().clone();
+        let successor = successor.filter(|_| caller.is_none() && !self.config.is_standalone);
         let mut called_by = None;
-        if let Some(address) = caller.filter(|_| self.listens()) {
+        if let Some(address) = caller.or(successor) {
             called_by = Some((
                 address.clone(),
                 hello(&self.pool, &self.identity, None, &address).await,
@@ -149,9 +149,13 @@ impl Bootstrap {
         let listed = found.contains_key(&own);
         // An own address that does not answer to itself counts twice, and is found out below.
         let peers = self.config.peers.len() + usize::from(!listed);
+        // While a cluster calls this node, no other node may count it in for a new one.
+        let is_called =
+            (called_by.as_ref()).is_some_and(|(_, hello)| hello.as_ref().map_or(true, |it| it.initialized));
         {
             let mut seen = self.seen.lock();
-            (seen.ids, seen.peers) = (ids.clone(), u32::try_from(peers).unwrap_or(u32::MAX));
+            seen.ids = if is_called { BTreeSet::new() } else { ids.clone() };
+            seen.peers = u32::try_from(peers).unwrap_or(u32::MAX);
         }
         self.identity.trust(found.keys().copied());
 
@@ -164,7 +168,7 @@ impl Bootstrap {
         let older = Vec::from_iter(older.map(|(address, _)| address));
         if !older.is_empty() || self.is_member() {
             let listed_as = found.get(&own).map(|(address, _)| address);
-            return self.meet(&older, listed_as).await;
+            return self.meet(&older, listed_as, &ids).await;
         }
         if let Some((address, Err(_))) = &called_by {
             return format!(
@@ -226,8 +230,9 @@ impl Bootstrap {
         }
     }
 
-    /// These peers belong to a cluster already. `listed_as` is the entry of the peer list at which this node answered.
-    async fn meet(&self, addresses: &[&String], listed_as: Option<&String>) -> String {
+    /// These peers belong to a cluster already. `listed_as` is the entry of the peer list at which this node answered, and `peers` are
+    /// the ids of all that did.
+    async fn meet(&self, addresses: &[&String], listed_as: Option<&String>, peers: &BTreeSet<u64>) -> String {
         let asked = addresses
             .iter()
             .map(|address| join_info(&self.pool, self.identity.envelope(0), None, address));
@@ -239,7 +244,13 @@ impl Bootstrap {
             .trust(info.members.iter().map(|member| member.node_id));
         let own = self.identity.node_id;
         let listed = info.members.iter().find(|member| member.node_id == own);
-        if info.members.is_empty() || listed.is_some_and(|member| member.voter || !self.config.auto_join) {
+        // A node whose peer list names no voter is in another site, where it must not vote. One that replaces a member gets its role.
+        let is_here = |it: &wire::PeerNode| {
+            [Some(&self.identity.member.peer_address), listed_as].contains(&Some(&it.peer_address))
+        };
+        let joins = self.config.auto_join
+            && (info.members.iter()).any(|it| is_here(it) || it.voter && peers.contains(&it.node_id));
+        if info.members.is_empty() || listed.is_some_and(|member| member.voter || !joins) {
             return "waiting for the leader to send the log".to_owned();
         }
         // The list may spell this node's address otherwise than it advertises it. But the stale name of another member leads
@@ -250,7 +261,7 @@ impl Bootstrap {
         let predecessor = info.members.iter().find(is_predecessor);
         let here = predecessor.map_or(&this.peer_address, |member| &member.peer_address);
         let cluster = String::from_iter(info.cluster_id.iter().map(|byte| format!("{byte:02x}")));
-        if self.config.auto_join {
+        if joins {
             return match self.join(&info, here).await {
                 Ok(()) => format!("joined cluster {cluster}"),
                 Err(why) => {
@@ -334,7 +345,7 @@ pub(crate) async fn hello_with(
     let request = wire::HelloRequest {
         envelope: Some(envelope),
         peer_address,
-        superseded: Vec::new(),
+        ..wire::HelloRequest::default()
     };
     let call = async move { client.hello(request).await };
     match pool.link(node, address).answer.wait(within, call).await {

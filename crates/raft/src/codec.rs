@@ -18,6 +18,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry as _;
 use openraft::vote::RaftLeaderId as _;
+use quorate_storage::Record;
 use serde::{Deserialize, Serialize};
 
 use crate::types::{
@@ -26,6 +27,8 @@ use crate::types::{
 
 const VERSION: u8 = 1;
 const RECORD_HEADER: usize = 2 + 24;
+/// A smaller payload is copied into its record, because a slice would keep a larger network buffer in the log's cache.
+const SHARED_BYTES_MIN: usize = 64 << 10;
 
 /// Kinds of payload, on disk and on the wire.
 mod kind {
@@ -57,27 +60,38 @@ impl From<Malformed> for io::Error {
     }
 }
 
-/// An entry as one record of the log.
-pub(crate) fn encode_record(entry: &Entry) -> Bytes {
+/// An entry as one record of the log. A large batch is not copied.
+pub(crate) fn encode_record(entry: &Entry) -> Record {
     let (kind, payload) = split_payload(&entry.payload);
-    let mut out = BytesMut::with_capacity(RECORD_HEADER + payload.len());
+    let is_shared = payload.len() >= SHARED_BYTES_MIN;
+    let copied = if is_shared { &[] } else { &payload[..] };
+    let mut out = BytesMut::with_capacity(RECORD_HEADER + copied.len());
     out.put_u8(VERSION);
     out.put_u8(kind);
     put_log_id(&mut out, &entry.log_id);
-    out.put_slice(&payload);
-    out.freeze()
+    out.put_slice(copied);
+    let index = entry.log_id.index;
+    match is_shared {
+        true => Record {
+            index,
+            head: out.freeze(),
+            bytes: payload,
+        },
+        false => Record::new(index, out.freeze()),
+    }
 }
 
 /// The entry of a record; a batch shares the record's memory.
-pub(crate) fn decode_record(record: &Bytes) -> Result<Entry, Malformed> {
+pub(crate) fn decode_record(record: &Record) -> Result<Entry, Malformed> {
     let what = "log record";
-    if record.len() < RECORD_HEADER {
-        return Err(Malformed::new(what, format!("{} bytes", record.len())));
-    }
-    version(what, record)?;
-    let log_id = get_log_id(&record[2..RECORD_HEADER]);
-    let payload = join_payload(record[1], record.slice(RECORD_HEADER..))?;
-    Ok(Entry::new(log_id, payload))
+    let (header, payload) = match record.head.len() {
+        0 if record.bytes.len() >= RECORD_HEADER => (&record.bytes, record.bytes.slice(RECORD_HEADER..)),
+        RECORD_HEADER => (&record.head, record.bytes.clone()),
+        _ => return Err(Malformed::new(what, format!("{} bytes", record.entry_len()))),
+    };
+    version(what, header)?;
+    let log_id = get_log_id(&header[2..RECORD_HEADER]);
+    Ok(Entry::new(log_id, join_payload(header[1], payload)?))
 }
 
 /// A payload as its kind and bytes, without a copy of a batch.
@@ -317,13 +331,16 @@ mod tests {
         for payload in [
             EntryPayload::Blank,
             EntryPayload::Normal(Batch(Bytes::from_static(b"commands"))),
+            EntryPayload::Normal(Batch(vec![7; SHARED_BYTES_MIN].into())),
             EntryPayload::Membership(membership()),
         ] {
             let entry = Entry::new(log_id(7, 9, 42), payload);
             let record = encode_record(&entry);
+            let stored = Bytes::from([&record.head[..], &record.bytes].concat());
             assert_eq!(decode_record(&record).unwrap(), entry);
+            assert_eq!(decode_record(&Record::new(42, stored.clone())).unwrap(), entry);
             for cut in 0..RECORD_HEADER {
-                assert!(decode_record(&record.slice(..cut)).is_err());
+                assert!(decode_record(&Record::new(42, stored.slice(..cut))).is_err());
             }
         }
     }
@@ -337,7 +354,7 @@ mod tests {
         let EntryPayload::Normal(Batch(bytes)) = decode_record(&record).unwrap().payload else {
             panic!("another payload")
         };
-        assert_eq!(bytes.as_ptr(), record[RECORD_HEADER..].as_ptr());
+        assert_eq!(bytes.as_ptr(), record.bytes[RECORD_HEADER..].as_ptr());
     }
 
     #[test]
@@ -347,7 +364,7 @@ mod tests {
             EntryPayload::Normal(Batch(Bytes::from_static(b"ab"))),
         ));
         let id = "0700000000000000_0900000000000000_2a00000000000000".replace('_', "");
-        assert_eq!(hex(&record), format!("0101{id}6162"));
+        assert_eq!(hex(&record.bytes), format!("0101{id}6162"));
         assert_eq!(hex(&encode_log_id(&log_id(7, 9, 42))), format!("01{id}"));
         assert_eq!(
             hex(&encode_vote(&Vote::new_committed(7, 9))),

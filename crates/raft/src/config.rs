@@ -40,6 +40,8 @@ pub struct Config {
     pub is_standalone: bool,
     /// A node without data asks the cluster at `peers` to add it, in place of a member that had its address.
     pub auto_join: bool,
+    /// The node requires logins by its setting. It adds no member until the state requires them too.
+    pub requires_login: bool,
     /// Overrides the address that is dialled for a node, by node id (decimal) or by peer address. For address
     /// translation, and for tests that put a faulty proxy between two nodes.
     pub peer_dial: BTreeMap<String, String>,
@@ -97,6 +99,7 @@ impl Default for Config {
             peers: Vec::new(),
             is_standalone: false,
             auto_join: false,
+            requires_login: false,
             peer_dial: BTreeMap::new(),
             heartbeat: Duration::from_millis(125),
             election_timeout_min: Duration::from_millis(250),

@@ -18,6 +18,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 pub use self::handle::{Proposed, SnapshotError};
+pub(crate) use self::startup::open as open_store;
 use crate::config::Config;
 use crate::contents::Reader;
 use crate::divergence::Divergence;

@@ -227,7 +227,7 @@ impl ReadAhead {
             read_ahead
                 .contents
                 .extend(ids.zip(contents_of(record).unwrap_or_default()));
-            read_ahead.bytes += record.bytes.len();
+            read_ahead.bytes += record.entry_len();
         }
         read_ahead.bytes += size_of_val(&read_ahead.contents[..]);
         read_ahead
@@ -333,7 +333,7 @@ mod tests {
         let store = Store::open(dir.path(), options).unwrap();
         let records = (0..=ENTRIES).map(|index| {
             let contents: Vec<_> = ids(index..=index).map(body).collect();
-            let bytes = encode_record(&Entry {
+            encode_record(&Entry {
                 log_id: LogId::new(LeaderId { term: 1, node_id: 1 }, index),
                 payload: EntryPayload::Normal(Batch(batch::encode(
                     quorate_core::MachineVersion::V1,
@@ -341,8 +341,7 @@ mod tests {
                     &[],
                     &contents,
                 ))),
-            });
-            Record { index, bytes }
+            })
         });
         store.log.append(records.collect(), Box::new(Result::unwrap));
         store.log.flush().unwrap();

@@ -74,13 +74,17 @@ pub enum Failure {
     /// Another member has become a new cluster. The number is the last entry of the root that it took along.
     #[error(
         "a new cluster has superseded this node's, with its log up to index {0}. This directory is intact, and may hold \
-         later messages; see \"An old site returns\" in docs/sites.md before you empty it"
+         later messages; run `quorate salvage` on it before you empty it"
     )]
     Superseded(u64),
+    /// An operator's recovery continues from this node's log. The node must start again with
+    /// [`Recovery::WithSurvivors`](crate::Recovery::WithSurvivors).
+    #[error("the cluster is recovered from this node's log")]
+    Recovering(crate::Survivors),
     /// The cluster has removed this node.
     #[error(
         "the cluster has removed this node; to bring this machine back, empty its data directory, start it, and run \
-         `quorate cluster add`"
+         `quorate cluster add`. If a recovery has removed it, run `quorate salvage` on the directory first"
     )]
     Removed,
     /// The cluster has moved to a machine version that this program does not have.

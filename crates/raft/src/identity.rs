@@ -2,12 +2,12 @@
 //!
 //! A node's identity is stored with its data. The node id is generated at random when a data directory is
 //! first used. The cluster id is written beside it once, before the node responds to the first message of
-//! that cluster. A machine whose data was wiped is a new node, and it refuses requests addressed to the old
+//! that cluster, and only a recovery replaces it. A machine whose data was wiped is a new node, and it refuses requests addressed to the old
 //! node id.
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -51,10 +51,10 @@ pub(crate) struct Identity {
     pub(crate) incarnation: Incarnation,
     pub(crate) shard: ShardId,
     pub(crate) member: Member,
-    cluster: OnceLock<ClusterId>,
+    cluster: Mutex<Option<ClusterId>>,
     store: Arc<Store>,
     trusted: Mutex<Trusted>,
-    /// Serialises the one write of the cluster id.
+    /// Serialises the writes of the cluster id.
     adopting: tokio::sync::Mutex<()>,
     /// The last refusal that was logged, by sender.
     logged: Mutex<std::collections::BTreeMap<u64, i32>>,
@@ -72,16 +72,12 @@ enum Trusted {
 impl Identity {
     pub(crate) fn new(store: Arc<Store>, shard: ShardId, member: Member, has_peers: bool) -> Self {
         let identity = store.identity();
-        let cluster = OnceLock::new();
-        if let Some(id) = identity.cluster_id {
-            let _ = cluster.set(ClusterId(id));
-        }
         Self {
             node_id: identity.node_id,
             incarnation: Incarnation(identity.incarnation),
             shard,
             member,
-            cluster,
+            cluster: Mutex::new(identity.cluster_id.map(ClusterId)),
             store,
             trusted: Mutex::new(if has_peers {
                 Trusted::Only(BTreeSet::new())
@@ -94,7 +90,7 @@ impl Identity {
     }
 
     pub(crate) fn cluster(&self) -> Option<ClusterId> {
-        self.cluster.get().copied()
+        *self.cluster.lock()
     }
 
     pub(crate) fn is_own_cluster(&self, cluster_id: &[u8]) -> bool {
@@ -110,16 +106,21 @@ impl Identity {
 
     /// Stores the cluster id durably, before it is used in any response.
     pub(crate) async fn adopt(&self, cluster: ClusterId) -> Result<(), Status> {
+        self.replace(None, cluster).await
+    }
+
+    /// As [`adopt`](Self::adopt), in place of `old`. It does nothing if this node has another id by now.
+    pub(crate) async fn replace(&self, old: Option<ClusterId>, cluster: ClusterId) -> Result<(), Status> {
         let _one_at_a_time = self.adopting.lock().await;
-        if self.cluster().is_some() {
+        if self.cluster() != old {
             return Ok(());
         }
         let store = Arc::clone(&self.store);
-        blocking::run(&self.store.log, move || store.set_cluster_id(cluster.0))
+        blocking::run(&self.store.log, move || store.replace_cluster_id(cluster.0))
             .await
             .map_err(|error| Status::internal(format!("write the cluster id: {error}")))?
             .map_err(|error| Status::internal(format!("write the cluster id: {error}")))?;
-        let _ = self.cluster.set(cluster);
+        *self.cluster.lock() = Some(cluster);
         tracing::info!(node = self.node_id, %cluster, "this node belongs to a cluster now");
         Ok(())
     }

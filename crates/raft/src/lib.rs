@@ -49,7 +49,10 @@
 //! | `long_apply` | keeps heartbeats going while a slow entry is applied or built |
 //! | `backup` | the backup file |
 //! | `recovery` | starts a new cluster from a backup or from one surviving node |
-//! | `superseded` | stops the nodes of a cluster that a recovery has replaced |
+//! | `running_logs` | tells whether the running replicas of a group can elect a leader |
+//! | `superseded` | moves the survivors of a recovery to the new cluster, and stops the other nodes of the old one |
+//! | `revisions` | keeps a shard from getting ahead of the root's definitions |
+//! | `stored` | reads a directory that no node runs |
 //! | `standby` | finds the learners that are standbys, and measures their lag |
 //! | `erased` | the pointer that keeps the handles cheap to compile |
 //!
@@ -115,6 +118,8 @@ mod openraft_contract;
 mod reads;
 mod recovery;
 mod redundancy;
+mod revisions;
+mod running_logs;
 mod second_cluster;
 #[cfg(feature = "simulation")]
 pub mod simulation;
@@ -123,6 +128,7 @@ pub mod snapshot;
 mod standby;
 pub mod state_machine;
 mod status;
+mod stored;
 mod superseded;
 mod survey;
 mod time;
@@ -148,13 +154,16 @@ pub use log_end::LogEnd;
 pub use log_store::Appended;
 pub use quorate_storage::{
     Coverage, DiskSpace, DiskUse, Journal, JournalStats, LogEngine, OpenError, RESTORE_FILE, ShardDirs,
-    panic_is_caught,
+    panic_is_caught, restore,
 };
-pub use recovery::Recovery;
-pub use redundancy::Redundancy;
+pub use recovery::{Recovery, Survivors, check_clock};
+pub use redundancy::{Condition, Redundancy};
+pub use running_logs::{RunningLog, RunningLogs};
 pub use standby::Lag;
 pub use state_machine::{BeforeReply, Observed, Observer, Payload};
 pub use status::{Alarm, MemberStatus, Role, Status};
+pub use stored::StoredGroup;
+pub use superseded::FormerMember;
 pub use time::{CLOCK_TOLERANCE, QuorumClock, RunningTime};
 pub use transport::Transport;
 

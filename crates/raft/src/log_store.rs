@@ -109,7 +109,7 @@ impl LogStore {
 
 /// Decodes the entry of a record, and checks that their indexes match.
 pub(crate) fn entry_of(record: &Record) -> Result<Entry, codec::Malformed> {
-    let entry = codec::decode_record(&record.bytes)?;
+    let entry = codec::decode_record(record)?;
     if entry.log_id.index != record.index {
         let problem = format!("entry {} in the place of {}", entry.log_id.index, record.index);
         return Err(codec::Malformed::new("log record", problem));
@@ -251,10 +251,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                     batches += 1;
                     last = Some(entry.log_id);
                 }
-                Record {
-                    index: entry.log_id.index,
-                    bytes: codec::encode_record(&entry),
-                }
+                codec::encode_record(&entry)
             })
             .collect();
         let done = move |result: Result<(), StorageError>| {

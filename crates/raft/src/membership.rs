@@ -12,6 +12,7 @@ use std::time::Duration;
 use openraft::async_runtime::{Instant as _, WatchReceiver as _};
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::{ChangeMembers, Precondition, ServerState};
+use quorate_core::access::LoginRule;
 use quorate_core::ids::{NodeId, ShardId};
 use tokio::time::Instant;
 
@@ -58,6 +59,8 @@ pub(crate) struct Membership {
     pub(crate) groups: Groups,
     pub(crate) clock: Clock,
     pub(crate) contact: Arc<Contact>,
+    /// See [`Config::requires_login`](crate::Config::requires_login).
+    pub(crate) requires_login: bool,
 }
 
 impl Membership {
@@ -186,6 +189,13 @@ impl Membership {
     ) -> Result<(u64, BTreeSet<u64>), MembershipError> {
         let refused = |text: String| Err(MembershipError::Refused(text));
         self.lead()?;
+        if self.requires_login && self.state.broker.read().login_rule() != LoginRule::Required {
+            return refused(
+                "this node requires logins by its own setting, which other nodes enforce only from machine version 5 on; \
+                 finish the upgrade, or restart it with --require-login=false"
+                    .to_owned(),
+            );
+        }
         let mut is_held = self.state.holds_additions.subscribe();
         if self
             .within(COMMIT_WITHIN, is_held.wait_for(|is_held| !is_held))

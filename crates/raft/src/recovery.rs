@@ -1,4 +1,4 @@
-//! Starts a new single-node cluster from a surviving node's directory or from a backup.
+//! Starts a new cluster from a surviving node's directory or from a backup. That node is its only voter at first.
 //!
 //! Both kinds of recovery run before openraft starts, and both generate a new cluster id, so that nodes of
 //! the old cluster are refused if they return. The new log begins with a snapshot at a
@@ -23,12 +23,13 @@ use quorate_core::sites::{SiteChange, Superseded};
 use quorate_core::{MachineVersion, batch};
 use quorate_mutants::mutant;
 use quorate_proto::internal as wire;
-use quorate_storage::Store;
+use quorate_storage::{Store, restore};
+use serde::{Deserialize, Serialize};
 
 use crate::clock::Clock;
 use crate::config::Config;
 use crate::error::StartError;
-use crate::identity::Identity;
+use crate::identity::{ClusterId, Identity};
 use crate::log_store::LogStore;
 use crate::network::pool::Pool;
 use crate::state_machine::{Shared, StateMachine};
@@ -40,10 +41,32 @@ use crate::{backup, blocking, bootstrap, codec, snapshot};
 pub enum Recovery {
     /// From this node's directory. All other members are dropped.
     ForceNewCluster,
+    /// As `ForceNewCluster`, but these members stay, as learners until they have caught up. If it is refused, the node starts as
+    /// it was.
+    WithSurvivors(Survivors),
     /// As `ForceNewCluster`, but an empty directory starts a shard without messages.
     StartEmpty,
     /// From a backup file. The directory must hold no data.
     Restore(PathBuf),
+}
+
+/// The members of the root that continue after the loss of its majority. It is passed across a restart of the process.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Survivors {
+    /// They vote once the recovery is complete.
+    pub voters: BTreeSet<NodeId>,
+    /// The others.
+    pub standbys: BTreeSet<NodeId>,
+    /// The highest term that any of them has seen.
+    pub term: u64,
+    /// Their cluster ids, which differ if an earlier recovery was interrupted.
+    pub clusters: BTreeSet<[u8; 16]>,
+}
+
+impl Survivors {
+    fn contains(&self, node: u64) -> bool {
+        self.voters.contains(&NodeId(node)) || self.standbys.contains(&NodeId(node))
+    }
 }
 
 impl Recovery {
@@ -81,9 +104,16 @@ impl Recovery {
         };
         match self {
             Self::ForceNewCluster | Self::StartEmpty => {
-                node.force_new_cluster(*self == Self::StartEmpty).await
+                (node.force_new_cluster(*self == Self::StartEmpty, &Survivors::default())).await
             }
-            Self::Restore(path) => node.restore(path, &config.peers).await,
+            Self::WithSurvivors(survivors) => match node.force_new_cluster(false, survivors).await {
+                Err(StartError::RecoveryRefused(why)) => {
+                    tracing::warn!("this node starts without the recovery: {why}");
+                    Ok(())
+                }
+                result => result,
+            },
+            Self::Restore(path) => node.restore(path, config).await,
         }
     }
 }
@@ -99,9 +129,23 @@ struct Stopped {
     state: Arc<Shared>,
 }
 
+/// How a recovered log begins.
+struct NewLog {
+    term: u64,
+    /// Of its snapshot.
+    index: u64,
+    /// The last index of the old log.
+    last: u64,
+    learners: BTreeMap<u64, Member>,
+}
+
 impl Stopped {
     /// Keeps the whole log: an entry that this node does not know to be committed may have been confirmed.
-    async fn force_new_cluster(&mut self, may_be_empty: bool) -> Result<(), StartError> {
+    async fn force_new_cluster(
+        &mut self,
+        may_be_empty: bool,
+        survivors: &Survivors,
+    ) -> Result<(), StartError> {
         let (own, is_root) = (self.identity.node_id, self.identity.shard == ShardId::ROOT);
         let membership = match self.membership().await? {
             Some(membership) => membership,
@@ -127,6 +171,8 @@ impl Stopped {
             }
             return Ok(());
         }
+        let (kept, others): (Vec<_>, Vec<_>) =
+            others.into_iter().partition(|(id, _)| survivors.contains(**id));
         // A learner elects no leader, so other standbys may keep running.
         let voters = others
             .iter()
@@ -137,8 +183,7 @@ impl Stopped {
             return Err(StartError::RecoveryRefused(match is_root {
                 true => format!(
                     "--force-new-cluster: the member at {address} is running, and there would be two clusters. Start this \
-                     node without the flag; or, if a majority is lost for good, stop all nodes and use it on the one that \
-                     has the latest log"
+                     node without the flag. If a majority is lost for good, then run `quorate cluster recover`"
                 ),
                 false => format!(
                     "the node at {address} still runs a former replica; if that lasts, stop that node"
@@ -146,28 +191,64 @@ impl Stopped {
             }));
         }
 
-        let last = self.replay().await?;
-        let superseded = self.identity.cluster().map(|cluster| Superseded {
-            cluster: cluster.0,
+        self.check_clock()?;
+        let last = replay(&mut self.machine).await?;
+        let term = self.log.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
+        let log = NewLog {
+            term: term.max(last.leader_id.term).max(survivors.term) + 1,
+            index: self.index_after(last.index),
+            last: last.index,
+            learners: kept.iter().map(|(id, it)| (**id, (*it).clone())).collect(),
+        };
+        self.save_vote(log.term).await?;
+
+        let old = self.identity.cluster().map(|cluster| cluster.0);
+        let superseded = |cluster| Superseded {
+            cluster,
             by: NodeId(own),
             index: last.index,
             addresses: others.iter().map(|(_, it)| it.peer_address.clone()).collect(),
-        });
-        let term = self.log.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
-        let term = term.max(last.leader_id.term) + 1;
-        self.begin_cluster(term).await?;
-        self.begin_log(term, last.index, superseded).await?;
-        if is_root {
-            tracing::warn!(
+        };
+        let (sites, is_recorded) = {
+            let mut state = self.state.broker.write();
+            let mut clusters = survivors.clusters.clone();
+            clusters.extend(old);
+            clusters.retain(|cluster| !state.has_superseded(*cluster));
+            for cluster in &clusters {
+                let fork = state.fork_at(*cluster, last.leader_id.term, last.index);
+                state.begin_with_fork(fork);
+            }
+            let has_sites = is_root && state.machine_version() >= MachineVersion::V4;
+            let is_recorded = old.is_some_and(|old| has_sites || state.has_superseded(old));
+            if kept.is_empty() {
+                (Some(SiteChange::Recovered(old.map(superseded))), is_recorded)
+            } else {
+                let Survivors { voters, standbys, .. } = survivors.clone();
+                state.continue_with(log.index, voters, standbys, clusters.into_iter().map(superseded));
+                (None, is_recorded)
+            }
+        };
+        // Otherwise the start replaces the id, after the snapshot. A crash in between then loses no record of the old id.
+        if !is_recorded {
+            self.draw_cluster_id().await?;
+        }
+        self.begin_log(log, sites).await?;
+        match (is_root, survivors.voters.is_empty()) {
+            (false, _) => {}
+            (true, false) => tracing::warn!(
+                dropped = others.len(),
+                "the survivors continue from this node's log"
+            ),
+            (true, true) => tracing::warn!(
                 dropped = others.len(),
                 "this node is a new cluster of one; start it without --force-new-cluster from now on, and add empty nodes \
                  with `quorate cluster add`"
-            );
+            ),
         }
         Ok(())
     }
 
-    async fn restore(&mut self, path: &Path, peers: &[String]) -> Result<(), StartError> {
+    async fn restore(&mut self, path: &Path, config: &Config) -> Result<(), StartError> {
         if self.membership().await?.is_some() {
             return Err(StartError::RecoveryRefused(
                 "--restore: the data directory holds data. Start without --restore to use that, or name an empty \
@@ -175,7 +256,10 @@ impl Stopped {
                     .to_owned(),
             ));
         }
-        if let Some(address) = self.first_running(peers.iter(), |hello| hello.initialized).await {
+        if let Some(address) = self
+            .first_running(config.peers.iter(), |hello| hello.initialized)
+            .await
+        {
             return Err(StartError::RecoveryRefused(format!(
                 "--restore: the peer at {address} belongs to a cluster, and there would be two. Restore on one node \
                  only, and add the others empty with `quorate cluster add`"
@@ -189,16 +273,28 @@ impl Stopped {
         let last = saved
             .last_log_id
             .ok_or_else(|| bad_backup(path, "it holds no state".to_owned()))?;
-        // First: with a vote, a directory that was restored in part cannot form or join a cluster.
+        self.check_clock()?;
+        if self.identity.shard == ShardId::ROOT {
+            let dir = config.data_dir.clone();
+            let marked = blocking::run(&self.store.log, move || restore::begin(&dir)).await;
+            marked.map_err(io::Error::from)?.map_err(io::Error::other)?;
+        }
         let term = last.leader_id.term + 1;
-        self.begin_cluster(term).await?;
+        self.save_vote(term).await?;
+        self.draw_cluster_id().await?;
         let state = Arc::clone(&self.state);
         let import = move || snapshot::import(&state, &saved, || reader.next_in_section());
         let imported = blocking::run(&self.store.log, import)
             .await
             .map_err(io::Error::from)?;
         imported?;
-        self.begin_log(term, last.index, None).await?;
+        let log = NewLog {
+            term,
+            index: self.index_after(last.index),
+            last: last.index,
+            learners: BTreeMap::new(),
+        };
+        self.begin_log(log, Some(SiteChange::Recovered(None))).await?;
         tracing::warn!(
             index = last.index,
             "restored as a new cluster of one; start this node without --restore from now on, and add empty nodes with \
@@ -207,29 +303,22 @@ impl Stopped {
         Ok(())
     }
 
-    /// Applies the snapshot and the whole log, and returns the last entry.
-    async fn replay(&mut self) -> io::Result<LogId> {
-        if let Some(stored) = self.machine.get_current_snapshot().await? {
-            self.machine
-                .install_snapshot(&stored.meta, stored.snapshot)
-                .await?;
-        }
-        let from = self.state.applied().map_or(0, |id| id.index + 1);
-        let skipped = mutant!("recovery-skips-entry").then(|| self.store.log.last_index()?.checked_sub(1));
-        let entries = self.log.entries_stream(from..).await;
-        let entries = entries.try_filter(|it| std::future::ready(Some(it.log_id.index) != skipped.flatten()));
-        self.machine
-            .apply(Box::pin(entries.map_ok(|entry| (entry, None))))
-            .await?;
-        Ok(self.state.applied().unwrap_or(LogId::new(LeaderId::new(0, 0), 0)))
-    }
-
-    /// Continues the state in a log whose only member is this node. The snapshot makes the recovery durable as a whole.
-    async fn begin_log(&mut self, term: u64, last: u64, superseded: Option<Superseded>) -> io::Result<()> {
-        let index = match mutant!("recovery-reuses-ids") {
+    fn index_after(&self, last: u64) -> u64 {
+        match mutant!("recovery-reuses-ids") {
             true => last + 1,
             false => index_after(last, Timestamp(self.clock.wall_ms())),
-        };
+        }
+    }
+
+    /// Continues the state in a log whose only voter is this node. The snapshot makes the recovery durable as a whole. Only the root
+    /// applies `sites`.
+    async fn begin_log(&mut self, log: NewLog, sites: Option<SiteChange>) -> io::Result<()> {
+        let NewLog {
+            term,
+            index,
+            last,
+            learners,
+        } = log;
         let log_id = |index| LogId::new(LeaderId::new(term, self.identity.node_id), index);
         let mut state = std::mem::take(&mut *self.state.broker.write());
         if let (1.., Ok(at)) = (state.index(), wall_time(&state)) {
@@ -245,7 +334,7 @@ impl Stopped {
         if state.machine_version() >= MachineVersion::V4 {
             let mut commands = vec![Command::ChangeShard(ShardChange::Recovered)];
             if self.identity.shard == ShardId::ROOT {
-                commands.push(Command::ChangeSites(Box::new(SiteChange::Recovered(superseded))));
+                commands.extend(sites.map(|change| Command::ChangeSites(Box::new(change))));
             }
             let requests = Vec::from_iter(commands.into_iter().map(|command| Request { id: None, command }));
             let batch = batch::encode(state.machine_version(), state.now(), &requests, &[]);
@@ -256,7 +345,7 @@ impl Stopped {
         }
         let meta = SnapshotMeta {
             last_log_id: Some(log_id(index)),
-            last_membership: StoredMembership::new(Some(log_id(index)), self.alone()),
+            last_membership: StoredMembership::new(Some(log_id(index)), self.as_only_voter(learners)),
         };
         self.state.set_removed(false);
         self.state.replace_unsaved(state, &meta);
@@ -300,27 +389,64 @@ impl Stopped {
         found.map(|at| addresses[at])
     }
 
-    /// Writes a vote for a term, and a new cluster id. It is the first write of every recovery, so it checks the clock.
-    async fn begin_cluster(&mut self, term: u64) -> Result<(), StartError> {
-        if index_by_clock(Timestamp(self.clock.wall_ms())).is_none() {
-            return Err(StartError::RecoveryRefused(
-                "this machine's clock is wrong by years, and a recovery takes new message ids from it; set the clock first"
-                    .to_owned(),
-            ));
-        }
-        self.log
-            .save_vote(&Vote::new(term, self.identity.node_id))
-            .await?;
-        let store = Arc::clone(&self.store);
-        let replaced = blocking::run(&self.store.log, move || store.replace_cluster_id(rand::random())).await;
-        Ok(replaced.map_err(io::Error::from)?.map_err(io::Error::other)?)
+    fn check_clock(&self) -> Result<(), StartError> {
+        check_clock(&self.clock).map_err(StartError::RecoveryRefused)
     }
 
-    fn alone(&self) -> Membership {
+    async fn save_vote(&mut self, term: u64) -> io::Result<()> {
+        self.log.save_vote(&Vote::new(term, self.identity.node_id)).await
+    }
+
+    async fn draw_cluster_id(&self) -> io::Result<()> {
+        let (old, new) = (self.identity.cluster(), ClusterId(rand::random()));
+        self.identity.replace(old, new).await.map_err(io::Error::other)
+    }
+
+    fn as_only_voter(&self, mut nodes: BTreeMap<u64, Member>) -> Membership {
         let own = self.identity.node_id;
-        let nodes = BTreeMap::from([(own, self.identity.member.clone())]);
+        nodes.insert(own, self.identity.member.clone());
         Membership::new(vec![BTreeSet::from([own])], nodes).expect("its one voter is among its nodes")
     }
+}
+
+/// Refuses a clock from which a recovery cannot take its index.
+///
+/// # Errors
+///
+/// With the problem and its remedy.
+pub fn check_clock(clock: &Clock) -> Result<(), String> {
+    let problem = "this machine's clock is wrong by years, and a recovery takes new message ids from it; set the clock first";
+    let index = index_by_clock(Timestamp(clock.wall_ms()));
+    index.map(drop).ok_or_else(|| problem.to_owned())
+}
+
+/// Applies the snapshot and the whole log to an empty machine, and returns the last entry.
+pub(crate) async fn replay(machine: &mut StateMachine) -> io::Result<LogId> {
+    if let Some(stored) = machine.get_current_snapshot().await? {
+        machine.install_snapshot(&stored.meta, stored.snapshot).await?;
+    }
+    let state = machine.shared();
+    let (from, mut log) = (
+        state.applied().map_or(0, |id| id.index + 1),
+        LogStore::new(state.store.log.clone()),
+    );
+    let skipped = mutant!("recovery-skips-entry").then(|| state.store.log.last_index()?.checked_sub(1));
+    let entries = log.entries_stream(from..).await;
+    let entries = entries.try_filter(|it| std::future::ready(Some(it.log_id.index) != skipped.flatten()));
+    machine
+        .apply(Box::pin(entries.map_ok(|entry| (entry, None))))
+        .await?;
+    Ok(state.applied().unwrap_or(LogId::new(LeaderId::new(0, 0), 0)))
+}
+
+/// At a start: gives a new cluster id to a node whose state has superseded the one that it has.
+pub(crate) async fn replace_superseded_id(identity: &Identity, state: &Shared) -> io::Result<()> {
+    let old = (identity.cluster()).filter(|id| state.broker.read().has_superseded(id.0));
+    if old.is_some() {
+        let replaced = identity.replace(old, ClusterId(rand::random())).await;
+        replaced.map_err(io::Error::other)?;
+    }
+    Ok(())
 }
 
 /// The wall time of a state's last entry.

@@ -1,7 +1,7 @@
-//! Detects that this node has formed a cluster of its own at the address of a member of another one.
+//! Detects that empty nodes have formed a cluster of their own at the addresses of members of another one.
 //!
-//! That happens when a `--standalone` node whose cluster has grown loses its data, and starts before the other members.
-//! Those call its address once a second, which is how it learns of them.
+//! That happens when all nodes of a peer list lose their data, such as a standby site or a `--standalone` node whose cluster has grown,
+//! and start while the other members cannot reach them. Those call their addresses once a second, which is how they learn of it.
 
 use std::sync::Arc;
 
@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 
 use crate::bootstrap::{self, SeenPeers};
 use crate::membership::Membership;
+use crate::state_machine::members;
 use crate::survey::Survey;
 
 /// The finding stands for this many rounds of the monitor after the last call of the other cluster.
@@ -27,10 +28,10 @@ impl SecondCluster {
 
     /// Called once in each round. Returns the problem and its remedy, while this node is a second cluster.
     pub(crate) async fn update(&mut self, cluster: &Membership, survey: &Survey) -> Option<String> {
-        let is_alone = survey.peers.is_empty() && !survey.voters.is_empty();
-        let caller = is_alone.then(|| self.seen.lock().caller.take()).flatten();
+        let is_voter = survey.voters.contains(&cluster.identity.node_id);
+        let caller = is_voter.then(|| self.seen.lock().caller.take()).flatten();
         if let Some(caller) = caller
-            && has_lost_member_here(cluster, &caller).await
+            && has_lost_members_here(cluster, &caller).await
         {
             let here = &cluster.identity.member.peer_address;
             let problem = format!(
@@ -48,16 +49,21 @@ impl SecondCluster {
     }
 }
 
-/// Whether the cluster of `caller` has another node at this node's address, and a leader besides. What is left of a
-/// cluster that was recovered or restored here has no leader, and must not stop its successor.
-async fn has_lost_member_here(cluster: &Membership, caller: &str) -> bool {
+/// Whether the cluster of `caller` has other nodes at this node's address and at those of most members, and a leader besides. What is
+/// left of a cluster that was recovered or restored here has no leader or is superseded, and must not stop its successor.
+async fn has_lost_members_here(cluster: &Membership, caller: &str) -> bool {
     let identity = &cluster.identity;
     let Ok(other) = bootstrap::join_info(&cluster.pool, identity.envelope(0), None, caller).await else {
         return false;
     };
-    other.members.iter().any(|member| {
-        member.peer_address == identity.member.peer_address
-            && member.node_id != identity.node_id
-            && ![0, member.node_id].contains(&other.leader)
-    })
+    let replaces = |node: u64, address: &str| {
+        let mut replaced = other.members.iter().filter(|it| it.peer_address == address);
+        replaced.any(|it| it.node_id != node && ![0, it.node_id].contains(&other.leader))
+    };
+    let members = members(&cluster.effective());
+    let replacing = members.iter().filter(|(id, it)| replaces(**id, &it.peer_address));
+    let is_superseded = |id| cluster.state.broker.read().has_superseded(id);
+    replaces(identity.node_id, &identity.member.peer_address)
+        && (members.len() == 1 || replacing.count() > members.len() / 2)
+        && !other.cluster_id[..].try_into().is_ok_and(is_superseded)
 }

@@ -8,9 +8,9 @@
 //! - *build*: flush the log past the index; copy and flush the live contents that no earlier snapshot has
 //!   copied; write the image; let the observer persist its derived data; set the pointer. Only then reclaim
 //!   the space of contents that the image does not refer to.
-//! - *receive*: start a new volume of contents; write the image and contents, checking lengths and hashes;
-//!   let the observer persist its derived data; set the pointer; replace the state; drop all older volumes,
-//!   because the new ones hold everything that the image refers to.
+//! - *receive*: write the image, and the contents that are not [here already](held), checking lengths and
+//!   hashes; let the observer persist its derived data; set the pointer; replace the state. Only then reclaim
+//!   the space of contents that the image does not refer to, or that were sent again.
 //!
 //! A crash can leave unreferenced contents, but never a dangling reference. Unreferenced contents are deleted
 //! with their volume, like those of removed messages.
@@ -18,10 +18,12 @@
 //! Contents dropped between two snapshots stay until the later one is durable, because a restart begins at
 //! the earlier image, which still refers to them.
 
+mod held;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use openraft::EntryPayload;
@@ -30,15 +32,17 @@ use quorate_core::ids::Timestamp;
 use quorate_core::{Broker, batch};
 use quorate_proto::internal as wire;
 use quorate_storage::{SnapshotInfo, SnapshotWriter, StorageError, Store};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{OwnedMutexGuard, mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use xxhash_rust::xxh3::Xxh3;
 
+use self::held::{Id, Recorder};
 use crate::blocking;
 use crate::codec;
 use crate::duty_cycle::DutyCycle;
 use crate::history;
+use crate::identity::Identity;
 use crate::log_store::entry_of;
 use crate::membership::Membership;
 use crate::network::convert;
@@ -58,8 +62,24 @@ pub enum SnapshotData {
 pub struct Received {
     broker: Broker,
     writer: SnapshotWriter,
-    /// This volume and newer ones hold all of the snapshot's contents.
-    volume: u64,
+    keep: Keep,
+}
+
+/// The stored contents that a received snapshot needs.
+enum Keep {
+    /// All were sent, and are in this volume and newer ones.
+    VolumesFrom(u64),
+    /// In ascending order.
+    These(Vec<Id>),
+}
+
+/// What the receiver of a snapshot knows from its first frame.
+#[derive(Clone, Copy)]
+struct Transfer {
+    cluster: [u8; 16],
+    index: u64,
+    /// The first content that is sent. None from a sender that cannot leave any out.
+    from: Option<Id>,
 }
 
 // ------------------------------------------------------------------ contents
@@ -266,7 +286,7 @@ pub(crate) fn install(shared: &Arc<Shared>, meta: &SnapshotMeta, data: SnapshotD
     let index = meta.last_log_id.map_or(0, |id| id.index);
     // The next start will not replay the entries applied so far, so the observer must persist their events.
     let let_keep = || shared.let_keep(shared.applied().map_or(0, |id| id.index));
-    let (broker, received, volume) = match data {
+    let (broker, received, keep) = match data {
         SnapshotData::Stored(store, info) if Arc::ptr_eq(&store, &shared.store) => {
             (restore(&store, &info, None)?, false, None)
         }
@@ -280,29 +300,24 @@ pub(crate) fn install(shared: &Arc<Shared>, meta: &SnapshotMeta, data: SnapshotD
             (broker, true, None)
         }
         SnapshotData::Received(received) => {
-            let Received {
-                broker,
-                writer,
-                volume,
-            } = *received;
+            let Received { broker, writer, keep } = *received;
             let_keep();
             writer
                 .finish(codec::encode_snapshot_meta(meta).into())
                 .map_err(io::Error::other)?;
-            (broker, true, Some(volume))
+            (broker, true, Some(keep))
         }
     };
     shared.replace(broker, meta);
     tracing::info!(index, received, "state restored from a snapshot");
 
-    if let Some(volume) = volume {
-        let dropped = shared
-            .store
-            .contents
-            .drop_before(volume)
-            .map_err(io::Error::other)?;
-        tracing::info!(index, volumes = dropped, "older contents dropped");
-    }
+    let dropped = match keep {
+        Some(Keep::VolumesFrom(volume)) => shared.store.contents.drop_before(volume),
+        Some(Keep::These(live)) => shared.store.contents.retain(&live, index),
+        None => return Ok(()),
+    };
+    let volumes = dropped.map_err(io::Error::other)?;
+    tracing::info!(index, volumes, "older contents dropped");
     Ok(())
 }
 
@@ -379,6 +394,11 @@ fn read_all(begin: wire::SnapshotBegin, store: &Store, info: &SnapshotInfo, put:
     use wire::snapshot_frame::Frame;
     let meta = codec::decode_snapshot_meta(&begin.meta)?;
     let index = meta.last_log_id.map_or(0, |id| id.index);
+    let from = begin.contents_from.map(|id| (id.index, id.number));
+    let frame_of = |contents, checksums: &Checksums| {
+        let hash = from.map(|_| checksums.contents.digest());
+        Frame::Contents(wire::SnapshotContents { contents, hash })
+    };
     let mut put = |frame| put(wire::SnapshotFrame { frame: Some(frame) });
     if !put(Frame::Begin(begin)) {
         return Ok(());
@@ -386,7 +406,7 @@ fn read_all(begin: wire::SnapshotBegin, store: &Store, info: &SnapshotInfo, put:
 
     // Start the iterator before opening the image. If the image is still current then, none of its contents
     // has been dropped, and the iterator keeps them until it is done.
-    let stored = store.contents.range((0, 0));
+    let stored = store.contents.range(from.unwrap_or_default());
     let mut checksums = Checksums::default();
     let mut image = Vec::with_capacity(FRAME_BYTES);
     for piece in store.snapshots.read(info).map_err(io::Error::other)? {
@@ -405,7 +425,7 @@ fn read_all(begin: wire::SnapshotBegin, store: &Store, info: &SnapshotInfo, put:
         return Ok(());
     }
 
-    // Send all stored contents up to the index. Some may be unreferenced; the receiver drops those with their
+    // Send the stored contents up to the index. Some may be unreferenced; the receiver drops those with their
     // volume, as this node does.
     let mut contents = Vec::new();
     let mut bytes = 0;
@@ -424,13 +444,12 @@ fn read_all(begin: wire::SnapshotBegin, store: &Store, info: &SnapshotInfo, put:
         contents.push(content);
         if bytes >= FRAME_BYTES {
             bytes = 0;
-            let contents = std::mem::take(&mut contents);
-            if !put(Frame::Contents(wire::SnapshotContents { contents })) {
+            if !put(frame_of(std::mem::take(&mut contents), &checksums)) {
                 return Ok(());
             }
         }
     }
-    if !contents.is_empty() && !put(Frame::Contents(wire::SnapshotContents { contents })) {
+    if !contents.is_empty() && !put(frame_of(contents, &checksums)) {
         return Ok(());
     }
     put(Frame::End(checksums.end()));
@@ -478,6 +497,8 @@ pub(crate) struct Receiver {
     shared: Arc<Shared>,
     busy: Arc<tokio::sync::Mutex<()>>,
     stall: std::time::Duration,
+    /// The last transfer has left out a content that is not here.
+    needs_all: Arc<AtomicBool>,
 }
 
 impl Receiver {
@@ -486,7 +507,31 @@ impl Receiver {
             shared,
             busy: Arc::default(),
             stall,
+            needs_all: Arc::default(),
         }
+    }
+
+    /// The first content that this node needs of a snapshot at `index`.
+    pub(crate) async fn first_needed(&self, identity: &Identity, index: u64) -> Result<Id, Status> {
+        // An interrupted transfer records its progress when it ends.
+        let _idle = self.lock()?;
+        if self.needs_all.load(Ordering::Acquire) {
+            return Ok((0, 0));
+        }
+        self.first_not_held(cluster_of(identity), index).await
+    }
+
+    async fn first_not_held(&self, cluster: [u8; 16], index: u64) -> Result<Id, Status> {
+        let shared = Arc::clone(&self.shared);
+        let first = blocking::run(&self.shared.store.log, move || {
+            held::first_needed(&shared, cluster, index)
+        });
+        Ok(first.await.map_err(io::Error::from)?)
+    }
+
+    fn lock(&self) -> Result<OwnedMutexGuard<()>, Status> {
+        let guard = Arc::clone(&self.busy).try_lock_owned();
+        guard.map_err(|_| Status::unavailable("another snapshot is being received"))
     }
 
     /// Receives, checks and installs one snapshot. Returns this node's vote.
@@ -514,15 +559,26 @@ impl Receiver {
             ));
         }
         history::check(&self.shared, &begin.leaderships, &vote, std::iter::once(last))?;
-        let Ok(_one_at_a_time) = self.busy.try_lock() else {
-            return Err(Status::unavailable("another snapshot is being received"));
+        let one_at_a_time = Arc::new(self.lock()?);
+        let transfer = Transfer {
+            cluster: cluster_of(identity),
+            index: last.index,
+            from: begin.contents_from.map(|id| (id.index, id.number)),
         };
+        if transfer.from > Some(self.first_not_held(transfer.cluster, last.index).await?) {
+            return Err(Status::aborted(
+                "this node's contents have changed since it was asked",
+            ));
+        }
 
         let received = if self.shared.store.log.blocks() {
-            self.store_as_they_come(&mut frames).await?
+            self.store_as_they_come(&mut frames, transfer, Arc::clone(&one_at_a_time))
+                .await?
         } else {
-            self.store_at_once(&mut frames).await?
+            self.store_at_once(&mut frames, transfer).await?
         };
+        let lacks_content = matches!(&received, Err(error) if error.kind() == io::ErrorKind::NotFound);
+        self.needs_all.store(lacks_content, Ordering::Release);
         let received = received.map_err(|error| {
             tracing::warn!(%error, index = last.index, "a snapshot was received and not accepted");
             Status::data_loss(error.to_string())
@@ -536,14 +592,19 @@ impl Receiver {
         Ok(response.vote)
     }
 
-    /// Hands frames to a thread that writes them.
+    /// Hands frames to a thread that writes them. That outlasts an interrupted call, and so keeps the lock.
     async fn store_as_they_come(
         &self,
         frames: &mut Frames<wire::SnapshotFrame>,
+        transfer: Transfer,
+        lock: Arc<OwnedMutexGuard<()>>,
     ) -> Result<io::Result<Received>, Status> {
         let (pieces, mut work) = mpsc::channel(FRAMES_AHEAD);
         let shared = Arc::clone(&self.shared);
-        let stored = tokio::task::spawn_blocking(move || store_all(&shared.store, || work.blocking_recv()));
+        let stored = tokio::task::spawn_blocking(move || {
+            let _lock = lock;
+            store_all(&shared, transfer, || work.blocking_recv())
+        });
         loop {
             let frame = self.next_before_end(frames).await?;
             let ended = matches!(frame, wire::snapshot_frame::Frame::End(_));
@@ -555,17 +616,19 @@ impl Receiver {
         stored.await.map_err(|error| Status::internal(error.to_string()))
     }
 
-    /// Gathers frames, and writes them without blocking.
+    /// Gathers frames, and writes them without blocking, also those of an interrupted transfer.
     async fn store_at_once(
         &self,
         frames: &mut Frames<wire::SnapshotFrame>,
+        transfer: Transfer,
     ) -> Result<io::Result<Received>, Status> {
-        let mut all = Vec::new();
-        while !matches!(all.last(), Some(wire::snapshot_frame::Frame::End(_))) {
-            all.push(self.next_before_end(frames).await?);
+        let (mut all, mut gathered) = (Vec::new(), Ok(()));
+        while gathered.is_ok() && !matches!(all.last(), Some(wire::snapshot_frame::Frame::End(_))) {
+            gathered = self.next_before_end(frames).await.map(|frame| all.push(frame));
         }
         let mut all = all.into_iter();
-        Ok(store_all(&self.shared.store, || all.next()))
+        let stored = store_all(&self.shared, transfer, || all.next());
+        gathered.map(|()| stored)
     }
 
     async fn next_before_end(
@@ -605,22 +668,33 @@ pub(crate) fn import(
 
 /// Writes frames as they come, and builds the state that they describe.
 fn store_all(
-    store: &Store,
+    shared: &Shared,
+    Transfer { cluster, index, from }: Transfer,
     next: impl FnMut() -> Option<wire::snapshot_frame::Frame>,
 ) -> io::Result<Received> {
+    let (store, mut recorder) = (&shared.store, Recorder::new(shared, cluster, index));
     let volume = store.contents.begin_volume().map_err(io::Error::other)?;
     let mut writer = store.snapshots.create().map_err(io::Error::other)?;
     let broker = read_frames(
         next,
         |piece| writer.write(piece),
-        |contents| store_contents(store, contents),
-    )?;
+        |contents| match from {
+            Some(_) => recorder.store(contents),
+            None => store_contents(store, contents),
+        },
+    );
+    recorder.record()?;
+    let broker = broker?;
     store.contents.flush().map_err(io::Error::other)?;
-    Ok(Received {
-        broker,
-        writer,
-        volume,
-    })
+    let keep = match from.unwrap_or_default() {
+        (0, 0) => Keep::VolumesFrom(volume),
+        from => Keep::These(held::check(shared, &broker, from)?),
+    };
+    Ok(Received { broker, writer, keep })
+}
+
+fn cluster_of(identity: &Identity) -> [u8; 16] {
+    identity.cluster().map(|id| id.0).unwrap_or_default()
 }
 
 fn store_contents(store: &Store, contents: Vec<wire::Content>) -> io::Result<()> {
@@ -648,7 +722,13 @@ pub(crate) fn read_frames(
                     .contents
                     .iter()
                     .for_each(|content| checksums.content(content));
-                put_contents(contents.contents)
+                match contents
+                    .hash
+                    .is_none_or(|hash| hash == checksums.contents.digest())
+                {
+                    true => put_contents(contents.contents),
+                    false => Err(mismatch()),
+                }
             }
             Frame::End(sent) => {
                 end = Some(sent);
@@ -678,10 +758,14 @@ pub(crate) fn read_frames(
         take_contents(frame, &mut checksums)?;
     }
     if end.as_ref() != Some(&checksums.end()) {
-        return Err(io::Error::new(
-            io::ErrorKind::InvalidData,
-            "the snapshot does not match its lengths and checksums",
-        ));
+        return Err(mismatch());
     }
     Ok(broker)
+}
+
+fn mismatch() -> io::Error {
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        "the snapshot does not match its lengths and checksums",
+    )
 }

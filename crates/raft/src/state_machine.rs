@@ -32,8 +32,11 @@ use crate::divergence::RecentHashes;
 use crate::error::Failure;
 use crate::history::History;
 use crate::long_apply::Applying;
+use crate::redundancy::Condition;
+use crate::revisions::Revisions;
 use crate::snapshot::{self, Builder, SnapshotData, View};
 use crate::status::Alarm;
+use crate::superseded::FormerMembers;
 use crate::types::{Answer, Batch, LogId, Member, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 
 /// Apply yields after this many bytes of entries, so that a node that is far behind handles heartbeats while
@@ -147,6 +150,11 @@ pub(crate) struct Shared {
     pub(crate) committed_at_start: OnceLock<u64>,
     /// Set while this node is past a watermark.
     pub(crate) alarm: Mutex<Option<Alarm>>,
+    /// See [`Consensus::set_condition`](crate::Consensus::set_condition).
+    pub(crate) condition: Mutex<Condition>,
+    pub(crate) former_members: Mutex<FormerMembers>,
+    /// Empty in a shard.
+    pub(crate) revisions: Arc<Revisions>,
     /// Set while this node is close to a watermark, or past one.
     pub(crate) is_under_pressure: AtomicBool,
     /// Set while this node is elected, but no majority answers it.
@@ -188,6 +196,9 @@ impl StateMachine {
             applying: Applying::default(),
             committed_at_start: OnceLock::new(),
             alarm: Mutex::default(),
+            condition: Mutex::default(),
+            former_members: Mutex::default(),
+            revisions: Arc::default(),
             is_under_pressure: AtomicBool::new(false),
             lacks_quorum: AtomicBool::new(false),
             holds_additions: watch::Sender::new(false),
@@ -273,6 +284,7 @@ impl Shared {
         hashes.record(&broker);
         *self.hashes.lock() = hashes;
         self.history.lock().record(&broker);
+        self.revisions.record(&broker);
         // Drop the old state outside the lock, because freeing millions of messages takes time.
         let mut current = self.broker.write();
         let old = std::mem::replace(&mut *current, broker);
@@ -303,6 +315,9 @@ impl Shared {
             let applied = broker.apply_batch(id.index, &batch);
             self.hashes.lock().record(&broker);
             self.history.lock().record(&broker);
+            if broker.placements().changed_at == id.index {
+                self.revisions.record(&broker);
+            }
             self.observer.changed(&broker);
             if let Some(garbage) = broker.take_garbage() {
                 blocking::free(&self.store.log, garbage);

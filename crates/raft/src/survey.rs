@@ -52,7 +52,7 @@ impl Membership {
         let hello = bootstrap::hello(&self.pool, &self.identity, dial_as, address)
             .await
             .ok()?;
-        self.stop_if_superseded(&hello.superseded);
+        (self.follow_successor(&hello.superseded, hello.successor.as_ref())).await;
         let is_that_node = hello.node.as_ref().is_some_and(|node| node.node_id == id);
         if is_that_node && (hello.cluster_id.is_empty() || self.identity.is_own_cluster(&hello.cluster_id)) {
             return Some(hello);

@@ -1,8 +1,8 @@
 //! The allocator and its setting. See `docs/adr/0027-mimalloc.md`.
 
 use std::env;
-use std::os::unix::process::CommandExt as _;
-use std::process::Command;
+
+use crate::exit;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -15,19 +15,12 @@ const SMALL_MACHINE_BYTES: u64 = 1 << 30;
 /// Replaces this process by one that returns freed memory sooner. mimalloc reads that setting only at the start of a
 /// process. If the replacement fails, this process goes on.
 pub(crate) fn restart_with_purge_delay(memory_max: Option<u64>) {
-    let mut arguments = env::args_os();
-    if env::var_os(PURGE_DELAY).is_none()
-        && let (Ok(program), Some(name)) = (env::current_exe(), arguments.next())
-    {
+    if env::var_os(PURGE_DELAY).is_none() {
         let limits = [quorate_node::memory_limit(), memory_max];
         let is_small = limits
             .into_iter()
             .flatten()
             .any(|bytes| bytes < SMALL_MACHINE_BYTES);
-        let _failed = Command::new(program)
-            .arg0(name)
-            .args(arguments)
-            .env(PURGE_DELAY, if is_small { "0" } else { "100" })
-            .exec();
+        let _failed = exit::restart_with(PURGE_DELAY, if is_small { "0" } else { "100" });
     }
 }

@@ -44,7 +44,11 @@ pub(crate) fn with_options_last(program: &Command, mut arguments: Vec<OsString>)
         .and_then(|argument| argument.to_str()?.strip_prefix("--"))
     {
         let name = flag.split('=').next();
-        let Some(option) = common.get_arguments().find(|option| option.get_long() == name) else {
+        let is_named = |option: &&clap::Arg| {
+            let mut names = option.get_long_and_visible_aliases().into_iter().flatten();
+            names.any(|known| Some(known) == name)
+        };
+        let Some(option) = common.get_arguments().find(is_named) else {
             break;
         };
         end += if option.get_action().takes_values() && !flag.contains('=') {

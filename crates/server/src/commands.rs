@@ -51,6 +51,8 @@ pub(crate) enum Command {
     Tls(TlsCommand),
     /// Check that a backup can be restored, without restoring it
     VerifyBackup(crate::recovery::VerifyArgs),
+    /// Publish the messages that only a superseded data directory has, after a recovery
+    Salvage(Box<crate::salvage::SalvageArgs>),
     /// Print a completion script for a shell
     Completions(CompletionsArgs),
     /// Print the man page, or write the pages of all commands
@@ -78,7 +80,7 @@ impl Cli {
 /// The help group of this crate's commands.
 const NODE_COMMANDS: (&str, &[&str]) = (
     "Run nodes",
-    &["serve", "dev", "demo", "bench", "tls", "verify-backup"],
+    &["serve", "dev", "demo", "bench", "tls", "verify-backup", "salvage"],
 );
 
 const SHELL_COMMANDS: (&str, &[&str]) = ("Shell", &["completions", "man"]);

@@ -25,7 +25,8 @@ use serde::Deserialize as _;
 use crate::definitions::Definitions;
 use crate::exit::Fatal;
 use crate::first_user::FirstUser;
-use crate::gateways::{Endpoint, Protocol};
+use crate::gateways::Endpoint;
+use crate::protocols::PROTOCOLS;
 use crate::rabbitmq::{self, CONFIG_DIR, Translated, Variables};
 use crate::recovery;
 use crate::settings::{Overrides, Settings, host_name};
@@ -47,7 +48,7 @@ pub(crate) struct ServeArgs {
     #[arg(long)]
     pub(crate) print_config: bool,
     /// Disaster recovery, when a majority is lost for good: make this node, with its
-    /// data, a new cluster of one. Give it once; see docs/operations.md
+    /// data, a new cluster of one. Give it once; see docs/recovery.md
     #[arg(long, conflicts_with = "restore")]
     force_new_cluster: bool,
     /// Start a new cluster of one from a file of `quorate cluster backup`, or with - from standard
@@ -80,7 +81,11 @@ impl ServeArgs {
             let path = self.config.as_deref().unwrap_or(Path::new("settings"));
             Fatal::usage(format!("{}: {problem}", path.display()))
         };
-        let read = |path: &PathBuf| io::read_to_string(text::decode(File::open(path)?)?);
+        let restart = recovery::Restart::of_process();
+        let read = |path: &PathBuf| match restart.as_ref().and_then(|it| it.piped_file.clone()) {
+            Some(text) => Ok(text),
+            None => io::read_to_string(text::decode(File::open(path)?)?),
+        };
         let file = self.config.as_ref().map(read).transpose();
         let file = file.map_err(|error| in_file(format!("cannot read the configuration file: {error}")))?;
         let mut settings =
@@ -95,8 +100,16 @@ impl ServeArgs {
                 .map_err(Fatal::usage)?;
         }
         let mut config = Config::new(settings, translated)?;
-        if file.is_some_and(|file| file.trim().is_empty()) {
+        if file.as_ref().is_some_and(|file| file.trim().is_empty()) {
             config.warnings.push("the configuration file is empty".to_owned());
+        }
+        config
+            .warnings
+            .extend(overridden_tls(file.as_deref().unwrap_or_default()));
+        config.piped_file = file.filter(|_| !self.config.as_deref().is_some_and(Path::is_file));
+        if let Some(restart) = restart {
+            config.node.recovery = Some(Recovery::WithSurvivors(restart.survivors));
+            return Ok(config);
         }
         // Flags only: in a file or a variable they would act again at every start.
         let forced = self.force_new_cluster.then_some(Recovery::ForceNewCluster);
@@ -138,9 +151,14 @@ pub(crate) struct Config {
     pub(crate) tls: Option<Tls>,
     pub(crate) reset_admin: Option<(UserName, Secret<String>)>,
     pub(crate) first_user: Option<FirstUser>,
-    pub(crate) requires_login: bool,
+    /// The setting `require-login`.
+    pub(crate) require_login: Option<bool>,
+    /// The text of a configuration file that cannot be read again.
+    pub(crate) piped_file: Option<String>,
     /// RabbitMQ's configuration makes `quorum` the default queue type.
     pub(crate) is_quorum_default: bool,
+    /// From RabbitMQ's configuration.
+    pub(crate) issuer: crate::rabbitmq::ConfiguredIssuer,
     pub(crate) definitions: Definitions,
     pub(crate) pid_file: Option<PathBuf>,
     pub(crate) threads: NonZeroU8,
@@ -313,10 +331,10 @@ impl Config {
             return refuse("auto-join", "needs peers, at which the node finds its cluster");
         }
         let is_rabbitmq = settings.rabbitmq_defaults == Some(true);
-        let requires_login = settings.require_login == Some(true);
+        node.requires_login = settings.require_login == Some(true);
         for (key, is_set) in [
             ("rabbitmq-defaults", is_rabbitmq),
-            ("require-login", requires_login),
+            ("require-login", node.requires_login),
         ] {
             if is_set && !node.is_standalone {
                 return refuse(key, "needs standalone");
@@ -356,22 +374,13 @@ impl Config {
             },
             client_aliases: client_aliases(&client_alias)?,
             http_port: known(settings.http_port, "http-port")?,
-            endpoints: [
-                (Protocol::Amqp, settings.amqp_port),
-                (Protocol::Amqp, settings.extra_amqp_port),
-                (Protocol::Web, settings.web_port),
-                (Protocol::Web, settings.extra_web_port),
-                (Protocol::Line, settings.line_port),
-                (Protocol::Redis, settings.redis_port),
-                (Protocol::Redis, settings.extra_redis_port),
-                (Protocol::ZmqIn, settings.zmq_in_port),
-                (Protocol::ZmqOut, settings.zmq_out_port),
-            ]
-            .into_iter()
-            .filter_map(|(protocol, port)| Some(Endpoint::new(protocol, port?)))
-            .chain(translated.endpoints)
-            .chain(is_rabbitmq.then(Endpoint::control))
-            .collect(),
+            endpoints: PROTOCOLS
+                .iter()
+                .flat_map(|row| (row.ports)(&settings).map(|port| Some(Endpoint::new(row.protocol, port?))))
+                .flatten()
+                .chain(translated.endpoints)
+                .chain(is_rabbitmq.then(Endpoint::control))
+                .collect(),
             amqp: quorate_gateway_amqp::Config {
                 heartbeat_seconds,
                 consumer_timeout,
@@ -395,8 +404,10 @@ impl Config {
             tls: None,
             reset_admin: None,
             first_user,
-            requires_login,
+            require_login: settings.require_login,
+            piped_file: None,
             is_quorum_default: translated.is_quorum_default,
+            issuer: translated.issuer,
             definitions,
             pid_file: translated.pid_file,
             threads: known(settings.threads, "threads")?,
@@ -455,7 +466,7 @@ impl Config {
     }
 
     /// See [`recovery::prepare`].
-    pub(crate) fn prepare_recovery(&mut self) -> Result<Option<recovery::PipeCopy>, Fatal> {
+    pub(crate) fn prepare_recovery(&mut self) -> Result<recovery::Prepared, Fatal> {
         recovery::prepare(&self.node.data_dir, &mut self.node.recovery)
     }
 
@@ -479,6 +490,21 @@ fn sizes_without_unit(settings: &Settings) -> Vec<String> {
             .then(|| format!("{key} is only {bytes} bytes; a larger size needs a unit, as in {bytes}MiB"))
     });
     warnings.collect()
+}
+
+/// Client commands read the same variables, so an operator's shell may have them by accident.
+fn overridden_tls(file: &str) -> Vec<String> {
+    let table = file.parse::<toml::Table>().unwrap_or_default();
+    let overridden = ["ca", "cert", "key"].into_iter().filter_map(|name| {
+        let variable = format!("QUORATE_TLS_{}", name.to_uppercase());
+        let differs = table.get(&format!("tls-{name}"))?.as_str()? != std::env::var(&variable).ok()?;
+        differs.then(|| {
+            format!(
+                "{variable} overrides tls-{name} of the configuration file; unset it if it is for a client"
+            )
+        })
+    });
+    overridden.collect()
 }
 
 fn tls_settings(settings: &Settings, host: String) -> Result<Option<TlsSettings>, Fatal> {
@@ -518,7 +544,7 @@ fn tls_settings(settings: &Settings, host: String) -> Result<Option<TlsSettings>
         [None, None, None] if !needs_tls => Ok(None),
         _ => refuse(
             "tls-cert",
-            "TLS needs all of tls-cert, tls-key and tls-ca; `quorate tls init` writes them",
+            "TLS needs all of tls-cert, tls-key and tls-ca; `quorate tls init` writes them. If QUORATE_TLS_CA is set for a client, unset it",
         ),
     }
 }

@@ -13,22 +13,13 @@ use crate::commands::this_program;
 use crate::exit::{Exit, Fatal};
 use crate::log_engine::LogEngineArgs;
 use crate::output::print;
+use crate::protocols::{DEV_AMQP_OFFSET, DEV_WEB_OFFSET, PROTOCOLS, Protocol, Row};
 use crate::signals::Signals;
 
 const NODES_DEFAULT: u16 = 3;
 /// The client port of a further node would be the first node's port for metrics.
 const NODES_MAX: u16 = 8;
 const FIRST_PORT: u16 = 7400;
-const AMQP_OFFSET: u16 = 3;
-const WEB_OFFSET: u16 = 7;
-/// The setting of each further port, its distance from a node's client port, and how its address is shown.
-const OTHER_PORTS: [(&str, u16, &str); 5] = [
-    ("web-port", WEB_OFFSET, "dashboard http://"),
-    ("line-port", 2, "line "),
-    ("redis-port", 4, "redis://"),
-    ("zmq-in-port", 5, "zmq-in tcp://"),
-    ("zmq-out-port", 6, "zmq-out tcp://"),
-];
 /// The default port of `amqp://localhost`.
 const STANDARD_AMQP_PORT: u16 = 5672;
 /// The default port of RabbitMQ's management tools.
@@ -80,16 +71,15 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Fatal> {
     let takes = |standard| args.first_port == FIRST_PORT && is_free(standard);
     let mut amqp_urls = Vec::new();
     for (node, standard) in (STANDARD_AMQP_PORT..).take(nodes.into()).enumerate() {
-        let own = ports[node].client + AMQP_OFFSET;
-        builder = builder.setting_of(node, "amqp-port", own.to_string());
+        let own = ports[node].client + DEV_AMQP_OFFSET;
         let mut urls = format!("amqp://127.0.0.1:{own}");
         if node < NODES_DEFAULT.into() && takes(standard) {
             builder = builder.setting_of(node, "extra-amqp-port", standard.to_string());
             urls += &format!(" amqp://127.0.0.1:{standard}");
         }
         amqp_urls.push(urls);
-        for (setting, offset, _) in OTHER_PORTS {
-            builder = builder.setting_of(node, setting, (ports[node].client + offset).to_string());
+        for (row, offset, _) in dev_ports() {
+            builder = builder.setting_of(node, &row.setting(), (ports[node].client + offset).to_string());
         }
     }
     let mut standard_urls = Vec::new();
@@ -111,7 +101,7 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Fatal> {
     let web_urls = |host| {
         ports
             .iter()
-            .map(move |ports| format!("http://{host}:{}", ports.client + WEB_OFFSET))
+            .map(move |ports| format!("http://{host}:{}", ports.client + DEV_WEB_OFFSET))
     };
     let web_nodes: Vec<_> = web_urls("127.0.0.1").chain(web_urls("localhost")).collect();
     let starting = builder
@@ -135,7 +125,9 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Fatal> {
             cluster.endpoint(node),
             cluster.process_id(node).unwrap_or_default(),
         ));
-        let others = OTHER_PORTS.map(|(_, offset, shown)| format!("{shown}127.0.0.1:{}", client + offset));
+        let others = dev_ports().filter(|(row, ..)| row.protocol != Protocol::Amqp);
+        let others =
+            Vec::from_iter(others.map(|(_, offset, shown)| format!("{shown}127.0.0.1:{}", client + offset)));
         print(format!("        {}", others.join("  ")));
         if node == 0 && !standard_urls.is_empty() {
             print(format!("        also {}", standard_urls.join("  ")));
@@ -170,6 +162,13 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Fatal> {
             format!("node {node} did not stop cleanly: {status}"),
         )),
     }
+}
+
+/// The protocols that every node serves, each with the distance of its port and the text before its address.
+fn dev_ports() -> impl Iterator<Item = (&'static Row, u16, &'static str)> {
+    PROTOCOLS
+        .iter()
+        .filter_map(|row| row.dev.map(|(offset, shown)| (row, offset, shown)))
 }
 
 /// The members of a cluster are stored with its data, so a directory keeps its number of nodes.

@@ -16,10 +16,12 @@
 //! | 16 | any other node failure | read the error |
 //! | 130, 143 | a second SIGINT or SIGTERM stopped it immediately | |
 
+use std::env;
 use std::error::Error;
 use std::fmt;
 use std::io;
-use std::process::ExitCode;
+use std::os::unix::process::CommandExt as _;
+use std::process::{Command, ExitCode};
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
@@ -121,6 +123,18 @@ pub(crate) fn now(code: i32) -> ! {
     std::process::exit(code)
 }
 
+/// Replaces this process by one with the same arguments and process id, and one more variable. Returns only if that fails.
+pub(crate) fn restart_with(variable: &str, value: &str) -> io::Error {
+    // The file may have been replaced or deleted since the start.
+    let program = env::current_exe().ok().filter(|path| path.exists());
+    let mut arguments = env::args_os();
+    Command::new(program.unwrap_or_else(|| "/proc/self/exe".into()))
+        .arg0(arguments.next().unwrap_or_default())
+        .args(arguments)
+        .env(variable, value)
+        .exec()
+}
+
 /// Like [`report`], as one JSON object with the fields that the operator commands use.
 pub(crate) fn report_as_json(result: Result<(), Fatal>) -> ExitCode {
     let Err(Fatal { exit, message }) = result else {
@@ -158,7 +172,7 @@ pub(crate) fn stopped(failure: &Failure) -> Fatal {
             Exit::Data
         }
         Failure::Removed => Exit::Identity,
-        Failure::Consensus(_) => Exit::Node,
+        Failure::Consensus(_) | Failure::Recovering(_) => Exit::Node,
     };
     Fatal::new(exit, failure.to_string())
 }

@@ -12,14 +12,17 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_node::access::check_user_name;
+use quorate_node::broker::IssuerRequest;
 use quorate_node::types::{
-    DEFAULT_QUEUE_TYPE, GUEST, MachineVersion, Permissions, Role, Secret, UserName, VhostName,
+    DEFAULT_QUEUE_TYPE, GUEST, IssuerName, LoginRule, MachineVersion, Permissions, Role, Secret, UserName,
+    VhostName,
 };
 use quorate_node::{Broker, BrokerError, Reason};
 
 use crate::config::Config;
 use crate::exit::{Exit, Fatal};
 use crate::output;
+use crate::rabbitmq::ConfiguredIssuer;
 
 /// Testcontainers waits for the first three words, which RabbitMQ logs.
 const STARTED: &str = "Server startup complete; Quorate accepts clients.";
@@ -30,7 +33,14 @@ const MARKER_FILE: &str = "DEFAULTS_APPLIED";
 const LOGIN_MARKER_FILE: &str = "LOGIN_REQUIRED";
 /// `default_queue_type` was `quorum` at the last start, so a start without that removes the global parameter.
 const QUORUM_MARKER_FILE: &str = "QUORUM_DEFAULT";
+/// RabbitMQ's configuration had an issuer at the last start, so a start without one removes it.
+const ISSUER_MARKER_FILE: &str = "ISSUER_CONFIGURED";
+/// The name of that issuer.
+const ISSUER: &str = "oauth2";
 const RETRY_AFTER: Duration = Duration::from_millis(500);
+/// For how long a start waits until the cluster has its rule on logins, and the pause between two attempts.
+const LOGIN_RULE_WITHIN: Duration = Duration::from_secs(10);
+const LOGIN_RULE_RETRY_AFTER: Duration = Duration::from_millis(100);
 
 /// What a first start creates.
 #[derive(Clone, Debug)]
@@ -57,7 +67,7 @@ pub(crate) async fn set_up(config: &Config, broker: &Broker) -> Result<(), Fatal
     if let Some(first_user) = config.first_user.as_ref().filter(|_| is_first) {
         first_user.apply_unless_auth_is_enabled(&broker).await?;
     }
-    if config.requires_login {
+    if config.node.requires_login {
         broker.require_login();
         store_marker(data.join(LOGIN_MARKER_FILE), String::new()).await?;
     }
@@ -65,11 +75,13 @@ pub(crate) async fn set_up(config: &Config, broker: &Broker) -> Result<(), Fatal
     let operator = broker.for_operator();
     if is_rabbitmq {
         set_default_queue_type(config, &operator).await?;
+        Box::pin(set_issuer(config, &operator)).await?;
     }
     config
         .definitions
         .import(&operator, data, is_rabbitmq && is_first)
         .await?;
+    replicate_login_rule(config, &operator).await;
     if config.first_user.is_some() {
         store_marker(data.join(MARKER_FILE), String::new()).await?;
     }
@@ -81,7 +93,11 @@ pub(crate) async fn set_up(config: &Config, broker: &Broker) -> Result<(), Fatal
             );
         }
         let defines_guest = config.definitions.users.iter().any(|name| name == GUEST);
-        if has_password && !defines_guest && !is_first && admits_default_guest(&operator).await {
+        if has_password
+            && !defines_guest
+            && !is_first
+            && operator.admits_default_guest().await.unwrap_or(false)
+        {
             tracing::warn!(
                 "guest is left from an earlier start, and can log in with the password guest: the default user and its password \
                  apply only at the first start; run `rabbitmqctl delete_user guest` or `rabbitmqctl change_password guest`"
@@ -116,19 +132,81 @@ async fn set_default_queue_type(config: &Config, operator: &Broker) -> Result<()
     Ok(())
 }
 
-async fn admits_default_guest(operator: &Broker) -> bool {
-    let guest = UserName::new(GUEST).expect("it is a valid name");
-    let stored = async {
-        let (_, access) = operator.access().await.ok()?;
-        access.users.get(&guest)?.password_hash.clone()
-    };
-    match stored.await {
-        Some(stored) => operator
-            .password_hash(&guest, GUEST.as_bytes())
-            .await
-            .is_ok_and(|hash| hash == stored),
-        None => false,
+/// Makes the cluster follow the `auth_oauth2` keys of RabbitMQ's configuration.
+async fn set_issuer(config: &Config, operator: &Broker) -> Result<(), Fatal> {
+    let marker = config.data().join(ISSUER_MARKER_FILE);
+    let name = IssuerName::new(ISSUER).expect("it is a valid name");
+    let change =
+        |request: IssuerRequest| retry(move || operator.change_issuer(None, name.clone(), request.clone()));
+    match &config.issuer {
+        // The start would wait for ever for a version that this node holds back.
+        ConfiguredIssuer::Present(_) if config.node.machine_version_max < MachineVersion::V5 => {
+            let problem = "needs machine version 5; remove --machine-version-max";
+            if is_first_start(config.data()) {
+                return Err(invalid("auth_oauth2", problem));
+            }
+            tracing::warn!("not honoured: auth_oauth2 {problem}");
+        }
+        ConfiguredIssuer::Present(settings) => {
+            store_marker(marker, String::new()).await?;
+            let (settings, replace) = (settings.clone(), true);
+            let set = change(IssuerRequest::Set { settings, replace }).await;
+            set.map_err(|error| invalid("auth_oauth2", error))?;
+        }
+        ConfiguredIssuer::Absent if marker.exists() => {
+            let removed = unless(Reason::InvalidArgument, change(IssuerRequest::Remove).await);
+            removed.map_err(|error| invalid("auth_oauth2", error))?;
+            // If it stays, the next start repeats this.
+            drop(tokio::fs::remove_file(marker).await);
+        }
+        ConfiguredIssuer::Absent | ConfiguredIssuer::Unusable => {}
     }
+    Ok(())
+}
+
+/// Makes the cluster follow this node's settings. If that has to wait for a leader or for machine version 5, it goes on in the
+/// background, and this node enforces its own setting meanwhile.
+async fn replicate_login_rule(config: &Config, operator: &Broker) {
+    let has_guest =
+        matches!(&config.first_user, Some(FirstUser::Rabbitmq(Some(user))) if user.name.as_str() == GUEST);
+    let rule = match config.require_login {
+        Some(true) => LoginRule::Required,
+        Some(false) if config.node.is_standalone => {
+            drop(tokio::fs::remove_file(config.data().join(LOGIN_MARKER_FILE)).await);
+            LoginRule::Optional
+        }
+        // A node that joins a cluster must not end its logins.
+        Some(false) => {
+            return tracing::warn!(
+                "require-login=false has no effect without standalone; `quorate auth disable` ends logins"
+            );
+        }
+        None if has_guest => LoginRule::RequiredOnceGuestChanges,
+        None => return,
+    };
+    // The cluster cannot hold the rule, so only a change from before this start counts.
+    if config.node.machine_version_max < MachineVersion::V5 {
+        if rule == LoginRule::RequiredOnceGuestChanges
+            && matches!(operator.admits_default_guest().await, Ok(false))
+        {
+            operator.require_login();
+        }
+        return;
+    }
+    let operator = operator.clone();
+    let replicated = tokio::spawn(async move {
+        let set = async || {
+            operator.set_login_rule(rule).await?;
+            if rule == LoginRule::RequiredOnceGuestChanges && !operator.admits_default_guest().await? {
+                operator.set_login_rule(LoginRule::Required).await?;
+            }
+            Ok::<_, BrokerError>(())
+        };
+        while Box::pin(set()).await.is_err() {
+            tokio::time::sleep(LOGIN_RULE_RETRY_AFTER).await;
+        }
+    });
+    drop(tokio::time::timeout(LOGIN_RULE_WITHIN, replicated).await);
 }
 
 pub(crate) fn is_first_start(data: &Path) -> bool {

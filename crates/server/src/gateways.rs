@@ -5,8 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use quorate_gateway_grpc::ClientAliases;
 use quorate_gateway_http::RabbitmqMetrics;
-use quorate_gateway_web::Sites;
-use quorate_gateway_zmq::Peers;
+
 use quorate_node::Broker;
 use quorate_node::listener::{Listener, Proxies};
 use quorate_node::tls::{Port, Tls, TlsSettings};
@@ -17,27 +16,10 @@ use tokio::task::JoinSet;
 use crate::config::Config;
 use crate::descriptors::ConnectionLimits;
 use crate::exit::{Exit, Fatal};
+use crate::protocols::{GatewaySettings, Protocol};
 
-/// That of RabbitMQ's Prometheus plugin.
+/// The port of RabbitMQ's Prometheus plugin.
 const RABBITMQ_METRICS_PORT: u16 = 15_692;
-/// The name of its listener in the log and in the ready file.
-const RABBITMQ_METRICS: &str = "rabbitmq_metrics";
-pub(crate) const CONTROL: &str = "control";
-
-/// The protocol of an optional listener, which is enabled by setting its port.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Protocol {
-    Amqp,
-    Web,
-    Line,
-    Redis,
-    ZmqIn,
-    ZmqOut,
-    /// A further listener for the metrics under RabbitMQ's names.
-    RabbitmqMetrics,
-    /// The web gateway for [the tools](crate::rabbitmq::tools) on this machine.
-    Control,
-}
 
 /// An optional listener.
 #[derive(Clone, Debug)]
@@ -71,22 +53,6 @@ impl Endpoint {
     }
 }
 
-impl Protocol {
-    /// Its name in the log and in the ready file, and its kind of port.
-    fn describe(self) -> (&'static str, Port) {
-        match self {
-            Self::Amqp => ("amqp", Port::Amqp),
-            Self::Web => ("web", Port::Web),
-            Self::Line => ("line", Port::Line),
-            Self::Redis => ("redis", Port::Redis),
-            Self::ZmqIn => ("zmq_in", Port::Zmq),
-            Self::ZmqOut => ("zmq_out", Port::Zmq),
-            Self::RabbitmqMetrics => (RABBITMQ_METRICS, Port::Web),
-            Self::Control => (CONTROL, Port::Web),
-        }
-    }
-}
-
 /// Bound, but not served: connections wait.
 pub(crate) struct Listeners {
     http: Listener,
@@ -101,9 +67,7 @@ pub(crate) struct ClientListeners {
     client_aliases: ClientAliases,
     /// Their connections count against the limit of the client listener.
     others: Vec<(Protocol, Listener)>,
-    web_sites: Sites,
-    amqp: quorate_gateway_amqp::Config,
-    rabbitmq_metrics: RabbitmqMetrics,
+    settings: GatewaySettings,
 }
 
 /// The running gateways.
@@ -128,18 +92,18 @@ impl Listeners {
             .with_proxies(config.proxies.clone());
         let mut others = Vec::new();
         for endpoint in &config.endpoints {
-            let (name, kind) = endpoint.protocol.describe();
+            let row = endpoint.protocol.row();
             let tcp = bind(
-                name,
+                row.name,
                 SocketAddr::new(endpoint.ip.unwrap_or(config.bind), endpoint.port),
             )
             .await?;
             let (listener, own_tls) = (client.sharing_limit(tcp), endpoint.loaded_tls.as_ref());
-            let listener = match endpoint.protocol {
-                Protocol::Control | Protocol::RabbitmqMetrics => {
-                    listener.with_proxies(Proxies::default()).with_tls(own_tls, kind)
-                }
-                _ => listener.with_tls(own_tls.or(tls), kind),
+            let listener = match row.is_for_clients {
+                true => listener.with_tls(own_tls.or(tls), row.port),
+                false => listener
+                    .with_proxies(Proxies::default())
+                    .with_tls(own_tls, row.port),
             };
             others.push((endpoint.protocol, listener));
         }
@@ -149,9 +113,11 @@ impl Listeners {
             for_clients: ClientListeners {
                 client,
                 others,
-                web_sites: config.web_sites.clone(),
-                amqp: config.amqp,
-                rabbitmq_metrics: config.rabbitmq_metrics,
+                settings: GatewaySettings {
+                    amqp: config.amqp,
+                    web_sites: config.web_sites.clone(),
+                    rabbitmq_metrics: config.rabbitmq_metrics,
+                },
                 client_aliases: config.client_aliases.clone(),
             },
             http,
@@ -173,8 +139,8 @@ impl Listeners {
                 .others
                 .iter()
                 .rev()
-                .map(|(protocol, listener)| (protocol.describe().0, address(listener)))
-                .chain(metrics.map(|listener| (RABBITMQ_METRICS, address(listener))))
+                .map(|(protocol, listener)| (protocol.row().name, address(listener)))
+                .chain(metrics.map(|listener| (Protocol::RabbitmqMetrics.row().name, address(listener))))
                 .collect(),
         )
     }
@@ -187,7 +153,7 @@ impl Listeners {
         let stop = || Box::pin(told(pages_stopped.clone()));
         let (on_health_port, on_own_port) = match self.rabbitmq_metrics {
             Some((Some(listener), metrics)) => {
-                listener.announce(broker.sockets(), RABBITMQ_METRICS);
+                listener.announce(broker.sockets(), Protocol::RabbitmqMetrics.row().name);
                 let served = quorate_gateway_http::serve_rabbitmq(listener, broker.clone(), metrics, stop());
                 (None, Some(served))
             }
@@ -216,22 +182,10 @@ impl Gateways {
         let (clients, clients_stopped) = (&mut self.clients, self.stop_clients.subscribe());
         for (protocol, listener) in listeners.others {
             if protocol != Protocol::Control {
-                listener.announce(broker.sockets(), protocol.describe().0);
+                listener.announce(broker.sockets(), protocol.row().name);
             }
             let (broker, stop) = (broker.clone(), Box::pin(told(clients_stopped.clone())));
-            let served = match protocol {
-                Protocol::Amqp => quorate_gateway_amqp::serve(listener, listeners.amqp, broker, stop),
-                Protocol::RabbitmqMetrics => {
-                    quorate_gateway_http::serve_rabbitmq(listener, broker, listeners.rabbitmq_metrics, stop)
-                }
-                Protocol::Web | Protocol::Control => {
-                    quorate_gateway_web::serve(listener, listeners.web_sites.clone(), broker, stop)
-                }
-                Protocol::Line => quorate_gateway_line::serve(listener, broker, stop),
-                Protocol::Redis => quorate_gateway_redis::serve(listener, broker, stop),
-                Protocol::ZmqIn => quorate_gateway_zmq::serve(listener, Peers::Publishers, broker, stop),
-                Protocol::ZmqOut => quorate_gateway_zmq::serve(listener, Peers::Subscribers, broker, stop),
-            };
+            let served = (protocol.row().serve)(listener, &listeners.settings, broker, stop);
             clients.spawn(async {
                 served.await;
                 Ok(())
@@ -287,7 +241,12 @@ async fn bind_rabbitmq_metrics(
     if port != 0 && port == config.http_port {
         return Ok(Some((None, metrics)));
     }
-    match bind(RABBITMQ_METRICS, SocketAddr::new(config.bind, port)).await {
+    match bind(
+        Protocol::RabbitmqMetrics.row().name,
+        SocketAddr::new(config.bind, port),
+    )
+    .await
+    {
         Ok(tcp) => {
             // RabbitMQ's port has no TLS either, whatever the others have.
             let tls = config.tls.as_ref().filter(|_| !metrics.is_open);

@@ -26,10 +26,12 @@ mod gateways;
 mod hyphens;
 mod log_engine;
 mod output;
+mod protocols;
 mod rabbitmq;
 mod ready_file;
 mod recovery;
 mod runtime;
+mod salvage;
 mod security;
 mod settings;
 mod signals;
@@ -70,6 +72,13 @@ fn run_command() -> ExitCode {
         Command::Demo(args) => runtime::run(threads, async { exit::report(demo::run(args).await) }),
         Command::Tls(command) => exit::report(tls_init::run(command)),
         Command::VerifyBackup(args) => exit::report(recovery::verify(&args)),
+        Command::Salvage(args) => {
+            let salvage = async |client| Box::pin(salvage::run(&args, client)).await;
+            runtime::run(
+                OPERATOR_THREADS,
+                quorate_cli::run_external(&args.options, salvage),
+            )
+        }
         Command::Completions(args) => exit::report(completions::completions(&args)),
         Command::Man(args) => exit::report(completions::man(&args)),
         Command::Bench { args, engine, login } => runtime::run(threads, async {
@@ -95,6 +104,12 @@ fn start(args: ServeArgs) -> Result<ExitCode, Fatal> {
     let print_config = args.print_config;
     let mut config = args.load()?;
     if print_config {
+        // Only a warning, because a file may be checked on another machine than its node.
+        let unusable = config
+            .load_certificates()
+            .err()
+            .map(|fatal| format!("a start would fail here: {fatal}"));
+        config.warnings.extend(unusable);
         for warning in &config.warnings {
             anstream::eprintln!("warning: {warning}");
         }
@@ -113,7 +128,7 @@ fn start(args: ServeArgs) -> Result<ExitCode, Fatal> {
     }))
 }
 
-async fn serve(config: Config, backup: Option<recovery::PipeCopy>) -> Result<(), Fatal> {
+async fn serve(config: Config, backup: recovery::Prepared) -> Result<(), Fatal> {
     let mut signals = Signals::listen()?;
     let hangups = signals::hangups()?;
     let threads = tokio::runtime::Handle::current().metrics().num_workers();
@@ -124,11 +139,11 @@ async fn serve(config: Config, backup: Option<recovery::PipeCopy>) -> Result<(),
     let (client, http, others) = listeners.addresses();
     let node = Node::start(config.node(client)?)
         .await
-        .map_err(|error| exit::not_started(&error))?;
+        .map_err(|error| backup.not_started(config.data(), &error))?;
     drop(backup);
     recovery::finish(config.data());
     if let Ok(failure) = tokio::time::timeout(std::time::Duration::ZERO, node.failed()).await {
-        return Err(recovery::stopped(config.data(), &failure));
+        return Err(recovery::stopped(&config, node, failure).await);
     }
     let ready = Ready {
         pid: std::process::id(),
@@ -145,7 +160,7 @@ async fn serve(config: Config, backup: Option<recovery::PipeCopy>) -> Result<(),
     }
     info!(%client, peer = %ready.peer, %http, others = ?ready.others, "listening");
     let broker = node.broker();
-    if let Some(&address) = ready.others.get(gateways::CONTROL) {
+    if let Some(&address) = ready.others.get(protocols::Protocol::Control.row().name) {
         let (pid, token) = (ready.pid, broker.operator_token().0);
         let control = Control { pid, address, token };
         control.write(config.data(), config.pid_file.as_deref()).await?;
@@ -157,7 +172,7 @@ async fn serve(config: Config, backup: Option<recovery::PipeCopy>) -> Result<(),
     tokio::select! {
         biased;
         set_up = Box::pin(first_user::set_up(&config, &broker)) => set_up?,
-        failure = node.failed() => return Err(recovery::stopped(config.data(), &failure)),
+        failure = node.failed() => return Err(recovery::stopped(&config, node, failure).await),
         at_once = signals.at_once() => return Err(at_once),
     }
 
@@ -165,7 +180,7 @@ async fn serve(config: Config, backup: Option<recovery::PipeCopy>) -> Result<(),
     gateways.serve_clients(for_clients, &broker);
     let signal = tokio::select! {
         signal = signals.next() => signal,
-        failure = node.failed() => return Err(recovery::stopped(config.data(), &failure)),
+        failure = node.failed() => return Err(recovery::stopped(&config, node, failure).await),
         failed = gateways.failed() => return Err(failed),
     };
 

@@ -42,7 +42,7 @@ pub(crate) fn start(config: &Config, node: &Node, mut hangups: Signal) -> JoinSe
         let (broker, bind, has_tls) = (node.broker(), config.bind, config.tls.is_some());
         let is_rabbitmq = matches!(config.first_user, Some(FirstUser::Rabbitmq(_)));
         let creates_admin = config.first_user.as_ref().is_some_and(FirstUser::enables_auth);
-        let enables_auth = config.requires_login || (creates_admin && is_first_start(config.data()));
+        let enables_auth = config.node.requires_login || (creates_admin && is_first_start(config.data()));
         tasks.spawn(async move {
             if !broker.is_auth_enabled().await && !enables_auth {
                 warn!(%bind, "authentication is not enabled: every client that can reach this node has full access; see `quorate auth enable`");

@@ -191,8 +191,8 @@ pub(crate) struct Settings {
     /// password in QUORATE_INITIAL_ADMIN_PASSWORD and turn them on. An existing user is never changed [default: none]
     #[arg(long, value_name = "USER")]
     pub(crate) initial_admin: Option<String>,
-    /// With standalone: enforce logins and permissions, with guest as a user like any other [default: false, unless
-    /// rabbitmq-defaults finds a password or users]
+    /// With standalone: make the cluster enforce logins and permissions, with guest as a user like any other, until a start with
+    /// false [default: unchanged; true if rabbitmq-defaults finds a password or users, or once its guest is changed]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub(crate) require_login: Option<bool>,
     /// Import this file of RabbitMQ's definitions, or this directory of them, before serving a client: at the first
@@ -372,6 +372,13 @@ fn describe(error: &toml::de::Error, file: &str) -> String {
     let without_comment = file.lines().nth(index).and_then(|line| line.split('#').next());
     match without_comment.and_then(lookalike) {
         Some(found) => format!("line {}: {found} ({})", index + 1, error.message()),
+        None if error.message().ends_with("expected a string") => {
+            format!(
+                "line {}: {}; put the value in quotes, with its unit if it has one",
+                index + 1,
+                error.message()
+            )
+        }
         None => format!("line {}: {}", index + 1, error.message()),
     }
 }

@@ -95,7 +95,7 @@ impl Chunk {
         }
         let rest = value.slice(HEAD..);
         let crc = u32::from_le_bytes(value[1..HEAD].try_into().expect("four bytes"));
-        if crc != checksum(&key.encode(), &rest) && !mutant!("checksum-not-verified") {
+        if crc != checksum(&[&key.encode(), &rest]) && !mutant!("checksum-not-verified") {
             return Err(damaged("wrong checksum"));
         }
         match value[0] {
@@ -135,15 +135,14 @@ fn take_len(bytes: &mut Bytes) -> Option<usize> {
     Some(len)
 }
 
-fn checksum(key: &[u8], rest: &[u8]) -> u32 {
+fn checksum(pieces: &[&[u8]]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
-    hasher.update(key);
-    hasher.update(rest);
+    pieces.iter().for_each(|piece| hasher.update(piece));
     hasher.finalize()
 }
 
-/// The sink for finished chunks.
-pub(crate) type Put<'a> = &'a mut dyn FnMut(ChunkKey, &[u8]) -> Result<(), StorageError>;
+/// The sink for finished chunks. Each comes in two pieces, so that the bytes of a part are not copied.
+pub(crate) type Put<'a> = &'a mut dyn FnMut(ChunkKey, &[u8], &[u8]) -> Result<(), StorageError>;
 
 /// Packs consecutive entries into chunks, and emits each chunk when it is full.
 pub(crate) struct Packer {
@@ -167,7 +166,7 @@ impl Packer {
         chunk_bytes_max: &dyn Fn(usize) -> usize,
         put: Put<'_>,
     ) -> Result<(), StorageError> {
-        let len = record.bytes.len();
+        let len = record.entry_len();
         if len > RUN_ENTRY_MAX {
             self.finish(put)?;
             return put_parts(record, chunk_bytes_max, put);
@@ -181,6 +180,7 @@ impl Packer {
             self.run.put_u32_le(0);
         }
         self.run.put_u32_le(len as u32);
+        self.run.put_slice(&record.head);
         self.run.put_slice(&record.bytes);
         Ok(())
     }
@@ -189,8 +189,8 @@ impl Packer {
     pub(crate) fn finish(&mut self, put: Put<'_>) -> Result<(), StorageError> {
         if !self.run.is_empty() {
             let key = ChunkKey::new(self.first, 0);
-            seal(key, &mut self.run);
-            put(key, &self.run)?;
+            seal(key, &mut self.run, &[]);
+            put(key, &self.run, &[])?;
             self.run.clear();
         }
         Ok(())
@@ -202,28 +202,26 @@ fn put_parts(
     chunk_bytes_max: &dyn Fn(usize) -> usize,
     put: Put<'_>,
 ) -> Result<(), StorageError> {
-    let (mut value, mut offset) = (BytesMut::new(), 0);
-    while offset < record.bytes.len() {
+    let (mut head, mut offset, len) = (vec![FORMAT_PART; HEAD], 0, record.entry_len());
+    head.put_u32_le(len as u32);
+    while offset < len {
         let key = ChunkKey::at(record.index, offset);
         let parts = (chunk_bytes_max(offset) / VALUE_LEN_MAX).max(1);
-        let bytes = &record.bytes[offset..record.bytes.len().min(offset + parts * PART_BYTES)];
-        offset += bytes.len();
-        value.clear();
-        value.reserve(HEAD + LEN + bytes.len());
-        value.put_u8(FORMAT_PART);
-        value.put_u32_le(0);
-        value.put_u32_le(record.bytes.len() as u32);
-        value.put_slice(bytes);
-        seal(key, &mut value);
-        put(key, &value)?;
+        let end = len.min(offset + parts * PART_BYTES);
+        let (of_head, bytes) = record.pieces(offset..end);
+        offset = end;
+        head.truncate(HEAD + LEN);
+        head.put_slice(of_head);
+        seal(key, &mut head, bytes);
+        put(key, &head, bytes)?;
     }
     Ok(())
 }
 
 /// Fills in the checksum field.
-fn seal(key: ChunkKey, value: &mut BytesMut) {
-    let crc = checksum(&key.encode(), &value[HEAD..]);
-    value[1..HEAD].copy_from_slice(&crc.to_le_bytes());
+fn seal(key: ChunkKey, head: &mut [u8], rest: &[u8]) {
+    let crc = checksum(&[&key.encode(), &head[HEAD..], rest]);
+    head[1..HEAD].copy_from_slice(&crc.to_le_bytes());
 }
 
 #[cfg(test)]
@@ -238,8 +236,8 @@ mod tests {
 
     fn pack_within(bytes_max: usize, records: &[Record]) -> Vec<(ChunkKey, Bytes)> {
         let mut chunks = Vec::new();
-        let mut put = |key, value: &[u8]| {
-            chunks.push((key, Bytes::copy_from_slice(value)));
+        let mut put = |key, head: &[u8], rest: &[u8]| {
+            chunks.push((key, [head, rest].concat().into()));
             Ok(())
         };
         let mut packer = Packer::new();
@@ -257,12 +255,9 @@ mod tests {
                 Chunk::Run(entries) => records.extend(
                     (key.index..)
                         .zip(entries)
-                        .map(|(index, bytes)| Record { index, bytes }),
+                        .map(|(index, bytes)| Record::new(index, bytes)),
                 ),
-                Chunk::Part { bytes, .. } if key.part == 0 => records.push(Record {
-                    index: key.index,
-                    bytes,
-                }),
+                Chunk::Part { bytes, .. } if key.part == 0 => records.push(Record::new(key.index, bytes)),
                 Chunk::Part { bytes, .. } => {
                     let last = records.last_mut().unwrap();
                     last.bytes = [&last.bytes[..], &bytes].concat().into();
@@ -274,10 +269,8 @@ mod tests {
 
     #[test]
     fn a_run_looks_like_this() {
-        let records = [(7, &b"ab"[..]), (8, b""), (9, b"c")].map(|(index, bytes)| Record {
-            index,
-            bytes: Bytes::from_static(bytes),
-        });
+        let records = [(7, &b"ab"[..]), (8, b""), (9, b"c")]
+            .map(|(index, bytes)| Record::new(index, Bytes::from_static(bytes)));
         let chunks = pack(&records);
         assert_eq!(chunks.len(), 1);
         assert_eq!(chunks[0].0.encode(), [0, 0, 0, 0, 0, 0, 0, 7, 0, 0]);
@@ -290,10 +283,7 @@ mod tests {
 
     #[test]
     fn a_part_looks_like_this() {
-        let record = Record {
-            index: 1,
-            bytes: vec![5; RUN_ENTRY_MAX + 1].into(),
-        };
+        let record = Record::new(1, vec![5; RUN_ENTRY_MAX + 1].into());
         let chunks = pack(&[record]);
         assert_eq!(chunks.len(), 2);
         assert_eq!(chunks[1].0.encode(), [0, 0, 0, 0, 0, 0, 0, 1, 0, 1]);
@@ -303,11 +293,7 @@ mod tests {
 
     #[test]
     fn any_flipped_bit_is_noticed() {
-        let (key, value) = pack(&[Record {
-            index: 3,
-            bytes: Bytes::from_static(b"payload"),
-        }])
-        .remove(0);
+        let (key, value) = pack(&[Record::new(3, Bytes::from_static(b"payload"))]).remove(0);
         for bit in 0..value.len() * 8 {
             let mut damaged = value.to_vec();
             damaged[bit / 8] ^= 1 << (bit % 8);
@@ -324,6 +310,7 @@ mod tests {
         fn what_is_packed_comes_out(
             first in 0_u64..1 << 40,
             parts in 1_usize..4,
+            head_len in prop_oneof![0_usize..100, 0_usize..40_000],
             lens in prop::collection::vec(
                 prop_oneof![0_usize..100, 0_usize..20_000, RUN_ENTRY_MAX - 2..RUN_ENTRY_MAX + 3, 40_000_usize..70_000],
                 0..40,
@@ -331,12 +318,18 @@ mod tests {
         ) {
             let records: Vec<Record> = (first..)
                 .zip(&lens)
-                .map(|(index, len)| Record { index, bytes: vec![index as u8; *len].into() })
+                .map(|(index, len)| Record::new(index, vec![index as u8; *len].into()))
                 .collect();
             let chunks = pack_within(parts * VALUE_LEN_MAX, &records);
             prop_assert!(chunks.iter().all(|(_, value)| value.len() <= parts * VALUE_LEN_MAX));
             prop_assert!(chunks.windows(2).all(|pair| pair[0].0 < pair[1].0));
-            prop_assert_eq!(unpack(&chunks), records);
+            prop_assert_eq!(&unpack(&chunks), &records);
+
+            let mut with_heads = records;
+            for record in &mut with_heads {
+                record.head = record.bytes.split_to(head_len.min(record.bytes.len()));
+            }
+            prop_assert_eq!(pack_within(parts * VALUE_LEN_MAX, &with_heads), chunks);
         }
     }
 }

@@ -33,6 +33,7 @@
 
 mod linked_segments;
 mod list;
+mod progress;
 mod run;
 mod volume;
 mod volume_cache;
@@ -46,6 +47,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+pub use self::progress::TransferProgress;
 use self::run::Packer;
 #[cfg(feature = "simulation")]
 pub(crate) use self::volume::PARTS;

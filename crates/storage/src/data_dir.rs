@@ -38,7 +38,7 @@ const TITLE: &str = "quorate data directory";
 /// Holds a backup from a pipe while it is restored.
 pub const RESTORE_FILE: &str = "RESTORE";
 /// Names that do not make a directory foreign: the leftover of an interrupted creation, a backup, and the file system's own.
-const HARMLESS: [&str; 3] = ["CREATING.new", RESTORE_FILE, "lost+found"];
+pub(crate) const HARMLESS: [&str; 3] = ["CREATING.new", RESTORE_FILE, "lost+found"];
 
 /// The files of one data directory.
 #[derive(Clone, Debug)]
@@ -98,13 +98,18 @@ pub(crate) struct DirLock {
 }
 
 impl DirLock {
+    /// Takes the lock of a directory that exists, whatever it holds.
+    pub(crate) fn take(paths: &Paths) -> Result<DirLock, OpenError> {
+        Ok(DirLock { _lock: lock(paths)? })
+    }
+
     /// Refuses a foreign directory, takes the lock, and then reads the identity.
     pub(crate) fn open(paths: &Paths) -> Result<(DirLock, Found), OpenError> {
         if !paths.dir.exists() {
             files::create_dir(&paths.dir)?;
         }
         refuse_foreign(paths)?;
-        let dir_lock = DirLock { _lock: lock(paths)? };
+        let dir_lock = Self::take(paths)?;
         if paths.identity.exists() {
             let (node, engine, format) = read_identity(&paths.identity)?;
             return Ok((dir_lock, Found::Node(node, engine, format)));

@@ -64,6 +64,13 @@ pub(crate) struct ValuePlace {
 pub(crate) trait Engine: Send + Sync + 'static {
     /// Writes one value of at most [`VALUE_LEN_MAX`] bytes, or [more](Self::chunk_bytes_max) in the log's space.
     fn put(&self, space: Space, key: &[u8], value: &[u8]) -> Result<(), StorageError>;
+    /// Writes `head` and `rest` as one value. An engine may take a long `rest` without a copy.
+    fn put_with_head(&self, space: Space, key: &[u8], head: &[u8], rest: &[u8]) -> Result<(), StorageError> {
+        match rest {
+            [] => self.put(space, key, head),
+            _ => self.put(space, key, &[head, rest].concat()),
+        }
+    }
     /// The longest value that the log's space takes. `is_large_bodies`: the value holds nothing else.
     fn chunk_bytes_max(&self, _is_large_bodies: bool) -> usize {
         VALUE_LEN_MAX

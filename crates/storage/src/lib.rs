@@ -89,6 +89,7 @@ mod meta;
 mod opening;
 mod options;
 mod panics;
+pub mod restore;
 mod shard_dirs;
 #[cfg(feature = "simulation")]
 pub mod simulation;
@@ -97,7 +98,7 @@ mod snapshots;
 mod store;
 mod throttle;
 
-pub use contents::{Content, Contents};
+pub use contents::{Content, Contents, TransferProgress};
 pub use data_dir::RESTORE_FILE;
 pub use error::{OpenError, StorageError};
 pub use files::DiskSpace;

@@ -12,6 +12,7 @@ mod tail;
 mod tests;
 mod writer;
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc;
@@ -48,8 +49,34 @@ const TAIL_BYTES_WHEN_SHORT: u64 = 4 << 20;
 pub struct Record {
     /// Its log index.
     pub index: u64,
-    /// The entry itself, of at most 1 GiB.
+    /// The first bytes of the entry, if they are apart from the others in memory. A record that is read from disk has none.
+    pub head: Bytes,
+    /// The entry after its `head`. Together they have at most 1 GiB.
     pub bytes: Bytes,
+}
+
+impl Record {
+    /// An entry in one piece.
+    #[must_use]
+    pub fn new(index: u64, bytes: Bytes) -> Self {
+        let head = Bytes::new();
+        Self { index, head, bytes }
+    }
+
+    /// The length of the whole entry.
+    #[must_use]
+    pub fn entry_len(&self) -> usize {
+        self.head.len() + self.bytes.len()
+    }
+
+    /// A range of the entry, as its parts in `head` and in `bytes`.
+    pub(crate) fn pieces(&self, Range { start, end }: Range<usize>) -> (&[u8], &[u8]) {
+        let split = self.head.len();
+        (
+            &self.head[start.min(split)..end.min(split)],
+            &self.bytes[start.saturating_sub(split)..end.saturating_sub(split)],
+        )
+    }
 }
 
 /// Called once, on the writer thread, when a write is durable or has failed. Must not block.
@@ -305,7 +332,7 @@ impl Log {
             let record = entries.next().transpose()?.ok_or_else(|| {
                 StorageError::corrupt(format!("the log ends before entry {index}, which it should hold"))
             })?;
-            if !tail::take(bytes_left, record.bytes.len(), records.is_empty()) {
+            if !tail::take(bytes_left, record.entry_len(), records.is_empty()) {
                 break;
             }
             records.push(record);

@@ -47,7 +47,7 @@ pub struct Options {
     /// if this names the other. Default `None`.
     pub log_engine: Option<LogEngine>,
     /// Bytes of flushed log entries cached in memory, so that followers and the state machine need no disk reads.
-    /// Unflushed entries are kept even beyond this limit. Default 16 MiB.
+    /// Unflushed entries are kept even beyond this limit. Default 32 MiB.
     pub tail_bytes: u64,
     /// Approximate size in bytes of a log file of the segments engine, or of large bodies. Files are freed or reused whole, so smaller ones
     /// free space sooner. Default 16 MiB.
@@ -71,7 +71,8 @@ pub struct Options {
     /// [`Contents::put_all`](crate::Contents::put_all), to protect the log's latency. `None` is unlimited. Default 60
     /// MiB/s.
     pub snapshot_bytes_per_second: Option<u64>,
-    /// A group commit takes queued writes until it holds this many bytes. Default 1 MiB.
+    /// A group commit takes queued writes until it holds this many bytes. Default 8 MiB, so that the large entries in flight
+    /// share a flush.
     pub group_bytes_max: usize,
     /// A group commit takes at most this many commands. Default 1024.
     pub group_commands_max: usize,
@@ -90,7 +91,7 @@ impl Default for Options {
     fn default() -> Self {
         Options {
             log_engine: None,
-            tail_bytes: 16 << 20,
+            tail_bytes: 32 << 20,
             log_segment_bytes: 16 << 20,
             log_unused_bytes_max: 32 << 20,
             contents_cache_bytes: 64 << 20,
@@ -98,7 +99,7 @@ impl Default for Options {
             split: None,
             snapshot_cache_bytes: 4 << 20,
             snapshot_bytes_per_second: Some(60 << 20),
-            group_bytes_max: 1 << 20,
+            group_bytes_max: 8 << 20,
             group_commands_max: 1024,
             journal_bytes: 256 << 20,
             journal_age: Duration::from_secs(7 * 24 * 60 * 60),

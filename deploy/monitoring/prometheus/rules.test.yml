@@ -213,6 +213,31 @@ tests:
           - exp_labels: { severity: warning, instance: b, kind: certificate-refused }
             exp_annotations: { summary: b cannot use its new TLS files. Correct them before it restarts. }
 
+  - name: an identity provider that stays down
+    interval: 1m
+    input_series:
+      - { series: 'quorate_node_finding{instance="a", kind="issuer-unavailable"}', values: 1x6 }
+    alert_rule_test:
+      - { alertname: QuorateIssuerUnavailable, eval_time: 4m }
+      - alertname: QuorateIssuerUnavailable
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: a, kind: issuer-unavailable }
+            exp_annotations: { summary: "a cannot fetch the keys of an identity provider. Run `quorate cluster status`." }
+
+  - name: a superseded copy, until it is deleted
+    interval: 1m
+    input_series:
+      - { series: 'quorate_node_finding{instance="a", kind="superseded-copy"}', values: 1x2 stale }
+    alert_rule_test:
+      - { alertname: QuorateSupersededCopy, eval_time: 0m }
+      - alertname: QuorateSupersededCopy
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: a, kind: superseded-copy }
+            exp_annotations: { summary: "a knows of a copy with messages that the cluster may lack. Run `quorate cluster status`." }
+      - { alertname: QuorateSupersededCopy, eval_time: 4m }
+
   - name: a hash mismatch
     interval: 1m
     input_series:

@@ -178,6 +178,20 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot use its new TLS files. Correct them before it restarts."
 
+      - alert: QuorateIssuerUnavailable
+        expr: quorate_node_finding{kind="issuer-unavailable"} == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot fetch the keys of an identity provider. Run `quorate cluster status`."
+
+      - alert: QuorateSupersededCopy
+        expr: quorate_node_finding{kind="superseded-copy"} == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} knows of a copy with messages that the cluster may lack. Run `quorate cluster status`."
+
       # The nodes compare their hashes themselves, at the same log index. Scrapes rarely see the same index.
       - alert: QuorateHashMismatch
         expr: quorate_diverged == 1

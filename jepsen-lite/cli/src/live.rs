@@ -49,7 +49,7 @@ pub(crate) async fn tell(
 /// What the schedule has on at this time.
 fn under_way(schedule: &Schedule, now_ms: u64) -> String {
     if now_ms >= schedule.load_ms {
-        return "healed, and to be whole and empty".to_owned();
+        return "faults ended; waiting for a healthy cluster and empty queues".to_owned();
     }
     let lasts_until = |step: &jepsen_lite_core::schedule::Step| match step.undo_at_ms {
         Some(undo_at_ms) => undo_at_ms,
@@ -85,6 +85,9 @@ mod tests {
         assert_eq!(on(2_600), "kill, reset");
         assert_eq!(on(3_400), "reset");
         assert_eq!(on(schedule.load_ms - 1), "pause");
-        assert_eq!(on(schedule.load_ms), "healed, and to be whole and empty");
+        assert_eq!(
+            on(schedule.load_ms),
+            "faults ended; waiting for a healthy cluster and empty queues"
+        );
     }
 }

@@ -36,13 +36,6 @@ pub enum Action {
     CorruptEntry,
     /// Makes its file system as small as a node supports.
     ShrinkDisk,
-    /// Copies `shards/N-*` from another node into its data directory.
-    CopyShard {
-        /// `N`.
-        shard: u32,
-        /// The other node.
-        from: usize,
-    },
     /// Copies its data directory, as a snapshot of its volume does.
     CopyFiles,
     /// Replaces its data directory with that copy.

@@ -14,7 +14,7 @@ use crate::cluster::Done;
 use crate::history::{Act, History, Mark, MessageId, Outcome, STALE_LEASE};
 use crate::resolve::resolve;
 use crate::run::Run;
-use crate::schedule::Fault;
+use crate::schedule::{Fault, Runbook};
 use crate::verdict::{Finding, Results, Verdict, WITNESSES_MAX, Witness};
 use crate::wall_time::in_cluster_time;
 
@@ -32,6 +32,9 @@ pub fn judge(run: &Run) -> Results {
     if moves::has_moves(&run.history) {
         findings.extend(of_moved_queues(run));
         seen.extend(moves::evidence(&run.audit).map(|(name, count)| (name.to_owned(), count)));
+    } else if (run.schedule.steps.iter()).any(|step| step.fault == Fault::Runbook(Runbook::LostAtRandom)) {
+        // The replay of a log knows no moves.
+        findings.extend(by_key(run));
     } else if !placed::shards(&run.history).is_empty() {
         findings.extend(of_the_shards(run));
         seen.insert(
@@ -119,11 +122,16 @@ fn of_the_layer(run: &Run) -> Vec<Finding> {
     for (invariant, name, counter) in [
         ("I41", "a promoted standby has a prefix", "wrong_queues"),
         ("I42", "no id or fence repeats", "repeated"),
+        (
+            "I45",
+            "a recovery keeps what a survivor has",
+            "lost_from_survivors",
+        ),
     ] {
         let counts = Vec::from_iter(run.effects.iter().filter_map(|it| it.counters.get(counter)));
         let violations = counts.iter().filter(|count| ***count > 0).map(|count| Violation {
             promise: name,
-            evidence: format!("after a promotion, {counter} is {count}"),
+            evidence: format!("after a recovery, {counter} is {count}"),
         });
         findings.extend(if_checked(
             invariant,

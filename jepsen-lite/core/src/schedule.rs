@@ -212,7 +212,7 @@ pub enum Traffic {
     PortIn,
 }
 
-/// A procedure of `docs/operations.md` or `docs/upgrading.md`.
+/// A procedure of `docs/maintenance.md`, `docs/recovery.md` or `docs/upgrading.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Runbook {
@@ -247,7 +247,7 @@ pub enum Runbook {
     LostMajority,
     /// Two targets with replicas of one shard lose their disks, and the shard is recovered. For five nodes or more.
     LostShard,
-    /// Three of five targets lose their disks. One survivor lags, and the other lacks a shard and becomes a new cluster.
+    /// Three of five targets lose their disks. One survivor lags, and the other lacks a shard.
     LostMajorityOfFive,
     /// All replicas of one shard are lost, and it is recovered empty. For seven nodes with a backlog, and no placed load.
     EmptyShard,
@@ -265,9 +265,12 @@ pub enum Runbook {
     /// The second half of the targets, which must be all nodes, become standbys, and one is replaced. The cluster switches to
     /// them and back, and then all vote again.
     Switch,
-    /// All targets but the first three become standbys. One is promoted with a log that lacks confirmed entries, the old site
+    /// All targets but the first three become standbys. They are promoted with logs that lack confirmed entries, the old site
     /// returns, and the cluster fails back. Taken when the run has otherwise ended.
     LostSite,
+    /// Random sets of six targets are lost during moves and switches, and the cluster is recovered. Taken when the run has otherwise
+    /// ended.
+    LostAtRandom,
 }
 
 impl Fault {

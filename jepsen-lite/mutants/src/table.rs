@@ -415,6 +415,12 @@ pub const MUTANTS: &[Mutant] = &[
         hunts: &[simulation("runbook-lost-site", 3, 240)],
     },
     Mutant {
+        name: "recovery-takes-older-copy",
+        does: "recovers a shard from the survivor with the oldest log",
+        breaks: &["I45"],
+        hunts: &[simulation("runbook-lost-at-random", 20, 600)],
+    },
+    Mutant {
         name: "switch-drops-replicas",
         does: "takes a shard from the old site before the new one votes",
         breaks: &["I1", "I31"],

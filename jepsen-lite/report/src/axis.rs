@@ -4,6 +4,8 @@
 //! dots keep their thickness (`vector-effect`). Charts contain no text; labels are adjacent HTML elements,
 //! positioned in percent.
 
+use quorate_chart::{plain, round_step, ticks};
+
 /// Right edge of every chart, in its own units.
 pub(crate) const WIDTH: f64 = 10_000.0;
 
@@ -60,12 +62,7 @@ impl Time {
 
     /// About six round moments, in milliseconds.
     pub(crate) fn ticks(self) -> Vec<f64> {
-        let step = round_step(self.length_ms() / 6.0);
-        let first = (self.from_ms / step).ceil();
-        (0..)
-            .map(|n| (first + f64::from(n)) * step)
-            .take_while(|tick| *tick <= self.until_ms)
-            .collect()
+        ticks(self.from_ms, self.until_ms, round_step(self.length_ms() / 6.0))
     }
 
     /// What to write at `ticks`: seconds, or minutes where the run is long.
@@ -77,63 +74,6 @@ impl Time {
             format!("{} s", plain(seconds))
         }
     }
-}
-
-/// The smallest of 1, 2, 5, 10, 20, … that is not below.
-pub(crate) fn round_step(at_least: f64) -> f64 {
-    let power = 10_f64.powf(at_least.max(1e-9).log10().floor());
-    [1.0, 2.0, 5.0, 10.0]
-        .into_iter()
-        .map(|factor| factor * power)
-        .find(|step| *step >= at_least * 0.999_999)
-        .unwrap_or(10.0 * power)
-}
-
-/// A scale by powers of ten, for durations in milliseconds.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Logarithmic {
-    low: f64,
-    high: f64,
-}
-
-impl Logarithmic {
-    /// Whole powers of ten around what is to be shown, at least two of them.
-    pub(crate) fn around(values: impl IntoIterator<Item = f64>) -> Self {
-        let (mut low, mut high) = (f64::INFINITY, f64::NEG_INFINITY);
-        for value in values {
-            let power = value.max(0.01).log10();
-            low = low.min(power.floor());
-            high = high.max(power.ceil());
-        }
-        if low > high {
-            (low, high) = (0.0, 3.0);
-        }
-        Self {
-            low,
-            high: high.max(low + 2.0),
-        }
-    }
-
-    /// How far down from the top, as a part of the height.
-    pub(crate) fn down(self, value: f64) -> f64 {
-        let power = value.max(0.01).log10().clamp(self.low, self.high);
-        1.0 - (power - self.low) / (self.high - self.low)
-    }
-
-    /// Its powers of ten.
-    pub(crate) fn ticks(self) -> Vec<f64> {
-        (0..)
-            .map(|n| self.low + f64::from(n))
-            .take_while(|power| *power <= self.high)
-            .map(|power| 10_f64.powf(power))
-            .collect()
-    }
-}
-
-/// A number without needless zeros, at most two digits after the point.
-pub(crate) fn plain(value: f64) -> String {
-    let text = format!("{value:.2}");
-    text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 
 #[cfg(test)]
@@ -168,9 +108,5 @@ mod tests {
     #[test]
     fn an_empty_run_still_has_a_scale() {
         assert_eq!(Time::spanning([]).length_ms(), 1000.0);
-        assert_eq!(Logarithmic::around([]).ticks(), [1.0, 10.0, 100.0, 1000.0]);
-        let scale = Logarithmic::around([3.0]);
-        assert_eq!(scale.ticks(), [1.0, 10.0, 100.0]);
-        assert!((scale.down(10.0) - 0.5).abs() < 1e-9);
     }
 }

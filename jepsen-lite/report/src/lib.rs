@@ -21,13 +21,12 @@
 //! | `plots` | latency and throughput |
 //! | `fate`, `scatter` | the outcome of each publish |
 //! | `lives` | per-message data for the page's script |
-//! | `page`, `escape` | page layout and escaping |
+//! | `page` | page layout |
 
 #![forbid(unsafe_code)]
 
 mod axis;
 mod bands;
-mod escape;
 mod evidence;
 mod fate;
 mod lanes;

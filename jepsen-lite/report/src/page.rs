@@ -3,10 +3,10 @@
 use std::fmt::Write as _;
 
 use jepsen_lite_core::verdict::Verdict;
+use quorate_chart::Text;
 
 use crate::axis::Time;
 use crate::bands::Change;
-use crate::escape::{Text, json_in_script};
 use crate::evidence::Links;
 use crate::fate::{Fate, fates};
 use crate::run::Run;
@@ -357,4 +357,22 @@ fn life(html: &mut String, lives: &lives::Lives) {
          inputmode=\"text\" placeholder=\"1042-0\"> <button>show its life</button> <span id=\"answer\" role=\"status\"></span></form>\
          <dialog id=\"life\" aria-labelledby=\"life-of\"></dialog></section>"
     );
+}
+
+/// JSON that can stand inside a `script` element: no `<` can end the element, or open a comment in it.
+fn json_in_script(value: &impl std::fmt::Display) -> String {
+    // `<` occurs in JSON only inside strings, where an escape means the same.
+    value.to_string().replace('<', "\\u003c")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_string_cannot_end_the_script() {
+        let json = json_in_script(&serde_json::json!("</script><!--"));
+        assert_eq!(json, r#""\u003c/script>\u003c!--""#);
+        assert_eq!(serde_json::from_str::<String>(&json).unwrap(), "</script><!--");
+    }
 }

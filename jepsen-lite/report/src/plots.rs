@@ -2,7 +2,9 @@
 
 use std::fmt::Write as _;
 
-use crate::axis::{Logarithmic, Time, WIDTH, plain, round_step};
+use quorate_chart::{Linear, Logarithmic, plain};
+
+use crate::axis::{Time, WIDTH};
 use crate::run::{Act, Answer, Call};
 use crate::words;
 
@@ -79,21 +81,17 @@ pub(crate) fn rate(calls: &[Call], time: Time) -> String {
         }
     }
     let most = counts.iter().flatten().copied().max().unwrap_or(0);
-    let step = round_step((f64::from(most) / seconds / 4.0).max(1.0));
-    let top = (f64::from(most) / seconds / step).ceil().max(1.0) * step;
-    let ticks: Vec<f64> = (0..)
-        .map(|n| f64::from(n) * step)
-        .take_while(|tick| *tick <= top * 1.000_001)
-        .collect();
+    let scale = Linear::up_to(f64::from(most) / seconds);
     let mut svg = String::new();
-    grid(&mut svg, ticks.iter().map(|tick| 1.0 - tick / top));
+    grid(&mut svg, scale.ticks().into_iter().map(|tick| scale.down(tick)));
     for ((class, _), counts) in LINES.iter().zip(counts) {
-        let line = counts.iter().map(|n| Some(1.0 - f64::from(*n) / seconds / top));
+        let line = counts.iter().map(|n| Some(scale.down(f64::from(*n) / seconds)));
         let _ = write!(svg, "<path class=\"line {class}\" d=\"{}\"/>", path(line));
     }
-    let labels: Vec<(f64, String)> = ticks
-        .iter()
-        .map(|tick| (1.0 - tick / top, plain(*tick)))
+    let labels: Vec<(f64, String)> = scale
+        .ticks()
+        .into_iter()
+        .map(|tick| (scale.down(tick), plain(tick)))
         .collect();
     plot("answers a second", &svg, &labels, "")
 }
@@ -133,21 +131,8 @@ fn place(across: f64, down: f64) -> (i64, i64) {
 
 /// A line through the middles of bins, broken where there is nothing.
 fn path(heights: impl Iterator<Item = Option<f64>>) -> String {
-    let mut d = String::new();
-    let mut drawing = false;
-    for (bin, down) in heights.enumerate() {
-        if let Some(down) = down {
-            let x = Time::x_of_bin(bin, BINS);
-            let y = down * HEIGHT;
-            // A single point is seen as a dot.
-            let _ = match drawing {
-                true => write!(d, "L{x:.0} {y:.0}"),
-                false => write!(d, "M{x:.0} {y:.0}h0"),
-            };
-        }
-        drawing = down.is_some();
-    }
-    d
+    let point = |bin, down: f64| (Time::x_of_bin(bin, BINS).round(), (down * HEIGHT).round());
+    quorate_chart::path(heights.enumerate().map(|(bin, down)| Some(point(bin, down?))))
 }
 
 /// The value that this part of the sorted values does not exceed.
@@ -170,11 +155,5 @@ mod tests {
         assert_eq!(quantile(&hundred, 1.0), Some(100.0));
         assert_eq!(quantile(&[7.0], 0.5), Some(7.0));
         assert_eq!(quantile(&[], 0.5), None);
-    }
-
-    #[test]
-    fn a_gap_is_not_bridged() {
-        let d = path([Some(0.0), Some(0.0), None, Some(1.0)].into_iter());
-        assert_eq!(d, "M33 0h0L100 0M233 1000h0");
     }
 }

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use jepsen_lite_core::verdict::{Finding, Results, Verdict};
+use quorate_chart::Text;
 
-use crate::escape::Text;
 use crate::evidence::Links;
 use crate::words;
 
@@ -53,7 +53,7 @@ impl Standing {
 /// A promise with its checks, the gravest first.
 #[derive(Debug)]
 pub(crate) struct Promise<'a> {
-    /// `I1` to `I44`.
+    /// `I1` to `I45`.
     pub(crate) invariant: &'a str,
     /// The gravest of its checks.
     pub(crate) standing: Standing,

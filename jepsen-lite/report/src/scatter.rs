@@ -6,8 +6,9 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use crate::axis::{Logarithmic, Time, WIDTH};
-use crate::escape::Text;
+use quorate_chart::{Logarithmic, Text};
+
+use crate::axis::{Time, WIDTH};
 use crate::fate::Fate;
 use crate::plots::{grid, plot};
 use crate::run::{Act, Answer, Call, Run};

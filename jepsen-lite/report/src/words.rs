@@ -45,6 +45,7 @@ pub(crate) fn promise(invariant: &str) -> Option<&'static str> {
         "I34" => "A shard keeps confirming while another, or the root, has no majority.",
         "I41" => "A promoted standby has exactly the unacked messages of its last entry.",
         "I42" => "No recovery reuses a message id or a fence.",
+        "I45" => "A recovery keeps every message that a surviving node has applied.",
         "I35" => "After the faults, definitions, replicas and leaders are where they belong.",
         "I36" => "Publishes are confirmed while disks are slow, clocks are stepped or addresses are swapped.",
         "I37" => "A corrected clock changes the times that are shown, and no duration.",
@@ -322,7 +323,7 @@ pub(crate) fn counted(n: u64, thing: &str) -> String {
 
 /// A duration in its best unit: `0.4 ms`, `350 ms`, `2.5 s`, `3 min`, `8,766 h`.
 pub(crate) fn duration(ms: f64) -> String {
-    let plain = crate::axis::plain;
+    let plain = quorate_chart::plain;
     // Durations are not negative, and far below the range of u64.
     #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
     match ms {
@@ -354,10 +355,10 @@ mod tests {
 
     #[test]
     fn every_invariant_of_the_plan_has_a_sentence() {
-        for number in 1..=44 {
+        for number in 1..=45 {
             assert!(promise(&format!("I{number}")).is_some(), "I{number}");
         }
-        assert_eq!(promise("I45"), None);
+        assert_eq!(promise("I46"), None);
     }
 
     #[test]

@@ -51,7 +51,7 @@ pub(crate) async fn serve(mut listener: Listener, broker: Broker) {
 /// An error drops the connection, which the node treats as broken.
 async fn serve_connection(broker: Broker, socket: Socket) -> Result<()> {
     let broker = broker.login(&Credentials::None).await?;
-    let mut connection = broker.connect(VhostName::default(), String::new()).await?;
+    let mut connection = Connection::open(&broker, VhostName::default(), String::new()).await?;
     let (mut socket, mut availability) = (Buffered::new(socket), connection.availability());
     let (mut responses, mut consumer_lease) = (JoinSet::new(), SPAN_MAX);
     'open: loop {

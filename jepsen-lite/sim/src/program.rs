@@ -10,7 +10,7 @@ use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream;
 use parking_lot::Mutex;
-use quorate_node::{Broker, Failure, Node};
+use quorate_node::{Broker, Failure, Node, Survivors};
 use quorate_raft::transport::{Connection, Listener, Transport};
 use tokio::sync::Notify;
 
@@ -41,8 +41,10 @@ enum State {
 pub struct End {
     /// What it said.
     pub why: String,
-    /// It was asked to, removed from its cluster, or superseded.
+    /// It was asked to, removed from its cluster or superseded, or it restarts.
     pub in_order: bool,
+    /// It starts again at once, to recover the cluster with these members.
+    pub restarts_with: Option<Survivors>,
 }
 
 impl std::fmt::Debug for Program {
@@ -92,6 +94,7 @@ impl Program {
             Err(error) => End {
                 why: format!("{error:#}"),
                 in_order: false,
+                restarts_with: None,
             },
         };
         tracing::info!(why = end.why, "the program ends");
@@ -123,7 +126,8 @@ impl Program {
             biased;
             failure = node.failed() => return Ok(End {
                 why: failure.to_string(),
-                in_order: matches!(failure, Failure::Removed | Failure::Superseded(_)),
+                in_order: matches!(failure, Failure::Removed | Failure::Superseded(_) | Failure::Recovering(_)),
+                restarts_with: if let Failure::Recovering(survivors) = failure { Some(survivors) } else { None },
             }),
             ended = &mut clients => bail!("the gateway ended: {ended:?}"),
             () = self.stop.notified() => {}
@@ -141,6 +145,7 @@ impl Program {
         Ok(End {
             why: why.to_owned(),
             in_order: true,
+            restarts_with: None,
         })
     }
 }

@@ -65,14 +65,6 @@ impl Replicas {
         std::mem::take(&mut self.0.lock().changes)
     }
 
-    /// Adds copies of another machine's replicas of a shard.
-    pub(crate) fn copy_from(&self, other: &Self, shard: u32) {
-        let mut copies = other.0.lock().disks.clone();
-        copies.retain(|name, _| u32::from(shard_of(name)) == shard);
-        let copies = copies.into_iter().map(|(name, disk)| (name, disk.copy()));
-        self.0.lock().disks.extend(copies);
-    }
-
     /// Deletes all of them, as an operator does with the data of a removed node.
     pub(crate) fn delete_all(&self) {
         let names = Vec::from_iter(self.0.lock().disks.keys().cloned());

@@ -481,6 +481,10 @@ impl World {
                 // Its store is closed or has failed: what was handed to the disk by a process that ended is there.
                 place.disks().for_each(|disk| disk.crash(Unflushed::Kept));
                 place.life = None;
+                if let Some(survivors) = end.restarts_with {
+                    place.recovery = Some(Recovery::WithSurvivors(survivors));
+                    self.start(number);
+                }
             }
         }
     }

@@ -12,7 +12,7 @@ use crate::mix::{ActionWeights, Mix};
 use crate::native::Native;
 use crate::queue::Queue;
 
-/// As the parameters of a schedule want it.
+/// Builds the workload from a schedule's parameters.
 ///
 /// # Errors
 ///

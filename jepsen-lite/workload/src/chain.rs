@@ -54,7 +54,7 @@ struct Actor<P: Protocol> {
 }
 
 impl Chain {
-    /// As the parameters of a schedule want it.
+    /// Builds the workload from a schedule's parameters.
     ///
     /// # Errors
     ///

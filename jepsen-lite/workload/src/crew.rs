@@ -19,7 +19,9 @@ use crate::signal::Switch;
 use crate::workload::Workload;
 
 /// How long participants may take to end: longer than any call.
-const END_LIMIT: Duration = Duration::from_secs(180);
+const END_LIMIT: Duration = Duration::from_secs(60);
+/// The same for the consumer with prefetch 1, which first empties its queue one message at a time.
+const DRAINING_END_LIMIT: Duration = Duration::from_secs(180);
 
 /// Which side a participant is on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -252,12 +254,16 @@ async fn end(members: Vec<Member>) -> Result<()> {
     let mut outcome = Ok(());
     for mut member in members {
         let name = format!("{} {}", member.post.role, member.process);
-        let ended = match timeout(END_LIMIT, &mut member.task).await {
+        let limit = match member.post.role {
+            crate::placed::SINGLE => DRAINING_END_LIMIT,
+            _ => END_LIMIT,
+        };
+        let ended = match timeout(limit, &mut member.task).await {
             Ok(ended) => ended.with_context(|| format!("{name} panicked")),
             Err(_) => {
                 member.kill_switch.cut();
                 member.task.abort();
-                Err(anyhow::anyhow!("{name} does not end within {END_LIMIT:?}"))
+                Err(anyhow::anyhow!("{name} does not end within {limit:?}"))
             }
         };
         outcome = outcome.and(ended);

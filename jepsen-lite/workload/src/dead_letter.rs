@@ -36,7 +36,7 @@ pub struct DeadLetter {
 }
 
 impl DeadLetter {
-    /// As the parameters of a schedule want it.
+    /// Builds the workload from a schedule's parameters.
     ///
     /// # Errors
     ///

@@ -50,7 +50,7 @@ pub struct DedupRetry {
 }
 
 impl DedupRetry {
-    /// As the parameters of a schedule want it.
+    /// Builds the workload from a schedule's parameters.
     ///
     /// # Errors
     ///

@@ -47,7 +47,7 @@ pub struct Delay {
 }
 
 impl Delay {
-    /// As the parameters of a schedule want it.
+    /// Builds the workload from a schedule's parameters.
     ///
     /// # Errors
     ///

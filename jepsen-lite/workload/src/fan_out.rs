@@ -39,7 +39,7 @@ pub struct FanOut {
 }
 
 impl FanOut {
-    /// As the parameters of a schedule want it.
+    /// Builds the workload from a schedule's parameters.
     ///
     /// # Errors
     ///

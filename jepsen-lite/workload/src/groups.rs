@@ -13,7 +13,7 @@ use crate::mix::Mix;
 use crate::native::Native;
 use crate::queue::Queue;
 
-/// As the parameters of a schedule want it.
+/// Builds the workload from a schedule's parameters.
 ///
 /// # Errors
 ///

@@ -74,7 +74,7 @@ impl Register {
 }
 
 impl Mutex {
-    /// As the parameters of a schedule want it.
+    /// Builds the workload from a schedule's parameters.
     ///
     /// # Errors
     ///

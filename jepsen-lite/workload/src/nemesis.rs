@@ -234,7 +234,9 @@ impl<'a, C: Cluster> Nemesis<'a, C> {
         let before = self.cluster.node_count();
         let seed = self.rng.random();
         let (done, counters) = match (&step.fault, &self.access) {
-            (&Fault::Runbook(it), Some(access)) => runbook::follow(self.cluster, access, it, &nodes).await,
+            (&Fault::Runbook(it), Some(access)) => {
+                runbook::follow(self.cluster, access, it, &nodes, seed).await
+            }
             (fault, _) => self.cluster.inflict(fault, &nodes, seed).await?,
         };
         if step.fault == Fault::Shrink && !matches!(done, Done::Skipped(_)) {
@@ -457,7 +459,11 @@ pub(crate) fn is_restore(step: &Step) -> bool {
     matches!(
         step.fault,
         Fault::Runbook(
-            Runbook::Restore | Runbook::KeepIntactHistory | Runbook::KeepOlderHistory | Runbook::LostSite
+            Runbook::Restore
+                | Runbook::KeepIntactHistory
+                | Runbook::KeepOlderHistory
+                | Runbook::LostSite
+                | Runbook::LostAtRandom
         )
     )
 }

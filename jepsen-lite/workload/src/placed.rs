@@ -45,7 +45,7 @@ pub const NAME: &str = "placed";
 /// The placement that is created and deleted under faults. It never holds a message.
 const SCRATCH: &str = "scratch";
 
-const SINGLE: &str = "single";
+pub(crate) const SINGLE: &str = "single";
 const SPREAD: &str = "spread";
 const FEEDER: &str = "feeder";
 const PROBE: &str = "probe";

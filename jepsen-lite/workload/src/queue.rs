@@ -100,7 +100,7 @@ impl<P: Protocol> Queue<P> {
         }
     }
 
-    /// As the parameters of a schedule want it.
+    /// Builds the workload from a schedule's parameters.
     ///
     /// # Errors
     ///

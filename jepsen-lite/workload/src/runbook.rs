@@ -1,11 +1,11 @@
-//! The runbooks of `docs/operations.md`, `docs/sites.md` and `docs/upgrading.md`, on any layer that can control its nodes.
+//! The runbooks of maintenance, recovery, sites and upgrades in `docs/`, on any layer that can control its nodes.
 //!
 //! Each takes the steps of its page in order, and waits only for what the page names. A wait that does not end, or a
 //! command that keeps failing, leaves the step's outcome unknown, which violates I39. So does a response that
 //! differs from what the page says.
 //!
 //! This file has the runbooks that restart or replace one node at a time. `recovery` has those for lost data,
-//! `sites` those for standbys, and `queues` those for queues that do not drain.
+//! `sites` those for standbys, `random_loss` the recovery at any moment, and `queues` those for queues that do not drain.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep};
 use crate::access::Access;
 
 mod queues;
+mod random_loss;
 mod recovery;
 mod sites;
 
@@ -33,6 +34,7 @@ pub async fn follow(
     access: &Access,
     runbook: Runbook,
     nodes: &[usize],
+    seed: u64,
 ) -> (Done, BTreeMap<String, u64>) {
     let client = access.client(STEP_LIMIT);
     let counters = BTreeMap::from([("followed".to_owned(), 1)]);
@@ -42,7 +44,7 @@ pub async fn follow(
         client,
         counters,
     };
-    match Box::pin(steps.follow(runbook, nodes)).await {
+    match Box::pin(steps.follow(runbook, nodes, seed)).await {
         Ok(()) => (Done::Yes, steps.counters),
         Err(error) => (Done::Unknown(format!("{error:#}")), BTreeMap::new()),
     }
@@ -57,7 +59,7 @@ struct Steps<'a, C> {
 }
 
 impl<C: NodeControl> Steps<'_, C> {
-    async fn follow(&mut self, runbook: Runbook, nodes: &[usize]) -> Result<()> {
+    async fn follow(&mut self, runbook: Runbook, nodes: &[usize], seed: u64) -> Result<()> {
         match runbook {
             Runbook::Restart => self.restart_in_turn(nodes, None).await,
             Runbook::Upgrade => self.restart_in_turn(nodes, Some(Action::InstallNew)).await,
@@ -90,8 +92,8 @@ impl<C: NodeControl> Steps<'_, C> {
             }
             Runbook::LostMajority => {
                 self.lose(&nodes[1..]).await?;
-                self.act(nodes[0], &[Action::Stop]).await?;
-                self.rebuild(nodes, Action::StartForced).await
+                self.recover(&nodes[1..]).await?;
+                self.start_and_add(&nodes[1..]).await
             }
             Runbook::LostShard => self.lose_and_recover_shard(nodes).await,
             Runbook::LostMajorityOfFive => self.lose_three_of_five(nodes).await,
@@ -109,6 +111,7 @@ impl<C: NodeControl> Steps<'_, C> {
             }
             Runbook::Switch => self.switch_and_return(nodes).await,
             Runbook::LostSite => self.lose_site(nodes).await,
+            Runbook::LostAtRandom => self.lose_at_random(nodes, seed).await,
             Runbook::Watermark => self.fill_and_purge(nodes).await,
             Runbook::HungConsumer => self.close_hung_consumers().await,
         }
@@ -245,6 +248,14 @@ impl<C: NodeControl> Steps<'_, C> {
                 .await?;
         }
         Ok(())
+    }
+
+    async fn node_ids(&self, nodes: &[usize]) -> Result<Vec<u64>> {
+        let mut ids = Vec::new();
+        for &node in nodes {
+            ids.push(self.node_id(node).await?);
+        }
+        Ok(ids)
     }
 
     /// The id of the member at the node's peer address.

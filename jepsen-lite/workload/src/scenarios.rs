@@ -91,6 +91,7 @@ scenarios! {
     "runbook-switch",
     "runbook-switch-at-steps",
     "runbook-lost-site",
+    "runbook-lost-at-random",
     "runbook-full-disk",
     "runbook-watermark",
     "runbook-hung-consumer",

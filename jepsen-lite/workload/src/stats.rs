@@ -34,7 +34,7 @@ pub struct Stats {
 }
 
 impl Stats {
-    /// As the parameters of a schedule want it.
+    /// Builds the workload from a schedule's parameters.
     ///
     /// # Errors
     ///

@@ -141,7 +141,12 @@ async fn restore<C: Cluster>(
     let count = schedule.backlog.context("the schedule has no backlog")?;
     backlog::publish(access, count..2 * count).await?;
     nemesis.finish(schedule).await?;
-    let intact = [Runbook::KeepIntactHistory, Runbook::LostSite].map(Fault::Runbook);
+    let intact = [
+        Runbook::KeepIntactHistory,
+        Runbook::LostSite,
+        Runbook::LostAtRandom,
+    ]
+    .map(Fault::Runbook);
     let keys = match schedule.steps.iter().any(|step| intact.contains(&step.fault)) {
         true => count..2 * count,
         false => 0..count,

@@ -32,7 +32,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .out_dir(out)
         .bytes(".")
         .btree_map(".")
-        .skip_debug([".quorate.v1.PutUserRequest", ".quorate.v1.CreateTokenResponse"])
+        .skip_debug([
+            ".quorate.v1.PutUserRequest",
+            ".quorate.v1.CreateTokenResponse",
+            ".quorate.v1.ExplainTokenRequest",
+        ])
         .compile_fds(all)?;
     Ok(())
 }

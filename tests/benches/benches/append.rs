@@ -63,10 +63,7 @@ impl Log {
 
     /// Appends a group, and waits until it is durable.
     fn append(&mut self, entries: u64) {
-        let records = (self.next..self.next + entries).map(|index| Record {
-            index,
-            bytes: self.entry.clone(),
-        });
+        let records = (self.next..self.next + entries).map(|index| Record::new(index, self.entry.clone()));
         let (sender, answer) = mpsc::sync_channel(1);
         let done: Done = Box::new(move |result| drop(sender.send(result)));
         self.store.log.append(records.collect(), done);

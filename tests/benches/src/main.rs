@@ -72,10 +72,7 @@ fn run(
     let start = Instant::now();
     while waiting > 0 || start.elapsed() < time {
         if waiting < in_flight && start.elapsed() < time {
-            let records = (first..first + group).map(|index| Record {
-                index,
-                bytes: bytes.clone(),
-            });
+            let records = (first..first + group).map(|index| Record::new(index, bytes.clone()));
             let sender = sender.clone();
             let given = Instant::now();
             let done = move |result: Result<(), StorageError>| {

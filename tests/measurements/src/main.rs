@@ -4,6 +4,7 @@
 
 #![allow(clippy::print_stdout, reason = "it talks to a person")]
 
+mod catch_up;
 mod depth;
 mod failover;
 mod growth;
@@ -22,6 +23,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// Measures a cluster on this machine
 #[derive(Debug, Parser)]
 enum Measurement {
+    /// The bytes and disk space that a follower needs to catch up
+    CatchUp(catch_up::Arguments),
     /// Memory, disk use and recovery times with a deep queue
     Depth(depth::Arguments),
     /// The gap in confirms when the leader fails
@@ -43,6 +46,7 @@ enum Measurement {
 
 fn main() -> anyhow::Result<()> {
     match Measurement::parse() {
+        Measurement::CatchUp(arguments) => catch_up::run(arguments),
         Measurement::Depth(arguments) => depth::run(arguments),
         Measurement::Failover(arguments) => failover::run(arguments),
         Measurement::Growth(arguments) => growth::run(arguments),

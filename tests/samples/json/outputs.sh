@@ -3,7 +3,7 @@
 #
 # tests/tests/protocols/released_json runs it in an empty folder. QUORATE_ENDPOINT names a cluster of one, whose placement
 # `parcels` has lost its shard, and whose queue `held` has an AMQP consumer. A spare node waits to be added.
-# QUORATE_FROM names a management API with one queue, and AMQP_ADDRESS an AMQP port.
+# QUORATE_FROM names a management API with one queue, AMQP_ADDRESS an AMQP port, and NODE_DIR the node's directory.
 #
 # A JSON string names the outputs after it, and those of one name are merged. Add calls, but keep the names and the
 # state: a later run must show every recorded field. Wait for each list or object that can be empty at first.
@@ -58,6 +58,7 @@ lease() { sample lease "$1" --wait 30s --lease 1h && token=$(field token); }
 
 # Placements
 await '"repair":"' failure 'cluster status'
+await '"shard":1' sample 'cluster recover' --dry-run
 sample 'placement recover' 1 --empty --force
 await '"state":"ok"' sample 'placement create' parcels
 sample 'placement default' parcels
@@ -82,6 +83,22 @@ sample 'permission list-topics'
 sample 'token create' ann ci --ttl 1day
 api_token=$(field token)
 sample 'token list'
+# The token expires in the year 3000, and its private key was discarded.
+cat >issuer.pem <<'END'
+-----BEGIN PUBLIC KEY-----
+MCowBQYDK2VwAyEA0o8p8C9Dw7xmRiho/wjS6JpBlOoAHoQcR2qrULh0MMI=
+-----END PUBLIC KEY-----
+END
+printf '%s.%s.%s' eyJhbGciOiJFZERTQSJ9 \
+    eyJhdWQiOiJtcSIsInN1YiI6InBvZCIsInNjb3BlIjoib3BlbmlkIG1xLnJlYWQ6Ki8qIG1xLnRhZzptb25pdG9yaW5nIiwiZXhwIjozMjUwMzY4MDAwMH0 \
+    jGmglWa-vUf9cZmeZHy_hbneBarX29FYNKwkwcjFZPa45y2fMlsMlgAvXETokOJ1N8sdvO14gO9u2W4d_2q_CQ >jwt
+sample 'issuer add' ci --key main=issuer.pem --audience mq
+sample 'issuer explain' jwt
+sample 'issuer map' ci --claim sub=pod --as ann
+sample 'issuer explain' jwt
+sample 'issuer list'
+sample 'issuer unmap' ci --claim sub=pod
+sample 'issuer remove' ci
 sample 'quota set' vhost shop --connections 100 --channels 100 --queues 100 --bytes 1GiB
 sample 'quota set' user ann --connections 100
 sample 'quota list'
@@ -233,6 +250,7 @@ sample 'token revoke' ann ci
 sample 'user delete' ann
 
 # Members
+sample salvage "$NODE_DIR" --dry-run
 sample 'cluster add' "$spare"
 sample 'cluster switch' node-0 node-1
 # One of two nodes is not safe to stop, so the command fails after its output.

@@ -51,7 +51,12 @@ async fn a_bench_over_amqp_accounts_for_every_message_and_removes_its_queue() ->
 async fn each_pattern_times_its_steps_and_removes_its_queues() -> Result<()> {
     let cluster = AmqpCluster::start(1).await?;
     let url = format!("--amqp=127.0.0.1:{}", cluster.ports[0]);
-    for pattern in ["--pattern=request-reply", "--pattern=neighbour"] {
+    for pattern in [
+        "--pattern=request-reply",
+        "--pattern=neighbour",
+        "--pattern=channels-commit",
+        "--pattern=channels-get",
+    ] {
         let arguments = [
             "bench",
             &url,

@@ -88,7 +88,12 @@ async fn delays_dedup_ids_groups_and_backoff_are_honoured() -> Result<()> {
         .await?;
     }
     let mut consumer = consume(&channel, "jobs").await?;
-    let (a1, b1) = (next(&mut consumer).await?, next(&mut consumer).await?);
+    let mut first = [next(&mut consumer).await?, next(&mut consumer).await?];
+    // The groups may be in different partitions, between which there is no order.
+    if crate::placements::same_behaviour::partitions() > Some(1) {
+        first.sort_by(|one, other| one.data.cmp(&other.data));
+    }
+    let [a1, b1] = first;
     assert_eq!([&a1.data, &b1.data], [b"a1", b"b1"]);
     a1.ack(Default::default()).await?;
     assert_eq!(next(&mut consumer).await?.data, b"a2");

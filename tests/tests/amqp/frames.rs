@@ -213,7 +213,7 @@ async fn channel_max_limits_how_many_channels_are_open_and_not_their_numbers() -
 }
 
 /// Sends bytes and no more, and returns all that the broker sends until it closes the connection.
-async fn exchange(port: u16, bytes: &[u8]) -> Result<String> {
+pub(super) async fn exchange(port: u16, bytes: &[u8]) -> Result<String> {
     let mut socket = TcpStream::connect(("127.0.0.1", port)).await?;
     let mut answer = Vec::new();
     // The broker may close before it has read everything.

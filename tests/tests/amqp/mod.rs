@@ -2,6 +2,7 @@
 
 mod access;
 mod bench;
+mod channels;
 mod extensions;
 mod failover;
 pub(crate) mod frames;

@@ -37,7 +37,7 @@ async fn other_shards_confirm_while_one_or_the_root_has_no_majority() -> Result<
     let status = async || {
         program::run(nodes, &["cluster", "status"])
             .ok()
-            .filter(|told| told.output.contains("placement recover"))
+            .filter(|told| told.output.contains("recover --lost"))
     };
     nodes.wait_until("the repair in the status", status).await?;
     load.progress(nodes).await?;

@@ -36,16 +36,19 @@ async fn a_rebalance_and_a_removal_move_replicas_without_a_client_error() -> Res
             shards.iter().filter(|nodes| nodes.contains(&node)).count() == 3,
             "{shards:?}"
         );
-        ensure!(
-            shards.iter().filter(|nodes| nodes[0] == node).count() == 1,
-            "{shards:?}"
-        );
         let has_three =
             async || (fs::read_dir(nodes.node_dir(node).join("shards")).ok()?.count() == 3).then_some(());
         nodes
             .wait_until("only the directories of its replicas", has_three)
             .await?;
     }
+    // An election can undo the spread for a moment.
+    let is_spread = async || {
+        let shards = settled(nodes).await.ok()?;
+        let leaders = shards.iter().filter_map(|shard| Some(nodes_of(shard).ok()?[0]));
+        (std::collections::BTreeSet::from_iter(leaders).len() == 4).then_some(())
+    };
+    nodes.wait_until("one leadership on each node", is_spread).await?;
 
     nodes.kill(1).await?;
     for load in &mut loads {

@@ -1,7 +1,7 @@
 //! What queues keep when they move to another placement, and moves that cannot finish. `protocols::moves` has the clients under load.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use futures_util::TryStreamExt as _;
@@ -12,7 +12,7 @@ use quorate_client::{
     Binding, Client, Delivery, Destination, ExchangeKind, Message, MessageInfo, Overflow, QueueCounts, Quota,
     QuotaOwner, Target,
 };
-use quorate_test_cluster::{Cluster, wait_until};
+use quorate_test_cluster::Cluster;
 use quorate_tests::{harm, program, trial};
 
 use super::load::Load;
@@ -48,15 +48,9 @@ pub(super) async fn finish(client: &Client, id: Option<u64>) -> Result<()> {
     Ok(())
 }
 
-/// A waiting call can return early and empty after a move, so it is repeated until the limit.
 async fn lease(client: &Client, queue: &str) -> Result<Delivery> {
-    let (started, limit) = (Instant::now(), PATIENCE / 3);
-    let attempt = async || {
-        let remaining = limit.saturating_sub(started.elapsed());
-        let leased = client.lease(queue).wait(remaining).send().await;
-        leased.map(|mut it| it.pop()).transpose()
-    };
-    Ok(wait_until(&format!("a message in {queue}"), limit, attempt).await??)
+    let mut leased = client.lease(queue).wait(PATIENCE / 3).send().await?;
+    leased.pop().with_context(|| format!("{queue} has no message"))
 }
 
 /// The messages and the counters of the queues `jobs` and `failed`.
@@ -246,6 +240,22 @@ async fn schedules_active_consumers_and_new_bindings_follow_a_move() -> Result<(
     a_delete_that_waits_for_a_move_counts_its_messages(&client).await?;
     a_copy_fills_no_quota(&client).await?;
     a_new_exclusive_queue_follows_its_exchange(&cluster, &client).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_waiting_lease_call_follows_its_queue() -> Result<()> {
+    let cluster = Cluster::start(3).await?;
+    let client = create_targets(&cluster).await?;
+    client.declare_queue("jobs").send().await?;
+    for to in TARGETS {
+        let publish_in_target = async {
+            move_queue(&client, "jobs", to).await?;
+            anyhow::Ok(client.publish("jobs", to).await?)
+        };
+        let (delivery, _) = tokio::try_join!(lease(&client, "jobs"), publish_in_target).context(to)?;
+        delivery.ack().await?;
+    }
+    Ok(())
 }
 
 async fn a_copy_fills_no_quota(client: &Client) -> Result<()> {

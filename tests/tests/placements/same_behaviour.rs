@@ -14,7 +14,6 @@ const DIFFERENCES: &[(u32, u32, &str)] = &[
         2,
         "channel_max_limits_how_many_channels_are_open_and_not_their_numbers",
     ),
-    (9, 2, "delays_dedup_ids_groups_and_backoff_are_honoured"),
     (
         11,
         2,

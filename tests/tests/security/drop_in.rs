@@ -15,6 +15,7 @@ use tempfile::TempDir;
 use super::tls::{Files, answer};
 use super::{PASSWORD, login, reason};
 use crate::amqp::PATIENCE;
+use crate::provider::{ALL_SCOPES, HOUR, Key, after};
 
 struct DropIn {
     dir: TempDir,
@@ -122,6 +123,36 @@ impl Drop for DropIn {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_issuer_follows_the_configuration_at_every_start() -> Result<()> {
+    let (mut node, key) = (DropIn::new()?, Key::new("main")?);
+    fs::write(node.dir.path().join("key.pem"), &key.public_pem)?;
+    let token = key.sign(&json!({ "aud": "mq", "sub": "ann", "scope": ALL_SCOPES, "exp": after(HOUR) }));
+    let oauth = "auth_backends.1 = oauth2\nauth_oauth2.resource_server_id = mq\nauth_oauth2.signing_keys.main = key.pem\n";
+    for (conf, takes_token, takes_password) in [
+        (oauth.to_owned(), true, false),
+        (
+            format!("{oauth}auth_oauth2.resource_server_type = unknown"),
+            true,
+            false,
+        ),
+        (format!("{oauth}auth_backends.2 = internal"), true, true),
+        (String::new(), false, true),
+    ] {
+        assert!(node.start(&conf).await?, "{}", node.log()?);
+        assert_eq!(
+            node.amqp(&format!(":{token}")).await.is_ok(),
+            takes_token,
+            "{conf}"
+        );
+        assert_eq!(node.amqp("guest:guest").await.is_ok(), takes_password, "{conf}");
+        let anonymous = node.client(Client::builder())?;
+        assert_eq!(reason(anonymous.describe_access().await)?, Reason::LoginRefused);
+        node.tool(0, "rabbitmqctl list_users")?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_password_of_guest_is_required_also_when_it_is_no_longer_configured() -> Result<()> {
     let mut node = DropIn::new()?;
     for conf in ["default_pass = generated\nheartbeat = 17", "heartbeat = 17"] {
@@ -138,6 +169,28 @@ async fn a_password_of_guest_is_required_also_when_it_is_no_longer_configured() 
         assert_eq!(
             node.amqp("guest:generated").await?.configuration().heartbeat(),
             17
+        );
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_of_guest_closes_the_ports_to_anonymous_callers() -> Result<()> {
+    for change in ["delete_user guest", "change_password guest secret"] {
+        let mut node = DropIn::new()?;
+        assert!(node.start("").await?, "{}", node.log()?);
+        let anonymous = node.client(Client::builder())?;
+        node.tool(0, "rabbitmqctl change_password guest guest")?;
+        anonymous.declare_queue("open").send().await?;
+        node.tool(0, &format!("rabbitmqctl {change}"))?;
+        assert_eq!(
+            reason(anonymous.describe_queue("open").await)?,
+            Reason::LoginRefused
+        );
+        assert!(node.start("").await?, "{}", node.log()?);
+        assert_eq!(
+            reason(anonymous.describe_queue("open").await)?,
+            Reason::LoginRefused
         );
     }
     Ok(())

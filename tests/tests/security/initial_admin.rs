@@ -1,4 +1,4 @@
-//! `--initial-admin` on a cluster.
+//! `--initial-admin` and `--require-login` on a cluster.
 
 use anyhow::Result;
 use quorate_client::{Client, Reason};
@@ -32,6 +32,14 @@ async fn nodes_that_start_together_turn_logins_on_and_never_reset_the_password()
     for node in 0..3 {
         refuses_anonymous_callers(&cluster, node).await?;
     }
+    // A Job gets the same secret as the nodes.
+    let with_line_break = Client::builder().password("root", format!("{PASSWORD}\n"));
+    with_line_break
+        .endpoints(cluster.endpoints())
+        .connect()
+        .await?
+        .describe_access()
+        .await?;
     cluster.client().await?.set_password("root", "changed").await?;
     cluster.set_client(Client::builder().password("root", "changed"));
     cluster.client().await?.set_auth_enabled(false).await?;
@@ -53,6 +61,30 @@ async fn nodes_that_start_together_turn_logins_on_and_never_reset_the_password()
     cluster.ready().await?;
     refuses_anonymous_callers(&cluster, 1).await?;
     cluster.client().await?.declare_queue("closed").send().await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_joins_requires_the_logins_that_its_cluster_does() -> Result<()> {
+    // The standalone node takes the ports of node 0.
+    let (mut cluster, directory) = (Cluster::start(1).await?, tempfile::tempdir()?);
+    cluster.kill(0).await?;
+    let users =
+        serde_json::json!({ "users": [{ "name": "root", "password": PASSWORD, "tags": "administrator" }] });
+    std::fs::write(directory.path().join("users.json"), users.to_string())?;
+    let mut serve = crate::standalone::standalone(&cluster.ports(0), directory.path())?;
+    let _node = serve
+        .args(["--require-login", "--definitions", "users.json"])
+        .spawn()?;
+    let root = login("root").endpoint(cluster.endpoint(0)).connect().await?;
+    cluster.set_client(login("root"));
+    let joined = cluster.start_spare().await?;
+    root.cluster()
+        .add(format!("127.0.0.1:{}", cluster.ports(joined).peer))
+        .await?;
+    for node in [0, joined] {
+        refuses_anonymous_callers(&cluster, node).await?;
+    }
     Ok(())
 }
 

@@ -3,6 +3,7 @@
 mod closing;
 mod drop_in;
 mod initial_admin;
+mod issuers;
 mod logins;
 mod permissions;
 mod proxy;
@@ -12,6 +13,8 @@ mod replies;
 mod schedules;
 mod table;
 mod tls;
+mod token_expiry;
+mod token_rotation;
 
 use anyhow::{Context, Result, ensure};
 use quorate_client::{Builder, Client, Permissions, Reason, Role};

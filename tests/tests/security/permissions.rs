@@ -30,6 +30,30 @@ fn of<T>(user: &str, message: T) -> tonic::Request<T> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_delay_queue_has_the_permissions_of_its_exchange() -> Result<()> {
+    let (cluster, root) = secured(Cluster::builder(1), 1).await?;
+    let ann = user(&cluster.nodes, &root, "ann", ["^(ann|amq)\\."; 3]).await?;
+    let bob = user(&cluster.nodes, &root, "bob", ["^bob\\."; 3]).await?;
+    let definitions = r#"{"exchanges": [{"name": "bob.later", "vhost": "/", "type": "x-delayed-message", "durable": true,
+        "arguments": {"x-delayed-type": "fanout"}}]}"#;
+    root.import_definitions(definitions, false).await?;
+    let names: Vec<_> = bob.list_queues().map_ok(|queue| queue.name).try_collect().await?;
+    let [delay_queue] = &names[..] else {
+        anyhow::bail!("{names:?}")
+    };
+    assert_eq!(
+        reason(ann.purge_queue(delay_queue).send().await)?,
+        Reason::AccessRefused
+    );
+    assert_eq!(
+        reason(ann.browse(delay_queue).page().await)?,
+        Reason::AccessRefused
+    );
+    bob.purge_queue(delay_queue).send().await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn lists_traces_and_redrives_stay_within_a_users_patterns() -> Result<()> {
     let (cluster, root) = secured(Cluster::builder(1), 1).await?;
     let ann = user(&cluster.nodes, &root, "ann", ["^ann\\."; 3]).await?;

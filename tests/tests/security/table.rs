@@ -173,6 +173,11 @@ fn rpcs(channel: &Channel, authorization: Option<String>, token: &str) -> Vec<Ro
         "ca" admin.delete_schedule DeleteScheduleRequest { name: "s" };
         "a" admin.create_token CreateTokenRequest { user: "reader", name: "t" };
         "a" admin.revoke_token RevokeTokenRequest { user: "reader", name: "t" };
+        "a" admin.set_issuer SetIssuerRequest { name: "corp" };
+        "a" admin.map_issuer_claim MapIssuerClaimRequest { issuer: "corp" };
+        "a" admin.list_issuers ListIssuersRequest {};
+        "a" admin.explain_token ExplainTokenRequest {};
+        "a" admin.delete_issuer DeleteIssuerRequest { name: "corp" };
         "a" admin.set_quota SetQuotaRequest { quota: quota };
         "a" admin.set_auth SetAuthRequest { enabled: true };
         "a" admin.describe_access DescribeAccessRequest {};
@@ -207,6 +212,9 @@ fn rpcs(channel: &Channel, authorization: Option<String>, token: &str) -> Vec<Ro
         "ma" cluster.get_move_status GetMoveStatusRequest {};
         "a" cluster.rebalance RebalanceRequest {};
         "a" cluster.recover_shard RecoverShardRequest { shard: 9_u32 };
+        "a" cluster.recover_cluster RecoverClusterRequest { dry_run: true };
+        "a" cluster.list_forks ListForksRequest {};
+        "a" cluster.salvage SalvageRequest { dry_run: true };
     };
     let (mut publisher, mut consumer) = (broker.clone(), broker);
     let publish_stream = async move {

@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::{Duration, SystemTime};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use quorate_client::{Builder, Client, Role, Tls};
 use quorate_test_cluster::Cluster;
 use quorate_tests::{alive, harm, program};
@@ -139,11 +139,8 @@ async fn a_running_cluster_moves_to_tls_one_node_at_a_time() -> Result<()> {
         }
         cluster.set_client(files.client());
     }
-    assert!(
-        failure(Client::builder(), &cluster)
-            .await?
-            .contains("this port needs TLS")
-    );
+    let said = failure(Client::builder(), &cluster).await?;
+    ensure!(said.contains("this port needs TLS"), "{said}");
     harm::replace_leader(&mut cluster).await?;
     alive::serves(&cluster.client().await?).await
 }

@@ -11,8 +11,13 @@ use crate::options::Context;
 
 const ASK_EVERY: Duration = Duration::from_millis(250);
 
-pub(super) async fn run(nodes: &[String], no_wait: bool, context: &Context) -> Result<(), Failure> {
-    let cluster = context.client.cluster();
+pub(super) async fn run(
+    nodes: &[String],
+    force: bool,
+    no_wait: bool,
+    context: &Context,
+) -> Result<(), Failure> {
+    let cluster = context.client.cluster().force(force);
     let (status, names) = (
         cluster.status().await?,
         Vec::from_iter(quorate_values::items(nodes)),

@@ -28,7 +28,7 @@ const HARMLESS_PLUGINS: [&str; 8] = [
     "rabbitmq_prometheus",
     "rabbitmq_web_dispatch",
 ];
-/// The figures of docs/operations.md: the bytes of memory for a message, and the factor from its size to its disk space.
+/// The figures of docs/deployment.md: the bytes of memory for a message, and the factor from its size to its disk space.
 const MEMORY_BYTES_PER_MESSAGE: u64 = 200;
 const DISK_FACTOR: u64 = 2;
 /// RabbitMQ does not report the size of properties, so each message counts this many bytes more.

@@ -53,11 +53,14 @@ pub(super) struct MoveArgs {
     /// Print what would move, the estimated pause and what changes, and change nothing
     #[arg(long)]
     dry_run: bool,
-    /// Refuse the move if its estimated pause is longer; it does not end a move that takes longer [default: 10s]
+    /// Refuse the move if its estimated pause is longer, and undo it if it lasts longer [default: 10s]
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     max_pause: Option<Duration>,
+    /// Skip the check that the nodes of the target can take the messages
+    #[arg(long)]
+    force: bool,
     /// Undo the running move, in whichever vhost it is
-    #[arg(long, conflicts_with_all = ["queues", "exchange", "all", "to", "dry_run", "max_pause"])]
+    #[arg(long, conflicts_with_all = ["queues", "exchange", "all", "to", "dry_run", "max_pause", "force"])]
     cancel: bool,
 }
 
@@ -65,7 +68,7 @@ pub(super) async fn run(args: MoveArgs, context: &Context) -> Result<(), Failure
     let Some(to) = args.to else {
         return cancel(context).await;
     };
-    let mut call = context.client.move_queues(&to);
+    let mut call = context.client.move_queues(&to).force(args.force);
     call = args.queues.into_iter().fold(call, MoveBuilder::queue);
     call = args.exchange.into_iter().fold(call, MoveBuilder::exchange);
     if args.all {
@@ -242,7 +245,7 @@ fn dry_run_text(plan: &MovePlan, to: &str) -> String {
     }
     text += &format!("\nwould move {}", summary(plan, to));
     if plan.estimated_pause > plan.max_pause {
-        let seconds = plan.estimated_pause.as_millis().div_ceil(1_000);
+        let seconds = (2 * plan.estimated_pause.as_millis()).div_ceil(1_000);
         text += &format!(", which needs --max-pause {seconds}s");
     }
     text + &changes_text(plan)

@@ -9,7 +9,7 @@
 
 use crate::broker::Broker;
 use crate::capacity::Evictions;
-use crate::command::{BACKLOG_QUEUE_PREFIX, Settings};
+use crate::command::{BACKLOG_QUEUE_PREFIX, Destination, Settings};
 use crate::effect::DeadReason;
 use crate::exchange::Node;
 use crate::ids::{Millis, QueueId, QueueName};
@@ -33,6 +33,15 @@ impl Settings {
     #[must_use]
     pub fn is_internal(&self) -> bool {
         self.is_delay_queue() || self.is_backlog_queue()
+    }
+
+    /// Of an internal queue: the exchange or the deleted queue whose messages it holds.
+    #[must_use]
+    pub fn serves(&self) -> Option<Destination> {
+        match self.is_delay_queue() {
+            true => self.dead_letter_exchange.clone().map(Destination::Exchange),
+            false => self.former_name.clone().map(Destination::Queue),
+        }
     }
 }
 

@@ -108,7 +108,12 @@ impl Broker {
             PlacementChange::Assign(shard, nodes) => {
                 let drops_old = mutant!("switch-drops-replicas") && self.sites.switching_to.is_some();
                 let may_choose_founder = self.version >= MachineVersion::V4;
+                let protects_recovery = self.version >= MachineVersion::V5;
                 let record = self.shard_record(*shard)?;
+                // It was planned before the recovery, and its first node would start the shard empty.
+                if protects_recovery && record.is_recovering && record.is_ready {
+                    return Err(invalid("shard", "it is being recovered".to_owned()));
+                }
                 record.assign(nodes, index)?;
                 // The first replica may have registered already.
                 if may_choose_founder && !record.is_ready && !record.is_recovering {

@@ -12,7 +12,7 @@ use super::{MovePlan, ROOT, Seal, Selection};
 use crate::broker::Broker;
 use crate::command::Binding;
 use crate::exchange::{ExchangeId, Node};
-use crate::ids::{PlacementName, QueueId, QueueName, SessionId, ShardId, Timestamp, VhostName};
+use crate::ids::{Millis, PlacementName, QueueId, QueueName, SessionId, ShardId, Timestamp, VhostName};
 use crate::outcome::Rejection;
 use crate::queue::{Recipient, invalid};
 use crate::version::MachineVersion;
@@ -65,6 +65,9 @@ pub struct Move {
     pub began_at: Timestamp,
     /// The copies that were started.
     pub copies: u32,
+    /// The leader undoes it when it has lasted this long. Persisted by itself.
+    #[serde(skip)]
+    pub pause_max: Option<Millis>,
     /// Identifies the current copy.
     copy: u64,
     queues: Arc<BTreeSet<QueueId>>,
@@ -153,6 +156,8 @@ pub enum MoveStep {
         /// For the operator.
         reason: String,
     },
+    /// [`Begin`](Self::Begin) with a [`Move::pause_max`]. From machine version 5 on.
+    BeginWithin(MoveRequest, Millis),
 }
 
 impl Move {
@@ -216,7 +221,8 @@ impl Broker {
     pub(super) fn take_step(&mut self, step: &MoveStep) -> Result<(), Rejection> {
         let current = self.moves.current.as_ref();
         match step {
-            MoveStep::Begin(request) => self.begin_requested(request)?,
+            MoveStep::Begin(request) => self.begin_requested(request, None)?,
+            MoveStep::BeginWithin(request, pause_max) => self.begin_requested(request, Some(*pause_max))?,
             MoveStep::Copy { id, copy } if current.is_some_and(|it| it.id == *id) => {
                 let mut current = self.moves.current.take().expect("it was seen just now");
                 (current.copy, current.copies) = (*copy, current.copies.saturating_add(1));
@@ -232,7 +238,7 @@ impl Broker {
         Ok(())
     }
 
-    fn begin_requested(&mut self, request: &MoveRequest) -> Result<(), Rejection> {
+    fn begin_requested(&mut self, request: &MoveRequest, pause_max: Option<Millis>) -> Result<(), Rejection> {
         if let Some(current) = &self.moves.current {
             let Some(running) = &current.request else {
                 return Err(Rejection::Moving(current.id));
@@ -253,7 +259,10 @@ impl Broker {
             return Err(Rejection::Moving(0));
         }
         let plan = self.plan_move(&request.vhost, &request.selection, &request.to)?;
-        let begun = self.new_move(&request.vhost, &plan, Some(request.clone()));
+        let begun = Move {
+            pause_max,
+            ..self.new_move(&request.vhost, &plan, Some(request.clone()))
+        };
         match begun.queues.is_empty() {
             true => self.switch(begun, &[]),
             false => self.seal_members(begun),
@@ -349,6 +358,7 @@ impl Broker {
             request,
             began_at: self.wall_now(),
             copies: 0,
+            pause_max: None,
             copy: 0,
             queues: queues.into(),
             exchanges: exchanges.into(),
@@ -497,9 +507,10 @@ impl Broker {
 impl fmt::Display for MoveStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Begin(MoveRequest {
-                vhost, selection, to, ..
-            }) => {
+            Self::Begin(request) | Self::BeginWithin(request, _) => {
+                let MoveRequest {
+                    vhost, selection, to, ..
+                } = request;
                 let to = if to.as_str() == ROOT {
                     "the root"
                 } else {

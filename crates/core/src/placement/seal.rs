@@ -20,7 +20,8 @@ use crate::exchange::Node;
 use crate::ids::{Millis, QueueId, QueueName, Timestamp, VhostName};
 use crate::limits::CLIENT_TTL;
 use crate::outcome::Rejection;
-use crate::queue::{Queue, Totals};
+use crate::queue::{Queue, State, Totals};
+use crate::version::MachineVersion;
 
 /// For this long after a queue has left the root, a publish that reaches it counts as routed too early. A later one has come
 /// through an exchange of the root, and is refused for good.
@@ -194,7 +195,7 @@ impl Broker {
         }
     }
 
-    /// Extends the queue's leases by the pause of a move, during which no worker could extend them.
+    /// Extends the queue's leases and TTLs by the pause of a move, during which no worker could get or extend anything.
     fn end_pause(&mut self, id: QueueId, seal: Seal, ended_at: Timestamp) {
         if seal.is_target {
             self.give_up_lease_share(id);
@@ -209,6 +210,26 @@ impl Broker {
             {
                 self.extend_until(id, position, lease.until.after(pause));
             }
+        }
+        if self.version >= MachineVersion::V5 {
+            self.extend_ttls(id, sealed_at, ended_at);
+        }
+    }
+
+    /// Extends each TTL by the part of a pause in which it has run. That of a delayed message runs from the end of its delay.
+    fn extend_ttls(&mut self, id: QueueId, sealed_at: Timestamp, ended_at: Timestamp) {
+        let extensions = self.held(id).records.iter().filter_map(|(position, record)| {
+            let runs_from = match record.state {
+                State::Delayed { until } if record.failures == 0 => until.max(sealed_at),
+                _ => sealed_at,
+            };
+            let has_run = (runs_from.after(Millis(1))..Timestamp::NEVER).contains(&record.expires_at);
+            (has_run && runs_from < ended_at).then(|| (position, ended_at.since(runs_from)))
+        });
+        for (position, pause) in Vec::from_iter(extensions) {
+            self.change(id, position, |record| {
+                record.expires_at = record.expires_at.after(pause);
+            });
         }
     }
 

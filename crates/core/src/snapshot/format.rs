@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::access::{Access, TopicPermissions};
+use crate::access::{Access, LoginRule, TopicPermissions};
 use crate::assign::Waiter;
 use crate::codec::v1;
 use crate::command::{Binding, CopyLimits};
@@ -14,11 +14,13 @@ use crate::contents::MovedContent;
 use crate::dead_letter::{Ceilings, Fields, Unread};
 use crate::dedup::DedupEntry;
 use crate::exchange::Head as ExchangeHead;
+use crate::fork::Forks;
 use crate::history::History;
 use crate::ids::{
-    ClientId, ConsumerId, ExchangeName, Incarnation, NodeId, QueueId, SessionId, ShardId, Timestamp,
-    UserName, VhostName,
+    ClientId, ConsumerId, ExchangeName, Incarnation, IssuerName, Millis, NodeId, QueueId, SessionId, ShardId,
+    Timestamp, UserName, VhostName,
 };
+use crate::issuer::Issuer;
 use crate::leadership::LeadershipStart;
 use crate::pending_deletes::PendingDeleteHead;
 use crate::placement::{Moves, Placements, Replica, ShardRole};
@@ -168,6 +170,14 @@ pub(super) enum Frame<'a> {
     FullTargets(u64, Cow<'a, Page<QueueId>>),
     /// For each record of the next `Page`, unless all are 0.
     PropertiesBytes(Vec<u32>),
+    /// Unless there are none.
+    Forks(Cow<'a, Forks>),
+    /// Behind `Access`, unless it is the default.
+    LoginRule(LoginRule),
+    /// Behind `Moves`: the longest pause of the running move, if it has one.
+    PauseMax(Millis),
+    /// Behind `Access`.
+    Issuer(IssuerName, Box<Cow<'a, Issuer>>),
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

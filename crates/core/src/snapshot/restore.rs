@@ -301,6 +301,21 @@ impl Restoring {
                 self.broker.sites = sites.into_owned();
                 true
             }
+            Frame::Forks(forks) => {
+                self.broker.forks = forks.into_owned();
+                true
+            }
+            Frame::LoginRule(rule) => {
+                self.broker.access.login_rule = rule;
+                true
+            }
+            Frame::Issuer(name, issuer) => {
+                let issuer = Arc::new(issuer.into_owned());
+                self.broker.access.issuers.insert(name, issuer).is_none()
+            }
+            Frame::PauseMax(pause) => {
+                (self.broker.moves.current.as_mut()).is_some_and(|it| it.pause_max.replace(pause).is_none())
+            }
             Frame::Ceilings(ceilings) => {
                 std::mem::replace(&mut self.broker.ceilings, ceilings.into_owned()).is_empty()
             }

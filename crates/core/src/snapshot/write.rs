@@ -7,9 +7,10 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::format::Frame;
 use super::{PIECE_BYTES_MAX, SavedExchange, SavedQueue, SavedSession, Snapshot};
-use crate::access::Access;
+use crate::access::{Access, LoginRule};
 use crate::command::CopyLimits;
 use crate::dedup::DedupEntry;
+use crate::fork::Forks;
 use crate::hash::encode_into;
 use crate::pending_deletes::PendingDelete;
 use crate::placement::Moves;
@@ -230,6 +231,12 @@ impl Snapshot {
         if self.moves != Moves::default() {
             writer.frame(&Frame::Moves(Box::new(Cow::Borrowed(&self.moves))))?;
         }
+        if let Some(pause_max) = self.moves.current.as_ref().and_then(|it| it.pause_max) {
+            writer.frame(&Frame::PauseMax(pause_max))?;
+        }
+        if self.forks != Forks::default() {
+            writer.frame(&Frame::Forks(Cow::Borrowed(&self.forks)))?;
+        }
         for (number, page) in self.moved_contents.pages() {
             writer.frame(&Frame::MovedContents(number, Cow::Borrowed(page)))?;
         }
@@ -268,6 +275,12 @@ impl<E> Writer<'_, E> {
     fn access(&mut self, access: &Access) -> Result<(), E> {
         if *access != Access::default() {
             self.frame(&Frame::Access(Cow::Borrowed(access)))?;
+        }
+        if access.login_rule != LoginRule::default() {
+            self.frame(&Frame::LoginRule(access.login_rule))?;
+        }
+        for (name, issuer) in &access.issuers {
+            self.frame(&Frame::Issuer(name.clone(), Box::new(Cow::Borrowed(issuer))))?;
         }
         for (name, user) in &access.users {
             if !user.tags.is_empty() || !user.topic_permissions.is_empty() {

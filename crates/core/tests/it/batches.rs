@@ -1309,6 +1309,113 @@ fn version_5_is_written_as_it_was() {
     check_kept_snapshot("snapshot-v5.bin", &broker, version);
 }
 
+/// A fork, a salvaged node, the rule on logins, and a running move with its longest pause.
+#[test]
+fn the_records_of_recoveries_are_written_as_they_were() {
+    let (version, jobs) = (MachineVersion::V5, QueueName::new("jobs").unwrap());
+    let fork = quorate_core::fork::Fork {
+        cluster: [7; 16],
+        term: 3,
+        index: 90,
+        led_since: Timestamp(5),
+    };
+    let request = MoveRequest {
+        vhost: VhostName::default(),
+        selection: Selection::Named(vec![Destination::Queue(jobs.clone())]),
+        to: crate::placements::name("one"),
+        messages: 0,
+    };
+    let commands = [
+        Command::ChangeSites(SiteChange::RecordFork(fork).into()),
+        Command::ChangeSites(SiteChange::RecordSalvaged(NodeId(4)).into()),
+        Command::ChangeAccess(AccessChange::SetLoginRule(quorate_core::access::LoginRule::Required).into()),
+        Command::ChangePlacement(PlacementChange::Move(MoveStep::BeginWithin(request, Millis(9_000))).into()),
+    ];
+    assert!(
+        commands
+            .iter()
+            .all(|command| command.machine_version() == version)
+    );
+    let requests = commands.map(|command| Request { id: None, command });
+    let written = batch::encode(version, Timestamp(20_000), &requests, &[]);
+    assert_eq!(kept("batch-v5-recovery.bin", &written), written);
+
+    let mut root = crate::log::Log::root();
+    root.declare("jobs", patch!());
+    for request in requests {
+        root.run(request.command);
+    }
+    assert_eq!(root.broker.forks().of(fork.cluster), Some(&fork));
+    assert_eq!(
+        root.broker.moves().current.as_ref().unwrap().pause_max,
+        Some(Millis(9_000))
+    );
+    check_kept_snapshot("snapshot-v5-recovery.bin", &root.broker, version);
+}
+
+#[test]
+fn issuers_of_version_5_keep_their_encoding() {
+    use quorate_core::issuer::{Claim, Fetched, IssuerChange, IssuerSettings, KeyKind, SigningKey};
+    let (version, name) = (
+        MachineVersion::V5,
+        quorate_core::ids::IssuerName::new("corp").unwrap(),
+    );
+    let settings = IssuerSettings {
+        url: "https://id.example".to_owned(),
+        audience: "mq".to_owned(),
+        scope_aliases: [("ops".to_owned(), vec!["mq.tag:monitoring".to_owned()])].into(),
+        ..IssuerSettings::default()
+    };
+    let fetched = |id: &str| Fetched {
+        keys: vec![SigningKey {
+            id: id.to_owned(),
+            kind: KeyKind::Ed25519,
+            algorithm: Some("EdDSA".to_owned()),
+            bytes: vec![3; 32],
+        }],
+        ..Fetched::default()
+    };
+    let claim = Claim {
+        name: "sub".to_owned(),
+        value: "pod".to_owned(),
+    };
+    let changes = [
+        IssuerChange::Set {
+            id: 7,
+            secret: quorate_core::access::Secret([9; 32]),
+            settings: settings.clone().into(),
+            replace: false,
+        },
+        IssuerChange::SetFetched {
+            source: settings.source(),
+            fetched: fetched("current").into(),
+        },
+        IssuerChange::SetFetched {
+            source: Default::default(),
+            fetched: fetched("of an earlier address").into(),
+        },
+        IssuerChange::Map(claim, quorate_core::ids::UserName::new("guest").ok()),
+    ];
+    let commands =
+        changes.map(|change| Command::ChangeAccess(AccessChange::ChangeIssuer(name.clone(), change).into()));
+    assert!(
+        commands
+            .iter()
+            .all(|command| command.machine_version() == version)
+    );
+    let requests = commands.map(|command| Request { id: None, command });
+    let written = batch::encode(version, Timestamp(20_000), &requests, &[]);
+    assert_eq!(kept("batch-v5-issuers.bin", &written), written);
+
+    let mut root = crate::log::Log::root();
+    for request in requests {
+        root.run(request.command);
+    }
+    let issuer = &root.broker.issuers()[&name];
+    assert_eq!((&issuer.fetched, issuer.mappings.len()), (&fetched("current"), 1));
+    check_kept_snapshot("snapshot-v5-issuers.bin", &root.broker, version);
+}
+
 #[test]
 fn an_upgrade_is_in_force_from_the_next_entry_and_never_undone() {
     let entry = |to| batch::encode(V1, Timestamp(1), &[upgrade(to)], &[]);

@@ -191,12 +191,16 @@ pub(crate) fn access(read_index: u64, view: AccessView, offset: WallOffset) -> v
     }
 }
 
-fn user_info(name: &UserName, user: &User) -> v1::UserInfo {
-    let role = match user.role {
+pub(crate) fn role_to_wire(role: Role) -> v1::Role {
+    match role {
         Role::User => v1::Role::User,
         Role::Monitor => v1::Role::Monitor,
         Role::Admin => v1::Role::Admin,
-    };
+    }
+}
+
+fn user_info(name: &UserName, user: &User) -> v1::UserInfo {
+    let role = role_to_wire(user.role);
     let in_vhost = |(
         vhost,
         Permissions {

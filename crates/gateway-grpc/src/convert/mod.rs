@@ -20,7 +20,7 @@ use quorate_node::types::{
 use quorate_proto::v1;
 
 pub(crate) use self::admin::{
-    access, connection_info, consumer_info, permissions, quota, role, user_name, vhost_name,
+    access, connection_info, consumer_info, permissions, quota, role, role_to_wire, user_name, vhost_name,
 };
 pub(crate) use self::browse::{browse, filter, message_info, operation, selector, selectors, target_queue};
 pub(crate) use self::exchanges::{binding, exchange_info, exchange_kind, exchange_settings_patch};

@@ -1,7 +1,7 @@
 // Users with their permissions, and vhosts.
 
 import { ask } from "../actions.js";
-import { user as currentUser, get, logIn, request } from "../api.js";
+import { user as currentUser, get, ifAllowed, logIn, request } from "../api.js";
 import { h } from "../dom.js";
 import { bytes, count, number } from "../format.js";
 import { alert, badge, button, link, section, table } from "../widgets.js";
@@ -13,6 +13,7 @@ import { tokensSection } from "./tokens.js";
  * @typedef {{ name: string, role: string, has_password: boolean }} User
  * @typedef {Record<"user" | "vhost" | "configure" | "write" | "read", string>} Permission
  * @typedef {Record<"user" | "vhost" | "exchange" | "write" | "read", string>} TopicPermission
+ * @typedef {{ user?: string, vhost?: string } & Record<"connections" | "channels" | "queues" | "bytes", number | null>} Quota
  */
 
 const ROLES = ["user", "monitor", "admin"];
@@ -23,13 +24,14 @@ const ROLES = ["user", "monitor", "admin"];
  */
 export async function usersView(view) {
   /** @type {[{ users: User[] }, { permissions: Permission[] }, { enabled: boolean }, { topic_permissions: TopicPermission[] },
-   *   { tokens: import("./tokens.js").Token[] }]} */
-  const [{ users }, { permissions }, { enabled }, { topic_permissions }, { tokens }] = await Promise.all([
+   *   { tokens: import("./tokens.js").Token[] }, { quotas: Quota[] }]} */
+  const [{ users }, { permissions }, { enabled }, { topic_permissions }, { tokens }, { quotas }] = await Promise.all([
     get(view, ["users"]),
     get(view, ["permissions"]),
     get(view, ["auth"]),
     get(view, ["topic-permissions"]),
     get(view, ["tokens"]),
+    get(view, ["quotas"]),
   ]);
   /** @type {(pattern: string) => Child} */
   const pattern = (text) => (text ? h("code", {}, text) : "nothing");
@@ -54,6 +56,7 @@ export async function usersView(view) {
         ["Name", ({ name }) => name, "text"],
         ["Role", ({ role }) => badge(role, role === "admin" ? "info" : "")],
         ["Password", ({ has_password }) => (has_password ? "set" : "none")],
+        quotaColumn(quotas, "user"),
         [
           "",
           ({ name, role }) => [
@@ -112,8 +115,8 @@ export async function usersView(view) {
  * @returns {Promise<Child[]>}
  */
 export async function vhostsView(view) {
-  /** @type {import("../types.js").Overview} */
-  const overview = await get(view, ["overview"]);
+  /** @type {[import("../types.js").Overview, { quotas: Quota[] } | null]} Only an administrator may read quotas. */
+  const [overview, allowed] = await Promise.all([get(view, ["overview"]), ifAllowed(get(view, ["quotas"]))]);
   const rows = Object.entries(overview.vhosts).map(([name, { queues, counts }]) => {
     return { name, queues, counts, messages: counts.ready + counts.delayed + counts.leased + counts.dead };
   });
@@ -133,10 +136,32 @@ export async function vhostsView(view) {
         ["Messages", ({ messages }) => number(messages), "number"],
         ["Consumers", ({ counts }) => number(counts.consumers), "number"],
         ["Size", ({ counts }) => bytes(counts.bytes), "number"],
+        ...(allowed ? [quotaColumn(allowed.quotas, "vhost")] : []),
         ["", (row) => row.name !== "/" && button("Delete", () => deleteVhost(view, row), "danger"), "actions"],
       ]),
     ),
   ];
+}
+
+/**
+ * @param {Quota[]} quotas
+ * @param {"user" | "vhost"} owner What the rows are.
+ * @returns {import("../widgets.js").Column<{ name: string }>}
+ */
+function quotaColumn(quotas, owner) {
+  const byName = new Map(quotas.map((quota) => [quota[owner], quota]));
+  /** @type {(row: { name: string }) => Child[]} */
+  const cell = ({ name }) => {
+    const { queues = null, bytes: size = null, connections = null, channels = null } = byName.get(name) ?? {};
+    const limits = [
+      queues !== null && count(queues, "queue"),
+      size !== null && bytes(size),
+      connections !== null && `${count(connections, "connection")} per node`,
+      channels !== null && `${count(channels, "channel")} per node`,
+    ];
+    return limits.some(Boolean) ? limits.map((limit) => limit && h("div", {}, limit)) : ["unlimited"];
+  };
+  return ["Quota", cell];
 }
 
 /** @param {View} view */

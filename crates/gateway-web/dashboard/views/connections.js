@@ -3,8 +3,21 @@
 import { ask } from "../actions.js";
 import { get, request } from "../api.js";
 import { h } from "../dom.js";
-import { age, bytes, count, duration, number, time } from "../format.js";
-import { alert, badge, button, filters, link, note, pairs, section, table, withCommands } from "../widgets.js";
+import { age, bytes, bytesPerSecond, count, duration, number, time } from "../format.js";
+import {
+  alert,
+  badge,
+  button,
+  filters,
+  link,
+  note,
+  pairs,
+  section,
+  sortable,
+  sorted,
+  table,
+  withCommands,
+} from "../widgets.js";
 
 /** @typedef {import("../route.js").View} View */
 
@@ -24,14 +37,20 @@ export async function connectionsView(view) {
       .toLowerCase()
       .includes(search.trim().toLowerCase()),
   );
-  const shown = found.slice(0, ROWS_MAX);
+  const shown = sorted(view, found, {
+    in: (it) => it.received_bytes_per_second,
+    out: (it) => it.sent_bytes_per_second,
+    channels: (it) => it.channels,
+    age: (it) => -it.connected_at_ms,
+  }).slice(0, ROWS_MAX);
   return [
     h("h1", {}, "Connections"),
     failed.length > 0 &&
       alert("warning", `The connections of ${failed.map(({ address }) => address).join(", ")} are missing: no answer.`),
+    omitted > 0 && alert("warning", `The nodes left out ${count(omitted, "connection")}, also from search and order.`),
     h(
       "section",
-      {},
+      { class: "dense" },
       filters(
         view,
         [{ name: "search", label: "Search", type: "search", value: search, hint: "user, protocol, address" }],
@@ -48,14 +67,18 @@ export async function connectionsView(view) {
           ["User", ({ user }) => user],
           ["Vhost", ({ vhost }) => vhost],
           ["Node", ({ node_name }) => node_name],
-          ["Channels", ({ channels }) => number(channels), "number"],
-          ["Age", ({ connected_at_ms }) => age(connected_at_ms), "number"],
+          [sortable(view, "In", "in"), (it) => bytesPerSecond(it.received_bytes_per_second), "number"],
+          [sortable(view, "Out", "out"), (it) => bytesPerSecond(it.sent_bytes_per_second), "number"],
+          [sortable(view, "Channels", "channels"), ({ channels }) => number(channels), "number"],
+          [sortable(view, "Age", "age"), ({ connected_at_ms }) => age(connected_at_ms), "number"],
           ["State", state, "text"],
           ["", (it) => closeButton(view, it), "actions"],
         ],
       ),
     ),
-    note(`${number(shown.length)} of ${count(connections.length + omitted, "connection")}`),
+    note(
+      `${number(shown.length)} of ${count(connections.length + omitted, "connection")}. In: from the client. Out: to it.`,
+    ),
   ];
 }
 
@@ -87,8 +110,8 @@ export async function connectionView(view, id) {
       pairs([
         ["Node", it.node_name],
         ["Connected", time(it.connected_at_ms)],
-        ["Received", bytes(it.received_bytes)],
-        ["Sent", bytes(it.sent_bytes)],
+        ["In", `${bytesPerSecond(it.received_bytes_per_second)}, ${bytes(it.received_bytes)} in total`],
+        ["Out", `${bytesPerSecond(it.sent_bytes_per_second)}, ${bytes(it.sent_bytes)} in total`],
         ["Heartbeat", it.amqp && (it.amqp.heartbeat_ms ? duration(it.amqp.heartbeat_ms) : "none")],
       ]),
     ),

@@ -4,7 +4,7 @@ import { errorText, sentence } from "../actions.js";
 import { get } from "../api.js";
 import { h } from "../dom.js";
 import { time } from "../format.js";
-import { alert, badge, filters, link, note, section } from "../widgets.js";
+import { alert, badge, filters, link, note, pager, section } from "../widgets.js";
 
 /**
  * @typedef {import("../route.js").View} View
@@ -22,6 +22,7 @@ const TONES = {
   "connection-ended": "",
 };
 const SHOWN_MAX = 250;
+const PAGE_SIZE = 20;
 const RECENT_MAX = 5;
 
 /**
@@ -29,7 +30,7 @@ const RECENT_MAX = 5;
  * @returns {Promise<import("../dom.js").Child[]>}
  */
 export async function eventsView(view) {
-  const kind = view.params.get("kind");
+  const [kind, from] = [view.params.get("kind"), Number(view.params.get("from")) || 0];
   /** @type {Events} */
   const { events, failed } = await get(view, ["events"], { kind, limit: SHOWN_MAX });
   return [
@@ -39,9 +40,10 @@ export async function eventsView(view) {
       "section",
       {},
       filters(view, [{ name: "kind", label: "Kind", options: ["", ...Object.keys(TONES)], value: kind }], null),
-      timeline(events),
+      timeline(events.slice(from, from + PAGE_SIZE)),
     ),
-    note(`The newest ${SHOWN_MAX} are shown. A node forgets its events when it restarts.`),
+    pager(view, { from, size: PAGE_SIZE, total: events.length }, "event"),
+    note(`The newest ${SHOWN_MAX} are listed. A node forgets its events when it restarts.`),
   ];
 }
 

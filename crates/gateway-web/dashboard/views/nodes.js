@@ -44,11 +44,7 @@ export function nodesSection(cluster, resources) {
     "Nodes",
     table(rows, ({ status }) => status.address, "No node has answered.", [
       ["Name", ({ name, status }) => [name, status.zone && h("small", {}, `zone ${status.zone}`)]],
-      [
-        "Role",
-        ({ status }) =>
-          status.error ? badge("down", "danger") : badge(status.role, status.role === "leader" ? "good" : ""),
-      ],
+      ["Role", ({ status }) => role(cluster, status)],
       ["Address", ({ status }) => status.address],
       ["Lag (entries)", ({ lag }) => (lag === null ? "–" : number(lag)), "number"],
       ["Memory", (it) => level(it.mem_used, it.mem_limit, it.mem_alarm), "number"],
@@ -115,6 +111,17 @@ function siteProblems({ standbys = [], zone_risks = [], switching_to_node_ids = 
   }
   if (switching_to_node_ids.length) problems.push(alert("warning", "A switch to other voters is running."));
   return [...problems, ...zone_risks.map((it) => alert("warning", `${sentence(it.problem)} ${sentence(it.repair)}`))];
+}
+
+/**
+ * @param {Cluster} cluster
+ * @param {import("../types.js").NodeStatus} status
+ * @returns {HTMLElement} A node also calls itself the leader before it is ready, and after it was cut off or replaced.
+ */
+function role({ leader }, status) {
+  if (status.error) return badge("down", "danger");
+  if (status.role !== "leader") return badge(status.role, "");
+  return status.address === leader ? badge("leader", "good") : badge("leader, not serving", "warning");
 }
 
 /**

@@ -1,9 +1,9 @@
 // The overview: problems first, then totals, rates, nodes, placements and events.
 
-import { get } from "../api.js";
+import { get, now } from "../api.js";
 import { charts } from "../chart.js";
 import { h } from "../dom.js";
-import { bytes, count, marked, number } from "../format.js";
+import { age, bytes, count, marked, number } from "../format.js";
 import { alert, partialAlert, tiles } from "../widgets.js";
 import { recentEvents } from "./events.js";
 import { findingAlert } from "./findings.js";
@@ -16,6 +16,9 @@ import { loadPlacements, placementsSection, shardProblems } from "./placements.j
  * @typedef {import("../types.js").Overview & { findings: import("./findings.js").Finding[], findings_omitted: number }} Overview
  */
 
+/** @type {{ overview: Overview, atMs: number, user: string | null } | null} Shown while there is no leader. */
+let lastRead = null;
+
 /**
  * @param {View} view
  * @returns {Promise<import("../dom.js").Child[]>}
@@ -25,6 +28,8 @@ export async function overviewView(view) {
   const [cluster, resources] = await Promise.all([get(view, ["cluster"]), loadResources(view)]);
   /** @type {Overview | null} The counts need a leader; the nodes' status does not. */
   const overview = cluster.leader ? await get(view, ["overview"]) : null;
+  if (overview) lastRead = { overview, atMs: now(), user: view.user };
+  const known = lastRead?.user === view.user ? lastRead : null;
   const [history, events, placements] = await Promise.all([
     charts(view, ["history"], overview?.partial ? undefined : overview?.counts),
     recentEvents(view),
@@ -34,7 +39,8 @@ export async function overviewView(view) {
     ...clusterProblems(cluster),
     ...shardProblems(placements),
     ...(overview?.partial ? [partialAlert(overview.partial)] : []),
-    ...(overview ? queueProblems(view, overview) : []),
+    ...(overview ? [] : [alert("warning", withoutLeader(known?.atMs))]),
+    ...(known ? queueProblems(view, known.overview) : []),
   ];
   return [
     h("h1", {}, "Overview"),
@@ -43,7 +49,7 @@ export async function overviewView(view) {
       { id: "problems" },
       problems.length ? problems : alert("good", "All nodes are up, and no queue needs attention."),
     ),
-    overview && totals(overview),
+    known && totals(known.overview, overview ? undefined : { age_ms: now() - known.atMs }),
     history,
     nodesSection(cluster, resources),
     placementsSection(view, placements),
@@ -52,20 +58,31 @@ export async function overviewView(view) {
 }
 
 /**
+ * @param {number | undefined} readAtMs
+ * @returns {string}
+ */
+function withoutLeader(readAtMs) {
+  const state = readAtMs ? `Those below are ${age(readAtMs)} old` : "They are unknown";
+  return `The totals and the findings of queues need a leader. ${state}.`;
+}
+
+/**
  * @param {Overview} overview
+ * @param {import("../types.js").Partial | undefined} outdated Set if the whole overview is an earlier read.
  * @returns {HTMLElement}
  */
-function totals({ queues, counts, partial, with_dead_letters }) {
+function totals({ queues, counts, partial, with_dead_letters }, outdated) {
+  const mark = partial ?? outdated;
   // The findings also count the letters that wait in a dead-letter queue, where their state is ready.
   const waiting = with_dead_letters.messages - counts.dead;
   return tiles([
-    ["Queues", number(queues)],
-    ["Consumers", number(counts.consumers)],
-    ["Ready", marked(counts.ready, partial)],
-    ["Delayed", marked(counts.delayed, partial)],
-    ["Leased", marked(counts.leased, partial)],
-    ["Dead", marked(counts.dead, partial), waiting > 0 && `and ${number(waiting)} ready in dead-letter queues`],
-    ["Size", marked(counts.bytes, partial, bytes)],
+    ["Queues", marked(queues, outdated)],
+    ["Consumers", marked(counts.consumers, outdated)],
+    ["Ready", marked(counts.ready, mark)],
+    ["Delayed", marked(counts.delayed, mark)],
+    ["Leased", marked(counts.leased, mark)],
+    ["Dead", marked(counts.dead, mark), waiting > 0 && `and ${number(waiting)} ready in dead-letter queues`],
+    ["Size", marked(counts.bytes, mark, bytes)],
   ]);
 }
 

@@ -4,7 +4,7 @@ import { ask, perform, sentence } from "../actions.js";
 import { get, request } from "../api.js";
 import { charts } from "../chart.js";
 import { h } from "../dom.js";
-import { bytes, count, marked, number } from "../format.js";
+import { bytes, count, marked, number, rate } from "../format.js";
 import { alert, badge, button, link, partialAlert, tabs, tiles } from "../widgets.js";
 import { bindingsSection } from "./bindings.js";
 import { consumersSection } from "./consumers.js";
@@ -104,6 +104,11 @@ async function summaryTab(view, queue) {
       ["Delayed", inState("delayed")],
       ["Leased", inState("leased")],
       ["Dead", inState("dead")],
+      [
+        "In/s",
+        rate(health.in_per_second, partial),
+        link(view, "Busiest connections", ["connections"], { search: view.vhost, sort: "-in" }),
+      ],
       ["Oldest", oldest(health)],
       ["Time to drain", timeToDrain(health)],
       ["Size", marked(counts.bytes, partial, bytes)],

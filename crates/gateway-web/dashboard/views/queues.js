@@ -3,8 +3,8 @@
 import { ask } from "../actions.js";
 import { get, request } from "../api.js";
 import { h } from "../dom.js";
-import { age, bytes, count, duration, marked, number, rate } from "../format.js";
-import { badge, button, filters, link, partialAlert, table } from "../widgets.js";
+import { age, bytes, duration, marked, number, rate } from "../format.js";
+import { badge, button, filters, link, pager, partialAlert, sortable, table } from "../widgets.js";
 import { findingTone } from "./findings.js";
 import { PLACEMENT_FIELD } from "./placements.js";
 
@@ -42,22 +42,11 @@ export async function queuesView(view) {
   const { total, queues } = await get(view, ["queue-summaries"], { search, sort, offset: from, limit: PAGE_SIZE });
   /**
    * @param {string} title
-   * @param {string} key
-   * @param {string} first The order after a first click. `-` is descending.
-   * @returns {HTMLElement}
-   */
-  const sortable = (title, key, first = "-") => {
-    const arrow = { [key]: " ↑", [`-${key}`]: " ↓" }[sort];
-    const next = arrow ? `${sort === key ? "-" : ""}${key}` : first + key;
-    return h("a", { href: view.withParams({ sort: next, from: null }) }, title, arrow);
-  };
-  /**
-   * @param {string} title
    * @param {keyof Summary["counts"]} key
    * @returns {import("../widgets.js").Column<Summary>}
    */
   const counted = (title, key, format = number) => [
-    sortable(title, key),
+    sortable(view, title, key),
     ({ counts, partial }) => marked(counts[key], partial, format),
     "number",
   ];
@@ -84,33 +73,22 @@ export async function queuesView(view) {
       { class: "dense" },
       filters(view, [{ name: "search", label: "Search", type: "search", value: search, hint: "part of a name" }], null),
       table(queues, ({ name }) => name, search ? "No queue matches the search." : "This vhost has no queues.", [
-        [sortable("Name", "name", ""), ({ name }) => link(view, name, ["queues", name]), "text"],
+        [sortable(view, "Name", "name", "", "name"), ({ name }) => link(view, name, ["queues", name]), "text"],
         ["State", state, "badges"],
         ...optional.filter(([, cell]) => queues.some(cell)),
         counted("Ready", "ready"),
         counted("Delayed", "delayed"),
         counted("Leased", "leased"),
         counted("Dead", "dead"),
-        [sortable("Consumers", "consumers"), ({ counts }) => number(counts.consumers), "number"],
+        [sortable(view, "Consumers", "consumers"), ({ counts }) => number(counts.consumers), "number"],
         counted("Size", "bytes", bytes),
-        [sortable("Oldest", "age"), oldest, "number"],
-        [sortable("In/s", "in"), (queue) => rate(queue.in_per_second, queue.partial), "number"],
-        [sortable("Out/s", "out"), (queue) => rate(queue.out_per_second, queue.partial), "number"],
-        [sortable("Drains in", "drain"), timeToDrain, "number"],
+        [sortable(view, "Oldest", "age"), oldest, "number"],
+        [sortable(view, "In/s", "in"), (queue) => rate(queue.in_per_second, queue.partial), "number"],
+        [sortable(view, "Out/s", "out"), (queue) => rate(queue.out_per_second, queue.partial), "number"],
+        [sortable(view, "Drains in", "drain"), timeToDrain, "number"],
       ]),
     ),
-    h(
-      "div",
-      { class: "row" },
-      queues.length > 0 &&
-        h(
-          "span",
-          { class: "muted" },
-          `${number(from + 1)} to ${number(from + queues.length)} of ${count(total, "queue")}`,
-        ),
-      from > 0 && h("a", { href: view.withParams({ from: Math.max(0, from - PAGE_SIZE) }) }, "Previous"),
-      from + PAGE_SIZE < total && h("a", { href: view.withParams({ from: from + PAGE_SIZE }) }, "Next"),
-    ),
+    pager(view, { from, size: PAGE_SIZE, total }, "queue"),
   ];
 }
 

@@ -1,10 +1,10 @@
 // Exchanges and bindings, and the queues that a routing key would reach.
 
 import { ask } from "../actions.js";
-import { get, request } from "../api.js";
+import { call, get, request } from "../api.js";
 import { h } from "../dom.js";
 import { count, duration, number, parseDuration } from "../format.js";
-import { alert, button, filters, link, note, pairs, section, table } from "../widgets.js";
+import { alert, button, filters, link, note, pairs, section, sortable, sorted, table } from "../widgets.js";
 import { bindingsTable, DEFAULT_EXCHANGE } from "./bindings.js";
 import { graph } from "./graph.js";
 import { PLACEMENT_FIELD } from "./placements.js";
@@ -14,6 +14,7 @@ import { publishToExchange } from "./publish.js";
 /**
  * @typedef {import("../route.js").View} View
  * @typedef {import("../types.js").Exchange} Exchange
+ * @typedef {{ publish_in_details?: { rate: number }, publish_out_details?: { rate: number } }} Stats
  */
 
 const ROWS_MAX = 200;
@@ -24,8 +25,8 @@ const KINDS = ["direct", "topic", "fanout", "headers", "x-consistent-hash", "x-m
  * @returns {Promise<import("../dom.js").Child[]>}
  */
 export async function routingView(view) {
-  /** @type {{ exchanges: Exchange[] }} */
-  const { exchanges } = await get(view, ["exchanges"]);
+  /** @type {[{ exchanges: Exchange[] }, Map<string, Stats>]} */
+  const [{ exchanges }, stats] = await Promise.all([get(view, ["exchanges"]), loadStats(view)]);
   if (!exchanges.length) {
     return [
       h(
@@ -77,20 +78,59 @@ export async function routingView(view) {
       graph(view, exchanges, roots, route),
     ),
     chosen && settingsSection(view, chosen),
-    section(
-      heading("Exchanges", exchanges.length),
-      table(exchanges.slice(0, ROWS_MAX), ({ name }) => name, "", [
-        ["Name", ({ name }) => h("a", { href: view.withParams({ exchange: name }) }, name), "text"],
-        ["Kind", ({ kind }) => kind],
-        ["Policy", ({ policy }) => policy && link(view, policy, ["policies"]), "text"],
-        // Most publishes to the default exchange go straight to their queue, and are not counted.
-        ["Received", ({ name, received }) => (name === DEFAULT_EXCHANGE ? "–" : number(received)), "number"],
-        ["Unroutable", ({ unroutable }) => number(unroutable), "number"],
-        ["", (exchange) => actions(view, exchange), "actions"],
-      ]),
-    ),
+    exchangesSection(view, exchanges, stats),
     bindingsTable(view, bindings, exchanges, { source: source.name }),
   ];
+}
+
+/**
+ * @param {View} view
+ * @returns {Promise<Map<string, Stats>>} By exchange, from the management API. Empty if that fails.
+ */
+async function loadStats(view) {
+  const path = `api/exchanges/${encodeURIComponent(view.vhost)}`;
+  /** @type {{ answer: { name: string, message_stats: Stats }[] } | null} */
+  const found = await call(view, "GET", path, { columns: "name,message_stats" }).catch(() => null);
+  return new Map(found?.answer.map(({ name, message_stats }) => [name || DEFAULT_EXCHANGE, message_stats]));
+}
+
+/**
+ * @param {View} view
+ * @param {Exchange[]} exchanges
+ * @param {Map<string, Stats>} stats
+ * @returns {HTMLElement}
+ */
+function exchangesSection(view, exchanges, stats) {
+  /** @type {Record<string, (exchange: Exchange) => number | undefined>} */
+  const values = {
+    in: ({ name }) => stats.get(name)?.publish_in_details?.rate,
+    out: ({ name }) => stats.get(name)?.publish_out_details?.rate,
+    // Most publishes to the default exchange go straight to their queue, and are not in this total.
+    received: ({ name, received }) => (name === DEFAULT_EXCHANGE ? undefined : received),
+    unroutable: ({ unroutable }) => unroutable,
+  };
+  /** @type {(title: string, key: string, ifAbsent?: string) => import("../widgets.js").Column<Exchange>} */
+  const column = (title, key, ifAbsent = "?") => [
+    sortable(view, title, key),
+    (exchange) => {
+      const value = values[key](exchange);
+      return value === undefined ? ifAbsent : number(value);
+    },
+    "number",
+  ];
+  return section(
+    heading("Exchanges", exchanges.length),
+    table(sorted(view, exchanges, values).slice(0, ROWS_MAX), ({ name }) => name, "", [
+      ["Name", ({ name }) => h("a", { href: view.withParams({ exchange: name }) }, name), "text"],
+      ["Kind", ({ kind }) => kind],
+      ["Policy", ({ policy }) => policy && link(view, policy, ["policies"]), "text"],
+      column("In/s", "in"),
+      column("Out/s", "out"),
+      column("Received", "received", "–"),
+      column("Unroutable", "unroutable"),
+      ["", (exchange) => actions(view, exchange), "actions"],
+    ]),
+  );
 }
 
 /**

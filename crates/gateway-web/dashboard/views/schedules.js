@@ -61,7 +61,7 @@ export async function schedulesView(view) {
         ["Name", ({ name }) => link(view, name, ["schedules", name]), "text"],
         ["Target", (schedule) => target(view, schedule), "text"],
         ["Timing", timing, "text"],
-        ["Next", ({ next_ms: [ms], next_local: [local] }) => (ms ? h("span", { title: local }, until(ms)) : "–")],
+        ["Next", ({ next_ms: [ms] }) => (ms ? h("span", { title: time(ms) }, until(ms)) : "–")],
         ["State", (schedule) => [state(schedule), refusal(schedule)], "text"],
         ...COUNTS.filter(([, key]) => schedules.some(({ counts }) => counts[key])).map(countColumn),
       ]),
@@ -83,7 +83,9 @@ export async function schedulesView(view) {
 export async function scheduleView(view, name) {
   /** @type {Schedule} */
   const schedule = await get(view, ["schedules", name]);
-  const { paused, last, last_refused, next_ms, next_local } = schedule;
+  const { paused, last, last_refused, next_ms } = schedule;
+  const inZone = timesInZone(schedule);
+  const isOtherZone = schedule.cron !== null && next_ms.some((ms, at) => time(ms) !== inZone[at]);
   return [
     h(
       "div",
@@ -111,7 +113,8 @@ export async function scheduleView(view, name) {
       section(
         "Occurrences",
         pairs([
-          ["Next", next_local.map((local, at) => `${local} (${until(next_ms[at])})`).join("\n") || "none"],
+          ["Next", next_ms.map((ms) => `${time(ms)} (${until(ms)})`).join("\n") || "none"],
+          ["In its zone", isOtherZone && inZone.join("\n")],
           ["Last", last ? occurrence(view, last) : "none"],
           ["Last refused", last?.result !== "refused" && last_refused && occurrence(view, last_refused)],
         ]),
@@ -191,6 +194,17 @@ function state({ paused, waiting_for_shard: shard }) {
 }
 
 /**
+ * @param {Schedule} schedule
+ * @returns {string[]} Its next times in its own zone, whose offsets the node has given.
+ */
+function timesInZone({ next_ms, next_local }) {
+  return next_ms.map((ms, at) => {
+    const [, sign, hours = 0, minutes = 0] = next_local[at].match(/([+-])(\d\d):(\d\d)/) ?? [];
+    return time(ms, (sign === "-" ? -1 : 1) * (60 * Number(hours) + Number(minutes)));
+  });
+}
+
+/**
  * @param {number} ms
  * @returns {string}
  */
@@ -265,7 +279,7 @@ function add(view) {
  * @returns {Child}
  */
 function nextTimes(schedule) {
-  return schedule?.next_local.length ? ` Next: ${schedule.next_local.join(", ")}.` : null;
+  return schedule?.next_local.length ? ` Next: ${timesInZone(schedule).join(", ")}.` : null;
 }
 
 /**

@@ -46,6 +46,16 @@ struct NewNode {
 struct NewVoters {
     /// Ids, names or client addresses.
     nodes: Vec<String>,
+    /// Skip the check that they can serve all that is served now.
+    #[serde(default)]
+    force: bool,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(super) struct SkipCheck {
+    /// Skip the check that the nodes can serve all that is served now.
+    pub(super) force: Option<bool>,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -257,30 +267,38 @@ async fn add_node(
 #[utoipa::path(post, path = "/api/v1/cluster/switch", request_body = NewVoters)]
 async fn switch_voters(
     ClusterCaller(client): ClusterCaller,
-    Input(NewVoters { nodes }): Input<NewVoters>,
+    Input(NewVoters { nodes, force }): Input<NewVoters>,
 ) -> Answer<SwitchStarted> {
     let status = client.cluster().status().await?;
     let ids = nodes
         .iter()
         .map(|node| find_member(node, &status))
         .collect::<Result<Vec<_>>>()?;
-    client.cluster().switch(ids.iter().copied()).await?;
+    client.cluster().force(force).switch(ids.iter().copied()).await?;
     let node_ids = ids.iter().map(u64::to_string).collect();
     Ok(Json(SwitchStarted { node_ids }))
 }
 
 /// Remove a member, by its id, its name or its client address. Its replicas of shards move first. If that takes more
 /// than a few seconds, the status is 504 and the removal goes on; the list of placements shows its progress.
-#[utoipa::path(delete, path = "/api/v1/cluster/nodes/{node}")]
-async fn remove_node(ClusterCaller(client): ClusterCaller, Path(node): Path<String>) -> Answer<NodeRemoved> {
+#[utoipa::path(delete, path = "/api/v1/cluster/nodes/{node}", params(SkipCheck))]
+async fn remove_node(
+    ClusterCaller(client): ClusterCaller,
+    Path(node): Path<String>,
+    Query(SkipCheck { force }): Query<SkipCheck>,
+) -> Answer<NodeRemoved> {
     let node_id = member_id(&client, &node).await?;
-    client.cluster().remove(node_id).await?;
+    client
+        .cluster()
+        .force(force == Some(true))
+        .remove(node_id)
+        .await?;
     Ok(Json(NodeRemoved {
         node_id: node_id.to_string(),
     }))
 }
 
-/// Check whether every Raft group on a member keeps a caught-up majority without it. It needs no leader.
+/// Check whether the other nodes can serve all that is served now without a member. It needs no leader.
 #[utoipa::path(get, path = "/api/v1/cluster/nodes/{node}/safe-to-stop")]
 async fn safe_to_stop(ClusterCaller(client): ClusterCaller, Path(node): Path<String>) -> Answer<SafeToStop> {
     let status = quorate_json::latest_status(client.cluster().details_all().await)?;

@@ -27,7 +27,7 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::{Answer, Routes, routes};
 use crate::SEND_WITHIN;
-use crate::caller::{Messenger, Visitor};
+use crate::caller::{Messenger, Settler, Visitor};
 use crate::input::{Input, Query};
 use crate::problem::{Problem, Result};
 
@@ -103,7 +103,7 @@ macro_rules! settlements {
     ($(#[doc = $summary:literal] $name:ident $path:literal $action:ident,)*) => {$(
         #[doc = $summary]
         #[utoipa::path(post, path = $path, request_body = Settle)]
-        async fn $name(messenger: Messenger, Input(settle): Input<Settle>) -> Answer<Settlements> {
+        async fn $name(Settler(messenger): Settler, Input(settle): Input<Settle>) -> Answer<Settlements> {
             settle.send(Action::$action, &messenger.broker).await.map(Json)
         }
     )*};

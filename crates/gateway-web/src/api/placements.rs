@@ -13,10 +13,10 @@ use quorate_node::types::{PlacementName, Rejection};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
-use super::cluster::member_id;
+use super::cluster::{SkipCheck, member_id};
 use super::{Answer, Routes, routes};
 use crate::caller::{Caller, ClusterCaller};
-use crate::input::Input;
+use crate::input::{Input, Query};
 use crate::problem::Problem;
 
 #[derive(Deserialize, ToSchema)]
@@ -62,8 +62,11 @@ struct MoveInput {
     /// Only describe the move.
     #[serde(default)]
     dry_run: bool,
-    /// A move with a longer estimated pause is refused. The default is 10,000.
+    /// A move with a longer estimated pause is refused, and one that lasts longer is undone. The default is 10,000.
     max_pause_ms: Option<u64>,
+    /// Skip the check that the nodes of the target can take the messages.
+    #[serde(default)]
+    force: bool,
 }
 
 pub(super) fn routes() -> Routes {
@@ -145,7 +148,7 @@ async fn show_move(ClusterCaller(client): ClusterCaller) -> Answer<json::MoveSta
 /// Begin to move queues of the vhost, with all that is linked to them, to another placement. It does not wait for the end.
 #[utoipa::path(post, path = "/api/v1/placement-move", request_body = MoveInput)]
 async fn move_queues(Caller(client): Caller, Input(input): Input<MoveInput>) -> Answer<json::MovePlan> {
-    let mut call = client.move_queues(input.to);
+    let mut call = client.move_queues(input.to).force(input.force);
     call = input.queues.into_iter().fold(call, MoveBuilder::queue);
     call = input.exchanges.into_iter().fold(call, MoveBuilder::exchange);
     if input.all {
@@ -173,9 +176,12 @@ async fn cancel_move(ClusterCaller(client): ClusterCaller) -> Answer<json::MoveC
 }
 
 /// Start spreading replicas and leaders evenly. The list of placements shows the progress.
-#[utoipa::path(post, path = "/api/v1/cluster/rebalance")]
-async fn rebalance(ClusterCaller(client): ClusterCaller) -> Answer<Rebalance> {
-    let moves_left = client.cluster().rebalance().await?;
+#[utoipa::path(post, path = "/api/v1/cluster/rebalance", params(SkipCheck))]
+async fn rebalance(
+    ClusterCaller(client): ClusterCaller,
+    Query(SkipCheck { force }): Query<SkipCheck>,
+) -> Answer<Rebalance> {
+    let moves_left = client.cluster().force(force == Some(true)).rebalance().await?;
     Ok(Json(Rebalance { moves_left }))
 }
 

@@ -56,7 +56,7 @@ pub(super) async fn publish(call: &Call) -> Answer {
         body.into(),
         call.required_text("routing_key")?.to_owned(),
         &connection.client().user,
-        || connection.own_user(),
+        || connection.identity(),
         None,
         || connection.routes_by_header(PROPERTY_PREFIX),
     )
@@ -218,7 +218,7 @@ impl Get {
 }
 
 async fn connect(call: &Call, vhost: &VhostName) -> Result<Connection> {
-    let connection = call.broker.connect(vhost.clone(), String::new()).await?;
+    let connection = Connection::open(&call.broker, vhost.clone(), String::new()).await?;
     exchanges::declare_standard(call, vhost).await?;
     Ok(connection)
 }

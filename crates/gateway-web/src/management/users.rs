@@ -17,17 +17,14 @@ const ALGORITHMS: [&str; 2] = ["rabbit_password_hashing_sha256", "rabbit_passwor
 const BULK_MAX: usize = 1_000;
 
 pub(super) async fn whoami(call: &Call) -> Answer {
-    let mut tags = call
-        .broker
-        .own_user()
-        .map(|user| user.all_tags())
-        .unwrap_or_default();
+    let anonymous = ("guest".to_owned(), Vec::new(), true);
+    let (name, mut tags, is_stored) =
+        (call.broker.identity()).map_or(anonymous, |it| (it.name, it.tags, it.is_stored));
     // Without authentication, every caller has an administrator's rights.
     if tags.is_empty() && call.broker.require_role(Role::Admin).is_ok() {
         tags.push("administrator".to_owned());
     }
-    let name = call.broker.user().map_or("guest", UserName::as_str);
-    call.show(json!({ "name": name, "tags": tags, "is_internal_user": true }))
+    call.show(json!({ "name": name, "tags": tags, "is_internal_user": is_stored }))
 }
 
 pub(super) async fn get(call: &Call) -> Answer {

@@ -54,7 +54,11 @@ pub(super) async fn put(call: &Call) -> Answer {
     let (_, is_new) = call.broker.declare_vhost(None, vhost.clone()).await?;
     let mut created = Vec::from_iter(is_new.then(|| format!("the vhost {vhost}")));
     // RabbitMQ gives the creator all permissions, and tools expect to find them.
-    if let Some(user) = call.broker.user().filter(|_| is_new) {
+    if let Some(user) = call
+        .broker
+        .user()
+        .filter(|_| is_new && call.broker.identity().is_some_and(|it| it.is_stored))
+    {
         let [configure, write, read] = [".*"; 3].map(str::to_owned);
         let all = Some(Permissions {
             configure,

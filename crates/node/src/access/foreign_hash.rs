@@ -11,10 +11,12 @@ use quorate_core::access::Secret;
 use ring::digest;
 
 const SALT_BYTES: usize = 4;
+
 static RABBITMQ: [(&str, &digest::Algorithm); 2] = [
     ("rabbit_password_hashing_sha256", &digest::SHA256),
     ("rabbit_password_hashing_sha512", &digest::SHA512),
 ];
+
 /// The `hashing_algorithm` of this broker's own hashes. The `password_hash` is the PHC string in base64.
 const OWN: &str = "quorate_argon2id";
 

@@ -1,16 +1,18 @@
-//! Authentication and authorization.
+//! Authentication and authorization: the rights of a caller, as a function of the root's state.
 //!
-//! A [`Broker`](crate::Broker) handle acts for one caller. The handle from [`Node::broker`](crate::Node::broker) is
+//! A [`Broker`](crate::Broker) handle acts for one login. The handle from [`Node::broker`](crate::Node::broker) is
 //! anonymous, and [`login`](crate::Broker::login) returns one that acts for a user. Every call on a handle is checked
 //! against the current state, so gateways do no checks of their own. Until authentication is enabled, every
 //! caller may do everything. A command carries its caller to the leader, which decides on it.
 //!
 //! | file | purpose |
 //! | --- | --- |
-//! | `login` | checks credentials, and that a login is still valid |
-//! | `logins` | the logins of a socket whose requests carry their own credentials |
-//! | `operator` | the caller with all rights, and a single node's own requirement of logins |
-//! | `currency` | catches up with the leader before this node decides on access |
+//! | `login` | whom a handle acts for, and on which socket |
+//! | `credentials` | checks credentials, and that a login is still valid |
+//! | `jwt` | verifies the tokens of identity providers |
+//! | `expiry` | the expiry and the renewal of such a token |
+//! | `identity` | the name and the tags of a caller |
+//! | `operator` | the caller with all rights, and the setting that requires logins |
 //! | `passwords` | argon2id hashing on the blocking pool, with a cache |
 //! | `foreign_hash` | password hashes in RabbitMQ's definitions files |
 //! | `throttle` | rate limit for password guesses |
@@ -21,11 +23,15 @@
 //! | `reserved` | exclusive queues, the default exchange and internal exchanges |
 //! | `schedules` | who may see and change a schedule, and the permissions of its owner |
 //! | `scope` | binds lease tokens, request ids and sessions to their user |
+//! | `audit` | the audit lines of administrative changes |
 
-mod currency;
+mod audit;
+mod credentials;
+mod expiry;
 mod foreign_hash;
+mod identity;
+pub(crate) mod jwt;
 mod login;
-mod logins;
 mod operator;
 mod passwords;
 mod patterns;
@@ -37,34 +43,53 @@ mod scope;
 mod throttle;
 mod topics;
 
+use std::sync::Arc;
+
 use quorate_core::access::Permissions;
 use quorate_core::ids::UserName;
+pub use quorate_raft::AUDIT_TARGET;
 
+pub use self::audit::{MembershipChange, audit_oversized_login};
+pub(crate) use self::audit::{audit_refused_login, watch_failures};
+pub use self::credentials::Credentials;
+pub(crate) use self::credentials::new_api_token;
+pub(crate) use self::expiry::SETTLE_WITHIN;
 pub use self::foreign_hash::{exported_password_hash, imported_password_hash, rabbitmq_password_hash};
-pub use self::login::Credentials;
-pub(crate) use self::login::{Login, new_api_token};
-pub use self::logins::{LoggedIn, Logins};
+pub use self::identity::Identity;
+pub use self::jwt::signing_key_from_pem;
+pub(crate) use self::login::Login;
 pub(crate) use self::replies::{is_secret, without_secrets};
 pub(crate) use self::rights::{Action, Rights};
 pub use self::rights::{DEFAULT_EXCHANGE, REPLY_TO};
 pub(crate) use self::schedules::authorized_publishes;
 pub use self::topics::check_topic_permissions;
-pub(crate) use crate::caller::{Caller, Principal};
 use crate::error::BrokerError;
-pub use quorate_raft::AUDIT_TARGET;
+use crate::shard::Shard;
 
 /// Maximum bytes of a request before a login.
 pub const LOGIN_BYTES_MAX: usize = 16 * 1024;
 
-/// A node's caches and rate limits for authentication and authorization.
-#[derive(Default)]
-pub(crate) struct Checks {
+/// Decides on logins and rights by the root's state. It has this node's caches and rate limits for that.
+pub(crate) struct Access {
+    root: Arc<Shard>,
     pub(crate) passwords: passwords::Passwords,
-    pub(crate) local: operator::Local,
+    pub(crate) fetches: jwt::Fetches,
+    local: operator::Local,
     throttle: throttle::Throttle,
-    currency: currency::Currency,
     patterns: patterns::Patterns,
-    pub(crate) turns: crate::admin::Turns,
+}
+
+impl Access {
+    pub(crate) fn new(root: Arc<Shard>) -> Self {
+        Self {
+            root,
+            passwords: passwords::Passwords::default(),
+            fetches: jwt::Fetches::default(),
+            local: operator::Local::default(),
+            throttle: throttle::Throttle::default(),
+            patterns: patterns::Patterns::default(),
+        }
+    }
 }
 
 /// Refuses a name that could not be used in a login.

@@ -6,7 +6,7 @@ use quorate_core::command::{
     BACKLOG_QUEUE_PREFIX, Binding, Command, DELAY_QUEUE_PREFIX, Destination, Operation, Publish, Settings,
     Subject, Target,
 };
-use quorate_core::ids::{ExchangeName, QueueName};
+use quorate_core::ids::{ExchangeName, QueueName, VhostName};
 use quorate_core::outcome::Rejection;
 
 use super::replies::is_for_replies;
@@ -55,6 +55,21 @@ impl Rights<'_> {
                     (authorized_publishes(command).iter()).try_for_each(|publish| self.not_internal(publish))
                 }
             },
+        }
+    }
+
+    /// The name of the exchange or the deleted queue that an internal queue serves. If there is no such queue, its own name tells,
+    /// so that its trace stays protected and nobody else can take the name.
+    pub(super) fn served_by(&self, vhost: &str, queue: &str) -> Option<String> {
+        let named = match queue.strip_prefix(BACKLOG_QUEUE_PREFIX) {
+            Some(rest) => rest.rsplit_once('.').map(|(former, _number)| former),
+            None => Some(queue.strip_prefix(DELAY_QUEUE_PREFIX)?),
+        };
+        let queue = QueueName::in_vhost(&VhostName::new(vhost).ok()?, queue).ok()?;
+        let root = &self.access.root.consensus;
+        match root.with_state_nested(|state| state.settings(&queue).map(Settings::serves)) {
+            Some(served) => served.map(|it| it.name().to_owned()),
+            None => named.map(str::to_owned),
         }
     }
 

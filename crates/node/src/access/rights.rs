@@ -6,22 +6,25 @@ use std::time::Duration;
 
 use quorate_core::Broker as State;
 use quorate_core::access::{Permissions, Role, User};
-/// Write permission on it allows writing to every queue of its vhost.
-pub use quorate_core::command::DEFAULT_EXCHANGE;
-/// They need no permission.
-pub use quorate_core::command::REPLY_TO;
 use quorate_core::command::{
-    Binding, Command, Destination, Operation, Publish, Request, Selector, SettingsPatch, Settlement, Subject,
-    Target,
+    Binding, Command, Destination, Operation, Publish, Selector, SettingsPatch, Settlement, Subject, Target,
 };
-use quorate_core::ids::{ExchangeName, QueueName, RequestId, VhostName};
+use quorate_core::ids::{ExchangeName, QueueName, VhostName};
 use quorate_core::policy::{PolicyId, PolicyKind};
 
-use super::Caller;
+use super::Access;
+use super::login::Login;
 use super::replies::{is_for_replies, is_secret, may_reply};
 use super::schedules::authorized_publishes;
-use crate::broker::Broker;
+use crate::caller::Caller;
 use crate::error::BrokerError;
+use crate::grant::{Permission, Scopes};
+
+/// Write permission on it allows writing to every queue of its vhost.
+pub use quorate_core::command::DEFAULT_EXCHANGE;
+
+/// They need no permission.
+pub use quorate_core::command::REPLY_TO;
 
 /// How often a stream rechecks its caller's permissions.
 const RECHECK_EVERY: Duration = Duration::from_millis(200);
@@ -37,6 +40,17 @@ pub(crate) enum Action {
     Inspect,
 }
 
+impl Action {
+    pub(super) fn permission(self) -> Option<Permission> {
+        match self {
+            Self::Configure => Some(Permission::Configure),
+            Self::Write => Some(Permission::Write),
+            Self::Read => Some(Permission::Read),
+            Self::Inspect => None,
+        }
+    }
+}
+
 /// A queue or an exchange.
 pub(crate) trait Resource {
     const KIND: &'static str;
@@ -45,32 +59,75 @@ pub(crate) trait Resource {
 
 /// A snapshot of a caller's permissions.
 pub(crate) struct Rights<'a> {
-    pub(super) broker: &'a Broker,
+    pub(super) access: &'a Access,
     pub(super) caller: &'a Caller,
 
-    /// The user whose permissions apply. None = unrestricted.
-    limited: Option<Arc<User>>,
+    /// None = unrestricted.
+    limited: Option<Limits<'a>>,
     /// The user, if it has topic permissions. Those restrict an administrator too.
     pub(super) limited_by_topic: Option<Arc<User>>,
 }
 
-impl Broker {
-    /// Ok if this handle's caller has the role. Gateways ask before they show the status or the metrics.
-    ///
-    /// # Errors
-    ///
-    /// If it has not, or its login does not hold.
-    pub fn require_role(&self, role: Role) -> Result<(), BrokerError> {
+/// Whose permissions apply.
+enum Limits<'a> {
+    /// A stored user's, who is no administrator.
+    User(Arc<User>),
+    /// Those in a token's scopes. As in RabbitMQ, its role gives no access to messages.
+    Scopes(&'a Scopes),
+}
+
+impl Limits<'_> {
+    fn role(&self) -> Role {
+        match self {
+            Self::User(user) => user.role,
+            Self::Scopes(scopes) => scopes.role(),
+        }
+    }
+
+    fn has_tag(&self, tag: &str) -> bool {
+        match self {
+            Self::User(user) => user.has_tag(tag),
+            Self::Scopes(scopes) => scopes.tags.iter().any(|given| given == tag),
+        }
+    }
+
+    fn has_vhost(&self, vhost: &str) -> bool {
+        match self {
+            Self::User(user) => user.permissions.contains_key(vhost),
+            Self::Scopes(scopes) => scopes.in_vhost(vhost).next().is_some(),
+        }
+    }
+
+    fn may_reply(&self, vhost: &str) -> bool {
+        match self {
+            Self::User(user) => user.permissions.get(vhost).is_some_and(may_reply),
+            Self::Scopes(scopes) => scopes
+                .in_vhost(vhost)
+                .any(|rule| rule.permission != Permission::Configure),
+        }
+    }
+}
+
+impl Login {
+    /// Ok if the caller has the role.
+    pub(crate) fn require_role(&self, role: Role) -> Result<(), BrokerError> {
         self.rights()?.role(role)
     }
 
     /// Resolves with the reason when the caller may not use a vhost any more, or not read a queue of it.
-    pub async fn revoked(&self, vhost: &VhostName, queue: Option<&QueueName>) -> BrokerError {
+    pub(crate) async fn revoked(&self, vhost: &VhostName, queue: Option<&QueueName>) -> BrokerError {
         self.until_refused(|rights| {
             rights.vhost(vhost)?;
             queue.map_or(Ok(()), |queue| rights.check(Action::Read, queue))
         })
         .await
+    }
+
+    /// Whether the login is refused only because of its API token.
+    pub(crate) fn has_lost_token(&self) -> bool {
+        let mut without_token = Caller::clone(&self.caller);
+        let token = without_token.user.as_mut().and_then(|user| user.token.take());
+        token.is_some() && self.rights().is_err() && self.access.rights_of(&without_token).is_ok()
     }
 
     pub(crate) async fn until_refused(&self, check: impl Fn(&Rights<'_>) -> Checked) -> BrokerError {
@@ -85,12 +142,12 @@ impl Broker {
     /// A queue, and the delay queue of an exchange, counts for the quota of the user who declares it. A declare leaves out what the machine version in force
     /// cannot store.
     pub(crate) fn complete_declare(&self, mut command: Command) -> Command {
-        let user = || self.user().filter(|user| self.is_owner(user)).cloned();
+        let user = || self.user().filter(|user| self.access.is_owner(user)).cloned();
         match &mut command {
             Command::DeclareQueue { settings, .. } => settings.declared_by = user().map(Some),
             Command::DeclareExchange { settings, .. }
                 if quorate_core::command::names_delayed_type(settings.declared_arguments.as_deref())
-                    && self.shard().machine_version() >= quorate_core::MachineVersion::V4 =>
+                    && self.root().machine_version() >= quorate_core::MachineVersion::V4 =>
             {
                 settings.declared_by = user();
             }
@@ -99,23 +156,33 @@ impl Broker {
         match command {
             Command::DeclareQueue { .. }
             | Command::DeclareExchange { .. }
-            | Command::BindAsDeclared { .. } => command.under(self.shard().machine_version()),
+            | Command::BindAsDeclared { .. } => command.under(self.root().machine_version()),
             other => other,
         }
     }
 
     pub(crate) fn rights(&self) -> Result<Rights<'_>, BrokerError> {
-        self.rights_of(self.caller())
+        self.check_expiry()?;
+        self.access.rights_of(&self.caller)
     }
+}
 
+impl Access {
     pub(crate) fn rights_of<'a>(&'a self, caller: &'a Caller) -> Result<Rights<'a>, BrokerError> {
-        self.look_at_root(|state| {
+        self.root.consensus.with_state(|state| {
             let user = self
                 .user_in(state, caller)?
                 .filter(|_| self.enforces_access(state));
-            let limited = user.filter(|user| user.role != Role::Admin).cloned();
+            let scopes = caller.user.as_ref().and_then(|user| user.scopes());
+            let limited = match scopes.filter(|_| self.enforces_access(state)) {
+                Some(scopes) => Some(Limits::Scopes(scopes)),
+                None => user
+                    .filter(|user| user.role != Role::Admin)
+                    .cloned()
+                    .map(Limits::User),
+            };
             Ok(Rights {
-                broker: self,
+                access: self,
                 caller,
                 limited,
                 limited_by_topic: user.filter(|user| !user.topic_permissions.is_empty()).cloned(),
@@ -125,22 +192,21 @@ impl Broker {
 }
 
 impl Rights<'_> {
-    /// Authorizes a command and builds the request that goes into the log.
-    pub(crate) fn request(&self, id: Option<RequestId>, command: Command) -> Result<Request, BrokerError> {
-        self.command(&command)?;
-        let command = self.broker.complete_declare(command);
-        let id = id.map(|id| self.broker.scoped_request(id));
-        self.broker.check_byte_quotas(id, &command)?;
-        Ok(Request { id, command })
-    }
-
     pub(crate) fn is_limited(&self) -> bool {
         self.limited.is_some()
     }
 
+    /// Some if the scopes of a token restrict it.
+    pub(super) fn scopes(&self) -> Option<&Scopes> {
+        match self.limited {
+            Some(Limits::Scopes(scopes)) => Some(scopes),
+            _ => None,
+        }
+    }
+
     pub(crate) fn role(&self, role: Role) -> Checked {
         match &self.limited {
-            Some(user) if user.role < role => {
+            Some(limits) if limits.role() < role => {
                 Err(self.refused(format_args!("does not have the role {}", role.name())))
             }
             _ => Ok(()),
@@ -149,8 +215,18 @@ impl Rights<'_> {
 
     pub(crate) fn vhost(&self, vhost: &VhostName) -> Checked {
         match &self.limited {
-            Some(user) if user.role < Role::Monitor && !user.permissions.contains_key(vhost) => {
+            Some(limits) if limits.role() < Role::Monitor && !limits.has_vhost(vhost.as_str()) => {
                 Err(self.refused(format_args!("has no permissions in vhost '{vhost}'")))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that it may open a connection. A token needs a scope for the vhost, whatever its role.
+    pub(crate) fn connection(&self, vhost: &VhostName) -> Checked {
+        match self.scopes() {
+            Some(scopes) if scopes.in_vhost(vhost.as_str()).next().is_none() => {
+                Err(self.refused(format_args!("has no scope for vhost '{vhost}'")))
             }
             _ => Ok(()),
         }
@@ -162,9 +238,9 @@ impl Rights<'_> {
     }
 
     /// Whether a response may include a name that the caller has not given.
-    pub(crate) fn allows(&self, action: Action, resource: &impl Resource) -> bool {
+    pub(crate) fn allows<R: Resource>(&self, action: Action, resource: &R) -> bool {
         let (vhost, name) = resource.vhost_and_name();
-        !is_secret(name) && self.allows_name(action, vhost, name)
+        !is_secret(name) && self.allows_resource(action, R::KIND, vhost, name)
     }
 
     /// Checks that the caller may read the messages of a queue. Locks the state.
@@ -253,7 +329,7 @@ impl Rights<'_> {
     /// Whether the caller may change any policy at all.
     pub(crate) fn policymaker(&self) -> Checked {
         match &self.limited {
-            Some(user) if !user.has_tag("policymaker") => {
+            Some(limits) if limits.role() < Role::Admin && !limits.has_tag("policymaker") => {
                 Err(self.refused(format_args!("needs the role admin, or the tag policymaker")))
             }
             _ => Ok(()),
@@ -267,10 +343,11 @@ impl Rights<'_> {
         }
         self.policymaker()?;
         match &self.limited {
-            Some(user) if !user.permissions.contains_key(&id.vhost) => Err(self.refused(format_args!(
-                "needs the role admin, or permissions in vhost '{}'",
-                id.vhost
-            ))),
+            Some(limits) if limits.role() < Role::Admin && !limits.has_vhost(id.vhost.as_str()) => Err(self
+                .refused(format_args!(
+                    "needs the role admin, or permissions in vhost '{}'",
+                    id.vhost
+                ))),
             _ => Ok(()),
         }
     }
@@ -295,8 +372,7 @@ impl Rights<'_> {
     }
 
     pub(crate) fn write_to_queue(&self, vhost: &str, queue: &str) -> Checked {
-        let replies = |user: &Arc<User>| user.permissions.get(vhost).is_some_and(may_reply);
-        if is_for_replies(queue) && self.limited.as_ref().is_none_or(replies)
+        if is_for_replies(queue) && self.limited.as_ref().is_none_or(|limits| limits.may_reply(vhost))
             || self.allows_name(Action::Write, vhost, DEFAULT_EXCHANGE)
         {
             return Ok(());
@@ -373,7 +449,7 @@ impl Rights<'_> {
     }
 
     fn check_name(&self, action: Action, kind: &str, vhost: &str, name: &str) -> Checked {
-        if self.allows_name(action, vhost, name) {
+        if self.allows_resource(action, kind, vhost, name) {
             return Ok(());
         }
         let permission = match action {
@@ -387,16 +463,33 @@ impl Rights<'_> {
         )))
     }
 
+    /// An internal queue has the permissions of what it serves.
+    fn allows_resource(&self, action: Action, kind: &str, vhost: &str, name: &str) -> bool {
+        let served = (kind == QueueName::KIND && self.is_limited()).then(|| self.served_by(vhost, name));
+        self.allows_name(action, vhost, served.flatten().as_deref().unwrap_or(name))
+    }
+
     fn allows_name(&self, action: Action, vhost: &str, name: &str) -> bool {
-        let Some(user) = &self.limited else {
-            return true;
+        let user = match &self.limited {
+            None => return true,
+            Some(Limits::User(user)) => user,
+            Some(Limits::Scopes(scopes)) => {
+                let grants = |permission| scopes.granting(permission, vhost, name).next().is_some();
+                return match action.permission() {
+                    Some(permission) => grants(permission),
+                    None => {
+                        scopes.role() >= Role::Monitor
+                            || !is_for_replies(name) && Permission::ALL.into_iter().any(grants)
+                    }
+                };
+            }
         };
         let none = Permissions::default();
         let mut granted = user.permissions.iter();
         let granted = granted
             .find(|(known, _)| known.as_str() == vhost)
             .map_or(&none, |(_, granted)| granted);
-        let matches = |pattern: &str| self.broker.checks().patterns.matches(pattern, name);
+        let matches = |pattern: &str| self.access.patterns.matches(pattern, name);
         match action {
             Action::Configure => matches(&granted.configure),
             Action::Write => matches(&granted.write),
@@ -416,7 +509,7 @@ impl Rights<'_> {
     }
 
     pub(super) fn look<T>(&self, look: impl FnOnce(&State) -> T) -> T {
-        self.broker.look_at_root(look)
+        self.access.root.consensus.with_state(look)
     }
 }
 

@@ -9,19 +9,22 @@ use quorate_core::command::{Command, Publish, Target};
 use quorate_core::ids::{ScheduleName, VhostName};
 use quorate_core::schedule::{Owner, Schedule, ScheduleChange};
 
+use super::Access;
+use super::login::Login;
 use super::replies::is_secret;
 use super::rights::{Action, Checked, Rights};
 use super::topics::has_topics;
-use super::{Caller, Principal};
-use crate::broker::Broker;
+use crate::caller::{Caller, Principal};
 use crate::error::BrokerError;
 
-impl Broker {
+impl Login {
     /// The caller as the owner of a schedule. A schedule outlives the password or token that it was added with.
     pub(crate) fn as_owner(&self) -> Option<Owner> {
-        self.caller().as_owner(self)
+        self.access.owner_of(&self.caller)
     }
+}
 
+impl Access {
     /// Checks a command as if the owner of a schedule had sent it.
     pub(crate) fn check_as_owner(&self, schedule: &Schedule, command: &Command) -> Checked {
         let caller = Caller::from(schedule);
@@ -36,27 +39,12 @@ impl Broker {
         })?;
         rights.command(command)
     }
-}
 
-/// The owner of a schedule.
-impl From<&Schedule> for Caller {
-    fn from(schedule: &Schedule) -> Self {
-        let principal = |owner: &Owner| Principal {
-            name: owner.name.clone(),
-            key: owner.key,
-            token: None,
-            password: None,
-        };
-        Self {
-            user: schedule.owner.as_ref().map(principal),
-            session: None,
-        }
-    }
-}
-
-impl Caller {
-    fn as_owner(&self, broker: &Broker) -> Option<Owner> {
-        let user = self.user.as_ref().filter(|user| broker.is_owner(&user.name))?;
+    fn owner_of(&self, caller: &Caller) -> Option<Owner> {
+        let user = caller
+            .user
+            .as_ref()
+            .filter(|user| user.scopes().is_none() && self.is_owner(&user.name))?;
         Some(Owner {
             name: user.name.clone(),
             key: user.key,
@@ -64,10 +52,21 @@ impl Caller {
     }
 }
 
+/// The owner of a schedule.
+impl From<&Schedule> for Caller {
+    fn from(schedule: &Schedule) -> Self {
+        let principal = |owner: &Owner| Principal::new(owner.name.clone(), owner.key);
+        Self {
+            user: schedule.owner.as_ref().map(principal),
+            session: None,
+        }
+    }
+}
+
 impl Rights<'_> {
     /// Ok for the owner, and for a caller who has this permission for the target and the routing keys.
     pub(crate) fn schedule(&self, state: &State, action: Action, schedule: &Schedule) -> Checked {
-        if schedule.owner.is_some() && schedule.owner == self.caller.as_owner(self.broker) {
+        if schedule.owner.is_some() && schedule.owner == self.access.owner_of(self.caller) {
             return Ok(());
         }
         let publish = &schedule.definition.publish;
@@ -104,6 +103,9 @@ impl Rights<'_> {
             (ScheduleChange::Advance(_) | ScheduleChange::Placed { advance: Some(_), .. }, _) => {
                 self.role(Role::Admin)
             }
+            (ScheduleChange::Set { .. }, _) if self.scopes().is_some() => Err(self.refused(format_args!(
+                "cannot own a schedule, which would outlive its token; use a stored user, or `quorate issuer map`"
+            ))),
             (_, Ok(schedule)) => self.look(|state| self.schedule(state, Action::Configure, &schedule)),
             (_, Err(_)) => self.vhost(&VhostName::new(name.vhost()).expect("it was checked with the name")),
         }

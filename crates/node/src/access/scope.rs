@@ -10,7 +10,7 @@ use std::fmt::Write as _;
 use quorate_core::ids::{ClientId, RequestId, SessionId, Token};
 use ring::hmac;
 
-use crate::broker::Broker;
+use super::login::Login;
 use crate::error::BrokerError;
 
 /// Domain separation for the MACs.
@@ -21,10 +21,9 @@ enum Purpose {
     Session,
 }
 
-impl Broker {
-    /// The text of a lease token, for this handle's caller.
-    #[must_use]
-    pub fn token_text(&self, token: Token) -> String {
+impl Login {
+    /// The text of a lease token, for this login.
+    pub(crate) fn token_text(&self, token: Token) -> String {
         // One allocation: `to_string` would grow to this size in several.
         let mut text = String::with_capacity(64);
         let written = match self.mac_of_lease(token) {
@@ -36,11 +35,7 @@ impl Broker {
     }
 
     /// Parses the output of [`token_text`](Self::token_text).
-    ///
-    /// # Errors
-    ///
-    /// If the text is malformed or, while authentication is enabled, was issued to another user.
-    pub fn parse_token(&self, text: &str) -> Result<Token, BrokerError> {
+    pub(crate) fn parse_token(&self, text: &str) -> Result<Token, BrokerError> {
         let (plain, mac) = match text.match_indices('.').nth(3) {
             Some((dot, _)) if text.len() - dot == 17 => {
                 (&text[..dot], u64::from_str_radix(&text[dot + 1..], 16).ok())
@@ -51,7 +46,11 @@ impl Broker {
             field: "token",
             problem: format!("{error}"),
         })?;
-        if self.mac_of_lease(token) != mac && self.consensus().with_state(|state| self.enforces_access(state))
+        if self.mac_of_lease(token) != mac
+            && self
+                .root()
+                .consensus
+                .with_state(|state| self.access.enforces_access(state))
         {
             return Err(BrokerError::AccessRefused(
                 "the lease token was not issued to this user".to_owned(),
@@ -78,7 +77,7 @@ impl Broker {
 
     /// Never zero.
     fn mac(&self, purpose: Purpose, numbers: [u64; 2]) -> Option<u64> {
-        let key = self.login_state().mac_key.as_ref()?;
+        let key = self.mac_key.as_ref()?;
         let bytes = [purpose as u64, numbers[0], numbers[1]].map(u64::to_le_bytes);
         let tag = hmac::sign(key, bytes.as_flattened());
         Some(u64::from_le_bytes(*tag.as_ref().first_chunk().expect("SHA-256 has 32 bytes")).max(1))

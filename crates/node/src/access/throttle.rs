@@ -15,17 +15,23 @@ use super::passwords::Guess;
 
 /// Guesses or failures allowed before throttling starts.
 const FREE_ATTEMPTS: u32 = 5;
+
 /// Interval between throttled guesses of one address and user.
 const GUESS_EVERY: Duration = Duration::from_millis(500);
+
 /// A guess that would wait longer than this is refused without being checked.
 const WAIT_MAX: Duration = Duration::from_secs(5);
+
 /// Delay of the response to a throttled failure. It is shorter than the Rust client's timeout for a node's
 /// status.
 const FAILURE_PAUSE: Duration = Duration::from_millis(250);
+
 /// An address that has not guessed or failed for this long is forgotten.
 const FORGET_AFTER: Duration = Duration::from_secs(60);
+
 /// Maximum tracked addresses, and maximum unknown user names per address. Further ones share one entry.
 const ADDRESSES_MAX: usize = 1_024;
+
 const USERS_MAX: usize = 64;
 
 #[derive(Default)]

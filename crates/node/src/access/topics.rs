@@ -2,14 +2,14 @@
 
 use quorate_core::Broker as State;
 use quorate_core::access::TopicPermissions;
-use quorate_core::command::{Command, ExchangeKind};
+use quorate_core::command::{Command, ExchangeKind, PUBSUB_EXCHANGE};
 use quorate_core::ids::{ExchangeName, UserName};
 
 use super::patterns;
-use super::rights::{Action, Checked, Rights};
+use super::rights::{Action, Checked, DEFAULT_EXCHANGE, Rights};
 use super::schedules::authorized_publishes;
 use crate::error::BrokerError;
-use crate::pubsub;
+use crate::grant::{Glob, Permission};
 
 /// Refuses topic permissions that could not be enforced.
 pub fn check_topic_permissions(
@@ -17,7 +17,7 @@ pub fn check_topic_permissions(
     exchange: &ExchangeName,
     permissions: &TopicPermissions,
 ) -> Result<(), BrokerError> {
-    if exchange.as_str() == pubsub::EXCHANGE {
+    if exchange.as_str() == PUBSUB_EXCHANGE {
         let problem =
             format!("{exchange} takes no topic permissions, because pub/sub channels bypass its bindings");
         return Err(BrokerError::Invalid {
@@ -31,14 +31,21 @@ pub fn check_topic_permissions(
 
 impl Rights<'_> {
     pub(super) fn routing_keys(&self, command: &Command) -> Checked {
-        if self.limited_by_topic.is_none() {
+        if self.limited_by_topic.is_none() && self.scopes().is_none() {
             return Ok(());
         }
-        let topic = |action, exchange: &ExchangeName, keys: &mut dyn Iterator<Item = &str>| match self
-            .look(|state| has_topics(state, exchange))
-        {
-            true => self.topic(action, exchange, keys),
-            false => Ok(()),
+        let topic = |action: Action, exchange: &ExchangeName, keys: &mut dyn Iterator<Item = &str>| {
+            // A token that limits no key of a missing exchange is told that the exchange is missing.
+            let scopes = self.scopes().zip(action.permission());
+            let limits_keys =
+                scopes.is_none_or(|(scopes, permission)| scopes.keys(permission, exchange).next().is_some());
+            let applies = |state: &State| {
+                has_topics(state, exchange) && (limits_keys || state.exchange_settings(exchange).is_some())
+            };
+            match self.look(applies) {
+                true => self.topic(action, exchange, keys),
+                false => Ok(()),
+            }
         };
         match command {
             Command::Bind(binding) | Command::BindAsDeclared { binding, .. } | Command::Unbind(binding) => {
@@ -68,26 +75,41 @@ impl Rights<'_> {
         exchange: &ExchangeName,
         keys: impl IntoIterator<Item = &'k str>,
     ) -> Checked {
-        let granted = self
-            .limited_by_topic
-            .as_ref()
-            .and_then(|user| user.topic_permissions.get(exchange));
-        let Some((granted, user)) = granted.zip(self.caller.user.as_ref()) else {
+        let permission = action.permission().unwrap_or(Permission::Read);
+        let (vhost, mut keys) = (exchange.vhost(), keys.into_iter());
+        let granted = (self.limited_by_topic.as_ref()).and_then(|user| user.topic_permissions.get(exchange));
+        let refused = match (self.scopes(), granted.zip(self.caller.user.as_ref())) {
+            (Some(scopes), _) if exchange.as_str() != DEFAULT_EXCHANGE => {
+                keys.find(|key| !scopes.keys(permission, exchange).any(|it| it.matches(key, vhost)))
+            }
+            (_, Some((granted, user))) => {
+                let pattern = match permission {
+                    Permission::Write => &granted.write,
+                    _ => &granted.read,
+                };
+                let pattern = expanded(pattern, &user.name, exchange);
+                keys.find(|key| !self.access.patterns.matches(&pattern, key))
+            }
+            _ => None,
+        };
+        refused.map_or(Ok(()), |key| {
+            Err(self.refused(format_args!(
+                "has no {} permission for topic {key:?} of exchange '{exchange}' in vhost '{vhost}'",
+                permission.name()
+            )))
+        })
+    }
+
+    /// Checks the exchange of pub/sub. Channels bypass its bindings, so a scope that limits routing keys allows none.
+    pub(crate) fn channels(&self, action: Action, exchange: &ExchangeName) -> Checked {
+        self.check(action, exchange)?;
+        let Some((scopes, permission)) = self.scopes().zip(action.permission()) else {
             return Ok(());
         };
-        let (permission, pattern) = match action {
-            Action::Write => ("write", &granted.write),
-            _ => ("read", &granted.read),
-        };
-        let pattern = expanded(pattern, &user.name, exchange);
-        match keys
-            .into_iter()
-            .find(|key| !self.broker.checks().patterns.matches(&pattern, key))
-        {
-            None => Ok(()),
-            Some(key) => Err(self.refused(format_args!(
-                "has no {permission} permission for topic {key:?} of exchange '{exchange}' in vhost '{}'",
-                exchange.vhost()
+        match scopes.keys(permission, exchange).any(Glob::matches_all) {
+            true => Ok(()),
+            false => Err(self.refused(format_args!(
+                "needs a scope for exchange '{exchange}' with the routing key *"
             ))),
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! A gateway gives each of its routes a [`Kind`], and then calls these in order:
 //!
-//! 1. [`Broker::admit_request`] checks the role, before the body is read.
+//! 1. [`Broker::admit_request`](crate::Broker::admit_request) checks the role, before the body is read.
 //! 2. [`Kind::check_size`] and [`check_nesting`] check the body, and its decoded form is
 //!    [reserved](crate::memory::Account::reserve_decoded), before it is parsed.
 //! 3. [`Admitted::run`] runs the handler. A listing waits for its turn, a panic in a read fails only that request, and a
@@ -12,12 +12,10 @@
 //!
 //! | file | purpose |
 //! | --- | --- |
-//! | `audit` | writes audit lines |
 //! | `nesting` | the depth of JSON |
 //! | `panics` | catches panics in code that changes nothing |
 //! | `turns` | limits the listings that run at a time |
 
-mod audit;
 mod nesting;
 mod panics;
 mod turns;
@@ -28,7 +26,8 @@ use quorate_core::access::Role;
 pub use self::nesting::{JSON_DEPTH_MAX, check_nesting};
 pub use self::panics::{Panicked, catch_panic, panic_fails_only_a_read};
 pub(crate) use self::turns::Turns;
-use crate::broker::Broker;
+
+use crate::access::{Login, watch_failures};
 use crate::error::BrokerError;
 
 /// Most bytes of a request that carries neither messages nor a file. The largest valid one, a binding with 64 KiB of
@@ -64,7 +63,8 @@ pub enum Kind {
 
 /// A request whose caller has the role for it.
 pub struct Admitted<'a> {
-    broker: &'a Broker,
+    login: &'a Login,
+    turns: &'a Turns,
     kind: Kind,
     what: &'a str,
 }
@@ -105,7 +105,7 @@ impl Kind {
         )
     }
 
-    fn check_role(self, caller: &Broker) -> Result<(), BrokerError> {
+    fn check_role(self, caller: &Login) -> Result<(), BrokerError> {
         match self {
             Self::AdminList | Self::AdminChange | Self::Export | Self::Import => {
                 caller.require_role(Role::Admin)
@@ -124,39 +124,32 @@ impl Kind {
     }
 }
 
-impl Broker {
-    /// Checks the caller's role. `what` names the request in an audit line.
-    ///
-    /// # Errors
-    ///
-    /// If the caller lacks the role, or this node cannot catch up to confirm that.
-    #[inline(never)]
-    pub fn admit_request<'a>(
-        &'a self,
+impl<'a> Admitted<'a> {
+    /// Checks the caller's role.
+    pub(crate) async fn new(
+        login: &'a Login,
+        turns: &'a Turns,
         kind: Kind,
         what: &'a str,
-    ) -> BoxFuture<'a, Result<Admitted<'a>, BrokerError>> {
-        Box::pin(async move {
-            let admitted = Admitted {
-                broker: self,
-                kind,
-                what,
-            };
-            if kind.check_role(self).is_err() {
-                self.confirm_refusal().await?;
-                kind.check_role(self)
-                    .inspect_err(|refused| admitted.audit_failure(&refused.to_string()))?;
-            }
-            Ok(admitted)
-        })
+    ) -> Result<Self, BrokerError> {
+        let admitted = Self {
+            login,
+            turns,
+            kind,
+            what,
+        };
+        if kind.check_role(login).is_err() {
+            login.root().confirm_refusal().await?;
+            kind.check_role(login)
+                .inspect_err(|refused| admitted.audit_failure(&refused.to_string()))?;
+        }
+        Ok(admitted)
     }
-}
 
-impl Admitted<'_> {
     /// Writes the audit line of a request that has failed, if its kind has one.
     pub fn audit_failure(&self, why: &str) {
         if self.kind.is_audited() {
-            self.broker.audit(self.what, &Err::<(), _>(why));
+            self.login.audit(self.what, &Err::<(), _>(why));
         }
     }
 
@@ -172,7 +165,7 @@ impl Admitted<'_> {
         failure: fn(&T) -> Option<String>,
     ) -> Result<T, BrokerError> {
         let _turn = match self.kind.is_listing() {
-            true => Some(self.broker.listing_turn().await?),
+            true => Some(self.turns.wait(self.login).await?),
             false => None,
         };
         let handler = async {
@@ -181,7 +174,7 @@ impl Admitted<'_> {
                 false => Ok(handler.await),
             }
         };
-        let (response, is_audited) = audit::watch_failures(handler).await;
+        let (response, is_audited) = watch_failures(handler).await;
         let response = response?;
         if let Some(why) = failure(&response).filter(|_| !is_audited) {
             self.audit_failure(&why);

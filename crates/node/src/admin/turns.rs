@@ -9,14 +9,17 @@ use parking_lot::Mutex;
 use quorate_core::ids::UserName;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::broker::Broker;
+use crate::access::Login;
 use crate::error::BrokerError;
 use crate::net::memory::{ALLOWANCE_BYTES, Use};
+use crate::relay::is_relayed;
 
 /// Listings that run at a time for one user. Less than [`LISTINGS_MAX`], so that one user's cannot delay all others.
 const USER_LISTINGS_MAX: usize = 4;
+
 /// Listings that run at a time on one port.
 const LISTINGS_MAX: usize = 8;
+
 /// How long a listing waits for its turn.
 const TURN_WITHIN: Duration = Duration::from_secs(30);
 
@@ -35,19 +38,18 @@ struct Port {
 
 type Turn = (OwnedSemaphorePermit, OwnedSemaphorePermit);
 
-impl Broker {
+impl Turns {
     /// Waits for a turn at which the memory budget has space for a response.
     #[inline(never)]
-    pub(super) fn listing_turn(&self) -> BoxFuture<'_, Result<Turn, BrokerError>> {
-        let turns = &self.checks().turns;
-        let is_web = self.origin().is_some_and(|origin| origin.protocol == "http") && !self.is_relayed();
-        let port = if is_web { &turns.web } else { &turns.grpc };
+    pub(crate) fn wait<'a>(&'a self, login: &'a Login) -> BoxFuture<'a, Result<Turn, BrokerError>> {
+        let is_web = login.origin().is_some_and(|origin| origin.protocol == "http") && !is_relayed(login);
+        let port = if is_web { &self.web } else { &self.grpc };
         let wait = async move {
             // More than the allowance, so that the budget decides.
-            let (account, bytes) = (self.account(), 2 * ALLOWANCE_BYTES);
+            let (account, bytes) = (login.account(), 2 * ALLOWANCE_BYTES);
             loop {
                 account.wait_for_space(Use::Output, bytes).await;
-                let turn = port.turn(self.user()).await?;
+                let turn = port.turn(login.user()).await?;
                 if account.has_space(Use::Output, bytes) {
                     return Some(turn);
                 }

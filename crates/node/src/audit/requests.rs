@@ -12,7 +12,7 @@ use quorate_core::rate_limit::Rate;
 use quorate_core::schedule::{OccurrenceResult, ScheduleChange, Timing};
 
 use super::json::{Json, Object, list, object, text, unless_empty};
-use crate::reason::Reason;
+use crate::error::Reason;
 
 /// `repeats` is the index of the entry that executed a retried request.
 pub(super) fn request(request: &Request, outcome: &Outcome, repeats: Option<u64>, state: &State) -> Object {
@@ -270,7 +270,9 @@ fn command(command: &Command, reply: Option<&Reply>, state: &State) -> (&'static
 
 fn move_step(step: &MoveStep) -> (&'static str, Object) {
     match step {
-        MoveStep::Begin(request) => ("begin-move", object! { to: text(&request.to) }),
+        MoveStep::Begin(request) | MoveStep::BeginWithin(request, _) => {
+            ("begin-move", object! { to: text(&request.to) })
+        }
         MoveStep::Copy { id, copy } => ("copy-move", object! { move_id: *id, copy: text(copy) }),
         MoveStep::Switch { copy, leases } => {
             ("switch-move", object! { copy: text(copy), leases: leases.len() })

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_core::access::{
-    AccessChange, ApiToken, GUEST, Permissions, Role, Secret, TopicPermissions, User,
+    AccessChange, ApiToken, GUEST, LoginRule, Permissions, Role, Secret, TopicPermissions, User,
 };
 use quorate_core::command::Command;
 use quorate_core::ids::{ExchangeName, Millis, RequestId, ShardId, TokenName, UserName, VhostName};
@@ -12,9 +12,10 @@ use quorate_core::quota::{Quota, QuotaOwner};
 use quorate_core::vhost::{DEFAULT_QUEUE_TYPE, VhostInfo};
 use quorate_core::{MachineVersion, Partial};
 
-use super::{Answered, Broker};
-use crate::access::{check_permissions, check_topic_permissions, check_user_name, new_api_token};
+use super::Broker;
+use crate::access::{Identity, check_permissions, check_topic_permissions, check_user_name, new_api_token};
 use crate::error::BrokerError;
+use crate::position::Answered;
 
 /// Most bytes of a password.
 const PASSWORD_BYTES_MAX: usize = 1024;
@@ -59,11 +60,15 @@ impl Broker {
     pub async fn check_vhost(&self, vhost: &VhostName) -> Result<(), BrokerError> {
         let check = || {
             self.rights()?.vhost(vhost)?;
-            Ok::<_, BrokerError>(self.consensus().with_state(|state| state.check_vhost(vhost))?)
+            Ok::<_, BrokerError>(
+                self.root()
+                    .consensus
+                    .with_state(|state| state.check_vhost(vhost))?,
+            )
         };
         if check().is_err() {
-            self.shard().check_not_diverged()?;
-            self.shard().catch_up().await?;
+            self.root().check_not_diverged()?;
+            self.root().catch_up().await?;
             check()?;
         }
         Ok(())
@@ -71,14 +76,15 @@ impl Broker {
 
     /// Returns the read index and the vhosts that the caller may use. Linearizable.
     pub async fn vhosts(&self) -> Result<(u64, Vec<VhostName>), BrokerError> {
-        self.look(false, |state, rights| {
-            Ok(state
-                .vhosts()
-                .filter(|vhost| rights.vhost(vhost).is_ok())
-                .cloned()
-                .collect())
-        })
-        .await
+        self.requester
+            .look(false, |state, rights| {
+                Ok(state
+                    .vhosts()
+                    .filter(|vhost| rights.vhost(vhost).is_ok())
+                    .cloned()
+                    .collect())
+            })
+            .await
     }
 
     /// Replaces the properties of a vhost.
@@ -95,7 +101,7 @@ impl Broker {
     /// The properties of a vhost, as this node knows them. Its default queue type may be the global one.
     #[must_use]
     pub fn vhost_info(&self, vhost: &VhostName) -> VhostInfo {
-        self.consensus().with_state(|state| VhostInfo {
+        self.root().consensus.with_state(|state| VhostInfo {
             default_queue_type: state.default_queue_type(vhost.as_str()),
             ..state.vhost_info(vhost.as_str()).cloned().unwrap_or_default()
         })
@@ -109,7 +115,7 @@ impl Broker {
         json: Option<String>,
     ) -> Answered<()> {
         // An earlier version would store it, and ignore it.
-        if name == DEFAULT_QUEUE_TYPE && json.is_some() && self.shard().machine_version() < MachineVersion::V5
+        if name == DEFAULT_QUEUE_TYPE && json.is_some() && self.root().machine_version() < MachineVersion::V5
         {
             return Err(BrokerError::UpgradePending(format!(
                 "{name} needs machine version 5"
@@ -122,13 +128,15 @@ impl Broker {
     /// Returns the read index and the JSON of each global parameter. Only an administrator sees more than the cluster's
     /// name and tags. Linearizable.
     pub async fn parameters(&self) -> Result<(u64, BTreeMap<String, String>), BrokerError> {
-        self.look(false, |state, rights| {
-            let visible = state.parameters().iter().filter(|(name, _)| {
-                !rights.is_limited() || matches!(name.as_str(), "cluster_name" | "cluster_tags")
-            });
-            Ok(visible.map(|(name, json)| (name.clone(), json.clone())).collect())
-        })
-        .await
+        self.requester
+            .look(false, |state, rights| {
+                let visible = state.parameters().iter().filter(|(name, _)| {
+                    rights.role(Role::Admin).is_ok()
+                        || matches!(name.as_str(), "cluster_name" | "cluster_tags")
+                });
+                Ok(visible.map(|(name, json)| (name.clone(), json.clone())).collect())
+            })
+            .await
     }
 
     /// Adds a user. Without a password it logs in with a token or a certificate.
@@ -154,6 +162,7 @@ impl Broker {
         role: Option<Role>,
     ) -> Answered<()> {
         let password_hash = self.hash_for_admin(password).await?;
+        let password_hash = self.unless_guest_keeps_default(&name, password_hash).await?;
         self.change_access(
             id,
             AccessChange::UpdateUser {
@@ -177,13 +186,15 @@ impl Broker {
         tags: Vec<String>,
     ) -> Answered<bool> {
         check_user_name(&name)?;
-        if self.shard().machine_version() < MachineVersion::V3 {
+        if self.root().machine_version() < MachineVersion::V3 {
             let exists = self
-                .consensus()
+                .root()
+                .consensus
                 .with_state(|state| state.users().contains_key(&name));
             let change = put_user(name, exists, password_hash, Role::of_tags(&tags));
             return Ok((self.change_access(None, change).await?.0, !exists));
         }
+        let password_hash = self.unless_guest_keeps_default(&name, password_hash).await?;
         let change = AccessChange::PutUser {
             name,
             key: Secret(rand::random()),
@@ -197,11 +208,44 @@ impl Broker {
         .await
     }
 
+    /// Drops a new hash of the default password of `guest`, which would count as [a change](LoginRule::RequiredOnceGuestChanges).
+    async fn unless_guest_keeps_default(
+        &self,
+        name: &UserName,
+        hash: Option<Secret<String>>,
+    ) -> Result<Option<Secret<String>>, BrokerError> {
+        let is_watched = self.groups().look_at_root(quorate_core::Broker::login_rule)
+            == LoginRule::RequiredOnceGuestChanges;
+        match &hash {
+            Some(new) if is_watched && name.as_str() == GUEST && self.is_default_of_guest(new).await? => {
+                Ok(None)
+            }
+            _ => Ok(hash),
+        }
+    }
+
+    /// Whether `guest` can log in with the password `guest`, as this node knows it.
+    pub async fn admits_default_guest(&self) -> Result<bool, BrokerError> {
+        match self.groups().look_at_root(|state| state.guest_hash().cloned()) {
+            Some(hash) => self.is_default_of_guest(&hash).await,
+            None => Ok(false),
+        }
+    }
+
+    async fn is_default_of_guest(&self, hash: &Secret<String>) -> Result<bool, BrokerError> {
+        self.require_role(Role::Admin)?;
+        (self
+            .groups()
+            .access()
+            .passwords
+            .verify(GUEST, Some(&hash.0), GUEST.as_bytes()))
+        .await
+    }
+
     /// The user that this handle acts for, as this node knows it.
     #[must_use]
-    pub fn own_user(&self) -> Option<Arc<User>> {
-        self.consensus()
-            .with_state(|state| state.users().get(self.user()?).cloned())
+    pub fn identity(&self) -> Option<Identity> {
+        self.requester.login().identity()
     }
 
     /// The user's current hash if it is of this password, or else a new one.
@@ -212,12 +256,14 @@ impl Broker {
     ) -> Result<Secret<String>, BrokerError> {
         self.require_role(Role::Admin)?;
         match self
-            .consensus()
+            .root()
+            .consensus
             .with_state(|state| state.users().get(name)?.password_hash.clone())
         {
             Some(hash)
                 if self
-                    .checks()
+                    .groups()
+                    .access()
                     .passwords
                     .verify(name.as_str(), Some(&hash.0), password)
                     .await? =>
@@ -312,7 +358,7 @@ impl Broker {
     /// Turns the enforcement of logins and permissions on or off.
     pub async fn set_auth_enabled(&self, id: Option<RequestId>, is_enabled: bool) -> Answered<()> {
         if !is_enabled {
-            self.check_login_is_not_required("auth")?;
+            self.groups().access().check_login_is_not_required()?;
         }
         self.change_access(id, AccessChange::SetEnabled(is_enabled)).await
     }
@@ -320,10 +366,11 @@ impl Broker {
     /// Returns the read index and all users, tokens and quotas. Linearizable.
     pub async fn access(&self) -> Result<(u64, AccessView), BrokerError> {
         let (index, mut view) = self
+            .requester
             .look(false, |state, rights| {
                 rights.role(Role::Admin)?;
                 Ok(AccessView {
-                    is_enabled: self.enforces_access(state),
+                    is_enabled: self.groups().access().enforces_access(state),
                     users: state.users().clone(),
                     tokens: state.api_tokens().values().cloned().collect(),
                     quotas: state.quotas().clone(),
@@ -338,12 +385,14 @@ impl Broker {
     /// Whether logins are enforced. Waits until this node has caught up with a cluster.
     pub async fn is_auth_enabled(&self) -> bool {
         while self
-            .shard()
-            .wait_announced(self.node.limits.request_timeout)
+            .root()
+            .wait_announced(self.limits().request_timeout)
             .await
             .is_err()
         {}
-        self.consensus().with_state(|state| self.enforces_access(state))
+        self.root()
+            .consensus
+            .with_state(|state| self.groups().access().enforces_access(state))
     }
 
     /// Makes a user an administrator with this password, without a permission check. Waits until the cluster
@@ -354,46 +403,32 @@ impl Broker {
         }
         let (password_hash, role) = (Some(self.hash(password).await?), Role::Admin);
         while self
-            .shard()
-            .wait_announced(self.node.limits.request_timeout)
+            .root()
+            .wait_announced(self.limits().request_timeout)
             .await
             .is_err()
         {}
         let exists = self
-            .consensus()
+            .root()
+            .consensus
             .with_state(|state| state.users().contains_key(&name));
         let change = put_user(name, exists, password_hash, role);
-        self.shard().check_version()?;
+        self.root().check_version()?;
         let text = format!("{change}, by --reset-admin");
         let done = self
+            .requester
             .submit_own(ShardId::ROOT, Some(Command::ChangeAccess(Box::new(change))))
             .await;
-        self.audit(&text, &done);
+        self.requester.login().audit(&text, &done);
         done.map(drop)
     }
 
-    async fn change_access(&self, id: Option<RequestId>, change: AccessChange) -> Answered<()> {
+    pub(super) async fn change_access(&self, id: Option<RequestId>, change: AccessChange) -> Answered<()> {
         self.audited(
             &change.to_string(),
             self.propose_change(id, Command::ChangeAccess(Box::new(change))),
         )
         .await
-    }
-
-    /// Logs the outcome of an administrative call, unless it is a retryable refusal such as a redirect.
-    pub async fn audited<T>(
-        &self,
-        change: &str,
-        call: impl Future<Output = Result<T, BrokerError>>,
-    ) -> Result<T, BrokerError> {
-        let result = call.await;
-        if !result
-            .as_ref()
-            .is_err_and(|error| error.is_retryable() && !error.may_have_applied())
-        {
-            self.audit(change, &result);
-        }
-        result
     }
 
     /// Hashes a password if the caller is an administrator. Other callers are refused before any hashing.
@@ -410,7 +445,7 @@ impl Broker {
                 format!("1 to {PASSWORD_BYTES_MAX} bytes, not {}", password.len()),
             ));
         }
-        self.checks().passwords.hash(password).await
+        self.groups().access().passwords.hash(password).await
     }
 }
 

@@ -14,9 +14,10 @@ use quorate_core::ids::{ExchangeName, ShardId, VhostName};
 use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::policy::Policies;
 
-use super::{Answered, Broker};
+use super::Broker;
 use crate::access::{Action, authorized_publishes};
 use crate::error::BrokerError;
+use crate::position::Answered;
 
 const STANDARD: [(&str, ExchangeKind); 7] = [
     (DEFAULT_EXCHANGE, ExchangeKind::Direct),
@@ -88,7 +89,9 @@ impl Broker {
     ) -> Vec<ExchangeName> {
         let is_missing = |name: &&ExchangeName| {
             standard_kind(name).is_some()
-                && self.look_at_root(|state| state.exchange_settings(name).is_none())
+                && self
+                    .groups()
+                    .look_at_root(|state| state.exchange_settings(name).is_none())
         };
         let missing = BTreeSet::from_iter(names.into_iter().filter(is_missing));
         missing.into_iter().cloned().collect()
@@ -138,7 +141,7 @@ impl Broker {
     }
 
     /// [`declare_on_use`](Self::declare_on_use) for those of these exchanges on which the caller has a permission.
-    pub(crate) async fn declare_for<'a>(
+    pub(super) async fn declare_for<'a>(
         &self,
         action: Action,
         names: impl IntoIterator<Item = &'a ExchangeName>,
@@ -158,20 +161,20 @@ impl Broker {
             if missing.is_empty() {
                 return Ok(());
             }
-            self.shard().catch_up().await?;
-            self.shard().check_version()?;
+            self.root().catch_up().await?;
+            self.root().check_version()?;
             let declares = missing.into_iter().map(async |name| {
                 let kind = standard_kind(&name).expect("only standard exchanges are missing");
                 let settings = standard_settings(name.as_str());
                 let declare = Command::DeclareExchange { name, kind, settings };
-                match self.submit_own(ShardId::ROOT, Some(declare)).await {
+                match self.requester.submit_own(ShardId::ROOT, Some(declare)).await {
                     Err(BrokerError::Rejected(Rejection::ExchangeConflict { .. })) => Ok(()),
                     declared => declared.map(drop),
                 }
             });
-            let declared = tokio::time::timeout_at(self.deadline(), try_join_all(declares)).await;
+            let declared = tokio::time::timeout_at(self.root().deadline(), try_join_all(declares)).await;
             declared.map_err(|_| BrokerError::NoLeader)??;
-            self.shard().catch_up().await
+            self.root().catch_up().await
         })
     }
 }

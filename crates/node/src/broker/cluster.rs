@@ -1,53 +1,69 @@
 //! Cluster status, membership changes, snapshots and backups.
 
 use futures_util::StreamExt as _;
-
+use futures_util::future::BoxFuture;
 use quorate_core::access::Role;
 use quorate_core::ids::{NodeId, ShardId};
 use quorate_core::outcome::Rejection;
 use quorate_raft::{Backup, MembershipError, SnapshotError, Status};
 
 use super::Broker;
-
+use crate::access::MembershipChange;
 use crate::config::Limits;
 use crate::error::BrokerError;
-
-/// The outer error is an authorization failure; the inner one is a failure of the change itself.
-pub type MembershipChange<T> = Result<Result<T, MembershipError>, BrokerError>;
+use crate::events::ClusterEvent;
+use crate::step_check::{CriticalGroup, Step};
 
 impl Broker {
+    /// This node's events, oldest first. Without the role `monitor`, it leaves out the connections of other users.
+    pub fn events(&self) -> Result<Vec<ClusterEvent>, BrokerError> {
+        let sees_all = self.rights()?.role(Role::Monitor).is_ok();
+        let mut events = self.services.events.all();
+        events.retain(|event| sees_all || event.user.is_none() || event.user.as_ref() == self.user());
+        Ok(events)
+    }
+
+    /// The Raft groups on a member that would stop serving or taking publishes without it. It is safe to stop if there are none.
+    /// Any node serves it, also without a leader.
+    #[inline(never)]
+    pub fn critical_groups(&self, node: NodeId) -> BoxFuture<'_, Result<Vec<CriticalGroup>, BrokerError>> {
+        Box::pin(async move {
+            self.rights()?;
+            self.root().catch_up_if_possible().await;
+            if self.status().members.iter().all(|member| member.node_id != node) {
+                let problem = format!("node {} is not a member", node.0);
+                return Err(BrokerError::Invalid {
+                    field: "node_id",
+                    problem,
+                });
+            }
+            Ok(Step::Stop(node).examine(&self.services.placements).await.0)
+        })
+    }
+
     /// This node's view of itself and the cluster.
     #[must_use]
     pub fn status(&self) -> Status {
-        let mut status = self.consensus().status();
-        if let disk_bytes @ 1.. = self.disk_bytes_of_replicas() {
-            status.disk_bytes += disk_bytes;
-            status.disk.push(quorate_raft::DiskUse {
-                name: "shards",
-                disk_bytes,
-                live_bytes: None,
-            });
-        }
-        status
+        self.groups().status()
     }
 
     /// This node's id.
     #[must_use]
     pub fn node_id(&self) -> NodeId {
-        self.root().consensus.node_id()
+        self.groups().node_id()
     }
 
     /// Watches the current leadership.
     #[must_use]
     pub fn leadership(&self) -> tokio::sync::watch::Receiver<quorate_raft::Leadership> {
-        self.consensus().leadership()
+        self.root().consensus.leadership()
     }
 
     /// Resolves with the error that should end a client's stream: another node leads, or this node is
     /// shutting down or has diverged.
     pub async fn gone(&self) -> BrokerError {
-        let here = self.consensus().node_id();
-        let mut leadership = self.consensus().leadership();
+        let here = self.root().consensus.node_id();
+        let mut leadership = self.root().consensus.leadership();
         let elsewhere =
             |now: &quorate_raft::Leadership| now.leader.clone().filter(|leader| leader.node_id != here);
         tokio::select! {
@@ -61,10 +77,10 @@ impl Broker {
 
     /// Like [`gone`](Self::gone), for a stream that any node can serve.
     pub async fn stopped(&self) -> BrokerError {
-        let mut divergence = self.consensus().divergence().clone();
+        let mut divergence = self.root().consensus.divergence().clone();
         tokio::select! {
             biased;
-            () = self.until_closing() => BrokerError::ShuttingDown,
+            () = self.groups().until_closing() => BrokerError::ShuttingDown,
             Ok(found) = divergence.wait_for(Option::is_some) => found.map_or(BrokerError::NoLeader, BrokerError::Diverged),
         }
     }
@@ -75,53 +91,58 @@ impl Broker {
         tokio::select! {
             biased;
             stopped = self.stopped() => stopped,
-            () = self.consensus().gives_way() => BrokerError::NoLeader,
+            () = self.root().consensus.gives_way() => BrokerError::NoLeader,
         }
     }
 
     /// Adds the node at a peer address to the cluster, and waits until the shards that lacked a replica have one again.
     pub async fn add_node(&self, peer_address: &str) -> MembershipChange<NodeId> {
-        self.check_login_is_not_required("address")?;
         let (what, add) = (
             format!("add the node at {peer_address}"),
-            self.consensus().add_node(peer_address),
+            self.root().consensus.add_node(peer_address),
         );
-        let added = self.change_members(&what, add).await?;
+        let added = self.requester.login().change_members(&what, add).await?;
         if added.is_ok() {
-            Box::pin(self.wait_for_repairs()).await;
+            Box::pin(self.services.placements.wait_for_repairs()).await;
         }
         Ok(added)
     }
 
-    /// Removes a member.
-    pub async fn remove_node(&self, node: NodeId) -> MembershipChange<()> {
+    /// Removes a member. Unless it is forced, the others must be able to serve all that is served now.
+    pub async fn remove_node(&self, node: NodeId, is_forced: bool) -> MembershipChange<()> {
         let remove = async {
-            match Box::pin(self.drain_node(node)).await {
+            let (active, is_leader) = (
+                self.groups().active_nodes(),
+                self.status().role == quorate_raft::Role::Leader,
+            );
+            let has_begun = self
+                .groups()
+                .look_at_placements(|all| all.draining.contains(&node));
+            if !is_forced && is_leader && !has_begun && active.len() > 1 && active.contains(&node) {
+                self.root().consensus.check_quorum_without(node).await?;
+                let checked = Step::Remove(node).check(&self.services.placements).await;
+                checked.map_err(MembershipError::Refused)?;
+            }
+            match Box::pin(self.services.placements.drain_node(node)).await {
                 Some(result) => result,
-                None => self.consensus().remove_node(node).await,
+                None => self.root().consensus.remove_node(node).await,
             }
         };
-        self.change_members(&format!("remove node {}", node.0), remove)
+        self.requester
+            .login()
+            .change_members(&format!("remove node {}", node.0), remove)
             .await
     }
 
     /// Hands leadership over.
     pub async fn transfer_leader(&self, to: Option<NodeId>) -> MembershipChange<()> {
-        self.change_members("transfer the leadership", self.consensus().transfer_leader(to))
+        self.requester
+            .login()
+            .change_members(
+                "transfer the leadership",
+                self.root().consensus.transfer_leader(to),
+            )
             .await
-    }
-
-    pub(crate) async fn change_members<T>(
-        &self,
-        what: &str,
-        change: impl Future<Output = Result<T, MembershipError>>,
-    ) -> MembershipChange<T> {
-        self.require_role(Role::Admin)?;
-        let result = change.await;
-        if !matches!(result, Err(MembershipError::NotLeader { .. })) {
-            self.audit(what, &result);
-        }
-        Ok(result)
     }
 
     /// Writes a snapshot of each Raft group on this node, and returns the index of the root's.
@@ -129,10 +150,10 @@ impl Broker {
         self.audited("write a snapshot", async {
             self.require_role(Role::Admin)?;
             let failed = |error: SnapshotError| BrokerError::Internal(error.to_string());
-            for replica in self.in_replicas() {
+            for replica in self.groups().replicas() {
                 replica.consensus().snapshot().await.map_err(failed)?;
             }
-            self.consensus().snapshot().await.map_err(failed)
+            self.root().consensus.snapshot().await.map_err(failed)
         })
         .await
     }
@@ -161,9 +182,9 @@ impl Broker {
         from_standby: bool,
     ) -> Result<(Backup, Vec<ShardId>), BrokerError> {
         self.require_role(Role::Admin)?;
-        let turn = self.shard().backup.clone().try_lock_owned();
+        let turn = self.root().backup.clone().try_lock_owned();
         let turn = turn.map_err(|_| Rejection::LimitExceeded("1 backup at a time".to_owned()))?;
-        if from_standby && !self.is_standby() {
+        if from_standby && !self.groups().is_standby() {
             let problem =
                 "this node is not a standby; name one, or take the backup from the leader".to_owned();
             return Err(BrokerError::Invalid {
@@ -172,20 +193,21 @@ impl Broker {
             });
         }
         if let Some(current) = self
+            .groups()
             .current_move()
-            .filter(|_| !from_standby || self.consensus().hears_leader())
+            .filter(|_| !from_standby || self.root().consensus.hears_leader())
         {
-            self.until_move_ends(current.id).await;
+            self.groups().until_move_ends(current.id).await;
         }
         let index = match from_standby {
-            true => self.catch_up_for_backup().await?,
-            false => self.read_barrier().await?,
+            true => self.requester.member().catch_up_for_backup().await?,
+            false => self.requester.read_barrier().await?,
         };
         let (mut shards, mut skipped) = (Vec::new(), Vec::new());
-        for shard in self.ready_shards() {
+        for shard in self.groups().ready_shards() {
             let source = match from_standby {
-                true => self.copy_of(shard).map(drop),
-                false => self.wait_for_leader(shard).await.map(drop),
+                true => self.groups().copy_of(shard).map(drop),
+                false => self.groups().wait_for_leader(shard).await.map(drop),
             };
             match source {
                 Ok(()) => shards.push(shard),
@@ -194,8 +216,8 @@ impl Broker {
             }
         }
         let mut backup = match shards.is_empty() {
-            true => self.back_up_group().await?,
-            false => self.back_up_shards(index, shards, from_standby),
+            true => self.requester.member().back_up_group().await?,
+            false => self.groups().back_up_shards(index, shards, from_standby),
         };
         backup.parts = backup
             .parts
@@ -206,16 +228,9 @@ impl Broker {
         Ok((backup, skipped))
     }
 
-    pub(crate) async fn back_up_group(&self) -> Result<Backup, BrokerError> {
-        self.consensus()
-            .backup()
-            .await
-            .map_err(|error| BrokerError::Internal(error.to_string()))
-    }
-
     /// This node's buffer and batching limits.
     #[must_use]
     pub fn limits(&self) -> &Limits {
-        &self.node.limits
+        self.groups().limits()
     }
 }

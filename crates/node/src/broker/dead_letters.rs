@@ -7,12 +7,14 @@ use quorate_core::command::CopyId;
 use quorate_core::effect::DeadReason;
 use quorate_core::ids::{QueueName, ShardId, Timestamp};
 
-use super::{Broker, Browse};
+use super::Broker;
 use crate::config::MESSAGES_PER_REQUEST_MAX;
 use crate::error::BrokerError;
+use crate::requests::Browse;
 
 /// Maximum examples of a group.
 const EXAMPLES_MAX: usize = 3;
+
 /// Dead letters that are copied from the state at a time.
 const STEP: usize = 512;
 
@@ -57,7 +59,7 @@ impl Broker {
             with_content: false,
             ..browse
         };
-        let (index, _) = self.begin_read(browse.local).await?;
+        let (index, _) = self.requester.begin_read(browse.local).await?;
         let (mut groups, mut next, mut skipped) = (BTreeMap::new(), None, Vec::new());
         'steps: for _ in 0..MESSAGES_PER_REQUEST_MAX / STEP {
             let page = self.next_page(&browse).await?;

@@ -8,12 +8,21 @@ use quorate_core::ids::{ExchangeName, QueueName, RequestId, VhostName};
 use quorate_core::limits::ROUTING_KEY_BYTES_MAX;
 use quorate_core::outcome::{Rejection, Reply};
 
+use super::Broker;
 use super::builtin::undeclared;
-use super::{Answered, Broker, unexpected};
 use crate::access::{Action, Rights};
-use crate::error::BrokerError;
+use crate::error::{BrokerError, unexpected};
+use crate::position::Answered;
 
 impl Broker {
+    /// Whether any exchange routes by a header whose name has this prefix.
+    #[must_use]
+    pub fn routes_by_header(&self, prefix: &str) -> bool {
+        self.root()
+            .consensus
+            .with_state(|state| state.routes_by_header(prefix))
+    }
+
     /// Declares an exchange. Returns true if it was created.
     pub async fn declare_exchange(
         &self,
@@ -61,6 +70,7 @@ impl Broker {
     /// Returns the read index and one exchange. Linearizable.
     pub async fn exchange(&self, name: &ExchangeName) -> Result<(u64, ExchangeView), BrokerError> {
         let (index, mut exchange) = self
+            .requester
             .look(false, |state, rights| {
                 rights.check(Action::Inspect, name)?;
                 Ok(visible(
@@ -74,7 +84,12 @@ impl Broker {
                 ))
             })
             .await?;
-        Box::pin(self.complete_exchanges(std::slice::from_mut(&mut exchange))).await;
+        Box::pin(
+            self.services
+                .summaries
+                .complete_exchanges(std::slice::from_mut(&mut exchange)),
+        )
+        .await;
         Ok((index, exchange))
     }
 
@@ -86,6 +101,7 @@ impl Broker {
         count_max: usize,
     ) -> Result<(u64, Vec<ExchangeView>), BrokerError> {
         let (index, mut exchanges): (_, Vec<_>) = self
+            .requester
             .look(false, |state, rights| {
                 let names = state
                     .exchange_names_in(vhost, after)
@@ -96,7 +112,7 @@ impl Broker {
                     .collect())
             })
             .await?;
-        Box::pin(self.complete_exchanges(&mut exchanges)).await;
+        Box::pin(self.services.summaries.complete_exchanges(&mut exchanges)).await;
         Ok((index, exchanges))
     }
 
@@ -109,7 +125,7 @@ impl Broker {
         headers: &BTreeMap<String, String>,
     ) -> Result<(Vec<QueueName>, Vec<ExchangeName>), BrokerError> {
         self.declare_for(Action::Inspect, [exchange]).await?;
-        let (_, rights) = self.begin_read(false).await?;
+        let (_, rights) = self.requester.begin_read(false).await?;
         rights.check(Action::Inspect, exchange)?;
         if key.len() > ROUTING_KEY_BYTES_MAX {
             let problem = format!("at most {ROUTING_KEY_BYTES_MAX} bytes, not {}", key.len());
@@ -119,7 +135,8 @@ impl Broker {
             });
         }
         let route = self
-            .consensus()
+            .root()
+            .consensus
             .with_state(|state| state.preview_route(exchange, key, headers));
         let (mut queues, mut exchanges) =
             route.ok_or_else(|| Rejection::ExchangeNotFound(exchange.clone()))?;

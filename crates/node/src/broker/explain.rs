@@ -5,7 +5,7 @@ use quorate_core::browse::Obstacle;
 use quorate_core::ids::Timestamp;
 use quorate_core::limits::SESSION_LEASE;
 
-use super::Explanation;
+use super::queues::Explanation;
 use crate::shard::stats::usage::only_forwards;
 use crate::words::{count, span};
 

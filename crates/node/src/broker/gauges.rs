@@ -3,18 +3,19 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
-use quorate_core::ids::{MessageId, NodeId, QueueId, QueueName, ShardId};
-use quorate_core::{QueueProbe, QueueView};
-use serde::{Deserialize, Serialize};
+use quorate_core::QueueView;
+use quorate_core::ids::{MessageId, NodeId, QueueId, ShardId};
 
 use super::Broker;
+use crate::requests::Head;
 
 /// One listing reads at most this many first messages that are not cached, with at most this many bytes.
 const HEAD_READS_MAX: usize = 2_000;
+
 const HEAD_BYTES_MAX: u64 = 32 << 20;
+
 /// The time that [`Broker::consumer_capacity`] covers, in milliseconds. RabbitMQ's average forgets as fast.
 const CAPACITY_SPAN_MS: f64 = 1_000.0;
 
@@ -37,19 +38,6 @@ pub struct HeadReads {
     reads_left: usize,
     bytes_left: u64,
 }
-
-/// Of one partition. A format between nodes.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct PartitionGauges {
-    queue: QueueId,
-    ready_bytes: u64,
-    leased_bytes: u64,
-    memory_bytes: u64,
-    heads: Vec<Head>,
-}
-
-/// A message, and the bytes of its content.
-pub(crate) type Head = (MessageId, u32);
 
 /// The timestamps that were read last, so that an idle queue is not read from the disk again.
 #[derive(Default)]
@@ -91,14 +79,21 @@ impl Broker {
         Box::pin(async move {
             let (mut by_shard, mut unanswered) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
             for queue in queues.iter().filter(|queue| queue.partial.is_none()) {
-                let shards = self.known_groups_of(&queue.name);
+                let shards = self.groups().known_groups_of(&queue.name);
                 unanswered.insert(queue.id, shards.len());
                 for shard in shards {
                     by_shard.entry(shard).or_default().push(queue.name.clone());
                 }
             }
-            let ask =
-                async |(shard, names)| (shard, self.query_gauges(shard, names).await.unwrap_or_default());
+            let ask = async |(shard, names)| {
+                (
+                    shard,
+                    self.requester
+                        .query_gauges(shard, names)
+                        .await
+                        .unwrap_or_default(),
+                )
+            };
             let (mut sums, mut heads) = (BTreeMap::<_, QueueGauges>::new(), BTreeMap::<_, Vec<_>>::new());
             for (shard, parts) in join_all(by_shard.into_iter().map(ask)).await {
                 for part in parts {
@@ -126,7 +121,12 @@ impl Broker {
     /// began to wait. None while a partition does not answer.
     #[must_use]
     pub fn consumer_capacity(&self, queue: &QueueView) -> Option<f64> {
-        let waited = |due| self.look_at_root(|state| self.running_time(state)).since(due).0 as f64;
+        let waited = |due| {
+            self.groups()
+                .look_at_root(|state| self.root().running_time(state))
+                .since(due)
+                .0 as f64
+        };
         match queue.oldest.ready_due {
             _ if queue.counts.consumers == 0 => Some(0.0),
             _ if queue.partial.is_some() => None,
@@ -139,7 +139,7 @@ impl Broker {
     #[must_use]
     pub fn nodes_of_queue(&self, queue: &QueueView) -> Option<BTreeSet<NodeId>> {
         let placement = queue.settings.placement.as_ref()?;
-        self.look_at_placements(|all| {
+        self.groups().look_at_placements(|all| {
             let shards = all.by_name.get(placement)?.shards.iter();
             let replicas = shards
                 .filter_map(|shard| all.shards.get(shard))
@@ -148,24 +148,13 @@ impl Broker {
         })
     }
 
-    /// The AMQP properties of messages in this handle's Raft group. None for one that cannot be read.
-    pub(crate) async fn read_properties(&self, heads: Vec<Head>) -> Vec<Option<Bytes>> {
-        let mut found = Vec::new();
-        for (message, bytes) in heads {
-            let content = self.find_content(message, bytes, None).await.ok();
-            // A slice would keep the body in memory.
-            found.push(content.map(|content| Bytes::copy_from_slice(&content.amqp_properties)));
-        }
-        found
-    }
-
     /// The earliest timestamp of each queue whose heads are all known.
     async fn head_timestamps(
         &self,
         heads: BTreeMap<QueueId, Vec<(ShardId, Head)>>,
         reads: &mut HeadReads,
     ) -> Vec<(QueueId, u64)> {
-        let cache = &self.node.head_timestamps.0;
+        let cache = &self.services.head_timestamps.0;
         let (mut known, mut wanted) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
         for (queue, heads) in &heads {
             known.extend(cache.lock().get(queue).into_iter().flatten().copied());
@@ -177,6 +166,7 @@ impl Broker {
         }
         for (shard, heads) in wanted {
             let read = self
+                .requester
                 .query_properties(shard, heads.clone())
                 .await
                 .unwrap_or_default();
@@ -196,26 +186,6 @@ impl Broker {
             Some((queue, earliest.filter(|_| is_complete)?))
         };
         heads.into_iter().filter_map(earliest).collect()
-    }
-}
-
-impl PartitionGauges {
-    pub(crate) fn of(state: &quorate_core::Broker, queues: &[QueueName]) -> Vec<Self> {
-        let of = |queue: QueueProbe<'_>| {
-            let (ready_bytes, leased_bytes) = queue.ready_and_leased_bytes();
-            Self {
-                queue: queue.id(),
-                ready_bytes,
-                leased_bytes,
-                memory_bytes: queue.memory_bytes(),
-                heads: queue.heads().collect(),
-            }
-        };
-        queues
-            .iter()
-            .filter_map(|name| state.probe(name))
-            .map(of)
-            .collect()
     }
 }
 

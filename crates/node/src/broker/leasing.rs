@@ -5,97 +5,98 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use quorate_core::command::{Command, Settlement};
 use quorate_core::effect::Leased;
-use quorate_core::ids::{Millis, NodeId, QueueName, RequestId, ShardId};
+use quorate_core::history::LeaseDetails;
+use quorate_core::ids::{Millis, RequestId, ShardId, Token};
+use quorate_core::limits::WAIT_MAX;
 use quorate_core::outcome::{Rejection, Reply, Settled};
+use tokio::time::Instant;
 
-use super::browse::FindError;
-use super::{Answered, Broker, Order, Position, Route, check_count, unexpected};
+use super::Broker;
+use crate::caller::Route;
+use crate::config::check_count;
 use crate::content::Content;
-use crate::error::BrokerError;
+use crate::error::{BrokerError, unexpected};
+use crate::groups::Order;
 use crate::net::memory::Use;
+use crate::position::{Answered, Position};
+use crate::requests::{LeaseOptions, Leases, warn_unreadable};
 use crate::shard::dispatch::LeaseWait;
-
-/// The parameters of a Lease call.
-#[derive(Clone, Debug)]
-pub struct LeaseOptions {
-    /// The queue.
-    pub queue: QueueName,
-    /// Maximum number of messages: 1 to 1,000.
-    pub count_max: u32,
-    /// Lease duration. None = the queue's default.
-    pub lease: Option<Millis>,
-    /// Wait this long for a first message.
-    pub wait: Millis,
-}
-
-/// The result of a Lease call.
-#[derive(Clone, Debug)]
-pub struct Leases {
-    /// Empty if no message arrived in time.
-    pub leased: Vec<Leased>,
-    /// The log position of the grant. It is later than that of the Lease call if the call waited.
-    pub granted: Position,
-}
-
-impl LeaseOptions {
-    pub(super) fn command(&self, wait: Millis, node: NodeId) -> Command {
-        Command::Lease {
-            queue: self.queue.clone(),
-            count_max: self.count_max,
-            lease: self.lease,
-            wait,
-            node,
-        }
-    }
-}
 
 impl Broker {
     /// Leases messages, waiting for a first one if asked to. A wait ends when its caller loses the right to read.
     #[inline(never)]
     pub fn lease(&self, id: Option<RequestId>, options: LeaseOptions) -> BoxFuture<'_, Answered<Leases>> {
         Box::pin(async move {
-            let lease = async || {
-                let shards = self.groups_of(&options.queue).await;
-                // A call can wait in the state of only one group, and only on a member of that.
-                match shards[..] {
-                    [ShardId::ROOT] if options.wait > Millis(0) => self.wait_in_state(id, &options).await,
-                    _ => self.poll_partitions(id, &options, &shards).await,
-                }
-            };
-            let (position, leases) = self.across_moves(lease).await?;
+            if options.wait > WAIT_MAX {
+                let problem = format!("at most {} ms, not {}", WAIT_MAX.0, options.wait.0);
+                return Err(BrokerError::Invalid {
+                    field: "wait_ms",
+                    problem,
+                });
+            }
+            let began = Instant::now();
+            let lease = || self.lease_following_queue(id, &options, began);
+            let (position, leases) = self.groups().across_moves(lease).await?;
             if let Some(first) = leases.leased.first()
                 && let Err(refused) = self.rights().and_then(|rights| rights.read(&options.queue))
             {
                 let release = Command::release(leases.leased.iter().map(|leased| leased.token));
-                drop(self.submit_own(self.group_of_token(first.token), Some(release)));
+                drop(
+                    self.requester
+                        .submit_own(self.groups().group_of_token(first.token), Some(release)),
+                );
                 return Err(refused);
             }
             Ok((position, leases))
         })
     }
 
+    /// A move ends a wait in its source, so the rest of the wait is spent in its target.
+    async fn lease_following_queue(
+        &self,
+        id: Option<RequestId>,
+        options: &LeaseOptions,
+        began: Instant,
+    ) -> Answered<Leases> {
+        let mut rest = options.clone();
+        loop {
+            let waited = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
+            rest.wait = Millis(options.wait.0.saturating_sub(waited));
+            let shards = self.groups().groups_of(&rest.queue).await;
+            // A call can wait in the state of only one group, and only on a member of that.
+            let (position, leases) = match shards[..] {
+                [ShardId::ROOT] if rest.wait > Millis(0) => self.wait_in_state(id, &rest).await?,
+                _ => self.requester.poll_partitions(id, &rest, &shards).await?,
+            };
+            let left = Duration::from_millis(options.wait.0).saturating_sub(began.elapsed());
+            let has_moved = || tokio::time::timeout(left, self.groups().has_left(&options.queue, &shards));
+            if !leases.leased.is_empty() || left.is_zero() || has_moved().await != Ok(true) {
+                return Ok((position, leases));
+            }
+        }
+    }
+
     async fn wait_in_state(&self, id: Option<RequestId>, options: &LeaseOptions) -> Answered<Leases> {
         let command = options.command(options.wait, self.node_id());
-        self.shard()
-            .wait_announced(self.node.limits.request_timeout)
-            .await?;
+        self.root().wait_announced(self.limits().request_timeout).await?;
         let (mut waiter, mut own) = (None, None);
         let mut register = |id| {
             waiter.take().into_iter().for_each(LeaseWait::settled);
-            waiter = Some(self.dispatch().wait_for_lease(id, self.route()));
+            waiter = Some(self.root().dispatch().wait_for_lease(id, self.requester.route()));
         };
-        let answered = match id.filter(|_| self.route() == Route::Redirect) {
+        let answered = match id.filter(|_| self.requester.route() == Route::Redirect) {
             Some(id) => {
-                register(self.scoped_request(id));
+                register(self.requester.login().scoped_request(id));
                 // If a move refuses it, the caller chooses the group again.
-                self.propose_once(Some(id), command, Vec::new()).await
+                self.requester.propose_once(Some(id), command, Vec::new()).await
             }
             None => {
-                if self.route() == Route::Redirect {
-                    self.rights_on_leader()?;
+                if self.requester.route() == Route::Redirect {
+                    self.requester.rights_on_leader()?;
                 }
-                let own = own.insert(self.shard().request_ids.borrow());
-                self.forward(&mut own.id, command, Vec::new(), &mut register)
+                let own = own.insert(self.root().request_ids.borrow());
+                self.requester
+                    .forward(&mut own.id, command, Vec::new(), &mut register)
                     .await
             }
         };
@@ -124,9 +125,9 @@ impl Broker {
         options: &LeaseOptions,
     ) -> Result<Leases, BrokerError> {
         let unknown = |why: &str| BrokerError::Unknown(why.to_owned());
-        let deadline = Duration::from_millis(options.wait.0) + self.node.limits.request_timeout;
-        let (mut leadership, mut closing) = (self.consensus().leadership(), self.node.closing.subscribe());
-        let is_redirected = self.route() == Route::Redirect;
+        let deadline = Duration::from_millis(options.wait.0) + self.limits().request_timeout;
+        let mut leadership = self.root().consensus.leadership();
+        let is_redirected = self.requester.route() == Route::Redirect;
         tokio::select! {
             biased;
             answer = waiter.answer() => match answer {
@@ -135,8 +136,8 @@ impl Broker {
             },
             // Deliveries would still arrive here, but the client should wait at the leader.
             _ = leadership.wait_for(|now| !now.leading), if is_redirected => Err(unknown("leadership was lost while waiting")),
-            _ = closing.wait_for(|closing| *closing), if !is_redirected => Err(BrokerError::ShuttingDown),
-            refused = self.until_refused(|rights| rights.read(&options.queue)) => Err(refused),
+            () = self.groups().until_closing(), if !is_redirected => Err(BrokerError::ShuttingDown),
+            refused = self.requester.login().until_refused(|rights| rights.read(&options.queue)) => Err(refused),
             () = tokio::time::sleep(deadline) => Err(unknown("no answer in time")),
         }
     }
@@ -163,7 +164,7 @@ impl Broker {
     ) -> Result<SubmittedSettle, BrokerError> {
         check_count("settlements", settlements.len())?;
         Ok(SubmittedSettle(
-            self.submit_in_each(id, settlements, order).await?,
+            self.requester.submit_in_each(id, settlements, order).await?,
         ))
     }
 
@@ -179,10 +180,14 @@ impl Broker {
                 .await;
             let read = match leased.message.is_moved() {
                 true => Ok(None),
-                false => self.query_content(leased.message.split().0, leased.clone()).await,
+                false => {
+                    self.requester
+                        .query_content(leased.message.split().0, leased.clone())
+                        .await
+                }
             };
             let read = match read {
-                Ok(None) if self.has_placements() => Box::pin(self.read_moved(leased)).await,
+                Ok(None) if self.groups().has_placements() => Box::pin(self.read_moved(leased)).await,
                 read => read,
             };
             let content = read.inspect_err(|error| warn_unreadable(leased, error)).ok()??;
@@ -196,43 +201,29 @@ impl Broker {
     /// Reads the content of a message that a move has taken to another group, before or after its lease was granted.
     async fn read_moved(&self, leased: &Leased) -> Result<Option<Content>, BrokerError> {
         let read = async || {
-            let shard = self.group_of_token(leased.token);
+            let shard = self.groups().group_of_token(leased.token);
             let message = leased.message.moved_to(shard);
-            self.query_content(
-                shard,
-                Leased {
-                    message,
-                    ..leased.clone()
-                },
-            )
-            .await
+            self.requester
+                .query_content(
+                    shard,
+                    Leased {
+                        message,
+                        ..leased.clone()
+                    },
+                )
+                .await
         };
         match read().await {
-            Ok(None) if self.catch_up_if_possible().await => read().await,
+            Ok(None) if self.root().catch_up_if_possible().await => read().await,
             read => read,
         }
     }
 
-    /// Reads in this handle's Raft group. The origin of a request has no state of a shard, so a replica adds the lease's details.
-    pub(crate) async fn read_leased(&self, leased: &Leased) -> Option<Content> {
-        match self
-            .find_content(leased.message, leased.content_bytes, None)
-            .await
-        {
-            Ok(mut content)
-                if self.is_bound_to_replica() && (leased.redelivered || leased.dead_letter.is_some()) =>
-            {
-                content.lease_details = self.lease_details(leased.token, &content).map(Box::new);
-                Some(content)
-            }
-            Ok(content) => Some(content),
-            // The group to which its queue has moved has the lease and the content.
-            Err(FindError::Gone) if self.has_moved_messages() || self.current_move().is_some() => None,
-            Err(error) => {
-                warn_unreadable(leased, &error);
-                None
-            }
-        }
+    /// The details of a message that was leased through this handle. None if the lease is not current. Those of
+    /// a placed queue come with its content, and only for a redelivery or a dead letter.
+    #[must_use]
+    pub fn lease_details(&self, token: Token, content: &Content) -> Option<LeaseDetails> {
+        self.requester.member().lease_details(token, content)
     }
 }
 
@@ -245,11 +236,6 @@ impl SubmittedSettle {
         let (position, reply) = self.0.await?;
         settled(position, reply)
     }
-}
-
-fn warn_unreadable(leased: &Leased, error: &dyn std::fmt::Display) {
-    let Leased { message, queue, .. } = leased;
-    tracing::warn!(%message, %queue, %error, "cannot read the content of a leased message; not delivered");
 }
 
 fn settled(position: Position, reply: Reply) -> Answered<Vec<Result<Settled, Rejection>>> {

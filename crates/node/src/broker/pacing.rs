@@ -13,8 +13,10 @@ use crate::error::BrokerError;
 
 /// The pause for each [step](quorate_core::Broker::definition_steps): about ten times what it takes.
 const PAUSE_PER_STEP: Duration = Duration::from_nanos(100);
+
 /// A shorter pause is skipped.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
+
 /// Shorter than a client's timeout.
 const PAUSE_MAX: Duration = Duration::from_secs(4);
 
@@ -34,12 +36,14 @@ impl Broker {
         self.rights().ok()?.command(command).ok()?;
         let placed = |queue| {
             let mut counts = QueueCounts::default();
-            self.add_partition_counts(queue, &mut counts);
+            self.services.summaries.add_partition_counts(queue, &mut counts);
             counts.ready + counts.delayed + counts.leased + counts.dead
         };
-        let steps = self.look_at_root(|state| state.definition_steps(command, placed));
+        let steps = self
+            .groups()
+            .look_at_root(|state| state.definition_steps(command, placed));
         let pause = PAUSE_PER_STEP * u32::try_from(steps).unwrap_or(u32::MAX);
-        (pause >= PAUSE_MIN).then(|| self.node.pauses.add(vhost, pause, Instant::now()))
+        (pause >= PAUSE_MIN).then(|| self.services.pauses.add(vhost, pause, Instant::now()))
     }
 }
 

@@ -9,8 +9,9 @@ use quorate_core::ids::{RequestId, VhostName};
 use quorate_core::outcome::Reply;
 use quorate_core::policy::{Policy, PolicyId};
 
-use super::{Answered, Broker, unexpected};
-use crate::error::BrokerError;
+use super::Broker;
+use crate::error::{BrokerError, unexpected};
+use crate::position::Answered;
 
 /// How long the response to a committed change waits until it applies to every queue. Shorter than a client's timeout.
 const APPLY_WITHIN: Duration = Duration::from_secs(4);
@@ -40,14 +41,15 @@ impl Broker {
 
     /// Returns the read index and the policies of the vhosts that the caller may use. Linearizable.
     pub async fn policies(&self) -> Result<(u64, Vec<Arc<Policy>>), BrokerError> {
-        self.look(false, |state, rights| {
-            Ok(state
-                .policies()
-                .filter(|policy| rights.vhost(&policy.id.vhost).is_ok())
-                .cloned()
-                .collect())
-        })
-        .await
+        self.requester
+            .look(false, |state, rights| {
+                Ok(state
+                    .policies()
+                    .filter(|policy| rights.vhost(&policy.id.vhost).is_ok())
+                    .cloned()
+                    .collect())
+            })
+            .await
     }
 
     async fn change_policy(
@@ -63,8 +65,8 @@ impl Broker {
             let problem = "the change is committed, and has not reached every queue yet";
             return Err(BrokerError::Unknown(problem.to_owned()));
         }
-        let needed = self.look_at_root(|state| state.revisions_in(&vhost));
-        Box::pin(self.wait_for_revisions(needed)).await?;
+        let needed = self.groups().look_at_root(|state| state.revisions_in(&vhost));
+        Box::pin(self.requester.wait_for_revisions(needed)).await?;
         match reply {
             Reply::Created(created) => Ok((position, created)),
             Reply::Deleted { count } => Ok((position, count > 0)),

@@ -8,15 +8,17 @@ use quorate_core::ids::{NodeId, QueueName, RequestId, SessionId, ShardId, Timest
 use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::{ConsumerView, LeaseHolders, Partial, QueueView};
 
-use super::{Answered, Broker, unexpected};
+use super::Broker;
 use crate::access::{Action, Rights};
-use crate::error::BrokerError;
+use crate::error::{BrokerError, unexpected};
+use crate::position::Answered;
 use crate::shard::stats::Rates;
 use crate::shard::stats::activity::Count;
 
 /// How long an explain call waits for a quorum before it reports that there is no leader. Short, so that the
 /// caller gets that report before its own timeout.
 const LEADER_PATIENCE: Duration = Duration::from_millis(500);
+
 /// Queues that are copied under one lock of the state.
 const VISIT_PAGE_SIZE: usize = 250;
 
@@ -97,6 +99,7 @@ impl Broker {
     /// Returns the read index and one queue. Linearizable.
     pub async fn queue(&self, name: &QueueName) -> Result<(u64, QueueView), BrokerError> {
         let (index, queue) = self
+            .requester
             .look(false, |state, rights| inspect(name, rights, state.queue(name)))
             .await?;
         Ok((index, self.completed(queue).await))
@@ -104,8 +107,9 @@ impl Broker {
 
     /// One queue from this node's state, after it has caught up with the leader.
     pub async fn queue_on_any_node(&self, name: &QueueName) -> Result<QueueView, BrokerError> {
-        self.shard().catch_up().await?;
+        self.root().catch_up().await?;
         let (_, queue) = self
+            .requester
             .look(true, |state, rights| inspect(name, rights, state.queue(name)))
             .await?;
         Ok(self.completed(queue).await)
@@ -114,32 +118,38 @@ impl Broker {
     /// The rates of a queue that the caller has read.
     #[must_use]
     pub fn rates(&self, queue: &QueueView) -> Rates {
-        let mut rates = self.shard().observers.meter.rates(queue.id);
-        self.add_partition_rates(queue.id, &mut rates);
+        let mut rates = self.root().observers.meter.rates(queue.id);
+        self.services.summaries.add_partition_rates(queue.id, &mut rates);
         rates
     }
 
     async fn completed(&self, mut queue: QueueView) -> QueueView {
-        self.complete_queues(std::slice::from_mut(&mut queue)).await;
+        self.services
+            .summaries
+            .complete_queues(std::slice::from_mut(&mut queue))
+            .await;
         queue
     }
 
     /// Returns the read index and the reasons why a queue does not deliver. Linearizable while there is a
     /// leader; otherwise it reads this node's state.
     pub async fn explain_queue(&self, name: &QueueName) -> Result<(u64, Explanation), BrokerError> {
-        let read = match self.shard().read_barrier(LEADER_PATIENCE).await {
+        let read = match self.root().read_barrier(LEADER_PATIENCE).await {
             // The leader is slow but alive.
-            Err(BrokerError::NoLeader) if self.consensus().hears_leader() => self.read_barrier().await,
+            Err(BrokerError::NoLeader) if self.root().consensus.hears_leader() => {
+                self.requester.read_barrier().await
+            }
             read => read,
         };
         let no_leader = matches!(read, Err(BrokerError::NoLeader | BrokerError::NotLeader(_)))
-            && !self.consensus().hears_leader();
+            && !self.root().consensus.hears_leader();
         let read_index = if no_leader { 0 } else { read? };
         let (applied, found) = self
-            .consensus()
+            .root()
+            .consensus
             .with_state(|state| (state.index(), state.queue(name)));
         let queue = inspect(name, &self.rights()?, found)?;
-        let (obstacles, unavailable) = Box::pin(self.explain_partitions(name)).await;
+        let (obstacles, unavailable) = Box::pin(self.services.summaries.explain_partitions(name)).await;
         let explanation = Explanation {
             no_leader: no_leader && queue.settings.placement.is_none(),
             queue: self.completed(queue).await,
@@ -156,11 +166,17 @@ impl Broker {
         name: &QueueName,
     ) -> Result<(u64, Vec<(SessionId, NodeId, ConsumerView)>), BrokerError> {
         let (index, mut consumers) = self
+            .requester
             .look(false, |state, rights| {
                 inspect(name, rights, state.consumers(name))
             })
             .await?;
-        Box::pin(self.complete_consumers(name, &mut consumers, &mut LeaseHolders::new())).await;
+        Box::pin(
+            self.services
+                .summaries
+                .complete_consumers(name, &mut consumers, &mut LeaseHolders::new()),
+        )
+        .await;
         Ok((index, consumers))
     }
 
@@ -170,11 +186,17 @@ impl Broker {
         name: &QueueName,
     ) -> Result<(u64, (Vec<(SessionId, NodeId, ConsumerView)>, LeaseHolders)), BrokerError> {
         let (index, (mut consumers, mut holders)) = self
+            .requester
             .look(false, |state, rights| {
                 inspect(name, rights, state.consumers(name).zip(state.lease_holders(name)))
             })
             .await?;
-        Box::pin(self.complete_consumers(name, &mut consumers, &mut holders)).await;
+        Box::pin(
+            self.services
+                .summaries
+                .complete_consumers(name, &mut consumers, &mut holders),
+        )
+        .await;
         Ok((index, (consumers, holders)))
     }
 
@@ -186,6 +208,7 @@ impl Broker {
         count_max: usize,
     ) -> Result<(u64, Vec<QueueView>), BrokerError> {
         let (index, mut queues): (_, Vec<_>) = self
+            .requester
             .look(false, |state, rights| {
                 let names = state
                     .queue_names_in(vhost, after)
@@ -194,7 +217,7 @@ impl Broker {
                 Ok(names.filter_map(|name| state.queue(name)).collect())
             })
             .await?;
-        self.complete_queues(&mut queues).await;
+        self.services.summaries.complete_queues(&mut queues).await;
         Ok((index, queues))
     }
 
@@ -214,8 +237,8 @@ impl Broker {
         after: &mut Option<QueueName>,
     ) -> Result<Option<Vec<QueueView>>, BrokerError> {
         if after.is_none() {
-            self.shard().check_not_diverged()?;
-            self.shard().catch_up().await?;
+            self.root().check_not_diverged()?;
+            self.root().catch_up().await?;
         }
         let rights = self.rights()?;
         let is_visible = |queue: &QueueView| rights.allows(Action::Inspect, &queue.name);
@@ -232,11 +255,12 @@ impl Broker {
             tokio::task::yield_now().await;
         }
         let mut page = self
-            .consensus()
+            .root()
+            .consensus
             .with_state(|state| state.queues(after.as_ref(), VISIT_PAGE_SIZE));
         *after = Some(page.last()?.name.clone());
         page.retain(is_wanted);
-        self.complete_queues(&mut page).await;
+        self.services.summaries.complete_queues(&mut page).await;
         Some(page)
     }
 }

@@ -6,14 +6,17 @@ use bytes::Bytes;
 use quorate_core::command::{Command, Target};
 use quorate_core::ids::{RequestId, ScheduleName, ShardId, Timestamp, VhostName};
 use quorate_core::outcome::Reply;
-use quorate_core::schedule::{Definition, Occurrence, Refusal, Schedule, ScheduleChange, Timing};
+use quorate_core::schedule::{Definition, Occurrence, Schedule, ScheduleChange, Timing};
 
-use super::{Answered, Broker, Publication, unexpected};
+use super::Broker;
 use crate::access::Action;
-use crate::error::BrokerError;
-use crate::reason::Reason;
-use crate::schedule::calendar::{self, Calendar};
-use crate::schedule::message;
+use crate::error::{BrokerError, unexpected};
+use crate::groups::Groups;
+use crate::position::Answered;
+use crate::publication::Publication;
+use crate::schedule::{
+    Calendar, awaited_shard, calendar, is_schedule_placed, last_refusal, message, publish_placed_occurrence,
+};
 
 /// The number of planned times in the view of a single schedule.
 const UPCOMING: usize = 3;
@@ -68,7 +71,7 @@ impl Broker {
         message::occurrence(&name, &definition, now, self.limits())?;
         let change = ScheduleChange::Set {
             definition,
-            owner: self.as_owner(),
+            owner: self.requester.login().as_owner(),
             replace,
         };
         match self.change_schedule(id, &name, "set", change, None).await? {
@@ -98,8 +101,9 @@ impl Broker {
     /// Publishes an additional occurrence now, with the caller's permissions.
     pub async fn run_schedule(&self, id: Option<RequestId>, name: &ScheduleName) -> Answered<Occurrence> {
         let is_retry = |id| {
-            self.consensus()
-                .with_state(|state| state.knows_request(self.scoped_request(id)))
+            self.root()
+                .consensus
+                .with_state(|state| state.knows_request(self.requester.login().scoped_request(id)))
         };
         let (_, schedule, _) = self.find_schedule(name).await.map_err(|error| match error {
             BrokerError::Rejected(_) if id.is_some_and(is_retry) => {
@@ -109,11 +113,18 @@ impl Broker {
         })?;
         let planned = self.wall_time();
         let (publish, content) = message::occurrence(name, &schedule.definition, planned, self.limits())?;
-        let (change, content) = if self.is_schedule_placed(&schedule) {
-            let rights = self.rights_on_leader()?;
-            self.consensus()
+        let (change, content) = if is_schedule_placed(self.groups(), &schedule) {
+            let rights = self.requester.rights_on_leader()?;
+            self.root()
+                .consensus
                 .with_state(|state| rights.schedule(state, Action::Configure, &schedule))?;
-            let result = Box::pin(self.publish_placed_occurrence(id, &schedule, (publish, content))).await?;
+            let result = Box::pin(publish_placed_occurrence(
+                &self.requester,
+                id,
+                &schedule,
+                (publish, content),
+            ))
+            .await?;
             (
                 ScheduleChange::Placed {
                     planned,
@@ -145,7 +156,7 @@ impl Broker {
         let message = may_read
             .then(|| message::stored(&schedule.definition))
             .transpose()?;
-        let view = ScheduleView::of(self, schedule, UPCOMING);
+        let view = ScheduleView::of(self.groups(), schedule, UPCOMING);
         Ok((index, ScheduleView { message, ..view }))
     }
 
@@ -156,7 +167,7 @@ impl Broker {
         after: Option<&ScheduleName>,
         count_max: usize,
     ) -> Result<(u64, Vec<ScheduleView>), BrokerError> {
-        let page = self.look(false, |state, rights| {
+        let page = self.requester.look(false, |state, rights| {
             let visible = state
                 .schedules_in(vhost, after)
                 .filter(|schedule| rights.schedule(state, Action::Inspect, schedule).is_ok());
@@ -166,7 +177,7 @@ impl Broker {
         Ok((
             index,
             page.into_iter()
-                .map(|schedule| ScheduleView::of(self, schedule, 1))
+                .map(|schedule| ScheduleView::of(self.groups(), schedule, 1))
                 .collect(),
         ))
     }
@@ -174,13 +185,14 @@ impl Broker {
     /// Whether any vhost has a schedule, in this node's state.
     #[must_use]
     pub fn has_schedules(&self) -> bool {
-        self.consensus()
+        self.root()
+            .consensus
             .with_state(|state| state.schedules(None).next().is_some())
     }
 
     /// Returns the read index, a schedule that the caller may see, and whether it may see the message too.
     async fn find_schedule(&self, name: &ScheduleName) -> Result<(u64, Arc<Schedule>, bool), BrokerError> {
-        let found = self.look(false, |state, rights| {
+        let found = self.requester.look(false, |state, rights| {
             let schedule = state.schedule(name)?;
             rights.schedule(state, Action::Inspect, schedule)?;
             Ok((
@@ -194,12 +206,12 @@ impl Broker {
 
     fn view_after_change(&self, name: &ScheduleName) -> Option<ScheduleView> {
         let rights = self.rights().ok()?;
-        let schedule = self.consensus().with_state(|state| {
+        let schedule = self.root().consensus.with_state(|state| {
             let schedule = state.schedule(name).ok()?;
             rights.schedule(state, Action::Inspect, schedule).ok()?;
             Some(schedule.clone())
         })?;
-        Some(ScheduleView::of(self, schedule, UPCOMING))
+        Some(ScheduleView::of(self.groups(), schedule, UPCOMING))
     }
 
     async fn change_schedule(
@@ -221,12 +233,12 @@ impl Broker {
 }
 
 impl ScheduleView {
-    fn of(broker: &Broker, schedule: Arc<Schedule>, count: usize) -> Self {
+    fn of(groups: &Groups, schedule: Arc<Schedule>, count: usize) -> Self {
         let timing = &schedule.definition.timing;
         let times = calendar::upcoming(timing, schedule.next, count).into_iter();
         Self {
             upcoming: times.map(|at| (at, calendar::local_text(timing, at))).collect(),
-            waiting_for: broker.awaited_shard(&schedule),
+            waiting_for: awaited_shard(groups, &schedule),
             schedule,
             message: None,
         }
@@ -237,12 +249,4 @@ impl ScheduleView {
     pub fn last_refusal(&self) -> Option<(String, String)> {
         last_refusal(&self.schedule)
     }
-}
-
-/// See [`ScheduleView::last_refusal`].
-pub(crate) fn last_refusal(schedule: &Schedule) -> Option<(String, String)> {
-    Some(match schedule.last_refused.clone()?.1 {
-        Refusal::ByLeader { reason, error } => (reason, error),
-        Refusal::Rejected(rejection) => (Reason::of(&rejection).name().to_owned(), rejection.to_string()),
-    })
 }

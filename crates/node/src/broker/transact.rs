@@ -5,9 +5,11 @@ use quorate_core::ids::RequestId;
 use quorate_core::outcome::{Reply, Settled};
 use quorate_mutants::mutant;
 
-use super::publish::{Encoder, Publish, Published};
-use super::{Answered, Broker, check_count, unexpected};
-use crate::error::BrokerError;
+use super::Broker;
+use crate::config::check_count;
+use crate::error::{BrokerError, unexpected};
+use crate::position::Answered;
+use crate::publication::{Encoder, Publish, Published};
 
 /// The result of a committed transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]

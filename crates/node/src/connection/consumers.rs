@@ -1,76 +1,75 @@
 //! The consumers of a connection, over its [`Session`].
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::poll_fn;
 
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use quorate_core::command::{Command, SettingsPatch, Settlement, Verdict};
 use quorate_core::effect::Leased;
 use quorate_core::ids::{ConsumerId, QueueName, ShardId};
 use quorate_core::outcome::Reply;
 
 use super::Connection;
-use crate::broker::unexpected;
-use crate::error::BrokerError;
+use crate::error::{BrokerError, unexpected};
 use crate::session::{Event, Session, Subscription, locate};
 use crate::shard::stats::activity::Count;
 
 impl Connection {
     /// Declares a queue that ends with the connection. If that has no session yet, one round of consensus does both.
     pub async fn declare_exclusive_queue(
-        &mut self,
+        &self,
         name: QueueName,
         mut settings: SettingsPatch,
     ) -> Result<Reply, BrokerError> {
         settings.owner = Some(Some(self.session_id));
         self.end_sessions_of_gone_nodes().await;
-        let declare = self.declare_queue(name, settings);
-        if self.session.is_some() {
-            return declare.await;
+        let (mut declare, mut declared) = (self.declare_queue(name, settings), None);
+        let attach_and_declare = async || {
+            // The attach is polled first, so it is submitted first.
+            let (attached, reply) = tokio::join!(biased; self.attach(), &mut declare);
+            declared = Some(reply);
+            attached
+        };
+        self.session.get_or_try_init(attach_and_declare).await?;
+        match declared {
+            Some(reply) => reply,
+            None => declare.await,
         }
-        // The attach is polled first, so it is submitted first.
-        let (attached, declared) = tokio::join!(biased; self.broker.attach(self.session_id), declare);
-        self.keep_session(attached?.1);
-        declared
     }
 
     /// Its session, which this opens if there is none.
-    async fn session(&mut self) -> Result<&mut Session, BrokerError> {
+    async fn session(&self) -> Result<&Mutex<Session>, BrokerError> {
         self.end_sessions_of_gone_nodes().await;
-        let session = match self.session.take() {
-            Some(session) => session,
-            None => self.broker.attach(self.session_id).await?.1,
-        };
-        Ok(self.keep_session(session))
+        self.session.get_or_try_init(|| self.attach()).await
     }
 
-    fn keep_session(&mut self, session: Session) -> &mut Session {
+    async fn attach(&self) -> Result<Mutex<Session>, BrokerError> {
+        let (_, session) = self.broker.attach(self.session_id).await?;
         self.entry.0.set_session(Some(session.id()));
-        self.session.insert(session)
+        Ok(Mutex::new(session))
     }
 
     /// Adds a consumer, after the connection's earlier settlements.
-    pub async fn subscribe(&mut self, asked: Subscription) -> Result<(), BrokerError> {
+    pub async fn subscribe(&self, asked: Subscription) -> Result<(), BrokerError> {
         let queue = asked.queue.clone();
         self.wait_for_answers().await;
-        self.session().await?.subscribe(asked).await?;
-        for shard in self.broker.known_groups_of(&queue) {
+        Session::subscribe_in(self.session().await?, asked).await?;
+        for shard in self.broker.groups().known_groups_of(&queue) {
             self.entry.0.note_use(shard);
         }
         Ok(())
     }
 
     /// Removes consumers. Returns their leases that were not passed on yet, for the caller to deliver or release.
-    pub async fn cancel(
-        &mut self,
-        consumers: &[ConsumerId],
-    ) -> Result<Vec<(ConsumerId, Leased)>, BrokerError> {
+    pub async fn cancel(&self, consumers: &[ConsumerId]) -> Result<Vec<(ConsumerId, Leased)>, BrokerError> {
         let leases = self.remove_consumers(consumers).await?.into_iter();
         let unpassed = leases.filter(|(.., was_passed)| !was_passed);
         Ok(unpassed.map(|(consumer, leased, _)| (consumer, leased)).collect())
     }
 
     /// Removes a consumer and releases all its leases.
-    pub async fn unsubscribe(&mut self, consumer: ConsumerId) -> Result<(), BrokerError> {
+    pub async fn unsubscribe(&self, consumer: ConsumerId) -> Result<(), BrokerError> {
         let leases = self.remove_consumers(&[consumer]).await?.into_iter();
         let released = leases.map(|(_, leased, _)| Settlement {
             token: leased.token,
@@ -82,30 +81,35 @@ impl Connection {
 
     /// Returns the leases that the consumers still hold, each with whether it was passed on.
     async fn remove_consumers(
-        &mut self,
+        &self,
         consumers: &[ConsumerId],
     ) -> Result<Vec<(ConsumerId, Leased, bool)>, BrokerError> {
-        let (Some(attached), false) = (&mut self.session, consumers.is_empty()) else {
+        let (Some(attached), false) = (self.session.get(), consumers.is_empty()) else {
             return Ok(Vec::new());
         };
-        let (session, broker) = (attached.id(), &self.broker);
+        let (session, broker) = (attached.lock().id(), &self.broker);
         let mut removed = BTreeMap::from_iter(
             consumers
                 .iter()
-                .filter_map(|id| Some((*id, attached.cancel(*id)?))),
+                .filter_map(|id| Some((*id, attached.lock().cancel(*id)?))),
         );
         let queues = Vec::from_iter(removed.values().map(|it| it.asked.queue.clone()));
         self.catch_up().await?;
         self.finish_auto_deletes(&queues).await?;
         let read = async || {
-            let located =
-                broker.look_at_root(|state| Vec::from_iter(queues.iter().map(|it| locate(state, it))));
+            let located = broker
+                .groups()
+                .look_at_root(|state| Vec::from_iter(queues.iter().map(|it| locate(state, it))));
             let shards = located.iter().flat_map(|(shards, _)| shards).copied();
             // The leases in a shard that does not answer stay with the session.
             let read = async |shard| {
                 (
                     shard,
-                    broker.query_outstanding(shard, session).await.unwrap_or_default(),
+                    broker
+                        .requester()
+                        .query_outstanding(shard, session)
+                        .await
+                        .unwrap_or_default(),
                 )
             };
             let found = join_all(
@@ -116,7 +120,7 @@ impl Connection {
             .await;
             (located, found)
         };
-        let (located, found) = broker.between_moves(read).await;
+        let (located, found) = broker.groups().between_moves(read).await;
         for (consumer, (_, arrival)) in removed.values_mut().zip(located) {
             consumer.passed.follow(arrival);
         }
@@ -152,44 +156,56 @@ impl Connection {
 
     /// Sets a consumer's credit, if the consumer is still there.
     pub fn set_credit(&self, consumer: ConsumerId, credit: u32) {
-        self.session
-            .iter()
-            .for_each(|session| session.set_credit(consumer, credit));
+        if let Some(session) = self.session.get() {
+            session.lock().set_credit(consumer, credit);
+        }
     }
 
     /// Limits the unsettled deliveries of a [group](ConsumerId::group) of consumers together.
-    pub async fn set_shared_credit(&mut self, group: u16, credit: Option<u32>) -> Result<(), BrokerError> {
+    pub async fn set_shared_credit(&self, group: u16, credit: Option<u32>) -> Result<(), BrokerError> {
         self.wait_for_answers().await;
-        self.session().await?.set_shared_credit(group, credit).await
+        Session::set_shared_credit(self.session().await?, group, credit).await
     }
 
     /// Leases the next message of a queue until it is settled or the connection ends.
-    pub async fn get(&mut self, queue: QueueName) -> Result<Option<Leased>, BrokerError> {
+    pub async fn get(&self, queue: QueueName) -> Result<Option<Leased>, BrokerError> {
         loop {
             let got = self.get_once(queue.clone()).await;
             match got.as_ref().err().and_then(BrokerError::refusing_move) {
-                Some(id) => self.broker.wait_for_move(id).await?,
+                Some(id) => self.broker.groups().wait_for_move(id).await?,
                 None => return got,
             }
         }
     }
 
-    async fn get_once(&mut self, queue: QueueName) -> Result<Option<Leased>, BrokerError> {
-        let (session, consumer) = (self.session().await?.id(), ConsumerId::GET);
+    async fn get_once(&self, queue: QueueName) -> Result<Option<Leased>, BrokerError> {
+        let attached = self.session().await?;
+        let (session, consumer) = (attached.lock().id(), ConsumerId::GET);
         // Its own requeues may still be on their way to a partition, or wait for a move.
         self.wait_for_shards().await;
-        let shards = self.broker.groups_of(&queue).await;
+        let shards = self.broker.groups().groups_of(&queue).await;
         let get = Command::Get {
             session,
             consumer,
             queue: queue.clone(),
         };
-        self.broker.check_before_forwarding(&get).await?;
-        self.broker.renew_idle_time(&queue);
-        let shard = self.broker.choose_partition(&queue, &shards, None).await?;
-        self.session().await?.attach_in(shard).await?;
+        self.broker.requester().check_before_forwarding(&get).await?;
+        self.broker.requester().renew_idle_time(&queue);
+        let shard = self
+            .broker
+            .requester()
+            .choose_partition(&queue, &shards, None)
+            .await?;
+        // First, so that the registry notices a client that leaves while this waits for a shard without a leader.
         self.entry.0.note_use(shard);
-        match self.broker.propose_in(shard, None, get, Vec::new()).await?.1 {
+        Session::attach_in(attached, shard).await?;
+        match self
+            .broker
+            .requester()
+            .propose_in(shard, None, get, Vec::new())
+            .await?
+            .1
+        {
             Reply::Leased(mut leased) => {
                 if leased.is_empty()
                     && let Some(id) = self.look(|state| state.queue_named(&queue))
@@ -204,23 +220,34 @@ impl Connection {
 
     /// [`Session::wait_for_event`]. If the session fails, the connection becomes [closed](super::Availability::Closed).
     /// Cancel-safe.
-    pub async fn wait_for_event(&mut self, can_deliver: bool) {
-        match self.session.as_mut().filter(|_| !self.entry.0.is_closed()) {
-            Some(session) => {
-                if let Err(error) = session.wait_for_event(can_deliver).await {
-                    self.entry.0.close(&error);
-                }
-            }
-            None => std::future::pending().await,
-        }
+    pub async fn wait_for_event(&self, can_deliver: bool) {
+        self.wait_for_event_before(can_deliver, &[]).await;
     }
 
     /// The next delivery or cancellation, if there is one. No lease is returned twice.
-    pub fn next_event(&mut self) -> Option<Event> {
-        let session = self.session.as_mut().filter(|_| !self.entry.0.is_closed())?;
-        session
-            .next_event()
-            .inspect_err(|error| self.entry.0.close(error))
-            .ok()?
+    #[must_use]
+    pub fn next_event(&self) -> Option<Event> {
+        self.next_event_before(&[])
+    }
+
+    /// [`wait_for_event`](Self::wait_for_event) for [`next_event_before`](Self::next_event_before). It does not notice a session that
+    /// another call opens meanwhile.
+    pub async fn wait_for_event_before(&self, can_deliver: bool, starting: &[ConsumerId]) {
+        let Some(session) = self.session.get().filter(|_| !self.entry.0.is_closed()) else {
+            return std::future::pending().await;
+        };
+        if let Err(error) = poll_fn(|context| session.lock().poll_event(context, can_deliver, starting)).await
+        {
+            self.entry.0.close(&error);
+        }
+    }
+
+    /// [`next_event`](Self::next_event) for a caller that takes events while it [subscribes](Self::subscribe) the `starting` consumers.
+    /// The events of a Raft group stop before the first one for those.
+    #[must_use]
+    pub fn next_event_before(&self, starting: &[ConsumerId]) -> Option<Event> {
+        let session = self.session.get().filter(|_| !self.entry.0.is_closed())?;
+        let event = session.lock().next_event_before(starting);
+        event.inspect_err(|error| self.entry.0.close(error)).ok()?
     }
 }

@@ -3,19 +3,18 @@
 //! Its commands take effect exactly once and in call order, across any number of leader changes. Its
 //! deliveries come from the entries that this node applies. A gateway that uses a [`Connection`] does not
 //! handle leaders, request ids or retries. Once a publish has failed after its submission, later ones are refused, so that
-//! none overtakes it, and the connection is [closed](Availability::Closed).
+//! none overtakes it, and the connection is [closed](Availability::Closed). Calls may run concurrently. Their commands then take
+//! effect in the order in which they are submitted.
 //!
 //! | file | purpose |
 //! | --- | --- |
 //! | `consumers` | the connection's consumers, over its [session](crate::session) |
-//! | `registry` | registers this node's connections, and blocks or closes them |
-//! | `details` | what a gateway reports of a handshake and of channels |
-//! | `operate` | lists and closes connections for an operator |
+//! | `expiry` | a connection whose token expires or is renewed |
+//! | `logins` | the logins of a socket whose requests carry their own credentials |
 
 mod consumers;
-mod details;
-mod operate;
-mod registry;
+mod expiry;
+mod logins;
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
@@ -23,7 +22,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
-use quorate_core::access::User;
+use parking_lot::Mutex;
 use quorate_core::command::{
     self, Command, Destination, ExchangeKind, ExchangeSettings, Settings, SettingsPatch, Settlement,
 };
@@ -34,22 +33,25 @@ use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::{Broker as State, QueueCounts};
 use tokio::sync::{OnceCell, watch};
 
-pub use self::details::{ChannelConsumer, ChannelInfo, ChannelMode, ChannelSetup, ChannelStatus, Handshake};
-pub use self::operate::ConnectionInfo;
-pub use self::registry::{Availability, Client};
-pub(crate) use self::registry::{Registration, Registry, supervise};
-pub use crate::pipeline::Pending;
-
-use crate::access::Action;
-use crate::broker::{Broker, Counter, Encoder, Publish, Route};
+pub use self::logins::{LoggedIn, Logins};
+use crate::access::{Action, Identity};
+use crate::broker::Broker;
 use crate::config::MESSAGES_PER_REQUEST_MAX;
 use crate::content::Content;
 use crate::error::BrokerError;
-use crate::pipeline::{Routing, Sender, is_unlimited};
-use crate::placed::nonzero_if_partial;
-use crate::session::{SHARD_WITHIN, Session};
+pub use crate::groups::Pending;
+use crate::groups::{Counter, Routing, SHARD_WITHIN, Sender, is_unlimited};
+use crate::publication::{Encoder, Publish};
+use crate::registry::Registration;
+pub use crate::registry::{
+    Availability, ChannelConsumer, ChannelInfo, ChannelMode, ChannelSetup, ChannelStatus, Client,
+    ConnectionInfo, Handshake,
+};
+use crate::session::Session;
 use crate::shard::stats::activity::Count;
 use crate::shard::{forward, liveness};
+use crate::summaries::nonzero_if_partial;
+use crate::task::Task;
 
 const ASK_OWNER_EVERY: Duration = Duration::from_millis(100);
 
@@ -58,7 +60,9 @@ pub struct Connection {
     broker: Broker,
     entry: Registration,
     /// Opened by the first consumer, lease or exclusive queue.
-    session: Option<Session>,
+    session: Arc<OnceCell<Mutex<Session>>>,
+    /// Follows the expiry of its token, if that has one.
+    _expiry: Option<Task>,
     session_id: SessionId,
     /// Set once it has looked for nodes that are gone.
     has_checked_nodes: OnceCell<()>,
@@ -66,34 +70,37 @@ pub struct Connection {
     number: OnceLock<u64>,
 }
 
-impl Broker {
-    /// Opens a connection for this handle's user, without writing to the log. `name` is the client's own name
+impl Connection {
+    /// Opens a connection for the user of a handle, without writing to the log. `name` is the client's own name
     /// for it.
     #[inline(never)]
-    pub fn connect(&self, vhost: VhostName, name: String) -> BoxFuture<'_, Result<Connection, BrokerError>> {
+    pub fn open(broker: &Broker, vhost: VhostName, name: String) -> BoxFuture<'_, Result<Self, BrokerError>> {
         Box::pin(async move {
-            self.check_open()?;
-            self.confirm_login().await?;
-            if self.shard().check_version().is_err() {
-                self.shard().catch_up().await?;
-                self.shard().check_version()?;
+            broker.requester().member().check_open()?;
+            broker.requester().login().confirm().await?;
+            if broker.root().check_version().is_err() {
+                broker.root().catch_up().await?;
+                broker.root().check_version()?;
             }
-            self.check_vhost(&vhost).await?;
+            broker.check_vhost(&vhost).await?;
+            broker.rights()?.connection(&vhost)?;
             let session_id = SessionId(rand::random::<u64>().max(1));
-            let broker = self.for_stream(Some(session_id), Route::Pipeline).with_order();
-            Ok(Connection {
-                entry: broker.register(vhost, name)?,
+            let broker = broker.with_requester(broker.requester().for_connection(session_id));
+            let (login, session) = (broker.requester().login(), Arc::default());
+            let entry = (broker.services().registry).register(&login.without_expiry(), vhost, name)?;
+            let follow = || expiry::follow(login.clone(), Arc::downgrade(&session), entry.0.clone());
+            Ok(Self {
+                _expiry: login.can_expire().then(|| Task::spawn(follow())),
+                entry,
                 broker,
-                session: None,
+                session,
                 session_id,
                 has_checked_nodes: OnceCell::new(),
                 number: OnceLock::new(),
             })
         })
     }
-}
 
-impl Connection {
     /// The connected client.
     #[must_use]
     pub fn client(&self) -> &Client {
@@ -102,8 +109,8 @@ impl Connection {
 
     /// The connection's user in this node's state.
     #[must_use]
-    pub fn own_user(&self) -> Option<Arc<User>> {
-        self.broker.own_user()
+    pub fn identity(&self) -> Option<Identity> {
+        self.broker.identity()
     }
 
     /// Watches whether the connection is open, blocked or closed.
@@ -128,7 +135,7 @@ impl Connection {
     /// For a gateway that refuses a publish instead of waiting. `why` is that of [`Availability::Blocked`].
     #[must_use]
     pub fn blocked_error(&self, why: &str) -> BrokerError {
-        match self.broker.consensus().alarm() {
+        match self.broker.root().consensus.alarm() {
             Some(_) => BrokerError::ResourcesLow(why.to_owned()),
             None if self.entry.0.shard_alarm().is_some() => BrokerError::ResourcesLow(why.to_owned()),
             None => BrokerError::NoLeader,
@@ -142,7 +149,10 @@ impl Connection {
 
     /// Registers a new channel, if the quotas allow one.
     pub fn open_channel(&self, number: u16) -> Result<Arc<ChannelStatus>, BrokerError> {
-        self.broker.registry().open_channel(&self.entry.0, number)
+        self.broker
+            .services()
+            .registry
+            .open_channel(&self.entry.0, number)
     }
 
     /// Removes a closed channel.
@@ -200,7 +210,7 @@ impl Connection {
     #[inline(never)]
     fn end_sessions_of_gone_nodes(&self) -> BoxFuture<'_, &()> {
         Box::pin(self.has_checked_nodes.get_or_init(async || {
-            for command in liveness::gone_nodes(self.broker.shard()).await {
+            for command in liveness::gone_nodes(self.broker.root()).await {
                 // If this fails, so does the command that follows.
                 let _ = self.execute_own(Some(command)).await;
             }
@@ -234,8 +244,11 @@ impl Connection {
             self.catch_up().await?;
             if self.look(is_declared) && self.authorize(&declare).is_ok() {
                 // Its first declare may still be on its way to the partitions.
-                let (shards, queue) = (self.broker.shards_of_queue(&name), [Destination::Queue(name)]);
-                let _ = self.broker.wait_until_defined(&shards, &queue).await;
+                let (shards, queue) = (
+                    self.broker.groups().shards_of_queue(&name),
+                    [Destination::Queue(name)],
+                );
+                let _ = self.broker.requester().wait_until_defined(&shards, &queue).await;
                 return Ok(Reply::Declared { created: false });
             }
         }
@@ -245,7 +258,7 @@ impl Connection {
         }
         let owner = |state: &State| state.session(state.settings(&name)?.owner?);
         while let Some(owner) = self.look(owner)
-            && !forward::holds_session(self.broker.shard(), owner.node, owner.id).await
+            && !forward::holds_session(self.broker.root(), owner.node, owner.id).await
         {
             tokio::time::sleep(ASK_OWNER_EVERY).await;
         }
@@ -280,9 +293,12 @@ impl Connection {
             self.entry
                 .0
                 .used_shards()
-                .filter(|it| self.broker.link(*it).leader().is_some()),
+                .filter(|it| self.broker.groups().link(*it).leader().is_some()),
         );
-        let applied = join_all(led.into_iter().map(|it| self.broker.submit_own(it, None)));
+        let applied = join_all(
+            led.into_iter()
+                .map(|it| self.broker.requester().submit_own(it, None)),
+        );
         let applied = tokio::time::timeout(SHARD_WITHIN, applied);
         drop(tokio::join!(biased; applied, self.wait_for_answers()));
     }
@@ -294,10 +310,10 @@ impl Connection {
     }
 
     /// Waits for the connection's earlier publishes and settlements, which a move may have delayed: see
-    /// [`Order::wait_for_answers`](crate::pipeline::Order::wait_for_answers).
+    /// [`Broker::wait_for_answers`].
     pub async fn wait_for_answers(&self) {
-        if let Some(order) = self.broker.order() {
-            order.wait_for_answers(&self.broker).await;
+        if let Some(order) = self.broker.requester().order() {
+            self.broker.wait_for_answers(order).await;
         }
     }
 
@@ -305,10 +321,11 @@ impl Connection {
     async fn execute_own(&self, command: Option<Command>) -> Result<Reply, BrokerError> {
         let (position, reply) = self
             .broker
+            .requester()
             .submit_own(ShardId::ROOT, command)
             .with_position()
             .await?;
-        self.broker.dispatch().wait_applied(position.index).await;
+        self.broker.root().dispatch().wait_applied(position.index).await;
         Ok(reply)
     }
 
@@ -349,29 +366,33 @@ impl Connection {
         self.broker
             .declare_on_use(self.broker.missing_for(&command))
             .await;
-        let first = *self.number.get_or_init(|| self.broker.next_publisher());
+        let first = *self.number.get_or_init(|| self.broker.groups().next_publisher());
         let number = first.wrapping_add(channel.into());
         let publisher = &self.entry.0.publisher;
-        let (shard, routed) = publisher.route(&self.broker, &command, number).await?;
+        let (shard, routed) = publisher.route(self.broker.groups(), &command, number).await?;
         self.entry.0.note_use(shard);
         let sender = Sender {
             id: None,
             sequence: Some(publisher.sequence.clone()),
             routed: Some(routed),
         };
-        self.broker.enqueue(shard, sender, command, contents).await
+        self.broker
+            .requester()
+            .enqueue(shard, sender, command, contents)
+            .await
     }
 
     /// Sends its keyless messages to the partition that single calls from its client's host use, so that they stay in order.
     pub fn share_partition_with_host(&self) {
-        self.number.get_or_init(|| self.broker.publisher_of(None));
+        self.number
+            .get_or_init(|| self.broker.requester().publisher_of(None));
     }
 
     /// Settles leases without waiting for the result. Stale leases are ignored.
     pub fn settle(&self, settlements: &[Settlement]) {
         for part in settlements.chunks(MESSAGES_PER_REQUEST_MAX) {
-            let as_of = Some(self.broker.regrouped_at());
-            for (group, _, settlements) in self.broker.split_settlements(part.to_vec()) {
+            let as_of = Some(self.broker.groups().regrouped_at());
+            for (group, _, settlements) in self.broker.groups().split_settlements(part.to_vec()) {
                 drop(self.submit_settle(Routing { group, as_of }, settlements));
             }
         }
@@ -380,8 +401,8 @@ impl Connection {
     /// Settles one lease. The reply is [`Reply::Settled`], with its result first.
     #[must_use]
     pub fn settle_one(&self, settlement: Settlement) -> Pending {
-        let as_of = Some(self.broker.regrouped_at());
-        let group = self.broker.group_of_token(settlement.token);
+        let as_of = Some(self.broker.groups().regrouped_at());
+        let group = self.broker.groups().group_of_token(settlement.token);
         self.submit_settle(Routing { group, as_of }, vec![settlement])
     }
 
@@ -390,7 +411,10 @@ impl Connection {
         if routing.group != ShardId::ROOT {
             self.entry.0.note_use(routing.group);
         }
-        self.broker.submit_own_settlements(routing, settlements)
+        self.broker
+            .requester()
+            .submitter()
+            .submit_own_settlements(routing, settlements)
     }
 
     /// Settles and publishes atomically, as a publisher of [that channel](Self::offer_on). Leases that have ended are skipped.
@@ -404,6 +428,7 @@ impl Connection {
             self.catch_up().await?;
             let current = self
                 .broker
+                .groups()
                 .between_moves(|| self.current_leases(&settlements))
                 .await?;
             settlements.retain(|it| current.contains(&it.token));
@@ -419,6 +444,9 @@ impl Connection {
             publishes: publishes.collect::<Result<_, _>>()?,
         };
         match encoder.contents.is_empty() {
+            true if self.broker.requester().login().has_expired() => {
+                Ok(self.broker.for_settling().propose(None, command).await?.1)
+            }
             true => Ok(self.broker.propose(None, command).await?.1),
             false => self.enqueue(channel, command, encoder.contents).await?.await,
         }
@@ -430,9 +458,13 @@ impl Connection {
         let mut current = self.look(|state| {
             BTreeSet::from_iter(tokens.clone().filter(|it| state.lease_details(*it).is_some()))
         });
-        let groups = BTreeSet::from_iter(tokens.map(|it| self.broker.group_of_token(it)));
+        let groups = BTreeSet::from_iter(tokens.map(|it| self.broker.groups().group_of_token(it)));
         for shard in groups.into_iter().filter(|it| *it != ShardId::ROOT) {
-            let leases = self.broker.query_outstanding(shard, self.session_id).await?;
+            let leases = self
+                .broker
+                .requester()
+                .query_outstanding(shard, self.session_id)
+                .await?;
             current.extend(leases.into_iter().map(|(_, leased)| leased.token));
         }
         Ok(current)
@@ -471,14 +503,14 @@ impl Connection {
 
     /// A queue's message counts. While a partition does not answer, at least one message counts as ready.
     pub async fn queue_counts(&self, name: &QueueName) -> Option<QueueCounts> {
-        let (mut counts, partial) = self.broker.counts(name).await?;
+        let (mut counts, partial) = self.broker.services().summaries.counts(name).await?;
         counts.ready = nonzero_if_partial(counts.ready, partial);
         Some(counts)
     }
 
     /// A queue's message counts. It fails rather than report no ready message while a partition does not answer.
     pub async fn known_queue_counts(&self, name: &QueueName) -> Result<QueueCounts, BrokerError> {
-        match self.broker.counts(name).await {
+        match self.broker.services().summaries.counts(name).await {
             None => Err(Rejection::QueueNotFound(name.clone()).into()),
             Some((QueueCounts { ready: 0, .. }, Some(_))) => Err(BrokerError::Busy(
                 "the queue's messages cannot be counted, because a partition does not answer; try again, and see `quorate cluster status`",
@@ -511,27 +543,33 @@ impl Connection {
     /// Closes the connection gracefully. On return its leases are released, and its exclusive and auto-delete
     /// queues are deleted.
     pub async fn close(&mut self) {
-        let Some(mut session) = self.session.take() else {
+        let taken = std::mem::take(&mut self.session);
+        let Some(session) = taken.get() else {
             return;
         };
         self.entry.0.set_session(None);
         if matches!(
-            self.broker.socket().and_then(|socket| socket.closed()),
+            self.broker
+                .requester()
+                .login()
+                .socket()
+                .and_then(|socket| socket.closed()),
             Some(BrokerError::ClientGone)
         ) {
-            session.connection_broke();
+            session.lock().connection_broke();
         } else if self.entry.0.is_interrupted() {
-            session.interrupt();
+            session.lock().interrupt();
         }
-        let queues: Vec<_> = session.queues().cloned().collect();
-        if let Some(ended) = session.end() {
+        let queues: Vec<_> = session.lock().queues().cloned().collect();
+        let ended = session.lock().end();
+        if let Some(ended) = ended {
             ended.await;
             let _ = self.finish_auto_deletes(&queues).await;
         }
     }
 
     fn look<T>(&self, look: impl FnOnce(&State) -> T) -> T {
-        self.broker.consensus().with_state(look)
+        self.broker.root().consensus.with_state(look)
     }
 }
 
@@ -543,7 +581,9 @@ impl Drop for Connection {
         } else {
             Session::connection_broke
         };
-        self.session.iter_mut().for_each(end);
+        if let Some(session) = self.session.get() {
+            end(&mut session.lock());
+        }
     }
 }
 

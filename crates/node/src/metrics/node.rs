@@ -4,8 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use quorate_raft::{Role, Status};
 
-use super::Families;
-use super::table as metric;
+use super::{Families, table as metric};
 use crate::broker::Broker;
 use crate::monitoring::{clock_offset_ms, dropped_log_lines, node_findings};
 use crate::net::Usage;
@@ -13,6 +12,7 @@ use crate::shard::stats::histogram::of_powers_of_two;
 
 /// The smallest bound of the histogram of flushes: 2^6 microseconds.
 const FLUSH_BUCKET_FIRST: usize = 6;
+
 /// The bits of the state hash that a float holds exactly.
 const HASH_MASK: u128 = (1 << 52) - 1;
 
@@ -36,7 +36,7 @@ fn node(broker: &Broker, status: &Status, families: &mut Families) {
     let labels = [("node_id", id.as_str()), ("version", env!("CARGO_PKG_VERSION"))];
     families.number(metric::INFO, &labels, 1.0);
     families.number(metric::UPTIME, &[], status.uptime.as_secs_f64());
-    let leading = broker.shard().clock.now().is_some();
+    let leading = broker.root().clock.now().is_some();
     families.count(metric::LEADING, &[], u64::from(leading));
     for finding in node_findings(broker) {
         families.count(metric::NODE_FINDING, &[("kind", finding.kind.name())], 1);
@@ -51,15 +51,19 @@ fn node(broker: &Broker, status: &Status, families: &mut Families) {
     }
     let applied = broker.wall_offset().to_wall(status.cluster_time);
     families.number(metric::CLUSTER_TIME, &[], seconds(applied.0));
-    let counters = &broker.shard().counters;
+    let counters = &broker.root().counters;
     families.count(metric::ENTRIES, &[], load(&counters.entries));
     families.count(metric::REQUESTS, &[], load(&counters.requests));
     families.count(metric::CONTENT_BYTES, &[], load(&counters.content_bytes));
-    families.count(metric::CONNECTIONS, &[], broker.registry().count() as u64);
+    families.count(
+        metric::CONNECTIONS,
+        &[],
+        broker.services().registry.count() as u64,
+    );
     families.count(
         metric::SESSIONS_ATTACHED,
         &[],
-        broker.dispatch().session_count() as u64,
+        broker.root().dispatch().session_count() as u64,
     );
 }
 
@@ -103,7 +107,7 @@ fn consensus(status: &Status, families: &mut Families) {
 }
 
 fn standbys(broker: &Broker, families: &mut Families) {
-    for standby in broker.standbys() {
+    for standby in broker.services().sites.standbys() {
         let id = standby.node.0.to_string();
         let labels = [("node", standby.name.as_str()), ("node_id", &id)];
         families.count(metric::STANDBY_UP, &labels, standby.is_up.into());
@@ -145,14 +149,14 @@ fn journal(broker: &Broker, status: &Status, families: &mut Families) {
     families.count(metric::JOURNAL_GAPS, &[], stats.gaps);
     families.count(metric::JOURNAL_LOST, &[], stats.lost);
     families.count(metric::JOURNAL_DAMAGED, &[], stats.damaged);
-    if let Some(begins) = broker.journal().begins() {
+    if let Some(begins) = broker.root().observers.journal.begins() {
         let reach = status.cluster_time.since(begins);
         families.number(metric::JOURNAL_REACH, &[], seconds(reach.0));
     }
 }
 
 fn watermarks(broker: &Broker, families: &mut Families) {
-    let levels = *broker.levels().lock();
+    let levels = *broker.services().levels.lock();
     if levels.is_disk_known {
         families.count(metric::DISK_FREE, &[], levels.disk_free_bytes);
         families.count(metric::DISK_FREE_MIN, &[], levels.disk_free_min_bytes);
@@ -161,7 +165,7 @@ fn watermarks(broker: &Broker, families: &mut Families) {
 }
 
 fn pubsub(broker: &Broker, families: &mut Families) {
-    let (stats, peers) = (&broker.subscriptions().stats, broker.peers());
+    let (stats, peers) = (&broker.services().subscriptions.stats, &broker.services().peers);
     families.count(metric::PUBSUB_PUBLISHED, &[], peers.published());
     families.count(metric::PUBSUB_DELIVERED, &[], load(&stats.delivered));
     families.count(metric::PUBSUB_SUBSCRIBERS, &[], load(&stats.subscribers));

@@ -24,9 +24,9 @@ pub(super) fn collect(broker: &Broker, families: &mut Families) {
     let Copied {
         mut queues,
         mut others,
-    } = broker.shard().observers.flow.copy();
+    } = broker.root().observers.flow.copy();
     let now = broker.cluster_time();
-    for replica in broker.in_replicas() {
+    for replica in broker.groups().replicas() {
         let copied = replica.shard().observers.flow.copy();
         replica
             .shard()
@@ -44,8 +44,8 @@ pub(super) fn collect(broker: &Broker, families: &mut Families) {
     }
     for (mut queue, mut demand, mut reached) in listed(broker) {
         if queue.settings.placement.is_some() {
-            broker.add_partitions(&mut queue);
-            (demand.consumers, reached) = broker.demand_of_partitions(queue.id);
+            broker.services().summaries.add_partitions(&mut queue);
+            (demand.consumers, reached) = broker.services().summaries.demand_of_partitions(queue.id);
         }
         state(&queue, demand, now, families);
         limits(&queue, &reached, families);
@@ -60,7 +60,7 @@ pub(super) fn collect(broker: &Broker, families: &mut Families) {
     }
     // The remaining counts belong to queues without their own series, or to deleted queues.
     let gone = gone(broker, &queues);
-    broker.shard().observers.flow.forget(&gone);
+    broker.root().observers.flow.forget(&gone);
     gone.iter().for_each(|id| drop(queues.remove(id)));
     queues.values().for_each(|(_, counts)| others.add(counts));
     if others != Counts::default() {
@@ -91,7 +91,7 @@ fn listed(broker: &Broker) -> impl Iterator<Item = (QueueView, Demand, Vec<Obsta
     let mut left = broker.limits().metrics_queues_max;
     let mut after: Option<QueueName> = None;
     let pages = std::iter::from_fn(move || {
-        let page = broker.consensus().with_state(|state| {
+        let page = broker.root().consensus.with_state(|state| {
             let queues = state.queues(after.as_ref(), PAGE.min(left));
             let complete = |(queue, probe): (QueueView, QueueProbe<'_>)| {
                 let demand = state.demand(&queue.name).unwrap_or_default();
@@ -113,7 +113,7 @@ fn listed(broker: &Broker) -> impl Iterator<Item = (QueueView, Demand, Vec<Obsta
 fn gone(broker: &Broker, queues: &BTreeMap<QueueId, (QueueName, Counts)>) -> Vec<QueueId> {
     let all: Vec<_> = queues.iter().map(|(id, (name, _))| (*id, name)).collect();
     let gone = all.chunks(PAGE).flat_map(|page| {
-        broker.consensus().with_state(|state| {
+        broker.root().consensus.with_state(|state| {
             let gone = page
                 .iter()
                 .filter(|(id, name)| state.queue_named(name) != Some(*id));
@@ -124,8 +124,11 @@ fn gone(broker: &Broker, queues: &BTreeMap<QueueId, (QueueName, Counts)>) -> Vec
 }
 
 fn totals(broker: &Broker, families: &mut Families) {
-    let mut totals = broker.consensus().with_state(quorate_core::Broker::totals);
-    broker.add_all_partition_counts(&mut totals.counts);
+    let mut totals = broker.root().consensus.with_state(quorate_core::Broker::totals);
+    broker
+        .services()
+        .summaries
+        .add_all_partition_counts(&mut totals.counts);
     families.count(metric::QUEUES, &[], totals.queues);
     families.count(
         metric::QUEUES_WITHOUT,
@@ -138,7 +141,7 @@ fn totals(broker: &Broker, families: &mut Families) {
     families.count(metric::BINDINGS, &[], totals.bindings);
     families.count(metric::SESSIONS, &[], totals.sessions);
     families.count(metric::WAITING_LEASES, &[], totals.waiters);
-    if !broker.has_read_all_shards() {
+    if !broker.services().summaries.has_read_all_shards() {
         return;
     }
     families.count(metric::MESSAGE_BYTES, &[], totals.counts.bytes);
@@ -150,10 +153,11 @@ fn totals(broker: &Broker, families: &mut Families) {
 /// Metrics of the first exchanges by name, with the same limit as for queues.
 fn exchanges(broker: &Broker, families: &mut Families) {
     let counts = broker
-        .consensus()
+        .root()
+        .consensus
         .with_state(|state| state.exchange_counts(None, broker.limits().metrics_queues_max));
     for mut exchange in counts {
-        broker.add_exchange_counts(
+        broker.services().summaries.add_exchange_counts(
             &exchange.name,
             [
                 &mut exchange.received,
@@ -170,7 +174,7 @@ fn exchanges(broker: &Broker, families: &mut Families) {
 
 /// The most severe findings, also of queues that have no other series. Returns the queues that have any.
 fn findings(broker: &Broker, families: &mut Families) -> BTreeSet<QueueName> {
-    let findings = crate::monitoring::with_partitions(broker, broker.shard().survey_blocking());
+    let findings = crate::monitoring::with_partitions(broker, broker.root().survey_blocking());
     for finding in findings.iter().take(broker.limits().metrics_queues_max) {
         let labels = with(&queue_labels(&finding.queue), ("kind", finding.kind.name()));
         families.count(metric::QUEUE_FINDING, &labels, 1);

@@ -9,7 +9,7 @@ use super::node::seconds;
 use super::queues::{Label, PAGE, in_vhost, with};
 use super::{Families, table as metric};
 use crate::broker::Broker;
-use crate::reason::Reason;
+use crate::error::Reason;
 
 pub(super) fn collect(broker: &Broker, families: &mut Families) {
     let series_max = broker.limits().metrics_queues_max as u64;
@@ -33,7 +33,10 @@ pub(super) fn collect(broker: &Broker, families: &mut Families) {
 
     // The time is read first, so that a wait for the lock does not count.
     let now = broker.wall_time();
-    let due = broker.consensus().with_state(quorate_core::Broker::next_advance);
+    let due = broker
+        .root()
+        .consensus
+        .with_state(quorate_core::Broker::next_advance);
     let overdue_ms = due.map_or(0, |due| now.since(due).0);
     families.number(metric::SCHEDULES_OVERDUE, &[], seconds(overdue_ms));
 }
@@ -42,7 +45,8 @@ fn listed(broker: &Broker) -> impl Iterator<Item = Arc<Schedule>> + '_ {
     let mut after: Option<ScheduleName> = None;
     let pages = std::iter::from_fn(move || {
         let page: Vec<_> = broker
-            .consensus()
+            .root()
+            .consensus
             .with_state(|state| state.schedules(after.as_ref()).take(PAGE).cloned().collect());
         after = Some(page.last()?.name.clone());
         Some(page)

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use super::{Families, table as metric};
-use crate::broker::{Broker, ReplicaRole, ShardState};
+use crate::broker::Broker;
+use crate::placed::{ReplicaRole, ShardState};
 
 pub(super) fn collect(broker: &Broker, families: &mut Families) {
     let (view, node) = (broker.local_placements(), broker.node_id());

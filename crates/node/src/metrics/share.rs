@@ -10,9 +10,9 @@ use quorate_core::ids::QueueName;
 
 use crate::access::is_secret;
 use crate::broker::Broker;
-use crate::connection::ConnectionInfo;
 use crate::error::BrokerError;
 use crate::monitoring::{Resources, measure_resources};
+use crate::registry::ConnectionInfo;
 use crate::shard::stats::PAGE_SIZE;
 use crate::shard::stats::activity::{Counted, Counts, Rows};
 
@@ -41,7 +41,7 @@ impl<'a> Share<'a> {
     ///
     /// If the node is stopping.
     pub async fn read(broker: &'a Broker, rows: &Rows) -> Result<Self, BrokerError> {
-        let (consensus, node) = (broker.consensus(), broker.node_id());
+        let (consensus, node) = (&broker.root().consensus, broker.node_id());
         let consumers = consensus.with_state(|state| {
             let sessions = state.sessions_on(node).filter_map(|id| state.session(id));
             sessions.map(|session| session.consumers.len() as u64).sum()
@@ -50,20 +50,20 @@ impl<'a> Share<'a> {
         let is_settled = leadership
             .wait_for(|now| now.leading || now.leader.as_ref().is_some_and(|it| it.node_id != node));
         drop(tokio::time::timeout(LEADER_WITHIN, is_settled).await);
-        let is_current = consensus.hears_leader() && broker.shard().check_not_diverged().is_ok();
+        let is_current = consensus.hears_leader() && broker.root().check_not_diverged().is_ok();
         Ok(Self {
             broker,
             cluster_name: consensus.with_state(|state| state.parameters().get("cluster_name").cloned()),
             resources: measure_resources(broker).await?,
             consumers,
-            counts: broker.activity().read(rows),
-            has_queues: is_current && broker.shard().is_leading(),
+            counts: broker.groups().activity().read(rows),
+            has_queues: is_current && broker.root().is_leading(),
         })
     }
 
     /// Its connections, with their channels.
     pub fn connections(&self) -> impl Iterator<Item = ConnectionInfo> + use<> {
-        self.broker.all_local_connections()
+        self.broker.services().registry.all()
     }
 
     /// A page of its queues after a name, which this advances. None at the end. The broker's own queues are left out, and so are
@@ -79,7 +79,7 @@ impl<'a> Share<'a> {
     pub fn counts_by_queue(&self) -> Vec<(QueueName, &Counted)> {
         let mut named = Vec::new();
         for page in Vec::from_iter(&self.counts.queues).chunks(PAGE_SIZE) {
-            self.broker.consensus().with_state(|state| {
+            self.broker.root().consensus.with_state(|state| {
                 named.extend(
                     page.iter()
                         .filter_map(|(id, it)| Some((state.name_of_queue(**id)?.clone(), *it))),

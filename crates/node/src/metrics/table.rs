@@ -1,7 +1,7 @@
 //! The table of metrics.
 
-use super::Kind::{Counter, Gauge, Histogram};
 use super::Metric;
+use crate::metrics::Kind::{Counter, Gauge, Histogram};
 
 /// Names each metric, and lists all of them.
 macro_rules! metrics {

@@ -12,8 +12,10 @@ use crate::broker::Broker;
 use crate::events::EventKind;
 
 const CHECK_EVERY: Duration = Duration::from_millis(500);
+
 /// A leader reports a member that has not answered for this long, and a node that it has had no leader.
 const SILENT_AFTER: Duration = Duration::from_secs(3);
+
 /// An older step of a move is one that this node replays after its start.
 const MOVE_NEWS_WITHIN: Millis = Millis(5_000);
 
@@ -38,7 +40,8 @@ struct ObservedShard {
 
 /// Records the changes of this node's status.
 pub(crate) async fn watch_cluster(broker: Broker, name: String) {
-    let record = |kind, message| broker.record_event(kind, message, None);
+    let events = &broker.services().events;
+    let record = |kind, message: String| events.record(broker.groups().local_time(), kind, &message, None);
     record(EventKind::Member, format!("node {name} started"));
     let (mut leadership, mut before) = (broker.leadership(), Observed::default());
     let (mut elected_at, mut silent) = (Instant::now(), BTreeSet::new());
@@ -46,7 +49,7 @@ pub(crate) async fn watch_cluster(broker: Broker, name: String) {
     let (mut shards, mut move_step) = (BTreeMap::new(), (0, false));
     loop {
         // A node names its last leader until there is a new one, so a lost majority does not change its status.
-        if broker.consensus().hears_leader() {
+        if broker.root().consensus.hears_leader() {
             led_at = Instant::now();
         }
         let is_leaderless = led_at.elapsed() > SILENT_AFTER;
@@ -98,20 +101,23 @@ fn report_shards(
     report: impl Fn(EventKind, String),
 ) -> BTreeMap<ShardId, ObservedShard> {
     let observe = |shard: ShardId| {
-        let placement = broker.look_at_placements(|all| Some(all.of_shard(shard)?.name.clone()))?;
+        let placement = broker
+            .groups()
+            .look_at_placements(|all| Some(all.of_shard(shard)?.name.clone()))?;
         let subject = format!("shard {shard} of placement {placement}");
         let (before, leadership) = (
             before.remove(&shard).unwrap_or_default(),
-            broker.leadership_of(shard),
+            broker.groups().leadership_of(shard),
         );
         let leader = leadership
             .leader
             .and_then(|it| Some((leadership.term, root.members.get(&it.node_id)?.0.clone())));
         let now = ObservedShard {
             is_unavailable: leader.is_none()
-                && (before.is_unavailable || broker.leaderless_since(shard).elapsed() > SILENT_AFTER),
+                && (before.is_unavailable
+                    || broker.groups().leaderless_since(shard).elapsed() > SILENT_AFTER),
             alarm: if leader.is_some() {
-                broker.alarm_of(shard)
+                broker.groups().alarm_of(shard)
             } else {
                 before.alarm.clone()
             },
@@ -137,7 +143,12 @@ fn report_shards(
         }
         Some((shard, now))
     };
-    broker.ready_shards().into_iter().filter_map(observe).collect()
+    broker
+        .groups()
+        .ready_shards()
+        .into_iter()
+        .filter_map(observe)
+        .collect()
 }
 
 /// Reports the steps of moves after `seen`: the id of a move, and whether it has ended. Every user sees events, so they name
@@ -145,8 +156,8 @@ fn report_shards(
 fn report_moves(broker: &Broker, seen: &mut (u64, bool), report: impl Fn(EventKind, String)) {
     // Cluster time stands still while the cluster is down, so only the node's clock shows that a replayed step is old.
     let (status, now) = (
-        broker.known_move_status(),
-        Timestamp(broker.consensus().clock().wall_ms()),
+        broker.services().mover.known_move_status(),
+        broker.groups().local_time(),
     );
     let mut step = |step: (u64, bool), age: Millis, to: &str, what: &str| {
         if step > *seen && age < MOVE_NEWS_WITHIN {

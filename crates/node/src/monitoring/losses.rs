@@ -10,8 +10,9 @@ use quorate_core::command::{DEFAULT_EXCHANGE, PUBSUB_EXCHANGE};
 use quorate_core::schedule::{Next, OccurrenceResult, Schedule};
 
 use crate::access::{Action, Rights, without_secrets};
-use crate::broker::{Broker, last_refusal};
+use crate::broker::Broker;
 use crate::error::BrokerError;
+use crate::schedule::last_refusal;
 use crate::shard::stats::Dropped;
 use crate::words::count;
 
@@ -99,7 +100,7 @@ impl Loss {
 }
 
 fn visible(broker: &Broker, rights: Option<&Rights<'_>>) -> Vec<Loss> {
-    let schedules = broker.consensus().with_state(|state| {
+    let schedules = broker.root().consensus.with_state(|state| {
         let failing = state.schedules(None).filter(|schedule| is_failing(schedule));
         let may_see = |it: &&Arc<Schedule>| {
             rights.is_none_or(|rights| rights.schedule(state, Action::Inspect, it).is_ok())
@@ -151,15 +152,22 @@ fn of_schedule(schedule: &Schedule) -> Loss {
 
 /// The sums over all groups, without the exchanges that were repaired since.
 fn dropping_exchanges(broker: &Broker) -> Vec<Dropped> {
-    let observers = &broker.shard().observers;
+    let observers = &broker.root().observers;
     let in_root = observers.unroutable.current(observers.meter.now());
     let has_no_route = |state: &State, it: &Dropped| {
         let key = it.routing_key.as_deref().unwrap_or_default();
         state.exchange_settings(&it.exchange).is_some() && !state.probe_route(&it.exchange, key).0
     };
     let mut sums = BTreeMap::<_, Dropped>::new();
-    for part in in_root.into_iter().chain(broker.unroutable_in_partitions()) {
-        if broker.consensus().with_state(|state| has_no_route(state, &part)) {
+    for part in in_root
+        .into_iter()
+        .chain(broker.services().summaries.unroutable_in_partitions())
+    {
+        if broker
+            .root()
+            .consensus
+            .with_state(|state| has_no_route(state, &part))
+        {
             let sum = sums.entry(part.exchange.clone());
             sum.and_modify(|sum| sum.count += part.count).or_insert(part);
         }

@@ -6,16 +6,19 @@ use std::time::Duration;
 use quorate_core::ids::{Millis, ShardId};
 use quorate_raft::{CLOCK_TOLERANCE, ELECTIONS_WINDOW};
 
-use super::dropped_log_lines;
+use super::dropped_lines::dropped_log_lines;
 use crate::broker::Broker;
 use crate::words::{count, span};
 
 /// A disk is slow if flushes take this long, which is then also the least time of a confirm.
 const SLOW_FLUSH: Duration = Duration::from_millis(200);
+
 /// This many unplanned elections within their window are repeated. A few restarts cause fewer.
 const ELECTIONS_REPEATED: usize = 6;
+
 /// Dropped log lines are a finding for this long, so that a scrape or an operator sees a short outage.
 const DROPPED_LINES_NOTICE: Duration = Duration::from_secs(5 * 60);
+
 /// An expiry is announced 30 days ahead, which leaves time for a renewal by hand.
 const EXPIRY_NOTICE_SECONDS: i64 = 30 * 24 * 60 * 60;
 
@@ -40,6 +43,10 @@ pub enum NodeFindingKind {
     CertificateRefused,
     /// It has recently dropped lines of its log.
     DroppedLogLines,
+    /// It has a copy that a recovery has superseded, or has heard from a former member that has one.
+    SupersededCopy,
+    /// It cannot fetch the keys of an identity provider.
+    IssuerUnavailable,
 }
 
 /// Something that an operator should repair on a node.
@@ -65,6 +72,8 @@ impl NodeFindingKind {
             Self::CertificateExpiry => "certificate-expiry",
             Self::CertificateRefused => "certificate-refused",
             Self::DroppedLogLines => "dropped-log-lines",
+            Self::SupersededCopy => "superseded-copy",
+            Self::IssuerUnavailable => "issuer-unavailable",
         }
     }
 
@@ -88,6 +97,12 @@ impl NodeFindingKind {
             Self::CertificateRefused => {
                 "correct the files before the node restarts, because a start uses them"
             }
+            Self::SupersededCopy => {
+                "run `quorate salvage DIRECTORY` on its machine, which publishes those messages, and then delete the directory"
+            }
+            Self::IssuerUnavailable => {
+                "repair the provider or the issuer's settings before it changes its key; tokens of the stored keys still log in"
+            }
             Self::DroppedLogLines => {
                 "check the program or the disk that takes its standard error, or log less"
             }
@@ -101,16 +116,24 @@ pub fn node_findings(broker: &Broker) -> Vec<NodeFinding> {
     let found = [
         (
             NodeFindingKind::Stalled,
-            broker.stalled_group().map(|group| broker.stall_in(group)),
+            broker
+                .groups()
+                .stalled_group()
+                .map(|group| broker.groups().stall_in(group)),
         ),
         (NodeFindingKind::StuckDisk, stuck_disk(broker)),
-        (NodeFindingKind::BrokenLink, broker.broken_links()),
+        (NodeFindingKind::BrokenLink, broker.groups().broken_links()),
         (NodeFindingKind::RepeatedElections, repeated_elections(broker)),
         (NodeFindingKind::SlowDisk, slow_disk(broker)),
         (NodeFindingKind::ClockOffset, wrong_clock(broker)),
         (NodeFindingKind::CertificateExpiry, expiring_certificates(broker)),
         (NodeFindingKind::CertificateRefused, refused_certificates(broker)),
         (NodeFindingKind::DroppedLogLines, dropped_lines()),
+        (NodeFindingKind::IssuerUnavailable, unavailable_issuers(broker)),
+        (
+            NodeFindingKind::SupersededCopy,
+            broker.groups().superseded_copies(),
+        ),
     ];
     let findings = found.into_iter().filter_map(|(kind, problem)| {
         Some(NodeFinding {
@@ -121,16 +144,28 @@ pub fn node_findings(broker: &Broker) -> Vec<NodeFinding> {
     findings.collect()
 }
 
+fn unavailable_issuers(broker: &Broker) -> Option<String> {
+    let failures = broker.groups().access().fetches.failures.lock();
+    let each = Vec::from_iter(
+        failures
+            .iter()
+            .map(|(name, why)| format!("issuer {name} ({why})")),
+    );
+    (!each.is_empty()).then(|| format!("cannot fetch the keys of {}", each.join(" and ")))
+}
+
 fn stuck_disk(broker: &Broker) -> Option<String> {
-    let is_measurement_stuck = broker.levels().lock().is_disk_stuck;
+    let is_measurement_stuck = broker.services().levels.lock().is_disk_stuck;
     let of_measurement = || "has a stuck disk: the measurement of its free space does not end".to_owned();
     broker
+        .groups()
         .stuck_disk()
         .or_else(|| is_measurement_stuck.then(of_measurement))
 }
 
 fn repeated_elections(broker: &Broker) -> Option<String> {
     let counts = broker
+        .groups()
         .group_members()
         .map(|it| (it.health().elections, it.shard()));
     let (count, shard) = counts.max_by_key(|(count, _)| *count)?;
@@ -144,7 +179,11 @@ fn repeated_elections(broker: &Broker) -> Option<String> {
 }
 
 fn slow_disk(broker: &Broker) -> Option<String> {
-    let flush = broker.group_members().filter_map(|it| it.recent_flush()).max()?;
+    let flush = broker
+        .groups()
+        .group_members()
+        .filter_map(|it| it.recent_flush())
+        .max()?;
     let ms = u64::try_from(flush.as_millis()).unwrap_or(u64::MAX);
     (flush >= SLOW_FLUSH).then(|| format!("has a slow disk: a flush takes {}", span(Millis(ms))))
 }

@@ -16,11 +16,11 @@ use crate::shard::stats::{PAGE_SIZE, QueueFinding, Range, Sample, Traffic, zeros
 /// The findings for the queues of all vhosts that the caller may see: by severity, and then the most messages first.
 /// Any node serves it, after it has caught up with the leader.
 pub async fn findings(broker: &Broker) -> Result<Vec<QueueFinding>, BrokerError> {
-    broker.shard().check_not_diverged()?;
-    broker.shard().catch_up().await?;
+    broker.root().check_not_diverged()?;
+    broker.root().catch_up().await?;
     let rights = broker.rights()?;
-    Box::pin(broker.read_all_shards()).await;
-    let mut findings = with_partitions(broker, broker.shard().survey().await);
+    Box::pin(broker.services().summaries.read_all_shards()).await;
+    let mut findings = with_partitions(broker, broker.root().survey().await);
     findings.retain(|finding| rights.allows(Action::Inspect, &finding.queue));
     Ok(findings)
 }
@@ -28,23 +28,29 @@ pub async fn findings(broker: &Broker) -> Result<Vec<QueueFinding>, BrokerError>
 /// Adds the findings of the shards, as last read, to those of the root, and sorts them.
 pub(crate) fn with_partitions(broker: &Broker, mut findings: Vec<QueueFinding>) -> Vec<QueueFinding> {
     let mut parts: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for finding in broker.findings_of_partitions() {
+    for finding in broker.services().summaries.findings_of_partitions() {
         parts.entry(finding.queue.clone()).or_default().push(finding);
     }
     let mut join = |queue: QueueProbe<'_>| {
         if queue.settings().placement.is_some() {
             let (mut counts, mut rates) = Default::default();
-            broker.add_partition_counts(queue.id(), &mut counts);
-            broker.add_partition_rates(queue.id(), &mut rates);
+            broker
+                .services()
+                .summaries
+                .add_partition_counts(queue.id(), &mut counts);
+            broker
+                .services()
+                .summaries
+                .add_partition_rates(queue.id(), &mut rates);
             let parts = parts.remove(queue.name()).unwrap_or_default();
             findings.extend(QueueFinding::joined(queue, parts, &counts, &rates));
         }
     };
     let mut after = None;
-    while broker.has_placements() && broker.shard().probe_page(&mut after, &mut join) {}
-    let silent = BTreeSet::from_iter(broker.shards_without_current_read());
+    while broker.groups().has_placements() && broker.root().probe_page(&mut after, &mut join) {}
+    let silent = BTreeSet::from_iter(broker.services().summaries.shards_without_current_read());
     for finding in findings.iter_mut().filter(|_| !silent.is_empty()) {
-        let shards = broker.shards_of_queue(&finding.queue);
+        let shards = broker.groups().shards_of_queue(&finding.queue);
         finding.is_partial = shards.iter().any(|shard| silent.contains(shard));
     }
     findings.retain(|finding| !is_secret(finding.queue.as_str()));
@@ -59,13 +65,16 @@ pub async fn history(
     queue: Option<&QueueName>,
     range: Range,
 ) -> Result<Vec<Sample>, BrokerError> {
-    broker.refresh().await;
-    let (rights, history) = (broker.rights()?, &broker.shard().observers.history);
+    broker.root().refresh().await;
+    let (rights, history) = (broker.rights()?, &broker.root().observers.history);
     if let Some(name) = queue {
         rights.check(Action::Inspect, name)?;
-        let id = broker.consensus().with_state(|state| state.queue_named(name));
+        let id = broker
+            .root()
+            .consensus
+            .with_state(|state| state.queue_named(name));
         let id = id.ok_or_else(|| Rejection::QueueNotFound(name.clone()))?;
-        let shards = broker.shards_of_queue(name);
+        let shards = broker.groups().shards_of_queue(name);
         return Ok(history.lock().of_queue(id, range, &shards));
     }
     if rights.role(Role::Monitor).is_ok() {
@@ -73,7 +82,7 @@ pub async fn history(
     }
     let mut queues = Vec::new();
     broker
-        .shard()
+        .root()
         .probe_queues(|queue: QueueProbe<'_>| queues.push((queue.id(), queue.name().clone())))
         .await;
     let period = history.lock().period;
@@ -83,7 +92,7 @@ pub async fn history(
             .iter()
             .filter(|(_, name)| rights.allows(Action::Inspect, name))
         {
-            shards.extend(broker.shards_of_queue(name));
+            shards.extend(broker.groups().shards_of_queue(name));
             history.lock().add_queue(&mut sums, *id, range, period);
         }
         tokio::task::yield_now().await;
@@ -93,24 +102,30 @@ pub async fn history(
 
 /// Records the history after each period of the meter.
 pub(crate) async fn record_history(broker: Broker, memory_max: usize) {
-    let (history, mut period) = (&broker.shard().observers.history, 0);
+    let (history, mut period) = (&broker.root().observers.history, 0);
     history.lock().fit(memory_max);
     loop {
-        let mut traffic = broker.shard().next_period(&mut period).await;
-        if broker.is_draining() {
+        let mut traffic = broker.root().next_period(&mut period).await;
+        if broker.groups().is_draining() {
             continue;
         }
-        for shard in broker.shards_without_current_read() {
+        for shard in broker.services().summaries.shards_without_current_read() {
             history.lock().mark_partial(period, shard);
         }
-        broker.add_partition_traffic(period, &mut traffic);
+        broker
+            .services()
+            .summaries
+            .add_partition_traffic(period, &mut traffic);
         let record = |queue: QueueProbe<'_>| {
             let mut counts = queue.counts();
-            broker.add_partition_counts(queue.id(), &mut counts);
+            broker
+                .services()
+                .summaries
+                .add_partition_counts(queue.id(), &mut counts);
             let traffic = traffic.get(&queue.id()).copied().unwrap_or_default();
             history.lock().record(period, queue.id(), &traffic, &counts);
         };
-        broker.shard().probe_queues(record).await;
+        broker.root().probe_queues(record).await;
         history
             .lock()
             .record_unroutable(period, Traffic::unroutable(&traffic));

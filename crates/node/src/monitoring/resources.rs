@@ -44,7 +44,7 @@ pub async fn resources(broker: &Broker) -> Result<Resources, BrokerError> {
 pub(crate) async fn measure_resources(broker: &Broker) -> Result<Resources, BrokerError> {
     let turn = tokio::time::timeout(broker.limits().request_timeout, MEASURING.acquire()).await;
     let turn = turn.map_err(|_| BrokerError::Overloaded)?;
-    let (levels, is_draining) = (*broker.levels().lock(), broker.is_draining());
+    let (levels, is_draining) = (*broker.services().levels.lock(), broker.groups().is_draining());
     let run_queue = tokio::runtime::Handle::current().metrics().global_queue_depth();
     let measure = move || Resources {
         pid: std::process::id(),

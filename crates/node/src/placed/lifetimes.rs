@@ -7,64 +7,91 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use quorate_core::MachineVersion;
 use quorate_core::command::Command;
-use quorate_core::ids::QueueName;
-use quorate_core::placement::PlacementChange;
+use quorate_core::ids::Millis;
+use quorate_core::placement::{DeleteCheckStep, PlacementChange};
 
-use super::link::PATIENCE;
-use crate::broker::Broker;
+use crate::groups::{Groups, PATIENCE};
+use crate::requests::{Requester, delete_check_command};
+
+/// An older check was abandoned, by a node that failed or a caller that went away.
+const CHECK_AGE_MAX: Millis = Millis(10_000);
 
 const OUTAGES_EVERY: Duration = Duration::from_millis(250);
+
 const BACKLOGS_EVERY: Duration = Duration::from_secs(1);
 
-pub(super) async fn run(broker: Broker) {
-    broker.wait_for_a_placement().await;
-    let is_due = || broker.root().is_leading() && broker.root().machine_version() >= MachineVersion::V4;
-    let outages = async {
-        loop {
-            if is_due() {
-                broker.record_outages().await;
-            }
-            tokio::time::sleep(OUTAGES_EVERY).await;
-        }
-    };
-    let backlogs = async {
-        loop {
-            if is_due() {
-                broker.end_abandoned_delete_checks().await;
-                broker.delete_empty_backlog_queues().await;
-            }
-            tokio::time::sleep(BACKLOGS_EVERY).await;
-        }
-    };
-    tokio::join!(biased; outages, backlogs);
+/// The task of the root's leader.
+pub(crate) struct Lifetimes {
+    node: Requester,
 }
 
-impl Broker {
-    async fn record_outages(&self) {
-        let unavailable = BTreeSet::from_iter(
-            self.ready_shards()
-                .into_iter()
-                .filter(|it| self.leader_of(*it).is_none()),
-        );
-        if self.look_at_placements(|all| all.unavailable != unavailable) {
-            let change = Box::new(PlacementChange::SetUnavailable(unavailable));
-            self.root()
-                .propose_own_as_leader(Command::ChangePlacement(change), PATIENCE)
-                .await;
+impl Lifetimes {
+    pub(crate) fn new(groups: &Groups) -> Self {
+        Self {
+            node: Requester::of_node(groups),
         }
     }
 
-    /// No message can enter a backlog queue, so one that was read as empty stays so.
-    pub(crate) async fn delete_empty_backlog_queues(&self) {
-        let names = self.look_at_root(|state| Vec::from_iter(state.placed_backlog_queues().cloned()));
-        let delete = |name: QueueName| {
-            let command = Command::DeleteQueue {
-                name,
-                if_empty: false,
-                if_unused: false,
-            };
-            self.root().propose_own(command, PATIENCE)
+    /// On the root's leader.
+    async fn end_abandoned_delete_checks(&self) {
+        let now = self.groups().root().time();
+        let ends = self.groups().look_at_root(|state| {
+            let abandoned = state
+                .delete_checks()
+                .filter(|(_, it)| now.since(it.since) > CHECK_AGE_MAX);
+            Vec::from_iter(
+                abandoned.map(|(name, it)| delete_check_command(name, DeleteCheckStep::End(it.id))),
+            )
+        });
+        let end = |command| self.groups().root().propose_own_as_leader(command, PATIENCE);
+        join_all(ends.into_iter().map(end)).await;
+    }
+
+    pub(crate) fn groups(&self) -> &Groups {
+        self.node.groups()
+    }
+
+    pub(crate) async fn run(self) {
+        self.groups().wait_for_a_placement().await;
+        let is_due = || {
+            self.groups().root().is_leading() && self.groups().root().machine_version() >= MachineVersion::V4
         };
-        join_all(self.empty_queues(names).await.into_iter().map(delete)).await;
+        let outages = async {
+            loop {
+                if is_due() {
+                    self.record_outages().await;
+                }
+                tokio::time::sleep(OUTAGES_EVERY).await;
+            }
+        };
+        let backlogs = async {
+            loop {
+                if is_due() {
+                    self.end_abandoned_delete_checks().await;
+                    self.node.delete_empty_backlog_queues().await;
+                }
+                tokio::time::sleep(BACKLOGS_EVERY).await;
+            }
+        };
+        tokio::join!(biased; outages, backlogs);
+    }
+
+    async fn record_outages(&self) {
+        let unavailable = BTreeSet::from_iter(
+            self.groups()
+                .ready_shards()
+                .into_iter()
+                .filter(|it| self.groups().leader_of(*it).is_none()),
+        );
+        if self
+            .groups()
+            .look_at_placements(|all| all.unavailable != unavailable)
+        {
+            let change = Box::new(PlacementChange::SetUnavailable(unavailable));
+            self.groups()
+                .root()
+                .propose_own_as_leader(Command::ChangePlacement(change), PATIENCE)
+                .await;
+        }
     }
 }

@@ -3,18 +3,19 @@
 //! A recovery stops all other replicas, but their directories stay until the shard has a second voter. So if the chosen node
 //! fails before that, another recovery can continue from one of them.
 
-use quorate_core::access::Role;
 use quorate_core::ids::{NodeId, ShardId};
 use quorate_core::placement::{PlacementChange, ShardRecord};
-use quorate_raft::LogEnd;
+use quorate_mutants::mutant;
+use quorate_raft::{LogEnd, MemberStatus, RunningLogs};
 
-use super::dirs::Log;
-use crate::broker::Broker;
+use super::PlacementController;
 use crate::error::BrokerError;
+use crate::groups::{Log, NodeReport};
+use crate::requests::Requester;
 
 /// A running or stopped replica on a node that is up.
 #[derive(Clone)]
-pub(super) struct Candidate {
+struct Candidate {
     log: Log,
     /// Known only while it runs.
     applied_index: Option<u64>,
@@ -25,27 +26,89 @@ pub(super) struct Candidate {
     node_name: String,
 }
 
-impl Broker {
-    /// Makes one replica the only one of a shard that has no leader, or starts the shard without messages. Returns its node.
-    pub async fn recover_shard(
+/// The directory from which a shard would continue.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Source {
+    pub(crate) node: NodeId,
+    pub(crate) since: u64,
+    pub(crate) last_index: u64,
+}
+
+impl PlacementController {
+    /// The latest log of a shard on these nodes, if they have any. `running` is more current than their reports. The error is what
+    /// keeps it from being known.
+    pub(crate) fn best_source(
         &self,
+        shard: ShardId,
+        record: &ShardRecord,
+        nodes: &[NodeId],
+        running: &RunningLogs,
+    ) -> Result<Option<Source>, String> {
+        let members = self.groups.root().consensus.status().members;
+        for member in members.iter().filter(|it| nodes.contains(&it.node_id)) {
+            let is_silent = |it: &NodeReport| {
+                it.replicas.contains_key(&shard) && !running.0.contains_key(&member.node_id)
+            };
+            if self
+                .groups
+                .report_of(member.node_id)
+                .is_none_or(|it| is_silent(&it))
+            {
+                return Err(format!("node {} has not answered for shard {shard}", member.name));
+            }
+        }
+        let mut candidates = self.unranked_candidates(shard, record);
+        candidates.retain(|it| nodes.contains(&it.node));
+        for candidate in &mut candidates {
+            let is_listed = record
+                .with_standbys()
+                .any(|it| (it.node, it.since) == (candidate.node, candidate.since));
+            if let Some(log) = running.0.get(&candidate.node).filter(|_| is_listed) {
+                candidate.log = Log::EndsAt(log.end);
+            }
+        }
+        let mut candidates = ranked(candidates);
+        if let Some(unread) = candidates.iter().find(|it| it.log.end().is_none()) {
+            return Err(unread.why_unread(shard));
+        }
+        if mutant!("recovery-takes-older-copy") {
+            candidates.reverse();
+        }
+        Ok(candidates.last().map(|it| Source {
+            node: it.node,
+            since: it.since,
+            last_index: it.log.end().map_or(0, |end| end.index),
+        }))
+    }
+
+    /// Why a node cannot start its replica of a shard, if it has said so.
+    pub(crate) fn start_error(&self, shard: ShardId, node: NodeId) -> Option<String> {
+        self.groups.report_of(node)?.dirs.start_errors.remove(&shard)
+    }
+
+    /// On the root's leader: restarts a shard from one replica, or empty. Returns the node of that replica.
+    pub(crate) async fn restart_shard(
+        &self,
+        operator: &Requester,
         shard: ShardId,
         node: Option<NodeId>,
         is_empty: bool,
     ) -> Result<NodeId, BrokerError> {
-        self.rights_on_leader()?.role(Role::Admin)?;
         let current_record = || {
-            let record = self.look_at_placements(|all| all.shards.get(&shard).cloned());
+            let record = self
+                .groups
+                .look_at_placements(|all| all.shards.get(&shard).cloned());
             record.ok_or_else(|| invalid("shard", format!("there is no shard {shard}")))
         };
         current_record()?;
-        self.shards().reports.refresh().await;
-        if self.wait_for_leader(shard).await.is_ok() {
+        self.groups.shards().reports.refresh().await;
+        if self.groups.wait_for_leader(shard).await.is_ok() {
             return Err(invalid(
                 "shard",
                 format!("shard {shard} has a leader, and needs no recovery"),
             ));
         }
+        let _deciding = self.deciding.lock().await;
         let record = current_record()?;
         if node.is_none() || is_empty {
             self.check_standbys_are_up(shard)?;
@@ -53,22 +116,23 @@ impl Broker {
         let (node, since) = match is_empty {
             true => self
                 .check_no_replica(shard, &record)
-                .map(|()| (self.node_id(), None))?,
+                .map(|()| (self.groups.node_id(), None))?,
             false => self
                 .choose_replica(shard, &record, node)
                 .map(|it| (it.node, Some(it.since)))?,
         };
-        self.change_placement(None, PlacementChange::Recover { shard, node, since })
+        operator
+            .change_placement(None, PlacementChange::Recover { shard, node, since })
             .await?;
         Ok(node)
     }
 
     /// The operator has given up the voters that are down, but may not know that a standby is down too.
     fn check_standbys_are_up(&self, shard: ShardId) -> Result<(), BrokerError> {
-        let members = self.root().consensus.status().members;
+        let members = self.groups.root().consensus.status().members;
         match members
             .iter()
-            .find(|it| it.standby && self.report_of(it.node_id).is_none())
+            .find(|it| it.standby && self.groups.report_of(it.node_id).is_none())
         {
             Some(down) => Err(invalid(
                 "shard",
@@ -106,12 +170,7 @@ impl Broker {
             && candidates.len() > 1
             && let Some(unread) = candidates.iter().find(|it| it.log.end().is_none())
         {
-            let problem = format!(
-                "node {} has not been able to read its replica of shard {shard}, which may have the latest entries; see that \
-                 node's log and try again, or name the node to recover from",
-                unread.node_name
-            );
-            return Err(invalid("shard", problem));
+            return Err(invalid("shard", unread.why_unread(shard)));
         }
         let chosen = candidates.iter().rfind(|it| is_allowed(it.node));
         chosen.cloned().ok_or_else(|| {
@@ -127,11 +186,15 @@ impl Broker {
     }
 
     /// The replicas that may have messages of a shard, the best one last.
-    pub(super) fn recovery_candidates(&self, shard: ShardId, record: &ShardRecord) -> Vec<Candidate> {
+    fn recovery_candidates(&self, shard: ShardId, record: &ShardRecord) -> Vec<Candidate> {
+        ranked(self.unranked_candidates(shard, record))
+    }
+
+    fn unranked_candidates(&self, shard: ShardId, record: &ShardRecord) -> Vec<Candidate> {
         let mut candidates = Vec::new();
-        for member in self.root().consensus.status().members {
+        for member in self.groups.root().consensus.status().members {
             let node = member.node_id;
-            let Some(report) = self.report_of(node) else {
+            let Some(report) = self.groups.report_of(node) else {
                 continue;
             };
             let running = record.on(node).zip(report.replicas.get(&shard));
@@ -157,7 +220,7 @@ impl Broker {
             }
             candidates.extend(dirs.into_iter().map(|(dir, log)| candidate(dir.since, log)));
         }
-        ranked(candidates)
+        candidates
     }
 }
 
@@ -188,6 +251,14 @@ fn ranked(mut candidates: Vec<Candidate>) -> Vec<Candidate> {
 }
 
 impl Candidate {
+    fn why_unread(&self, shard: ShardId) -> String {
+        format!(
+            "node {} has not been able to read its replica of shard {shard}, which may have the latest entries; see that \
+             node's log and try again, or name the node to recover from with `quorate placement recover {shard} --node`",
+            self.node_name
+        )
+    }
+
     fn advice(&self, shard: ShardId) -> String {
         format!(
             "node {} has a replica of shard {shard}; recover from that instead",
@@ -198,6 +269,25 @@ impl Candidate {
 
 fn invalid(field: &'static str, problem: String) -> BrokerError {
     BrokerError::Invalid { field, problem }
+}
+
+/// The command that recovers from the loss of these members, in backticks.
+pub(crate) fn recover_command<'a>(lost: impl Iterator<Item = &'a MemberStatus>) -> String {
+    // An id needs no quotes in a shell.
+    let is_plain = |name: &str| {
+        !name.is_empty()
+            && name
+                .chars()
+                .all(|it| it.is_ascii_alphanumeric() || "._-".contains(it))
+    };
+    let names = lost.map(|it| match is_plain(&it.name) {
+        true => it.name.clone(),
+        false => it.node_id.0.to_string(),
+    });
+    match Vec::from_iter(names).join(",") {
+        names if names.is_empty() => "`quorate cluster recover`".to_owned(),
+        names => format!("`quorate cluster recover --lost {names}`"),
+    }
 }
 
 #[cfg(test)]

@@ -1,13 +1,13 @@
 //! Describes the placements, and what each shard needs from an operator, from the root's state and the nodes' reports.
 
-use quorate_core::access::Role;
 use quorate_core::command::Destination;
 use quorate_core::ids::{NodeId, PlacementName, ShardId, VhostName};
 use quorate_core::placement::{Placements, Replica, ShardRecord};
 use quorate_raft::MemberStatus;
 
-use crate::broker::Broker;
-use crate::error::BrokerError;
+use super::PlacementController;
+use super::recovery::recover_command;
+use crate::moves::RunningMove;
 
 /// A shard whose recovery lasts longer, or whose replica fails to start for longer, needs attention.
 const START_WITHIN: std::time::Duration = std::time::Duration::from_secs(3);
@@ -24,7 +24,7 @@ pub struct PlacementsView {
     /// The changes of replicas or leaders that are running or still to come.
     pub moves_left: usize,
     /// An operator's move of queues.
-    pub running_move: Option<super::RunningMove>,
+    pub running_move: Option<RunningMove>,
 }
 
 /// One placement.
@@ -137,25 +137,15 @@ impl ReplicaRole {
     }
 }
 
-impl Broker {
-    /// The placements as this node knows them. It needs no leader, but a node that has not joined yet answers `NoLeader`.
-    pub async fn placements(&self) -> Result<PlacementsView, BrokerError> {
-        self.require_role(Role::Monitor)?;
-        self.catch_up_if_possible().await;
-        if self.look_at_root(|state| state.index() == 0) {
-            return Err(BrokerError::NoLeader);
-        }
-        Ok(self.local_placements())
-    }
-
-    pub(crate) fn local_placements(&self) -> PlacementsView {
-        let all = self.look_at_placements(Placements::clone);
+impl PlacementController {
+    pub(crate) fn view(&self, running_move: Option<RunningMove>) -> PlacementsView {
+        let all = self.groups.look_at_placements(Placements::clone);
         if all.by_name.is_empty() {
             return PlacementsView::default();
         }
-        let members = self.root().consensus.status().members;
+        let members = self.groups.root().consensus.status().members;
         let placements = all.by_name.values().map(|placement| {
-            let (queues, exchanges) = self.look_at_root(|state| {
+            let (queues, exchanges) = self.groups.look_at_root(|state| {
                 state
                     .placed_in(&placement.name)
                     .fold((0, 0), |(queues, exchanges), placed| match placed {
@@ -183,16 +173,16 @@ impl Broker {
             is_rebalancing: all.is_rebalancing,
             draining: all.draining.iter().copied().collect(),
             moves_left: self.moves_left(&all),
-            running_move: self.known_move_status().running,
+            running_move,
         }
     }
 
     fn shard_view(&self, shard: ShardId, record: &ShardRecord, members: &[MemberStatus]) -> ShardView {
-        let leader = self.leader_of(shard);
+        let leader = self.groups.leader_of(shard);
         let (mut diverged, mut start_error, mut latest) = (None, None, (0, 0, 0));
         let replicas = record.with_standbys().map(|replica| {
             let Replica { node, is_leaving, .. } = replica;
-            let report = self.report_of(*node);
+            let report = self.groups.report_of(*node);
             let own = report.as_ref().and_then(|report| report.replicas.get(&shard));
             let member = members.iter().find(|member| member.node_id == *node);
             let node_name = member.map(|member| member.name.clone()).unwrap_or_default();
@@ -237,8 +227,13 @@ impl Broker {
             !down.is_empty(),
             format!("start the nodes that are down ({startable})"),
         );
+        let recover = recover_command(
+            members
+                .iter()
+                .filter(|it| self.groups.report_of(it.node_id).is_none()),
+        );
         let is_starting = (!record.is_ready || record.is_recovering) && !is_any_down;
-        let is_overdue = is_starting && self.leaderless_since(shard).elapsed() > START_WITHIN;
+        let is_overdue = is_starting && self.groups.leaderless_since(shard).elapsed() > START_WITHIN;
         let (state, problem) = match &leader {
             None if is_overdue && start_error.is_some() => (ShardState::Unavailable, start_error),
             None if is_overdue && record.is_recovering && replicas[0].applied_index == 0 => {
@@ -253,24 +248,16 @@ impl Broker {
                 .iter()
                 .all(|it| members.iter().all(|member| member.node_id != it.node)) =>
             {
-                let repair = format!(
-                    "copy shards/{shard}-* from the data directory of a former node into that of a member, and restart the \
-                     member; if no copy is left, run `quorate placement recover {shard} --empty`"
-                );
+                let repair = format!("its nodes are no longer members; run {recover}");
                 (
                     ShardState::Unavailable,
                     Some(("has no replica on a member".to_owned(), repair)),
                 )
             }
             None if lacks_majority => {
-                let how = match self.recovery_candidates(shard, record).is_empty() {
-                    true => " --empty",
-                    false => "",
-                };
-                let recover = format!("run `quorate placement recover {shard}{how}`");
                 let repair = match startable.is_empty() {
-                    true => format!("its other nodes are no longer members; {recover}"),
-                    false => format!("{start}; if they are lost for good, {recover}"),
+                    true => format!("its other nodes are no longer members; run {recover}"),
+                    false => format!("{start}; if they are lost for good, run {recover}"),
                 };
                 (
                     ShardState::Unavailable,
@@ -279,8 +266,7 @@ impl Broker {
             }
             None => {
                 let repair = format!(
-                    "if that lasts, check that its nodes reach each other; if two have lost its directory, run `quorate \
-                     placement recover {shard}`"
+                    "if that lasts, check that its nodes reach each other; if two have lost its directory, run {recover}"
                 );
                 (
                     ShardState::Unavailable,
@@ -291,7 +277,7 @@ impl Broker {
                 let repair = format!("{start}, or replace their replicas with `quorate cluster remove`");
                 (ShardState::Degraded, Some(("lacks a replica".to_owned(), repair)))
             }
-            Some(_) if self.lacks_replica(shard, record, &self.active_nodes()) => {
+            Some(_) if self.lacks_replica(shard, record, &self.groups.active_nodes()) => {
                 let (problem, repair) = match self.waits_for_zone(shard) {
                     true => (
                         "lacks a replica",

@@ -7,21 +7,11 @@
 //!
 //! | file | purpose |
 //! | --- | --- |
-//! | `subscriptions` | this node's subscriptions and their mailboxes |
-//! | `pattern` | Redis glob patterns |
-//! | `pace` | makes matching yield the thread |
-//! | `backlog` | messages from the log and from other nodes that wait to be matched |
 //! | `counts` | counts the subscribers of all nodes |
-//! | `peers` | broadcasts messages to the other nodes |
-//! | `exchange` | the bridge to and from the log |
+//! | `exchange` | copies messages to the log |
 
-mod backlog;
 mod counts;
 mod exchange;
-mod pace;
-mod pattern;
-mod peers;
-mod subscriptions;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -35,32 +25,19 @@ use tokio::sync::watch;
 
 pub use self::counts::Names;
 pub use self::exchange::EXCHANGE;
-pub(crate) use self::peers::Peers;
-pub(crate) use self::subscriptions::Subscriptions;
-pub use self::subscriptions::{Amount, Delivery, Kind, MAILBOX_BYTES_MAX, Overflowed};
-
-use self::subscriptions::{Mailbox, Stats};
 use crate::access::Action;
 use crate::broker::Broker;
+pub use crate::channels::{
+    Amount, CHANNEL_BYTES_MAX, Delivery, Kind, MAILBOX_BYTES_MAX, Message, Overflowed, SUBSCRIPTIONS_MAX,
+};
+use crate::channels::{Mailbox, Stats};
 use crate::config::BODY_BYTES_MAX;
-use crate::connection::{Availability, Client, Connection};
+use crate::connection::Connection;
 use crate::error::BrokerError;
+use crate::registry::{Availability, Client};
 
-/// The longest channel that can be subscribed to, or that a pattern matches.
-pub const CHANNEL_BYTES_MAX: usize = 1024;
 /// The longest pattern. Matching takes up to its length times a 64th of that of the channel.
 pub const PATTERN_BYTES_MAX: usize = 255;
-/// Maximum subscriptions per connection, and maximum distinct patterns or prefixes per vhost on one node.
-pub const SUBSCRIPTIONS_MAX: usize = 10_000;
-
-/// A pub/sub message.
-#[derive(Debug)]
-pub struct Message {
-    /// The channel and the body, unless a ZeroMQ publisher sent another number of frames.
-    pub frames: Vec<Bytes>,
-    /// It is for subscribers of [`Kind::Shard`], and for no others.
-    pub is_sharded: bool,
-}
 
 /// One client of a pub/sub protocol. Dropping it ends its subscriptions.
 pub struct PubSub {
@@ -72,71 +49,30 @@ pub struct PubSub {
     subscribed: [BTreeSet<Bytes>; Kind::ALL.len()],
 }
 
-impl Message {
-    /// Copies the frames, because a slice would keep its whole read buffer alive while it waits for a slow
-    /// subscriber.
-    #[must_use]
-    pub fn copied(frames: &[impl AsRef<[u8]>], is_sharded: bool) -> Self {
-        let frames = frames
-            .iter()
-            .map(|frame| Bytes::copy_from_slice(frame.as_ref()))
-            .collect();
-        Self { frames, is_sharded }
-    }
-
-    /// The first frame. Of a single frame, which by custom is `topic body`, what precedes the first space.
-    #[must_use]
-    pub fn channel(&self) -> &[u8] {
-        match &self.frames[..] {
-            [] => &[],
-            [only] => only.split(|byte| *byte == b' ').next().unwrap_or_default(),
-            [first, ..] => first,
-        }
-    }
-
-    /// What follows the channel.
-    #[must_use]
-    pub fn body(&self) -> Bytes {
-        match &self.frames[..] {
-            [] => Bytes::new(),
-            [only] => only.slice(only.len().min(self.channel().len() + 1)..),
-            [_, body] => body.clone(),
-            [_, parts @ ..] => parts.concat().into(),
-        }
-    }
-
-    /// Bytes that the message counts for in a buffer.
-    fn weight(&self) -> usize {
-        64 + self.frames.iter().map(|frame| 32 + frame.len()).sum::<usize>()
-    }
-}
-
-impl Broker {
-    /// Opens a pub/sub connection for this handle's user. It needs no leader, once this node has caught up since its start.
+impl PubSub {
+    /// Opens a pub/sub connection for the user of a handle. It needs no leader, once this node has caught up since its start.
     #[inline(never)]
-    pub fn connect_pubsub(&self, vhost: VhostName) -> BoxFuture<'_, Result<PubSub, BrokerError>> {
+    pub fn open(broker: &Broker, vhost: VhostName) -> BoxFuture<'_, Result<Self, BrokerError>> {
         Box::pin(async move {
-            let connection = self.connect(vhost, String::new()).await?;
+            let connection = Connection::open(broker, vhost, String::new()).await?;
             let exchange = connection.exchange_name(EXCHANGE)?;
             // Its publishes then see every binding that was made before it connected.
-            if !self.catch_up_if_possible().await && self.consensus().hears_leader() {
+            if !broker.root().catch_up_if_possible().await && broker.root().consensus.hears_leader() {
                 return Err(BrokerError::NotCurrent);
             }
             // Pub/sub works without the exchange.
-            let declared = self.declare_on_use(self.missing_standard([&exchange]));
+            let declared = broker.declare_on_use(broker.missing_standard([&exchange]));
             let _ = tokio::time::timeout(exchange::DECLARE_WITHIN, declared).await;
-            Ok(PubSub {
+            Ok(Self {
                 connection,
-                broker: self.ignoring_password(),
+                broker: broker.ignoring_password(),
                 exchange,
-                mailbox: Arc::new(Mailbox::new(self.account().clone())),
+                mailbox: Arc::new(Mailbox::new(broker.account().clone())),
                 subscribed: Default::default(),
             })
         })
     }
-}
 
-impl PubSub {
     /// The connected client.
     #[must_use]
     pub fn client(&self) -> &Client {
@@ -158,8 +94,16 @@ impl PubSub {
             Box::pin(self.copy_to_queues(key, body)).await?;
         }
         let (message, vhost) = (Arc::new(message), &self.client().vhost);
-        self.broker.peers().send(self.broker.consensus(), vhost, &message);
-        Ok(self.broker.subscriptions().deliver(vhost, &message).await)
+        self.broker
+            .services()
+            .peers
+            .send(&self.broker.root().consensus, vhost, &message);
+        Ok(self
+            .broker
+            .services()
+            .subscriptions
+            .deliver(vhost, &message)
+            .await)
     }
 
     /// Adds a subscription, unless it has that one.
@@ -181,7 +125,7 @@ impl PubSub {
         }
         let name = Bytes::copy_from_slice(name);
         let count = self.subscription_count();
-        let (subscriptions, vhost) = (self.broker.subscriptions(), &self.client().vhost);
+        let (subscriptions, vhost) = (&self.broker.services().subscriptions, &self.client().vhost);
         if count >= SUBSCRIPTIONS_MAX || !subscriptions.add(vhost, kind, &name, &self.mailbox) {
             return Err(Rejection::LimitExceeded(format!(
                 "a connection has at most {SUBSCRIPTIONS_MAX} subscriptions, and a vhost as many patterns on one node"
@@ -202,7 +146,8 @@ impl PubSub {
                 .subscribers
                 .fetch_sub(u64::from(self.subscription_count() == 0), Relaxed);
             self.broker
-                .subscriptions()
+                .services()
+                .subscriptions
                 .remove(&self.client().vhost, kind, name, &self.mailbox);
         }
     }
@@ -248,12 +193,12 @@ impl PubSub {
 
     /// Fails unless the user may publish.
     pub fn check_may_write(&self) -> Result<(), BrokerError> {
-        self.broker.rights()?.check(Action::Write, &self.exchange)
+        self.broker.rights()?.channels(Action::Write, &self.exchange)
     }
 
     /// Fails unless the user may subscribe.
     pub fn check_may_read(&self) -> Result<(), BrokerError> {
-        self.broker.rights()?.check(Action::Read, &self.exchange)
+        self.broker.rights()?.channels(Action::Read, &self.exchange)
     }
 
     fn subscription_count(&self) -> usize {
@@ -261,7 +206,7 @@ impl PubSub {
     }
 
     fn stats(&self) -> &Stats {
-        &self.broker.subscriptions().stats
+        &self.broker.services().subscriptions.stats
     }
 }
 
@@ -276,31 +221,10 @@ impl Drop for PubSub {
         for (kind, names) in Kind::ALL.into_iter().zip(&self.subscribed) {
             for name in names {
                 self.broker
-                    .subscriptions()
+                    .services()
+                    .subscriptions
                     .remove(&self.client().vhost, kind, name, &self.mailbox);
             }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn any_number_of_frames_is_a_channel_and_a_body() {
-        for (frames, channel, body) in [
-            (&["news", "a b"][..], "news", "a b"),
-            (&["news a b"], "news", "a b"),
-            (&["news"], "news", ""),
-            (&["news eu", "a", "b"], "news eu", "ab"),
-            (&[], "", ""),
-        ] {
-            let message = Message::copied(frames, false);
-            assert_eq!(
-                (message.channel(), &message.body()[..]),
-                (channel.as_bytes(), body.as_bytes())
-            );
         }
     }
 }

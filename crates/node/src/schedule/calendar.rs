@@ -4,6 +4,9 @@
 //! `*`, occurs once when the clock repeats an hour, and right after the change when the clock skips its time. Any other
 //! expression follows the clock. The two day fields must both match if one starts with `*`, and otherwise one is enough.
 
+#[cfg(test)]
+mod tests;
+
 use croner::Cron;
 use croner::parser::{CronParser, FixedTimeRule, Year};
 use jiff::ZonedDateTime;
@@ -16,9 +19,12 @@ use crate::error::BrokerError;
 
 /// How far a search for an occurrence looks ahead. A 29 February falls on each weekday within this many years.
 const SEARCH_YEARS: i16 = 41;
+
 /// Missed occurrences of an expression are counted one by one, up to this many.
 const MISSED_COUNTED_MAX: u64 = 100;
+
 const SECOND: Millis = Millis(1_000);
+
 const NAMES: &str = "monday tuesday wednesday thursday friday saturday sunday january february march april june july august \
                      september october november december";
 
@@ -227,6 +233,3 @@ fn whole_second(time: Timestamp, zone: &TimeZone) -> ZonedDateTime {
 fn timestamp(time: &ZonedDateTime) -> Option<Timestamp> {
     time.timestamp().as_millisecond().try_into().ok().map(Timestamp)
 }
-
-#[cfg(test)]
-mod tests;

@@ -8,10 +8,10 @@ use quorate_core::ids::{ScheduleName, Timestamp};
 use quorate_core::schedule::Definition;
 
 use super::calendar;
-use crate::broker::{Encoder, Publication, Publish};
 use crate::config::Limits;
 use crate::content::Content;
 use crate::error::BrokerError;
+use crate::publication::{Encoder, Publication, Publish};
 
 /// The headers that each occurrence gets: the name of its schedule, and its planned time.
 pub const HEADERS: [&str; 2] = ["x-schedule", "x-scheduled-at"];

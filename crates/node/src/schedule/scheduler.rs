@@ -24,19 +24,22 @@ use quorate_core::schedule::{Advance, Attempt, Next, Refusal, Schedule, Schedule
 
 use super::calendar::{Calendar, never_occurs};
 use super::message;
-use super::placed::target_of;
-use crate::broker::Broker;
-use crate::error::BrokerError;
-use crate::reason::Class;
+use super::placed::{is_schedule_placed, occurrence_id, publish_placed_occurrence, target_of};
+use crate::error::{BrokerError, Class};
+use crate::groups::{Groups, Member};
+use crate::requests::Requester;
 use crate::shard::batcher::Proposal;
 use crate::shard::{ticker, work};
 
 /// Most schedules that one entry advances. It keeps the entry, and the time spent on building it, short.
 const ADVANCES_PER_ENTRY_MAX: usize = 128;
+
 /// A definition up to this size is not previewed, because the entry for that would cost about as much as its message.
 pub(super) const SMALL_BYTES_MAX: usize = 512;
+
 /// The pause after a proposal that failed.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
 /// The pause after an occurrence that its shard has not decided on.
 const PLACED_RETRY_PAUSE: Duration = Duration::from_millis(500);
 
@@ -47,196 +50,233 @@ struct InFlight<'a> {
     advances: FuturesUnordered<BoxFuture<'a, ScheduleName>>,
 }
 
-pub(crate) async fn run(broker: Broker) {
-    let shard = broker.shard();
-    let mut next_advance = shard.observers.next_advance.subscribe();
-    let mut leadership = shard.consensus.leadership();
-    let mut in_flight = InFlight::default();
-    loop {
-        let next = *next_advance.borrow_and_update();
-        let mut left = ticker::time_until(shard, next, shard.clock.now());
-        if left.is_zero() {
-            left = match Box::pin(advance_due(&broker, &mut in_flight)).await {
-                Ok(0) => RETRY_PAUSE,
-                Ok(_) => Duration::ZERO,
-                Err(error) => {
-                    tracing::debug!(%error, "schedules were not advanced");
-                    RETRY_PAUSE
-                }
-            };
-        }
-        tokio::select! {
-            biased;
-            Some(name) = in_flight.advances.next() => {
-                in_flight.names.remove(&name);
-                while let Some(Some(name)) = in_flight.advances.next().now_or_never() {
-                    in_flight.names.remove(&name);
-                }
-            }
-            () = std::future::ready(()), if left.is_zero() => {}
-            changed = leadership.changed() => if changed.is_err() { return },
-            _ = next_advance.changed() => {}
-            () = tokio::time::sleep(left) => {}
-        }
-    }
+/// The task of the root's leader.
+pub(crate) struct Scheduler {
+    root: Member,
 }
 
-/// Takes the schedules that are most overdue and not in flight, and returns their number. It proposes one entry for
-/// those without a placement.
-async fn advance_due<'a>(broker: &'a Broker, in_flight: &mut InFlight<'a>) -> Result<usize, BrokerError> {
-    let shard = broker.shard();
-    shard.check_not_diverged()?;
-    let alarm = broker.alarm().await?;
-    let now = shard.clock.now().ok_or(BrokerError::NoLeader)?;
-    let (now, due): (_, Vec<_>) = shard.consensus.with_state(|state| {
-        let now = state.wall_offset().to_wall(now);
-        let due = state
-            .due_schedules(now)
-            .filter(|schedule| !in_flight.names.contains(&schedule.name))
-            .filter(|schedule| {
-                let (target, key) = target_of(schedule);
-                state.move_of_target(target, key).is_none()
-            });
-        (now, due.take(ADVANCES_PER_ENTRY_MAX).cloned().collect())
-    });
-    let count = due.len();
-    let (placed, due): (Vec<_>, Vec<_>) = due
-        .into_iter()
-        .partition(|schedule| broker.is_schedule_placed(schedule));
-    for schedule in placed {
-        in_flight.names.insert(schedule.name.clone());
-        in_flight
-            .advances
-            .push(Box::pin(advance_placed(broker, schedule, now)));
+impl Scheduler {
+    pub(crate) fn new(groups: &Groups) -> Self {
+        Self {
+            root: groups.root_member(),
+        }
     }
-    let is_large = |schedule: &Schedule| schedule.definition.bytes() > SMALL_BYTES_MAX;
-    let is_behind = || {
-        shard
-            .consensus
-            .with_state(|state| state.wall_offset().to_wall(state.now()) < now)
-    };
-    if due
-        .iter()
-        .any(|it| matches!(it.next, Next::At(_)) && is_large(it))
-        && is_behind()
-    {
-        // Messages and dedup ids expire only with an entry.
-        let (id, command) = (None, Command::Tick);
-        let (requests, contents) = (vec![Request { id, command }], Vec::new());
-        propose(broker, Proposal { requests, contents }).await?;
-    }
-    let (mut proposal, mut weight) = (Proposal::default(), 0);
-    for schedule in due {
-        let mut untaken = None;
-        let mut step = advance(&schedule, now, |planned| {
-            let (publish, content, work) = admit(broker, &schedule, planned, alarm.as_deref())?;
-            weight += content.len() + work;
-            broker.check_byte_quotas(None, &Command::Publish(publish.clone()))?;
-            if is_large(&schedule) {
-                let bytes = u32::try_from(content.len()).unwrap_or(u32::MAX);
-                untaken = match shard
-                    .consensus
-                    .with_state(|state| state.preview_occurrence(&schedule, &publish, bytes))
-                {
-                    // The whole advance is refused, and the schedule stays due.
-                    Err(Rejection::Moving(_)) => None,
-                    result => result?,
+
+    pub(crate) async fn run(self) {
+        let shard = self.root.shard();
+        let mut next_advance = shard.observers.next_advance.subscribe();
+        let mut leadership = shard.consensus.leadership();
+        let mut in_flight = InFlight::default();
+        loop {
+            let next = *next_advance.borrow_and_update();
+            let mut left = ticker::time_until(shard, next, shard.clock.now());
+            if left.is_zero() {
+                left = match Box::pin(self.advance_due(&mut in_flight)).await {
+                    Ok(0) => RETRY_PAUSE,
+                    Ok(_) => Duration::ZERO,
+                    Err(error) => {
+                        tracing::debug!(%error, "schedules were not advanced");
+                        RETRY_PAUSE
+                    }
                 };
             }
-            proposal.contents.extend(untaken.is_none().then_some(content));
+            tokio::select! {
+                biased;
+                Some(name) = in_flight.advances.next() => {
+                    in_flight.names.remove(&name);
+                    while let Some(Some(name)) = in_flight.advances.next().now_or_never() {
+                        in_flight.names.remove(&name);
+                    }
+                }
+                () = std::future::ready(()), if left.is_zero() => {}
+                changed = leadership.changed() => if changed.is_err() { return },
+                _ = next_advance.changed() => {}
+                () = tokio::time::sleep(left) => {}
+            }
+        }
+    }
+
+    /// Takes the schedules that are most overdue and not in flight, and returns their number. It proposes one entry for
+    /// those without a placement.
+    async fn advance_due<'a>(&'a self, in_flight: &mut InFlight<'a>) -> Result<usize, BrokerError> {
+        let shard = self.root.shard();
+        shard.check_not_diverged()?;
+        let alarm = self.root.alarm().await?;
+        let now = shard.clock.now().ok_or(BrokerError::NoLeader)?;
+        let (now, due): (_, Vec<_>) = shard.consensus.with_state(|state| {
+            let now = state.wall_offset().to_wall(now);
+            let due = state
+                .due_schedules(now)
+                .filter(|schedule| !in_flight.names.contains(&schedule.name))
+                .filter(|schedule| {
+                    let (target, key) = target_of(schedule);
+                    state.move_of_target(target, key).is_none()
+                });
+            (now, due.take(ADVANCES_PER_ENTRY_MAX).cloned().collect())
+        });
+        let count = due.len();
+        let (placed, due): (Vec<_>, Vec<_>) = due
+            .into_iter()
+            .partition(|schedule| is_schedule_placed(self.root.groups(), schedule));
+        for schedule in placed {
+            in_flight.names.insert(schedule.name.clone());
+            in_flight
+                .advances
+                .push(Box::pin(self.advance_placed(schedule, now)));
+        }
+        let is_large = |schedule: &Schedule| schedule.definition.bytes() > SMALL_BYTES_MAX;
+        let is_behind = || {
+            shard
+                .consensus
+                .with_state(|state| state.wall_offset().to_wall(state.now()) < now)
+        };
+        if due
+            .iter()
+            .any(|it| matches!(it.next, Next::At(_)) && is_large(it))
+            && is_behind()
+        {
+            // Messages and dedup ids expire only with an entry.
+            let (id, command) = (None, Command::Tick);
+            let (requests, contents) = (vec![Request { id, command }], Vec::new());
+            self.propose(Proposal { requests, contents }).await?;
+        }
+        let (mut proposal, mut weight) = (Proposal::default(), 0);
+        for schedule in due {
+            let mut untaken = None;
+            let mut step = advance(&schedule, now, |planned| {
+                let (publish, content, work) = self.admit(&schedule, planned, alarm.as_deref())?;
+                weight += content.len() + work;
+                self.root
+                    .check_byte_quotas(None, &Command::Publish(publish.clone()))?;
+                if is_large(&schedule) {
+                    let bytes = u32::try_from(content.len()).unwrap_or(u32::MAX);
+                    untaken = match shard
+                        .consensus
+                        .with_state(|state| state.preview_occurrence(&schedule, &publish, bytes))
+                    {
+                        // The whole advance is refused, and the schedule stays due.
+                        Err(Rejection::Moving(_)) => None,
+                        result => result?,
+                    };
+                }
+                proposal.contents.extend(untaken.is_none().then_some(content));
+                Ok(publish)
+            });
+            let change = match (untaken, step.attempt.take_if(|_| untaken.is_some())) {
+                (Some(result), Some(Attempt { planned, missed, .. })) => ScheduleChange::Placed {
+                    planned,
+                    missed,
+                    result,
+                    advance: Some(step),
+                },
+                _ => ScheduleChange::Advance(step),
+            };
+            let command = Command::ChangeSchedule {
+                name: schedule.name.clone(),
+                change: Box::new(change),
+            };
+            proposal.requests.push(Request { id: None, command });
+            if weight >= self.root.groups().limits().entry_bytes {
+                break;
+            }
+        }
+        if !proposal.requests.is_empty() {
+            self.propose(proposal).await?;
+        }
+        Ok(count)
+    }
+
+    pub(crate) async fn propose(&self, proposal: Proposal) -> Result<(), BrokerError> {
+        let shard = self.root.shard();
+        let committed = shard.batcher.propose(proposal, shard.deadline()).await?;
+        let rejection = committed.outcomes.into_iter().find_map(Result::err);
+        rejection.map_or(Ok(()), |rejection| Err(rejection.into()))
+    }
+
+    /// Publishes the occurrence to its shard, and records that in the root. After a failure the schedule is still due.
+    async fn advance_placed(&self, schedule: Arc<Schedule>, now: Timestamp) -> ScheduleName {
+        let advanced = async {
+            let command = Command::ChangeSchedule {
+                name: schedule.name.clone(),
+                change: Box::new(self.publish_placed(&schedule, now).await?),
+            };
+            let (requests, contents) = (vec![Request { id: None, command }], Vec::new());
+            self.propose(Proposal { requests, contents }).await
+        };
+        if let Err(error) = advanced.await {
+            tracing::debug!(%error, schedule = %schedule.name, "a placed schedule was not advanced");
+            tokio::time::sleep(PLACED_RETRY_PAUSE).await;
+        }
+        schedule.name.clone()
+    }
+
+    /// Returns the change that records the occurrence. Fails if the shard has not decided on it, because an earlier attempt
+    /// may have been applied there.
+    async fn publish_placed(
+        &self,
+        schedule: &Schedule,
+        now: Timestamp,
+    ) -> Result<ScheduleChange, BrokerError> {
+        let mut content = Bytes::new();
+        let mut step = advance(schedule, now, |planned| {
+            let (publish, encoded, _) = self.admit(schedule, planned, None)?;
+            content = encoded;
             Ok(publish)
         });
-        let change = match (untaken, step.attempt.take_if(|_| untaken.is_some())) {
-            (Some(result), Some(Attempt { planned, missed, .. })) => ScheduleChange::Placed {
+        let Some(Attempt {
+            planned,
+            missed,
+            publish: Ok(publish),
+        }) = step.attempt.take_if(|attempt| attempt.publish.is_ok())
+        else {
+            return Ok(ScheduleChange::Advance(step));
+        };
+        let owner = Requester::for_peer(self.root.groups(), schedule.into());
+        match publish_placed_occurrence(
+            &owner,
+            Some(occurrence_id(self.root.groups(), schedule)),
+            schedule,
+            (publish, content),
+        )
+        .await
+        {
+            Ok(result) => Ok(ScheduleChange::Placed {
                 planned,
                 missed,
                 result,
                 advance: Some(step),
-            },
-            _ => ScheduleChange::Advance(step),
-        };
-        let command = Command::ChangeSchedule {
-            name: schedule.name.clone(),
-            change: Box::new(change),
-        };
-        proposal.requests.push(Request { id: None, command });
-        if weight >= broker.limits().entry_bytes {
-            break;
+            }),
+            Err(error @ BrokerError::Overloaded) => Err(error),
+            Err(error) if error.reason().class() == Class::Unavailable => Err(error),
+            Err(error) if error.may_have_applied() => Err(error),
+            Err(error) => {
+                let attempt = Some(Attempt {
+                    planned,
+                    missed,
+                    publish: Err(refusal(&error)),
+                });
+                Ok(ScheduleChange::Advance(Advance { attempt, ..step }))
+            }
         }
     }
-    if !proposal.requests.is_empty() {
-        propose(broker, proposal).await?;
-    }
-    Ok(count)
-}
 
-async fn propose(broker: &Broker, proposal: Proposal) -> Result<(), BrokerError> {
-    let shard = broker.shard();
-    let committed = shard.batcher.propose(proposal, shard.deadline()).await?;
-    let rejection = committed.outcomes.into_iter().find_map(Result::err);
-    rejection.map_or(Ok(()), |rejection| Err(rejection.into()))
-}
-
-/// Publishes the occurrence to its shard, and records that in the root. After a failure the schedule is still due.
-async fn advance_placed(broker: &Broker, schedule: Arc<Schedule>, now: Timestamp) -> ScheduleName {
-    let advanced = async {
-        let command = Command::ChangeSchedule {
-            name: schedule.name.clone(),
-            change: Box::new(publish_placed(broker, &schedule, now).await?),
-        };
-        let (requests, contents) = (vec![Request { id: None, command }], Vec::new());
-        propose(broker, Proposal { requests, contents }).await
-    };
-    if let Err(error) = advanced.await {
-        tracing::debug!(%error, schedule = %schedule.name, "a placed schedule was not advanced");
-        tokio::time::sleep(PLACED_RETRY_PAUSE).await;
-    }
-    schedule.name.clone()
-}
-
-/// Returns the change that records the occurrence. Fails if the shard has not decided on it, because an earlier attempt
-/// may have been applied there.
-async fn publish_placed(
-    broker: &Broker,
-    schedule: &Schedule,
-    now: Timestamp,
-) -> Result<ScheduleChange, BrokerError> {
-    let mut content = Bytes::new();
-    let mut step = advance(schedule, now, |planned| {
-        let (publish, encoded, _) = admit(broker, schedule, planned, None)?;
-        content = encoded;
-        Ok(publish)
-    });
-    let Some(Attempt {
-        planned,
-        missed,
-        publish: Ok(publish),
-    }) = step.attempt.take_if(|attempt| attempt.publish.is_ok())
-    else {
-        return Ok(ScheduleChange::Advance(step));
-    };
-    let owner = broker.for_peer(schedule.into());
-    match owner
-        .publish_placed_occurrence(Some(broker.occurrence_id(schedule)), schedule, (publish, content))
-        .await
-    {
-        Ok(result) => Ok(ScheduleChange::Placed {
+    /// Builds an occurrence and checks it as a publish of the schedule's owner. Also returns its [work](work::weight).
+    pub(crate) fn admit(
+        &self,
+        schedule: &Schedule,
+        planned: Timestamp,
+        alarm: Option<&str>,
+    ) -> Result<(Publish, Bytes, usize), BrokerError> {
+        self.root.check_alarm(alarm, None)?;
+        let (publish, content) = message::occurrence(
+            &schedule.name,
+            &schedule.definition,
             planned,
-            missed,
-            result,
-            advance: Some(step),
-        }),
-        Err(error @ BrokerError::Overloaded) => Err(error),
-        Err(error) if error.reason().class() == Class::Unavailable => Err(error),
-        Err(error) if error.may_have_applied() => Err(error),
-        Err(error) => {
-            let attempt = Some(Attempt {
-                planned,
-                missed,
-                publish: Err(refusal(&error)),
-            });
-            Ok(ScheduleChange::Advance(Advance { attempt, ..step }))
-        }
+            self.root.groups().limits(),
+        )?;
+        let command = Command::Publish(publish.clone());
+        self.root.groups().access().check_as_owner(schedule, &command)?;
+        Ok((publish, content, work::weight(self.root.consensus(), &command)?))
     }
 }
 
@@ -275,19 +315,4 @@ fn advance(
         attempt,
         next,
     }
-}
-
-/// Builds an occurrence and checks it as a publish of the schedule's owner. Also returns its [work](work::weight).
-fn admit(
-    broker: &Broker,
-    schedule: &Schedule,
-    planned: Timestamp,
-    alarm: Option<&str>,
-) -> Result<(Publish, Bytes, usize), BrokerError> {
-    broker.check_alarm(alarm, None)?;
-    let (publish, content) =
-        message::occurrence(&schedule.name, &schedule.definition, planned, broker.limits())?;
-    let command = Command::Publish(publish.clone());
-    broker.check_as_owner(schedule, &command)?;
-    Ok((publish, content, work::weight(broker.consensus(), &command)?))
 }

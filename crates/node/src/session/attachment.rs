@@ -6,15 +6,16 @@ use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::task::{Context, Poll, Waker};
 
-use quorate_core::ids::{Millis, ShardId, Timestamp};
+use quorate_core::ids::{ConsumerId, Millis, ShardId, Timestamp};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use super::hosted::Hosted;
 use super::local::Local;
-use super::{Consumer, Event, Session};
+use super::{Consumer, Session};
 use crate::error::BrokerError;
 use crate::net::memory::Charge;
+use crate::shard::outbox::Event;
 
 pub(super) struct Attachment {
     pub(super) shard: ShardId,
@@ -24,7 +25,7 @@ pub(super) struct Attachment {
 
 /// Where the events of an attachment come from.
 pub(super) enum Feed {
-    /// The group that the session's handle is bound to. Its state is on this thread.
+    /// The group of the session's requester. Its state is on this thread.
     Local(Local),
     /// A replica on another thread or node.
     Hosted(Hosted),
@@ -48,7 +49,7 @@ impl Session {
     ///
     /// If the session has ended or moved, or its caller may not read a delivered queue any more.
     pub async fn wait_for_event(&mut self, can_deliver: bool) -> Result<(), BrokerError> {
-        poll_fn(|context| self.poll_event(context, can_deliver)).await
+        poll_fn(|context| self.poll_event(context, can_deliver, &[])).await
     }
 
     /// The next delivery or cancellation, if one is available without waiting. An expired lease is not returned.
@@ -57,15 +58,23 @@ impl Session {
     ///
     /// Those of [`wait_for_event`](Self::wait_for_event).
     pub fn next_event(&mut self) -> Result<Option<Event>, BrokerError> {
+        self.next_event_before(&[])
+    }
+
+    /// The events of a group stop before the first one of a `starting` consumer.
+    pub(crate) fn next_event_before(
+        &mut self,
+        starting: &[ConsumerId],
+    ) -> Result<Option<Event>, BrokerError> {
         let context = &mut Context::from_waker(Waker::noop());
-        while self.poll_event(context, true)?.is_ready() {
+        while self.poll_event(context, true, starting)?.is_ready() {
             let (place, may_repeat) = (self.turn, self.reattaches());
             let Attachment { chunk, shard, .. } = &mut self.attachments[place];
             let shard = *shard;
             let event = chunk.events.pop_front().expect("an event is ready");
             let now = match chunk.time {
                 Some((time, arrived)) => time.after(Millis(arrived.elapsed().as_millis() as u64)),
-                None => self.broker.cluster_time(),
+                None => self.requester.shard().time(),
             };
             let may_repeat = may_repeat || chunk.time.is_some();
             if chunk.events.is_empty() {
@@ -105,7 +114,12 @@ impl Session {
     }
 
     /// The attachments take turns, a chunk at a time. If it is ready, `turn` is at one that has an event.
-    fn poll_event(&mut self, context: &mut Context<'_>, can_deliver: bool) -> Poll<Result<(), BrokerError>> {
+    pub(crate) fn poll_event(
+        &mut self,
+        context: &mut Context<'_>,
+        can_deliver: bool,
+        starting: &[ConsumerId],
+    ) -> Poll<Result<(), BrokerError>> {
         self.follow_moves();
         let regrouped_at = self.regrouped_at;
         for _ in 0..self.attachments.len() {
@@ -116,10 +130,14 @@ impl Session {
                 Feed::Hosted(feed) => feed.fill(context, chunk, can_deliver)?,
             }
             // A move may have switched before the chunk was read, or before the waker was registered.
-            if self.broker.regrouped_at() != regrouped_at {
-                return self.poll_event(context, can_deliver);
+            if self.requester.groups().regrouped_at() != regrouped_at {
+                return self.poll_event(context, can_deliver, starting);
             }
-            if can_deliver && !chunk.events.is_empty() {
+            if can_deliver
+                && let Some(Event::Deliver { consumer, .. } | Event::Cancelled { consumer, .. }) =
+                    chunk.events.front()
+                && !starting.contains(consumer)
+            {
                 return Poll::Ready(Ok(()));
             }
             self.turn += 1;

@@ -24,18 +24,22 @@ use quorate_mutants::mutant;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
-use super::host::Usage;
 use super::hosted::Shared;
 use crate::error::BrokerError;
+use crate::groups::wire::Usage;
 
 /// As a prefetch, it ends the task.
 pub(super) const CANCELLED: u32 = u32::MAX;
+
 /// How long a partition keeps credit that another one with a backlog lacks.
 const TURN: Duration = Duration::from_millis(100);
+
 /// A prefetch that suffices for every partition is divided anew this often, and sooner only if a backlog waits for credit.
 const DIVIDE_EVERY: Duration = Duration::from_millis(500);
+
 /// Longer than an election.
 const LEND_AFTER: Duration = Duration::from_secs(2);
+
 /// How long a new consumer waits for all partitions, before it starts with those that have answered.
 const WAIT_FOR_ALL: Duration = Duration::from_secs(2);
 
@@ -110,14 +114,14 @@ pub(super) async fn run(
             }
             let submit = |place: usize, share: &mut Share, credit, commands: Vec<Command>| {
                 share.step = Step::Setting(credit);
-                let submit = |command| shared.broker.submit_own(consumer.shards[place], Some(command));
+                let submit = |command| shared.requester.submit_own(consumer.shards[place], Some(command));
                 let last = Vec::from_iter(commands.into_iter().map(submit))
                     .pop()
                     .expect("there is a command");
                 in_flight.push(async move { (place, last.with_position().await) });
             };
             for (place, (share, shard)) in shares.iter_mut().zip(&consumer.shards).enumerate() {
-                let is_led = shared.broker.link(*shard).leader().is_some();
+                let is_led = shared.requester.groups().link(*shard).leader().is_some();
                 share.leaderless_since = share.leaderless_since.or(Some(now)).filter(|_| !is_led);
                 let Some(attachment) = attached.get(shard) else {
                     continue;

@@ -9,10 +9,11 @@ use quorate_core::ids::{ConsumerId, QueueName, ShardId};
 use quorate_core::placement::Arrival;
 
 use super::{Consumer, Session, credit};
-use crate::placed::Task;
+use crate::task::Task;
 
 /// How long the standbys of a single active consumer wait after a move, so that the active one stays so.
 const STANDBY_DELAY: Duration = Duration::from_secs(1);
+
 /// Between attempts to set a prefetch. The pipeline of a node that stops fails each at once.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
@@ -27,7 +28,7 @@ impl Session {
     /// Must run before an event is passed on. After a move, its source may have left out leases whose contents it has dropped.
     #[inline]
     pub(super) fn follow_moves(&mut self) {
-        let regrouped_at = self.broker.regrouped_at();
+        let regrouped_at = self.requester.groups().regrouped_at();
         if std::mem::replace(&mut self.regrouped_at, regrouped_at) != regrouped_at {
             self.regroup();
         }
@@ -35,10 +36,12 @@ impl Session {
 
     #[cold]
     fn regroup(&mut self) {
-        let broker = self.broker.clone();
+        let requester = self.requester.clone();
         for id in Vec::from_iter(self.consumers.keys().copied()) {
             let consumer = self.consumers.get_mut(&id).expect("it was listed just now");
-            let (shards, arrival) = broker.look_at_root(|state| locate(state, &consumer.asked.queue));
+            let (shards, arrival) = requester
+                .groups()
+                .look_at_root(|state| locate(state, &consumer.asked.queue));
             if arrival
                 .as_ref()
                 .is_some_and(|it| it.index != consumer.passed.arrival_index())
@@ -49,10 +52,11 @@ impl Session {
             }
         }
         // The leases of gets and of cancelled consumers move too, and end with the session.
-        let holding =
-            broker.look_at_root(|state| Vec::from_iter(state.moves().shards_with_leases_of(self.id)));
+        let holding = requester
+            .groups()
+            .look_at_root(|state| Vec::from_iter(state.moves().shards_with_leases_of(self.id)));
         holding.into_iter().for_each(|shard| self.enter(shard));
-        broker.look_at_placements(|all| {
+        requester.groups().look_at_placements(|all| {
             let exists = |shard| shard == ShardId::ROOT || all.shards.contains_key(&shard);
             self.attachments.retain(|it| exists(it.shard));
         });
@@ -60,7 +64,7 @@ impl Session {
 
     /// Adds a consumer in the groups to which its queue has moved.
     pub(super) fn restart(&mut self, id: ConsumerId) {
-        let (broker, session) = (self.broker.clone(), self.id);
+        let (requester, session) = (self.requester.clone(), self.id);
         let Consumer {
             asked,
             shards,
@@ -68,7 +72,9 @@ impl Session {
             ..
         } = &self.consumers[&id];
         if *shards != [ShardId::ROOT] {
-            let is_standby = broker.look_at_root(|state| state.is_standby(&asked.queue, session, id));
+            let is_standby = requester
+                .groups()
+                .look_at_root(|state| state.is_standby(&asked.queue, session, id));
             return drop(self.divide(id, if is_standby { STANDBY_DELAY } else { Duration::ZERO }));
         }
         // The pipeline keeps this first credit and the later ones in order.
@@ -85,7 +91,7 @@ impl Session {
                     credit,
                 };
                 let is_unknown =
-                    (broker.submit_own(ShardId::ROOT, Some(set)).await).is_err_and(|it| it.is_retryable());
+                    (requester.submit_own(ShardId::ROOT, Some(set)).await).is_err_and(|it| it.is_retryable());
                 if is_unknown {
                     tokio::time::sleep(RETRY_PAUSE).await;
                 } else if changes.changed().await.is_err() {

@@ -15,22 +15,27 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::Event;
 use super::attachment::Chunk;
-use super::host::{Frame, Usage};
-use crate::access::Caller;
-use crate::broker::Broker;
+use super::host::{can_host, host_session};
+use crate::caller::Caller;
 use crate::content::Content;
 use crate::error::BrokerError;
+use crate::groups::wire::{self, Frame, Usage};
 use crate::net::memory::Use;
-use crate::placed::{Task, wire};
+use crate::requests::Requester;
+use crate::shard::outbox::Event;
+use crate::task::Task;
 
 /// Most chunks of one shard that are on their way or wait for the connection.
 const CHUNKS_MAX: usize = 2;
+
 /// How long one host may take to attach the session. It doubles with each attempt in a row that times out, up to the maximum.
 const ATTACH_WITHIN: Duration = Duration::from_secs(3);
+
 const ATTACH_WITHIN_MAX: Duration = Duration::from_secs(24);
+
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
 const RETRY_PAUSE_MAX: Duration = Duration::from_millis(500);
 
 pub(super) struct Hosted {
@@ -43,7 +48,7 @@ pub(super) struct Hosted {
 
 /// What the tasks of a session share.
 pub(super) struct Shared {
-    pub(super) broker: Broker,
+    pub(super) requester: Requester,
     pub(super) id: SessionId,
     /// Of the shards in which it has been attached.
     pub(super) reports: watch::Sender<BTreeMap<ShardId, Report>>,
@@ -99,7 +104,7 @@ impl Hosted {
 }
 
 async fn stay_attached(shared: Arc<Shared>, shard: ShardId, chunks: mpsc::Sender<Chunk>) {
-    let (broker, link) = (&shared.broker, shared.broker.link(shard));
+    let (requester, link) = (&shared.requester, shared.requester.groups().link(shard));
     let (mut leadership, space, mut pause) = (
         link.leadership.subscribe(),
         Arc::new(Semaphore::new(CHUNKS_MAX)),
@@ -107,15 +112,15 @@ async fn stay_attached(shared: Arc<Shared>, shard: ShardId, chunks: mpsc::Sender
     );
     let mut attach_within = ATTACH_WITHIN;
     while leadership.wait_for(|now| now.leader.is_some()).await.is_ok() {
-        let is_local = match broker.in_replica(shard) {
+        let is_local = match requester.groups().replica(shard) {
             Some(replica) => replica
-                .on_own_thread(|replica| async move { Ok(replica.can_host()) })
+                .on_own_thread(|replica| async move { Ok(can_host(&replica)) })
                 .await
                 .unwrap_or(false),
             None => false,
         };
         let host = if is_local {
-            Some(broker.node_id())
+            Some(requester.groups().node_id())
         } else {
             link.leader()
         };
@@ -144,7 +149,10 @@ async fn receive(
     space: &Arc<Semaphore>,
     chunks: &mpsc::Sender<Chunk>,
 ) -> Option<bool> {
-    let ((requests, asked), stalls) = (mpsc::channel(CHUNKS_MAX), shared.broker.stalls().count_long());
+    let ((requests, asked), stalls) = (
+        mpsc::channel(CHUNKS_MAX),
+        shared.requester.groups().sockets().stalls.count_long(),
+    );
     let attach = async {
         let mut frames = open(shared, shard, host?, ReceiverStream::new(asked).boxed()).await?;
         Some((frames.next().await?, frames))
@@ -166,7 +174,7 @@ async fn receive(
     if is_lost {
         return Some(true);
     }
-    let (account, mut permits) = (shared.broker.account(), Vec::new());
+    let (account, mut permits) = (shared.requester.login().account(), Vec::new());
     loop {
         let has_space = async {
             account.wait_for_space(Use::Output, 1).await;
@@ -193,7 +201,9 @@ async fn receive(
             Frame::Large(now, consumer, leased, position) => {
                 let charge = account.reserve(Use::Output, leased.content_bytes as usize).await;
                 // If it is gone, its queue may have moved. No later lease may then be passed on, so the session attaches again.
-                let content = fetch(&shared.broker, shard, host?, leased.clone()).await.ok()??;
+                let content = fetch(&shared.requester, shard, host?, leased.clone())
+                    .await
+                    .ok()??;
                 (now, vec![(consumer, leased, position, content)], charge)
             }
             Frame::Consumers(index, consumers) => {
@@ -208,7 +218,7 @@ async fn receive(
             Frame::Attached { .. } => return None,
         };
         // They may have waited in a buffer while their leases ended. The next host sends those that remain.
-        if shared.broker.stalls().count_long() != stalls {
+        if shared.requester.groups().sockets().stalls.count_long() != stalls {
             return None;
         }
         let events = deliveries
@@ -232,17 +242,20 @@ async fn receive(
 
 /// None if the message is gone.
 async fn fetch(
-    broker: &Broker,
+    requester: &Requester,
     shard: ShardId,
     host: NodeId,
     leased: Leased,
 ) -> Result<Option<Content>, BrokerError> {
-    match broker.in_replica(shard).filter(|_| host == broker.node_id()) {
+    match requester
+        .in_replica(shard)
+        .filter(|_| host == requester.groups().node_id())
+    {
         Some(replica) => {
-            let read = |it: Broker| async move { Ok(it.read_leased(&leased).await) };
+            let read = |it: Requester| async move { Ok(it.read_leased(&leased).await) };
             replica.on_own_thread(read).await
         }
-        None => broker.query_content(shard, leased).await,
+        None => requester.query_content(shard, leased).await,
     }
 }
 
@@ -252,15 +265,18 @@ async fn open(
     host: NodeId,
     requests: BoxStream<'static, ()>,
 ) -> Option<BoxStream<'static, Frame>> {
-    let broker = &shared.broker;
+    let requester = &shared.requester;
     let caller = Caller {
         session: Some(shared.id),
-        ..Caller::clone(broker.ignoring_password().caller())
+        ..Caller::clone(&requester.login().ignoring_password().caller)
     };
-    if host == broker.node_id() {
-        return Some(broker.host_session(shard, caller, requests));
+    if host == requester.groups().node_id() {
+        return Some(host_session(requester.groups(), shard, caller, requests));
     }
-    let (mut client, first) = broker.call_node(host, shard, wire::encode(&caller)).ok()?;
+    let (mut client, first) = requester
+        .groups()
+        .call_node(host, shard, wire::encode(&caller))
+        .ok()?;
     let requests = stream::iter([first]).chain(requests.map(|()| wire::message(bytes::Bytes::new())));
     let call: futures_util::future::BoxFuture<'_, _> = Box::pin(client.host_session(requests.boxed()));
     let frames = call.await.ok()?.into_inner();

@@ -13,20 +13,24 @@ use quorate_core::command::Command;
 use quorate_core::ids::{ConsumerId, SessionId};
 use quorate_core::outcome::Reply;
 
+use super::Consumer;
 use super::attachment::Chunk;
-use super::{Consumer, Event, Notice};
-use crate::broker::{Answered, Broker, Route, unexpected};
-use crate::error::BrokerError;
+use crate::caller::Route;
+use crate::error::{BrokerError, unexpected};
 use crate::net::memory::{ALLOWANCE_BYTES, Use};
-use crate::placed::Task;
+use crate::position::Answered;
+use crate::requests::Requester;
 use crate::shard::dispatch::Registered;
+use crate::shard::outbox::{Event, Notice};
+use crate::task::Task;
 
 /// Maximum events, and bytes of contents, that are read at a time. A larger content is read alone.
 const EVENTS_AT_ONCE: usize = 256;
+
 pub(super) const BYTES_AT_ONCE: usize = 256 * 1024;
 
 pub(super) struct Local {
-    broker: Broker,
+    requester: Requester,
     id: SessionId,
     pub(super) epoch: u64,
     pub(super) outbox: Registered,
@@ -44,11 +48,11 @@ enum Done {
 
 impl Local {
     #[inline(never)]
-    pub(super) fn attach(broker: Broker, id: SessionId) -> BoxFuture<'static, Answered<Self>> {
+    pub(super) fn attach(requester: Requester, id: SessionId) -> BoxFuture<'static, Answered<Self>> {
         Box::pin(async move {
-            let (session, outbox) = (id, broker.dispatch().register(id));
-            let (node, incarnation) = (broker.consensus().node_id(), broker.shard().incarnation());
-            let command = match broker.route() {
+            let (session, outbox) = (id, requester.shard().dispatch().register(id));
+            let (node, incarnation) = (requester.consensus().node_id(), requester.shard().incarnation());
+            let command = match requester.route() {
                 Route::Pipeline => Command::AttachConnection {
                     session,
                     node,
@@ -60,12 +64,12 @@ impl Local {
                     incarnation,
                 },
             };
-            let (position, _, reply) = broker.propose_as_member(None, command, Vec::new()).await?;
+            let (position, _, reply) = requester.propose_as_member(None, command, Vec::new()).await?;
             let Reply::Attached { epoch, resumed } = reply else {
                 return Err(unexpected(&reply));
             };
             let attached = Self {
-                broker,
+                requester,
                 id,
                 epoch,
                 outbox,
@@ -95,11 +99,11 @@ impl Local {
                 let Poll::Ready(notices) = self.poll_notices(context, can_deliver) else {
                     break;
                 };
-                let (broker, id) = (self.broker.clone(), self.id);
+                let (requester, id) = (self.requester.clone(), self.id);
                 let mut step: BoxFuture<'static, _> = match notices {
-                    Some(notices) => Box::pin(async move { read(&broker, notices).await.map(Done::Read) }),
-                    None if broker.route() == Route::Pipeline => {
-                        Box::pin(async move { Ok(Done::Reattached(Self::attach(broker, id).await?.1)) })
+                    Some(notices) => Box::pin(async move { read(&requester, notices).await.map(Done::Read) }),
+                    None if requester.route() == Route::Pipeline => {
+                        Box::pin(async move { Ok(Done::Reattached(Self::attach(requester, id).await?.1)) })
                     }
                     None => return Err(BrokerError::SessionLost),
                 };
@@ -125,15 +129,18 @@ impl Local {
     pub(super) fn poll_notices(&self, context: &Context<'_>, can_deliver: bool) -> Poll<Option<Vec<Notice>>> {
         self.outbox.wake_on_change(context.waker());
         if can_deliver && !self.outbox.is_empty() {
-            let bytes_max = match self.broker.account().is_budget_tight() {
+            let bytes_max = match self.requester.login().account().is_budget_tight() {
                 true => ALLOWANCE_BYTES / 2,
                 false => BYTES_AT_ONCE,
             };
-            let notices = self
-                .outbox
-                .take(self.epoch, EVENTS_AT_ONCE, bytes_max, self.broker.cluster_time());
+            let notices = self.outbox.take(
+                self.epoch,
+                EVENTS_AT_ONCE,
+                bytes_max,
+                self.requester.shard().time(),
+            );
             // After a snapshot is installed, earlier leases may be missing, and these would hide them as duplicates.
-            if self.broker.route() == Route::Redirect || !self.outbox.has_lost(self.epoch) {
+            if self.requester.route() == Route::Redirect || !self.outbox.has_lost(self.epoch) {
                 return Poll::Ready(Some(notices));
             }
         }
@@ -154,7 +161,10 @@ impl Local {
     /// The consumers that were cancelled while the session was detached.
     fn cancellations(&self, consumers: &BTreeMap<ConsumerId, Consumer>) -> Result<Chunk, BrokerError> {
         // If the session has ended, other consumers may hold its messages by now.
-        let known = self.broker.consensus().with_state(|state| state.session(self.id));
+        let known = self
+            .requester
+            .consensus()
+            .with_state(|state| state.session(self.id));
         let known = known
             .filter(|_| self.is_resumed)
             .ok_or(BrokerError::SessionLost)?
@@ -173,10 +183,10 @@ impl Local {
     }
 }
 
-pub(super) async fn read(broker: &Broker, notices: Vec<Notice>) -> Result<Chunk, BrokerError> {
-    authorize(broker, &notices)?;
+pub(super) async fn read(requester: &Requester, notices: Vec<Notice>) -> Result<Chunk, BrokerError> {
+    authorize(requester, &notices)?;
     let bytes = notices.iter().map(Notice::content_bytes).sum();
-    let charge = broker.account().reserve(Use::Output, bytes).await;
+    let charge = requester.login().account().reserve(Use::Output, bytes).await;
     let mut events = VecDeque::with_capacity(notices.len());
     for notice in notices {
         events.extend(match notice {
@@ -186,12 +196,15 @@ pub(super) async fn read(broker: &Broker, notices: Vec<Notice>) -> Result<Chunk,
                 leased,
                 position,
                 ..
-            } => broker.read_leased(&leased).await.map(|content| Event::Deliver {
-                consumer,
-                leased,
-                position,
-                content,
-            }),
+            } => requester
+                .read_leased(&leased)
+                .await
+                .map(|content| Event::Deliver {
+                    consumer,
+                    leased,
+                    position,
+                    content,
+                }),
         });
     }
     let _held = (Some(charge).filter(|_| !events.is_empty()), None);
@@ -203,8 +216,8 @@ pub(super) async fn read(broker: &Broker, notices: Vec<Notice>) -> Result<Chunk,
 }
 
 /// This node has applied the grants, so it has also applied every revocation before them.
-pub(super) fn authorize(broker: &Broker, notices: &[Notice]) -> Result<(), BrokerError> {
-    let (rights, mut checked) = (broker.rights()?, None);
+pub(super) fn authorize(requester: &Requester, notices: &[Notice]) -> Result<(), BrokerError> {
+    let (rights, mut checked) = (requester.login().rights()?, None);
     for notice in notices.iter().filter(|_| rights.is_limited()) {
         if let Event::Deliver { leased, .. } = notice
             && checked.replace(leased.token.queue) != Some(leased.token.queue)

@@ -16,17 +16,20 @@
 
 mod attachment;
 mod credit;
+mod expiry;
 mod follow;
 mod host;
 mod hosted;
 mod local;
 mod passed;
 
+use std::borrow::BorrowMut;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
+use parking_lot::Mutex;
 use quorate_core::command::Command;
 use quorate_core::ids::{ConsumerId, Millis, QueueName, SessionId, ShardId};
 use quorate_core::limits::CREDIT_MAX;
@@ -35,24 +38,28 @@ use quorate_mutants::mutant;
 use tokio::sync::{oneshot, watch};
 
 use self::attachment::{Attachment, Feed};
+pub(crate) use self::expiry::HOLDS_LEASES_EVERY;
 pub(crate) use self::follow::locate;
-#[cfg(test)]
-pub(crate) use self::host::Frame;
+
+pub(crate) use self::host::host_session;
 use self::hosted::{Hosted, Shared};
 use self::local::Local;
-pub(crate) use self::passed::Passed;
-use crate::broker::{Answered, Broker, Route};
+use self::passed::Passed;
+use crate::access::Login;
+use crate::caller::Route;
 use crate::error::BrokerError;
-use crate::placed::Task;
-use crate::position::Position;
+use crate::groups::SHARD_WITHIN;
+use crate::position::{Answered, Position};
+use crate::requests::Requester;
 pub use crate::shard::outbox::Event;
-use crate::shard::outbox::Notice;
+use crate::task::Task;
 
 /// How long the node tries to commit the end of a session. After that,
 /// `liveness::end_abandoned` ends it.
 const END_WITHIN: Duration = Duration::from_secs(10);
-/// How long a connection waits for a shard to apply its earlier commands.
-pub(crate) const SHARD_WITHIN: Duration = Duration::from_secs(5);
+
+/// Whether a consumer was added in its shards.
+type Subscribed = oneshot::Receiver<Result<(), BrokerError>>;
 
 /// The settings of a consumer.
 #[derive(Clone, Debug)]
@@ -88,10 +95,13 @@ pub enum Leases {
 /// A session that is attached to this node. Dropping it ends the session and releases its leases, unless
 /// [`keep_for_resume`](Self::keep_for_resume) or [`connection_broke`](Self::connection_broke) was called.
 pub struct Session {
-    broker: Broker,
+    /// It does not expire, so the session can be attached again while its client settles.
+    requester: Requester,
+    /// That of its client, which may expire.
+    login: Arc<Login>,
     id: SessionId,
     is_resumed: bool,
-    /// One for each Raft group that it has used. The first is in the group of its handle.
+    /// One for each Raft group that it has used. The first is in the group of its requester.
     attachments: Vec<Attachment>,
     /// The attachment whose events are passed on next.
     turn: usize,
@@ -102,13 +112,15 @@ pub struct Session {
     shared: Option<Arc<Shared>>,
     /// The limits of [groups](ConsumerId::group) of consumers.
     shared_credits: BTreeMap<u16, u32>,
-    /// The [index](Broker::regrouped_at) as of which its consumers are in the groups of their queues.
+    /// The [index](crate::groups::Groups::regrouped_at) as of which its consumers are in the groups of their queues.
     regrouped_at: u64,
+    /// While it is [paused](Self::pause): the credits that its consumers get afterwards.
+    paused_credits: Option<BTreeMap<ConsumerId, u32>>,
 }
 
 /// Changes the prefetch of one consumer.
 pub struct Prefetch {
-    broker: Broker,
+    requester: Requester,
     session: SessionId,
     consumer: ConsumerId,
     /// None if the session has no such consumer.
@@ -134,42 +146,13 @@ enum Ending {
     Abort,
 }
 
-impl Broker {
-    /// Attaches a session to this node: a new one, or one that is resumed.
-    pub async fn attach(&self, session: SessionId) -> Answered<Session> {
-        let id = self
-            .caller()
-            .session
-            .unwrap_or_else(|| self.scoped_session(session));
-        let (position, local) = Local::attach(self.clone(), id).await?;
-        if let Some(socket) = self.socket() {
-            socket
-                .sessions
-                .lock()
-                .get_or_insert_default()
-                .push((id, self.user().cloned()));
-        }
-        let session = Session {
-            broker: self.clone(),
-            id,
-            is_resumed: local.is_resumed,
-            attachments: vec![Attachment::new(self.consensus().shard(), Feed::Local(local))],
-            turn: 0,
-            consumers: BTreeMap::new(),
-            ending: Some(Ending::Close),
-            shared: None,
-            shared_credits: BTreeMap::new(),
-            regrouped_at: 0,
-        };
-        Ok((position, session))
-    }
-}
-
 impl Prefetch {
     /// Sets it: 0 (paused) to 65,535.
     pub async fn set(&self, credit: u32) -> Result<(), BrokerError> {
         if let Some(command) = self.command(credit.min(CREDIT_MAX)) {
-            self.broker.propose_change(None, command).await?;
+            self.requester
+                .propose_in_its_groups(None, command, Vec::new())
+                .await?;
         }
         Ok(())
     }
@@ -191,6 +174,38 @@ impl Prefetch {
 }
 
 impl Session {
+    /// Attaches a session of the requester's caller in the group of its member.
+    pub(crate) async fn open(requester: &Requester, session: SessionId) -> Answered<Self> {
+        let (login, requester) = (requester.login().clone(), &requester.without_expiry());
+        let id = requester
+            .caller()
+            .session
+            .unwrap_or_else(|| requester.login().scoped_session(session));
+        let (position, local) = Local::attach(requester.clone(), id).await?;
+        if let Some(socket) = requester.login().socket() {
+            socket
+                .sessions
+                .lock()
+                .get_or_insert_default()
+                .push((id, requester.login().user().cloned()));
+        }
+        let session = Self {
+            requester: requester.clone(),
+            login,
+            id,
+            is_resumed: local.is_resumed,
+            attachments: vec![Attachment::new(requester.consensus().shard(), Feed::Local(local))],
+            turn: 0,
+            consumers: BTreeMap::new(),
+            ending: Some(Ending::Close),
+            shared: None,
+            shared_credits: BTreeMap::new(),
+            regrouped_at: 0,
+            paused_credits: None,
+        };
+        Ok((position, session))
+    }
+
     /// The session's id in the state.
     #[must_use]
     pub fn id(&self) -> SessionId {
@@ -206,21 +221,66 @@ impl Session {
     /// Adds a consumer, or sets the credit of one that is there. Every consumer is added in the root, which decides on
     /// exclusive use and on the queue's lifetime.
     pub async fn subscribe(&mut self, asked: Subscription) -> Result<Position, BrokerError> {
-        let (id, queue, broker) = (asked.consumer, asked.queue.clone(), self.broker.clone());
-        let groups = broker.groups_of(&queue).await;
-        if self.shared_credits.contains_key(&id.group()) {
-            self.check_shared_credit(id.group(), &groups)?;
-        }
-        let led = broker.wait_for_any_leader(&broker.shards_of_queue(&queue)).await;
-        led.inspect_err(|_| broker.renew_idle_time(&queue))?;
-        let locate = || broker.look_for_placement(|state| locate(state, &queue));
-        let arrival_index = || locate().and_then(|(_, arrival)| Some(arrival?.index));
+        Self::subscribe_in(&Mutex::new(self), asked).await
+    }
+
+    /// [`subscribe`](Self::subscribe) in a session that others use during the waits. They must take no event of this consumer
+    /// until it returns.
+    pub(crate) async fn subscribe_in(
+        session: &Mutex<impl BorrowMut<Self>>,
+        asked: Subscription,
+    ) -> Result<Position, BrokerError> {
+        let (session_id, requester) = with(session, |it| (it.id, it.requester.clone()));
+        with(session, |it| it.login.check_expiry())?;
+        let (id, queue) = (asked.consumer, asked.queue.clone());
+        let groups = requester.groups().groups_of(&queue).await;
+        with(session, |it| match it.shared_credits.contains_key(&id.group()) {
+            true => it.check_shared_credit(id.group(), &groups),
+            false => Ok(()),
+        })?;
+        let led = requester
+            .groups()
+            .wait_for_any_leader(&requester.groups().shards_of_queue(&queue))
+            .await;
+        led.inspect_err(|_| requester.renew_idle_time(&queue))?;
+        let arrival_index = || {
+            requester
+                .groups()
+                .look_for_placement(|state| locate(state, &queue))?
+                .1
+                .map(|it| it.index)
+        };
         let before = arrival_index();
-        let (position, ()) = broker
-            .propose_change(None, asked.command(self.id, asked.credit))
+        let (position, _) = requester
+            .propose_in_its_groups(None, asked.command(session_id, asked.credit), Vec::new())
             .await?;
-        let (shards, arrival) = locate().unwrap_or_else(|| (vec![ShardId::ROOT], None));
-        let (first, after) = (shards[0], arrival.as_ref().map(|it| it.index));
+        if let Some((first, after, subscribed)) = with(session, |it| it.add_consumer(asked, before)) {
+            let subscribed = tokio::time::timeout_at(requester.shard().deadline(), subscribed).await;
+            let subscribed = subscribed.ok().and_then(Result::ok);
+            // If its queue has moved just now, the consumer follows it.
+            if let Err(error) = subscribed.unwrap_or(Err(BrokerError::ShardUnavailable(first)))
+                && !(requester.groups().root().catch_up_if_possible().await && arrival_index() > after)
+            {
+                with(session, |it| it.cancel(id));
+                return Err(error);
+            }
+        }
+        Ok(position)
+    }
+
+    /// Adds a consumer that the root has. `before` is the index of its queue's last move before that. If the queue is placed, returns its
+    /// first shard, the index of its last move now, and the result of [`divide`](Self::divide).
+    fn add_consumer(
+        &mut self,
+        asked: Subscription,
+        before: Option<u64>,
+    ) -> Option<(ShardId, Option<u64>, Subscribed)> {
+        let located = self
+            .requester
+            .groups()
+            .look_for_placement(|state| locate(state, &asked.queue));
+        let (shards, arrival) = located.unwrap_or_else(|| (vec![ShardId::ROOT], None));
+        let (id, first, after) = (asked.consumer, shards[0], arrival.as_ref().map(|it| it.index));
         let mut passed = self.consumers.remove(&id).map(|it| it.passed).unwrap_or_default();
         passed.follow(arrival);
         let consumer = Consumer {
@@ -231,26 +291,15 @@ impl Session {
             task: None,
         };
         self.consumers.insert(id, consumer);
-        if first != ShardId::ROOT {
-            let subscribed =
-                tokio::time::timeout_at(broker.deadline(), self.divide(id, Duration::ZERO)).await;
-            let subscribed = subscribed.ok().and_then(Result::ok);
-            // If its queue has moved just now, the consumer follows it.
-            if let Err(error) = subscribed.unwrap_or(Err(BrokerError::ShardUnavailable(first)))
-                && !(broker.catch_up_if_possible().await && arrival_index() > after)
-            {
-                self.cancel(id);
-                return Err(error);
-            }
-        } else if before != after {
+        if first == ShardId::ROOT && before != after {
             self.restart(id);
         }
-        Ok(position)
+        (first != ShardId::ROOT).then(|| (first, after, self.divide(id, Duration::ZERO)))
     }
 
     /// Adds a consumer in its shards, after a delay. The result comes when it is in all of them, or after a moment in one. The others
     /// follow when they are available.
-    fn divide(&mut self, id: ConsumerId, delay: Duration) -> oneshot::Receiver<Result<(), BrokerError>> {
+    fn divide(&mut self, id: ConsumerId, delay: Duration) -> Subscribed {
         let consumer = &self.consumers[&id];
         let (mut asked, shards) = (consumer.asked.clone(), consumer.shards.clone());
         let (changes, (done, subscribed)) = (consumer.prefetch.subscribe(), oneshot::channel());
@@ -291,7 +340,7 @@ impl Session {
     #[must_use]
     pub fn prefetch(&self, consumer: ConsumerId) -> Prefetch {
         Prefetch {
-            broker: self.broker.clone(),
+            requester: self.requester.clone(),
             session: self.id,
             consumer,
             value: self.consumers.get(&consumer).map(|it| it.prefetch.clone()),
@@ -299,33 +348,43 @@ impl Session {
     }
 
     /// Sets a consumer's credit after the connection's earlier commands, without waiting.
-    pub(crate) fn set_credit(&self, consumer: ConsumerId, credit: u32) {
-        if let command @ Some(_) = self.prefetch(consumer).command(credit) {
-            drop(self.broker.submit_own(ShardId::ROOT, command));
+    pub(crate) fn set_credit(&mut self, consumer: ConsumerId, credit: u32) {
+        if let Some(later) = self
+            .paused_credits
+            .as_mut()
+            .and_then(|all| all.get_mut(&consumer))
+        {
+            *later = credit;
+        } else if let command @ Some(_) = self.prefetch(consumer).command(credit) {
+            drop(self.requester.submit_own(ShardId::ROOT, command));
         }
     }
 
     /// Limits the unsettled deliveries of a group of consumers together.
     pub(crate) async fn set_shared_credit(
-        &mut self,
+        session: &Mutex<Self>,
         group: u16,
         credit: Option<u32>,
     ) -> Result<(), BrokerError> {
         if credit.is_some() {
-            self.check_shared_credit(group, &[])?;
+            session.lock().check_shared_credit(group, &[])?;
         }
+        let (id, requester) = with(session, |it| (it.id, it.requester.clone()));
         let command = Command::SetSharedCredit {
-            session: self.id,
+            session: id,
             group,
             credit,
         };
-        self.broker.propose_change(None, command.clone()).await?;
-        for attachment in &self.attachments[1..] {
-            drop(self.broker.submit_own(attachment.shard, Some(command.clone())));
+        requester
+            .propose_in_its_groups(None, command.clone(), Vec::new())
+            .await?;
+        let mut session = session.lock();
+        for attachment in &session.attachments[1..] {
+            drop(requester.submit_own(attachment.shard, Some(command.clone())));
         }
         match credit {
-            Some(limit) => drop(self.shared_credits.insert(group, limit)),
-            None => drop(self.shared_credits.remove(&group)),
+            Some(limit) => drop(session.shared_credits.insert(group, limit)),
+            None => drop(session.shared_credits.remove(&group)),
         }
         Ok(())
     }
@@ -342,14 +401,20 @@ impl Session {
     }
 
     /// Waits until the session exists in a Raft group.
-    pub(crate) async fn attach_in(&mut self, shard: ShardId) -> Result<(), BrokerError> {
-        if shard == self.attachments[0].shard {
-            return Ok(());
-        }
-        self.enter(shard);
-        let mut reports = self.shared().reports.subscribe();
+    pub(crate) async fn attach_in(session: &Mutex<Self>, shard: ShardId) -> Result<(), BrokerError> {
+        let (mut reports, deadline) = {
+            let mut session = session.lock();
+            if shard == session.attachments[0].shard {
+                return Ok(());
+            }
+            session.enter(shard);
+            (
+                session.shared().reports.subscribe(),
+                session.requester.shard().deadline(),
+            )
+        };
         let attached = reports.wait_for(|all| all.contains_key(&shard));
-        let attached = tokio::time::timeout_at(self.broker.deadline(), attached).await;
+        let attached = tokio::time::timeout_at(deadline, attached).await;
         attached
             .map(drop)
             .map_err(|_| BrokerError::ShardUnavailable(shard))
@@ -364,7 +429,7 @@ impl Session {
 
     fn shared(&mut self) -> Arc<Shared> {
         let new = || Shared {
-            broker: self.broker.clone(),
+            requester: self.requester.clone(),
             id: self.id,
             reports: watch::Sender::default(),
         };
@@ -413,7 +478,7 @@ impl Session {
     fn submit_cancel(&self, shard: ShardId, consumer: ConsumerId) {
         let session = self.id;
         drop(
-            self.broker
+            self.requester
                 .submit_own(shard, Some(Command::CancelConsumer { session, consumer })),
         );
     }
@@ -433,16 +498,21 @@ impl Session {
         let mut epochs = std::mem::take(&mut self.attachments)
             .into_iter()
             .filter_map(Attachment::close);
-        let (broker, session, (_, epoch)) = (&self.broker, self.id, epochs.next()?);
+        let (requester, session, (_, epoch)) = (&self.requester, self.id, epochs.next()?);
         let abort = Command::AbortSession { session, epoch };
-        let can_abort = || abort.machine_version() <= broker.shard().machine_version();
+        let can_abort = || abort.machine_version() <= requester.shard().machine_version();
         let is_resumable = !self.reattaches();
-        let has_stalled = || broker.stalls().is_recent();
+        let has_stalled = || requester.groups().sockets().stalls.is_recent();
         // The outage may be why the client left, and no outage deletes a durable queue or uses an attempt.
-        let is_in_outage = || !is_resumable && !broker.consensus().hears_leader();
-        let was_evicted = || broker.socket().is_some_and(|socket| socket.is_evicted());
+        let is_in_outage = || !is_resumable && !requester.consensus().hears_leader();
+        let was_evicted = || {
+            requester
+                .login()
+                .socket()
+                .is_some_and(|socket| socket.is_evicted())
+        };
         let ending = match ending {
-            _ if is_resumable && (is_replaced || broker.is_draining()) => Ending::Detach,
+            _ if is_resumable && (is_replaced || requester.groups().is_draining()) => Ending::Detach,
             Ending::Close | Ending::Abort if is_lost => Ending::Interrupt,
             Ending::Abort if is_resumable && has_stalled() => Ending::Detach,
             Ending::Abort if !can_abort() || has_stalled() || was_evicted() || is_in_outage() => {
@@ -451,28 +521,32 @@ impl Session {
             ending => ending,
         };
         let command = ending.command(session, epoch);
-        let end = |(shard, epoch)| broker.submit_own(shard, Some(ending.command(session, epoch)));
+        let end = |(shard, epoch)| requester.submit_own(shard, Some(ending.command(session, epoch)));
         let in_shards = Vec::from_iter(epochs.map(end));
         let runtime = tokio::runtime::Handle::try_current().ok();
         if !is_resumable {
-            let owns_queues = || broker.consensus().with_state(|state| state.owns_queues(session));
-            let is_moving = || broker.current_move().is_some();
+            let owns_queues = || {
+                requester
+                    .consensus()
+                    .with_state(|state| state.owns_queues(session))
+            };
+            let is_moving = || requester.groups().current_move().is_some();
             let shards_first = runtime.filter(|_| !in_shards.is_empty() && (owns_queues() || is_moving()));
             let in_shards = async { drop(tokio::time::timeout(SHARD_WITHIN, join_all(in_shards)).await) };
             let Some(runtime) = shards_first else {
-                let in_root = broker.submit_own(ShardId::ROOT, Some(command));
+                let in_root = requester.submit_own(ShardId::ROOT, Some(command));
                 return Some(Box::pin(async { drop(tokio::join!(in_shards, in_root)) }));
             };
             // The root deletes the exclusive queues and releases moved leases, which must not overtake a settlement on its way to a shard.
-            let broker = broker.clone();
+            let requester = requester.clone();
             let ended = runtime.spawn(async move {
                 in_shards.await;
-                drop(broker.submit_own(ShardId::ROOT, Some(command)).await);
+                drop(requester.submit_own(ShardId::ROOT, Some(command)).await);
             });
             return Some(Box::pin(async { drop(ended.await) }));
         }
         if let Some(runtime) = runtime {
-            let shard = broker.shard().clone();
+            let shard = requester.shard().clone();
             runtime.spawn(async move { shard.propose_own(command, END_WITHIN).await });
         }
         None
@@ -480,13 +554,17 @@ impl Session {
 
     /// Whether the node reattaches the session. Otherwise its client resumes it.
     fn reattaches(&self) -> bool {
-        self.broker.route() == Route::Pipeline
+        self.requester.route() == Route::Pipeline
     }
+}
+
+fn with<T>(session: &Mutex<impl BorrowMut<Session>>, step: impl FnOnce(&mut Session) -> T) -> T {
+    step((*session.lock()).borrow_mut())
 }
 
 impl Drop for Session {
     fn drop(&mut self) {
-        if let Some(socket) = self.broker.socket()
+        if let Some(socket) = self.requester.login().socket()
             && let Some(sessions) = &mut *socket.sessions.lock()
             && let Some(at) = sessions.iter().position(|(id, _)| *id == self.id)
         {

@@ -10,6 +10,8 @@
 //! | `clock` | cluster time of a leadership: quorum median, then monotonic |
 //! | `ticker` | proposes a `Tick` when a deadline is due |
 //! | `liveness` | reports node liveness to the state machine |
+//! | `currency` | catches up with the leader before this node decides on access |
+//! | `alarm` | lets publishes wait for the end of a short alarm |
 //! | `upgrade` | raises the machine version |
 //! | `forward` | sends requests and their callers to the leader |
 //! | `request_ids` | request ids for calls that the node retries itself |
@@ -18,11 +20,13 @@
 //! | [`journal`] | recent message events, for tracing |
 //! | `stats` | the rates, history and findings of the group's queues |
 
+pub(crate) mod alarm;
 pub(crate) mod batcher;
 pub(crate) mod budget;
 pub(crate) mod clock;
 pub(crate) mod consumer_bias;
 pub(crate) mod counters;
+mod currency;
 pub(crate) mod dispatch;
 pub(crate) mod forward;
 pub mod journal;
@@ -51,6 +55,7 @@ use tokio::time::Instant;
 use self::batcher::{Batcher, Committed, Proposal};
 use self::clock::ClusterClock;
 use self::counters::Counters;
+use self::currency::Currency;
 use self::dispatch::Dispatch;
 use self::forward::{IdleStreams, Submission};
 use self::observers::Observers;
@@ -72,6 +77,7 @@ pub(crate) struct Shard {
     pub(crate) alarm_since: parking_lot::Mutex<Option<Instant>>,
     /// Held while a backup is read.
     pub(crate) backup: Arc<tokio::sync::Mutex<()>>,
+    currency: Currency,
     request_timeout: Duration,
 }
 
@@ -93,6 +99,7 @@ impl Shard {
             announced: watch::Sender::new(false),
             alarm_since: parking_lot::Mutex::default(),
             backup: Arc::default(),
+            currency: Currency::default(),
             request_timeout: limits.request_timeout,
         })
     }

@@ -1,28 +1,23 @@
 //! Adds a standby, and sums up its lag.
 //!
-//! The leader of each Raft group measures what a standby lacks of its log, and [reports](crate::placed) that to all nodes.
+//! The leader of each Raft group measures what a standby lacks of its log, and [reports](crate::groups) that to all nodes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use quorate_core::ids::{NodeId, ShardId, Timestamp};
 use quorate_core::sites::SiteChange;
 use quorate_raft::{Lag, MembershipError};
 use tokio::time::Instant;
 
-use super::{CHECK_EVERY, command};
-use crate::broker::{Broker, MembershipChange};
-use crate::placed::PATIENCE;
-use crate::shard::upgrade;
+use super::{CHECK_EVERY, SiteController, site_command};
+use crate::groups::{Groups, Lags, Member, PATIENCE};
 
 /// A standby that has not answered the leader for this long is down.
 const DOWN_AFTER: Duration = Duration::from_secs(3);
+
 /// A standby that is less far behind has caught up.
 const CAUGHT_UP: Duration = Duration::from_secs(5);
-
-/// What each standby lacks of one group, by its id in the root.
-pub(crate) type Lags = BTreeMap<NodeId, Lag>;
 
 /// A standby, as the root's leader knows it.
 #[derive(Clone, Debug)]
@@ -46,14 +41,14 @@ impl StandbyView {
 }
 
 /// Keeps the lags of a group current while this node leads it.
-pub(crate) async fn measure(group: Broker) {
+pub(crate) async fn measure_lags(group: Member) {
     let shard = group.consensus().shard();
     // The time of the oldest entry that each lacks, for when the log no longer has that entry.
     let mut oldest = BTreeMap::<NodeId, Timestamp>::new();
     loop {
         let mut lags = Lags::new();
         if let Some(now) = group.shard().clock.now() {
-            for (node, member) in group.standby_members(shard) {
+            for (node, member) in standby_members(group.groups(), shard) {
                 let Some(mut lag) = group.consensus().lag(member, now).await else {
                     continue;
                 };
@@ -67,55 +62,43 @@ pub(crate) async fn measure(group: Broker) {
             }
         }
         oldest.retain(|node, _| lags.contains_key(node));
-        group.report_lags(shard, lags);
+        group.groups().report_lags(shard, lags);
         tokio::time::sleep(2 * CHECK_EVERY).await;
     }
 }
 
-impl Broker {
-    /// Adds the node at a peer address as a standby, and waits until it has caught up in the root and in every shard that has a
-    /// leader.
-    #[inline(never)]
-    pub fn add_standby<'a>(&'a self, peer_address: &'a str) -> BoxFuture<'a, MembershipChange<NodeId>> {
-        Box::pin(async move {
-            self.check_login_is_not_required("address")?;
-            upgrade::fitted(
-                command(SiteChange::AddStandby(self.node_id())),
-                self.root().machine_version(),
-            )?;
-            let add = async {
-                let node = self.consensus().add_learner(peer_address).await?;
-                if !self
-                    .root()
-                    .propose_own_as_leader(command(SiteChange::AddStandby(node)), PATIENCE)
-                    .await
-                {
-                    let problem = format!(
-                        "node {} is a learner, and may not be a standby yet; add it again",
-                        node.0
-                    );
-                    return Err(MembershipError::Unknown(problem));
-                }
-                self.consensus().wait_for_learner(node).await?;
-                self.wait_for_shards_of(node).await.map(|()| node)
-            };
-            self.change_members(&format!("add the standby at {peer_address}"), add)
-                .await
-        })
+impl SiteController {
+    /// On the root's leader: adds a standby, and waits until it has caught up.
+    pub(crate) async fn add(&self, peer_address: &str) -> Result<NodeId, MembershipError> {
+        let root = self.groups.root();
+        let node = root.consensus.add_learner(peer_address).await?;
+        if !root
+            .propose_own_as_leader(site_command(SiteChange::AddStandby(node)), PATIENCE)
+            .await
+        {
+            let problem = format!(
+                "node {} is a learner, and may not be a standby yet; add it again",
+                node.0
+            );
+            return Err(MembershipError::Unknown(problem));
+        }
+        root.consensus.wait_for_learner(node).await?;
+        self.wait_for_shards_of(node).await.map(|()| node)
     }
 
     async fn wait_for_shards_of(&self, node: NodeId) -> Result<(), MembershipError> {
         loop {
-            let lags = self.reported_lags(node);
+            let lags = self.groups.reported_lags(node);
             let lacks = |shard: &ShardId| {
                 lags.get(shard)
                     .and_then(|it| it.age)
                     .is_none_or(|age| age >= CAUGHT_UP)
             };
             let mut led = self
+                .groups
                 .ready_shards()
                 .into_iter()
-                .filter(|it| self.leadership_of(*it).leader.is_some());
+                .filter(|it| self.groups.leadership_of(*it).leader.is_some());
             if !lacks(&ShardId::ROOT) && !led.any(|shard| lacks(&shard)) {
                 return Ok(());
             }
@@ -145,13 +128,13 @@ impl Broker {
 
     /// Empty unless this node leads.
     pub(crate) fn standbys(&self) -> Vec<StandbyView> {
-        if !self.root().is_leading() {
+        if !self.groups.root().is_leading() {
             return Vec::new();
         }
-        let members = self.root().consensus.status().members.into_iter();
+        let members = self.groups.root().consensus.status().members.into_iter();
         let views = members.filter(|it| it.standby && !it.leader).map(|member| {
-            let reported = self.reported_lags(member.node_id);
-            let groups = self.ready_shards().into_iter().chain([ShardId::ROOT]);
+            let reported = self.groups.reported_lags(member.node_id);
+            let groups = self.groups.ready_shards().into_iter().chain([ShardId::ROOT]);
             let lags: Option<Vec<Lag>> = groups.map(|shard| reported.get(&shard).copied()).collect();
             let oldest = |lags: &Vec<Lag>| {
                 lags.iter()
@@ -167,19 +150,19 @@ impl Broker {
         });
         views.collect()
     }
+}
 
-    /// Each standby's id in the root, and in a group.
-    fn standby_members(&self, shard: ShardId) -> Vec<(NodeId, NodeId)> {
-        self.look_at_root(|state| {
-            let record = state.placements().shards.get(&shard);
-            let member = |node: NodeId| match shard {
-                ShardId::ROOT => Some(node),
-                _ => record?.with_standbys().find(|it| it.node == node)?.id,
-            };
-            let standbys = state.sites().standbys.iter();
-            standbys
-                .filter_map(|node| Some((*node, member(*node)?)))
-                .collect()
-        })
-    }
+/// Each standby's id in the root, and in a group.
+fn standby_members(groups: &Groups, shard: ShardId) -> Vec<(NodeId, NodeId)> {
+    groups.look_at_root(|state| {
+        let record = state.placements().shards.get(&shard);
+        let member = |node: NodeId| match shard {
+            ShardId::ROOT => Some(node),
+            _ => record?.with_standbys().find(|it| it.node == node)?.id,
+        };
+        let standbys = state.sites().standbys.iter();
+        standbys
+            .filter_map(|node| Some((*node, member(*node)?)))
+            .collect()
+    })
 }

@@ -5,92 +5,99 @@
 
 use std::collections::BTreeSet;
 
-use futures_util::future::BoxFuture;
-use quorate_core::access::Role;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use quorate_core::ids::NodeId;
 use quorate_core::sites::SiteChange;
 use quorate_raft::MembershipError;
 
-use super::command;
-use crate::broker::Broker;
+use super::{SiteController, site_command};
 use crate::error::BrokerError;
+use crate::groups::PATIENCE;
+use crate::requests::Requester;
+use crate::step_check::Step;
 
-impl Broker {
-    /// Begins to make these members the voters, and all others standbys. Leader only.
-    #[inline(never)]
-    pub fn switch_voters(&self, nodes: Vec<NodeId>) -> BoxFuture<'_, Result<(), BrokerError>> {
-        Box::pin(async move {
-            let what = format!(
-                "switch to the nodes {:?}",
-                Vec::from_iter(nodes.iter().map(|it| it.0))
-            );
-            let begin = async {
-                self.rights_on_leader()?.role(Role::Admin)?;
-                let voters = BTreeSet::from_iter(nodes.iter().copied());
-                if voters.len() < nodes.len() {
-                    return Err(invalid(
-                        "a node is named twice; name each new voter once".to_owned(),
-                    ));
-                }
-                if voters.is_empty() || voters != BTreeSet::from_iter(self.active_nodes()) {
-                    let silent = self.consensus().silent_among(&voters).await;
-                    let silent = silent.map_err(|error| BrokerError::Internal(error.to_string()))?;
-                    // No member answers a node that has lost its leadership meanwhile.
-                    self.rights_on_leader()?;
-                    self.wait_for_lags().await;
-                    let standbys = self.check_switch(&voters, &silent)?;
-                    self.propose(None, command(SiteChange::Switch { voters, standbys }))
-                        .await?;
-                }
-                Ok(())
-            };
-            self.audited(&what, begin).await
-        })
+impl SiteController {
+    /// On the root's leader: checks a switch to these voters, and records it.
+    pub(crate) async fn begin_switch(
+        &self,
+        operator: &Requester,
+        nodes: &[NodeId],
+        is_forced: bool,
+    ) -> Result<(), BrokerError> {
+        let voters = BTreeSet::from_iter(nodes.iter().copied());
+        if voters.len() < nodes.len() {
+            return Err(invalid(
+                "a node is named twice; name each new voter once".to_owned(),
+            ));
+        }
+        if voters.is_empty() || voters != BTreeSet::from_iter(self.groups.active_nodes()) {
+            let silent = self.groups.root().consensus.silent_among(&voters).await;
+            let silent = silent.map_err(|error| BrokerError::Internal(error.to_string()))?;
+            // No member answers a node that has lost its leadership meanwhile.
+            operator.rights_on_leader()?;
+            self.wait_for_lags().await;
+            let standbys = self.check_switch(&voters)?;
+            if !is_forced {
+                self.check_have_caught_up(&voters, &silent)?;
+                let checked = Step::Switch(voters.clone()).check(&self.placements).await;
+                checked.map_err(invalid)?;
+            }
+            let switch = site_command(SiteChange::Switch { voters, standbys });
+            operator.propose_in_its_groups(None, switch, Vec::new()).await?;
+        }
+        Ok(())
     }
 
     /// Returns the members that become standbys.
-    fn check_switch(
-        &self,
-        voters: &BTreeSet<NodeId>,
-        silent: &[NodeId],
-    ) -> Result<BTreeSet<NodeId>, BrokerError> {
-        let (members, standbys) = (self.status().members, self.standbys());
+    fn check_switch(&self, voters: &BTreeSet<NodeId>) -> Result<BTreeSet<NodeId>, BrokerError> {
+        let members = self.groups.status().members;
         if voters.is_empty() {
             return Err(invalid("name the new voters".to_owned()));
         }
         if let Some(joining) = members
             .iter()
-            .find(|it| !it.voter && !it.standby && !self.active_nodes().contains(&it.node_id))
+            .find(|it| !it.voter && !it.standby && !self.groups.active_nodes().contains(&it.node_id))
         {
             return Err(invalid(format!(
                 "node {} is still joining; add it again, or remove it",
                 joining.name
             )));
         }
-        // Going back from a switch that does not end must not depend on the groups that it has stalled.
-        let is_switching = self.look_at_root(|state| state.sites().switching_to.is_some());
-        for node in voters {
-            let member = members.iter().find(|it| it.node_id == *node);
-            let member = member.ok_or_else(|| invalid(format!("node {} is not a member", node.0)))?;
-            let is_behind = standbys.iter().any(|it| it.node == *node && !it.has_caught_up());
-            if silent.contains(node) || is_behind && !is_switching {
-                return Err(invalid(format!(
-                    "node {} is down or has not caught up; see `quorate cluster status`",
-                    member.name
-                )));
-            }
+        let nodes = BTreeSet::from_iter(members.iter().map(|it| it.node_id));
+        match voters.difference(&nodes).next() {
+            Some(stranger) => Err(invalid(format!("node {} is not a member", stranger.0))),
+            None => Ok(&nodes - voters),
         }
-        Ok(members
-            .iter()
-            .map(|it| it.node_id)
-            .filter(|node| !voters.contains(node))
-            .collect())
+    }
+
+    fn check_have_caught_up(&self, voters: &BTreeSet<NodeId>, silent: &[NodeId]) -> Result<(), BrokerError> {
+        // Going back from a switch that does not end must not depend on the groups that it has stalled.
+        let is_switching = self
+            .groups
+            .look_at_root(|state| state.sites().switching_to.is_some());
+        let (members, standbys) = (self.groups.status().members, self.standbys());
+        let is_behind =
+            |node| !is_switching && standbys.iter().any(|it| it.node == node && !it.has_caught_up());
+        let mut named = members.iter().filter(|it| voters.contains(&it.node_id));
+        match named.find(|it| silent.contains(&it.node_id) || is_behind(it.node_id)) {
+            Some(member) => Err(invalid(format!(
+                "node {} is down or has not caught up; see `quorate cluster status`, or use --force",
+                member.name
+            ))),
+            None => Ok(()),
+        }
     }
 
     /// On the leader: takes the next step of a running switch. Returns its end, once nothing is left to do.
     pub(super) async fn step_switch(&self) -> Option<SiteChange> {
-        let wanted = self.look_at_root(|state| state.sites().switching_to.clone())?;
-        let members = self.status().members;
+        let goal = self
+            .groups
+            .look_at_root(|state| state.sites().switching_to.clone())?;
+        let members = self.groups.status().members;
+        // A voter that was added meanwhile stays one.
+        let added = members.iter().filter(|it| it.voter && !it.standby);
+        let wanted = BTreeSet::from_iter(added.map(|it| it.node_id).chain(goal.iter().copied()));
         let voters = BTreeSet::from_iter(members.iter().filter(|it| it.voter).map(|it| it.node_id));
         let step = if wanted.is_empty() {
             Err(MembershipError::Refused(
@@ -101,15 +108,17 @@ impl Broker {
                 return None;
             }
             self.wait_for_lags().await;
-            return Some(SiteChange::EndSwitch(wanted));
-        } else if wanted.contains(&self.node_id()) {
-            self.consensus().set_voters(wanted).await
+            return Some(SiteChange::EndSwitch(goal));
+        } else if wanted.contains(&self.groups.node_id()) {
+            self.promote(&voters, wanted).await
         } else if !wanted.is_subset(&voters) {
-            self.consensus().set_voters(&voters | &wanted).await
+            self.promote(&voters, &voters | &wanted).await
         } else {
             let successors = members.iter().filter(|it| wanted.contains(&it.node_id));
             let successor = successors.max_by_key(|it| (it.matched_index, it.ack_age.map(std::cmp::Reverse)));
-            self.consensus()
+            self.groups
+                .root()
+                .consensus
                 .transfer_leader(successor.map(|it| it.node_id))
                 .await
         };
@@ -119,10 +128,35 @@ impl Broker {
         None
     }
 
+    /// Sets the voters once most of the new ones have caught up, so that no commit waits for a snapshot.
+    async fn promote(
+        &self,
+        before: &BTreeSet<NodeId>,
+        after: BTreeSet<NodeId>,
+    ) -> Result<(), MembershipError> {
+        let added = Vec::from_iter(&after - before);
+        let mut waits = FuturesUnordered::from_iter(
+            added
+                .iter()
+                .map(|it| self.groups.root().consensus.wait_for_learner(*it)),
+        );
+        for _ in 0..added.len().min(added.len() / 2 + 1) {
+            // A node that is down may be removed, or the switch replaced, so the goal is read again.
+            match tokio::time::timeout(PATIENCE, waits.next()).await {
+                Ok(caught_up) => caught_up.unwrap_or(Ok(()))?,
+                Err(_) => return Ok(()),
+            }
+        }
+        self.groups.root().consensus.set_voters(after).await
+    }
+
     fn have_shards_switched(&self) -> bool {
-        let (active, all) = (self.active_nodes(), self.look_at_placements(Clone::clone));
+        let (active, all) = (
+            self.groups.active_nodes(),
+            self.groups.look_at_placements(Clone::clone),
+        );
         let mut replicas = all.shards.values().flat_map(|record| &record.replicas);
-        replicas.all(|it| active.contains(&it.node)) && self.moves_left(&all) == 0
+        replicas.all(|it| active.contains(&it.node)) && self.placements.moves_left(&all) == 0
     }
 }
 

@@ -7,9 +7,9 @@ use quorate_core::ids::{NodeId, ShardId};
 use quorate_core::placement::Placements;
 use quorate_core::sites::{SiteChange, Sites};
 
-use super::{CHECK_EVERY, command};
-use crate::broker::Broker;
-use crate::placed::{PATIENCE, Zone};
+use super::{CHECK_EVERY, SiteController, site_command};
+use crate::groups::PATIENCE;
+use crate::placed::Zone;
 
 /// The fewest zones in which a group keeps a majority without any one of them.
 const ZONES_NEEDED: usize = 3;
@@ -27,46 +27,47 @@ pub struct ZoneRisk {
     pub repair: &'static str,
 }
 
-/// Ends once a current state of the root has the zone of this node's settings.
-pub(super) async fn announce(broker: &Broker) {
-    let (root, zone) = (broker.root(), broker.zone());
-    let _ = root
-        .announced
-        .subscribe()
-        .wait_for(|is_announced| *is_announced)
-        .await;
-    if zone.is_some() && root.machine_version() < MachineVersion::V4 {
-        tracing::warn!("the zone takes effect once all nodes support machine version 4");
-    }
-    while !broker.is_zone_recorded() {
-        if root.machine_version() >= MachineVersion::V4 {
-            let set = command(SiteChange::SetZone(broker.node_id(), zone.cloned()));
-            root.propose_own(set, PATIENCE).await;
+impl SiteController {
+    /// Ends once a current state of the root has the zone of this node's settings.
+    pub(super) async fn announce_zone(&self) {
+        let (root, zone) = (self.groups.root(), self.zone.as_ref());
+        let _ = root
+            .announced
+            .subscribe()
+            .wait_for(|is_announced| *is_announced)
+            .await;
+        if zone.is_some() && root.machine_version() < MachineVersion::V4 {
+            tracing::warn!("the zone takes effect once all nodes support machine version 4");
         }
-        tokio::time::sleep(CHECK_EVERY).await;
+        while !self.is_zone_recorded() {
+            if root.machine_version() >= MachineVersion::V4 {
+                let set = site_command(SiteChange::SetZone(self.groups.node_id(), zone.cloned()));
+                root.propose_own(set, PATIENCE).await;
+            }
+            tokio::time::sleep(CHECK_EVERY).await;
+        }
     }
-}
 
-impl Broker {
     /// A placement that is created before then would ignore the zone.
     pub(crate) fn check_zone_is_recorded(&self) -> Result<(), String> {
-        match self.is_zone_recorded() || self.root().machine_version() < MachineVersion::V4 {
+        match self.is_zone_recorded() || self.groups.root().machine_version() < MachineVersion::V4 {
             true => Ok(()),
             false => Err("has not announced its zone yet".to_owned()),
         }
     }
 
     fn is_zone_recorded(&self) -> bool {
-        self.look_at_root(|state| state.sites().zones.get(&self.node_id()) == self.zone())
+        self.groups
+            .look_at_root(|state| state.sites().zones.get(&self.groups.node_id()) == self.zone.as_ref())
     }
 
     pub(super) fn zone_risks(&self, sites: &Sites) -> Vec<ZoneRisk> {
-        let voters = self.active_nodes();
+        let voters = self.groups.active_nodes();
         if !voters.iter().any(|node| sites.zones.contains_key(node)) {
             return Vec::new();
         }
         let mut groups = BTreeMap::from([(ShardId::ROOT, voters.clone())]);
-        self.look_at_placements(|all| {
+        self.groups.look_at_placements(|all| {
             let shards = all.shards.iter();
             groups.extend(shards.map(|(shard, it)| (*shard, it.wanted().map(|it| it.node).collect())));
         });
@@ -83,7 +84,7 @@ impl Broker {
             shards.extend(lost.map(|(shard, _)| *shard));
         }
         let (members, has_enough) = (
-            self.root().consensus.status().members,
+            self.groups.root().consensus.status().members,
             stopped.len() >= ZONES_NEEDED,
         );
         let risks = stopped.into_iter().filter(|(_, shards)| !shards.is_empty());
@@ -102,7 +103,9 @@ impl Broker {
                     (true, ShardId::ROOT) => {
                         "add or remove nodes until every zone has fewer than half of the voters"
                     }
-                    (true, _) => self.look_at_placements(|all| repair_of(&shards, all, voters.len())),
+                    (true, _) => self
+                        .groups
+                        .look_at_placements(|all| repair_of(&shards, all, voters.len())),
                 },
                 zone,
                 shards,

@@ -214,7 +214,9 @@ async fn pubsub_counts_messages_and_subscribers() {
         .login(&Credentials::None)
         .await
         .unwrap();
-    let mut client = user.connect_pubsub(VhostName::new("/").unwrap()).await.unwrap();
+    let mut client = quorate_node::pubsub::PubSub::open(&user, VhostName::new("/").unwrap())
+        .await
+        .unwrap();
     for pattern in ["n*", "n*", "*s", "other"] {
         client
             .subscribe(pubsub::Kind::Pattern, pattern.as_bytes())

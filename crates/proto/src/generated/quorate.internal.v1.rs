@@ -102,6 +102,20 @@ pub struct HelloRequest {
     /// Set in a call to a node of one of these clusters.
     #[prost(message, repeated, tag = "3")]
     pub superseded: ::prost::alloc::vec::Vec<Superseded>,
+    /// Set with `superseded`.
+    #[prost(message, optional, tag = "4")]
+    pub successor: ::core::option::Option<Successor>,
+}
+/// The cluster that has superseded others. Its members that still have one of their ids take this id, and do not stop.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Successor {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    #[prost(uint64, repeated, tag = "2")]
+    pub members: ::prost::alloc::vec::Vec<u64>,
+    /// Of the sender.
+    #[prost(string, tag = "3")]
+    pub peer_address: ::prost::alloc::string::String,
 }
 /// A cluster from one of whose nodes the sender's was recovered. A node that still belongs to it stops.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -172,6 +186,48 @@ pub struct HelloResponse {
     pub superseded: ::prost::alloc::vec::Vec<Superseded>,
     #[prost(message, optional, tag = "20")]
     pub health: ::core::option::Option<HealthReport>,
+    /// Set with `superseded`.
+    #[prost(message, optional, tag = "21")]
+    pub successor: ::core::option::Option<Successor>,
+    /// Release 0.4.0 and earlier do not report these two.
+    #[prost(message, optional, tag = "22")]
+    pub log: ::core::option::Option<LogState>,
+    #[prost(message, optional, tag = "23")]
+    pub condition: ::core::option::Option<Condition>,
+}
+/// What an election or a recovery compares.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LogState {
+    /// Unset: an empty log.
+    #[prost(message, optional, tag = "1")]
+    pub last: ::core::option::Option<LogId>,
+    /// Of the last membership in the log: one set, or two during a change.
+    #[prost(message, repeated, tag = "2")]
+    pub voter_sets: ::prost::alloc::vec::Vec<Voters>,
+    #[prost(uint64, tag = "3")]
+    pub term: u64,
+    #[prost(bool, tag = "4")]
+    pub leading: bool,
+    /// The wall time of the last applied entry; 0 if there is none.
+    #[prost(uint64, tag = "5")]
+    pub applied_at_ms: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Voters {
+    #[prost(uint64, repeated, tag = "1")]
+    pub ids: ::prost::alloc::vec::Vec<u64>,
+}
+/// What a planned step checks.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Condition {
+    /// Why the member cannot serve, as the words that follow its name. Empty if it can.
+    #[prost(string, tag = "1")]
+    pub unfit: ::prost::alloc::string::String,
+    /// The bytes up to the node's watermarks. Unset if they are unknown, or if there is no watermark.
+    #[prost(uint64, optional, tag = "2")]
+    pub spare_memory_bytes: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "3")]
+    pub spare_disk_bytes: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProbeRequest {
@@ -320,6 +376,9 @@ pub struct AppendRequest {
     /// The sender is applying one entry, and may answer nothing until that ends.
     #[prost(bool, tag = "8")]
     pub applying: bool,
+    /// In a shard: the revision of its placement in the sender's root. The entries have no later definitions. 0 if it is unknown.
+    #[prost(uint64, tag = "9")]
+    pub revision: u64,
 }
 /// The first entry of a recent leadership, as the sender applied it. A node that applied a different entry at
 /// this index has a divergent log.
@@ -399,6 +458,21 @@ pub mod transfer_leader_response {
         NotFlushed(NotFlushed),
     }
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PrepareSnapshotRequest {
+    #[prost(message, optional, tag = "1")]
+    pub envelope: ::core::option::Option<Envelope>,
+    /// Of the snapshot.
+    #[prost(uint64, tag = "2")]
+    pub index: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ContentId {
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
+    #[prost(uint32, tag = "2")]
+    pub number: u32,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SnapshotFrame {
     #[prost(oneof = "snapshot_frame::Frame", tags = "1, 2, 3, 4")]
@@ -429,11 +503,17 @@ pub struct SnapshotBegin {
     pub meta: ::prost::bytes::Bytes,
     #[prost(message, repeated, tag = "4")]
     pub leaderships: ::prost::alloc::vec::Vec<LeadershipStart>,
+    /// The response to PrepareSnapshot, if there was one. The contents below it are left out.
+    #[prost(message, optional, tag = "5")]
+    pub contents_from: ::core::option::Option<ContentId>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SnapshotContents {
     #[prost(message, repeated, tag = "1")]
     pub contents: ::prost::alloc::vec::Vec<Content>,
+    /// With `contents_from`: the `content_hash` so far, so that the receiver can keep a part of a transfer.
+    #[prost(uint64, optional, tag = "2")]
+    pub hash: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Content {
@@ -784,7 +864,29 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("quorate.internal.v1.Peer", "TransferLeader"));
             self.inner.unary(req, path, codec).await
         }
-        /// Begin, then image and contents in any order, then end.
+        /// Asks which contents of a snapshot the node needs. Release 0.4.0 and earlier lack it, and need all.
+        pub async fn prepare_snapshot(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PrepareSnapshotRequest>,
+        ) -> std::result::Result<tonic::Response<super::ContentId>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.internal.v1.Peer/PrepareSnapshot",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("quorate.internal.v1.Peer", "PrepareSnapshot"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Begin, then the image, then the contents in the order of their ids, then end.
         pub async fn install_snapshot(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::SnapshotFrame>,
@@ -889,7 +991,12 @@ pub mod peer_server {
             tonic::Response<super::TransferLeaderResponse>,
             tonic::Status,
         >;
-        /// Begin, then image and contents in any order, then end.
+        /// Asks which contents of a snapshot the node needs. Release 0.4.0 and earlier lack it, and need all.
+        async fn prepare_snapshot(
+            &self,
+            request: tonic::Request<super::PrepareSnapshotRequest>,
+        ) -> std::result::Result<tonic::Response<super::ContentId>, tonic::Status>;
+        /// Begin, then the image, then the contents in the order of their ids, then end.
         async fn install_snapshot(
             &self,
             request: tonic::Request<tonic::Streaming<super::SnapshotFrame>>,
@@ -1409,6 +1516,51 @@ pub mod peer_server {
                     };
                     Box::pin(fut)
                 }
+                "/quorate.internal.v1.Peer/PrepareSnapshot" => {
+                    #[allow(non_camel_case_types)]
+                    struct PrepareSnapshotSvc<T: Peer>(pub Arc<T>);
+                    impl<
+                        T: Peer,
+                    > tonic::server::UnaryService<super::PrepareSnapshotRequest>
+                    for PrepareSnapshotSvc<T> {
+                        type Response = super::ContentId;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::PrepareSnapshotRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::prepare_snapshot(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PrepareSnapshotSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/quorate.internal.v1.Peer/InstallSnapshot" => {
                     #[allow(non_camel_case_types)]
                     struct InstallSnapshotSvc<T: Peer>(pub Arc<T>);
@@ -1535,7 +1687,7 @@ pub struct ShardMessage {
     pub envelope: ::core::option::Option<Envelope>,
     #[prost(uint32, tag = "2")]
     pub shard: u32,
-    /// Encoded with postcard: see crates/node/src/placed/wire.rs.
+    /// Encoded with postcard: see crates/node/src/groups/wire.rs.
     #[prost(bytes = "bytes", tag = "3")]
     pub payload: ::prost::bytes::Bytes,
 }
@@ -1641,6 +1793,9 @@ pub struct ForwardUser {
     pub token_digest: ::core::option::Option<::prost::bytes::Bytes>,
     #[prost(bytes = "bytes", optional, tag = "4")]
     pub password_digest: ::core::option::Option<::prost::bytes::Bytes>,
+    /// What the token of an identity provider allows, in postcard. From machine version 5 on.
+    #[prost(bytes = "bytes", optional, tag = "5")]
+    pub grant: ::core::option::Option<::prost::bytes::Bytes>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ForwardResponse {

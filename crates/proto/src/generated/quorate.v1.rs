@@ -4236,7 +4236,11 @@ pub struct ListPlacementsResponse {
     pub running_move: ::core::option::Option<RunningMove>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RebalanceRequest {}
+pub struct RebalanceRequest {
+    /// Skips the check that the nodes can serve all that is served now.
+    #[prost(bool, tag = "1")]
+    pub force: bool,
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RebalanceResponse {
     /// As in ListPlacementsResponse.
@@ -4261,6 +4265,126 @@ pub struct RecoverShardResponse {
     pub node_id: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecoverClusterRequest {
+    /// Ids, names or addresses. They must name every member that does not answer, and no other. One that names no member is
+    /// ignored, because an earlier step may have removed it.
+    #[prost(string, repeated, tag = "1")]
+    pub lost: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(bool, tag = "2")]
+    pub dry_run: bool,
+    /// The shards that may start without messages if no copy of them is left.
+    #[prost(uint32, repeated, tag = "3")]
+    pub empty_shards: ::prost::alloc::vec::Vec<u32>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RecoverClusterResponse {
+    /// Unless it is 0, this member serves the call, and the other fields are empty.
+    #[prost(uint64, tag = "1")]
+    pub continue_at_node_id: u64,
+    /// The lost nodes that are still members.
+    #[prost(message, repeated, tag = "2")]
+    pub lost: ::prost::alloc::vec::Vec<RecoveryNode>,
+    /// The roles of the survivors after the recovery.
+    #[prost(message, repeated, tag = "3")]
+    pub voters: ::prost::alloc::vec::Vec<RecoveryNode>,
+    #[prost(message, repeated, tag = "4")]
+    pub standbys: ::prost::alloc::vec::Vec<RecoveryNode>,
+    /// The Raft groups that have no majority.
+    #[prost(message, repeated, tag = "5")]
+    pub groups: ::prost::alloc::vec::Vec<GroupRecovery>,
+    /// For people. Empty when the recovery is complete, and for a dry run.
+    #[prost(string, tag = "6")]
+    pub waiting_for: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecoveryNode {
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GroupRecovery {
+    /// 0 is the root.
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    /// Empty for the root.
+    #[prost(string, tag = "2")]
+    pub placement: ::prost::alloc::string::String,
+    /// The node with the latest log. Unset if no survivor has a copy, so that the shard starts without messages.
+    #[prost(message, optional, tag = "3")]
+    pub source: ::core::option::Option<RecoveryNode>,
+    /// The last entry of that log, and the time of its last applied entry, which is 0 if it is unknown.
+    #[prost(uint64, tag = "4")]
+    pub last_index: u64,
+    #[prost(uint64, tag = "5")]
+    pub applied_at_ms: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListForksRequest {}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListForksResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub forks: ::prost::alloc::vec::Vec<Fork>,
+    /// The cluster ids of the root and of the shards.
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub current_cluster_ids: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+/// The end of the part of a superseded log whose messages the cluster has.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Fork {
+    /// That log's: 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    /// Of the entry. The term is 0 if it is unknown.
+    #[prost(uint64, tag = "2")]
+    pub term: u64,
+    #[prost(uint64, tag = "3")]
+    pub index: u64,
+    /// The cluster time at which the entry's leader began. The entries of later leaders are not part of it.
+    #[prost(uint64, tag = "4")]
+    pub led_since_ms: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SalvageRequest {
+    /// At most 4,096.
+    #[prost(message, repeated, tag = "1")]
+    pub messages: ::prost::alloc::vec::Vec<SalvagedMessage>,
+    /// Only checks that their queues and exchanges exist.
+    #[prost(bool, tag = "2")]
+    pub dry_run: bool,
+    /// Recorded after the messages.
+    #[prost(message, optional, tag = "3")]
+    pub fork: ::core::option::Option<Fork>,
+    /// With `fork`: the fork of that log as the caller knows it; unset if there is none. The call is refused if another salvage
+    /// has moved it.
+    #[prost(message, optional, tag = "5")]
+    pub previous_fork: ::core::option::Option<Fork>,
+    /// Unless it is 0, all copies of this former member have been read.
+    #[prost(uint64, tag = "4")]
+    pub node_id: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SalvagedMessage {
+    #[prost(string, tag = "1")]
+    pub vhost: ::prost::alloc::string::String,
+    /// One of these two. An exchange gets a message that waited in its delay queue.
+    #[prost(string, tag = "2")]
+    pub queue: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub exchange: ::prost::alloc::string::String,
+    /// The properties and the body, as a data directory stores them.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub content: ::prost::bytes::Bytes,
+    /// As in OutgoingMessage.
+    #[prost(uint64, tag = "5")]
+    pub deliver_at_ms: u64,
+    #[prost(uint64, tag = "6")]
+    pub ttl_ms: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SalvageResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MoveQueuesRequest {
     /// Empty is "/".
     #[prost(string, tag = "1")]
@@ -4279,9 +4403,12 @@ pub struct MoveQueuesRequest {
     /// Only describes the move. That is not refused for its pause.
     #[prost(bool, tag = "6")]
     pub dry_run: bool,
-    /// A move with a longer estimated pause is refused. It does not end a move that takes longer. Default: 10 s.
+    /// A move with a longer estimated pause is refused, and from machine version 5 on one that lasts longer is undone. Default: 10 s.
     #[prost(uint64, optional, tag = "7")]
     pub max_pause_ms: ::core::option::Option<u64>,
+    /// Skips the check that the target's nodes can take the messages.
+    #[prost(bool, tag = "8")]
+    pub force: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MoveQueuesResponse {
@@ -4599,7 +4726,7 @@ pub struct StandbyInfo {
 /// Something that an operator should repair on a node.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodeFinding {
-    /// docs/operations.md lists the kinds. Later releases may add some.
+    /// docs/troubleshooting.md lists the kinds. Later releases may add some.
     #[prost(string, tag = "1")]
     pub kind: ::prost::alloc::string::String,
     /// What is wrong, as the words that follow the node's name.
@@ -4665,6 +4792,9 @@ pub struct SwitchVotersRequest {
     /// Voters, or standbys that have caught up.
     #[prost(uint64, repeated, tag = "1")]
     pub node_ids: ::prost::alloc::vec::Vec<u64>,
+    /// Skips the check that they can serve all that is served now.
+    #[prost(bool, tag = "2")]
+    pub force: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SwitchVotersResponse {}
@@ -4672,6 +4802,9 @@ pub struct SwitchVotersResponse {}
 pub struct RemoveNodeRequest {
     #[prost(uint64, tag = "1")]
     pub node_id: u64,
+    /// Skips the check that the others can serve all that is served now. A quorum of them must still answer.
+    #[prost(bool, tag = "2")]
+    pub force: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RemoveNodeResponse {}
@@ -4688,7 +4821,7 @@ pub struct SafeToStopResponse {
     #[prost(message, repeated, tag = "2")]
     pub critical_groups: ::prost::alloc::vec::Vec<CriticalGroup>,
 }
-/// A Raft group that would have no caught-up majority.
+/// A Raft group that would have no caught-up majority, or would refuse publishes.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CriticalGroup {
     /// 0 is the root.
@@ -5003,8 +5136,8 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("quorate.v1.Cluster", "RemoveNode"));
             self.inner.unary(req, path, codec).await
         }
-        /// Checks whether every Raft group on a member keeps a caught-up majority without it. Any node serves it, also without
-        /// a leader.
+        /// Checks whether every Raft group on a member keeps a caught-up majority without it, and takes publishes if it does
+        /// now. Any node serves it, also without a leader.
         pub async fn safe_to_stop(
             &mut self,
             request: impl tonic::IntoRequest<super::SafeToStopRequest>,
@@ -5299,6 +5432,82 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("quorate.v1.Cluster", "RecoverShard"));
             self.inner.unary(req, path, codec).await
         }
+        /// Takes the next step of a recovery from the loss of nodes, or only describes it. Call it until nothing is waited for.
+        /// Any member serves it, also without a leader, or names the member that does. Idempotent.
+        pub async fn recover_cluster(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RecoverClusterRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RecoverClusterResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.v1.Cluster/RecoverCluster",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("quorate.v1.Cluster", "RecoverCluster"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns how much the cluster has of the logs that recoveries have superseded. Needs the role `admin`. Leader only.
+        pub async fn list_forks(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListForksRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListForksResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.v1.Cluster/ListForks",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("quorate.v1.Cluster", "ListForks"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Publishes messages from a superseded copy, and then records the progress. Needs the role `admin`. Leader only.
+        pub async fn salvage(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SalvageRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SalvageResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.v1.Cluster/Salvage",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("quorate.v1.Cluster", "Salvage"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Begins to move queues and exchanges, with all that is linked to them, to another placement. Their clients stay connected,
         /// and wait while the messages are copied. One move runs at a time; asking for that one again returns its id. Leader only.
         pub async fn move_queues(
@@ -5429,8 +5638,8 @@ pub mod cluster_server {
             tonic::Response<super::RemoveNodeResponse>,
             tonic::Status,
         >;
-        /// Checks whether every Raft group on a member keeps a caught-up majority without it. Any node serves it, also without
-        /// a leader.
+        /// Checks whether every Raft group on a member keeps a caught-up majority without it, and takes publishes if it does
+        /// now. Any node serves it, also without a leader.
         async fn safe_to_stop(
             &self,
             request: tonic::Request<super::SafeToStopRequest>,
@@ -5528,6 +5737,28 @@ pub mod cluster_server {
             tonic::Response<super::RecoverShardResponse>,
             tonic::Status,
         >;
+        /// Takes the next step of a recovery from the loss of nodes, or only describes it. Call it until nothing is waited for.
+        /// Any member serves it, also without a leader, or names the member that does. Idempotent.
+        async fn recover_cluster(
+            &self,
+            request: tonic::Request<super::RecoverClusterRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RecoverClusterResponse>,
+            tonic::Status,
+        >;
+        /// Returns how much the cluster has of the logs that recoveries have superseded. Needs the role `admin`. Leader only.
+        async fn list_forks(
+            &self,
+            request: tonic::Request<super::ListForksRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListForksResponse>,
+            tonic::Status,
+        >;
+        /// Publishes messages from a superseded copy, and then records the progress. Needs the role `admin`. Leader only.
+        async fn salvage(
+            &self,
+            request: tonic::Request<super::SalvageRequest>,
+        ) -> std::result::Result<tonic::Response<super::SalvageResponse>, tonic::Status>;
         /// Begins to move queues and exchanges, with all that is linked to them, to another placement. Their clients stay connected,
         /// and wait while the messages are copied. One move runs at a time; asking for that one again returns its id. Leader only.
         async fn move_queues(
@@ -6369,6 +6600,137 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RecoverShardSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.v1.Cluster/RecoverCluster" => {
+                    #[allow(non_camel_case_types)]
+                    struct RecoverClusterSvc<T: Cluster>(pub Arc<T>);
+                    impl<
+                        T: Cluster,
+                    > tonic::server::UnaryService<super::RecoverClusterRequest>
+                    for RecoverClusterSvc<T> {
+                        type Response = super::RecoverClusterResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RecoverClusterRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::recover_cluster(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RecoverClusterSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.v1.Cluster/ListForks" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListForksSvc<T: Cluster>(pub Arc<T>);
+                    impl<T: Cluster> tonic::server::UnaryService<super::ListForksRequest>
+                    for ListForksSvc<T> {
+                        type Response = super::ListForksResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListForksRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::list_forks(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListForksSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.v1.Cluster/Salvage" => {
+                    #[allow(non_camel_case_types)]
+                    struct SalvageSvc<T: Cluster>(pub Arc<T>);
+                    impl<T: Cluster> tonic::server::UnaryService<super::SalvageRequest>
+                    for SalvageSvc<T> {
+                        type Response = super::SalvageResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SalvageRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::salvage(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SalvageSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -7478,6 +7840,189 @@ pub struct ExportDefinitionsResponse {
     #[prost(string, repeated, tag = "2")]
     pub notes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
+/// How the tokens of an identity provider are verified and read. An empty text is not set.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct IssuerSettings {
+    /// The claim `iss` of its tokens, and the base of OpenID Connect discovery. HTTPS only.
+    #[prost(string, tag = "1")]
+    pub url: ::prost::alloc::string::String,
+    /// The address of its keys, in place of the discovered one. HTTPS only.
+    #[prost(string, tag = "2")]
+    pub jwks_url: ::prost::alloc::string::String,
+    /// A file on each node with the CAs of those addresses, in place of the system's.
+    #[prost(string, tag = "3")]
+    pub ca_file: ::prost::alloc::string::String,
+    /// A file on each node with a token of this issuer, which is sent with a fetch.
+    #[prost(string, tag = "4")]
+    pub bearer_file: ::prost::alloc::string::String,
+    /// Public keys or certificates in PEM, by their `kid`, in addition to the fetched keys. A listing has them empty.
+    #[prost(btree_map = "string, string", tag = "5")]
+    pub keys: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// The id of the key for a token that names none. Without it, all keys are tried.
+    #[prost(string, tag = "6")]
+    pub default_key: ::prost::alloc::string::String,
+    /// The accepted algorithms, such as RS256. Empty = all that fit the key.
+    #[prost(string, repeated, tag = "7")]
+    pub algorithms: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The claim `aud` must have it. Required.
+    #[prost(string, tag = "8")]
+    pub audience: ::prost::alloc::string::String,
+    #[prost(bool, tag = "9")]
+    pub ignore_audience: bool,
+    /// Only scopes with this prefix count. Unset = the audience and a dot.
+    #[prost(string, optional, tag = "10")]
+    pub scope_prefix: ::core::option::Option<::prost::alloc::string::String>,
+    /// Claims with scopes, in addition to `scope`. Dots lead into nested claims.
+    #[prost(string, repeated, tag = "11")]
+    pub scope_claims: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The scopes, separated by spaces, that a word in those claims stands for.
+    #[prost(btree_map = "string, string", tag = "12")]
+    pub scope_aliases: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// Claims with the subject's name, which come before `sub` and `client_id`.
+    #[prost(string, repeated, tag = "13")]
+    pub name_claims: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// An open connection outlives its token.
+    #[prost(bool, tag = "14")]
+    pub check_at_login_only: bool,
+    /// The public client that the dashboard signs in as, and further parameters of its requests.
+    #[prost(string, tag = "15")]
+    pub dashboard_client_id: ::prost::alloc::string::String,
+    #[prost(btree_map = "string, string", tag = "16")]
+    pub dashboard_parameters: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+}
+/// A token whose claim has this value, or is a list with it, logs in as a stored user.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct IssuerMapping {
+    #[prost(string, tag = "1")]
+    pub claim: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub value: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub user: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SetIssuerRequest {
+    #[prost(message, optional, tag = "1")]
+    pub request_id: ::core::option::Option<RequestId>,
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "3")]
+    pub settings: ::core::option::Option<IssuerSettings>,
+    /// Without it, an issuer of this name with other settings is refused.
+    #[prost(bool, tag = "4")]
+    pub replace: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetIssuerResponse {
+    #[prost(message, optional, tag = "1")]
+    pub commit: ::core::option::Option<Commit>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteIssuerRequest {
+    #[prost(message, optional, tag = "1")]
+    pub request_id: ::core::option::Option<RequestId>,
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteIssuerResponse {
+    #[prost(message, optional, tag = "1")]
+    pub commit: ::core::option::Option<Commit>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MapIssuerClaimRequest {
+    #[prost(message, optional, tag = "1")]
+    pub request_id: ::core::option::Option<RequestId>,
+    #[prost(string, tag = "2")]
+    pub issuer: ::prost::alloc::string::String,
+    /// An empty user removes the mapping.
+    #[prost(message, optional, tag = "3")]
+    pub mapping: ::core::option::Option<IssuerMapping>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MapIssuerClaimResponse {
+    #[prost(message, optional, tag = "1")]
+    pub commit: ::core::option::Option<Commit>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListIssuersRequest {}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListIssuersResponse {
+    /// Sorted by name.
+    #[prost(message, repeated, tag = "1")]
+    pub issuers: ::prost::alloc::vec::Vec<IssuerInfo>,
+    #[prost(uint64, tag = "2")]
+    pub read_index: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct IssuerInfo {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub settings: ::core::option::Option<IssuerSettings>,
+    /// Of the given and the fetched keys.
+    #[prost(string, repeated, tag = "3")]
+    pub key_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(message, repeated, tag = "4")]
+    pub mappings: ::prost::alloc::vec::Vec<IssuerMapping>,
+    /// Why the leader's last fetch of the keys failed. Empty if it did not.
+    #[prost(string, tag = "5")]
+    pub fetch_error: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
+pub struct ExplainTokenRequest {
+    #[prost(string, tag = "1")]
+    pub token: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ExplainTokenResponse {
+    /// Why a login is refused. If it is set, no other field is.
+    #[prost(string, tag = "1")]
+    pub refusal: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub issuer: ::prost::alloc::string::String,
+    /// A stored user, or ISSUER:SUBJECT.
+    #[prost(string, tag = "3")]
+    pub user: ::prost::alloc::string::String,
+    /// Set if the token logs in as a stored user. Its scopes then have no effect.
+    #[prost(message, optional, tag = "4")]
+    pub mapping: ::core::option::Option<IssuerMapping>,
+    /// Milliseconds since the Unix epoch.
+    #[prost(uint64, tag = "5")]
+    pub expires_at_ms: u64,
+    #[prost(enumeration = "Role", tag = "6")]
+    pub role: i32,
+    #[prost(string, repeated, tag = "7")]
+    pub tags: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(message, repeated, tag = "8")]
+    pub rules: ::prost::alloc::vec::Vec<TokenRule>,
+    /// Scopes that have another prefix or are malformed.
+    #[prost(string, repeated, tag = "9")]
+    pub ignored_scopes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// The patterns of a scope have `*` for any text. A stored user has one vhost, a regular expression, and no routing key.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TokenRule {
+    /// configure, write or read.
+    #[prost(string, tag = "1")]
+    pub permission: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub vhost: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub routing_key: ::prost::alloc::string::String,
+}
 /// A user's role. Each role includes the rights of the roles listed before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -8164,6 +8709,132 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("quorate.v1.Admin", "DescribeAccess"));
             self.inner.unary(req, path, codec).await
         }
+        /// Adds or changes an identity provider whose tokens log in, and waits up to 4 s for its keys. These five calls need the
+        /// role `admin`, and the changes need machine version 5. docs/identity-providers.md has the rules.
+        pub async fn set_issuer(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetIssuerRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetIssuerResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.v1.Admin/SetIssuer",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("quorate.v1.Admin", "SetIssuer"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Removes an issuer, and closes the connections that logged in with its tokens.
+        pub async fn delete_issuer(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DeleteIssuerRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DeleteIssuerResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.v1.Admin/DeleteIssuer",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("quorate.v1.Admin", "DeleteIssuer"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Sets or removes the stored user that the tokens with a claim log in as.
+        pub async fn map_issuer_claim(
+            &mut self,
+            request: impl tonic::IntoRequest<super::MapIssuerClaimRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::MapIssuerClaimResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.v1.Admin/MapIssuerClaim",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("quorate.v1.Admin", "MapIssuerClaim"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns all issuers. The read is linearizable, and the response can exceed 4 MiB.
+        pub async fn list_issuers(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListIssuersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListIssuersResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.v1.Admin/ListIssuers",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("quorate.v1.Admin", "ListIssuers"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns what a token may do, or why a login with it is refused.
+        pub async fn explain_token(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ExplainTokenRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ExplainTokenResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.v1.Admin/ExplainToken",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("quorate.v1.Admin", "ExplainToken"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Lists the connections to the called node, in all vhosts. Any node serves it. Anonymous clients are
         /// listed as guest, and a caller with the role `user` sees only its own connections.
         pub async fn list_connections(
@@ -8599,6 +9270,47 @@ pub mod admin_server {
             request: tonic::Request<super::DescribeAccessRequest>,
         ) -> std::result::Result<
             tonic::Response<super::DescribeAccessResponse>,
+            tonic::Status,
+        >;
+        /// Adds or changes an identity provider whose tokens log in, and waits up to 4 s for its keys. These five calls need the
+        /// role `admin`, and the changes need machine version 5. docs/identity-providers.md has the rules.
+        async fn set_issuer(
+            &self,
+            request: tonic::Request<super::SetIssuerRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetIssuerResponse>,
+            tonic::Status,
+        >;
+        /// Removes an issuer, and closes the connections that logged in with its tokens.
+        async fn delete_issuer(
+            &self,
+            request: tonic::Request<super::DeleteIssuerRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DeleteIssuerResponse>,
+            tonic::Status,
+        >;
+        /// Sets or removes the stored user that the tokens with a claim log in as.
+        async fn map_issuer_claim(
+            &self,
+            request: tonic::Request<super::MapIssuerClaimRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::MapIssuerClaimResponse>,
+            tonic::Status,
+        >;
+        /// Returns all issuers. The read is linearizable, and the response can exceed 4 MiB.
+        async fn list_issuers(
+            &self,
+            request: tonic::Request<super::ListIssuersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListIssuersResponse>,
+            tonic::Status,
+        >;
+        /// Returns what a token may do, or why a login with it is refused.
+        async fn explain_token(
+            &self,
+            request: tonic::Request<super::ExplainTokenRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ExplainTokenResponse>,
             tonic::Status,
         >;
         /// Lists the connections to the called node, in all vhosts. Any node serves it. Anonymous clients are
@@ -9670,6 +10382,227 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DescribeAccessSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.v1.Admin/SetIssuer" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetIssuerSvc<T: Admin>(pub Arc<T>);
+                    impl<T: Admin> tonic::server::UnaryService<super::SetIssuerRequest>
+                    for SetIssuerSvc<T> {
+                        type Response = super::SetIssuerResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetIssuerRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::set_issuer(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetIssuerSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.v1.Admin/DeleteIssuer" => {
+                    #[allow(non_camel_case_types)]
+                    struct DeleteIssuerSvc<T: Admin>(pub Arc<T>);
+                    impl<
+                        T: Admin,
+                    > tonic::server::UnaryService<super::DeleteIssuerRequest>
+                    for DeleteIssuerSvc<T> {
+                        type Response = super::DeleteIssuerResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DeleteIssuerRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::delete_issuer(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DeleteIssuerSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.v1.Admin/MapIssuerClaim" => {
+                    #[allow(non_camel_case_types)]
+                    struct MapIssuerClaimSvc<T: Admin>(pub Arc<T>);
+                    impl<
+                        T: Admin,
+                    > tonic::server::UnaryService<super::MapIssuerClaimRequest>
+                    for MapIssuerClaimSvc<T> {
+                        type Response = super::MapIssuerClaimResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::MapIssuerClaimRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::map_issuer_claim(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = MapIssuerClaimSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.v1.Admin/ListIssuers" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListIssuersSvc<T: Admin>(pub Arc<T>);
+                    impl<T: Admin> tonic::server::UnaryService<super::ListIssuersRequest>
+                    for ListIssuersSvc<T> {
+                        type Response = super::ListIssuersResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListIssuersRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::list_issuers(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListIssuersSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.v1.Admin/ExplainToken" => {
+                    #[allow(non_camel_case_types)]
+                    struct ExplainTokenSvc<T: Admin>(pub Arc<T>);
+                    impl<
+                        T: Admin,
+                    > tonic::server::UnaryService<super::ExplainTokenRequest>
+                    for ExplainTokenSvc<T> {
+                        type Response = super::ExplainTokenResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ExplainTokenRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::explain_token(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ExplainTokenSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

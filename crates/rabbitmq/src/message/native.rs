@@ -133,7 +133,7 @@ pub fn set_properties(
         take(&mut content.body),
         take(&mut content.routing_key),
         &user,
-        || broker.own_user(),
+        || broker.identity(),
         None,
         || broker.routes_by_header(PROPERTY_PREFIX),
     )?;

@@ -4,16 +4,15 @@
 //! headers are also stored as text, which is what other protocols and `browse` see.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use amq_protocol::types::{AMQPValue, FieldTable, ShortString};
 use bytes::Bytes;
-use quorate_node::access::REPLY_TO;
+use quorate_node::access::{Identity, REPLY_TO};
 use quorate_node::broker::Publication;
 use quorate_node::content::{AmqpRouting, Content};
 use quorate_node::schedule;
 use quorate_node::types::{
-    DeadLetter, LeaseDetails, Leased, Millis, QueueName, ROUTING_KEY_BYTES_MAX, SPAN_MAX, User, UserName,
+    DeadLetter, LeaseDetails, Leased, Millis, QueueName, ROUTING_KEY_BYTES_MAX, SPAN_MAX, UserName,
 };
 
 use super::property_list::{Property, PropertyList};
@@ -28,8 +27,6 @@ const DEDUP_ID: &str = "x-dedup-id";
 const DELIVERY_COUNT: &str = "x-delivery-count";
 /// RabbitMQ 4.3 sets it beside [`DELIVERY_COUNT`].
 const ACQUIRED_COUNT: &str = "x-acquired-count";
-/// A user with this tag may publish with any `user_id`, as a shovel does.
-const IMPERSONATOR: &str = "impersonator";
 const PERSISTENT: u8 = 2;
 
 /// A message as a publisher sent it.
@@ -49,14 +46,14 @@ pub struct Outbound {
     pub body: Bytes,
 }
 
-/// `own_user` looks up `user`. `reply_queue` is the queue of the channel's consumer of direct replies.
+/// `identity` looks up `user`. `reply_queue` is the queue of the channel's consumer of direct replies.
 /// `is_hashed` says whether an exchange hashes properties.
 pub fn inbound(
     encoded: &Bytes,
     body: Bytes,
     routing_key: String,
     user: &UserName,
-    own_user: impl FnOnce() -> Option<Arc<User>>,
+    identity: impl FnOnce() -> Option<Identity>,
     reply_queue: Option<ShortString>,
     is_hashed: impl FnOnce() -> bool,
 ) -> Result<Inbound> {
@@ -64,7 +61,7 @@ pub fn inbound(
     if let Some(claimed) = properties
         .get(Property::UserId)
         .filter(|claimed| *claimed != user.as_str().as_bytes())
-        && !own_user().is_some_and(|user| user.tags.iter().any(|tag| tag == IMPERSONATOR))
+        && !identity().is_some_and(|identity| identity.may_claim(claimed))
     {
         return Err(Error::Invalid(format!(
             "user_id property set to '{}' but authenticated user was '{user}'",

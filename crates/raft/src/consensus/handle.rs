@@ -39,10 +39,12 @@ use crate::log_store::Appended;
 use crate::membership::Joining;
 use crate::network::pool::ChannelKind;
 use crate::reads;
-use crate::redundancy::Redundancy;
+use crate::redundancy::{Condition, Redundancy};
+use crate::running_logs::RunningLogs;
 use crate::standby::Lag;
 use crate::state_machine::members;
 use crate::status::{Alarm, Status};
+use crate::superseded::FormerMember;
 use crate::time::{QuorumClock, lower_median};
 use crate::types::Batch;
 
@@ -90,6 +92,12 @@ impl Consensus {
     #[must_use]
     pub fn cluster_id(&self) -> Option<ClusterId> {
         self.inner.identity.cluster()
+    }
+
+    /// See [`Config::requires_login`](crate::Config::requires_login).
+    #[must_use]
+    pub fn requires_login(&self) -> bool {
+        self.inner.config.requires_login
     }
 
     /// This node's clock.
@@ -283,6 +291,12 @@ impl Consensus {
         look(&self.inner.shared.broker.read())
     }
 
+    /// As [`with_state`](Self::with_state), for a caller that may hold the lock already. It overtakes a waiting apply, so it is for
+    /// rare reads.
+    pub fn with_state_nested<T>(&self, look: impl FnOnce(&Broker) -> T) -> T {
+        look(&self.inner.shared.broker.read_recursive())
+    }
+
     /// Reads the content of a message; `bytes` is its expected length. A read error makes the node
     /// [fail](Self::failed), because continuing would use up the attempts of a message that other nodes can
     /// deliver.
@@ -419,6 +433,28 @@ impl Consensus {
     #[inline(never)]
     pub fn redundancy<'a>(&'a self, shard: ShardId, nodes: &'a [NodeId]) -> BoxFuture<'a, Redundancy> {
         Box::pin(self.inner.membership.redundancy(shard, nodes))
+    }
+
+    /// On the root: asks these nodes about the logs of their replicas of a group. The error is a node whose release does not
+    /// report that.
+    #[inline(never)]
+    pub fn running_logs<'a>(
+        &'a self,
+        shard: ShardId,
+        nodes: &'a [NodeId],
+    ) -> BoxFuture<'a, Result<RunningLogs, NodeId>> {
+        Box::pin(self.inner.membership.running_logs(shard, nodes))
+    }
+
+    /// Sets what this member reports for [`redundancy`](Self::redundancy).
+    pub fn set_condition(&self, condition: Condition) {
+        *self.inner.shared.condition.lock() = condition;
+    }
+
+    /// On the root: the former members that this node has heard from within a day.
+    #[must_use]
+    pub fn former_members(&self) -> Vec<FormerMember> {
+        self.inner.membership.former_members()
     }
 
     /// From now on this node counts towards no group's [redundancy](Self::redundancy).

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use quorate_core::ids::ShardId;
 use quorate_mutants::mutant;
 use quorate_proto::internal::peer_server::PeerServer;
-use quorate_storage::Store;
+use quorate_storage::{Store, restore};
 use tokio::sync::watch;
 use tonic::service::Routes;
 use tracing::Instrument as _;
@@ -43,6 +43,7 @@ use crate::network::groups::Groups;
 use crate::network::pool::Pool;
 use crate::network::server::PeerService;
 use crate::network::traffic::Traffic;
+use crate::recovery::Recovery;
 use crate::second_cluster::SecondCluster;
 use crate::snapshot::Receiver;
 use crate::state_machine::{Observer, StateMachine};
@@ -75,6 +76,7 @@ impl Consensus {
             if let Some(recovery) = &config.recovery {
                 recovery.check().await?;
             }
+            discard_incomplete_restore(&config).await?;
             let groups = Groups::new(config.clock.clone());
             let root = Self::open_and_join(config, observer, listener.address, groups).await?;
             let serving = serve(
@@ -157,7 +159,7 @@ impl Consensus {
         config: Config,
         observer: Arc<dyn Observer>,
         peer_addr: SocketAddr,
-        groups: Groups,
+        mut groups: Groups,
     ) -> Result<Self, StartError> {
         let (raft_config, is_root) = (raft_config(&config)?, config.shard == ShardId::ROOT);
         let member = Member {
@@ -169,6 +171,9 @@ impl Consensus {
         let (dir, options) = (config.data_dir.clone(), config.storage.clone());
         let store = Arc::new(open(dir, options).await?);
         let machine = StateMachine::new(store.identity().node_id, Arc::clone(&store), observer);
+        if is_root {
+            groups.revisions = Arc::clone(&machine.shared().revisions);
+        }
         if let Some(recovery) = &config.recovery {
             Box::pin(recovery.run(&machine, &member, &config)).await?;
         }
@@ -191,7 +196,7 @@ impl Consensus {
             Arc::clone(&shared),
             election_hold.clone(),
             Arc::clone(&contact),
-            groups.links.clone(),
+            &groups,
         );
         let raft = Box::pin(openraft::Raft::new(node_id, raft_config, network, log, machine))
             .await
@@ -201,6 +206,7 @@ impl Consensus {
                 Ok(space) if space.free_bytes < DISK_FULL_BYTES => StartError::DiskFull(error.to_string()),
                 _ => StartError::Raft(error.to_string()),
             })?;
+        crate::recovery::replace_superseded_id(&identity, &shared).await?;
         tracing::info!(
             node = node_id,
             incarnation = identity.incarnation.0,
@@ -219,6 +225,7 @@ impl Consensus {
             groups: groups.clone(),
             clock: config.clock.clone(),
             contact: Arc::clone(&contact),
+            requires_login: is_root && config.requires_login,
         };
         let check = health::Check::new(membership.clone(), progress.clone(), election_hold.clone());
         let service = PeerService {
@@ -345,7 +352,7 @@ fn spawn(task: impl Future<Output = ()> + Send + 'static) -> tokio::task::JoinHa
 }
 
 /// Opens the store on the blocking pool, or inline on a simulated disk.
-async fn open(dir: PathBuf, mut options: quorate_storage::Options) -> Result<Store, StartError> {
+pub(crate) async fn open(dir: PathBuf, mut options: quorate_storage::Options) -> Result<Store, StartError> {
     options.split = Some(contents_of);
     #[cfg(feature = "simulation")]
     if options.disk.is_some() {
@@ -353,6 +360,26 @@ async fn open(dir: PathBuf, mut options: quorate_storage::Options) -> Result<Sto
     }
     let opened = tokio::task::spawn_blocking(move || Store::open(&dir, options)).await;
     Ok(opened.map_err(|error| StartError::Raft(error.to_string()))??)
+}
+
+/// Refuses what an interrupted restore has left, or deletes it if the restore is repeated.
+async fn discard_incomplete_restore(config: &Config) -> Result<(), StartError> {
+    #[cfg(feature = "simulation")]
+    if config.storage.disk.is_some() {
+        return Ok(());
+    }
+    let dir = config.data_dir.clone();
+    if !restore::is_incomplete(&dir) {
+        return Ok(());
+    }
+    if !matches!(config.recovery, Some(Recovery::Restore(_))) {
+        return Err(StartError::RecoveryRefused(format!(
+            "a restore into {} was interrupted, so it lacks the backup or a part of it; start the node with --restore again, or empty the directory",
+            dir.display()
+        )));
+    }
+    let discarded = tokio::task::spawn_blocking(move || restore::discard(&dir)).await;
+    Ok(discarded.map_err(io::Error::other)??)
 }
 
 /// The peer address that this node advertises.

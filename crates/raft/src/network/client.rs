@@ -36,6 +36,7 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use super::groups::Groups;
 use super::lazy_follower::{self, AckFeedback};
 use super::pool::{ChannelKind, Link, Pool};
 use super::{catch_up, commits, convert};
@@ -44,6 +45,7 @@ use crate::contact::{Contact, SILENCE_MAX};
 use crate::election_hold::{ElectionHold, HELD, HOLD_MAX};
 use crate::health::links::Links;
 use crate::identity::{self, Identity};
+use crate::revisions::Revisions;
 use crate::snapshot::{self, SnapshotData};
 use crate::state_machine::Shared;
 use crate::types::{Member, Snapshot, TypeConfig, Vote};
@@ -67,6 +69,7 @@ pub(crate) struct Network {
     election_hold: ElectionHold,
     contact: Arc<Contact>,
     links: Links,
+    revisions: Arc<Revisions>,
     /// Each peer's last error, so that only changes are logged.
     complaints: Arc<Mutex<BTreeMap<u64, String>>>,
 }
@@ -78,7 +81,7 @@ impl Network {
         state: Arc<Shared>,
         election_hold: ElectionHold,
         contact: Arc<Contact>,
-        links: Links,
+        groups: &Groups,
     ) -> Self {
         Self {
             identity,
@@ -87,7 +90,8 @@ impl Network {
             state,
             election_hold,
             contact,
-            links,
+            links: groups.links.clone(),
+            revisions: Arc::clone(&groups.revisions),
             complaints: Arc::default(),
         }
     }
@@ -372,13 +376,17 @@ impl NetStreamAppend<TypeConfig> for Peer {
                 self.network.log.clone(),
             );
             let (state, mut sent) = (Arc::downgrade(&self.network.state), 0);
+            let revisions = Arc::clone(&self.network.revisions);
             let requests = requests.map(move |request| {
                 sending.note();
                 let (leaderships, lacks_quorum) = state.upgrade().map_or_else(Default::default, |state| {
                     let leaderships = state.history.lock().starts_after(&mut sent);
                     (leaderships, state.lacks_quorum.load(Ordering::Relaxed))
                 });
-                convert::append(request, identity.envelope(target), leaderships, lacks_quorum)
+                wire::AppendRequest {
+                    revision: revisions.of(identity.shard).unwrap_or(0),
+                    ..convert::append(request, identity.envelope(target), leaderships, lacks_quorum)
+                }
             });
             let (mut client, link, began) = (self.client(ChannelKind::Log)?, self.link(), Instant::now());
             // The call may wait behind the rest of an earlier stream.
@@ -448,7 +456,23 @@ impl NetSnapshot<TypeConfig> for Peer {
         option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let mut client = self.client(ChannelKind::Snapshot)?;
+        let (mut cancel, stall) = (pin!(cancel), option.hard_ttl());
+        let prepare = client.prepare_snapshot(wire::PrepareSnapshotRequest {
+            envelope: Some(self.envelope()),
+            index: snapshot.meta.last_log_id.map_or(0, |id| id.index),
+        });
+        let contents_from = tokio::select! {
+            biased;
+            closed = &mut cancel => return Err(StreamingError::Closed(closed)),
+            prepared = tokio::time::timeout(stall, prepare) => match prepared {
+                Ok(Ok(from)) => Some(from.into_inner()),
+                Ok(Err(status)) if status.code() == Code::Unimplemented => None,
+                Ok(Err(status)) => return Err(self.failed(RPCTypes::InstallSnapshot, &status).into()),
+                Err(_) => return Err(self.late(RPCTypes::InstallSnapshot, stall).into()),
+            },
+        };
         let begin = wire::SnapshotBegin {
+            contents_from,
             envelope: Some(self.envelope()),
             vote: Some(convert::vote(&vote)),
             meta: crate::codec::encode_snapshot_meta(&snapshot.meta).into(),
@@ -457,9 +481,7 @@ impl NetSnapshot<TypeConfig> for Peer {
         // The frames are read from disk as fast as the other side takes them.
         let (frames, mut progress) = snapshot::send(begin, snapshot.snapshot);
         let mut call = pin!(client.install_snapshot(frames));
-        let mut cancel = pin!(cancel);
         // The last frame is followed by the other node's flush and restore.
-        let stall = option.hard_ttl();
         let response = loop {
             tokio::select! {
                 response = &mut call => break response,

@@ -73,6 +73,7 @@ pub(crate) fn append(
         leaderships,
         lacks_quorum,
         applying: false,
+        revision: 0,
         envelope: Some(envelope),
         vote: Some(vote(&request.vote)),
         prev_log_id: request.prev_log_id.as_ref().map(log_id),

@@ -20,6 +20,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::server::PeerService;
 use crate::clock::Clock;
 use crate::health::links::Links;
+use crate::revisions::Revisions;
 use crate::time::TimeEstimate;
 
 /// The requests of a streaming call.
@@ -33,6 +34,8 @@ pub(crate) struct Groups {
     services: Arc<RwLock<BTreeMap<u32, Arc<PeerService>>>>,
     pub(crate) time: TimeEstimate,
     pub(crate) links: Links,
+    /// Those of this node's root.
+    pub(crate) revisions: Arc<Revisions>,
     /// The node is shutting down.
     pub(crate) is_stopping: Arc<AtomicBool>,
 }
@@ -43,6 +46,7 @@ impl Groups {
             services: Arc::default(),
             time: TimeEstimate::new(clock),
             links: Links::default(),
+            revisions: Arc::default(),
             is_stopping: Arc::default(),
         }
     }
@@ -93,15 +97,6 @@ impl Groups {
         let on_standbys =
             replicas.filter(|it| nodes.contains(&it.node) || state.sites().switching_to.is_some());
         on_standbys.filter_map(|it| Some(it.id?.0)).collect()
-    }
-
-    /// The revision of a shard's placement in this node's root. None unless this node is a standby.
-    pub(crate) fn revision_on_standby(&self, shard: ShardId) -> Option<u64> {
-        let root = self.of(None).ok()?;
-        let state = root.state.broker.read();
-        let is_standby = state.sites().standbys.contains(&NodeId(root.identity.node_id));
-        let placement = state.placements().of_shard(shard)?;
-        is_standby.then_some(placement.revision)
     }
 
     /// The cluster time of the root's last applied entry.
@@ -246,6 +241,15 @@ impl Peer for Groups {
             }
         });
         Ok(Response::new(ReceiverStream::new(stream)))
+    }
+
+    async fn prepare_snapshot(
+        &self,
+        request: Request<wire::PrepareSnapshotRequest>,
+    ) -> Answer<wire::ContentId> {
+        self.of(request.get_ref().envelope.as_ref())?
+            .prepare_snapshot(request.into_inner())
+            .await
     }
 
     async fn install_snapshot(

@@ -64,12 +64,8 @@ impl PeerService {
     /// membership.
     fn meet(&self, request: wire::HelloRequest) -> Option<String> {
         let envelope = request.envelope?;
-        let metrics = self.raft.server_metrics();
-        let metrics = metrics.borrow_watched();
-        let member = metrics
-            .membership_config
-            .membership()
-            .get_node(&envelope.from_node)?;
+        let members = self.membership.effective();
+        let member = members.membership().get_node(&envelope.from_node)?;
         if !self.identity.is_own_cluster(&envelope.cluster_id) || request.peer_address.is_empty() {
             return None;
         }
@@ -99,17 +95,32 @@ impl PeerService {
         host_node: u64,
     ) -> Result<Response<wire::HelloResponse>, Status> {
         let request = request.into_inner();
-        self.membership.stop_if_superseded(&request.superseded);
+        let successor = request.successor.as_ref();
+        self.membership
+            .follow_successor(&request.superseded, successor)
+            .await;
+        if let Some(from) = (request.envelope.as_ref()).filter(|_| self.identity.shard == ShardId::ROOT) {
+            (self.membership).note_former_member(
+                from.from_node,
+                &request.peer_address,
+                &from.cluster_id,
+                &request.superseded,
+            );
+        }
         let cluster = request.envelope.as_ref().map(|envelope| &envelope.cluster_id);
         let is_foreign = cluster.is_some_and(|id| !id.is_empty() && !self.identity.is_own_cluster(id));
         if is_foreign && !request.peer_address.is_empty() {
             self.seen.lock().caller = Some(request.peer_address.clone());
+        }
+        if let Some(successor) = successor {
+            self.seen.lock().successor = Some(successor.peer_address.clone());
         }
         let sender_found_at = self.meet(request).unwrap_or_default();
         let initialized = self.raft.is_initialized().await.map_err(|e| stopped(&e))?;
         let member = &self.identity.member;
         let seen = self.seen.lock().clone();
         let state = self.state.broker.read();
+        let (superseded, successor) = self.membership.succession(&state);
         Ok(Response::new(wire::HelloResponse {
             node: Some(wire::PeerNode {
                 node_id: self.identity.node_id,
@@ -144,7 +155,10 @@ impl PeerService {
             clock: Some(self.membership.clocks()),
             stopping: self.membership.groups.is_stopping.load(Ordering::Relaxed),
             host_node,
-            superseded: crate::superseded::listed(&state),
+            superseded,
+            successor,
+            log: Some(self.membership.log_state(&state)),
+            condition: Some(self.state.condition.lock().to_wire()),
             certificate_expired: self.membership.pool.transport().is_certificate_expired(),
             health: Some(self.membership.groups.links.own_report()),
         }))
@@ -306,6 +320,15 @@ impl PeerService {
         Ok(Response::new(convert::transfer_result(&result)))
     }
 
+    pub(super) async fn prepare_snapshot(
+        &self,
+        request: wire::PrepareSnapshotRequest,
+    ) -> Result<Response<wire::ContentId>, Status> {
+        self.identity.admit(request.envelope.as_ref()).await?;
+        let (index, number) = self.receiver.first_needed(&self.identity, request.index).await?;
+        Ok(Response::new(wire::ContentId { index, number }))
+    }
+
     pub(super) async fn install_snapshot(
         &self,
         frames: Frames<wire::SnapshotFrame>,
@@ -391,6 +414,7 @@ impl PeerService {
             self.membership.groups.links.note_applying(node);
         }
         let (leaderships, lacks_quorum) = (std::mem::take(&mut frame.leaderships), frame.lacks_quorum);
+        let revision = frame.revision;
         let request = convert::append_back(frame)?;
         let entries = request.entries.iter().map(|entry| entry.log_id);
         let log_ids = request.prev_log_id.into_iter().chain(entries);
@@ -399,7 +423,9 @@ impl PeerService {
         if let Some(committed) = request.leader_commit {
             self.state.committed_at_start.get_or_init(|| committed.index);
         }
-        self.membership.wait_for_root_of(&request.entries).await?;
+        self.membership
+            .wait_for_root_of(&request.entries, revision)
+            .await?;
         Ok((from, request))
     }
 }

@@ -150,6 +150,7 @@ async fn a_snapshot_that_is_not_what_was_sent_is_not_installed() {
         .map(|digits| u8::from_str_radix(std::str::from_utf8(digits).unwrap(), 16).unwrap())
         .collect();
     let begin = Frame::Begin(wire::SnapshotBegin {
+        contents_from: None,
         leaderships: Vec::new(),
         envelope: Some(node.envelope(node.node_id())),
         vote: Some(wire::Vote {

@@ -140,8 +140,9 @@ fn the_fault_of_a_follower_causes_no_election() {
 
         let nodes = [0, 1, 2].map(|next| cluster.node(leader + next).node_id());
         let group = cluster.node(leader).redundancy(Default::default(), &nodes).await;
+        let left_without = |node| Vec::from_iter(group.caught_up.iter().copied().filter(|it| *it != node));
         assert_eq!(
-            nodes.map(|node| group.has_majority_without(node)),
+            nodes.map(|node| group.linked_among(&left_without(node)) >= 2),
             [false, true, false]
         );
     });

@@ -91,7 +91,12 @@ fn empty_nodes_found_no_second_cluster_while_a_member_runs() {
             cluster.start_node(at).await;
         }
         tokio::time::sleep(Duration::from_secs(30)).await;
-        let roles = Vec::from_iter(cluster.nodes().take(3).map(|node| node.status().role));
-        assert_eq!(roles, [Role::Waiting; 3]);
+        // If the leader has survived, it may have begun to add one of them before it stepped down.
+        let original = cluster.nodes().last().unwrap().status().cluster_id;
+        for status in cluster.nodes().take(3).map(Consensus::status) {
+            let state = (status.role, status.cluster_id);
+            assert!(matches!(status.role, Role::Waiting | Role::Learner), "{state:?}");
+            assert!([None, original].contains(&status.cluster_id), "{state:?}");
+        }
     });
 }

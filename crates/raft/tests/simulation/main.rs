@@ -1,6 +1,7 @@
 //! Simulates a cluster in one thread, with virtual time and an in-memory network and disks. Requires the
 //! feature `simulation`.
 
+mod catch_up;
 mod degraded;
 mod joining;
 mod network;

@@ -54,6 +54,7 @@ fn snapshot_up_to(last: EntryId, envelope: wire::Envelope) -> Vec<wire::Snapshot
     let membership = (vec![vec![node]], vec![(node, "n", "client", "peer")]);
     let meta = (1_u8, Some((term, node, index)), None::<()>, membership);
     let begin = wire::SnapshotBegin {
+        contents_from: None,
         leaderships: Vec::new(),
         envelope: Some(envelope),
         vote: Some(wire::Vote {

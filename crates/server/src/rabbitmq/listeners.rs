@@ -7,7 +7,8 @@ use quorate_node::tls::{TlsSettings, Usage};
 
 use super::Translation;
 use super::keys::Key;
-use crate::gateways::{Endpoint, Protocol};
+use crate::gateways::Endpoint;
+use crate::protocols::Protocol;
 use crate::settings::Settings;
 
 /// A port, its IP address unless that is `bind`, and what has asked for it.
@@ -148,17 +149,18 @@ impl Translation<'_> {
 
     /// Replaces the protocol's listener without TLS. If there are no addresses, `closed_by` closes it even against a flag.
     fn listen(&mut self, protocol: Protocol, mut addresses: Vec<Address>, closed_by: &str) {
-        let (name, setting): (_, fn(&mut Settings) -> &mut Option<u16>) = match protocol {
-            Protocol::Amqp => ("amqp-port", |it| &mut it.amqp_port),
-            Protocol::Web => ("web-port", |it| &mut it.web_port),
-            _ => ("rabbitmq-metrics-port", |it| &mut it.rabbitmq_metrics_port),
+        let name = protocol.row().setting();
+        let setting: fn(&mut Settings) -> &mut Option<u16> = match protocol {
+            Protocol::Amqp => |it| &mut it.amqp_port,
+            Protocol::Web => |it| &mut it.web_port,
+            _ => |it| &mut it.rabbitmq_metrics_port,
         };
         let configured = setting(self.settings).take();
         self.result.lacks_metrics_port |= protocol == Protocol::RabbitmqMetrics;
         match addresses.first_mut() {
             None => self.result.warnings.push(format!("{closed_by} turns {name} off")),
             Some((port, _, source)) => {
-                if configured != Some(*port) && !self.may_set(name, source) {
+                if configured != Some(*port) && !self.may_set(&name, source) {
                     *port = configured.unwrap_or(*port);
                 }
             }

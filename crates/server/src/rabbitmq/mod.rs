@@ -11,6 +11,7 @@
 //! | `listeners` | ports and TLS |
 //! | `resources` | the heartbeat, and the memory and disk limits |
 //! | `users` | the default user and the definitions |
+//! | `oauth` | the OAuth 2 plugin |
 //! | `ignored` | what is left over, and which of it is unsafe to ignore |
 //! | `tools` | `rabbitmqctl`, `rabbitmqadmin` and `rabbitmq-plugins` |
 
@@ -19,6 +20,7 @@ mod erlang;
 mod ignored;
 mod keys;
 mod listeners;
+mod oauth;
 mod resources;
 #[cfg(test)]
 mod tests;
@@ -30,6 +32,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use self::keys::Keys;
+pub(crate) use self::oauth::ConfiguredIssuer;
 pub(crate) use self::variables::Variables;
 use crate::first_user::{self, FirstUser};
 use crate::gateways::Endpoint;
@@ -52,6 +55,7 @@ pub(crate) struct Translated {
     pub(crate) always_imports: bool,
     /// `default_queue_type` is `quorum`.
     pub(crate) is_quorum_default: bool,
+    pub(crate) issuer: ConfiguredIssuer,
     pub(crate) pid_file: Option<PathBuf>,
     pub(crate) warnings: Vec<String>,
 }
@@ -97,6 +101,7 @@ pub(crate) fn translate(
     translation.listeners()?;
     translation.resources()?;
     translation.users(&data, config_dir)?;
+    translation.oauth();
     translation.name_the_rest(&variables, &data);
     let (mut result, unsafe_to_ignore) = (translation.result, translation.unsafe_to_ignore);
     // A later start goes on, because its messages would be unreachable otherwise.

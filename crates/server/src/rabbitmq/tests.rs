@@ -353,9 +353,39 @@ fn data_in_the_default_directory_stays_in_use_with_a_warning() {
 }
 
 #[test]
+fn the_keys_of_the_oauth_plugin_become_an_issuer() {
+    let keys = "resource_server_id = mq\nissuer = https://id\nverify_aud = false\nscope_prefix = ''\nalgorithms.1 = RS256\n\
+                additional_scopes_key = roles realm.roles\npreferred_username_claims.10 = b\npreferred_username_claims.2 = a\n\
+                scope_aliases.ops = tag:a tag:b\nscope_aliases.1.alias = api://dev\nscope_aliases.1.scope = tag:c";
+    let lines = Vec::from_iter(keys.lines().map(|line| format!("auth_oauth2.{line}")));
+    let (settings, translated) = conf(&format!(
+        "auth_backends.1 = rabbit_auth_backend_oauth2\n{}",
+        lines.join("\n")
+    ))
+    .unwrap();
+    let ConfiguredIssuer::Present(issuer) = translated.issuer else {
+        panic!("{:?}", translated.warnings);
+    };
+    assert_eq!(
+        (settings.require_login, translated.warnings.len()),
+        (Some(true), 0)
+    );
+    assert!(issuer.ignores_audience && issuer.excludes_stored_logins);
+    assert_eq!(issuer.scope_prefix.as_deref(), Some(""));
+    assert_eq!(issuer.algorithms, ["RS256"]);
+    assert_eq!(issuer.scope_claims, ["roles", "realm.roles"]);
+    assert_eq!(issuer.name_claims, ["a", "b"]);
+    assert_eq!(issuer.scope_aliases["ops"], ["tag:a", "tag:b"]);
+    assert_eq!(issuer.scope_aliases["api://dev"], ["tag:c"]);
+}
+
+#[test]
 fn what_is_unsafe_to_ignore_refuses_only_the_first_start() {
     for text in [
         "auth_backends.1 = ldap",
+        "auth_backends.1 = oauth2",
+        "auth_backends.1 = oauth2\nauth_oauth2.resource_server_id = mq\nauth_oauth2.issuer = http://id",
+        "auth_backends.1 = oauth2\nauth_oauth2.resource_server_id = mq\nauth_oauth2.issuer = https://id\nauth_oauth2.resource_servers.1.id = b",
         "auth_mechanisms.1 = EXTERNAL",
         "loopback_users.guest = true",
         "cluster_formation.classic_config.nodes.1 = rabbit@b",

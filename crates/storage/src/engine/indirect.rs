@@ -22,6 +22,7 @@
 #[cfg(test)]
 mod tests;
 
+use std::borrow::Cow;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, OnceLock};
 
@@ -255,19 +256,31 @@ impl Indirect {
 
 impl Engine for Indirect {
     fn put(&self, space: Space, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
+        self.put_with_head(space, key, value, &[])
+    }
+
+    fn put_with_head(&self, space: Space, key: &[u8], head: &[u8], rest: &[u8]) -> Result<(), StorageError> {
         let mut state = self.state.lock();
-        let value = match self.files.get() {
-            Some(files) if value.len() > self.slot_bytes_max => {
+        let value: Cow<'_, [u8]> = match self.files.get() {
+            Some(files) if head.len() + rest.len() > self.slot_bytes_max => {
                 let number = state.next_file;
                 state.next_file += 1;
-                files.put(FILES, &number.to_be_bytes(), value)?;
-                &Reference::File(number).encode()
+                files.put_with_head(FILES, &number.to_be_bytes(), head, rest)?;
+                let reference = Bytes::copy_from_slice(&Reference::File(number).encode());
+                state
+                    .waiting
+                    .push_back((space, Bytes::copy_from_slice(key), reference));
+                return Ok(());
             }
-            _ if state.waiting.is_empty() => return self.write(&mut state, space, key, value),
-            _ => value,
+            _ if rest.is_empty() => head.into(),
+            _ => [head, rest].concat().into(),
         };
-        let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
-        state.waiting.push_back((space, key, value));
+        if state.waiting.is_empty() {
+            return self.write(&mut state, space, key, &value);
+        }
+        state
+            .waiting
+            .push_back((space, Bytes::copy_from_slice(key), value.into_owned().into()));
         Ok(())
     }
 

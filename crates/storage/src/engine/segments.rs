@@ -41,7 +41,7 @@ mod recover;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::{self, File, OpenOptions};
-use std::io;
+use std::io::{self, IoSlice};
 use std::ops::Bound;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
@@ -57,6 +57,8 @@ use crate::{files, hook};
 
 /// A frame that reaches this many bytes is written to the file without waiting for a flush.
 const FRAME_BYTES: usize = 1 << 20;
+/// A value of this many bytes ends its frame, and goes to the file without a copy.
+const UNCOPIED_BYTES_MIN: usize = 64 << 10;
 /// Bytes of zeros to preallocate. The file is extended when less than half of this remains after a frame that was also
 /// smaller than half of it.
 const GROWTH: u64 = 128 << 10;
@@ -241,6 +243,24 @@ impl Segments {
 impl Engine for Segments {
     fn put(&self, space: Space, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
         self.write(space, key, Some(value))
+    }
+
+    fn put_with_head(&self, space: Space, key: &[u8], head: &[u8], rest: &[u8]) -> Result<(), StorageError> {
+        match rest.len() {
+            0 => self.put(space, key, head),
+            1..UNCOPIED_BYTES_MIN => self.put(space, key, &[head, rest].concat()),
+            _ => self.state.lock().guarded(|state| {
+                state.make_room(&self.dir, self.segment_bytes)?;
+                let place = Place {
+                    segment: state.last().number,
+                    at: state.end + state.frame.add_last(space, key, head, rest.len()),
+                    len: u32::try_from(head.len() + rest.len()).expect("a value is short"),
+                };
+                state.write_frame_with(rest)?;
+                state.index(space, Bytes::copy_from_slice(key), Some(place));
+                Ok(())
+            }),
+        }
     }
 
     fn remove(&self, space: Space, key: &[u8]) -> Result<(), StorageError> {
@@ -494,18 +514,23 @@ impl State {
 
     /// Writes the pending frame to the file.
     fn write_frame(&mut self) -> Result<(), StorageError> {
-        if self.frame.is_empty() {
-            return Ok(());
+        match self.frame.is_empty() {
+            true => Ok(()),
+            false => self.write_frame_with(&[]),
         }
+    }
+
+    /// `rest` ends the frame's last value.
+    fn write_frame_with(&mut self, rest: &[u8]) -> Result<(), StorageError> {
         let number = self.last().number;
-        let bytes = self.frame.finish(number, self.end, self.durable);
-        let len = bytes.len();
+        let bytes = self.frame.finish(number, self.end, self.durable, rest);
+        let len = bytes.len() + rest.len();
         let end = self.end + len as u64;
         // Write whole pages, so that the kernel need not read any first.
         let page_end = end.next_multiple_of(PAGE.len() as u64);
-        bytes.resize((page_end - self.end) as usize, 0);
+        let pieces = [bytes, rest, &PAGE[..(page_end - end) as usize]];
         let file = &self.segments.back().expect("there is always a segment").file;
-        file.write_all_at(bytes, self.end).map_err(cannot_write(number))?;
+        write_pieces_at(file, &mut pieces.map(IoSlice::new), self.end).map_err(cannot_write(number))?;
         self.file_bytes = self.file_bytes.max(page_end);
         (self.end, self.frame_bytes) = (end, Some(len as u64));
         self.frame.clear();
@@ -613,6 +638,21 @@ fn read(file: &File, dir: &Path, place: Place) -> Result<Bytes, StorageError> {
         StorageError::io(format!("read {}", path_of(dir, place.segment).display()))(error)
     })?;
     Ok(value.into())
+}
+
+fn write_pieces_at(file: &File, mut pieces: &mut [IoSlice<'_>], mut at: u64) -> io::Result<()> {
+    while !pieces.is_empty() {
+        match nix::sys::uio::pwritev(file, pieces, at.cast_signed()) {
+            Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+            Ok(bytes) => {
+                IoSlice::advance_slices(&mut pieces, bytes);
+                at += bytes as u64;
+            }
+            Err(nix::errno::Errno::EINTR) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(())
 }
 
 fn cannot_write(number: u64) -> impl FnOnce(io::Error) -> StorageError {

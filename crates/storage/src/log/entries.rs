@@ -95,7 +95,7 @@ impl<'a> Entries<'a> {
         }
         let index = self.next;
         self.next += 1;
-        Ok(self.run.pop_front().map(|bytes| Record { index, bytes }))
+        Ok(self.run.pop_front().map(|bytes| Record::new(index, bytes)))
     }
 }
 

@@ -54,8 +54,8 @@ impl Recovered {
                     Err(_) if torn == Some(recovered.tail.end()) => break,
                     record => record?,
                 };
-                recovered.sizes.add(record.index, record.bytes.len());
-                recovered.tail.push(record.bytes);
+                recovered.sizes.add(record.index, record.entry_len());
+                recovered.tail.push(record);
                 recovered.tail.evict(tail_bytes, u64::MAX);
             }
         }

@@ -170,7 +170,7 @@ impl State {
                 done,
             },
             Ok(()) => {
-                let bytes = records.iter().map(|record| record.bytes.len()).sum();
+                let bytes = records.iter().map(Record::entry_len).sum();
                 if let Some(first) = records.first() {
                     if self.position.begin.is_none() {
                         self.position.begin = Some(first.index);
@@ -181,8 +181,8 @@ impl State {
                     self.unflushed.push_back((u64::MAX, 0));
                 }
                 for record in &records {
-                    self.sizes.add(record.index, record.bytes.len());
-                    self.tail.push(record.bytes.clone());
+                    self.sizes.add(record.index, record.entry_len());
+                    self.tail.push(record.clone());
                 }
                 Command::Append { records, bytes, done }
             }
@@ -192,7 +192,7 @@ impl State {
 
     fn check_append(&self, records: &[Record]) -> Result<(), StorageError> {
         let mut expected = self.position.begin.map(|_| self.tail.end());
-        for Record { index, bytes } in records {
+        for record @ Record { index, .. } in records {
             let next = expected.unwrap_or(*index);
             if *index != next {
                 return Err(StorageError::NotContiguous {
@@ -201,10 +201,10 @@ impl State {
                 });
             }
             let max = crate::chunk::ENTRY_LEN_MAX;
-            if bytes.len() > max {
+            if record.entry_len() > max {
                 return Err(StorageError::TooLarge {
                     what: "entry",
-                    len: bytes.len() as u64,
+                    len: record.entry_len() as u64,
                     max: max as u64,
                 });
             }

@@ -2,8 +2,6 @@
 
 use std::collections::VecDeque;
 
-use bytes::Bytes;
-
 use crate::Record;
 
 /// The newest entries, contiguous up to the end of the log.
@@ -14,7 +12,7 @@ use crate::Record;
 #[derive(Debug)]
 pub(super) struct Tail {
     first: u64,
-    entries: VecDeque<Bytes>,
+    entries: VecDeque<Record>,
     bytes: u64,
 }
 
@@ -42,15 +40,15 @@ impl Tail {
         self.bytes
     }
 
-    pub(super) fn push(&mut self, bytes: Bytes) {
-        self.bytes += bytes.len() as u64;
-        self.entries.push_back(bytes);
+    pub(super) fn push(&mut self, record: Record) {
+        self.bytes += record.entry_len() as u64;
+        self.entries.push_back(record);
     }
 
     /// Removes everything from `index` on. Below `first`, the tail is empty afterwards and starts at `index`.
     pub(super) fn truncate_from(&mut self, index: u64) {
         while self.end() > index && !self.entries.is_empty() {
-            self.bytes -= self.entries.pop_back().map_or(0, |bytes| bytes.len() as u64);
+            self.bytes -= self.entries.pop_back().map_or(0, |it| it.entry_len() as u64);
         }
         self.first = self.first.min(index);
     }
@@ -70,22 +68,19 @@ impl Tail {
     /// The very first entry is taken whatever its size if `records` is empty.
     pub(super) fn read(&self, from: u64, to: u64, bytes_left: &mut usize, records: &mut Vec<Record>) {
         let skip = usize::try_from(from - self.first).expect("the tail is in memory");
-        for (index, bytes) in (from..to).zip(self.entries.range(skip..)) {
-            if !take(bytes_left, bytes.len(), records.is_empty()) {
+        for record in self.entries.range(skip..).take_while(|it| it.index < to) {
+            if !take(bytes_left, record.entry_len(), records.is_empty()) {
                 return;
             }
-            records.push(Record {
-                index,
-                bytes: bytes.clone(),
-            });
+            records.push(record.clone());
         }
     }
 
     fn pop_front(&mut self) -> bool {
-        let Some(bytes) = self.entries.pop_front() else {
+        let Some(record) = self.entries.pop_front() else {
             return false;
         };
-        self.bytes -= bytes.len() as u64;
+        self.bytes -= record.entry_len() as u64;
         self.first += 1;
         true
     }
@@ -108,7 +103,7 @@ mod tests {
     fn tail(first: u64, lens: &[usize]) -> Tail {
         let mut tail = Tail::starting_at(first);
         for len in lens {
-            tail.push(vec![0; *len].into());
+            tail.push(Record::new(tail.end(), vec![0; *len].into()));
         }
         tail
     }

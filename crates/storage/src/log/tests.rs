@@ -42,10 +42,7 @@ fn start(engine: Memory) -> (Log, Arc<Memory>) {
 fn a_long_entry_at_index_zero_is_purged() {
     let (log, engine) = start(Memory::default());
     let records = [40_000, 10].into_iter().zip(0..);
-    let records = records.map(|(len, index)| Record {
-        index,
-        bytes: vec![1; len].into(),
-    });
+    let records = records.map(|(len, index)| Record::new(index, vec![1; len].into()));
     log.append(records.collect(), Box::new(|appended| appended.unwrap()));
     log.purge_to(0, Bytes::new(), Box::new(|purged| purged.unwrap()));
     log.flush().unwrap();
@@ -183,7 +180,7 @@ proptest! {
                 WriteOp::Append(lens) => {
                     let records: Vec<_> = (now.next()..)
                         .zip(lens)
-                        .map(|(index, len)| Record { index, bytes: vec![number as u8; len].into() })
+                        .map(|(index, len)| Record::new(index, vec![number as u8; len].into()))
                         .collect();
                     log.append(records.clone(), done);
                     Step::Append(records)
@@ -290,10 +287,7 @@ fn what_waits_is_flushed_together() {
     let before = log.stats();
     for index in 1..=200 {
         log.append(
-            vec![Record {
-                index,
-                bytes: Bytes::new(),
-            }],
+            vec![Record::new(index, Bytes::new())],
             Box::new(|result| result.unwrap()),
         );
     }
@@ -311,10 +305,7 @@ fn a_full_disk_ends_it_and_loses_nothing_confirmed() {
     let (sender, receiver) = std::sync::mpsc::channel();
     for index in 1..=20 {
         let sender = sender.clone();
-        let record = Record {
-            index,
-            bytes: vec![1; 30_000].into(),
-        };
+        let record = Record::new(index, vec![1; 30_000].into());
         log.append(
             vec![record],
             Box::new(move |result| sender.send((index, result.is_ok())).unwrap()),
@@ -338,10 +329,7 @@ fn a_full_disk_ends_it_and_loses_nothing_confirmed() {
 #[test]
 fn appends_that_do_not_continue_the_log_are_refused() {
     let (log, _engine) = start(Memory::default());
-    let record = |index| Record {
-        index,
-        bytes: Bytes::new(),
-    };
+    let record = |index| Record::new(index, Bytes::new());
     let refused = |records| {
         let (sender, receiver) = std::sync::mpsc::channel();
         log.append(records, Box::new(move |result| sender.send(result).unwrap()));
@@ -365,10 +353,7 @@ fn appends_that_do_not_continue_the_log_are_refused() {
 fn reads_from_memory_alone() {
     let (log, _engine) = start(Memory::default());
     let records: Vec<_> = (1..=10)
-        .map(|index| Record {
-            index,
-            bytes: vec![0; 1000].into(),
-        })
+        .map(|index| Record::new(index, vec![0; 1000].into()))
         .collect();
     log.append(records, Box::new(|result| result.unwrap()));
     log.flush().unwrap();

@@ -184,9 +184,10 @@ impl Writer {
                         Some(at) => self.engine.chunk_bytes_max(false).min(at - offset),
                         None => self.engine.chunk_bytes_max(false),
                     };
-                    self.packer.push(record, &chunk_bytes_max, &mut |key, value| {
-                        self.engine.put(LOG, &key.encode(), value)
-                    })?;
+                    self.packer
+                        .push(record, &chunk_bytes_max, &mut |key, head, rest| {
+                            self.engine.put_with_head(LOG, &key.encode(), head, rest)
+                        })?;
                 }
                 continue;
             }
@@ -235,7 +236,7 @@ impl Writer {
 
     fn finish_chunk(&mut self) -> Result<(), StorageError> {
         self.packer
-            .finish(&mut |key, value| self.engine.put(LOG, &key.encode(), value))
+            .finish(&mut |key, head, rest| self.engine.put_with_head(LOG, &key.encode(), head, rest))
     }
 
     fn put_marker(&self, marker: &Marker) -> Result<(), StorageError> {
@@ -314,10 +315,10 @@ impl Writer {
 
 /// The offset of the contents at the end of an entry, if they are large.
 fn large_bodies_at(record: &Record, split: Option<Split>) -> Option<usize> {
-    let split = split.filter(|_| record.bytes.len() >= LARGE_ENTRY_BYTES)?;
+    let split = split.filter(|_| record.entry_len() >= LARGE_ENTRY_BYTES)?;
     let contents = split(record).ok()?;
     let bytes: usize = contents.iter().map(Bytes::len).sum();
-    let at = record.bytes.len().checked_sub(bytes).filter(|at| *at > 0);
+    let at = record.entry_len().checked_sub(bytes).filter(|at| *at > 0);
     at.filter(|_| bytes > contents.len() * LARGE_BODY_BYTES)
 }
 
@@ -356,10 +357,11 @@ fn shorten(engine: &dyn Engine, key: &Bytes, value: &Bytes, index: u64) -> Resul
     let Chunk::Run(entries) = Chunk::decode(key, value)? else {
         unreachable!("only a run reaches past its own index")
     };
-    let mut put = |key: ChunkKey, value: &[u8]| engine.put(LOG, &key.encode(), value);
+    let mut put =
+        |key: ChunkKey, head: &[u8], rest: &[u8]| engine.put_with_head(LOG, &key.encode(), head, rest);
     let mut packer = Packer::new();
     for (index, bytes) in (key.index..index).zip(entries) {
-        packer.push(&Record { index, bytes }, &|_| VALUE_LEN_MAX, &mut put)?;
+        packer.push(&Record::new(index, bytes), &|_| VALUE_LEN_MAX, &mut put)?;
     }
     packer.finish(&mut put)
 }

@@ -18,10 +18,7 @@ fn open(disk: &Disk) -> Result<Store, OpenError> {
 }
 
 fn record(index: u64) -> Record {
-    Record {
-        index,
-        bytes: Bytes::from(vec![index as u8; 100]),
-    }
+    Record::new(index, Bytes::from(vec![index as u8; 100]))
 }
 
 /// Appends, and counts the good answers.
@@ -109,10 +106,7 @@ fn what_a_crash_keeps_is_a_prefix_that_holds_all_that_was_answered() {
         for index in 2..=6 {
             // Of several chunks each.
             store.log.append(
-                vec![Record {
-                    index,
-                    bytes: vec![index as u8; 40_000].into(),
-                }],
+                vec![Record::new(index, vec![index as u8; 40_000].into())],
                 Box::new(drop),
             );
         }
@@ -339,13 +333,9 @@ fn a_purge_goes_on_after_a_restart() {
     let disk = Disk::new();
     let store = open(&disk).unwrap();
     for index in 1..=300 {
-        store.log.append(
-            vec![Record {
-                index,
-                bytes: vec![1; 10_000].into(),
-            }],
-            Box::new(drop),
-        );
+        store
+            .log
+            .append(vec![Record::new(index, vec![1; 10_000].into())], Box::new(drop));
     }
     store.log.flush().unwrap();
     store.log.purge_to(299, Bytes::from_static(b"m"), Box::new(drop));

@@ -98,7 +98,7 @@ impl Acks {
 pub fn record(index: u64, len: usize) -> Record {
     let seed = (index as u8).wrapping_mul(31).wrapping_add(len as u8);
     let bytes: Bytes = (0..len).map(|at| seed.wrapping_add(at as u8)).collect();
-    Record { index, bytes }
+    Record::new(index, bytes)
 }
 
 /// Appends a range as one order.

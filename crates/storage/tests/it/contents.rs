@@ -54,7 +54,7 @@ fn entry(index: u64, contents: &[Content]) -> Record {
         bytes.put_slice(&content.bytes);
     }
     let bytes = bytes.freeze();
-    Record { index, bytes }
+    Record::new(index, bytes)
 }
 
 fn split(record: &Record) -> Result<Vec<Bytes>, String> {

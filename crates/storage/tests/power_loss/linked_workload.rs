@@ -93,10 +93,7 @@ pub(crate) fn work(store: &Store, facts: &Facts, ledger: &Arc<Ledger>, rng: &mut
 
 fn round(store: &Store, forgotten: u64, covered: u64, end: u64, rng: &mut Rng) -> Result<(), StorageError> {
     let count = rng.within(1..=600);
-    let records = (end + 1..=end + count).map(|index| Record {
-        index,
-        bytes: content(index),
-    });
+    let records = (end + 1..=end + count).map(|index| Record::new(index, content(index)));
     store.log.append(records.collect(), Box::new(drop));
     store.log.flush()?;
     if rng.chance(50) {

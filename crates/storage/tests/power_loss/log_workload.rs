@@ -217,7 +217,7 @@ impl State {
                     "the log has a hole at {next}, and says that it ends at {end}"
                 ));
             }
-            for Record { index, bytes } in records {
+            for Record { index, bytes, .. } in records {
                 let next = state.first + state.entries.len() as u64;
                 match stamp_of(&bytes) {
                     Some((op, place)) if place == index && index == next => state.entries.push_back(op),
@@ -302,10 +302,7 @@ pub(crate) fn work(store: &Store, mut number: u64, ledger: &Arc<Ledger>, rng: &m
         let stamp = |place| Bytes::from(filled(number, place, 64));
         match op {
             WriteOp::Append { first, count, bytes } => {
-                let record = |index| Record {
-                    index,
-                    bytes: filled(number, index, bytes).into(),
-                };
+                let record = |index| Record::new(index, filled(number, index, bytes).into());
                 log.append((first..first + count).map(record).collect(), done);
             }
             WriteOp::Truncate { from } => log.truncate_from(from, done),

@@ -183,10 +183,7 @@ fn open_without_space_for_a_rewrite() {
             .expect("the log's file")
             .ino()
     };
-    let record = |index| Record {
-        index,
-        bytes: filled(0, index, 10_000).into(),
-    };
+    let record = |index| Record::new(index, filled(0, index, 10_000).into());
     let store = open();
     store.log.append((1..=2000).map(record).collect(), Box::new(drop));
     store.log.purge_to(1200, "marker".into(), Box::new(drop));
@@ -235,7 +232,7 @@ fn append_after_an_unsynced_rename(file: &Path) {
 
     let store = open();
     let (index, bytes) = (1, "confirmed".into());
-    store.log.append(vec![Record { index, bytes }], Box::new(drop));
+    store.log.append(vec![Record::new(index, bytes)], Box::new(drop));
     store.log.flush().expect("the disk is well");
 }
 

@@ -73,7 +73,7 @@ pub struct Settings {
 /// How a container ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ended {
-    /// 0 = in order; 137 = killed; others as in `docs/operations.md`.
+    /// 0 = in order; 137 = killed; others as in `docs/troubleshooting.md`.
     pub exit_code: i32,
     /// The kernel killed it, because it had more memory than it may.
     pub out_of_memory: bool,

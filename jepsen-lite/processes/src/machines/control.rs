@@ -51,15 +51,6 @@ impl NodeControl for Machines {
                 self.disks.of(node).forget_journal()?;
             }
             Action::ShrinkDisk => self.disks.of(node).control()?.set_size(Some(SMALL_DISK_BYTES))?,
-            Action::CopyShard { shard, from } => {
-                let [from, to] = [from, node].map(|node| self.nodes.node_dir(node).join("shards"));
-                for entry in std::fs::read_dir(&from)? {
-                    let name = entry?.file_name();
-                    if name.to_string_lossy().starts_with(&format!("{shard}-")) {
-                        damage::copy(&from.join(&name), &to.join(&name))?;
-                    }
-                }
-            }
             Action::CopyFiles => self.keep_copy(node)?,
             Action::PutBackFiles => {
                 self.begin_new_audit_logs();

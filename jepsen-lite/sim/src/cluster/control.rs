@@ -68,13 +68,6 @@ impl NodeControl for SimCluster {
                 let (inward, text) = (self.directions(&[node], false, true).await, CORRUPTED_QUEUE);
                 self.impose(inward, Some(Plane::Peers), What::Corrupt { text });
             }
-            Action::CopyShard { shard, from } => {
-                self.each(&[node], move |world, node| {
-                    let source = world.place(from).replicas.clone();
-                    world.place(node).replicas.copy_from(&source, shard);
-                })
-                .await;
-            }
             Action::StartRestoring
             | Action::InstallNew
             | Action::InstallOld

@@ -1,11 +1,12 @@
 //! The runbooks for lost data: backups, a lost majority, a shard without a majority, and starts from file copies.
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use jepsen_lite_core::control::{Action, NodeControl};
-use quorate_client::placement::{Recovery, Shard};
-use quorate_client::{Error, Message};
+use quorate_client::Message;
+use quorate_client::placement::Shard;
+use quorate_client::recovery::RecoveryPlan;
 
 use super::Steps;
 use crate::{backlog, placed};
@@ -40,6 +41,21 @@ impl<C: NodeControl> Steps<'_, C> {
         self.start_and_add(&nodes[1..]).await
     }
 
+    /// `cluster recover`. A survivor that has just started may not answer the first time.
+    pub(super) async fn recover(&self, lost: &[usize]) -> Result<RecoveryPlan> {
+        let mut addresses = Vec::new();
+        for &node in lost {
+            addresses.push(self.control.peer_address(node).await?);
+        }
+        let plan = self.retry("cluster recover --dry-run", async |cluster| {
+            Ok(cluster.plan_recovery(&addresses).await?)
+        });
+        let plan = plan.await?;
+        let recovered = self.client.cluster().recover(&plan, |_| {}).await;
+        recovered.with_context(|| format!("cluster recover, with {plan:?}"))?;
+        Ok(plan)
+    }
+
     pub(super) async fn wait_for_shards(&self) -> Result<()> {
         self.retry("wait until no shard is unavailable", async |cluster| {
             let listed = cluster.placements().await?;
@@ -68,17 +84,13 @@ impl<C: NodeControl> Steps<'_, C> {
             ensure!(!dead.is_empty() && dead.iter().all(is_unavailable), "{listed:?}");
             Ok(dead)
         });
-        for shard in dead.await? {
-            self.retry("placement recover", async |cluster| {
-                Ok(cluster.recover_shard(shard.id, Recovery::FromBestReplica).await?)
-            })
-            .await?;
-        }
+        dead.await?;
+        self.recover(&lost).await?;
         self.start_and_add(&lost).await
     }
 
-    /// The nodes fail in an order that leaves every confirmed write on the node with the longest log, or in a shard that
-    /// is copied to it. So every invariant must hold, unless the operator is told the wrong node or the wrong copies.
+    /// The nodes fail in an order that leaves every confirmed write on a survivor: one has the longest log of the root, and the other a
+    /// shard that the first lacks. So every invariant must hold, unless the recovery takes the wrong copies.
     pub(super) async fn lose_three_of_five(&mut self, nodes: &[usize]) -> Result<()> {
         let (ids, shards) = self.layout(nodes).await?;
         let [current, lagging, first] =
@@ -98,48 +110,9 @@ impl<C: NodeControl> Steps<'_, C> {
         self.act_on_each(&last, &[Action::Erase]).await?;
         self.act(lagging, &[Action::Start]).await?;
 
-        let (survivor, copies) = self.read_advice(&ids, [current, lagging]).await?;
-        ensure!(survivor == current, "node {survivor} is named, and it lags");
-        ensure!(!copies.is_empty(), "no copy is named");
-        self.act_on_each(&[survivor, lagging], &[Action::Stop]).await?;
-        self.act(survivor, &copies).await?;
-        self.act(lagging, &[Action::Erase]).await?;
-        let order = [survivor, lagging, first, last[0], last[1]];
-        self.rebuild(&order, Action::StartForced).await
-    }
-
-    /// The survivor and the copies that `cluster status` names, by its rules and from the same responses.
-    async fn read_advice(&self, ids: &[u64], running: [usize; 2]) -> Result<(usize, Vec<Action>)> {
-        let node_of = |id| {
-            running
-                .into_iter()
-                .find(|&node| ids[node] == id)
-                .context("a lost node is named")
-        };
-        self.retry("cluster status", async |cluster| {
-            let answers = Vec::from_iter(cluster.status_all().await.into_iter().flat_map(|(_, it)| it));
-            let [one, other] = &answers[..] else {
-                bail!("{} nodes answer", answers.len())
-            };
-            ensure!(one.last_log_index != other.last_log_index, "no survivor lags");
-            let best = std::cmp::max_by_key(one, other, |it| it.last_log_index).node_id;
-            let listed = cluster.placements().await?;
-            let lacking = listed
-                .shards()
-                .filter(|shard| shard.replicas.iter().all(|it| it.node_id != best));
-            let copies = lacking.map(|shard| {
-                let up = shard.replicas.iter().filter(|it| it.role != "down");
-                let source = up
-                    .max_by_key(|it| it.applied_index)
-                    .with_context(|| format!("no copy of {shard:?}"))?;
-                Ok(Action::CopyShard {
-                    shard: shard.id,
-                    from: node_of(source.node_id)?,
-                })
-            });
-            Ok((node_of(best)?, copies.collect::<Result<_>>()?))
-        })
-        .await
+        let lost = [first, last[0], last[1]];
+        self.recover(&lost).await?;
+        self.start_and_add(&lost).await
     }
 
     /// Loses a shard whose loss leaves every other shard a majority.
@@ -155,32 +128,9 @@ impl<C: NodeControl> Steps<'_, C> {
             .context("every shard shares two nodes with another")?;
         self.act_on_each(lost, &[Action::Erase]).await?;
         self.control.forget_shard(*id).await;
-        self.retry("wait until the shard is named, with --empty", async |cluster| {
-            let listed = cluster.placements().await?;
-            let shard = listed
-                .shards()
-                .find(|it| it.id == *id)
-                .context("the shard is not listed")?;
-            ensure!(
-                shard.repair.as_ref().is_some_and(|it| it.contains("--empty")),
-                "{shard:?}"
-            );
-            Ok(())
-        })
-        .await?;
-        let without_flag = self
-            .client
-            .cluster()
-            .recover_shard(*id, Recovery::FromBestReplica)
-            .await;
-        ensure!(
-            matches!(without_flag, Err(Error::Refused(_))),
-            "without --empty: {without_flag:?}"
-        );
-        self.retry("placement recover --empty", async |cluster| {
-            Ok(cluster.recover_shard(*id, Recovery::Empty).await?)
-        })
-        .await?;
+        let plan = self.recover(lost).await?;
+        let groups = Vec::from_iter(plan.groups.iter().map(|it| (it.shard, it.source.is_some())));
+        ensure!(groups == [(*id, false)], "{plan:?}");
         let refilled = backlog::refill(&self.client, *id).await;
         refilled.context("publish the lost messages again")?;
         self.start_and_add(lost).await
@@ -237,10 +187,7 @@ impl<C: NodeControl> Steps<'_, C> {
 
     /// The id of each node, and the id and the nodes of each shard. `nodes` are all nodes, in order.
     async fn layout(&self, nodes: &[usize]) -> Result<(Vec<u64>, Vec<(u32, Holders)>)> {
-        let mut ids = Vec::new();
-        for &node in nodes {
-            ids.push(self.node_id(node).await?);
-        }
+        let ids = self.node_ids(nodes).await?;
         let listed = self.client.cluster().placements().await?;
         let shards = Vec::from_iter(listed.shards().map(|shard| {
             let holders = nodes.iter().filter(|&&node| replicas_on(shard, &[ids[node]]) > 0);
@@ -249,7 +196,7 @@ impl<C: NodeControl> Steps<'_, C> {
         Ok((ids, shards))
     }
 
-    async fn start_and_add(&mut self, nodes: &[usize]) -> Result<()> {
+    pub(super) async fn start_and_add(&mut self, nodes: &[usize]) -> Result<()> {
         self.act_on_each(nodes, &[Action::Start]).await?;
         for &node in nodes {
             self.add(node).await?;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use jepsen_lite_core::control::{Action, NodeControl};
 use quorate_client::Message;
 
@@ -59,9 +59,8 @@ impl<C: NodeControl> Steps<'_, C> {
         self.publish(GROUPS * 3..GROUPS * 6, &mut seen).await?;
         self.consume(GROUPS as usize, &mut seen).await?;
         self.act_on_each(old, &[Action::Stop]).await?;
-        self.act(standbys[0], &[Action::StartForced, Action::Stop, Action::Start])
-            .await?;
-        self.wait_for_shards().await?;
+        self.act_on_each(standbys, &[Action::Start]).await?;
+        self.recover(old).await?;
 
         seen.unacked = kept;
         self.publish(GROUPS * 6..GROUPS * 10, &mut seen).await?;
@@ -73,7 +72,7 @@ impl<C: NodeControl> Steps<'_, C> {
         self.counters.insert("wrong_queues".to_owned(), wrong as u64);
         self.counters.insert("repeated".to_owned(), seen.repeated);
 
-        for &node in old.iter().chain(&standbys[1..]) {
+        for &node in old {
             self.act(node, &[Action::StartAndFail]).await?;
             self.add_empty_standby(node).await?;
         }
@@ -81,12 +80,9 @@ impl<C: NodeControl> Steps<'_, C> {
         self.switch(nodes).await
     }
 
-    async fn switch(&self, nodes: &[usize]) -> Result<()> {
+    pub(super) async fn switch(&self, nodes: &[usize]) -> Result<()> {
         self.retry("cluster switch", async |cluster| {
-            let mut ids = Vec::new();
-            for &node in nodes {
-                ids.push(self.node_id(node).await?);
-            }
+            let ids = self.node_ids(nodes).await?;
             cluster.switch(ids.clone()).await?;
             ensure!(cluster.has_switched(&ids).await, "the switch is running");
             Ok(())
@@ -94,7 +90,7 @@ impl<C: NodeControl> Steps<'_, C> {
         .await
     }
 
-    async fn add_empty_standby(&mut self, node: usize) -> Result<()> {
+    pub(super) async fn add_empty_standby(&mut self, node: usize) -> Result<()> {
         self.act(node, &[Action::Erase, Action::Start]).await?;
         let address = self.control.peer_address(node).await?;
         self.retry("cluster add --standby", async |cluster| {
@@ -110,23 +106,36 @@ impl<C: NodeControl> Steps<'_, C> {
 
     async fn wait_until_standby_has(&self, node: usize, seen: &Seen) -> Result<()> {
         let id = self.node_id(node).await?;
-        self.retry("wait until the standby has caught up", async |cluster| {
-            let mut all = cluster.status_all().await.into_iter().flat_map(|(_, it)| it);
-            let root = all
-                .find(|it| it.node_id == id)
-                .context("the standby does not answer")?;
-            let mut applied = BTreeMap::from([(String::new(), root.applied_index)]);
-            for shard in cluster.placements().await?.shards() {
-                let copy = shard.standbys.iter().find(|it| it.node_id == id);
-                applied.insert(format!("s{}", shard.id), copy.map_or(0, |it| it.applied_index));
-            }
+        self.retry("wait until the standby has caught up", async |_| {
+            let applied = self.applied_on(&[id]).await?;
             for message in &seen.ids {
                 let (group, index) = group_and_index(message)?;
-                ensure!(applied.get(group) >= Some(&index), "it lacks {message}");
+                ensure!(
+                    applied.get(group).and_then(|it| it.first()) >= Some(&index),
+                    "it lacks {message}"
+                );
             }
             Ok(())
         })
         .await
+    }
+
+    /// The applied indexes that these members report in each Raft group, by the prefix of its message ids.
+    pub(super) async fn applied_on(&self, ids: &[u64]) -> Result<BTreeMap<String, Vec<u64>>> {
+        let cluster = self.client.cluster();
+        let all = cluster.status_all().await.into_iter().flat_map(|(_, it)| it);
+        let root = all
+            .filter(|it| ids.contains(&it.node_id))
+            .map(|it| it.applied_index);
+        let mut applied = BTreeMap::from([(String::new(), root.collect())]);
+        for shard in cluster.placements().await?.shards() {
+            let copies = shard.replicas.iter().chain(&shard.standbys);
+            let indexes = copies
+                .filter(|it| ids.contains(&it.node_id))
+                .map(|it| it.applied_index);
+            applied.insert(format!("s{}", shard.id), indexes.collect());
+        }
+        Ok(applied)
     }
 
     async fn publish(&self, numbers: Range<u32>, seen: &mut Seen) -> Result<()> {
@@ -168,7 +177,7 @@ impl<C: NodeControl> Steps<'_, C> {
 }
 
 /// Of an id like `s3:17-0`, or `17-0` in the root.
-fn group_and_index(id: &str) -> Result<(&str, u64)> {
+pub(super) fn group_and_index(id: &str) -> Result<(&str, u64)> {
     let (group, local) = id.split_once(':').unwrap_or(("", id));
     Ok((group, local.split('-').next().unwrap_or_default().parse()?))
 }

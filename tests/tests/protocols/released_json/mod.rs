@@ -178,6 +178,7 @@ async fn script_outputs(nodes: &mut Nodes) -> Result<String> {
         .arg(format!("127.0.0.1:{}", nodes.cluster().ports(spare).peer))
         .env("QUORATE_ENDPOINT", nodes.cluster().endpoint(0))
         .env("QUORATE_FROM", fake_management_api()?.to_string())
+        .env("NODE_DIR", nodes.cluster().node_dir(0))
         .env("AMQP_ADDRESS", format!("127.0.0.1:{}", nodes.amqp.ports[0]))
         .current_dir(&folder);
     let ran = script.output()?;

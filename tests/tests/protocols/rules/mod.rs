@@ -25,6 +25,7 @@ mod drivers;
 mod liveness;
 mod memory;
 mod moves;
+mod tokens;
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -47,6 +48,8 @@ const EXEMPT: &[(&[&str], &[&str], &str)] = &[
         &["Redis", "ZeroMq"], "pub/sub has no queues and holds no messages"),
     (&["private_queues_cannot_be_managed", "default_exchange_is_fixed", "listings_omit_hidden_destinations"],
         &["GrpcStream", "Events", "WebSocket", "Line", "Redis", "ZeroMq"], "it only carries messages"),
+    (&["token_has_its_scopes_until_it_expires"],
+        &["ZeroMq"], "its password has at most 255 bytes"),
     (&["listings_omit_hidden_destinations"],
         &["Amqp"], "AMQP has no listings"),
     (&["silent_worker_loses_its_messages", "blocked_worker_that_exits_is_noticed"],

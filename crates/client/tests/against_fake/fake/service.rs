@@ -345,6 +345,21 @@ impl Cluster for Node {
         self.reply(request)
     }
 
+    async fn recover_cluster(
+        &self,
+        request: Request<v1::RecoverClusterRequest>,
+    ) -> Answer<v1::RecoverClusterResponse> {
+        self.reply(request)
+    }
+
+    async fn list_forks(&self, request: Request<v1::ListForksRequest>) -> Answer<v1::ListForksResponse> {
+        self.reply(request)
+    }
+
+    async fn salvage(&self, request: Request<v1::SalvageRequest>) -> Answer<v1::SalvageResponse> {
+        self.reply(request)
+    }
+
     async fn recover_shard(
         &self,
         request: Request<v1::RecoverShardRequest>,

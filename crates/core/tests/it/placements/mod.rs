@@ -27,7 +27,7 @@ const THREE: [ShardId; 3] = [ShardId(2), ShardId(3), ShardId(4)];
 
 impl Log {
     /// A root with the placements `one` and `three`, both ready.
-    fn root() -> Self {
+    pub(crate) fn root() -> Self {
         Self::root_at(MachineVersion::NEWEST)
     }
 
@@ -76,7 +76,7 @@ impl Log {
     }
 }
 
-fn name(name: &str) -> PlacementName {
+pub(crate) fn name(name: &str) -> PlacementName {
     PlacementName::new(name).unwrap()
 }
 

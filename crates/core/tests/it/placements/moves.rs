@@ -402,6 +402,33 @@ fn a_sealed_queue_holds_still_and_its_leases_outlast_the_pause() {
 }
 
 #[test]
+fn a_ttl_waits_during_the_pause_whether_the_move_is_done_or_undone() {
+    for is_done in [true, false] {
+        let mut cluster = with_jobs(patch!(message_ttl: Millis(1_000)));
+        cluster.publish("jobs", NewMessage::default());
+        cluster.pass(400);
+        let id = cluster.begin("jobs", "one");
+        cluster.pass(5_000);
+        match is_done {
+            true => {
+                let switch = cluster.copy(id);
+                cluster.step(switch);
+            }
+            false => cluster.cancel(id),
+        }
+        let group = cluster.groups_of("jobs")[0];
+        for (ms, ready) in [(500, 1), (200, 0)] {
+            cluster.pass(ms);
+            assert_eq!(
+                cluster.group(group).counts("jobs").ready,
+                ready,
+                "done: {is_done}"
+            );
+        }
+    }
+}
+
+#[test]
 fn a_retry_is_refused_only_while_its_queue_moves_and_is_executed_once() {
     let mut cluster = with_jobs(patch!());
     let publish = Command::Publish(Publish::to_queue(queue("jobs"), vec![NewMessage::default()]));

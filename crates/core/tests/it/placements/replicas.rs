@@ -122,3 +122,11 @@ fn only_a_shard_that_was_never_ready_is_restarted() {
     root.run(change(Settle(shard, record.changed_at)));
     root.assert_invalid(change(Restart(shard, NodeId(5))));
 }
+
+#[test]
+fn an_assignment_that_was_planned_before_a_recovery_is_refused() {
+    let (mut root, shard, node) = (Log::root(), ONE, NodeId(2));
+    let since = Some(root.since(2));
+    root.run(change(Recover { shard, node, since }));
+    root.assert_invalid(change(Assign(shard, vec![NodeId(7), NodeId(1)])));
+}

@@ -1,13 +1,14 @@
-//! Timed-out consumers, lines of waiting dead letters, limits on bodies and the global queue type, from machine version 5 on.
+//! Timed-out consumers, lines of waiting dead letters, limits on bodies, the global queue type, forks and the rule on logins, from
+//! machine version 5 on.
 
 use bytes::Bytes;
-use quorate_core::access::AccessChange;
+use quorate_core::access::{AccessChange, GUEST, LoginRule};
 use quorate_core::batch::{self, Batch};
 use quorate_core::command::{
     Command, ExchangeSettingsPatch, Overflow, Publish, Request, SettingsPatch, Verdict,
 };
 use quorate_core::effect::Leased;
-use quorate_core::ids::{ConsumerId, Millis, Timestamp};
+use quorate_core::ids::{ConsumerId, Millis, Timestamp, UserName};
 use quorate_core::{Broker, MachineVersion};
 
 use crate::log::{Log, SESSION, binding, declare_exchange, exchange, message, patch, queue};
@@ -163,5 +164,39 @@ fn a_global_parameter_is_the_default_queue_type() {
         })));
         log.declare("jobs", patch!(arguments: [].into(), dead_letter_history: true));
         assert_eq!(log.broker.settings(&queue("jobs")).unwrap().is_quorum(), expected);
+    }
+}
+
+#[test]
+fn a_superseded_copy_lists_the_unacked_messages_after_its_fork() {
+    let mut log = Log::new();
+    log.declare("jobs", patch!());
+    log.publish("jobs", &[0]);
+    let fork = log.broker.fork_at([1; 16], 1, log.broker.index());
+    log.publish("jobs", &[9, 5, 0]);
+    let [acked, _held] = [(); 2].map(|()| log.get("jobs").unwrap());
+    log.settle(&[acked], &Verdict::Ack);
+    let counts = [Some(&fork), None].map(|fork| log.broker.messages_after(fork).len());
+    assert_eq!(counts, [2, 3]);
+}
+
+#[test]
+fn logins_stay_required_once_guest_has_changed() {
+    let (mut log, guest) = (Log::new(), UserName::new(GUEST).unwrap());
+    let watch = || AccessChange::SetLoginRule(LoginRule::RequiredOnceGuestChanges);
+    let password = AccessChange::UpdateUser {
+        name: guest.clone(),
+        password_hash: Some(quorate_core::access::Secret("$argon2id$guest".to_owned())),
+        role: None,
+    };
+    for (change, rule) in [
+        (password, LoginRule::Optional),
+        (watch(), LoginRule::RequiredOnceGuestChanges),
+        (AccessChange::DeleteUser(guest), LoginRule::Required),
+        (watch(), LoginRule::Required),
+        (AccessChange::SetEnabled(false), LoginRule::Optional),
+    ] {
+        log.run(Command::ChangeAccess(change.into()));
+        assert_eq!(log.broker.login_rule(), rule);
     }
 }

@@ -36,6 +36,11 @@ const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
 /// The content type of a TLS record with a handshake. No protocol here begins with it.
 const TLS_HANDSHAKE: u8 = 0x16;
 
+/// RFC 9113 §3.4.
+const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+/// How long a refusal waits for the first HTTP/2 request. Some clients send none before the server's settings.
+const REQUEST_WITHIN: Duration = Duration::from_millis(500);
+
 /// A boxed future. A gateway returns one, so that its code is compiled in its own crate and not in the caller's.
 pub type Task = std::pin::Pin<Box<dyn Future<Output = ()> + Send>>;
 
@@ -51,11 +56,9 @@ pub struct Opening {
 }
 
 impl Opening {
-    /// The connection preface (RFC 9113 §3.4). The refusal is an empty SETTINGS and a GOAWAY with INADEQUATE_SECURITY.
+    /// The connection preface. The refusal is an empty SETTINGS and a GOAWAY with INADEQUATE_SECURITY.
     pub const HTTP2: Self = Self {
-        is_complete: Some(|bytes| {
-            bytes.len() >= 24 || !b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".starts_with(bytes)
-        }),
+        is_complete: Some(|bytes| bytes.len() >= HTTP2_PREFACE.len() || !HTTP2_PREFACE.starts_with(bytes)),
         needs_tls: b"\0\0\0\x04\0\0\0\0\0\0\0\x1b\x07\0\0\0\0\0\0\0\0\0\0\0\0\x0cthis port needs TLS",
     };
 }
@@ -295,6 +298,10 @@ async fn open(
                 .map_err(|why| format!("TLS failed: {why}"))?;
         }
         Some((tls, port)) if !tls.is_optional(port) => {
+            // An HTTP/2 client reports the reason of a GOAWAY only to the requests that it has sent.
+            let requested =
+                async { while awaits_http2_request(connection.unread()) && connection.read_ahead().await {} };
+            let _ = tokio::time::timeout(REQUEST_WITHIN, requested).await;
             // Input that is left unread would reset the connection before the client has the answer.
             let told = async {
                 connection.write_all(opening.needs_tls).await?;
@@ -316,6 +323,23 @@ async fn open(
         }
     }
     Ok(Some(connection))
+}
+
+/// Whether these bytes open an HTTP/2 connection, and have no HEADERS frame yet. False after 1 KiB.
+fn awaits_http2_request(bytes: &[u8]) -> bool {
+    const HEADERS: u8 = 1;
+    let Some(mut frames) = bytes.strip_prefix(HTTP2_PREFACE) else {
+        return false;
+    };
+    // A frame begins with its length in three bytes, its type, and five bytes more.
+    while let [0, high, low, kind, ..] = *frames {
+        if kind == HEADERS {
+            return false;
+        }
+        let length = 9 + usize::from(u16::from_be_bytes([high, low]));
+        frames = frames.get(length..).unwrap_or_default();
+    }
+    bytes.len() < 1_024
 }
 
 impl Warnings {

@@ -270,8 +270,8 @@ impl Tls {
         let config = match port {
             Port::Peer => &loaded.peer,
             Port::Client => &loaded.client,
-            Port::Amqp | Port::Web | Port::Line | Port::Redis | Port::Zmq => &loaded.without_alpn,
             Port::Http => &loaded.http,
+            _ => &loaded.without_alpn,
         };
         let stream = TlsAcceptor::from(config.clone())
             .accept(io)

@@ -39,6 +39,8 @@ pub(super) fn request(
                 key: user.key.0.to_vec().into(),
                 token_digest: user.token.map(|digest| digest.0.to_vec().into()),
                 password_digest: user.password.map(|digest| digest.0.to_vec().into()),
+                grant: (user.grant.as_ref())
+                    .map(|grant| postcard::to_allocvec(grant).expect("it encodes").into()),
             }),
     };
     ForwardRequest {
@@ -76,6 +78,11 @@ fn principal(user: ForwardUser) -> Option<Principal> {
         key: secret(user.key).ok()?,
         token: user.token_digest.map(secret).transpose().ok()?,
         password: user.password_digest.map(secret).transpose().ok()?,
+        grant: user
+            .grant
+            .map(|grant| postcard::from_bytes(&grant))
+            .transpose()
+            .ok()?,
     })
 }
 
@@ -167,10 +174,8 @@ mod tests {
     #[test]
     fn each_request_keeps_its_caller() {
         let user = Principal {
-            name: UserName::new("ann").unwrap(),
-            key: Secret([1; 32]),
             token: Some(Secret([2; 32])),
-            password: None,
+            ..Principal::new(UserName::new("ann").unwrap(), Secret([1; 32]))
         };
         let ann = Some(Arc::new(Caller {
             user: Some(user),

@@ -46,6 +46,15 @@ impl Frame {
         self.push(kind, space, key, value.unwrap_or_default())
     }
 
+    /// Adds the last record, without the last `rest_len` bytes of its value. The caller passes those to [`finish`](Self::finish).
+    pub(super) fn add_last(&mut self, space: Space, key: &[u8], head: &[u8], rest_len: usize) -> u64 {
+        let at = self.add(space, key, Some(head));
+        let len = u32::try_from(head.len() + rest_len).expect("a value is short");
+        let key_at = self.bytes.len() - head.len() - key.len();
+        self.bytes[key_at - 4..key_at].copy_from_slice(&len.to_le_bytes());
+        at
+    }
+
     /// Adds the record that ends the segment.
     pub(super) fn end_segment(&mut self) {
         self.push(END, 0, &[], &[]);
@@ -71,15 +80,15 @@ impl Frame {
         Bytes::copy_from_slice(&self.bytes[at..at + len as usize])
     }
 
-    /// Fills in the header. The caller adds any padding after the frame.
-    pub(super) fn finish(&mut self, segment: u64, at: u64, durable: u64) -> &mut Vec<u8> {
-        let len = u32::try_from(self.bytes.len() - HEAD).expect("a frame is in memory");
+    /// Fills in the header, and returns the frame up to `rest`, which ends it.
+    pub(super) fn finish(&mut self, segment: u64, at: u64, durable: u64, rest: &[u8]) -> &[u8] {
+        let len = u32::try_from(self.bytes.len() - HEAD + rest.len()).expect("a frame is in memory");
         self.bytes[..4].copy_from_slice(MARK);
         self.bytes[8..12].copy_from_slice(&len.to_le_bytes());
         self.bytes[12..HEAD].copy_from_slice(&durable.to_le_bytes());
-        let crc = checksum(segment, at, &self.bytes[8..]);
+        let crc = checksum(segment, at, [&self.bytes[8..], rest]);
         self.bytes[4..8].copy_from_slice(&crc.to_le_bytes());
-        &mut self.bytes
+        &self.bytes
     }
 
     pub(super) fn clear(&mut self) {
@@ -105,7 +114,7 @@ pub(super) fn at(segment: u64, bytes: &[u8], at: usize) -> Option<Found<'_>> {
         return None;
     }
     let crc = u32::from_le_bytes(head[4..8].try_into().ok()?);
-    (crc == checksum(segment, at as u64, &bytes[at + 8..end])).then(|| Found {
+    (crc == checksum(segment, at as u64, [&bytes[at + 8..end], &[]])).then(|| Found {
         durable: u64::from_le_bytes(head[12..].try_into().expect("eight bytes")),
         records: &bytes[at + HEAD..end],
     })
@@ -119,11 +128,11 @@ pub(super) fn next_mark(bytes: &[u8], from: usize) -> Option<usize> {
         .map(|offset| from + offset)
 }
 
-fn checksum(segment: u64, at: u64, rest: &[u8]) -> u32 {
+fn checksum(segment: u64, at: u64, rest: [&[u8]; 2]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&segment.to_le_bytes());
     hasher.update(&at.to_le_bytes());
-    hasher.update(rest);
+    rest.iter().for_each(|piece| hasher.update(piece));
     hasher.finalize()
 }
 
@@ -188,7 +197,7 @@ mod tests {
         assert_eq!(frame.add(Space(1), b"key", Some(b"value")), 30);
         frame.add(Space(0), b"k", None);
         frame.end_segment();
-        let bytes = frame.finish(2, 3, 258).clone();
+        let bytes = frame.finish(2, 3, 258, &[]).to_vec();
         let sample = [
             &b"QLOG\x84\x37\x2e\x0b\x1e\0\0\0\x02\x01\0\0\0\0\0\0"[..],
             b"\0\x01\x03\x05\0\0\0keyvalue",
@@ -221,7 +230,7 @@ mod tests {
     fn any_flipped_bit_is_noticed() {
         let mut frame = Frame::default();
         frame.add(Space(1), b"key", Some(b"value"));
-        let bytes = frame.finish(1, 0, 0).clone();
+        let bytes = frame.finish(1, 0, 0, &[]).to_vec();
         for bit in 0..bytes.len() * 8 {
             let mut damaged = bytes.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use super::Looked;
+use super::CheckResult;
 use crate::history::History;
 use crate::ids::MessageId;
 use crate::model::{Exit, Place, Replay};
@@ -18,8 +18,8 @@ struct Known {
 /// Nothing happens to a message in the queue where it was acked, and it comes to no other, unless a copy of it
 /// moves there from a third. Copies of a message in several queues are acked each by itself.
 #[must_use]
-pub fn acked_is_final(replay: &Replay<'_>, _: &History) -> Looked {
-    let mut looked = Looked::default();
+pub fn acked_is_final(replay: &Replay<'_>, _: &History) -> CheckResult {
+    let mut result = CheckResult::default();
     let mut messages: HashMap<MessageId, Known> = HashMap::new();
     for step in &replay.steps {
         let (index, change) = (step.index, step.change);
@@ -30,9 +30,9 @@ pub fn acked_is_final(replay: &Replay<'_>, _: &History) -> Looked {
             "arrived" => known.acked && known.left != index,
             _ => step.before.place == Place::Gone(Exit::Acked),
         };
-        looked.undecided += u64::from(step.is_double);
+        result.undecided += u64::from(step.is_double);
         if comes_back && !step.is_double {
-            looked.add(Some(change.message), || {
+            result.add(Some(change.message), || {
                 format!(
                     "{} was acked, and then {} in {} in entry {index}",
                     change.message, change.change, change.queue
@@ -41,14 +41,14 @@ pub fn acked_is_final(replay: &Replay<'_>, _: &History) -> Looked {
         }
         match step.after.place {
             Place::Gone(Exit::Acked) => {
-                looked.checked += 1;
+                result.checked += 1;
                 known.acked = true;
             }
             Place::Gone(Exit::Moved | Exit::DeadLettered) => known.left = index,
             _ => {}
         }
     }
-    looked
+    result
 }
 
 #[cfg(test)]

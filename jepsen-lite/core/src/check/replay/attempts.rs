@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use super::Looked;
+use super::CheckResult;
 use crate::audit::Entry;
 use crate::history::History;
 use crate::model::{Place, Replay, Step, undoes};
@@ -13,13 +13,13 @@ use crate::model::{Place, Replay, Step, undoes};
 /// reason says so. Whoever leaves the dead set for a dead-letter queue takes along the reason it died of. After a
 /// redrive all is counted anew.
 #[must_use]
-pub fn attempts_are_counted(replay: &Replay<'_>, _: &History) -> Looked {
-    let mut looked = Looked::default();
+pub fn attempts_are_counted(replay: &Replay<'_>, _: &History) -> CheckResult {
+    let mut result = CheckResult::default();
     let mut died_of: HashMap<usize, &str> = HashMap::new();
     for (entry, steps) in replay.entries() {
         for step in steps {
             if step.is_double {
-                looked.undecided += 1;
+                result.undecided += 1;
                 continue;
             }
             // The number of attempts is what it was when they were counted, only if it was never changed.
@@ -29,8 +29,8 @@ pub fn attempts_are_counted(replay: &Replay<'_>, _: &History) -> Looked {
             let max = settings.map(|settings| settings.max_deliveries);
             let wrong = match step.change.change.as_str() {
                 "leased" => {
-                    looked.checked += 1;
-                    looked.undecided += u64::from(max.is_none());
+                    result.checked += 1;
+                    result.undecided += u64::from(max.is_none());
                     leased(step, max)
                 }
                 "connection-broke" if !entry.does("abort-session") => {
@@ -39,7 +39,7 @@ pub fn attempts_are_counted(replay: &Replay<'_>, _: &History) -> Looked {
                 "nacked" | "lease-expired" | "connection-broke" => goes_on(step, max),
                 "died" if step.before.place == Place::Dead => Some("was dead already".to_owned()),
                 "died" | "dead-lettered" => {
-                    looked.checked += 1;
+                    result.checked += 1;
                     let reason = step.change.reason.as_deref().unwrap_or_default();
                     if step.before.place == Place::Dead {
                         let before = died_of.get(&step.stay).copied().unwrap_or(reason);
@@ -54,14 +54,14 @@ pub fn attempts_are_counted(replay: &Replay<'_>, _: &History) -> Looked {
             };
             if let Some(why) = wrong {
                 let (change, message) = (&step.change.change, step.change.message);
-                looked.add(Some(message), || {
+                result.add(Some(message), || {
                     let reason = step.change.reason.as_deref().unwrap_or_default();
                     format!("{message}: {change} {reason} in entry {}: {why}", step.index)
                 });
             }
         }
     }
-    looked
+    result
 }
 
 fn leased(step: &Step<'_>, max: Option<u32>) -> Option<String> {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::Looked;
+use super::CheckResult;
 use crate::audit::{Entry, Publish};
 use crate::history::{History, Outcome};
 use crate::model::{Replay, Step};
@@ -21,16 +21,16 @@ struct Fate<'a> {
 /// published in an entry but by a publish in it. And publishers were told one outcome for all messages of a publish,
 /// which bear following numbers.
 #[must_use]
-pub fn publishes_are_whole(replay: &Replay<'_>, history: &History) -> Looked {
-    let mut looked = Looked::default();
+pub fn publishes_are_whole(replay: &Replay<'_>, history: &History) -> CheckResult {
+    let mut result = CheckResult::default();
     for (entry, steps) in replay.entries() {
-        entry_is_whole(entry, steps, &mut looked);
+        entry_is_whole(entry, steps, &mut result);
     }
-    answers(history, &mut looked);
-    looked
+    answers(history, &mut result);
+    result
 }
 
-fn entry_is_whole(entry: &Entry, steps: &[Step<'_>], looked: &mut Looked) {
+fn entry_is_whole(entry: &Entry, steps: &[Step<'_>], result: &mut CheckResult) {
     let mut fates: BTreeMap<u32, Fate<'_>> = BTreeMap::new();
     for step in steps {
         let change = step.change;
@@ -40,7 +40,7 @@ fn entry_is_whole(entry: &Entry, steps: &[Step<'_>], looked: &mut Looked) {
             _ => continue,
         };
         if message.index != entry.index {
-            looked.add(Some(message), || {
+            result.add(Some(message), || {
                 format!("{message} was published in entry {}", entry.index)
             });
             continue;
@@ -55,7 +55,7 @@ fn entry_is_whole(entry: &Entry, steps: &[Step<'_>], looked: &mut Looked) {
     let done = entry.requests.iter().filter(|request| request.is_done());
     for publish in done.flat_map(|request| &request.publishes) {
         let Some(first) = publish.first else {
-            looked.add(None, || {
+            result.add(None, || {
                 format!(
                     "a publish in entry {} was done, and names no message",
                     entry.index
@@ -63,12 +63,12 @@ fn entry_is_whole(entry: &Entry, steps: &[Step<'_>], looked: &mut Looked) {
             });
             continue;
         };
-        looked.checked += 1;
+        result.checked += 1;
         for place in 0..publish.count {
             let number = first.number.saturating_add(place);
             let fate = fates.remove(&number).unwrap_or_default();
             if let Some(why) = wrong(publish, place, &fate) {
-                looked.add(Some(crate::ids::MessageId { number, ..first }), || {
+                result.add(Some(crate::ids::MessageId { number, ..first }), || {
                     format!(
                         "message {place} of {} in the publish of {first}: {why}",
                         publish.count
@@ -78,7 +78,7 @@ fn entry_is_whole(entry: &Entry, steps: &[Step<'_>], looked: &mut Looked) {
         }
     }
     if let Some((&number, _)) = fates.first_key_value() {
-        looked.add(
+        result.add(
             Some(crate::ids::MessageId {
                 index: entry.index,
                 number,
@@ -118,7 +118,7 @@ fn wrong(publish: &Publish, place: u32, fate: &Fate<'_>) -> Option<String> {
     }
 }
 
-fn answers(history: &History, looked: &mut Looked) {
+fn answers(history: &History, result: &mut CheckResult) {
     let mut batches: BTreeMap<(u32, u64), Vec<&crate::history::Publish>> = BTreeMap::new();
     for publish in &history.publishes {
         if let Some(batch) = publish.batch {
@@ -126,7 +126,7 @@ fn answers(history: &History, looked: &mut Looked) {
         }
     }
     for ((process, batch), parts) in batches {
-        looked.checked += 1;
+        result.checked += 1;
         let kinds = [Outcome::is_done, Outcome::is_refused, Outcome::is_unknown];
         let together = kinds.iter().any(|is| parts.iter().all(|part| is(&part.outcome)));
         let taken = parts
@@ -138,7 +138,7 @@ fn answers(history: &History, looked: &mut Looked) {
             .windows(2)
             .all(|pair| pair[0].index == pair[1].index && pair[0] < pair[1]);
         if !together || !following {
-            looked.add(taken.first().copied().copied(), || {
+            result.add(taken.first().copied().copied(), || {
                 let outcomes: Vec<_> = parts.iter().map(|part| &part.outcome).collect();
                 format!("publish {batch} of process {process} came to {outcomes:?}")
             });
@@ -149,7 +149,7 @@ fn answers(history: &History, looked: &mut Looked) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::check::replay::testing::{accepts, looked, refuses};
+    use crate::check::replay::testing::{accepts, refuses, run_check};
     use crate::ids::MessageId;
 
     const GOOD: &str = r#"
@@ -206,7 +206,7 @@ mod tests {
                 publishes,
                 ..History::default()
             };
-            looked(publishes_are_whole, GOOD, &history).violations
+            run_check(publishes_are_whole, GOOD, &history).violations
         };
         let duplicate = crate::history::Publish {
             duplicate: true,

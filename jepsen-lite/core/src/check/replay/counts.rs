@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
-use super::Looked;
+use super::CheckResult;
 use crate::history::{History, Read};
 use crate::ids::MessageId;
 use crate::model::{Exit, Place, Replay, Step};
@@ -87,8 +87,8 @@ fn exit(step: &Step<'_>) -> Option<Exit> {
 /// left. No message enters a queue that it is in. What leaves for other queues arrives in each of them, in the same
 /// entry, and nothing else arrives.
 #[must_use]
-pub fn counts_are_conserved(replay: &Replay<'_>, _: &History) -> Looked {
-    let mut looked = Looked::default();
+pub fn counts_are_conserved(replay: &Replay<'_>, _: &History) -> CheckResult {
+    let mut result = CheckResult::default();
     let mut tallies: HashMap<usize, Tally> = HashMap::new();
     // Queues that do not add up are told of once.
     let mut broken: BTreeSet<usize> = BTreeSet::new();
@@ -100,7 +100,7 @@ pub fn counts_are_conserved(replay: &Replay<'_>, _: &History) -> Looked {
             let enters = matches!(step.change.change.as_str(), "published" | "arrived");
             if enters && step.before.is_here() && !step.is_double {
                 let message = step.change.message;
-                looked.add(Some(message), || {
+                result.add(Some(message), || {
                     format!(
                         "{message} came into {} in entry {}, where it was",
                         step.change.queue, step.index
@@ -110,25 +110,25 @@ pub fn counts_are_conserved(replay: &Replay<'_>, _: &History) -> Looked {
         }
         for queue in touched {
             if !replay.queues[queue].is_sure_in(entry.index) {
-                looked.undecided += 1;
+                result.undecided += 1;
                 continue;
             }
-            looked.checked += 1;
+            result.checked += 1;
             let tally = tallies.get(&queue).copied().unwrap_or_default();
             if !tally.is_whole() && broken.insert(queue) {
                 let queue = replay.queues[queue].name;
-                looked.add(steps.last().map(|step| step.change.message), || {
+                result.add(steps.last().map(|step| step.change.message), || {
                     format!("{queue} does not add up from entry {} on: {tally:?}", entry.index)
                 });
             }
         }
-        moves(steps, &mut looked);
+        moves(steps, &mut result);
     }
-    looked
+    result
 }
 
 /// Where the messages that leave for other queues in an entry arrive.
-fn moves(steps: &[Step<'_>], looked: &mut Looked) {
+fn moves(steps: &[Step<'_>], result: &mut CheckResult) {
     // Of each way from queue to queue: how many left on it, less those that arrived.
     let mut ways: BTreeMap<(MessageId, &str, &str), i64> = BTreeMap::new();
     for Step { change, .. } in steps {
@@ -145,14 +145,14 @@ fn moves(steps: &[Step<'_>], looked: &mut Looked) {
     }
     let index = steps.first().map_or(0, |step| step.index);
     for ((message, from, to), left) in ways {
-        looked.checked += 1;
+        result.checked += 1;
         if left != 0 {
             let what = if left > 0 {
                 "and did not arrive"
             } else {
                 "and had not left"
             };
-            looked.add(Some(message), || {
+            result.add(Some(message), || {
                 format!("{message} went from {from} to {to} in entry {index}, {what}")
             });
         }
@@ -169,8 +169,8 @@ struct Look<'h> {
 /// Counts that a read shows are those after one entry, which is not before the one up to which the read says to
 /// contain everything, and before all that was asked for only after its answer.
 #[must_use]
-pub fn reads_show_a_state(replay: &Replay<'_>, history: &History) -> Looked {
-    let mut looked = Looked::default();
+pub fn reads_show_a_state(replay: &Replay<'_>, history: &History) -> CheckResult {
+    let mut result = CheckResult::default();
     let looks = looks(history);
     // States that somebody saw, each with the entries from which and up to which it was that of the queue.
     let mut seen: HashMap<(&str, Tally), Vec<(u64, u64)>> = HashMap::new();
@@ -189,10 +189,10 @@ pub fn reads_show_a_state(replay: &Replay<'_>, history: &History) -> Looked {
             continue;
         };
         if !is_sure(replay, &read.queue, least, most) {
-            looked.undecided += 1;
+            result.undecided += 1;
             continue;
         }
-        looked.checked += 1;
+        result.checked += 1;
         let tally = Tally::of(counts);
         let times = tally.and_then(|tally| seen.get(&(read.queue.as_str(), tally)));
         let shown = times.is_some_and(|times| {
@@ -200,7 +200,7 @@ pub fn reads_show_a_state(replay: &Replay<'_>, history: &History) -> Looked {
             times.get(passed).is_some_and(|&(since, _)| since <= most)
         });
         if !shown {
-            looked.add(None, || {
+            result.add(None, || {
                 format!(
                     "{} was read at {:?} up to entry {least}, and from there to entry {most} never had {counts:?}",
                     read.queue, read.answered
@@ -208,7 +208,7 @@ pub fn reads_show_a_state(replay: &Replay<'_>, history: &History) -> Looked {
             });
         }
     }
-    looked
+    result
 }
 
 /// Tells every state of every queue: from the entry that brings it to the one before the next.
@@ -277,7 +277,7 @@ fn looks(history: &History) -> Vec<Look<'_>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::check::replay::testing::{accepts, leaves_open, looked, refuses};
+    use crate::check::replay::testing::{accepts, leaves_open, refuses, run_check};
     use crate::history::{Outcome, Place as At, Publish, View};
 
     const GOOD: &str = r#"
@@ -378,7 +378,7 @@ mod tests {
     #[test]
     fn reads_of_states_that_never_were_are_found() {
         accepts(counts_are_conserved, GOOD);
-        let decide = |look| looked(reads_show_a_state, GOOD, &history(look));
+        let decide = |look| run_check(reads_show_a_state, GOOD, &history(look));
         let good = decide(look());
         assert_eq!((good.checked, good.violations), (1, 0));
         // The read may contain more than it says.
@@ -445,7 +445,7 @@ mod tests {
                 ..empty.clone()
             };
             assert_eq!(
-                looked(reads_show_a_state, GOOD, &history(read)).violations,
+                run_check(reads_show_a_state, GOOD, &history(read)).violations,
                 violations
             );
         }
@@ -453,7 +453,7 @@ mod tests {
             queue: "nowhere".to_owned(),
             ..empty
         };
-        let unknown = looked(reads_show_a_state, GOOD, &history(unknown));
+        let unknown = run_check(reads_show_a_state, GOOD, &history(unknown));
         assert_eq!((unknown.checked, unknown.undecided), (0, 1));
     }
 }

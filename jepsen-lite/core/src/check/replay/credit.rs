@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use super::Looked;
+use super::CheckResult;
 use crate::audit::Request;
 use crate::history::History;
 use crate::model::{Place, Replay, Step};
@@ -22,8 +22,8 @@ struct Credit {
 /// When a consumer is given a message, it holds no more than its credit with it. Credit that is lowered takes nothing
 /// back. Within an entry in which credit changes, the higher one counts.
 #[must_use]
-pub fn credit_is_kept(replay: &Replay<'_>, _: &History) -> Looked {
-    let mut looked = Looked::default();
+pub fn credit_is_kept(replay: &Replay<'_>, _: &History) -> CheckResult {
+    let mut result = CheckResult::default();
     let mut consumers: HashMap<(u64, u32), Credit> = HashMap::new();
     for (entry, steps) in replay.entries() {
         for request in entry.requests.iter().filter(|request| request.is_done()) {
@@ -40,18 +40,18 @@ pub fn credit_is_kept(replay: &Replay<'_>, _: &History) -> Looked {
                 let credit = consumers.entry(holder).or_default();
                 credit.held += 1;
                 if replay.is_sure(step) {
-                    looked.checked += 1;
-                    given(step, holder, credit, &mut looked);
+                    result.checked += 1;
+                    given(step, holder, credit, &mut result);
                 } else {
-                    looked.undecided += 1;
+                    result.undecided += 1;
                 }
             }
         }
     }
-    looked
+    result
 }
 
-fn given(step: &Step<'_>, holder: (u64, u32), credit: &Credit, looked: &mut Looked) {
+fn given(step: &Step<'_>, holder: (u64, u32), credit: &Credit, result: &mut CheckResult) {
     let most = if credit.index == step.index {
         credit.most
     } else {
@@ -60,7 +60,7 @@ fn given(step: &Step<'_>, holder: (u64, u32), credit: &Credit, looked: &mut Look
     if credit.held > most {
         let (message, held) = (step.change.message, credit.held);
         let (session, consumer) = holder;
-        looked.add(Some(message), || {
+        result.add(Some(message), || {
             format!(
                 "{message} is the {held}th that consumer {consumer} of session {session} holds in entry {}, of at most {most}",
                 step.index

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use super::Looked;
+use super::CheckResult;
 use crate::history::History;
 use crate::ids::MessageId;
 use crate::model::{Replay, Step};
@@ -24,13 +24,12 @@ struct Memory<'a> {
     count: u64,
 }
 
-/// A queue takes one message of a dedup id for as long as the id is known: for `dedup_window_ms` of cluster time after
-/// the first, and among the last `dedup_max_ids`. Whatever else is published under it meanwhile is a duplicate of that
-/// first; and when it is known no more, it is not. What an exchange knows is not in the log: a duplicate of what was
-/// published to an exchange is undecided, if its queue does not know the id.
+/// A queue accepts one message for a dedup id while it remembers the id: for `dedup_window_ms` of cluster time, and among
+/// the last `dedup_max_ids`. Within that window, every other message with the id is a duplicate of the first. After it, none is.
+/// The log does not show the ids that an exchange remembers, so a duplicate that only an exchange knows is undecided.
 #[must_use]
-pub fn an_id_is_one_message(replay: &Replay<'_>, _: &History) -> Looked {
-    let mut looked = Looked::default();
+pub fn an_id_is_one_message(replay: &Replay<'_>, _: &History) -> CheckResult {
+    let mut result = CheckResult::default();
     let mut memories: HashMap<usize, Memory<'_>> = HashMap::new();
     for (_, steps) in replay.entries() {
         // The messages of a publish are looked at in their order, and told of as they are taken.
@@ -39,14 +38,14 @@ pub fn an_id_is_one_message(replay: &Replay<'_>, _: &History) -> Looked {
         for (_, step) in published {
             let memory = memories.entry(step.queue).or_default();
             if step.change.change == "published" {
-                taken(replay, step, memory, &mut looked);
+                taken(replay, step, memory, &mut result);
                 memory.learn(step);
             } else {
-                not_taken(replay, step, memory, &mut looked);
+                not_taken(replay, step, memory, &mut result);
             }
         }
     }
-    looked
+    result
 }
 
 /// The number in its entry of a message that was published, or would have been.
@@ -59,42 +58,42 @@ fn numbered<'r, 'a>(step: &'r Step<'a>) -> Option<(u32, &'r Step<'a>)> {
     }
 }
 
-fn taken(replay: &Replay<'_>, step: &Step<'_>, memory: &Memory<'_>, looked: &mut Looked) {
+fn taken(replay: &Replay<'_>, step: &Step<'_>, memory: &Memory<'_>, result: &mut CheckResult) {
     let (id, message) = (&step.change.dedup_id, step.change.message);
     match memory.knows(replay, step, id) {
         Ok(Some(known)) => {
-            looked.checked += 1;
-            looked.add(Some(message), || {
+            result.checked += 1;
+            result.add(Some(message), || {
                 format!(
                     "{message} was taken in entry {} at {} as {id}, which is known from {} at {}",
                     step.index, step.at_ms, known.first, known.at_ms
                 )
             });
         }
-        Ok(None) => looked.checked += 1,
-        Err(Undecided) => looked.undecided += 1,
+        Ok(None) => result.checked += 1,
+        Err(Undecided) => result.undecided += 1,
     }
 }
 
-fn not_taken(replay: &Replay<'_>, step: &Step<'_>, memory: &Memory<'_>, looked: &mut Looked) {
+fn not_taken(replay: &Replay<'_>, step: &Step<'_>, memory: &Memory<'_>, result: &mut CheckResult) {
     let refused = step.change.refused.unwrap_or_default();
     let Some(origin) = replay.origin(refused) else {
-        looked.undecided += 1;
+        result.undecided += 1;
         return;
     };
     let (id, first) = (&origin.asked.dedup_id, step.change.message);
     match memory.knows(replay, step, id) {
-        Ok(Some(known)) if known.first == first => looked.checked += 1,
+        Ok(Some(known)) if known.first == first => result.checked += 1,
         Ok(_) if !origin.by_exchange => {
-            looked.checked += 1;
-            looked.add(Some(refused), || {
+            result.checked += 1;
+            result.add(Some(refused), || {
                 format!(
                     "{refused} was not taken in entry {} at {} as a duplicate of {first}, and {id:?} is not known from it",
                     step.index, step.at_ms
                 )
             });
         }
-        Ok(_) | Err(Undecided) => looked.undecided += 1,
+        Ok(_) | Err(Undecided) => result.undecided += 1,
     }
 }
 

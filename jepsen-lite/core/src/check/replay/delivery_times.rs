@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use super::Looked;
+use super::CheckResult;
 use crate::audit::Entry;
 use crate::history::History;
 use crate::ids::MessageId;
@@ -11,8 +11,8 @@ use crate::model::{Place, Replay};
 /// A message with a delivery time is delayed until that wall time, and at least until the end of its delay. A new offset
 /// moves every such message that is still delayed, and no other. A message that an operator has rescheduled is left out.
 #[must_use]
-pub fn delivery_times_follow_the_offset(replay: &Replay<'_>, _: &History) -> Looked {
-    let (mut looked, mut offset_ms) = (Looked::default(), 0);
+pub fn delivery_times_follow_the_offset(replay: &Replay<'_>, _: &History) -> CheckResult {
+    let (mut result, mut offset_ms) = (CheckResult::default(), 0);
     let mut waiting: BTreeMap<usize, Waiting> = BTreeMap::new();
     for (entry, steps) in replay.entries() {
         let new_offset = entry.wall_offsets().last();
@@ -34,7 +34,7 @@ pub fn delivery_times_follow_the_offset(replay: &Replay<'_>, _: &History) -> Loo
                 }
                 "rescheduled" if new_offset.is_some() => {
                     if before.is_none() {
-                        looked.add(Some(message), || {
+                        result.add(Some(message), || {
                             format!(
                                 "{message} has no delivery time, and entry {} moves it",
                                 entry.index
@@ -58,10 +58,10 @@ pub fn delivery_times_follow_the_offset(replay: &Replay<'_>, _: &History) -> Loo
             // One that was ready before the offset of its own entry stays ready.
             let is_decided =
                 replay.queues[stay.queue].is_sure_in(entry.index) && !(is_due && new_offset.is_some());
-            looked.checked += u64::from(is_decided);
+            result.checked += u64::from(is_decided);
             let is_wrong = is_decided && due_ms != (*until_ms).max(entry.at_ms);
             if is_wrong {
-                looked.add(Some(stay.message), || {
+                result.add(Some(stay.message), || {
                     format!(
                         "{} is due at {due_ms}, and delayed until {until_ms} after entry {}",
                         stay.message, entry.index
@@ -71,7 +71,7 @@ pub fn delivery_times_follow_the_offset(replay: &Replay<'_>, _: &History) -> Loo
             !is_due && !is_wrong
         });
     }
-    looked
+    result
 }
 
 #[derive(Clone, Copy)]

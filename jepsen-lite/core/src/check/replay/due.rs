@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{DUE_MAX, Looked};
+use super::{CheckResult, DUE_MAX};
 use crate::history::History;
 use crate::model::{Life, Place, Replay, State, Step};
 
@@ -10,21 +10,21 @@ use crate::model::{Life, Place, Replay, State, Step};
 /// over. Its delay ends in the first entry whose time is the end of it or later, and so does its life, unless somebody
 /// holds it; if no more than 4,096 fall due at once. A life that the log does not tell is undecided.
 #[must_use]
-pub fn messages_have_their_time(replay: &Replay<'_>, _: &History) -> Looked {
-    let mut looked = Looked::default();
+pub fn messages_have_their_time(replay: &Replay<'_>, _: &History) -> CheckResult {
+    let mut result = CheckResult::default();
     let mut delays: BTreeSet<(u64, usize)> = BTreeSet::new();
     let mut lives: BTreeSet<(u64, usize)> = BTreeSet::new();
     for (entry, steps) in replay.entries() {
         let mut due = 0;
         for step in steps {
             if step.is_double {
-                looked.undecided += 1;
+                result.undecided += 1;
                 continue;
             }
             due += usize::from(step.is_due());
-            if let Some(why) = wrong(step, &mut looked) {
+            if let Some(why) = wrong(step, &mut result) {
                 let message = step.change.message;
-                looked.add(Some(message), || {
+                result.add(Some(message), || {
                     format!(
                         "{message}: {} in entry {} at {}, {why}",
                         step.change.change, step.index, step.at_ms
@@ -50,7 +50,7 @@ pub fn messages_have_their_time(replay: &Replay<'_>, _: &History) -> Looked {
                 let (at_ms, stay) = over;
                 let stay = &replay.stays[stay];
                 if replay.queues[stay.queue].is_sure_in(entry.index) {
-                    looked.add(Some(stay.message), || {
+                    result.add(Some(stay.message), || {
                         format!(
                             "{} {what} until {at_ms}, and waits on after entry {} at {}",
                             stay.message, entry.index, entry.at_ms
@@ -60,7 +60,7 @@ pub fn messages_have_their_time(replay: &Replay<'_>, _: &History) -> Looked {
             }
         }
     }
-    looked
+    result
 }
 
 fn delay(state: State) -> Option<u64> {
@@ -78,11 +78,11 @@ fn life(state: State) -> Option<u64> {
     }
 }
 
-fn wrong(step: &Step<'_>, looked: &mut Looked) -> Option<String> {
+fn wrong(step: &Step<'_>, result: &mut CheckResult) -> Option<String> {
     let of_age = step.change.reason.as_deref() == Some("expired");
     match step.change.change.as_str() {
         "leased" => {
-            looked.checked += 1;
+            result.checked += 1;
             match (step.before.place, step.before.life) {
                 // Whether a lease is exclusive is another promise.
                 (Place::Leased(_), _) => None,
@@ -95,27 +95,27 @@ fn wrong(step: &Step<'_>, looked: &mut Looked) -> Option<String> {
         }
         "due" => match step.before.place {
             Place::Delayed { until_ms, .. } => {
-                looked.checked += 1;
+                result.checked += 1;
                 (step.at_ms < until_ms).then(|| format!("and it was delayed until {until_ms}"))
             }
             place => Some(format!("and it was {place:?}")),
         },
-        "expired" => age(step, looked),
-        "died" | "dead-lettered" if of_age && step.before.place != Place::Dead => age(step, looked),
+        "expired" => age(step, result),
+        "died" | "dead-lettered" if of_age && step.before.place != Place::Dead => age(step, result),
         _ => None,
     }
 }
 
 /// Its life is said to be over.
-fn age(step: &Step<'_>, looked: &mut Looked) -> Option<String> {
+fn age(step: &Step<'_>, result: &mut CheckResult) -> Option<String> {
     match step.before.life {
         Life::Unknown => {
-            looked.undecided += 1;
+            result.undecided += 1;
             None
         }
         Life::Endless => Some("and it had no end".to_owned()),
         Life::Until(end_ms) => {
-            looked.checked += 1;
+            result.checked += 1;
             (step.at_ms < end_ms).then(|| format!("and its life lasted until {end_ms}"))
         }
     }

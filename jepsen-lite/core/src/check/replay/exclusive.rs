@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use super::Looked;
+use super::CheckResult;
 use crate::history::History;
 use crate::model::{Lease, Place, Replay};
 
@@ -10,25 +10,25 @@ use crate::model::{Lease, Place, Replay};
 /// entry whose time is the end of the lease or later, extensions included. Leases that were pulled end with no
 /// session.
 #[must_use]
-pub fn leases_are_exclusive(replay: &Replay<'_>, _: &History) -> Looked {
-    let mut looked = Looked::default();
+pub fn leases_are_exclusive(replay: &Replay<'_>, _: &History) -> CheckResult {
+    let mut result = CheckResult::default();
     // Leases that are said to have run out, while they had time left.
     let mut early: HashMap<usize, Lease> = HashMap::new();
     for step in &replay.steps {
         if step.is_double {
-            looked.undecided += 1;
+            result.undecided += 1;
             continue;
         }
         let (index, at, message) = (step.index, step.at_ms, step.change.message);
         match (step.change.change.as_str(), step.before.place) {
             ("leased", place) => {
-                looked.checked += 1;
+                result.checked += 1;
                 let before = match place {
                     Place::Leased(lease) => Some(lease),
                     _ => early.remove(&step.stay).filter(|lease| at < lease.until_ms),
                 };
                 if let Some(lease) = before {
-                    looked.add(Some(message), || {
+                    result.add(Some(message), || {
                         format!(
                             "{message} was leased in entry {index} at {at} as {:?}, while lease {} lasted until {}",
                             step.change.fence, lease.fence, lease.until_ms
@@ -40,7 +40,7 @@ pub fn leases_are_exclusive(replay: &Replay<'_>, _: &History) -> Looked {
                 early.insert(step.stay, lease);
             }
             ("session-ended", Place::Leased(lease)) if lease.holder.is_none() => {
-                looked.add(Some(message), || {
+                result.add(Some(message), || {
                     format!(
                         "lease {} of {message} was pulled, and ended with a session in entry {index}",
                         lease.fence
@@ -50,7 +50,7 @@ pub fn leases_are_exclusive(replay: &Replay<'_>, _: &History) -> Looked {
             _ => {}
         }
     }
-    looked
+    result
 }
 
 #[cfg(test)]

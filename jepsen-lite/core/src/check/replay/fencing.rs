@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::Looked;
+use super::CheckResult;
 use crate::audit::{Entry, Request, Settlement};
 use crate::history::{History, Outcome, STALE_LEASE, SettleKind};
 use crate::ids::{MessageId, RequestId, Token};
@@ -30,16 +30,16 @@ enum Standing {
 /// extended is so by an accepted settlement of this lease. Fences grow from lease to lease. And holders were told what
 /// became of it.
 #[must_use]
-pub fn tokens_are_fenced(replay: &Replay<'_>, history: &History) -> Looked {
-    let mut looked = Looked::default();
+pub fn tokens_are_fenced(replay: &Replay<'_>, history: &History) -> CheckResult {
+    let mut result = CheckResult::default();
     let mut current: HashMap<u64, Current> = HashMap::new();
     let mut last_fence = 0;
     for (entry, steps) in replay.entries() {
-        settlements(replay, entry, steps, &current, &mut looked);
+        settlements(replay, entry, steps, &current, &mut result);
         for step in steps {
             let message = step.change.message;
             if let Some(why) = effect(entry, step).filter(|_| !step.is_double) {
-                looked.add(Some(message), || {
+                result.add(Some(message), || {
                     format!("{message}: {} in entry {}, {why}", step.change.change, step.index)
                 });
             }
@@ -50,7 +50,7 @@ pub fn tokens_are_fenced(replay: &Replay<'_>, history: &History) -> Looked {
             }
             if let Place::Leased(lease) = step.after.place {
                 if step.change.change == "leased" && lease.fence <= last_fence {
-                    looked.add(Some(message), || {
+                    result.add(Some(message), || {
                         format!(
                             "{message} was leased as {} in entry {}, after {last_fence}",
                             lease.fence, step.index
@@ -68,8 +68,8 @@ pub fn tokens_are_fenced(replay: &Replay<'_>, history: &History) -> Looked {
             }
         }
     }
-    answers(replay, history, &mut looked);
-    looked
+    answers(replay, history, &mut result);
+    result
 }
 
 /// Requests of one entry in their order, each with the token as it is by then.
@@ -78,7 +78,7 @@ fn settlements(
     entry: &Entry,
     steps: &[Step<'_>],
     current: &HashMap<u64, Current>,
-    looked: &mut Looked,
+    result: &mut CheckResult,
 ) {
     let mut settled: HashSet<u64> = HashSet::new();
     let with_effect: HashSet<(&str, &str)> = steps
@@ -89,7 +89,7 @@ fn settlements(
     let mut ended: Option<HashSet<u64>> = None;
     for settlement in done(entry).flat_map(|request| &request.settlements) {
         let Ok(token) = settlement.token.parse::<Token>() else {
-            looked.undecided += 1;
+            result.undecided += 1;
             continue;
         };
         let ended = ended.get_or_insert_with(|| ended_otherwise(steps));
@@ -97,9 +97,9 @@ fn settlements(
         let (verdict, index) = (&settlement.verdict, entry.index);
         match (settlement.refused.as_deref(), standing) {
             (None, Standing::Current(message)) => {
-                looked.checked += 1;
+                result.checked += 1;
                 if !with_effect.contains(&(settlement.token.as_str(), verdict)) {
-                    looked.add(Some(message), || {
+                    result.add(Some(message), || {
                         format!(
                             "{verdict} of {} in entry {index} was done, and did nothing",
                             settlement.token
@@ -108,8 +108,8 @@ fn settlements(
                 }
             }
             (None, Standing::Stale) => {
-                looked.checked += 1;
-                looked.add(current.get(&token.fence).map(|known| known.message), || {
+                result.checked += 1;
+                result.add(current.get(&token.fence).map(|known| known.message), || {
                     format!(
                         "{verdict} of {} in entry {index} was done, and it was not current",
                         settlement.token
@@ -117,16 +117,16 @@ fn settlements(
                 });
             }
             (Some(STALE_LEASE), Standing::Current(message)) => {
-                looked.checked += 1;
-                looked.add(Some(message), || {
+                result.checked += 1;
+                result.add(Some(message), || {
                     format!(
                         "{verdict} of {} in entry {index} was refused, and it was current",
                         settlement.token
                     )
                 });
             }
-            (Some(STALE_LEASE), Standing::Stale) => looked.checked += 1,
-            (_, Standing::Ends) => looked.undecided += 1,
+            (Some(STALE_LEASE), Standing::Stale) => result.checked += 1,
+            (_, Standing::Ends) => result.undecided += 1,
             // It was refused for what it asks, whatever the token.
             (Some(_), _) => {}
         }
@@ -195,7 +195,7 @@ fn effect(entry: &Entry, step: &Step<'_>) -> Option<String> {
 }
 
 /// What holders were told is what the log says.
-fn answers(replay: &Replay<'_>, history: &History, looked: &mut Looked) {
+fn answers(replay: &Replay<'_>, history: &History, result: &mut CheckResult) {
     if history.settles.is_empty() {
         return;
     }
@@ -226,9 +226,9 @@ fn answers(replay: &Replay<'_>, history: &History, looked: &mut Looked) {
             }
             _ => continue,
         };
-        looked.checked += 1;
+        result.checked += 1;
         if accepted != settle.outcome.is_done() {
-            looked.add(None, || {
+            result.add(None, || {
                 format!(
                     "{:?} of {token} was answered {:?}, and the log has {}",
                     settle.wish,
@@ -257,7 +257,7 @@ fn word(wish: SettleKind) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::check::replay::testing::{accepts, leaves_open, looked, refuses};
+    use crate::check::replay::testing::{accepts, leaves_open, refuses, run_check};
     use crate::history::{Place as At, Settle};
 
     const GOOD: &str = r#"
@@ -355,7 +355,7 @@ mod tests {
                 settles,
                 ..History::default()
             };
-            looked(tokens_are_fenced, GOOD, &history).violations
+            run_check(tokens_are_fenced, GOOD, &history).violations
         };
         assert_eq!((count(&done), count(&stale)), (0, 0));
         let elsewhere = Settle {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use super::Looked;
+use super::CheckResult;
 use crate::audit::{Entry, Publish};
 use crate::history::{History, QUEUE_FULL};
 use crate::model::Replay;
@@ -22,8 +22,8 @@ struct Length {
 /// `QUEUE_FULL` only if it does not fit. Limits by bytes are not decided, because the log does not tell the size of
 /// messages.
 #[must_use]
-pub fn length_is_bounded(replay: &Replay<'_>, _: &History) -> Looked {
-    let mut looked = Looked::default();
+pub fn length_is_bounded(replay: &Replay<'_>, _: &History) -> CheckResult {
+    let mut result = CheckResult::default();
     let mut lengths: HashMap<usize, Length> = HashMap::new();
     let mut names: HashMap<&str, usize> = HashMap::new();
     for (entry, steps) in replay.entries() {
@@ -43,13 +43,13 @@ pub fn length_is_bounded(replay: &Replay<'_>, _: &History) -> Looked {
             let queue = &replay.queues[number];
             let limit = queue.settings_in(entry.index).map(|settings| settings.max_length);
             let Some(limit) = limit.filter(|&limit| limit > 0 && queue.is_sure_in(entry.index)) else {
-                looked.undecided += u64::from(limit != Some(0));
+                result.undecided += u64::from(limit != Some(0));
                 continue;
             };
-            looked.checked += 1;
+            result.checked += 1;
             let length = lengths[&number];
             if length.now > limit.max(length.before) {
-                looked.add(steps.last().map(|step| step.change.message), || {
+                result.add(steps.last().map(|step| step.change.message), || {
                     format!(
                         "{} has {} messages after entry {}, and at most {limit} are allowed",
                         queue.name, length.now, entry.index
@@ -66,7 +66,7 @@ pub fn length_is_bounded(replay: &Replay<'_>, _: &History) -> Looked {
             .flat_map(|request| &request.publishes)
         {
             let Some(&number) = publish.queue.as_deref().and_then(|queue| names.get(queue)) else {
-                looked.undecided += 1;
+                result.undecided += 1;
                 continue;
             };
             let length = lengths[&number];
@@ -76,10 +76,10 @@ pub fn length_is_bounded(replay: &Replay<'_>, _: &History) -> Looked {
             } else {
                 length.now
             };
-            refusal(replay, entry, publish, number, most, &mut looked);
+            refusal(replay, entry, publish, number, most, &mut result);
         }
     }
-    looked
+    result
 }
 
 fn refusal(
@@ -88,7 +88,7 @@ fn refusal(
     publish: &Publish,
     number: usize,
     most: u64,
-    looked: &mut Looked,
+    result: &mut CheckResult,
 ) {
     let queue = &replay.queues[number];
     let settings = queue
@@ -97,12 +97,12 @@ fn refusal(
     let decides =
         |settings: &&crate::audit::Settings| settings.max_length == 0 || settings.overflow == "reject";
     let Some(settings) = settings.filter(decides).filter(|_| queue.is_sure_in(entry.index)) else {
-        looked.undecided += 1;
+        result.undecided += 1;
         return;
     };
-    looked.checked += 1;
+    result.checked += 1;
     if settings.max_length == 0 || most + u64::from(publish.count) <= settings.max_length {
-        looked.add(None, || {
+        result.add(None, || {
             format!(
                 "{} refused {} messages in entry {}, when it had {most} of at most {}",
                 queue.name, publish.count, entry.index, settings.max_length

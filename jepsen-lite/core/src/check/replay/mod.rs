@@ -3,7 +3,7 @@
 //! For every applied entry the log records the requests, their responses and the message events, so no outcome is
 //! unknown. Each module decides its invariant exactly, event by event, from a [`Replay`]. Cases that the log leaves
 //! ambiguous (settings that change within an entry, purged messages that are logged later) count as
-//! [undecided](Looked::undecided), not as violations.
+//! [undecided](CheckResult::undecided), not as violations.
 //!
 //! Nothing is decided if the log has a hole or the replicas differ. Each check is one pass over the log with map
 //! lookups; a million events take seconds.
@@ -53,10 +53,10 @@ pub use time::leases_last;
 /// Of what falls due at one time an entry does at most this much; the next entries do the rest.
 const DUE_MAX: usize = 4_096;
 
-/// What a check came to.
+/// The result of one check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Looked {
-    /// How many things of the kind were looked at.
+pub struct CheckResult {
+    /// The number of cases that were checked.
     pub checked: u64,
     /// How many more there were, of which the log does not tell enough.
     pub undecided: u64,
@@ -66,7 +66,7 @@ pub struct Looked {
     pub witnesses: Vec<Witness>,
 }
 
-impl Looked {
+impl CheckResult {
     fn add(&mut self, message: Option<MessageId>, evidence: impl FnOnce() -> String) {
         self.violations += 1;
         if self.witnesses.len() < WITNESSES_MAX {
@@ -82,7 +82,7 @@ impl Looked {
 struct Check {
     invariant: &'static str,
     name: &'static str,
-    decide: fn(&Replay<'_>, &History) -> Looked,
+    decide: fn(&Replay<'_>, &History) -> CheckResult,
 }
 
 const CHECKS: [Check; 17] = [
@@ -109,7 +109,7 @@ impl Check {
     const fn new(
         invariant: &'static str,
         name: &'static str,
-        decide: fn(&Replay<'_>, &History) -> Looked,
+        decide: fn(&Replay<'_>, &History) -> CheckResult,
     ) -> Self {
         Self {
             invariant,
@@ -118,13 +118,13 @@ impl Check {
         }
     }
 
-    fn finding(&self, looked: Looked, note: String) -> Finding {
-        let Looked {
+    fn finding(&self, result: CheckResult, note: String) -> Finding {
+        let CheckResult {
             checked,
             violations,
             witnesses,
             ..
-        } = looked;
+        } = result;
         Finding {
             note,
             ..Finding::new(self.invariant, self.name, checked, violations, witnesses)
@@ -144,17 +144,17 @@ pub fn findings(audit: &Audit, history: &History) -> Vec<Finding> {
         ""
     };
     if !obstacle.is_empty() {
-        let unknown = |check: &Check| check.finding(Looked::default(), obstacle.to_owned());
+        let unknown = |check: &Check| check.finding(CheckResult::default(), obstacle.to_owned());
         return CHECKS.iter().map(unknown).collect();
     }
     let replay = Replay::of(audit);
     let decide = |check: &Check| {
-        let looked = (check.decide)(&replay, history);
-        let note = match looked.undecided {
+        let result = (check.decide)(&replay, history);
+        let note = match result.undecided {
             0 => String::new(),
             count => format!("the log does not tell enough to decide {count} more"),
         };
-        check.finding(looked, note)
+        check.finding(result, note)
     };
     CHECKS.iter().map(decide).collect()
 }
@@ -198,11 +198,11 @@ mod tests {
 
     #[test]
     fn ten_witnesses_are_kept_and_all_are_counted() {
-        let mut looked = Looked::default();
+        let mut result = CheckResult::default();
         for number in 0..25 {
-            looked.add(None, || format!("the {number}th"));
+            result.add(None, || format!("the {number}th"));
         }
-        assert_eq!((looked.violations, looked.witnesses.len()), (25, 10));
+        assert_eq!((result.violations, result.witnesses.len()), (25, 10));
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use super::Looked;
+use super::CheckResult;
 use crate::history::History;
 use crate::model::{Place, Replay, State, Step};
 
@@ -24,12 +24,12 @@ struct Group {
 /// priority that were published to the queue are compared. Isolated messages pass others and are passed, so they are
 /// not compared either.
 #[must_use]
-pub fn queues_are_in_order(replay: &Replay<'_>, _: &History) -> Looked {
-    let mut looked = Looked::default();
+pub fn queues_are_in_order(replay: &Replay<'_>, _: &History) -> CheckResult {
+    let mut result = CheckResult::default();
     let mut groups: HashMap<(usize, &str), Group> = HashMap::new();
     for step in &replay.steps {
         let Some(asked) = replay.stay(step).asked else {
-            looked.undecided += u64::from(step.change.change == "leased");
+            result.undecided += u64::from(step.change.change == "leased");
             continue;
         };
         let rank = if asked.group.is_empty() {
@@ -40,20 +40,20 @@ pub fn queues_are_in_order(replay: &Replay<'_>, _: &History) -> Looked {
         let group = groups.entry((step.queue, &asked.group)).or_default();
         if step.change.change == "leased" && step.before.place == Place::Ready {
             match is_next(replay, step, group, rank, &asked.group) {
-                Some(None) => looked.checked += 1,
+                Some(None) => result.checked += 1,
                 Some(Some(why)) => {
-                    looked.checked += 1;
+                    result.checked += 1;
                     let (message, index) = (step.change.message, step.index);
-                    looked.add(Some(message), || {
+                    result.add(Some(message), || {
                         format!("{message} was leased in entry {index}, {why}")
                     });
                 }
-                None => looked.undecided += 1,
+                None => result.undecided += 1,
             }
         }
         group.follow((rank, step.stay), step.before, step.after);
     }
-    looked
+    result
 }
 
 impl Group {

@@ -4,7 +4,7 @@
 
 use std::collections::HashMap;
 
-use super::Looked;
+use super::CheckResult;
 use crate::audit::Rate;
 use crate::history::History;
 use crate::model::{Place, Replay, State, Step};
@@ -30,8 +30,8 @@ struct Grant {
 /// brings a queue's leased messages above `max_leased`. Intervals that span a change of the queue's settings are not
 /// checked, and grants in an entry that updates a queue are undecided.
 #[must_use]
-pub fn rates_are_limited(replay: &Replay<'_>, _: &History) -> Looked {
-    let mut looked = Looked::default();
+pub fn rates_are_limited(replay: &Replay<'_>, _: &History) -> CheckResult {
+    let mut result = CheckResult::default();
     let mut leased: HashMap<usize, u64> = HashMap::new();
     // By queue and group; None = the whole queue.
     let mut scopes: HashMap<(usize, Option<&str>), Grants> = HashMap::new();
@@ -50,13 +50,13 @@ pub fn rates_are_limited(replay: &Replay<'_>, _: &History) -> Looked {
                 continue;
             };
             if updates || !replay.is_sure(step) {
-                looked.undecided += 1;
+                result.undecided += 1;
                 continue;
             }
-            looked.checked += 1;
+            result.checked += 1;
             let mut report = |why: String| {
                 let (message, index) = (step.change.message, step.index);
-                looked.add(Some(message), || {
+                result.add(Some(message), || {
                     format!("{message} of {} was leased in entry {index}: {why}", queue.name)
                 });
             };
@@ -83,7 +83,7 @@ pub fn rates_are_limited(replay: &Replay<'_>, _: &History) -> Looked {
             }
         }
     }
-    looked
+    result
 }
 
 impl Grants {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use super::Looked;
+use super::CheckResult;
 use crate::audit::{Entry, Request, ScheduleFields};
 use crate::history::History;
 use crate::ids::MessageId;
@@ -51,23 +51,23 @@ struct Schedules<'a> {
 ///
 /// The grid is known for an interval, and for the expression `*/N * * * * *`.
 #[must_use]
-pub fn occurrences_are_decided_once(replay: &Replay<'_>, history: &History) -> Looked {
-    let (mut looked, mut schedules) = (Looked::default(), Schedules::default());
+pub fn occurrences_are_decided_once(replay: &Replay<'_>, history: &History) -> CheckResult {
+    let (mut result, mut schedules) = (CheckResult::default(), Schedules::default());
     for (entry, steps) in replay.entries() {
         for request in entry.requests.iter().filter(|request| request.is_done()) {
-            looked.checked += u64::from(request.schedule.planned_ms.is_some());
+            result.checked += u64::from(request.schedule.planned_ms.is_some());
             for why in schedules.request(entry, request) {
                 let (name, index, at_ms) = (&request.schedule.name, entry.index, entry.at_ms);
-                looked.add(None, || {
+                result.add(None, || {
                     format!("schedule {name} in entry {index} at {at_ms}: {why}")
                 });
             }
         }
         for step in steps {
-            schedules.step(replay, step, &mut looked);
+            schedules.step(replay, step, &mut result);
         }
         for message in std::mem::take(&mut schedules.expected).into_keys() {
-            looked.add(Some(message), || {
+            result.add(Some(message), || {
                 format!(
                     "the occurrence {message} entered no queue in entry {}",
                     entry.index
@@ -81,7 +81,7 @@ pub fn occurrences_are_decided_once(replay: &Replay<'_>, history: &History) -> L
         .map_or(0, |(entry, _)| schedules.wall_ms(entry));
     for (name, schedule) in &schedules.by_name {
         if let Some(why) = schedule.overdue(schedules.jumped_ms, end_ms) {
-            looked.add(None, || {
+            result.add(None, || {
                 format!("schedule {name} when the log ends at {end_ms}: {why}")
             });
         }
@@ -96,12 +96,12 @@ pub fn occurrences_are_decided_once(replay: &Replay<'_>, history: &History) -> L
         };
         if !agrees {
             let (message, told) = (delivery.message, &delivery.occurrence);
-            looked.add(Some(message), || {
+            result.add(Some(message), || {
                 format!("{message} was delivered as {told:?}; the log has {logged:?}")
             });
         }
     }
-    looked
+    result
 }
 
 impl<'a> Schedules<'a> {
@@ -173,7 +173,7 @@ impl<'a> Schedules<'a> {
         entry.at_ms.saturating_add_signed(self.offset_ms)
     }
 
-    fn step(&mut self, replay: &Replay<'_>, step: &Step<'_>, looked: &mut Looked) {
+    fn step(&mut self, replay: &Replay<'_>, step: &Step<'_>, result: &mut CheckResult) {
         let message = step.change.message;
         if !self.published.contains_key(&message) || !replay.stay(step).is_published {
             return;
@@ -183,7 +183,7 @@ impl<'a> Schedules<'a> {
             && self.pending.contains_key(&previous)
             && replay.is_sure(step)
         {
-            looked.add(Some(message), || {
+            result.add(Some(message), || {
                 format!("{message} was published while {previous} was pending")
             });
         }
@@ -307,7 +307,7 @@ fn time_of_day(at_ms: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::occurrences_are_decided_once;
-    use crate::check::replay::testing::{leaves_open, looked, refuses};
+    use crate::check::replay::testing::{leaves_open, refuses, run_check};
     use crate::history::{Delivery, History, MessageId, Occurrence};
 
     const GOOD: &str = r#"
@@ -468,8 +468,8 @@ mod tests {
                 deliveries: vec![delivery],
                 ..History::default()
             };
-            let looked = looked(occurrences_are_decided_once, GOOD, &history);
-            assert_eq!(looked.violations, violations, "{message} {told:?}");
+            let result = run_check(occurrences_are_decided_once, GOOD, &history);
+            assert_eq!(result.violations, violations, "{message} {told:?}");
         }
     }
 }

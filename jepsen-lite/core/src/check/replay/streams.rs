@@ -2,20 +2,20 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::Looked;
+use super::CheckResult;
 use crate::history::History;
 use crate::model::{Lease, Place, Replay};
 
 /// A consumer gets an attempt at a message once, unless it was given back, ended with the session or was redriven:
 /// these do not count as failures, and the next attempt has the same number. And a connection gets each lease once.
 #[must_use]
-pub fn streams_get_each_once(replay: &Replay<'_>, history: &History) -> Looked {
-    let mut looked = Looked::default();
+pub fn streams_get_each_once(replay: &Replay<'_>, history: &History) -> CheckResult {
+    let mut result = CheckResult::default();
     // The last lease of each stay by a consumer, as long as the next attempt must have another number.
     let mut last: HashMap<usize, Lease> = HashMap::new();
     for step in &replay.steps {
         if step.is_double {
-            looked.undecided += 1;
+            result.undecided += 1;
             continue;
         }
         match (step.change.change.as_str(), step.after.place) {
@@ -24,12 +24,12 @@ pub fn streams_get_each_once(replay: &Replay<'_>, history: &History) -> Looked {
                     last.remove(&step.stay);
                     continue;
                 };
-                looked.checked += 1;
+                result.checked += 1;
                 let before = last.insert(step.stay, lease);
                 let twice = |before: &Lease| before.attempt == lease.attempt && before.holder == lease.holder;
                 if let Some(before) = before.filter(twice) {
                     let message = step.change.message;
-                    looked.add(Some(message), || {
+                    result.add(Some(message), || {
                         format!(
                             "consumer {consumer} of session {session} got attempt {} of {message} as {} and again as {} in entry {}",
                             lease.attempt, before.fence, lease.fence, step.index
@@ -45,20 +45,20 @@ pub fn streams_get_each_once(replay: &Replay<'_>, history: &History) -> Looked {
     }
     let mut seen: HashSet<(u32, &str)> = HashSet::new();
     for delivery in history.deliveries.iter().filter(|delivery| delivery.stream != 0) {
-        looked.checked += 1;
+        result.checked += 1;
         if !seen.insert((delivery.stream, &delivery.token)) {
-            looked.add(Some(delivery.message), || {
+            result.add(Some(delivery.message), || {
                 format!("connection {} got {} twice", delivery.stream, delivery.token)
             });
         }
     }
-    looked
+    result
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::check::replay::testing::{accepts, looked, refuses};
+    use crate::check::replay::testing::{accepts, refuses, run_check};
     use crate::history::Delivery;
 
     const GOOD: &str = r#"
@@ -97,7 +97,7 @@ mod tests {
                 deliveries,
                 ..History::default()
             };
-            looked(streams_get_each_once, GOOD, &history).violations
+            run_check(streams_get_each_once, GOOD, &history).violations
         };
         assert_eq!(count(delivery(1, "9.0.1.1")), 1);
         // On another connection, another lease, and where the connection is not known.
@@ -108,6 +108,6 @@ mod tests {
             deliveries: unknown,
             ..History::default()
         };
-        assert_eq!(looked(streams_get_each_once, GOOD, &history).violations, 0);
+        assert_eq!(run_check(streams_get_each_once, GOOD, &history).violations, 0);
     }
 }

@@ -6,12 +6,12 @@
 
 use serde_json::{Map, Value, json};
 
-use super::{CHECKS, Looked};
+use super::{CHECKS, CheckResult};
 use crate::audit::Audit;
 use crate::history::History;
 use crate::model::Replay;
 
-type Decide = fn(&Replay<'_>, &History) -> Looked;
+type Decide = fn(&Replay<'_>, &History) -> CheckResult;
 
 /// The log of a replica.
 pub(crate) fn audit(log: &str) -> Audit {
@@ -56,7 +56,7 @@ fn with<'a>(object: Value, fields: impl Iterator<Item = &'a str>) -> Value {
 }
 
 /// What a check comes to.
-pub(super) fn looked(decide: Decide, log: &str, history: &History) -> Looked {
+pub(super) fn run_check(decide: Decide, log: &str, history: &History) -> CheckResult {
     decide(&Replay::of(&audit(log)), history)
 }
 
@@ -64,10 +64,10 @@ pub(super) fn looked(decide: Decide, log: &str, history: &History) -> Looked {
 pub(super) fn accepts(decide: Decide, log: &str) {
     let history = History::default();
     for check in &CHECKS {
-        let looked = looked(check.decide, log, &history);
-        assert_eq!(looked.witnesses, [], "{}", check.name);
+        let result = run_check(check.decide, log, &history);
+        assert_eq!(result.witnesses, [], "{}", check.name);
     }
-    assert!(looked(decide, log, &history).checked > 0);
+    assert!(run_check(decide, log, &history).checked > 0);
 }
 
 /// The check finds something in each log that comes out when a text of the good one is replaced.
@@ -76,9 +76,9 @@ pub(super) fn refuses(decide: Decide, good: &str, replacements: &[(&str, &str)])
     for (from, to) in replacements {
         let bad = good.replacen(from, to, 1);
         assert_ne!(bad, good, "{from} is not in the log");
-        let looked = looked(decide, &bad, &History::default());
-        assert!(looked.violations > 0, "{from} => {to}");
-        assert!(!looked.witnesses.is_empty(), "{from} => {to}");
+        let result = run_check(decide, &bad, &History::default());
+        assert!(result.violations > 0, "{from} => {to}");
+        assert!(!result.witnesses.is_empty(), "{from} => {to}");
     }
 }
 
@@ -87,7 +87,7 @@ pub(super) fn leaves_open(decide: Decide, good: &str, replacements: &[(&str, &st
     for (from, to) in replacements {
         let other = good.replacen(from, to, 1);
         assert_ne!(other, good, "{from} is not in the log");
-        let looked = looked(decide, &other, &History::default());
-        assert_eq!(looked.witnesses, [], "{from} => {to}");
+        let result = run_check(decide, &other, &History::default());
+        assert_eq!(result.witnesses, [], "{from} => {to}");
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use super::{DUE_MAX, Looked};
+use super::{CheckResult, DUE_MAX};
 use crate::audit::{Entry, Request};
 use crate::history::History;
 use crate::ids::{MessageId, Token};
@@ -13,14 +13,14 @@ use crate::model::{Lease, Place, Replay, Step};
 /// says: of leases of consumers, of those that were pulled and did not have to be waited for, and of those that were
 /// extended.
 #[must_use]
-pub fn leases_last(replay: &Replay<'_>, _: &History) -> Looked {
-    let mut looked = Looked::default();
+pub fn leases_last(replay: &Replay<'_>, _: &History) -> CheckResult {
+    let mut result = CheckResult::default();
     let mut leases: BTreeSet<(u64, u64, MessageId, usize)> = BTreeSet::new();
     let mut asked = PublishOptions::default();
     let (mut before, mut before_ms) = (0, 0);
     for (entry, steps) in replay.entries() {
         if entry.at_ms < before_ms {
-            looked.add(None, || {
+            result.add(None, || {
                 format!(
                     "entry {before} has time {before_ms}, and {} after it {}",
                     entry.index, entry.at_ms
@@ -28,7 +28,7 @@ pub fn leases_last(replay: &Replay<'_>, _: &History) -> Looked {
             });
         }
         if entry.does("begin-leadership") {
-            outage_is_added(replay, entry, steps, before_ms, &leases, &mut looked);
+            outage_is_added(replay, entry, steps, before_ms, &leases, &mut result);
         }
         (before, before_ms) = (entry.index, entry.at_ms);
         asked.pulled.clear();
@@ -38,13 +38,13 @@ pub fn leases_last(replay: &Replay<'_>, _: &History) -> Looked {
         let mut due = 0;
         for step in steps {
             if step.is_double {
-                looked.undecided += 1;
+                result.undecided += 1;
                 continue;
             }
             due += usize::from(step.is_due());
-            if let Some(why) = length(replay, step, &asked, &mut looked.checked) {
+            if let Some(why) = length(replay, step, &asked, &mut result.checked) {
                 let message = step.change.message;
-                looked.add(Some(message), || {
+                result.add(Some(message), || {
                     format!(
                         "{message}: {} in entry {} at {}, {why}",
                         step.change.change, step.index, step.at_ms
@@ -67,7 +67,7 @@ pub fn leases_last(replay: &Replay<'_>, _: &History) -> Looked {
             leases.remove(&over);
             let (until_ms, fence, message, queue) = over;
             if replay.queues[queue].is_sure_in(entry.index) {
-                looked.add(Some(message), || {
+                result.add(Some(message), || {
                     format!(
                         "lease {fence} of {message} lasted until {until_ms}, and is there after entry {} at {}",
                         entry.index, entry.at_ms
@@ -76,7 +76,7 @@ pub fn leases_last(replay: &Replay<'_>, _: &History) -> Looked {
             }
         }
     }
-    looked
+    result
 }
 
 /// The first entry of a leadership moves the end of every running lease by the time since the entry before.
@@ -86,7 +86,7 @@ fn outage_is_added(
     steps: &[Step<'_>],
     before_ms: u64,
     leases: &BTreeSet<(u64, u64, MessageId, usize)>,
-    looked: &mut Looked,
+    result: &mut CheckResult,
 ) {
     let outage = entry.at_ms.saturating_sub(before_ms);
     let ends: HashMap<u64, Option<u64>> = steps
@@ -109,10 +109,10 @@ fn outage_is_added(
         {
             continue;
         }
-        looked.checked += 1;
+        result.checked += 1;
         let end = ends.get(&fence).copied().unwrap_or(Some(until_ms));
         if end != Some(until_ms + outage) {
-            looked.add(Some(message), || {
+            result.add(Some(message), || {
                 format!(
                     "lease {fence} of {message} lasted until {until_ms}, and after {outage} ms without a leader in entry \
                      {} until {end:?}",

@@ -1,0 +1,357 @@
+//! `quorate issuer …`
+
+use std::fmt::Write as _;
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand};
+use quorate_client::{IssuerInfo, IssuerSettings, TokenRights};
+use serde_json::json;
+
+use crate::exit::{Class, Failure};
+use crate::options::{Context, Options};
+use crate::table::Align;
+use crate::timestamp::timestamp_text;
+use crate::{input, json};
+
+/// Of a key or a token. It is far above the broker's limits.
+const FILE_BYTES_MAX: usize = 512 << 10;
+
+const ADD_EXAMPLES: &str = "Examples:
+  quorate issuer add corp --url https://id.example.com --audience rabbitmq
+  quorate issuer add ci --key main=signing.pem --audience quorate";
+
+/// Arguments of `issuer`.
+#[derive(Debug, Args)]
+pub struct IssuerArgs {
+    #[command(flatten)]
+    pub(crate) options: Options,
+    #[command(subcommand)]
+    command: IssuerCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum IssuerCommand {
+    /// Accept the tokens of an identity provider as logins. The exit code is 1 if its keys cannot be fetched
+    #[command(after_help = ADD_EXAMPLES)]
+    Add(Box<AddArgs>),
+    /// List the issuers, with their keys and mappings
+    #[command(after_help = "Example:\n  quorate issuer list")]
+    List,
+    /// Remove an issuer, and close the connections that logged in with its tokens
+    #[command(after_help = "Example:\n  quorate issuer remove corp", alias = "delete")]
+    Remove {
+        /// Name of the issuer
+        name: String,
+    },
+    /// Let the tokens with a claim log in as a stored user, whatever their scopes
+    #[command(
+        after_help = "Example:\n  quorate issuer map k8s --claim sub=system:serviceaccount:shop:worker --as worker"
+    )]
+    Map {
+        #[command(flatten)]
+        claim: ClaimArgs,
+        /// The stored user
+        #[arg(long = "as", value_name = "USER", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        stored_user: String,
+    },
+    /// Remove a mapping, and close the connections that logged in by it
+    #[command(
+        after_help = "Example:\n  quorate issuer unmap k8s --claim sub=system:serviceaccount:shop:worker"
+    )]
+    Unmap(ClaimArgs),
+    /// Show what a token may do, or why it is refused. The exit code is 1 if it is refused
+    #[command(after_help = "Example:\n  quorate issuer explain token.txt")]
+    Explain {
+        /// File with the token; - is standard input
+        #[arg(default_value = "-")]
+        file: PathBuf,
+    },
+}
+
+#[derive(Debug, Args)]
+struct ClaimArgs {
+    /// Name of the issuer
+    name: String,
+    /// The claim has this value, or is a list with it. Dots lead into nested claims
+    #[arg(long, value_name = "CLAIM=VALUE", value_parser = pair)]
+    claim: (String, String),
+}
+
+#[derive(Debug, Args)]
+struct AddArgs {
+    /// Name of the issuer. Its subjects are shown as NAME:SUBJECT
+    name: String,
+    /// The claim iss of its tokens. Its keys are discovered there
+    #[arg(long)]
+    url: Option<String>,
+    /// Value that the claim aud must have
+    #[arg(long)]
+    audience: String,
+    /// Give an issuer of this name these settings in place of all its present ones
+    #[arg(long)]
+    replace: bool,
+    /// Address of its keys, in place of the discovered one
+    #[arg(long, value_name = "URL")]
+    jwks_url: Option<String>,
+    /// File on each node with the CAs of the provider [default: the system's]
+    #[arg(long, value_name = "FILE")]
+    ca_file: Option<String>,
+    /// File on each node with a token of this issuer, which is sent with each fetch of the keys
+    #[arg(long, value_name = "FILE")]
+    bearer_file: Option<String>,
+    /// A public key or certificate in PEM, for tokens with this kid. Can be repeated
+    #[arg(long = "key", value_name = "ID=FILE", value_parser = pair)]
+    keys: Vec<(String, String)>,
+    /// Key for tokens without a kid [default: try all]
+    #[arg(long, value_name = "ID")]
+    default_key: Option<String>,
+    /// Accept only this algorithm, such as RS256. Can be repeated
+    #[arg(long = "algorithm", value_name = "NAME", value_delimiter = ',')]
+    algorithms: Vec<String>,
+    /// Do not check the claim aud. Tokens for other services then log in too
+    #[arg(long)]
+    ignore_audience: bool,
+    /// Only scopes with this prefix count [default: the audience and a dot]
+    #[arg(long, value_name = "TEXT")]
+    scope_prefix: Option<String>,
+    /// Also read scopes from this claim, such as realm_access.roles. Can be repeated
+    #[arg(long = "scope-claim", value_name = "CLAIM")]
+    scope_claims: Vec<String>,
+    /// A word in the token that stands for these scopes, separated by spaces. Can be repeated
+    #[arg(long = "scope-alias", value_name = "WORD=SCOPES", value_parser = pair)]
+    scope_aliases: Vec<(String, String)>,
+    /// Take the subject's name from this claim before sub and client_id. Can be repeated
+    #[arg(long = "name-claim", value_name = "CLAIM")]
+    name_claims: Vec<String>,
+    /// Keep a connection open after its token has expired, for clients that cannot renew it
+    #[arg(long)]
+    check_at_login_only: bool,
+    /// Let the dashboard sign in through the provider, as this public client
+    #[arg(long, value_name = "ID")]
+    dashboard_client_id: Option<String>,
+    /// A parameter of the dashboard's requests to the provider, such as scope. Can be repeated
+    #[arg(long = "dashboard-parameter", value_name = "NAME=VALUE", value_parser = pair)]
+    dashboard_parameters: Vec<(String, String)>,
+}
+
+pub(crate) async fn run(args: IssuerArgs, context: &Context) -> Result<(), Failure> {
+    let Context { client, output, .. } = context;
+    let (ClaimArgs { name, claim }, user) = match args.command {
+        IssuerCommand::Add(args) => return add(*args, context).await,
+        IssuerCommand::List => return list(context).await,
+        IssuerCommand::Explain { file } => return explain(&file, context).await,
+        IssuerCommand::Remove { name } => {
+            let commit = client.delete_issuer(&name).await?;
+            return output.show(
+                || json::with_commit(json!({ "issuer": name }), &commit),
+                || format!("issuer {name} removed\n"),
+            );
+        }
+        IssuerCommand::Map { claim, stored_user } => (claim, Some(stored_user)),
+        IssuerCommand::Unmap(claim) => (claim, None),
+    };
+    let (claim, value) = claim;
+    let commit = client
+        .map_issuer_claim(&name, &claim, &value, user.as_deref())
+        .await?;
+    output.show(
+        || {
+            json::with_commit(
+                json!({ "issuer": name, "claim": claim, "value": value, "user": user }),
+                &commit,
+            )
+        },
+        || match &user {
+            Some(user) => format!("tokens of {name} with {claim}={value} log in as {user}\n"),
+            None => format!("mapping of {claim}={value} removed from {name}\n"),
+        },
+    )
+}
+
+async fn add(args: AddArgs, Context { client, output, .. }: &Context) -> Result<(), Failure> {
+    let mut settings = IssuerSettings::default();
+    for (id, file) in args.keys {
+        let pem = input::read_text(Path::new(&file), FILE_BYTES_MAX)?;
+        if pem.contains("PRIVATE KEY") {
+            return Err(Failure::Usage(format!(
+                "{file} has a private key; `openssl pkey -pubout` writes the public one"
+            )));
+        }
+        settings.keys.insert(id, pem);
+    }
+    settings.url = args.url.unwrap_or_default();
+    settings.jwks_url = args.jwks_url.unwrap_or_default();
+    settings.ca_file = args.ca_file.unwrap_or_default();
+    settings.bearer_file = args.bearer_file.unwrap_or_default();
+    settings.default_key = args.default_key.unwrap_or_default();
+    settings.algorithms = args.algorithms;
+    settings.audience = args.audience;
+    settings.ignore_audience = args.ignore_audience;
+    settings.scope_prefix = args.scope_prefix;
+    settings.scope_claims = args.scope_claims;
+    settings.scope_aliases = args.scope_aliases.into_iter().collect();
+    settings.name_claims = args.name_claims;
+    settings.check_at_login_only = args.check_at_login_only;
+    settings.dashboard_client_id = args.dashboard_client_id.unwrap_or_default();
+    settings.dashboard_parameters = args.dashboard_parameters.into_iter().collect();
+    let name = args.name;
+    let commit = client.set_issuer(&name, settings, args.replace).await?;
+    // The issuer is stored, so a failure of these reads is not one of the command.
+    let issuers = client.list_issuers().await.unwrap_or_default();
+    let issuer = issuers.into_iter().find(|issuer| issuer.name == name);
+    if client
+        .describe_access()
+        .await
+        .is_ok_and(|access| !access.auth_enabled)
+    {
+        note!(
+            "authentication is not enabled, so every client may still do everything; see `quorate auth enable`"
+        );
+    }
+    output.show(
+        || {
+            let keys = issuer.as_ref().map(|it| &it.key_ids);
+            let error = issuer.as_ref().and_then(|it| it.fetch_error.as_ref());
+            json::with_commit(
+                json!({ "issuer": name, "key_ids": keys, "fetch_error": error }),
+                &commit,
+            )
+        },
+        || {
+            format!(
+                "issuer {name} set; keys: {}\n",
+                issuer.as_ref().map_or("unknown".to_owned(), keys_text)
+            )
+        },
+    )?;
+    match issuer.filter(|it| it.key_ids.is_empty() && it.fetch_error.is_some()) {
+        Some(_) => Err(Failure::Partly {
+            class: Class::Refused,
+            message: format!(
+                "issuer {name} is stored, but none of its tokens logs in until its keys can be fetched"
+            ),
+        }),
+        None => Ok(()),
+    }
+}
+
+async fn list(Context { client, output, .. }: &Context) -> Result<(), Failure> {
+    let issuers = client.list_issuers().await?;
+    let columns = ["ISSUER", "URL", "AUDIENCE", "KEYS"].map(|name| (name, Align::Left));
+    output.list(&issuers, Clone::clone, columns, |issuer| {
+        let IssuerSettings {
+            url,
+            jwks_url,
+            audience,
+            ..
+        } = &issuer.settings;
+        let url = if url.is_empty() { jwks_url } else { url };
+        [
+            issuer.name.clone(),
+            url.clone(),
+            audience.clone(),
+            keys_text(issuer),
+        ]
+    })?;
+    let mappings = issuers
+        .iter()
+        .flat_map(|issuer| issuer.mappings.iter().map(|mapping| (&issuer.name, mapping)));
+    let rows = Vec::from_iter(mappings.map(|(name, it)| {
+        [
+            name.clone(),
+            format!("{}={}", it.claim, it.value),
+            it.user.clone(),
+        ]
+    }));
+    if rows.is_empty() || output.is_json() {
+        return Ok(());
+    }
+    output.text("\n")?;
+    let columns = ["ISSUER", "CLAIM", "USER"].map(|name| (name, Align::Left));
+    output.list(&rows, Clone::clone, columns, Clone::clone)
+}
+
+fn keys_text(issuer: &IssuerInfo) -> String {
+    let count = issuer.key_ids.len();
+    match &issuer.fetch_error {
+        Some(error) => format!("{count}, and the last fetch failed: {error}"),
+        None if count == 0 => "0, because the provider has not answered yet".to_owned(),
+        None => count.to_string(),
+    }
+}
+
+async fn explain(file: &Path, Context { client, output, .. }: &Context) -> Result<(), Failure> {
+    // The error of a missing file would quote the token.
+    if file.to_string_lossy().starts_with("eyJ") && !file.exists() {
+        return Err(Failure::Usage(
+            "give the token on standard input, or the name of its file".to_owned(),
+        ));
+    }
+    let text = input::read_text(file, FILE_BYTES_MAX)?;
+    // It may have been copied from a header, or be wrapped.
+    let words = text
+        .split_whitespace()
+        .filter(|word| !word.eq_ignore_ascii_case("bearer"));
+    let joined = String::from_iter(words);
+    let token = joined.trim_matches('"');
+    if token != text.trim() {
+        note!(
+            "quorate: line breaks, quotes and the word Bearer were left out; a login takes only the token itself"
+        );
+    }
+    let token = client.explain_token(token).await?;
+    let token = token.map_err(|why| Failure::Partly {
+        class: Class::Refused,
+        message: format!("the token is refused: {why}"),
+    })?;
+    output.show(
+        || {
+            json!({
+                "issuer": token.issuer, "user": token.user, "mapping": token.mapping, "expires_at_ms": token.expires_at_ms,
+                "role": token.role.as_str(), "tags": token.tags, "rules": token.rules, "ignored_scopes": token.ignored_scopes,
+            })
+        },
+        || summary(&token),
+    )?;
+    if output.is_json() || token.rules.is_empty() {
+        return Ok(());
+    }
+    output.text("\n")?;
+    let columns = ["PERMISSION", "VHOST", "NAME", "ROUTING KEY"].map(|name| (name, Align::Left));
+    output.list(&token.rules, Clone::clone, columns, |rule| {
+        [&rule.permission, &rule.vhost, &rule.name, &rule.routing_key].map(String::clone)
+    })
+}
+
+fn summary(token: &TokenRights) -> String {
+    let mapping = token.mapping.as_ref();
+    let is_stored_admin = mapping.is_some() && token.role == quorate_client::Role::Admin;
+    let lacks_rules = token.rules.is_empty() && !is_stored_admin;
+    let lines = [
+        ("issuer", token.issuer.clone()),
+        ("user", token.user.clone()),
+        (
+            "mapped by",
+            mapping
+                .map(|it| format!("{}={}", it.claim, it.value))
+                .unwrap_or_default(),
+        ),
+        ("expires", timestamp_text(token.expires_at_ms)),
+        ("role", token.role.as_str().to_owned()),
+        ("tags", token.tags.join(" ")),
+        ("ignored scopes", token.ignored_scopes.join(" ")),
+        ("permissions", if lacks_rules { "none" } else { "" }.to_owned()),
+    ];
+    let mut text = String::new();
+    for (name, value) in lines.into_iter().filter(|(_, value)| !value.is_empty()) {
+        writeln!(text, "{name:<16}{value}").expect("writing to a String cannot fail");
+    }
+    text
+}
+
+fn pair(text: &str) -> Result<(String, String), String> {
+    let (name, value) = text
+        .split_once('=')
+        .ok_or("expected two parts with = between them")?;
+    Ok((name.trim().to_owned(), value.trim().to_owned()))
+}

@@ -1,0 +1,27 @@
+//! Requests for an issuer's keys, which the [controller](crate::issuers) serves, and the failures of its fetches.
+
+use std::collections::BTreeMap;
+
+use parking_lot::Mutex;
+use quorate_core::ids::IssuerName;
+use tokio::sync::{Notify, watch};
+
+/// Both maps have at most one entry for each issuer.
+#[derive(Default)]
+pub(crate) struct Fetches {
+    /// The controller takes an entry when it starts a fetch, and drops it when the result is in this node's state.
+    pub(crate) requests: Mutex<BTreeMap<IssuerName, watch::Sender<()>>>,
+    pub(crate) requested: Notify,
+    /// Why this node's last fetch failed.
+    pub(crate) failures: Mutex<BTreeMap<IssuerName, String>>,
+}
+
+impl Fetches {
+    /// Resolves when a fetch that starts after this call has ended.
+    pub(crate) async fn request(&self, name: &IssuerName) {
+        let mut ended = self.requests.lock().entry(name.clone()).or_default().subscribe();
+        self.requested.notify_one();
+        // Nothing is sent, so this waits for the drop.
+        drop(ended.changed().await);
+    }
+}

@@ -1,0 +1,316 @@
+//! Logins with the JSON Web Token of an identity provider. `docs/identity-providers.md` has the rules for users.
+//!
+//! | file | purpose |
+//! | --- | --- |
+//! | `keys` | reads public keys, and verifies signatures |
+//! | `claims` | the name, the mapping and the scopes of a verified token |
+//! | `fetches` | requests for an issuer's keys, and why the last fetch failed |
+
+mod claims;
+mod fetches;
+mod keys;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use futures_util::future::join_all;
+use quorate_core::access::Secret;
+use quorate_core::ids::{IssuerName, Millis, Timestamp, UserName};
+use quorate_core::issuer::Issuer;
+use ring::hmac;
+use serde_json::Value;
+
+pub(crate) use self::fetches::Fetches;
+pub use self::keys::signing_key_from_pem;
+pub(crate) use self::keys::{check_algorithm, from_key_set};
+use super::Access;
+use super::credentials::by_name;
+use crate::caller::Principal;
+use crate::error::BrokerError;
+use crate::grant::{Basis, Grant};
+
+/// Most bytes of a token. As a password in an HTTP header, it still fits [`LOGIN_BYTES_MAX`](super::LOGIN_BYTES_MAX).
+const TOKEN_BYTES_MAX: usize = 10 << 10;
+
+/// A token is accepted this long before its `nbf`, because the provider's clock may be ahead.
+const EARLY_MAX: Millis = Millis(60_000);
+
+/// How long a login waits for the fetch of a key that is not known yet.
+const KEY_WITHIN: Duration = Duration::from_secs(2);
+
+/// Most characters of a claim that a refusal quotes.
+const QUOTED_CHARS_MAX: usize = 100;
+
+/// A token that has the form of a JWT. Nothing of it is verified.
+pub(crate) struct Jwt<'a> {
+    text: &'a [u8],
+    header: Value,
+    /// Null if the token is too large or malformed.
+    claims: Value,
+}
+
+/// A valid token.
+pub(crate) struct Accepted {
+    pub(crate) principal: Principal,
+    /// In wall time.
+    pub(crate) expires_at: Timestamp,
+    pub(crate) is_checked_at_login_only: bool,
+    /// Scopes without effect.
+    pub(crate) ignored_scopes: Vec<String>,
+}
+
+/// Why a token is refused. The text never has the token.
+pub(crate) struct Refusal {
+    /// The check that failed. Among several issuers, the one that came furthest gives the reason.
+    pub(crate) check: Check,
+    pub(crate) why: String,
+}
+
+/// The checks of a token, in order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Check {
+    Issuer,
+    Audience,
+    Key,
+    Signature,
+    Claims,
+}
+
+impl<'a> Jwt<'a> {
+    /// None if the text does not have three parts, of which the first names an algorithm.
+    pub(crate) fn parse(text: &'a [u8]) -> Option<Self> {
+        let text = text.trim_ascii();
+        let mut parts = text.split(|byte| *byte == b'.');
+        let (Some(header), Some(claims), Some(_), None) =
+            (parts.next(), parts.next(), parts.next(), parts.next())
+        else {
+            return None;
+        };
+        let json = |part: &[u8]| serde_json::from_slice::<Value>(&URL_SAFE_NO_PAD.decode(part).ok()?).ok();
+        let header = json(&header[..header.len().min(TOKEN_BYTES_MAX)]).filter(|it| it["alg"].is_string())?;
+        let claims = (text.len() <= TOKEN_BYTES_MAX).then(|| json(claims)).flatten();
+        Some(Self {
+            text,
+            header,
+            claims: claims.filter(Value::is_object).unwrap_or_default(),
+        })
+    }
+
+    /// Whether its claim `iss` is this URL.
+    pub(crate) fn is_from(&self, url: &str) -> bool {
+        self.claims["iss"]
+            .as_str()
+            .is_some_and(|own| is_same_issuer(own, url))
+    }
+
+    /// Its claim `exp`, in wall time.
+    pub(crate) fn expires_at(&self) -> Option<Timestamp> {
+        self.time("exp")
+    }
+
+    fn time(&self, claim: &str) -> Option<Timestamp> {
+        // The cast saturates.
+        Some(Timestamp((self.claims[claim].as_f64()? * 1_000.0) as u64))
+    }
+
+    fn check_issuer(&self, issuer: &Issuer) -> Result<(), Refusal> {
+        let settings = &issuer.settings;
+        let why = if self.text.len() > TOKEN_BYTES_MAX {
+            format!("the token has more than {TOKEN_BYTES_MAX} bytes; ask the provider for fewer claims")
+        } else if self.claims.is_null() {
+            "the token's claims are not a JSON object".to_owned()
+        } else if !settings.url.is_empty() && !self.is_from(&settings.url) {
+            format!(
+                "no issuer has the token's claim iss, {}",
+                quoted(&self.claims["iss"])
+            )
+        } else if !settings.ignores_audience
+            && !claims::values(&self.claims, "aud").contains(&&settings.audience.as_str().into())
+        {
+            let (has, wanted) = (quoted(&self.claims["aud"]), &settings.audience);
+            return Err(
+                Check::Audience.failed(format!("the token's claim aud is {has}, and lacks {wanted:?}"))
+            );
+        } else {
+            return Ok(());
+        };
+        Err(Check::Issuer.failed(why))
+    }
+
+    fn check_signature(&self, issuer: &Issuer) -> Result<(), Refusal> {
+        let (settings, wrong) = (&issuer.settings, |why| Check::Signature.failed(why));
+        let algorithm = self.header["alg"].as_str().unwrap_or_default();
+        let algorithm = &algorithm[..algorithm.floor_char_boundary(QUOTED_CHARS_MAX)];
+        check_algorithm(algorithm).map_err(wrong)?;
+        if !settings.algorithms.is_empty() && !settings.algorithms.iter().any(|it| it == algorithm) {
+            return Err(wrong(format!(
+                "the issuer does not accept the algorithm {algorithm}"
+            )));
+        }
+        let default = Some(settings.default_key.as_str()).filter(|id| !id.is_empty());
+        let id = self.header["kid"].as_str().or(default);
+        let mut refusal = Check::Key.failed(format!("the issuer has no key {}", quoted(&id.into())));
+        for key in issuer.keys().filter(|key| id.is_none_or(|id| key.id == id)) {
+            match keys::verify(self.text, algorithm, key) {
+                Ok(()) => return Ok(()),
+                // Without an id, a wrong signature may be that of a new key.
+                Err(why) if id.is_none() => refusal.why = why,
+                Err(why) => refusal = wrong(why),
+            }
+        }
+        Err(refusal)
+    }
+
+    /// Returns when it expires.
+    fn check_time(&self, now: Timestamp, grace: Millis) -> Result<Timestamp, String> {
+        let expires_at = self
+            .expires_at()
+            .ok_or("the token has no claim exp with a number")?;
+        if expires_at.after(grace) <= now {
+            return Err(format!(
+                "the token expired {} s ago",
+                (now.0 - expires_at.0) / 1_000
+            ));
+        }
+        match self.time("nbf") {
+            Some(from) if from > now.after(EARLY_MAX) => Err(format!(
+                "the token is valid only in {} s; check the clocks",
+                (from.0 - now.0) / 1_000
+            )),
+            None if !self.claims["nbf"].is_null() => Err("the token's claim nbf is not a number".to_owned()),
+            _ => Ok(expires_at),
+        }
+    }
+}
+
+impl Access {
+    /// Checks a token, which may have expired within `grace`. A refusal stands after this node has caught up, and has fetched
+    /// a missing key.
+    pub(crate) async fn verify(
+        &self,
+        token: &Jwt<'_>,
+        grace: Millis,
+    ) -> Result<Result<Accepted, Refusal>, BrokerError> {
+        if let Ok(accepted) = self.verify_locally(token, grace, &mut Vec::new()) {
+            return Ok(Ok(accepted));
+        }
+        self.root.confirm_refusal().await?;
+        let mut lacking_key = Vec::new();
+        let result = self.verify_locally(token, grace, &mut lacking_key);
+        if result.is_ok() || lacking_key.is_empty() {
+            return Ok(result);
+        }
+        let fetched = join_all(lacking_key.iter().map(|name| self.fetches.request(name)));
+        drop(tokio::time::timeout(KEY_WITHIN, fetched).await);
+        Ok(self.verify_locally(token, grace, &mut Vec::new()))
+    }
+
+    /// Tries each issuer of this node's state. Lists those that might have the token's key after a fetch.
+    fn verify_locally(
+        &self,
+        token: &Jwt<'_>,
+        grace: Millis,
+        lacking_key: &mut Vec<IssuerName>,
+    ) -> Result<Accepted, Refusal> {
+        let mut furthest: Option<Refusal> = None;
+        for (name, issuer) in self.root.consensus.with_state(|state| state.issuers().clone()) {
+            let checked = token
+                .check_issuer(&issuer)
+                .and_then(|()| token.check_signature(&issuer));
+            let accept = |()| {
+                self.accept(token, &name, &issuer, grace)
+                    .map_err(|why| Check::Claims.failed(why))
+            };
+            let refusal = match checked.and_then(accept) {
+                Ok(accepted) => return Ok(accepted),
+                Err(refusal) => refusal,
+            };
+            if refusal.check == Check::Key && issuer.settings.has_source() {
+                lacking_key.push(name);
+            }
+            furthest = furthest.filter(|it| it.check >= refusal.check).or(Some(refusal));
+        }
+        let none = || Check::Issuer.failed("there is no issuer; see `quorate issuer add`".to_owned());
+        Err(furthest.unwrap_or_else(none))
+    }
+
+    /// Reads the claims of a token that the issuer has signed.
+    fn accept(
+        &self,
+        token: &Jwt<'_>,
+        name: &IssuerName,
+        issuer: &Issuer,
+        grace: Millis,
+    ) -> Result<Accepted, String> {
+        let expires_at = token.check_time(self.wall_time(), grace)?;
+        let (principal, basis, ignored_scopes) = match claims::mapping(&token.claims, issuer)? {
+            Some((claim, user)) => {
+                let stored = self
+                    .root
+                    .consensus
+                    .with_state(|state| by_name(state, user.as_str()));
+                let principal = stored.ok_or("the user was deleted")?;
+                (principal, Basis::Mapping(claim.clone()), Vec::new())
+            }
+            None => {
+                let (scopes, ignored) = claims::scopes(&token.claims, &issuer.settings)?;
+                (subject(token, name, issuer)?, Basis::Scopes(scopes), ignored)
+            }
+        };
+        let grant = Grant {
+            issuer: name.clone(),
+            issuer_id: issuer.id,
+            basis,
+        };
+        Ok(Accepted {
+            principal: Principal {
+                grant: Some(Arc::new(grant)),
+                ..principal
+            },
+            expires_at,
+            is_checked_at_login_only: issuer.settings.checks_at_login_only,
+            ignored_scopes,
+        })
+    }
+
+    /// The cluster's wall time, which goes on without a leader.
+    pub(crate) fn wall_time(&self) -> Timestamp {
+        let root = &self.root;
+        (root.consensus).with_state_nested(|state| state.wall_offset().to_wall(root.running_time(state)))
+    }
+}
+
+/// A subject that is not stored. Its name has a colon, which no stored name has, and its key is the same for all its tokens.
+fn subject(token: &Jwt<'_>, name: &IssuerName, issuer: &Issuer) -> Result<Principal, String> {
+    let subject = claims::name(&token.claims, &issuer.settings);
+    let subject = subject.ok_or("the token names no subject in sub or client_id")?;
+    let key = hmac::sign(
+        &hmac::Key::new(hmac::HMAC_SHA256, &issuer.secret.0),
+        subject.as_bytes(),
+    );
+    let name = UserName::new(&format!("{name}:{subject}"));
+    Ok(Principal::new(
+        name.map_err(|error| format!("the token's subject is not usable: {error}"))?,
+        Secret(key.as_ref().try_into().expect("SHA-256 has 32 bytes")),
+    ))
+}
+
+/// People add and drop the last slash of a URL.
+pub(crate) fn is_same_issuer(one: &str, other: &str) -> bool {
+    one.trim_end_matches('/') == other.trim_end_matches('/')
+}
+
+impl Check {
+    fn failed(self, why: String) -> Refusal {
+        Refusal { check: self, why }
+    }
+}
+
+fn quoted(value: &Value) -> String {
+    match value {
+        Value::Null => "(none)".to_owned(),
+        _ => value.to_string().chars().take(QUOTED_CHARS_MAX).collect(),
+    }
+}

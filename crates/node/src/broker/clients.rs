@@ -1,0 +1,133 @@
+//! This node's sockets, sessions, connections and relays, as gateways need them.
+
+use std::collections::BTreeSet;
+
+use std::io;
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+
+use quorate_core::command::Target;
+use quorate_core::ids::SessionId;
+use quorate_core::limits::REASON_BYTES_MAX;
+use tokio::io::DuplexStream;
+
+use super::Broker;
+use crate::config::check_count;
+use crate::error::BrokerError;
+use crate::groups::Order;
+use crate::net::listener::{Listener, Task};
+use crate::net::socket::{CLOSED_BY_OPERATOR, Socket, SocketInfo, Sockets};
+use crate::position::Answered;
+use crate::registry::ConnectionInfo;
+use crate::relay::{RelayedClient, is_relayed};
+use crate::session::Session;
+
+impl Broker {
+    /// This node's address for [`open_relay`](Self::open_relay).
+    #[must_use]
+    pub fn relay_address(&self) -> String {
+        self.services.relays.relay_address()
+    }
+
+    /// A connection to the native API of the member with this client address.
+    pub fn open_relay<'a>(
+        &'a self,
+        address: &str,
+        client: RelayedClient,
+    ) -> BoxFuture<'a, io::Result<DuplexStream>> {
+        self.services.relays.open_relay(address, client)
+    }
+
+    /// The next connection that is relayed to this node, for the native gateway to serve. Cancel-safe.
+    pub async fn accept_relay(&self) -> Socket {
+        self.services.relays.accept_relay().await
+    }
+
+    /// The node's listeners and client sockets.
+    #[must_use]
+    pub fn sockets(&self) -> &Arc<Sockets> {
+        self.groups().sockets()
+    }
+
+    /// Gives each client of a listener a task with its anonymous handle, until `shutdown` resolves and they have ended.
+    #[must_use]
+    pub fn serve(
+        self,
+        listener: Listener,
+        protocol: &'static str,
+        shutdown: Task,
+        serve: Box<dyn Fn(Self, Socket) -> Task + Send>,
+    ) -> Task {
+        let sockets = self.sockets().clone();
+        let serve = move |socket| serve(self.for_socket(&socket), socket);
+        listener.serve(sockets, protocol, shutdown, Box::new(serve))
+    }
+
+    /// The caller's socket. The default if it has none.
+    #[must_use]
+    pub fn socket_info(&self) -> SocketInfo {
+        self.requester
+            .login()
+            .socket()
+            .map(|socket| socket.info())
+            .unwrap_or_default()
+    }
+
+    /// The node to which a stream should go.
+    ///
+    /// For a stream of a client: None if its target is not placed. Otherwise the client address of another node, if that
+    /// leads the partition of the client's keyless messages. This also spreads consumers over the leaders.
+    #[must_use]
+    pub fn better_node(&self, target: &Target, client: u64) -> Option<Option<String>> {
+        self.groups().better_node(target, client)
+    }
+
+    /// Attaches a session to this node: a new one, or one that is resumed.
+    pub async fn attach(&self, session: SessionId) -> Answered<Session> {
+        Session::open(&self.requester, session).await
+    }
+
+    /// The registered connections of this node, oldest first: all, or those that have one of `sessions`. Without the role
+    /// `monitor`, only those of the caller's user. Each is copied when the iterator reaches it.
+    pub fn local_connections(
+        &self,
+        sessions: &BTreeSet<SessionId>,
+        with_details: bool,
+    ) -> Result<impl ExactSizeIterator<Item = ConnectionInfo> + use<>, BrokerError> {
+        self.services
+            .registry
+            .visible(self.requester.login(), sessions, with_details)
+    }
+
+    /// Closes those of the connections that this node has, and returns their ids. Their leases are released without
+    /// using an attempt. Needs the role `admin`, unless they are all of the caller's user.
+    pub async fn close_connections(&self, ids: &[String], reason: &str) -> Result<Vec<String>, BrokerError> {
+        check_count("ids", ids.len())?;
+        if reason.len() > REASON_BYTES_MAX {
+            let problem = format!("at most {REASON_BYTES_MAX} bytes, not {}", reason.len());
+            return Err(BrokerError::Invalid {
+                field: "reason",
+                problem,
+            });
+        }
+        let reason = if reason.is_empty() {
+            CLOSED_BY_OPERATOR
+        } else {
+            reason
+        };
+        self.root().refresh().await;
+        self.services.registry.close(self.requester.login(), ids, reason)
+    }
+
+    /// Whether this handle's socket is a relay. The node that its client is connected to counts that connection.
+    #[must_use]
+    pub fn is_relayed(&self) -> bool {
+        is_relayed(self.requester.login())
+    }
+
+    /// Waits until the commands that a connection or stream has sent so far are answered, except those of groups without a leader.
+    pub async fn wait_for_answers(&self, order: &Order) {
+        order.wait_for_answers(self.groups()).await;
+    }
+}

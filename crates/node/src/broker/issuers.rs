@@ -1,0 +1,222 @@
+//! Identity providers, their mappings, and the explanation of a token.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_core::access::{AccessChange, Role, Secret};
+use quorate_core::ids::{IssuerName, Millis, RequestId, Timestamp, UserName};
+use quorate_core::issuer::{Claim, Issuer, IssuerChange, IssuerSettings};
+
+use super::Broker;
+use crate::access::jwt::{Accepted, Jwt};
+use crate::caller::Caller;
+use crate::error::BrokerError;
+use crate::grant::Basis;
+use crate::issuers::check_issuer_settings;
+use crate::position::Answered;
+
+/// How long a new or changed issuer waits for its first fetch, so that a listing shows the result.
+const FIRST_FETCH_WITHIN: Duration = Duration::from_secs(4);
+
+/// What an administrator may do with an issuer.
+#[derive(Clone, Debug)]
+pub enum IssuerRequest {
+    /// Adds it. With `replace`, an issuer of this name gets these settings, and keeps its mappings and logins.
+    Set {
+        /// All its settings.
+        settings: Box<IssuerSettings>,
+        /// Without it, an issuer with other settings is refused.
+        replace: bool,
+    },
+    /// Removes it, and ends its logins.
+    Remove,
+    /// Sets or removes the user that a claim logs in as. Logins by the previous mapping end.
+    Map(Claim, Option<UserName>),
+}
+
+/// An issuer, and why this node's last fetch of its keys failed.
+#[derive(Clone, Debug)]
+pub struct IssuerView {
+    /// Its name.
+    pub name: IssuerName,
+    /// Its state.
+    pub issuer: Arc<Issuer>,
+    /// None if the fetch succeeded, or there was none.
+    pub fetch_failure: Option<String>,
+}
+
+/// What a valid token may do.
+#[derive(Clone, Debug)]
+pub struct TokenExplanation {
+    /// The issuer that has signed it.
+    pub issuer: IssuerName,
+    /// The name that listings and audit lines show.
+    pub user: UserName,
+    /// The claim by which it logs in as a stored user. Its scopes then have no effect.
+    pub mapped_by: Option<Claim>,
+    /// In wall time.
+    pub expires_at: Timestamp,
+    /// Its role.
+    pub role: Role,
+    /// RabbitMQ's tags.
+    pub tags: Vec<String>,
+    /// The permission, and the patterns of vhosts, names and routing keys. A stored user's are regular expressions.
+    pub rules: Vec<[String; 4]>,
+    /// Scopes that have another prefix or are malformed.
+    pub ignored_scopes: Vec<String>,
+}
+
+/// What a browser needs to sign in through a provider. None of it is secret.
+#[derive(Clone, Debug, serde::Serialize)]
+pub struct ProviderLogin {
+    /// The issuer's name.
+    pub issuer: String,
+    /// The public client.
+    pub client_id: String,
+    /// Further parameters of both requests.
+    pub parameters: BTreeMap<String, String>,
+    /// Where the browser goes.
+    pub authorization_endpoint: String,
+    /// Where it exchanges its code.
+    pub token_endpoint: String,
+}
+
+impl Broker {
+    /// Adds, changes or removes an issuer or one of its mappings. It needs machine version 5.
+    pub async fn change_issuer(
+        &self,
+        id: Option<RequestId>,
+        name: IssuerName,
+        request: IssuerRequest,
+    ) -> Answered<()> {
+        let (change, fetches) = match request {
+            IssuerRequest::Set { settings, replace } => {
+                check_issuer_settings(&settings)?;
+                let (id, secret, fetches) = (rand::random(), Secret(rand::random()), settings.has_source());
+                (
+                    IssuerChange::Set {
+                        id,
+                        secret,
+                        settings,
+                        replace,
+                    },
+                    fetches,
+                )
+            }
+            IssuerRequest::Remove => (IssuerChange::Remove, false),
+            IssuerRequest::Map(claim, user) => (IssuerChange::Map(claim, user), false),
+        };
+        let (position, ()) = self
+            .change_access(id, AccessChange::ChangeIssuer(name.clone(), change))
+            .await?;
+        let fetched = async {
+            self.root().dispatch().wait_applied(position.index).await;
+            if fetches {
+                self.groups().access().fetches.request(&name).await;
+            }
+        };
+        drop(tokio::time::timeout(FIRST_FETCH_WITHIN, fetched).await);
+        Ok((position, ()))
+    }
+
+    /// Returns the read index and all issuers, by name. Linearizable.
+    pub async fn issuers(&self) -> Result<(u64, Vec<IssuerView>), BrokerError> {
+        let failures = self.groups().access().fetches.failures.lock().clone();
+        self.requester
+            .look(false, |state, rights| {
+                rights.role(Role::Admin)?;
+                let views = state.issuers().iter().map(|(name, issuer)| IssuerView {
+                    name: name.clone(),
+                    issuer: issuer.clone(),
+                    fetch_failure: failures.get(name).cloned(),
+                });
+                Ok(views.collect())
+            })
+            .await
+    }
+
+    /// What a token may do, or why a login with it is refused. Needs the role `admin`.
+    pub async fn explain_token(&self, token: &[u8]) -> Result<Result<TokenExplanation, String>, BrokerError> {
+        self.requester.begin_read(false).await?.1.role(Role::Admin)?;
+        let Some(token) = Jwt::parse(token) else {
+            return Ok(Err(
+                "it is not a JSON Web Token, which has three parts with dots between them".to_owned(),
+            ));
+        };
+        Ok(match self.groups().access().verify(&token, Millis(0)).await? {
+            Ok(accepted) => explanation(self, accepted),
+            Err(refusal) => Err(refusal.why),
+        })
+    }
+
+    /// The providers that the dashboard can sign in through, as this node knows them. It needs no login.
+    #[must_use]
+    pub fn provider_logins(&self) -> Vec<ProviderLogin> {
+        let issuers = self.groups().look_at_root(|state| state.issuers().clone());
+        let logins = issuers.iter().map(|(name, issuer)| ProviderLogin {
+            issuer: name.to_string(),
+            client_id: issuer.settings.dashboard_client_id.clone(),
+            parameters: issuer.settings.dashboard_parameters.clone(),
+            authorization_endpoint: issuer.fetched.authorization_endpoint.clone(),
+            token_endpoint: issuer.fetched.token_endpoint.clone(),
+        });
+        let is_complete = |it: &ProviderLogin| {
+            [&it.client_id, &it.authorization_endpoint, &it.token_endpoint]
+                .iter()
+                .all(|text| !text.is_empty())
+        };
+        logins.filter(is_complete).collect()
+    }
+}
+
+fn explanation(broker: &Broker, accepted: Accepted) -> Result<TokenExplanation, String> {
+    let principal = accepted.principal;
+    let caller = Caller {
+        user: Some(principal.clone()),
+        session: None,
+    };
+    broker
+        .groups()
+        .access()
+        .rights_of(&caller)
+        .map_err(|error| error.to_string())?;
+    let grant = principal.grant.expect("an accepted token has one");
+    let (mapped_by, tags, rules) = match &grant.basis {
+        Basis::Scopes(scopes) => {
+            let rules = scopes.rules.iter().map(|rule| {
+                [
+                    rule.permission.name().to_owned(),
+                    rule.vhost.to_string(),
+                    rule.name.to_string(),
+                    rule.key.as_ref().map(ToString::to_string).unwrap_or_default(),
+                ]
+            });
+            (None, scopes.tags.clone(), rules.collect())
+        }
+        Basis::Mapping(claim) => {
+            let user = broker
+                .groups()
+                .look_at_root(|state| state.users().get(&principal.name).cloned());
+            let user = user.ok_or("the user was deleted")?;
+            let rules = user.permissions.iter().flat_map(|(vhost, granted)| {
+                let patterns = granted
+                    .patterns()
+                    .into_iter()
+                    .filter(|(_, pattern)| !pattern.is_empty());
+                patterns.map(move |(name, pattern)| [name, vhost.as_str(), pattern, ""].map(str::to_owned))
+            });
+            (Some(claim.clone()), user.all_tags(), rules.collect())
+        }
+    };
+    Ok(TokenExplanation {
+        issuer: grant.issuer.clone(),
+        user: principal.name,
+        mapped_by,
+        expires_at: accepted.expires_at,
+        role: Role::of_tags(&tags),
+        tags,
+        rules,
+        ignored_scopes: accepted.ignored_scopes,
+    })
+}

@@ -1,0 +1,147 @@
+//! An operator's calls for placements and their shards.
+
+use quorate_core::MachineVersion;
+use quorate_core::access::Role;
+use quorate_core::ids::{NodeId, PlacementName, RequestId, ShardId, VhostName};
+use quorate_core::limits::PARTITIONS_MAX;
+use quorate_core::outcome::Reply;
+use quorate_core::placement::{PlacementChange, Placements, REPLICAS_DEFAULT, replica_count};
+
+use super::Broker;
+use crate::caller::Route;
+use crate::error::BrokerError;
+use crate::placed::{PlacementsView, WAIT_FOR_REPLICAS};
+use crate::position::Answered;
+use crate::step_check::Step;
+
+impl Broker {
+    /// Creates a placement, and waits briefly until it is ready. Returns true if it was created. Without a number of
+    /// replicas, a new one gets the default, and an existing one may have any.
+    pub async fn create_placement(
+        &self,
+        id: Option<RequestId>,
+        name: PlacementName,
+        partitions: usize,
+        replicas: Option<usize>,
+    ) -> Answered<bool> {
+        let replicas = replicas.map(replica_count).transpose()?;
+        if !(1..=PARTITIONS_MAX).contains(&partitions) {
+            let problem = format!("1 to {PARTITIONS_MAX}, not {partitions}");
+            return Err(BrokerError::Invalid {
+                field: "partitions",
+                problem,
+            });
+        }
+        match self.requester.route() {
+            // The leader knows best which nodes are up.
+            Route::Redirect => self.requester.rights_on_leader()?.role(Role::Admin)?,
+            _ => self.require_role(Role::Admin)?,
+        }
+        let partitions =
+            self.services
+                .placements
+                .place(&name, partitions, replicas.unwrap_or(REPLICAS_DEFAULT).into());
+        // Before machine version 4, every placement has the default.
+        let can_differ = self.root().machine_version() >= MachineVersion::V4;
+        let create = match replicas.filter(|count| can_differ || *count != REPLICAS_DEFAULT) {
+            Some(replicas) => PlacementChange::CreateReplicated {
+                name: name.clone(),
+                partitions,
+                replicas,
+            },
+            None => PlacementChange::Create {
+                name: name.clone(),
+                partitions,
+            },
+        };
+        let (position, reply) = self.requester.change_placement(id, create).await?;
+        let is_ready = |all: &Placements| {
+            let placement = all.by_name.get(&name);
+            placement.is_some_and(|it| it.shards.iter().all(|shard| all.shards[shard].is_ready))
+        };
+        self.root()
+            .wait_for(WAIT_FOR_REPLICAS, |state| is_ready(state.placements()))
+            .await;
+        Ok((position, reply == Reply::Created(true)))
+    }
+
+    /// Deletes a placement that nothing uses.
+    pub async fn delete_placement(&self, id: Option<RequestId>, name: PlacementName) -> Answered<()> {
+        Ok((
+            self.requester
+                .change_placement(id, PlacementChange::Delete(name))
+                .await?
+                .0,
+            (),
+        ))
+    }
+
+    /// Sets or clears the placement of what is declared in a vhost without one.
+    pub async fn set_default_placement(
+        &self,
+        id: Option<RequestId>,
+        vhost: VhostName,
+        name: Option<PlacementName>,
+    ) -> Answered<()> {
+        Ok((
+            self.requester
+                .change_placement(id, PlacementChange::SetDefault(vhost, name))
+                .await?
+                .0,
+            (),
+        ))
+    }
+
+    /// Starts spreading replicas and leaders evenly. Returns the number of moves. Unless it is forced, the new replicas' nodes must be
+    /// able to serve them.
+    pub async fn rebalance(&self, is_forced: bool) -> Result<usize, BrokerError> {
+        self.requester.rights_on_leader()?.role(Role::Admin)?;
+        if self.groups().look_at_placements(|all| all.shards.is_empty()) {
+            return Ok(0);
+        }
+        if !is_forced && !self.groups().look_at_placements(|all| all.is_rebalancing) {
+            let checked = Step::Rebalance.check(&self.services.placements).await;
+            checked.map_err(|problem| BrokerError::Invalid {
+                field: "nodes",
+                problem,
+            })?;
+        }
+        self.requester
+            .change_placement(None, PlacementChange::Rebalance(true))
+            .await?;
+        Ok(self
+            .services
+            .placements
+            .moves_left(&self.groups().look_at_placements(Placements::clone)))
+    }
+
+    /// Makes one replica the only one of a shard that has no leader, or starts the shard without messages. Returns its node.
+    pub async fn recover_shard(
+        &self,
+        shard: ShardId,
+        node: Option<NodeId>,
+        is_empty: bool,
+    ) -> Result<NodeId, BrokerError> {
+        self.requester.rights_on_leader()?.role(Role::Admin)?;
+        self.services
+            .placements
+            .restart_shard(&self.requester, shard, node, is_empty)
+            .await
+    }
+
+    /// The placements as this node knows them. It needs no leader, but a node that has not joined yet answers `NoLeader`.
+    pub async fn placements(&self) -> Result<PlacementsView, BrokerError> {
+        self.require_role(Role::Monitor)?;
+        self.root().catch_up_if_possible().await;
+        if self.groups().look_at_root(|state| state.index() == 0) {
+            return Err(BrokerError::NoLeader);
+        }
+        Ok(self.local_placements())
+    }
+
+    pub(crate) fn local_placements(&self) -> PlacementsView {
+        self.services
+            .placements
+            .view(self.services.mover.known_move_status().running)
+    }
+}

@@ -1,0 +1,255 @@
+//! Recovers a cluster from lost nodes, and publishes the messages of a superseded copy.
+//!
+//! A salvage records how far it has come, so that no other copy repeats its messages.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, join_all};
+use quorate_core::access::Role;
+use quorate_core::command::{Destination, Target};
+use quorate_core::fork::Fork;
+use quorate_core::ids::{Millis, NodeId, Timestamp};
+use quorate_core::sites::SiteChange;
+use quorate_core::{Broker as State, MachineVersion};
+
+use super::Broker;
+use crate::content::Content;
+use crate::error::BrokerError;
+use crate::groups::{Groups, is_unlimited};
+use crate::publication::{Publication, Publish};
+use crate::recovery::{ClusterRecovery, RecoveryOptions, RecoveryView};
+use crate::sites::site_command;
+
+/// A refusal names at most this many missing queues and exchanges.
+const MISSING_NAMED_MAX: usize = 20;
+
+impl Broker {
+    /// Takes the next step of a recovery, or describes it. Any member serves it, also without a leader.
+    #[inline(never)]
+    pub fn recover_cluster(
+        &self,
+        options: RecoveryOptions,
+    ) -> BoxFuture<'_, Result<RecoveryView, BrokerError>> {
+        Box::pin(async move {
+            self.require_role(Role::Admin)?;
+            let (operator, placements) = (&self.requester, &*self.services.placements);
+            ClusterRecovery { operator, placements }.step(options).await
+        })
+    }
+
+    /// The forks of all superseded logs, and the cluster ids of the groups that run. Leader only.
+    pub async fn forks(&self) -> Result<(Vec<Fork>, BTreeSet<[u8; 16]>), BrokerError> {
+        let (_, forks) = self
+            .requester
+            .look(false, |state, rights| {
+                rights.role(Role::Admin)?;
+                check_version(state)?;
+                Ok(forks_of(state))
+            })
+            .await?;
+        let mut current = BTreeSet::from_iter(self.root().consensus.cluster_id().map(|id| id.0));
+        for shard in self.groups().ready_shards() {
+            self.groups().wait_for_leader(shard).await?;
+            let is_recovering = self
+                .groups()
+                .look_at_placements(|all| all.shards.get(&shard).is_some_and(|it| it.is_recovering));
+            match self.groups().clusters_of(shard) {
+                clusters if is_recovering || clusters.is_empty() => {
+                    return Err(BrokerError::ShardUnavailable(shard));
+                }
+                clusters => current.extend(clusters),
+            }
+        }
+        Ok((forks, current))
+    }
+
+    /// Refuses unless all these queues and exchanges exist.
+    pub async fn check_salvage(&self, messages: &[SalvagedMessage]) -> Result<(), BrokerError> {
+        let (_, missing) = self
+            .requester
+            .look(false, |state, rights| {
+                rights.role(Role::Admin)?;
+                check_version(state)?;
+                let destinations = BTreeSet::from_iter(messages.iter().map(|it| &it.destination));
+                let missing = destinations.into_iter().filter_map(|it| match it {
+                    Destination::Queue(name) => state.settings(name).is_none().then_some((it, name.vhost())),
+                    Destination::Exchange(name) => state
+                        .exchange_settings(name)
+                        .is_none()
+                        .then_some((it, name.vhost())),
+                });
+                let names =
+                    missing.map(|(it, vhost)| format!("{} {} of vhost {vhost}", it.kind(), it.name()));
+                Ok(Vec::from_iter(names.take(MISSING_NAMED_MAX)))
+            })
+            .await?;
+        match missing.is_empty() {
+            true => Ok(()),
+            false => Err(BrokerError::Invalid {
+                field: "messages",
+                problem: format!(
+                    "the cluster lacks {}; declare that, and repeat the command",
+                    missing.join(", ")
+                ),
+            }),
+        }
+    }
+
+    /// Publishes the messages, and then records the fork, and that a former member's copies are all read. `previous` is the fork
+    /// that the caller has read the messages from. After an error some messages may be published. Leader only.
+    #[inline(never)]
+    pub fn salvage(
+        &self,
+        messages: Vec<SalvagedMessage>,
+        fork: Option<Fork>,
+        previous: Option<Fork>,
+        node: Option<NodeId>,
+    ) -> BoxFuture<'_, Result<(), BrokerError>> {
+        Box::pin(async move {
+            let mut last_refusing = self.services.salvaging.lock().await;
+            self.check_salvage(&messages).await?;
+            let recorded = |of: Fork| {
+                self.groups()
+                    .look_at_root(forks_of)
+                    .into_iter()
+                    .find(|it| it.cluster == of.cluster)
+            };
+            if fork.is_some_and(|fork| recorded(fork) != previous) {
+                return Err(BrokerError::Invalid {
+                    field: "previous_fork",
+                    problem:
+                        "another salvage has published messages of this log meanwhile; repeat the command"
+                            .to_owned(),
+                });
+            }
+            let (count, publishes, mut has_any) =
+                (messages.len(), publishes_of(self.groups(), messages)?, false);
+            let salvage = async {
+                self.publish_each(publishes, &mut last_refusing, &mut has_any)
+                    .await?;
+                let changes = (fork.map(SiteChange::RecordFork).into_iter())
+                    .chain(node.map(SiteChange::RecordSalvaged));
+                for change in Vec::from_iter(changes) {
+                    self.propose(None, site_command(change)).await?;
+                }
+                Ok(())
+            };
+            let result = salvage.await.map_err(|error: BrokerError| match has_any {
+                true => BrokerError::Unknown(format!(
+                    "some of {count} messages are published, and then: {error}"
+                )),
+                false => error,
+            });
+            self.audited(&format!("salvage {count} messages"), async { result })
+                .await
+        })
+    }
+
+    /// A repetition publishes again what came before a refusal. So the targets that may be full go first, one by one, and before them
+    /// the one that has refused last.
+    async fn publish_each(
+        &self,
+        publishes: Vec<Publish>,
+        last_refusing: &mut Option<Target>,
+        has_any: &mut bool,
+    ) -> Result<(), BrokerError> {
+        let is_last = |it: &Publish, last: &Option<Target>| last.as_ref() == Some(&it.target);
+        let (unlimited, mut limited): (Vec<_>, Vec<_>) = publishes.into_iter().partition(|it| {
+            !is_last(it, last_refusing)
+                && matches!(&it.target, Target::Import(queue) if self.groups().look_at_root(|state| is_unlimited(state, queue)))
+        });
+        limited.sort_by_key(|it| !is_last(it, last_refusing));
+        for step in Vec::from_iter(limited.into_iter().map(|it| vec![it]).chain([unlimited])) {
+            let results = join_all(
+                step.into_iter()
+                    .map(async |it| (it.target.clone(), self.publish(it).await)),
+            )
+            .await;
+            *has_any |= results.iter().any(|(_, result)| result.is_ok());
+            for (target, result) in results {
+                result.inspect_err(|_| *last_refusing = Some(target))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A message from a superseded copy.
+#[derive(Clone, Debug)]
+pub struct SalvagedMessage {
+    /// An exchange gets a message that waited in its delay queue.
+    pub destination: Destination,
+    /// As it was stored.
+    pub content: Bytes,
+    /// See [`Publication::deliver_at`].
+    pub deliver_at: Timestamp,
+    /// See [`Publication::ttl`].
+    pub ttl: Millis,
+}
+
+/// One publish for each destination. In several partitions, one for each group or dedup id too, because no publish spans them.
+fn publishes_of(groups: &Groups, messages: Vec<SalvagedMessage>) -> Result<Vec<Publish>, BrokerError> {
+    let mut publishes = BTreeMap::<_, Vec<_>>::new();
+    for message in messages {
+        let content = Content::decode(&message.content).map_err(|error| BrokerError::Invalid {
+            field: "content",
+            problem: error.to_string(),
+        })?;
+        let is_partitioned = groups.look_at_root(|state| {
+            let placement = match &message.destination {
+                Destination::Queue(name) => state.placement_of_queue(name),
+                Destination::Exchange(name) => state.placement_of_exchange(name),
+            };
+            placement.is_some_and(|it| it.shards.len() > 1)
+        });
+        let key = [&content.group, &content.dedup_id]
+            .into_iter()
+            .find(|key| !key.is_empty());
+        let key = key.filter(|_| is_partitioned).cloned();
+        publishes
+            .entry((message.destination, key))
+            .or_default()
+            .push(Publication {
+                content,
+                deliver_at: message.deliver_at,
+                ttl: message.ttl,
+                ..Publication::default()
+            });
+    }
+    let publishes = publishes.into_iter().map(|((destination, _), messages)| Publish {
+        id: None,
+        target: match destination {
+            Destination::Queue(name) => Target::Import(name),
+            Destination::Exchange(name) => Target::Exchange {
+                name,
+                mandatory: false,
+            },
+        },
+        messages,
+    });
+    Ok(publishes.collect())
+}
+
+fn forks_of(state: &State) -> Vec<Fork> {
+    // Of a recovery before machine version 5, only the index in the root is known.
+    let older = state.sites().superseded.iter();
+    let older = older
+        .filter(|old| state.forks().of(old.cluster).is_none())
+        .map(|old| Fork {
+            cluster: old.cluster,
+            term: 0,
+            index: old.index,
+            led_since: Timestamp::NEVER,
+        });
+    state.forks().all.iter().copied().chain(older).collect()
+}
+
+fn check_version(state: &State) -> Result<(), BrokerError> {
+    match state.machine_version() >= MachineVersion::V5 {
+        true => Ok(()),
+        false => Err(BrokerError::UpgradePending(
+            "a salvage needs machine version 5".to_owned(),
+        )),
+    }
+}

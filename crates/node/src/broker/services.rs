@@ -1,0 +1,72 @@
+//! The parts of a node that all handles share.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use parking_lot::Mutex;
+use quorate_core::command::Target;
+use quorate_core::ids::ZoneName;
+
+use super::gauges::HeadTimestamps;
+use super::pacing::Pauses;
+use crate::admin::Turns;
+use crate::channels::{Peers, Subscriptions};
+use crate::events::EventLog;
+use crate::groups::Groups;
+use crate::moves::Mover;
+use crate::placed::PlacementController;
+use crate::registry::Registry;
+use crate::relay::Relays;
+use crate::sites::SiteController;
+use crate::summaries::Summaries;
+use crate::watermarks::Levels;
+
+/// The controllers and the caches of a node.
+pub(crate) struct Services {
+    pub(crate) groups: Groups,
+    pub(crate) summaries: Arc<Summaries>,
+    pub(crate) placements: Arc<PlacementController>,
+    pub(crate) mover: Mover,
+    pub(crate) sites: SiteController,
+    /// As the watermarks last measured them.
+    pub(crate) levels: Arc<Mutex<Levels>>,
+    pub(crate) events: Arc<EventLog>,
+    pub(crate) registry: Arc<Registry>,
+    pub(crate) subscriptions: Arc<Subscriptions>,
+    pub(crate) peers: Peers,
+    pub(crate) relays: Relays,
+    pub(super) turns: Turns,
+    pub(super) pauses: Pauses,
+    pub(super) head_timestamps: HeadTimestamps,
+    /// See [`Broker::caught_up`](super::Broker::caught_up).
+    pub(super) has_caught_up: AtomicBool,
+    /// Held during a salvage. It has the target that has refused the last one.
+    pub(super) salvaging: tokio::sync::Mutex<Option<Target>>,
+}
+
+impl Services {
+    /// `zone` is from the node's settings.
+    pub(crate) fn new(groups: Groups, subscriptions: Arc<Subscriptions>, zone: Option<ZoneName>) -> Self {
+        let summaries = Arc::new(Summaries::new(&groups));
+        let placements = Arc::new(PlacementController::new(groups.clone()));
+        let events = Arc::<EventLog>::default();
+        Self {
+            mover: Mover::new(&groups, summaries.clone()),
+            sites: SiteController::new(placements.clone(), zone),
+            registry: Arc::new(Registry::new(groups.clone(), events.clone())),
+            relays: Relays::new(groups.clone()),
+            groups,
+            summaries,
+            placements,
+            events,
+            subscriptions,
+            levels: Arc::default(),
+            peers: Peers::default(),
+            turns: Turns::default(),
+            pauses: Pauses::default(),
+            head_timestamps: HeadTimestamps::default(),
+            has_caught_up: AtomicBool::new(false),
+            salvaging: tokio::sync::Mutex::default(),
+        }
+    }
+}

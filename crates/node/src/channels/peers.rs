@@ -1,0 +1,153 @@
+//! Broadcasts pub/sub messages to the other nodes, with one batch in flight per node and no retries.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quorate_core::ids::{NodeId, VhostName};
+use quorate_proto::internal::forward_client::ForwardClient;
+use quorate_proto::internal::{BroadcastMessage, BroadcastRequest};
+use quorate_raft::Consensus;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::time::Instant;
+
+use super::Message;
+use super::subscriptions::{MAILBOX_BYTES_MAX, Subscriptions};
+use crate::shard::forward::transfer::transfer_time;
+
+/// A batch is closed at this many bytes.
+const BATCH_BYTES: usize = 1 << 20;
+
+/// Pause after a batch that was not full. One call per message would cost more than its local deliveries.
+const PAUSE: Duration = Duration::from_millis(1);
+
+/// A node that is down would otherwise be dialled for each message.
+const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(50);
+
+/// Timeout for sending a batch, which is then dropped. The time for its bytes is added.
+const SEND_WITHIN: Duration = Duration::from_secs(5);
+
+/// How long the list of members is used before it is read again.
+const MEMBERS_FOR: Duration = Duration::from_millis(200);
+
+type Outgoing = (VhostName, Arc<Message>, OwnedSemaphorePermit);
+
+#[derive(Default)]
+pub(crate) struct Peers(Mutex<Members>);
+
+#[derive(Default)]
+struct Members {
+    read_at: Option<Instant>,
+    published: u64,
+    dropped: Arc<AtomicU64>,
+    /// Each member's send queue and its free bytes.
+    queues: BTreeMap<NodeId, (mpsc::UnboundedSender<Outgoing>, Arc<Semaphore>)>,
+}
+
+impl Peers {
+    /// Messages that this node's clients have published.
+    pub(crate) fn published(&self) -> u64 {
+        self.0.lock().published
+    }
+
+    /// Messages that another node may have missed, counted once for each such node.
+    pub(crate) fn dropped(&self) -> u64 {
+        self.0.lock().dropped.load(Ordering::Relaxed)
+    }
+
+    /// Queues a message for every other node. A node with a backlog of [`MAILBOX_BYTES_MAX`] misses it.
+    pub(crate) fn send(&self, consensus: &Consensus, vhost: &VhostName, message: &Arc<Message>) {
+        let weight = u32::try_from(message.weight()).unwrap_or(u32::MAX);
+        let mut members = self.0.lock();
+        members.published += 1;
+        if members.read_at.is_none_or(|at| at.elapsed() > MEMBERS_FOR) {
+            members.read(consensus);
+        }
+        for (queue, free) in members.queues.values() {
+            if let Ok(bytes) = free.clone().try_acquire_many_owned(weight) {
+                // The task ends only with its sender.
+                let _ = queue.send((vhost.clone(), message.clone(), bytes));
+            } else {
+                members.dropped.fetch_add(1, Ordering::Relaxed);
+            }
+        }
+    }
+}
+
+impl Members {
+    fn read(&mut self, consensus: &Consensus) {
+        let mut before = std::mem::take(&mut self.queues);
+        for member in consensus.status().members {
+            let node = member.node_id;
+            let start = || {
+                let (queue, outgoing) = mpsc::unbounded_channel();
+                tokio::spawn(run(consensus.clone(), node, outgoing, self.dropped.clone()));
+                (queue, Arc::new(Semaphore::new(MAILBOX_BYTES_MAX)))
+            };
+            if node != consensus.node_id() && !member.standby {
+                self.queues
+                    .insert(node, before.remove(&node).unwrap_or_else(start));
+            }
+        }
+        self.read_at = Some(Instant::now());
+    }
+}
+
+async fn run(
+    consensus: Consensus,
+    node: NodeId,
+    mut outgoing: mpsc::UnboundedReceiver<Outgoing>,
+    dropped: Arc<AtomicU64>,
+) {
+    while let Some(first) = outgoing.recv().await {
+        let (mut messages, mut bytes, mut next) = (Vec::new(), 0, Some(first));
+        while let Some((vhost, message, _)) = next {
+            bytes += message.weight() + vhost.as_str().len();
+            messages.push(BroadcastMessage {
+                vhost: vhost.as_str().to_owned(),
+                frames: message.frames.clone(),
+                is_sharded: message.is_sharded,
+            });
+            next = (bytes < BATCH_BYTES).then(|| outgoing.try_recv().ok()).flatten();
+        }
+        let count = messages.len() as u64;
+        let Some(mut client) = consensus.peer_channel(node).map(ForwardClient::new) else {
+            dropped.fetch_add(count, Ordering::Relaxed);
+            continue;
+        };
+        let envelope = Some(consensus.envelope(node));
+        let sent = tokio::time::timeout(
+            SEND_WITHIN + transfer_time(bytes),
+            client.broadcast(BroadcastRequest { envelope, messages }),
+        )
+        .await;
+        if !matches!(sent, Ok(Ok(_))) {
+            dropped.fetch_add(count, Ordering::Relaxed);
+            tracing::debug!(node = node.0, "a node may have missed pub/sub messages");
+            tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
+        } else if bytes < BATCH_BYTES {
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+}
+
+impl Subscriptions {
+    /// Queues the messages of another node for delivery.
+    pub(crate) fn receive(&self, messages: Vec<BroadcastMessage>) {
+        if self.is_empty() {
+            return;
+        }
+        for BroadcastMessage {
+            vhost,
+            frames,
+            is_sharded,
+        } in messages
+        {
+            if let Ok(vhost) = VhostName::new(&vhost) {
+                self.deliver_later(&vhost, &frames, is_sharded);
+            }
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! This node's way to one shard's leader, whether or not it has a replica, and the leader's end of it.
+//!
+//! Every command for a shard goes through the [pipeline](crate::pipeline) of its link, which keeps it in order and
+//! retries it under one request id. A shard without a majority therefore holds up no other.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_core::Broker as State;
+use quorate_core::ids::{NodeId, ShardId};
+use quorate_mutants::mutant;
+use quorate_raft::{Leadership, Waits};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::Groups;
+use super::member::Member;
+use super::pipeline::Pipeline;
+use crate::error::BrokerError;
+use crate::shard::batcher::Committed;
+use crate::shard::forward::{self, Decided, IdleStreams, Submission};
+use crate::task::Task;
+
+/// How long a call waits for a shard to have a leader, and a leader for its definitions. Longer than an election.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(2);
+
+pub(crate) struct Link {
+    pub(crate) shard: ShardId,
+    /// As the [reports](super::reports) have it. The leader is named by its node's id in the root.
+    pub(crate) leadership: watch::Sender<Leadership>,
+    /// Those that this node has sent to the leader.
+    pub(crate) commands: Waits,
+    pipeline: Arc<Pipeline>,
+    stream: IdleStreams,
+}
+
+/// A link with the task of its pipeline.
+pub(super) struct Connected {
+    pub(super) link: Arc<Link>,
+    _task: Task,
+}
+
+impl Link {
+    pub(crate) fn leader(&self) -> Option<NodeId> {
+        self.leadership
+            .borrow()
+            .leader
+            .as_ref()
+            .map(|leader| leader.node_id)
+    }
+
+    /// Sends requests to the leader once.
+    pub(crate) async fn attempt(
+        &self,
+        groups: &Groups,
+        submission: &Submission,
+        give_up_at: Instant,
+    ) -> Result<Decided, BrokerError> {
+        if submission.proposal.requests.is_empty() {
+            return Ok(Decided::nothing(0));
+        }
+        let (root, leader) = (
+            &groups.root().consensus,
+            self.leader().ok_or(BrokerError::NoLeader)?,
+        );
+        let revision = groups.revision_of(self.shard);
+        let mut decided = if leader == root.node_id() {
+            groups
+                .decide_in_shard(self.shard, revision, submission.clone())
+                .await?
+        } else {
+            let to = forward::Addressee {
+                group: root,
+                node: leader,
+                stream: &self.stream,
+                shard: self.shard,
+                revision,
+            };
+            forward::send(to, submission, give_up_at).await?
+        };
+        let Committed { outcomes, .. } = &mut decided.committed;
+        outcomes
+            .iter_mut()
+            .flatten()
+            .for_each(|reply| reply.map_message_ids(|id| id.in_shard(self.shard)));
+        Ok(decided)
+    }
+}
+
+impl Groups {
+    /// The link to a shard. It is dropped when the shard is deleted.
+    pub(crate) fn link(&self, shard: ShardId) -> Arc<Link> {
+        if let Some(connected) = self.shards().links.read().get(&shard) {
+            return connected.link.clone();
+        }
+        let mut links = self.shards().links.write();
+        let connected = links.entry(shard).or_insert_with(|| {
+            let (pipeline, commands) = Pipeline::new();
+            let link = Arc::new(Link {
+                shard,
+                leadership: watch::Sender::new(self.leadership_of(shard)),
+                commands: Waits::default(),
+                pipeline,
+                stream: IdleStreams::default(),
+            });
+            let _task = Task::spawn(commands.run(self.clone(), Some(link.clone())));
+            Connected { link, _task }
+        });
+        connected.link.clone()
+    }
+
+    /// The links that this node has used.
+    pub(super) fn used_links(&self) -> Vec<Arc<Link>> {
+        let links = self.shards().links.read();
+        links.values().map(|connected| connected.link.clone()).collect()
+    }
+
+    /// The pipeline to a group's leader.
+    pub(super) fn pipeline(&self, shard: ShardId) -> Arc<Pipeline> {
+        match shard {
+            ShardId::ROOT => self.0.pipeline.clone(),
+            _ => self.link(shard).pipeline.clone(),
+        }
+    }
+
+    /// Waits out an election. A shard that has had no leader for longer delays no caller.
+    pub(crate) async fn wait_for_leader(&self, shard: ShardId) -> Result<NodeId, BrokerError> {
+        let link = self.link(shard);
+        let mut leadership = link.leadership.subscribe();
+        let known = leadership.wait_for(|now| now.leader.is_some());
+        let until = self.leaderless_since(shard) + PATIENCE + self.root().consensus.recent_delay();
+        drop(tokio::time::timeout_at(until, known).await);
+        link.leader().ok_or(BrokerError::ShardUnavailable(shard))
+    }
+
+    /// Fails if there are shards, and none has a leader.
+    pub(crate) async fn wait_for_any_leader(&self, shards: &[ShardId]) -> Result<(), BrokerError> {
+        if shards.is_empty() {
+            return Ok(());
+        }
+        let leaders = shards
+            .iter()
+            .map(|shard| Box::pin(async { self.wait_for_leader(*shard).await }));
+        futures_util::future::select_ok(leaders).await.map(drop)
+    }
+
+    /// The revision of the definitions that a shard should have, as far as this node knows.
+    pub(crate) fn revision_of(&self, shard: ShardId) -> u64 {
+        self.look_at_placements(|all| all.of_shard(shard).map_or(0, |placement| placement.revision))
+    }
+
+    /// On a shard's leader: a client of that node waits for its replica, if it has one.
+    pub(crate) fn replicate_promptly_in(&self, shard: ShardId, node: NodeId) {
+        let id = self.look_at_placements(|all| all.shards.get(&shard)?.on(node)?.id);
+        if let Some((replica, id)) = self.replica(shard).zip(id) {
+            replica.consensus().replicate_promptly_to(id);
+        }
+    }
+
+    /// On a shard's leader: decides on requests that were routed by this revision of the definitions.
+    pub(crate) async fn decide_in_shard(
+        &self,
+        shard: ShardId,
+        revision: u64,
+        submission: Submission,
+    ) -> Result<Decided, BrokerError> {
+        let replica = self.replica(shard).filter(|replica| replica.shard().is_leading());
+        let replica = replica.ok_or(BrokerError::NoLeader)?;
+        replica.check_serving()?;
+        if mutant!("shards-wait-for-root") {
+            self.root().catch_up().await?;
+        }
+        let decide = |replica: Member| async move {
+            replica.wait_for_definitions(revision).await?;
+            let ids = submission.ids_of_calls();
+            let mut decided = replica.decide(submission, replica.shard().deadline()).await?;
+            replica.check_retries(&ids, &mut decided).await;
+            Ok(decided)
+        };
+        replica.on_own_thread(decide).await
+    }
+}
+
+impl Member {
+    /// Waits until this replica has the definitions of a revision, and those that this node's root has.
+    pub(crate) async fn wait_for_definitions(&self, revision: u64) -> Result<(), BrokerError> {
+        let wanted = revision
+            .max(self.groups.revision_of(self.consensus().shard()))
+            .max(1);
+        let wanted = if mutant!("bind-not-awaited") { 1 } else { wanted };
+        let defined = self
+            .shard()
+            .wait_for(PATIENCE, |state: &State| state.defined_revision() >= wanted);
+        defined.await.then_some(()).ok_or(BrokerError::NoLeader)
+    }
+}

@@ -1,0 +1,266 @@
+//! Commits one batch, and answers, reroutes or keeps each of its commands.
+
+use std::time::Duration;
+
+use quorate_core::command::{Command, Request};
+use quorate_core::ids::{ClientId, RequestId, ShardId};
+use quorate_core::limits::CLIENT_TTL;
+use quorate_core::outcome::Reply;
+use quorate_mutants::mutant;
+use tokio::time::Instant;
+
+use super::batch::{Batch, Item};
+use super::hold::{Hold, Holds};
+use super::{Answer, Pipeline, RouteCheck};
+use crate::error::BrokerError;
+use crate::groups::Groups;
+use crate::groups::link::{Link, PATIENCE};
+use crate::groups::resend::until_applied;
+use crate::position::Position;
+use crate::shard::batcher::{Committed, Sequence};
+use crate::shard::forward::{Decided, Submission};
+use crate::shard::upgrade;
+
+/// A batch is retried for this long. The state forgets a client after twice this time, and would then apply a
+/// retry again.
+const GIVE_UP_AFTER: Duration = Duration::from_millis(CLIENT_TTL.0 / 2);
+
+/// After being idle for this long the pipeline takes a new client id, so that it never uses one that the
+/// state has forgotten.
+const RENEW_AFTER: Duration = Duration::from_secs(60);
+
+/// How often the routes of waiting publishes are checked, once their group has not answered for longer than an election.
+const CHECK_ROUTES_EVERY: Duration = Duration::from_millis(200);
+
+/// The place of one batch in flight. Each has its own client id, so batches may be applied in any order.
+pub(super) struct Slot<'a> {
+    pipeline: &'a Pipeline,
+    number: usize,
+    shard: ShardId,
+    groups: &'a Groups,
+    link: Option<&'a Link>,
+    client: Option<Client>,
+}
+
+/// The client id and sequence counter for the pipeline's request ids.
+struct Client {
+    id: ClientId,
+    next_sequence: u64,
+    used_at: Instant,
+}
+
+impl<'a> Slot<'a> {
+    /// Sends to the shard of a link, or else to the root.
+    pub(super) fn new(
+        pipeline: &'a Pipeline,
+        number: usize,
+        groups: &'a Groups,
+        link: Option<&'a Link>,
+    ) -> Self {
+        Self {
+            pipeline,
+            number,
+            shard: link.map_or(ShardId::ROOT, |link| link.shard),
+            groups,
+            link,
+            client: None,
+        }
+    }
+
+    /// Leaves in the batch the items that must be sent again. Returns those that wait for a move.
+    pub(super) async fn send(&mut self, Batch { items, sources, .. }: &mut Batch) -> Holds {
+        let (pipeline, number) = (self.pipeline, self.number);
+        let record = |check: RouteCheck| {
+            pipeline.route_checks.send_if_modified(|all| {
+                all[number] = check;
+                matches!(check, RouteCheck::At(_))
+            });
+        };
+        record(RouteCheck::NotYet);
+        let mut submission = Submission::default();
+        let add = |mut item| (self.add(&mut item, &mut submission), Some(item));
+        let mut batch = Vec::from_iter(items.drain(..).map(add));
+        let (groups, shard, began) = (self.groups, self.shard, Instant::now());
+        let (mut check_at, give_up_at) = (began + PATIENCE, began + GIVE_UP_AFTER);
+        let mut on_failure = |requests: &[Request]| {
+            if mutant!("batch-overtakes") {
+                pipeline.with_turns(|turns| turns.release(sources));
+                pipeline.ready.notify_one();
+            }
+            let now = Instant::now();
+            if now >= check_at {
+                let sent = batch.iter_mut().filter(|(added, _)| matches!(added, Ok(true)));
+                fail_misrouted(groups, shard, sent.map(|(_, item)| item).zip(requests), pipeline);
+                record(RouteCheck::At(now));
+                check_at = Instant::now() + CHECK_ROUTES_EVERY;
+            }
+        };
+        let mut result = self
+            .commit(&mut submission, &mut on_failure, give_up_at)
+            .await
+            .map(|decided| {
+                let Committed { index, term, at, .. } = decided.committed;
+                (Position { index, term, at }, decided.into_answers())
+            });
+        let Submission { proposal, callers } = submission;
+        let (mut sent, mut contents) = (
+            proposal.requests.into_iter().zip(callers),
+            proposal.contents.into_iter(),
+        );
+        let (mut has_caught_up, mut holds) = (false, Holds::new());
+        for (added, item) in batch {
+            let request = matches!(added, Ok(true)).then(|| sent.next().expect("it was added"));
+            let own = contents
+                .by_ref()
+                .take(request.as_ref().map_or(0, |(it, _)| it.command.contents()));
+            let Some(mut item) = item else {
+                // It has failed already, and its request stayed in the submission.
+                own.for_each(drop);
+                result.iter_mut().for_each(|(_, answers)| drop(answers.next()));
+                continue;
+            };
+            if let Some((Request { command, .. }, caller)) = request {
+                item.contents.extend(own);
+                (item.command, item.caller) = (Some(command), caller);
+            }
+            match (added, &mut result) {
+                (Err(refused), _) => item.respond(Err(refused)),
+                (Ok(false), Ok(_)) if let Some(hold) = holds.get_mut(&item.source) => hold.items.push(item),
+                (Ok(false), Ok((position, _))) => item.respond(Ok((*position, Reply::Done))),
+                (Ok(true), Ok((position, answers))) => {
+                    let answer = answers.next().expect("an answer for each request");
+                    // A call that was repeated gets the position of its first attempt.
+                    let is_call =
+                        item.sender.id.is_some() || item.caller.as_ref().is_some_and(|it| it.is_call());
+                    let answer = answer.map(|(own, reply)| (if is_call { own } else { *position }, reply));
+                    self.respond_or_reroute(item, answer, &mut has_caught_up, &mut holds)
+                        .await;
+                }
+                // Before the time is up, the node has stopped.
+                (Ok(true), Err(_)) if item.is_own_and_unawaited() && Instant::now() >= give_up_at => {
+                    items.push(item);
+                }
+                (Ok(_), Err(error)) => item.fail(error.clone()),
+            }
+        }
+        record(RouteCheck::NoBatch);
+        holds
+    }
+
+    /// Moves an item's command into the submission. Returns false if it has none.
+    fn add(&self, item: &mut Item, submission: &mut Submission) -> Result<bool, BrokerError> {
+        let Some(command) = item.command.take() else {
+            return Ok(false);
+        };
+        if item.sender.sequence.as_ref().is_some_and(Sequence::is_broken) {
+            return Err(BrokerError::NoLeader);
+        }
+        // A leader of an older release could not decode the batch, which would then hold up all that follow.
+        let command = upgrade::fitted(command, self.groups.root().machine_version())?;
+        let id = item.sender.id;
+        submission.proposal.requests.push(Request { id, command });
+        submission.proposal.contents.append(&mut item.contents);
+        submission.callers.push(item.caller.take());
+        Ok(true)
+    }
+
+    async fn commit(
+        &mut self,
+        submission: &mut Submission,
+        on_failure: &mut (dyn FnMut(&[Request]) + Send),
+        give_up_at: Instant,
+    ) -> Result<Decided, BrokerError> {
+        self.client
+            .take_if(|client| client.used_at.elapsed() > RENEW_AFTER);
+        let client = self.client.get_or_insert_with(Client::new);
+        client.number(&mut submission.proposal.requests);
+        let mut renew = |requests: &mut [Request]| {
+            *client = Client::new();
+            requests.iter_mut().for_each(|request| request.id = None);
+            client.number(requests);
+        };
+        let (root, link) = (self.groups.root_member(), self.link);
+        let decided = until_applied(&root, link, submission, &mut renew, on_failure, give_up_at).await;
+        decided.inspect_err(|_| self.client = None)
+    }
+
+    /// Catching up holds the next commands of the batch's sources, whose publishes must not get ahead.
+    async fn respond_or_reroute(
+        &self,
+        item: Item,
+        mut answer: Answer,
+        has_caught_up: &mut bool,
+        holds: &mut Holds,
+    ) {
+        let source = item.source;
+        if let Some(id) = answer.as_ref().err().and_then(BrokerError::refusing_move)
+            && item.can_be_held()
+        {
+            let items = Vec::new();
+            return holds
+                .entry(source)
+                .or_insert(Hold { source, id, items })
+                .items
+                .push(item);
+        }
+        let current = match item.command.as_ref().zip(item.sender.routed.as_ref()) {
+            Some((command, routed)) => {
+                let current =
+                    self.groups
+                        .rerouted(self.shard, command, routed.number, &mut answer, has_caught_up);
+                current.await
+            }
+            None => None,
+        };
+        match (current, holds.get_mut(&source)) {
+            (Some(_), Some(hold)) => hold.items.push(item),
+            (Some(current), None) => Pipeline::pass_on(self.groups, current, item),
+            (None, _) => item.respond(answer),
+        }
+    }
+}
+
+/// Fails the publishes whose target has left a group that does not answer. Those that were sent may have been applied, and
+/// later ones must not overtake them, so none is routed again.
+fn fail_misrouted<'a>(
+    groups: &Groups,
+    shard: ShardId,
+    sent: impl Iterator<Item = (&'a mut Option<Item>, &'a Request)>,
+    pipeline: &Pipeline,
+) {
+    let has_left = |item: &Item, command: Option<&Command>| {
+        let publish = command.zip(item.sender.routed.as_ref());
+        publish.is_some_and(|(command, routed)| groups.target_has_left(shard, command, routed.number))
+    };
+    for item in sent.filter_map(|(item, request)| item.take_if(|it| has_left(it, Some(&request.command)))) {
+        let why = format!("shard {shard} does not answer, and the target of the publish was deleted there");
+        item.fail(BrokerError::Unknown(why));
+    }
+    for item in pipeline.with_turns(|turns| turns.extract(|it| has_left(it, it.command.as_ref()))) {
+        item.fail(BrokerError::ShardUnavailable(shard));
+    }
+}
+
+impl Client {
+    fn new() -> Self {
+        Self {
+            id: ClientId(rand::random::<u64>().max(1)),
+            next_sequence: 1,
+            used_at: Instant::now(),
+        }
+    }
+
+    /// Assigns request ids to those of a batch that have none. All earlier requests have had their responses.
+    fn number(&mut self, requests: &mut [Request]) {
+        let oldest_unanswered = self.next_sequence;
+        for request in requests.iter_mut().filter(|request| request.id.is_none()) {
+            request.id = Some(RequestId {
+                client: self.id,
+                sequence: self.next_sequence,
+                oldest_unanswered,
+            });
+            self.next_sequence += 1;
+            self.used_at = Instant::now();
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! The byte quotas, which count the messages of all Raft groups. The state machine can check only its own group.
+
+use std::collections::BTreeMap;
+
+use quorate_core::Broker as State;
+use quorate_core::command::{Command, Publish, Target};
+use quorate_core::ids::{Millis, QueueName, RequestId};
+use quorate_core::outcome::Rejection;
+use quorate_core::quota::QuotaOwner;
+
+use super::Groups;
+use super::decide::is_refused_by_alarm;
+use super::member::Member;
+use crate::error::BrokerError;
+
+/// For this long after a move, reports may count its messages in both the source and the target.
+const COUNTED_TWICE_FOR: Millis = Millis(10_000);
+
+impl Groups {
+    pub(super) fn byte_quotas(&self) -> Vec<(QuotaOwner, u64)> {
+        self.look_at_root(|state| {
+            let quotas = state.quotas().iter();
+            quotas
+                .filter_map(|(owner, quota)| Some((owner.clone(), quota.bytes?)))
+                .collect()
+        })
+    }
+
+    pub(super) fn sum_quotas(&self) {
+        let mut quotas = self.byte_quotas();
+        if !quotas.is_empty() {
+            // The copy of a move fills no quota. Meanwhile each group still checks its own bytes.
+            let (running, last) =
+                self.look_at_root(|state| (state.moves().current.clone(), state.moves().last.clone()));
+            let last = last.filter(|it| self.wall_time().since(it.ended_at) < COUNTED_TWICE_FOR);
+            for request in running
+                .and_then(|it| it.request)
+                .into_iter()
+                .chain(last.map(|it| it.request))
+            {
+                let full = self.shards().reports.full_quotas.read();
+                quotas.retain(|(owner, _)| {
+                    matches!(owner, QuotaOwner::Vhost(vhost) if *vhost != request.vhost)
+                        || full.iter().any(|(of, _)| of == owner)
+                });
+            }
+            let shards = self.look_at_placements(|all| Vec::from_iter(all.shards.keys().copied()));
+            let leaders = shards.into_iter().filter_map(|shard| self.leader_of(shard));
+            let placed = Vec::from_iter(leaders.flat_map(|(_, report)| report.quota_bytes));
+            quotas.retain(|(owner, max)| {
+                let placed: u64 = placed
+                    .iter()
+                    .filter(|(of, _)| of == owner)
+                    .map(|(_, bytes)| bytes)
+                    .sum();
+                placed + self.look_at_root(|state| state.bytes_held_by(owner)) >= *max
+            });
+        }
+        *self.shards().reports.full_quotas.write() = quotas;
+    }
+}
+
+impl Member {
+    /// See [`CopyLimits::bytes`](quorate_core::command::CopyLimits::bytes).
+    pub(crate) fn quotas_for_copies(&self) -> BTreeMap<QuotaOwner, u64> {
+        let mut quotas = BTreeMap::new();
+        if self.is_replica() {
+            quotas.extend(self.groups.byte_quotas());
+        }
+        if self.groups.has_placements() {
+            let full = self.groups.shards().reports.full_quotas.read();
+            quotas.extend(full.iter().map(|(owner, _)| (owner.clone(), 0)));
+        }
+        quotas
+    }
+
+    /// On a leader: refuses a new publish to a queue whose byte quota all Raft groups together have reached. The state
+    /// machine can check only its own group.
+    pub(crate) fn check_byte_quotas(
+        &self,
+        id: Option<RequestId>,
+        command: &Command,
+    ) -> Result<(), BrokerError> {
+        if !self.groups.has_placements() {
+            return Ok(());
+        }
+        let full = self.groups.shards().reports.full_quotas.read();
+        if full.is_empty()
+            || !is_refused_by_alarm(command)
+            || id.is_some_and(|id| self.consensus().with_state(|state| state.knows_request(id)))
+        {
+            return Ok(());
+        }
+        self.groups.look_at_root(|state| {
+            for queue in command
+                .publishes()
+                .iter()
+                .flat_map(|publish| destinations(state, publish))
+            {
+                let mut owners = state
+                    .settings(&queue)
+                    .into_iter()
+                    .flat_map(|it| QuotaOwner::of_queue(&queue, it));
+                if let Some((owner, max)) = owners.find_map(|owner| full.iter().find(|(of, _)| *of == owner))
+                {
+                    let limit = format!("the quota of {owner} is {max} bytes");
+                    return Err(Rejection::QueueFull {
+                        queue: queue.clone(),
+                        limit,
+                    }
+                    .into());
+                }
+            }
+            Ok(())
+        })
+    }
+}
+
+fn destinations(state: &State, publish: &Publish) -> Vec<QueueName> {
+    let name = match &publish.target {
+        Target::Queue(queue) | Target::Import(queue) => return vec![queue.clone()],
+        Target::Exchange { name, .. } | Target::ExchangeWithKeys { name, .. } => name,
+    };
+    let routes = publish.messages.iter().filter_map(|message| {
+        let fields = message.routing_fields.clone().unwrap_or_default();
+        state.preview_route(name, &fields.routing_key, &fields.headers)
+    });
+    routes.flat_map(|(queues, _)| queues).collect()
+}

@@ -1,0 +1,143 @@
+//! Keeps the keys of identity providers current in the root's state.
+//!
+//! The leader fetches them when it is elected, and then periodically. Any node fetches them for a login whose key is unknown,
+//! and repeats a fetch that has failed. A failure keeps the stored keys. Fetches run side by side, so a slow provider delays no other.
+//!
+//! | file | purpose |
+//! | --- | --- |
+//! | `provider` | discovery and the key set, over HTTPS |
+//! | `settings` | refuses settings that cannot work |
+
+mod provider;
+mod settings;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use quorate_core::access::AccessChange;
+use quorate_core::command::Command;
+use quorate_core::ids::IssuerName;
+use quorate_core::issuer::{Issuer, IssuerChange};
+use quorate_raft::AUDIT_TARGET;
+use tokio::time::Instant;
+
+pub use self::settings::check_issuer_settings;
+use crate::groups::Groups;
+
+/// A key that its provider has withdrawn is accepted for at most this long.
+const REFRESH_EVERY: Duration = Duration::from_secs(5 * 60);
+const RETRY_AFTER: Duration = Duration::from_secs(10);
+/// The least time between the starts of two fetches from one provider, whatever tokens clients send.
+const REQUESTS_APART: Duration = Duration::from_secs(1);
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+const PROPOSE_WITHIN: Duration = Duration::from_secs(10);
+
+/// This node's last fetch from one provider.
+struct LastFetch {
+    started_at: Instant,
+    is_running: bool,
+    was_leading: bool,
+}
+
+/// Runs on every node.
+pub(crate) async fn keep_keys_current(groups: Groups) {
+    let (root, fetches) = (groups.root(), &groups.access().fetches);
+    let mut last_fetches = BTreeMap::<IssuerName, LastFetch>::new();
+    let mut running = FuturesUnordered::new();
+    loop {
+        let mut issuers = groups.look_at_root(|state| state.issuers().clone());
+        issuers.retain(|_, issuer| issuer.settings.has_source());
+        last_fetches.retain(|name, last| last.is_running || issuers.contains_key(name));
+        fetches
+            .requests
+            .lock()
+            .retain(|name, _| issuers.contains_key(name));
+        fetches
+            .failures
+            .lock()
+            .retain(|name, _| issuers.contains_key(name));
+        let (is_leading, mut wake_at) = (root.is_leading(), Instant::now() + CHECK_EVERY);
+        for (name, issuer) in issuers {
+            let last = last_fetches.get_mut(&name).map(|last| {
+                last.was_leading &= is_leading;
+                &*last
+            });
+            let pause = if fetches.requests.lock().contains_key(&name) {
+                REQUESTS_APART
+            } else if fetches.failures.lock().contains_key(&name) {
+                RETRY_AFTER
+            } else if !is_leading {
+                continue;
+            } else if last.is_some_and(|last| last.was_leading) {
+                REFRESH_EVERY
+            } else {
+                REQUESTS_APART
+            };
+            match last {
+                Some(last) if last.is_running => {}
+                Some(last) if last.started_at.elapsed() < pause => {
+                    wake_at = wake_at.min(last.started_at + pause);
+                }
+                _ => {
+                    let started = LastFetch {
+                        started_at: Instant::now(),
+                        is_running: true,
+                        was_leading: is_leading,
+                    };
+                    last_fetches.insert(name.clone(), started);
+                    running.push(Box::pin(refresh(&groups, name, issuer)));
+                }
+            }
+        }
+        tokio::select! {
+            biased;
+            Some(name) = running.next() => drop(last_fetches.entry(name).and_modify(|last| last.is_running = false)),
+            () = fetches.requested.notified() => {}
+            () = tokio::time::sleep_until(wake_at) => {}
+        }
+    }
+}
+
+/// Fetches an issuer's keys, and stores them if they have changed. Returns its name.
+async fn refresh(groups: &Groups, name: IssuerName, issuer: Arc<Issuer>) -> IssuerName {
+    let fetches = &groups.access().fetches;
+    let _request = fetches.requests.lock().remove(&name);
+    match fetch_and_store(groups, &name, &issuer).await {
+        Ok(()) => drop(fetches.failures.lock().remove(&name)),
+        Err(why) => {
+            if fetches.failures.lock().insert(name.clone(), why.clone()).as_ref() != Some(&why) {
+                tracing::warn!(issuer = %name, why, "cannot fetch the keys of an issuer; its stored keys stay valid");
+            }
+        }
+    }
+    name
+}
+
+async fn fetch_and_store(groups: &Groups, name: &IssuerName, issuer: &Issuer) -> Result<(), String> {
+    let fetched = provider::fetch(&issuer.settings).await?;
+    let is_stored =
+        || groups.look_at_root(|state| state.issuers().get(name).is_none_or(|it| it.fetched == fetched));
+    if is_stored() {
+        return Ok(());
+    }
+    let change = IssuerChange::SetFetched {
+        source: issuer.settings.source(),
+        fetched: Box::new(fetched.clone()),
+    };
+    let change = AccessChange::ChangeIssuer(name.clone(), change);
+    let (root, text) = (groups.root(), change.to_string());
+    if let Some(index) = root
+        .propose_own(Command::ChangeAccess(change.into()), PROPOSE_WITHIN)
+        .await
+    {
+        drop(tokio::time::timeout(PROPOSE_WITHIN, root.dispatch().wait_applied(index)).await);
+    }
+    if !is_stored() {
+        return Err("the cluster has not stored the keys: it has no leader, or they are too many".to_owned());
+    }
+    tracing::info!(target: AUDIT_TARGET, change = text, "keys fetched");
+    Ok(())
+}

@@ -1,0 +1,396 @@
+//! The task of the root's leader that carries out a move of queues: it copies their state, and then switches or undoes the move.
+//!
+//! It keeps no state. After any failure, and under a new leader, the copy starts again.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::{join, join_all, try_join_all};
+use quorate_core::command::Command;
+use quorate_core::ids::{Millis, SessionId, ShardId};
+use quorate_core::limits::MOVED_LEASES_MAX;
+use quorate_core::placement::{
+    CopiedLease, Cursor, Import, Item, Move, MoveStep, Placement, PlacementChange, ShardChange,
+};
+use quorate_raft::MemberStatus;
+use tokio::time::Instant;
+
+use super::Mover;
+use crate::error::BrokerError;
+use crate::groups::{Groups, Pending, Pipeline};
+use crate::shard::forward::transfer;
+use crate::task::Task;
+use crate::words::span;
+
+const CHECK_EVERY: Duration = Duration::from_millis(250);
+
+/// A move is undone after this many copies have failed.
+const COPIES_MAX: u32 = 5;
+
+/// It is also undone when one of its shards has had no leader for this long. That outlasts a restart, but not a client's default timeout.
+const LEADERS_WITHIN: Duration = Duration::from_secs(20);
+
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// How long a target may take to apply one import. The time for the contents in flight is added.
+const IMPORT_WITHIN: Duration = Duration::from_secs(10);
+
+/// How long a move waits for the standbys to have its copy.
+const STANDBYS_WITHIN: Duration = Duration::from_secs(60);
+
+/// A replica that still lags after this many checks, of a second each, is not waited for.
+const REPLICA_CHECKS_MAX: u32 = 3;
+
+/// The imports that are on their way while the next page is read.
+const IMPORTS_IN_FLIGHT_MAX: usize = 8;
+
+/// Most dedup ids in one import.
+const DEDUP_IDS_AT_ONCE: usize = 2_048;
+
+/// How far this node has copied.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Progress {
+    /// See [`Move::id`].
+    pub(super) id: u64,
+    pub(super) messages: u64,
+}
+
+enum Failure {
+    /// Another copy may succeed.
+    Passing(BrokerError),
+    /// The move must be undone, for this reason.
+    Final(String),
+}
+
+/// One copy of a move.
+struct Transfer {
+    groups: Groups,
+    /// One for each target. In the node's pipelines, an import could be in or behind a batch that waits for this move.
+    pipelines: BTreeMap<ShardId, (Arc<Pipeline>, Task)>,
+    id: u64,
+    to: Option<Placement>,
+    /// The highest fence of the sources that were read.
+    grants: u64,
+    leases: Vec<CopiedLease>,
+    /// Each with its target, and the time for its contents.
+    in_flight: VecDeque<(Pending, ShardId, Duration)>,
+}
+
+impl Mover {
+    pub(crate) async fn run(&self) {
+        self.groups().wait_for_a_placement().await;
+        let (mut changes, mut last_error) = (self.groups().placement_changes(), None);
+        loop {
+            changes.mark_unchanged();
+            let Some(current) = self
+                .groups()
+                .current_move()
+                .filter(|_| self.groups().root().is_leading())
+            else {
+                last_error = None;
+                let _ = tokio::time::timeout(CHECK_EVERY, changes.changed()).await;
+                continue;
+            };
+            let (id, mut leadership) = (current.id, self.groups().root().consensus.leadership());
+            // Not `leading`, which lapses for a moment under load.
+            let term = leadership.borrow().term;
+            let copied = tokio::select! {
+                biased;
+                () = self.groups().until_move_ends(id) => continue,
+                reason = self.until_overdue(&current) => Err(Failure::Final(reason)),
+                _ = leadership.wait_for(|now| now.term != term) => Err(Failure::Passing(BrokerError::NoLeader)),
+                copied = self.copy(&current, last_error.take()) => copied,
+            };
+            let step = match copied {
+                Ok(switch) => switch,
+                Err(Failure::Final(reason)) => MoveStep::Cancel { id, reason },
+                Err(Failure::Passing(error)) => {
+                    tracing::warn!(id, %error, "the copy of a move has failed");
+                    last_error = Some(error);
+                    tokio::select! {
+                        () = tokio::time::sleep(RETRY_PAUSE) => {}
+                        () = self.groups().until_move_ends(id) => {}
+                        _ = self.until_overdue(&current) => {}
+                    }
+                    continue;
+                }
+            };
+            if current.request.is_some() {
+                tracing::info!("{step}");
+            }
+            if !self.take_step(step).await {
+                tokio::time::sleep(CHECK_EVERY).await;
+            }
+        }
+    }
+
+    async fn take_step(&self, step: MoveStep) -> bool {
+        let command = Command::ChangePlacement(Box::new(PlacementChange::Move(step)));
+        self.groups()
+            .root()
+            .propose_own_as_leader(command, IMPORT_WITHIN)
+            .await
+    }
+
+    /// Returns the reason to undo a move, once it has lasted for its longest pause.
+    async fn until_overdue(&self, current: &Move) -> String {
+        let Some(pause_max) = current.pause_max else {
+            return std::future::pending().await;
+        };
+        let left = current.began_at.after(pause_max).since(self.groups().wall_time());
+        if left > Millis(0) {
+            tokio::time::sleep(Duration::from_millis(left.0)).await;
+        }
+        format!(
+            "it was not done within {}; see `quorate cluster status`, or accept a longer pause with --max-pause",
+            span(pause_max)
+        )
+    }
+
+    /// Returns the step that commits the copy.
+    async fn copy(&self, current: &Move, last_error: Option<BrokerError>) -> Result<MoveStep, Failure> {
+        if current.copies >= COPIES_MAX {
+            let cause = last_error.map_or("the leader has changed".to_owned(), |error| error.to_string());
+            return Err(Failure::Final(format!(
+                "its copy has failed {COPIES_MAX} times: {cause}"
+            )));
+        }
+        let (id, copy) = (current.id, rand::random::<u64>().max(1));
+        let (sources, to) = self.groups().look_at_root(|state| {
+            let to = current
+                .to
+                .as_ref()
+                .map(|name| state.placements().get(name).cloned());
+            (state.sources_of_move(), to.transpose())
+        });
+        let mut transfer = Transfer {
+            groups: self.groups().clone(),
+            pipelines: BTreeMap::new(),
+            id: copy,
+            to: to.map_err(BrokerError::from)?,
+            grants: 0,
+            leases: Vec::new(),
+            in_flight: VecDeque::new(),
+        };
+        self.wait_for_leaders(sources.iter().copied().chain(transfer.targets()).collect())
+            .await?;
+        if !self.take_step(MoveStep::Copy { id, copy }).await {
+            return Err(BrokerError::NoLeader.into());
+        }
+        *self.progress.lock() = Progress { id, messages: 0 };
+        try_join_all(transfer.targets().into_iter().map(|it| self.wait_for_target(it))).await?;
+        let (has_several, mut dedup_ids) = (sources.len() > 1, Vec::new());
+        for source in sources {
+            let mut cursor = Some(Cursor::default());
+            while let Some(from) = cursor {
+                let (mut page, contents) = self.node.query_export(source, copy, from).await?;
+                (cursor, transfer.grants) = (page.next, transfer.grants.max(page.grants));
+                if current.request.is_none() {
+                    if page.items.iter().any(Item::shows_use) {
+                        return Err(Failure::Final("a queue has held messages".to_owned()));
+                    }
+                    continue;
+                }
+                if has_several {
+                    page.items =
+                        Vec::from_iter(page.items.into_iter().filter_map(Item::without_partial_reply));
+                    dedup_ids.extend(page.items.extract_if(.., |item| item.dedup_time().is_some()));
+                }
+                let messages = contents.len() as u64;
+                transfer.send(source, page.items, contents).await?;
+                self.progress.lock().messages += messages;
+            }
+        }
+        dedup_ids.sort_by_key(Item::dedup_time);
+        for items in dedup_ids.chunks(DEDUP_IDS_AT_ONCE) {
+            transfer.send(ShardId::ROOT, items.to_vec(), Vec::new()).await?;
+        }
+        let ends = transfer.finish().await?;
+        if current.request.is_some() {
+            let replicas = join_all(ends.iter().map(|(shard, _)| self.wait_for_replicas(*shard)));
+            join(replicas, self.wait_for_standbys(&ends)).await.1?;
+        }
+        Ok(MoveStep::Switch {
+            copy,
+            leases: transfer.leases,
+        })
+    }
+
+    /// Waits briefly until the running replicas of a target shard have the copy, because a recovery may continue from any of them.
+    async fn wait_for_replicas(&self, shard: ShardId) {
+        let record = self
+            .groups()
+            .look_at_placements(|all| all.shards.get(&shard).cloned());
+        let nodes = record.iter().flat_map(|it| &it.replicas).map(|it| it.node);
+        let nodes = Vec::from_iter(nodes.filter(|node| self.groups().report_of(*node).is_some()));
+        for _ in 0..REPLICA_CHECKS_MAX {
+            if self
+                .groups()
+                .root()
+                .consensus
+                .redundancy(shard, &nodes)
+                .await
+                .lagging
+                .is_empty()
+            {
+                return;
+            }
+        }
+    }
+
+    /// Waits until each standby has these groups up to these indexes. One that is promoted with the end of a move, and without its
+    /// copy, would lack the whole backlog.
+    async fn wait_for_standbys(&self, ends: &[(ShardId, u64)]) -> Result<(), Failure> {
+        let lacks = |standby: &MemberStatus, &(shard, index): &(ShardId, u64)| match shard {
+            ShardId::ROOT => standby.matched_index < Some(index),
+            _ => {
+                (self.groups().report_of(standby.node_id))
+                    .and_then(|it| Some(it.replicas.get(&shard)?.applied_index))
+                    < Some(index)
+            }
+        };
+        let began = Instant::now();
+        while let Some(standby) = (self.groups().status().members.into_iter())
+            .find(|it| it.standby && ends.iter().any(|end| lacks(it, end)))
+        {
+            let is_silent = standby.ack_age.unwrap_or(began.elapsed()) > IMPORT_WITHIN;
+            if is_silent || began.elapsed() > STANDBYS_WITHIN {
+                return Err(Failure::Final(format!(
+                    "standby {} has not received the copy; see `quorate cluster status`",
+                    standby.name
+                )));
+            }
+            tokio::time::sleep(CHECK_EVERY / 5).await;
+        }
+        Ok(())
+    }
+
+    async fn wait_for_leaders(&self, groups: Vec<ShardId>) -> Result<(), Failure> {
+        let until = Instant::now() + LEADERS_WITHIN;
+        for shard in groups.into_iter().filter(|it| *it != ShardId::ROOT) {
+            let mut leadership = self.groups().link(shard).leadership.subscribe();
+            let is_led = leadership.wait_for(|now| now.leader.is_some());
+            if tokio::time::timeout_at(until, is_led).await.is_err() {
+                return Err(Failure::Final(format!(
+                    "shard {shard} has no leader; see `quorate cluster status`"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until a target has the definitions, and nothing of an earlier copy.
+    async fn wait_for_target(&self, shard: ShardId) -> Result<(), BrokerError> {
+        while !self.node.query_can_import(shard).await? {
+            tokio::task::yield_now().await;
+        }
+        Ok(())
+    }
+}
+
+impl Transfer {
+    fn targets(&self) -> Vec<ShardId> {
+        self.to
+            .as_ref()
+            .map_or(vec![ShardId::ROOT], |to| to.shards.clone())
+    }
+
+    /// Gives each target its items, and waits until few imports are in flight.
+    async fn send(&mut self, source: ShardId, items: Vec<Item>, contents: Vec<Bytes>) -> Result<(), Failure> {
+        let (mut parts, mut contents) = (BTreeMap::<_, (Vec<_>, Vec<_>)>::new(), contents.into_iter());
+        for item in items {
+            let Some(shard) = item.shard(source, self.to.as_ref()) else {
+                for shard in self.targets() {
+                    parts.entry(shard).or_default().0.push(item.clone());
+                }
+                continue;
+            };
+            self.leases.extend(item.lease(source, shard));
+            let part = parts.entry(shard).or_default();
+            part.1.extend(item.content().and_then(|_| contents.next()));
+            part.0.push(item);
+        }
+        if self.leases.len() > MOVED_LEASES_MAX {
+            return Err(Failure::Final(too_many_leases()));
+        }
+        for (shard, (items, contents)) in parts {
+            self.import(shard, items, contents)?;
+        }
+        self.wait_for_imports(IMPORTS_IN_FLIGHT_MAX).await.map(drop)
+    }
+
+    fn import(&mut self, shard: ShardId, items: Vec<Item>, contents: Vec<Bytes>) -> Result<(), Failure> {
+        let alarm = match shard {
+            ShardId::ROOT => self.groups.root().consensus.alarm(),
+            _ => self.groups.alarm_of(shard),
+        };
+        if let Some(alarm) = alarm.filter(|_| !contents.is_empty()) {
+            return Err(Failure::Final(format!("its target takes no messages: {alarm}")));
+        }
+        let import = Import {
+            copy: self.id,
+            shard,
+            grants: self.grants,
+            items,
+        };
+        let command = Command::ChangeShard(ShardChange::Import(Box::new(import)));
+        let (pipeline, _) = self.pipelines.entry(shard).or_insert_with(|| {
+            let (pipeline, commands) = Pipeline::new();
+            let link = (shard != ShardId::ROOT).then(|| self.groups.link(shard));
+            (pipeline, Task::spawn(commands.run(self.groups.clone(), link)))
+        });
+        let time = transfer::time_for(&contents);
+        let pending = pipeline.submit_own(Some(SessionId(self.id)), Some(command), contents);
+        self.in_flight.push_back((pending, shard, time));
+        Ok(())
+    }
+
+    /// Returns the log index of the last one that it has waited for.
+    async fn wait_for_imports(&mut self, left_max: usize) -> Result<u64, Failure> {
+        let mut index = 0;
+        while self.in_flight.len() > left_max
+            && let Some((import, shard, time)) = self.in_flight.pop_front()
+        {
+            // The pipeline may send them in one batch.
+            let extension = time + self.in_flight.iter().map(|(.., time)| *time).sum::<Duration>();
+            let has_leader = || shard == ShardId::ROOT || self.groups.link(shard).leader().is_some();
+            let answer = transfer::within(
+                Instant::now() + IMPORT_WITHIN,
+                extension,
+                has_leader,
+                import.with_position(),
+            );
+            let late = || BrokerError::Unknown("a target has not answered".to_owned());
+            let (position, _) = answer.await.ok_or_else(late)??;
+            index = position.index;
+        }
+        Ok(index)
+    }
+
+    /// Every target raises its fences, also one that has got no message. Returns the last entry of the copy in each.
+    async fn finish(&mut self) -> Result<Vec<(ShardId, u64)>, Failure> {
+        let mut ends = Vec::new();
+        for shard in self.targets() {
+            self.import(shard, Vec::new(), Vec::new())?;
+        }
+        self.wait_for_imports(self.targets().len()).await?;
+        for shard in self.targets() {
+            ends.push((shard, self.wait_for_imports(self.in_flight.len() - 1).await?));
+        }
+        Ok(ends)
+    }
+}
+
+pub(super) fn too_many_leases() -> String {
+    format!(
+        "{MOVED_LEASES_MAX} leased messages in one move; move fewer queues, or lower the consumers' prefetch"
+    )
+}
+
+impl From<BrokerError> for Failure {
+    fn from(error: BrokerError) -> Self {
+        Self::Passing(error)
+    }
+}

@@ -1,0 +1,296 @@
+//! The reads that a replica serves for any node. Each is declared once, for both ends.
+//!
+//! A query goes to the shard's leader. It runs for the origin's caller, after the replica has the definitions that the
+//! origin knows, and is linearizable within its shard. One for the root runs on the caller's own requester, and encodes nothing.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use quorate_core::browse::Obstacle;
+use quorate_core::command::{Command, Publish, Selector};
+use quorate_core::effect::Leased;
+use quorate_core::ids::{ConsumerId, MessageId, Millis, QueueId, QueueName, RequestId, SessionId, ShardId};
+use quorate_core::limits::CONTENT_BYTES_MAX;
+use quorate_core::placement::{Cursor, Droppable, Excess, Export, PartitionUse};
+use quorate_core::schedule::{OccurrenceResult, Schedule};
+use quorate_core::{Broker as State, ConsumerView, LeaseHolders, MachineVersion};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use super::Requester;
+use super::browse::{Browse, BrowsedMessage, Page};
+use super::gauges::{Head, PartitionGauges};
+use super::operate::{Redrive, Redriven, Undone};
+use super::summary::{Scope, ShardSummary};
+use crate::caller::Caller;
+use crate::content::Content;
+use crate::error::BrokerError;
+use crate::groups::wire::{self, Refusal};
+use crate::groups::{Groups, PATIENCE};
+use crate::shard::forward;
+use crate::shard::forward::transfer::transfer_time;
+use crate::shard::stats::Dropped;
+
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+#[derive(Serialize, Deserialize)]
+struct Request {
+    caller: Caller,
+    revision: u64,
+    query: Query,
+}
+
+/// A row is the origin's method, the variant on the wire, the arguments, the answer, and the replica's code.
+macro_rules! queries {
+    ($($(#[$doc:meta])* $method:ident $variant:ident($replica:ident $(, $argument:ident: $type:ty)*) -> $answer:ty $body:block)*) => {
+        #[derive(Serialize, Deserialize)]
+        #[allow(clippy::large_enum_variant, reason = "it is encoded at once")]
+        enum Query {
+            $($variant($($type),*),)*
+        }
+
+        impl Requester {
+            $($(#[$doc])*
+            pub(crate) async fn $method(&self, shard: ShardId $(, $argument: $type)*) -> Result<$answer, BrokerError> {
+                match shard {
+                    ShardId::ROOT => in_group::$method(self $(, $argument)*).await,
+                    _ => self.ask(shard, Query::$variant($($argument),*)).await,
+                }
+            })*
+        }
+
+        /// The end that has the state.
+        mod in_group {
+            use super::*;
+
+            $(pub(super) fn $method($replica: &Requester $(, $argument: $type)*) -> BoxFuture<'_, Result<$answer, BrokerError>> {
+                Box::pin(async move { Ok($body) })
+            })*
+        }
+
+        async fn answer(replica: &Requester, query: Query) -> Result<Bytes, BrokerError> {
+            match query {
+                $(Query::$variant($($argument),*) => Ok(wire::encode(&in_group::$method(replica $(, $argument)*).await?)),)*
+            }
+        }
+    };
+}
+
+// New rows go to the end.
+queries! {
+    /// Returns once the shard has the definitions.
+    query_defined Defined(_replica) -> () {}
+
+    query_summary Summary(replica, scope: Scope) -> ShardSummary {
+        replica.summarize(&scope).await?
+    }
+
+    query_obstacles Obstacles(replica, queue: QueueName) -> Vec<Obstacle> {
+        replica.member().read_state(|state| state.explain(&queue)).await?.unwrap_or_default()
+    }
+
+    query_consumers Consumers(replica, queue: QueueName) -> (Vec<(SessionId, ConsumerView)>, LeaseHolders) {
+        let found = replica.member().read_state(|state| state.consumers(&queue).zip(state.lease_holders(&queue)));
+        let (consumers, holders) = found.await?.unwrap_or_default();
+        (consumers.into_iter().map(|(session, _, view)| (session, view)).collect(), holders)
+    }
+
+    query_page Page(replica, browse: Browse) -> Page {
+        replica.member().read_state(|_| ()).await?;
+        replica.browse_in_group(&browse).await?
+    }
+
+    query_message Message(replica, queue: QueueName, selector: Selector, with_content: bool) -> BrowsedMessage {
+        replica.member().read_state(|_| ()).await?;
+        replica.find_in_group(&queue, &selector, with_content).await?
+    }
+
+    query_redrive Redrive(replica, id: Option<RequestId>, redrive: Redrive) -> Redriven {
+        replica.redrive_in_group(id, redrive).await?
+    }
+
+    query_undo Undo(replica, id: Option<RequestId>, queue: QueueName, redrive: u64, from: u64) -> Undone {
+        replica.undo_in_group(id, queue, redrive, from).await?
+    }
+
+    /// Whether the shard has executed a request, and whether the queue can deliver now or within `wait`.
+    query_demand Demand(replica, queue: QueueName, id: Option<RequestId>, wait: Millis) -> (bool, bool) {
+        let is_known = replica.member().read_state(|state| id.is_some_and(|id| state.knows_request(id))).await?;
+        let wait = Duration::from_millis(wait.0).min(PATIENCE / 2);
+        (is_known, is_known || replica.shard().wait_for(wait, |state| state.can_deliver(&queue)).await)
+    }
+
+    /// None if the message is gone.
+    query_content Content(replica, leased: Leased) -> Option<Content> {
+        replica.read_leased(&leased).await
+    }
+
+    query_outstanding Outstanding(replica, session: SessionId) -> Vec<(ConsumerId, Leased)> {
+        let mut leases = replica.member().read_state(|state| state.outstanding(session)).await?;
+        for (_, leased) in &mut leases {
+            leased.message = leased.message.in_shard(replica.consensus().shard());
+        }
+        leases
+    }
+
+    query_is_pending IsPending(replica, message: MessageId) -> bool {
+        replica.member().read_state(|state| state.is_pending_anywhere(message)).await?
+    }
+
+    /// The result of an occurrence that is new to the shard, if no queue would take it.
+    query_untaken Untaken(replica, id: Option<RequestId>, schedule: Schedule, publish: Publish, bytes: u32) -> Option<OccurrenceResult> {
+        let preview = |state: &State| match id.is_some_and(|id| state.knows_request(id)) {
+            true => Ok(None),
+            false => state.preview_occurrence(&schedule, &publish, bytes),
+        };
+        match replica.member().read_state(preview).await?? {
+            // Dedup ids expire only with an entry.
+            Some(OccurrenceResult::Duplicate) => match replica.shard().propose_own_as_leader(Command::Tick, PATIENCE).await {
+                true => replica.member().read_state(preview).await??,
+                false => None,
+            },
+            result => result,
+        }
+    }
+
+    /// Empty until the shard can apply a change of its shares.
+    query_uses Uses(replica) -> BTreeMap<QueueId, PartitionUse> {
+        let uses = |state: &State| (state.machine_version() >= MachineVersion::V4).then(|| state.partition_uses());
+        replica.member().read_state(uses).await?.unwrap_or_default()
+    }
+
+    query_droppable Droppable(replica, queue: QueueId, excess: Excess) -> Vec<Droppable> {
+        replica.member().read_state(|state| state.droppable(queue, excess)).await?
+    }
+
+    query_gauges Gauges(replica, queues: Vec<QueueName>) -> Vec<PartitionGauges> {
+        replica.member().read_state(|state| PartitionGauges::of(state, &queues)).await?
+    }
+
+    query_properties Properties(replica, heads: Vec<Head>) -> Vec<Option<Bytes>> {
+        replica.read_properties(heads).await
+    }
+
+    query_unroutable Unroutable(replica) -> Vec<Dropped> {
+        let observers = &replica.shard().observers;
+        observers.unroutable.current(observers.meter.now())
+    }
+
+    query_export Export(replica, copy: u64, from: Cursor) -> (Export, Vec<Bytes>) {
+        replica.export(copy, from).await?
+    }
+
+    query_can_import CanImport(replica) -> bool {
+        replica.can_import().await?
+    }
+}
+
+impl Requester {
+    /// Retries across a change of leader, for [`PATIENCE`].
+    async fn ask<T: DeserializeOwned>(&self, shard: ShardId, query: Query) -> Result<T, BrokerError> {
+        let is_write = matches!(query, Query::Redrive(..) | Query::Undo(..));
+        let extension = match query {
+            Query::Page(..)
+            | Query::Message(..)
+            | Query::Content(..)
+            | Query::Properties(..)
+            | Query::Export(..) => transfer_time(CONTENT_BYTES_MAX as usize),
+            _ => Duration::ZERO,
+        };
+        let caller = Caller::clone(self.caller());
+        let request = wire::encode(&Request {
+            caller,
+            revision: self.groups().revision_of(shard),
+            query,
+        });
+        wire::decode(&self.send_query(shard, request, is_write, extension).await?)
+    }
+
+    /// `extension` is the time for contents in a response from another node.
+    #[inline(never)]
+    fn send_query(
+        &self,
+        shard: ShardId,
+        request: Bytes,
+        is_write: bool,
+        extension: Duration,
+    ) -> BoxFuture<'_, Result<Bytes, BrokerError>> {
+        Box::pin(async move {
+            let (link, until) = (self.groups().link(shard), Instant::now() + PATIENCE);
+            let mut leadership = link.leadership.subscribe();
+            loop {
+                let leader = self.groups().wait_for_leader(shard).await?;
+                leadership.mark_unchanged();
+                let is_local = leader == self.login.root().consensus.node_id();
+                let deadline = self.shard().deadline() + if is_local { Duration::ZERO } else { extension };
+                let call = async {
+                    if is_local {
+                        return Some(serve_query(self.groups(), shard, &request).await);
+                    }
+                    let (mut client, message) =
+                        self.groups().call_node(leader, shard, request.clone()).ok()?;
+                    Some(client.query(message).await.ok()?.into_inner().payload)
+                };
+                let response = tokio::select! {
+                    biased;
+                    response = call => response,
+                    _ = leadership.changed() => None,
+                    () = tokio::time::sleep_until(deadline) => None,
+                };
+                match response
+                    .map(|payload| wire::decode::<Result<Bytes, Refusal>>(&payload))
+                    .transpose()?
+                {
+                    Some(Ok(answer)) => return Ok(answer),
+                    None if is_write => {
+                        return Err(BrokerError::Unknown(format!("shard {shard} has not answered")));
+                    }
+                    None | Some(Err(Refusal::Unavailable)) => {}
+                    Some(Err(refusal)) => return Err(refusal.into_error(shard)),
+                }
+                if Instant::now() >= until || !forward::may_try_again(&mut leadership, RETRY_PAUSE).await {
+                    return Err(BrokerError::ShardUnavailable(shard));
+                }
+            }
+        })
+    }
+}
+
+/// The replica's end of a query.
+#[inline(never)]
+pub(crate) fn serve_query<'a>(groups: &'a Groups, shard: ShardId, request: &'a [u8]) -> BoxFuture<'a, Bytes> {
+    let serve = async move || {
+        let Request {
+            caller,
+            revision,
+            query,
+        } = wire::decode(request)?;
+        let replica = Requester::for_peer(groups, caller).in_replica(shard);
+        let replica = replica
+            .filter(|replica| replica.shard().is_leading())
+            .ok_or(BrokerError::NoLeader)?;
+        let answered = replica.on_own_thread(|replica| async move {
+            replica.member().wait_for_definitions(revision).await?;
+            answer(&replica, query).await
+        });
+        answered.await
+    };
+    Box::pin(async move {
+        let mut answer = serve().await;
+        // This node's root may lack a permission that the origin's has.
+        if matches!(
+            answer,
+            Err(BrokerError::LoginRefused(_) | BrokerError::AccessRefused(_))
+        ) {
+            groups.root().catch_up_if_possible().await;
+            answer = serve().await;
+        }
+        wire::encode(&answer.map_err(Refusal::from))
+    })
+}

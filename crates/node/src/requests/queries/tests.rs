@@ -1,0 +1,57 @@
+use quorate_core::HeldLeases;
+
+use super::*;
+use crate::groups::NodeReport;
+use crate::groups::wire::Frame;
+
+/// Nodes of two releases exchange these payloads during an upgrade, so a line is never changed. Each line has a type,
+/// a list of its values in JSON, and that list on the wire.
+#[test]
+fn the_payloads_of_release_0_3_0_are_read_and_written() {
+    for line in include_str!("../samples/payloads_v3.tsv").lines() {
+        let [name, json, hex] = Vec::from_iter(line.split('\t'))[..] else {
+            panic!("not three columns: {line}");
+        };
+        let check = match name {
+            "Request" => check_requests,
+            "Response" => check::<Result<Bytes, Refusal>>,
+            "NodeReport" => check::<NodeReport>,
+            "Frame" => check::<Frame>,
+            "Summary" => check::<ShardSummary>,
+            "Obstacles" => check::<Vec<Obstacle>>,
+            "Consumers" => {
+                check::<(
+                    Vec<(SessionId, ConsumerView)>,
+                    Vec<((SessionId, ConsumerId), HeldLeases)>,
+                )>
+            }
+            "Page" => check::<Page>,
+            "Redrive" => check::<Redriven>,
+            "Undo" => check::<Undone>,
+            _ => panic!("no type {name}"),
+        };
+        check(json, hex);
+    }
+}
+
+/// The JSON has a caller as a struct with an optional user. Its bytes must be those of the enum that a caller is encoded with.
+fn check_requests(json: &str, hex: &str) {
+    let mut requests: Vec<serde_json::Value> = serde_json::from_str(json).expect(json);
+    for request in &mut requests {
+        let user = match request["caller"]["user"].take() {
+            serde_json::Value::Null => serde_json::json!("Anonymous"),
+            user => serde_json::json!({ "Stored": user }),
+        };
+        let session = request["caller"]["session"].take();
+        request["caller"] = serde_json::json!([user, session]);
+    }
+    check::<Request>(&serde_json::Value::from(requests).to_string(), hex);
+}
+
+fn check<T: Serialize + DeserializeOwned>(json: &str, hex: &str) {
+    let values: Vec<T> = serde_json::from_str(json).expect(json);
+    let bytes = wire::encode(&values);
+    assert_eq!(format!("{bytes:x}"), hex, "{json}");
+    let decoded: Vec<T> = wire::decode(&bytes).unwrap();
+    assert_eq!(wire::encode(&decoded), bytes, "{json}");
+}

@@ -1,0 +1,73 @@
+//! Reads the state in a directory that no node runs.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use quorate_core::Broker;
+use quorate_core::ids::{MessageId, NodeId};
+use quorate_storage::Journal;
+
+use crate::config::Config;
+use crate::consensus::open_store;
+use crate::contents::Reader;
+use crate::error::{ContentError, StartError};
+use crate::health::Waits;
+use crate::log_end::LogEnd;
+use crate::recovery;
+use crate::state_machine::{Observed, Observer, Shared, StateMachine};
+
+/// One Raft group's directory, with its whole log applied. The directory is locked until this is dropped.
+pub struct StoredGroup {
+    /// The last entry of its log.
+    pub end: LogEnd,
+    /// Its Raft id.
+    pub id: NodeId,
+    state: Arc<Shared>,
+    contents: Arc<Reader>,
+}
+
+struct Unobserved;
+
+impl StoredGroup {
+    /// Opens a directory that holds a store. Its log and its state stay as they are.
+    #[inline(never)]
+    #[must_use]
+    pub fn open(dir: PathBuf) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(async move {
+            let store = Arc::new(open_store(dir, Config::default().storage).await?);
+            let identity = store.identity();
+            let mut machine = StateMachine::new(identity.node_id, Arc::clone(&store), Arc::new(Unobserved));
+            let last = recovery::replay(&mut machine).await;
+            let last = last.map_err(|error| StartError::Raft(error.to_string()))?;
+            Ok(Self {
+                end: LogEnd {
+                    cluster: identity.cluster_id,
+                    term: last.leader_id.term,
+                    index: last.index,
+                },
+                id: NodeId(identity.node_id),
+                state: machine.shared(),
+                contents: Reader::new(store, Waits::default(), move || last.index),
+            })
+        })
+    }
+
+    /// Reads the state.
+    pub fn with_state<T>(&self, look: impl FnOnce(&Broker) -> T) -> T {
+        look(&self.state.broker.read())
+    }
+
+    /// Reads the content at a key; `bytes` is its expected length.
+    pub async fn content(&self, key: MessageId, bytes: u32) -> Result<Bytes, ContentError> {
+        self.contents.content(key, bytes).await
+    }
+}
+
+impl Observer for Unobserved {
+    fn opened(&self, _: NodeId, _: Journal) {}
+    fn applied(&self, _: Observed<'_>, _: &Broker) {}
+    fn restored(&self, _: u64, _: u64, _: &Broker) {}
+    fn keep(&self, _: u64) {}
+}

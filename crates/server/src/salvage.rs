@@ -1,0 +1,364 @@
+//! `quorate salvage`: publishes the messages that only a superseded copy has.
+//!
+//! The cluster records up to which entry it has each superseded log: the [`Fork`]. The command reads the messages after that entry
+//! from a directory, and each request moves the fork on. So a repetition, or another copy of the same log, publishes nothing twice,
+//! apart from the messages of an interrupted request.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use clap::Args;
+use quorate_client::recovery::{self as wire, SalvageRequest, SalvagedMessage};
+use quorate_client::{Client, Cluster, Error, Result};
+use quorate_node::types::{Destination, Fork, StoredMessage, Timestamp};
+use quorate_node::{OpenError, SUPERSEDED_PREFIX, StartError, StoredGroup, UNUSED_PREFIX};
+use serde::Serialize;
+
+/// The limits of one request. A single message may be larger.
+const REQUEST_MESSAGES_MAX: usize = 1_000;
+const REQUEST_BYTES_MAX: u64 = 8 << 20;
+
+/// Arguments of `salvage`.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  quorate salvage /var/lib/quorate --dry-run\n  quorate salvage /var/lib/quorate --endpoint dr-1:7400"
+)]
+pub(crate) struct SalvageArgs {
+    /// The data directory of a former node, or a directory that `quorate cluster status` names. Of a running node, only the
+    /// superseded copies are read
+    #[arg(value_name = "DIRECTORY")]
+    dir: PathBuf,
+    /// Count the messages, and publish none
+    #[arg(long)]
+    dry_run: bool,
+    /// Publish all messages of a directory that the cluster has no record of, as after a restore; it may have some already
+    #[arg(long)]
+    all: bool,
+    #[command(flatten)]
+    pub(crate) options: quorate_cli::Options,
+}
+
+/// What was found in the directory of one Raft group.
+#[derive(Default, Serialize)]
+struct Found {
+    path: String,
+    messages: usize,
+    bytes: u64,
+    /// No fork of its log is known, so all its messages count.
+    whole: bool,
+}
+
+/// How a log relates to the cluster.
+enum Relation {
+    /// The cluster continues it.
+    Current,
+    /// This is its own fork, or that of a log which it was recovered from.
+    ForksAt(Fork),
+    Unknown,
+}
+
+struct Salvage<'a> {
+    args: &'a SalvageArgs,
+    cluster: Cluster,
+    found: Vec<Found>,
+}
+
+/// Returns the output as JSON and as text.
+pub(crate) async fn run(args: &SalvageArgs, client: Client) -> Result<(serde_json::Value, String)> {
+    let mut salvage = Salvage {
+        args,
+        cluster: client.cluster(),
+        found: Vec::new(),
+    };
+    let is_running = salvage.read_all().await.map_err(|error| {
+        match salvage.found.iter().any(|it| it.messages > 0) && !args.dry_run {
+            true => interrupted(error),
+            false => error,
+        }
+    })?;
+    let messages: usize = salvage.found.iter().map(|it| it.messages).sum();
+    let mut text = String::new();
+    for found in salvage.found.iter().filter(|it| it.messages > 0) {
+        let which = if found.whole {
+            "all that it has"
+        } else {
+            "those after the recovery"
+        };
+        text += &format!(
+            "{}: {} messages, {which}\n",
+            found.path.escape_debug(),
+            found.messages
+        );
+    }
+    text += &match (args.dry_run, is_running) {
+        (true, _) => format!("would publish {messages} messages\n"),
+        (false, true) => format!(
+            "published {messages} messages; delete only shards/{SUPERSEDED_PREFIX}* of this running node\n"
+        ),
+        (false, false) => {
+            format!("published {messages} messages; the directory has no others that the cluster lacks\n")
+        }
+    };
+    let json = serde_json::json!({ "dry_run": args.dry_run, "messages": messages, "copies": salvage.found });
+    Ok((json, text))
+}
+
+impl Salvage<'_> {
+    /// Returns whether a node runs in the directory.
+    async fn read_all(&mut self) -> Result<bool> {
+        let dir = &self.args.dir;
+        if !dir.join("IDENTITY").is_file() {
+            return Err(unreadable(
+                dir,
+                "it is neither a data directory nor one in its shards/",
+            ));
+        }
+        let (mut shards, mut node_id) = (shard_dirs(dir)?, 0);
+        let is_related = match StoredGroup::open(dir.clone()).await {
+            Err(StartError::Open(OpenError::Locked { .. })) if !is_shard_dir(dir) => {
+                shards.retain(|it| has_prefix(it, SUPERSEDED_PREFIX));
+                None
+            }
+            Err(error) => return Err(unreadable(dir, error)),
+            Ok(group) => {
+                node_id = if is_shard_dir(dir) { 0 } else { group.id.0 };
+                Some(self.read(dir, &group, false).await?)
+            }
+        };
+        for path in shards {
+            let group = StoredGroup::open(path.clone()).await;
+            let group = group.map_err(|error| unreadable(&path, error))?;
+            self.read(&path, &group, is_related == Some(true)).await?;
+        }
+        if node_id != 0 && !self.args.dry_run {
+            let request = SalvageRequest {
+                node_id,
+                ..SalvageRequest::default()
+            };
+            self.cluster.salvage(request).await?;
+        }
+        Ok(is_related.is_none())
+    }
+
+    /// Publishes what only this group's log has, and returns whether the cluster knows that log. A shard that was restarted empty has
+    /// no fork, so `is_related` tells that the directory is the cluster's.
+    async fn read(&mut self, path: &Path, group: &StoredGroup, is_related: bool) -> Result<bool> {
+        let Some(cluster_id) = group.end.cluster.filter(|_| group.end.index > 0) else {
+            return Ok(false);
+        };
+        let mut found = Found {
+            path: path.display().to_string(),
+            ..Found::default()
+        };
+        // The root also has the forks of its shards.
+        let ancestors: Vec<_> = group.with_state(|state| match is_shard_dir(path) {
+            true => state.forks().all.iter().map(|it| it.cluster).collect(),
+            false => state.sites().superseded.iter().map(|it| it.cluster).collect(),
+        });
+        let is_known = loop {
+            let fork = match self.relation_of(cluster_id, &ancestors).await? {
+                Relation::Current => return Ok(true),
+                Relation::ForksAt(fork) => Some(fork),
+                Relation::Unknown if is_related || self.args.all || has_prefix(path, SUPERSEDED_PREFIX) => {
+                    None
+                }
+                Relation::Unknown => {
+                    let problem = "no recovery of this cluster has superseded it; check --endpoint, or publish all its messages with --all";
+                    return Err(unreadable(path, problem));
+                }
+            };
+            found.whole |= fork.is_none();
+            match self.publish_after(group, cluster_id, fork, &mut found).await {
+                // Another copy of this log is being salvaged.
+                Err(Error::Refused(refusal))
+                    if refusal
+                        .context
+                        .get("field")
+                        .is_some_and(|it| it == "previous_fork") => {}
+                Err(error) if found.messages > 0 || error.may_have_applied() => {
+                    return Err(interrupted(error));
+                }
+                result => break result.map(|()| fork.is_some())?,
+            }
+        };
+        self.found.push(found);
+        Ok(is_known)
+    }
+
+    /// `ancestors` are the cluster ids that the log had before, the oldest first.
+    async fn relation_of(&self, cluster_id: [u8; 16], ancestors: &[[u8; 16]]) -> Result<Relation> {
+        let known = self.cluster.forks().await?;
+        if known.current_cluster_ids.iter().any(|id| id[..] == cluster_id) {
+            return Ok(Relation::Current);
+        }
+        let fork = ancestors.iter().chain([&cluster_id]).rev().find_map(|&cluster| {
+            let found = known.forks.iter().find(|it| it.cluster_id[..] == cluster)?;
+            Some(Fork {
+                cluster,
+                term: found.term,
+                index: found.index,
+                led_since: Timestamp(found.led_since_ms),
+            })
+        });
+        Ok(fork.map_or(Relation::Unknown, Relation::ForksAt))
+    }
+
+    /// Refuses before the first message is published if a queue or an exchange is missing.
+    async fn check_destinations(&self, messages: &[StoredMessage]) -> Result<()> {
+        let destinations = Vec::from_iter(BTreeSet::from_iter(messages.iter().map(|it| &it.destination)));
+        for part in destinations.chunks(REQUEST_MESSAGES_MAX) {
+            let request = SalvageRequest {
+                messages: part.iter().copied().map(addressed_to).collect(),
+                dry_run: true,
+                ..SalvageRequest::default()
+            };
+            self.cluster.salvage(request).await?;
+        }
+        Ok(())
+    }
+
+    /// Counts the messages in `found` once they are published, or in a dry run.
+    async fn publish_after(
+        &self,
+        group: &StoredGroup,
+        cluster_id: [u8; 16],
+        after: Option<Fork>,
+        found: &mut Found,
+    ) -> Result<()> {
+        let all = group.with_state(|state| state.messages_after(after.as_ref()));
+        let mut previous = after.filter(|it| it.cluster == cluster_id);
+        self.check_destinations(&all).await?;
+        let mut left = &all[..];
+        loop {
+            let part = left.split_off(..request_length(left)).unwrap_or_default();
+            if !self.args.dry_run {
+                let (term, index) =
+                    (left.first()).map_or((group.end.term, group.end.index), |next| (0, next.key.index - 1));
+                let fork = group.with_state(|state| state.fork_at(cluster_id, term, index));
+                self.cluster
+                    .salvage(request(group, part, fork, previous).await?)
+                    .await?;
+                previous = Some(previous.map_or(fork, |it| it.later(fork)));
+            }
+            found.messages += part.len();
+            found.bytes += part.iter().map(|it| u64::from(it.bytes)).sum::<u64>();
+            if left.is_empty() {
+                return Ok(());
+            }
+        }
+    }
+}
+
+/// How many of the messages fit into one request. Those of one entry stay together if they can, so that none is repeated.
+fn request_length(messages: &[StoredMessage]) -> usize {
+    let mut bytes = 0;
+    let fitting = messages.iter().take(REQUEST_MESSAGES_MAX).take_while(|it| {
+        bytes += u64::from(it.bytes);
+        bytes <= REQUEST_BYTES_MAX
+    });
+    let length = fitting.count().max(1).min(messages.len());
+    let split_entry = messages.get(length).map(|next| next.key.index);
+    match messages[..length].partition_point(|it| Some(it.key.index) != split_entry) {
+        0 => length,
+        whole_entries => whole_entries,
+    }
+}
+
+async fn request(
+    group: &StoredGroup,
+    part: &[StoredMessage],
+    fork: Fork,
+    previous: Option<Fork>,
+) -> Result<SalvageRequest> {
+    let now_ms = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_millis();
+    let (now, mut messages) = (Timestamp(now_ms as u64), Vec::new());
+    for stored in part {
+        let content = group.content(stored.key, stored.bytes).await;
+        let due_at = stored.due_at.filter(|at| *at > now);
+        messages.push(SalvagedMessage {
+            content: content.map_err(|error| Error::Invalid(format!("a message cannot be read: {error}")))?,
+            deliver_at_ms: due_at.map_or(0, |at| at.0),
+            // An expired message gets the shortest TTL, so that its queue dead-letters it.
+            ttl_ms: stored
+                .expires_at
+                .map_or(0, |at| at.since(due_at.unwrap_or(now)).0.max(1)),
+            ..addressed_to(&stored.destination)
+        });
+    }
+    let to_wire = |fork: Fork| wire::Fork {
+        cluster_id: fork.cluster.to_vec().into(),
+        term: fork.term,
+        index: fork.index,
+        led_since_ms: fork.led_since.0,
+    };
+    Ok(SalvageRequest {
+        messages,
+        fork: Some(to_wire(fork)),
+        previous_fork: previous.map(to_wire),
+        ..SalvageRequest::default()
+    })
+}
+
+fn addressed_to(destination: &Destination) -> SalvagedMessage {
+    let (vhost, queue, exchange) = match destination {
+        Destination::Queue(name) => (name.vhost(), destination.name(), ""),
+        Destination::Exchange(name) => (name.vhost(), "", destination.name()),
+    };
+    SalvagedMessage {
+        vhost: vhost.to_string(),
+        queue: queue.to_owned(),
+        exchange: exchange.to_owned(),
+        ..SalvagedMessage::default()
+    }
+}
+
+/// The stores in `shards/`, by name. One that an operator has copied there may be another cluster's, and is left out.
+fn shard_dirs(data: &Path) -> Result<Vec<PathBuf>> {
+    let dir = data.join("shards");
+    if !dir.exists() {
+        return Ok(Vec::new());
+    }
+    let paths = dir
+        .read_dir()
+        .and_then(|all| all.map(|it| Ok(it?.path())).collect());
+    let mut paths: Vec<PathBuf> = paths.map_err(|error| unreadable(&dir, error))?;
+    paths.retain(|it| it.join("IDENTITY").is_file() && it.extension().is_none_or(|end| end != "deleted"));
+    paths.retain(|it| !has_prefix(it, UNUSED_PREFIX));
+    paths.sort();
+    Ok(paths)
+}
+
+fn is_shard_dir(dir: &Path) -> bool {
+    dir.join("SHARD").exists()
+        || dir
+            .canonicalize()
+            .is_ok_and(|it| it.parent().is_some_and(|it| it.ends_with("shards")))
+}
+
+fn has_prefix(dir: &Path, prefix: &str) -> bool {
+    let dir = dir.canonicalize().unwrap_or_default();
+    dir.file_name()
+        .is_some_and(|name| name.to_string_lossy().starts_with(prefix))
+}
+
+fn unreadable(path: &Path, problem: impl std::fmt::Display) -> Error {
+    Error::Invalid(format!("{}: {problem}", path.display()))
+}
+
+fn interrupted(error: Error) -> Error {
+    match error {
+        Error::Unknown {
+            action: "the salvage",
+            ..
+        } => error,
+        _ => Error::Unknown {
+            action: "the salvage",
+            cause: format!("some messages may be published, and a repetition goes on from there: {error}"),
+            request_id: None,
+        },
+    }
+}

@@ -1,0 +1,389 @@
+//! Logins with the tokens of an identity provider: what is accepted, what it may do, and the provider's keys.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use lapin::BasicProperties;
+use quorate_client::schedule::Schedule;
+use quorate_client::{Binding, Client, Destination, IssuerSettings, Message, Reason, Role, Target};
+use quorate_test_cluster::Cluster;
+use quorate_tests::{harm, program};
+use serde_json::{Value, json};
+
+use super::{PASSWORD, log, logged, reason, secured, user};
+use crate::amqp::{AmqpCluster, consume, next};
+use crate::placements::settled;
+use crate::provider::{ALL_SCOPES, AUDIENCE, Behaviour, HOUR, Key, Provider, after};
+
+pub(super) async fn with_token(cluster: &AmqpCluster, token: &str) -> quorate_client::Result<Client> {
+    let builder = Client::builder().api_token(token);
+    builder.endpoints(cluster.nodes.endpoints()).connect().await
+}
+
+/// The text of the finding, on any node.
+async fn finding(root: &Client) -> Option<String> {
+    let nodes = root.cluster().details_all().await.into_iter();
+    let mut findings = nodes
+        .filter_map(|(_, node)| node.ok())
+        .flat_map(|node| node.findings);
+    findings
+        .find(|it| it.kind == "issuer-unavailable")
+        .map(|it| it.problem)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_wrong_token_is_refused_with_its_reason_and_is_not_logged() -> Result<()> {
+    let (cluster, root) = secured(Cluster::builder(1).setting("log", "debug"), 1).await?;
+    let provider = Provider::of(&root).await?;
+    let valid = provider.claims("ann", ALL_SCOPES, HOUR);
+    let with_claim = |name: &str, value: Value| {
+        let mut claims = valid.clone();
+        claims[name] = value;
+        provider.key.sign(&claims)
+    };
+    let with_header = |header: Value| provider.key.sign_with_header(&header, &valid);
+    let unsigned = with_header(json!({ "alg": "none" }));
+    let cases = [
+        (
+            unsigned[..=unsigned.rfind('.').unwrap()].to_owned(),
+            "algorithm \"none\" is not accepted",
+        ),
+        (
+            with_header(json!({ "alg": "HS256", "kid": "first" })),
+            "algorithm \"HS256\" is not accepted",
+        ),
+        (
+            with_header(json!({ "alg": "ES256", "kid": "first" })),
+            "does not fit the key",
+        ),
+        (
+            with_header(json!({ "alg": "EdDSA", "kid": "first", "crit": ["x"], "x": 1 })),
+            "critical header",
+        ),
+        (Key::new("first")?.sign(&valid), "the signature is not of the key"),
+        (Key::new("other")?.sign(&valid), "has no key \"other\""),
+        (with_claim("iss", json!("https://other.example")), "claim iss"),
+        (with_claim("aud", json!("other")), "claim aud"),
+        (with_claim("aud", Value::Null), "claim aud"),
+        (
+            with_claim("exp", json!(after(Duration::ZERO) - 5.0)),
+            "the token expired",
+        ),
+        (with_claim("exp", json!("tomorrow")), "no claim exp"),
+        (with_claim("nbf", json!(after(HOUR))), "valid only in"),
+        (with_claim("sub", Value::Null), "names no subject"),
+        (with_claim("sub", json!("a\nb")), "subject is not usable"),
+        (
+            with_claim("padding", json!("x".repeat(8_000))),
+            "more than 10240 bytes",
+        ),
+    ];
+    for (number, (token, why)) in cases.iter().enumerate() {
+        let explained = root.explain_token(token).await?.err().context(*why)?;
+        assert!(explained.contains(why), "{explained}");
+        let refused = cluster
+            .connect(0, &format!(":{token}"), "%2f")
+            .await
+            .err()
+            .context(*why)?;
+        assert!(refused.to_string().contains(why), "{refused}");
+        let lines = async || (log(&cluster.nodes, 0).matches("login failed").count() > number).then_some(());
+        cluster.nodes.wait_until("the audit line", lines).await?;
+    }
+    assert_eq!(
+        reason(with_token(&cluster, &cases[0].0).await)?,
+        Reason::LoginRefused
+    );
+    let huge = with_claim("padding", json!("x".repeat(20_000)));
+    assert!(cluster.connect(0, &format!(":{huge}"), "%2f").await.is_err());
+    logged(&cluster.nodes, 0, "the login has more than").await?;
+
+    let token = with_claim("padding", json!("x".repeat(7_000)));
+    assert!(
+        cluster
+            .connect(0, &format!("{token}:mixed-up"), "%2f")
+            .await
+            .is_err()
+    );
+    logged(&cluster.nodes, 0, "(a token)").await?;
+    cluster.connect(0, &format!("anyone:{token}"), "%2f").await?;
+    let log = log(&cluster.nodes, 0);
+    for token in cases.iter().map(|(token, _)| token).chain([&token]) {
+        assert!(!log.contains(&token[token.find('.').unwrap()..][..40]));
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn scopes_are_all_that_a_subject_has() -> Result<()> {
+    let (cluster, root) = secured(Cluster::builder(3), 3).await?;
+    let provider = Provider::of(&root).await?;
+    root.cluster().create_placement("own", 1).await?;
+    settled(&cluster.nodes).await?;
+    root.declare_queue("secret").placement("own").send().await?;
+
+    // The subject has the name of the stored administrator.
+    let scopes = "mq.configure:%2F/{sub}-* mq.write:*/{sub}-* mq.read:*/{sub}-* mq.write:*/amq.topic/a.* mq.read:*/amq.topic/a.*";
+    let token = provider.token("root", scopes, HOUR);
+    let subject = with_token(&cluster, &token).await?;
+    subject
+        .declare_queue("root-placed")
+        .placement("own")
+        .send()
+        .await?;
+    subject.declare_queue("root-plain").send().await?;
+    for node in 0..3 {
+        let connection = cluster.connect(node, &format!(":{token}"), "%2f").await?;
+        let channel = connection.create_channel().await?;
+        for queue in ["root-placed", "root-plain"] {
+            subject.publish(queue, "x").await?;
+            next(&mut consume(&channel, queue).await?)
+                .await?
+                .ack(Default::default())
+                .await?;
+        }
+        assert!(consume(&channel, "secret").await.is_err());
+        connection.close(200, "".into()).await?;
+    }
+    let bind =
+        |key| subject.bind(Binding::new("amq.topic", Destination::queue("root-plain")).routing_key(key));
+    let publish = |key| subject.publish(Target::exchange("amq.topic"), Message::new("x").routing_key(key));
+    bind("a.1").await?;
+    publish("a.1").await?;
+    let schedule = Schedule::new("hourly", "root-plain", "x").every(HOUR);
+    for refused in [
+        reason(bind("b.1").await),
+        reason(publish("b.1").await),
+        reason(subject.publish("secret", "x").await),
+        reason(subject.declare_queue("other").send().await),
+        reason(subject.describe_access().await),
+        reason(subject.set_schedule(schedule).await),
+    ] {
+        assert_eq!(refused?, Reason::AccessRefused);
+    }
+
+    // A tag gives a role, and no access to messages.
+    let token = provider.token("boss", "mq.tag:administrator", HOUR);
+    let boss = with_token(&cluster, &token).await?;
+    boss.add_user("new", None, Role::User).await?;
+    assert_eq!(reason(boss.publish("secret", "x").await)?, Reason::AccessRefused);
+    let refused = cluster.connect(0, &format!(":{token}"), "%2f").await;
+    assert!(
+        refused
+            .err()
+            .context("it connected")?
+            .to_string()
+            .contains("no scope for vhost")
+    );
+
+    for (subject, user_id, is_allowed) in [
+        ("ann", "ann", true),
+        ("root", "root", false),
+        ("root", "corp:root", true),
+    ] {
+        let login = format!(":{}", provider.token(subject, ALL_SCOPES, HOUR));
+        let connection = cluster.connect(0, &login, "%2f").await?;
+        let channel = connection.create_channel().await?;
+        channel.confirm_select(Default::default()).await?;
+        let properties = BasicProperties::default().with_user_id(user_id.into());
+        let sent = channel.basic_publish(
+            "".into(),
+            "root-plain".into(),
+            Default::default(),
+            b"",
+            properties,
+        );
+        assert_eq!(
+            sent.await?.await.is_ok_and(|it| it.is_ack()),
+            is_allowed,
+            "{subject} as {user_id}"
+        );
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_mapped_token_is_its_stored_user_until_the_mapping_the_user_or_the_issuer_ends() -> Result<()> {
+    let (cluster, root) = secured(Cluster::builder(1), 1).await?;
+    let provider = Provider::of(&root).await?;
+    root.declare_queue("jobs").send().await?;
+    let mut claims = provider.claims("pod", "", HOUR);
+    claims["kubernetes.io"] = json!({ "namespace": "shop" });
+    let (token, claim) = (provider.key.sign(&claims), "kubernetes.io.namespace");
+    user(&cluster.nodes, &root, "worker", ["", "", "^jobs$"]).await?;
+    for end in ["mapping", "user", "issuer"] {
+        root.map_issuer_claim("corp", claim, "shop", Some("worker"))
+            .await?;
+        let connection = cluster.connect(0, &format!(":{token}"), "%2f").await?;
+        let channel = connection.create_channel().await?;
+        let mut consumer = consume(&channel, "jobs").await?;
+        assert_eq!(
+            reason(with_token(&cluster, &token).await?.publish("jobs", "x").await)?,
+            Reason::AccessRefused
+        );
+        match end {
+            "mapping" => drop(root.map_issuer_claim("corp", claim, "shop", None).await?),
+            "user" => drop(root.delete_user("worker").await?),
+            _ => drop(root.delete_issuer("corp").await?),
+        }
+        assert!(
+            next(&mut consumer)
+                .await
+                .unwrap_err()
+                .to_string()
+                .contains("has ended"),
+            "{end}"
+        );
+        if end == "user" {
+            user(&cluster.nodes, &root, "worker", ["", "", "^jobs$"]).await?;
+            assert_eq!(root.explain_token(&token).await?.unwrap().user, "corp:pod");
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn keys_follow_a_rotation_and_outlive_their_provider() -> Result<()> {
+    let (mut cluster, root) = secured(Cluster::builder(3), 3).await?;
+    let provider = Provider::of(&root).await?;
+    let claims = provider.claims("ann", ALL_SCOPES, HOUR);
+    let second = Key::new("second")?;
+    let (old, new) = (provider.key.sign(&claims), second.sign(&claims));
+    with_token(&cluster, &old).await?;
+
+    provider.behave(Behaviour::Serve(second));
+    let follower = (cluster.nodes.leader().await? + 1) % 3;
+    let logs_in = async || cluster.connect(follower, &format!(":{new}"), "%2f").await.ok();
+    cluster.nodes.wait_until("the new key", logs_in).await?;
+    assert!(root.explain_token(&old).await?.is_err());
+
+    for (behaviour, why) in [
+        (Behaviour::Garble("<html>"), "not JSON"),
+        (
+            Behaviour::Garble(r#"{"issuer":"https://other.example"}"#),
+            "is of the issuer",
+        ),
+        (Behaviour::Hang, "has not answered"),
+    ] {
+        provider.behave(behaviour);
+        assert_eq!(reason(with_token(&cluster, &old).await)?, Reason::LoginRefused);
+        with_token(&cluster, &new)
+            .await?
+            .declare_queue("jobs")
+            .send()
+            .await?;
+        let is_found = async || finding(&root).await.filter(|problem| problem.contains(why));
+        cluster.nodes.wait_until(why, is_found).await?;
+    }
+
+    for node in 0..2 {
+        root.cluster().snapshot(&cluster.nodes.endpoint(node)).await?;
+    }
+    harm::restart_all(&mut cluster.nodes).await?;
+    for node in 0..3 {
+        let logs_in = async || cluster.connect(node, &format!(":{new}"), "%2f").await.ok();
+        cluster
+            .nodes
+            .wait_until("a login without the provider", logs_in)
+            .await?;
+    }
+    cluster
+        .nodes
+        .wait_until("the finding", async || finding(&root).await)
+        .await?;
+    provider.behave(Behaviour::Serve(provider.key.clone()));
+    let is_gone = async || finding(&root).await.is_none().then_some(());
+    cluster.nodes.wait_until("the end of the finding", is_gone).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_open_cluster_ignores_the_token_of_a_proxy() -> Result<()> {
+    let cluster = AmqpCluster::start(1).await?;
+    let of_proxy = Key::new("proxy")?.sign(&json!({ "iss": "https://proxy.example", "exp": 1 }));
+    let anonymous = with_token(&cluster, &of_proxy).await?;
+    let provider = Provider::of(&anonymous).await?;
+    with_token(&cluster, &of_proxy)
+        .await?
+        .declare_queue("jobs")
+        .send()
+        .await?;
+    let expired = provider.token("ann", "", Duration::ZERO);
+    let is_refused = async || with_token(&cluster, &expired).await.err();
+    cluster.nodes.wait_until("a refusal", is_refused).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn settings_that_cannot_work_are_refused_and_no_other_file_is_sent() -> Result<()> {
+    let (_cluster, root) = secured(Cluster::builder(1), 1).await?;
+    let provider = Provider::of(&root).await?;
+    let changes: [fn(&mut IssuerSettings); 7] = [
+        |it| it.url = "http://127.0.0.1:1".to_owned(),
+        |it| it.url = "https://ann:pw@127.0.0.1:1".to_owned(),
+        |it| it.audience.clear(),
+        |it| it.algorithms.push("HS256".to_owned()),
+        |it| it.ca_file = "relative.pem".to_owned(),
+        |it| drop(it.keys.insert("k".to_owned(), "no PEM".to_owned())),
+        |it| (it.bearer_file, it.jwks_url) = ("/token".to_owned(), "https://127.0.0.1:1/keys".to_owned()),
+    ];
+    for change in changes {
+        let mut settings = provider.settings();
+        change(&mut settings);
+        assert_eq!(
+            reason(root.set_issuer("new", settings, false).await)?,
+            Reason::InvalidArgument
+        );
+    }
+    let mut settings = provider.settings();
+    settings.bearer_file.clone_from(&settings.ca_file);
+    assert_eq!(
+        reason(root.set_issuer("corp", settings.clone(), false).await)?,
+        Reason::InvalidArgument
+    );
+    root.set_issuer("corp", settings, true).await?;
+    let error = root
+        .list_issuers()
+        .await?
+        .remove(0)
+        .fetch_error
+        .context("it was sent")?;
+    ensure!(
+        error.contains("does not have a token whose claim iss is"),
+        "{error}"
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_command_line_adds_maps_and_explains() -> Result<()> {
+    let (cluster, _root) = secured(Cluster::builder(1), 1).await?;
+    let (key, dir) = (Key::new("main")?, tempfile::tempdir()?);
+    let run = |code, line: &str| {
+        let line = line.replace("DIR", &dir.path().display().to_string());
+        let line = format!("{line} --user root --password {PASSWORD}");
+        program::run(&cluster.nodes, &Vec::from_iter(line.split(' ')))?.exits(code)
+    };
+    let claims =
+        json!({ "aud": AUDIENCE, "sub": "ann", "scope": "openid mq.read:shop/jobs-*", "exp": after(HOUR) });
+    std::fs::write(dir.path().join("key.pem"), &key.public_pem)?;
+    std::fs::write(
+        dir.path().join("token"),
+        format!("Bearer {}\r\n", key.sign(&claims)),
+    )?;
+
+    assert!(run(1, "issuer explain DIR/token")?.error.contains("no issuer"));
+    run(0, "issuer add ci --key main=DIR/key.pem --audience mq")?;
+    let explained = run(0, "issuer explain DIR/token --json")?.json()?.remove(0);
+    assert_eq!(explained["user"], "ci:ann");
+    assert_eq!(explained["ignored_scopes"], json!(["openid"]));
+    let rule = json!({ "permission": "read", "vhost": "shop", "name": "jobs-*", "routing_key": "" });
+    assert_eq!(explained["rules"], json!([rule]));
+
+    run(1, "issuer map ci --claim sub=ann --as nobody")?;
+    run(0, "issuer map ci --claim sub=ann --as root")?;
+    assert!(run(0, "issuer list")?.output.contains("sub=ann"));
+    assert!(run(0, "issuer explain DIR/token")?.output.contains("admin"));
+    run(0, "issuer unmap ci --claim sub=ann")?;
+    run(0, "issuer remove ci")?;
+    assert!(run(0, "issuer list --json")?.json()?.is_empty());
+    Ok(())
+}
