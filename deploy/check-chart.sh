@@ -21,7 +21,7 @@ renders() { # a part of the first pod's settings, options of helm
     local flags settings
     helm lint --strict --quiet deploy/helm "${@:2}"
     flags=$(helm template mq deploy/helm --namespace shop "${@:2}" |
-        sed -nE 's/[$][(]POD_NAME[)]/mq-quorate-0/; s/^ *- "?(--[^"]*)"?$/\1/p')
+        sed -nE '/^ *lifecycle:/,/^ *env:/d; s/[$][(]POD_NAME[)]/mq-quorate-0/; s/^ *- "?(--[^"]*)"?$/\1/p')
     settings=$(QUORATE_BIND=0.0.0.0 xargs "$quorate" serve --print-config <<<"$flags")
     [[ $settings == *"$1"* ]] || fail "with '${*:2}' the settings lack $1: $settings"
 }

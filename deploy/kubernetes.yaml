@@ -1,4 +1,4 @@
-# Three Quorate nodes, each on its own Kubernetes node and volume. See docs/operations.md.
+# Three Quorate nodes, each on its own Kubernetes node and volume. See docs/deployment.md.
 #
 # Before you apply it, set the image (built from deploy/Dockerfile), the storage class and the sizes.
 # Clients inside the Kubernetes cluster connect to quorate:7400 and are redirected to the leader's pod.
@@ -22,6 +22,20 @@ spec:
     - { name: client, port: 7400, targetPort: client }
     - { name: peer, port: 7401, targetPort: peer }
     - { name: http, port: 7480, targetPort: http }
+---
+# Resolves while a pod is ready and not terminating. The preStop hook looks it up.
+apiVersion: v1
+kind: Service
+metadata:
+  name: quorate-ready
+  labels:
+    app.kubernetes.io/name: quorate
+spec:
+  clusterIP: None
+  selector:
+    app.kubernetes.io/name: quorate
+  ports:
+    - { name: client, port: 7400, targetPort: client }
 ---
 # The first contact of clients: any ready node.
 apiVersion: v1
@@ -76,8 +90,8 @@ spec:
       # quorate-client would set QUORATE_CLIENT_PORT=tcp://…
       enableServiceLinks: false
       automountServiceAccountToken: false
-      # Above drain-timeout, which is 20 s by default.
-      terminationGracePeriodSeconds: 30
+      # A year for the preStop hook: at the end of this period the node is killed, safe or not.
+      terminationGracePeriodSeconds: 31536000
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -132,17 +146,70 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 4
             failureThreshold: 360
+            # Above drain-timeout, which is 20 s by default.
+            terminationGracePeriodSeconds: 30
           # A minute, because one long log entry, such as a large purge, delays the answer.
           livenessProbe:
             httpGet: { path: /healthz, port: http }
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
+            terminationGracePeriodSeconds: 30
           readinessProbe:
             httpGet: { path: /readyz, port: http }
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 3
+          # The controller deletes a pod even if one with a lower ordinal is down. This hook keeps the node running until it
+          # is safe to stop. It is a copy of helm/files/pre-stop.sh; see docs/install.md.
+          lifecycle:
+            preStop:
+              exec:
+                command:
+                  - bash
+                  - -c
+                  - |
+                    name=$1 own=${POD_NAME##*-} domain=$1-nodes.$POD_NAMESPACE.svc
+                    shift
+                    if [ "${QUORATE_INITIAL_ADMIN:-}" ]; then
+                        export QUORATE_USER=$QUORATE_INITIAL_ADMIN QUORATE_PASSWORD=$QUORATE_INITIAL_ADMIN_PASSWORD
+                    fi
+
+                    resolves() { getent ahosts "$1" >/dev/null; }
+
+                    is_ready() {
+                        timeout 5 bash -c "exec 3<>/dev/tcp/$name-$1.$domain/7480 && printf 'GET /readyz HTTP/1.0\r\n\r\n' >&3 && head -1 <&3" |
+                            grep -q ' 200 '
+                    }
+
+                    others_are_ready() {
+                        local pod=0
+                        while ((pod < 3 || pod <= own)) || resolves "$name-$pod.$domain"; do
+                            ((pod == own)) || is_ready $pod || { reason="$name-$pod is not ready; $reason" && return 1; }
+                            pod=$((pod + 1))
+                        done
+                    }
+
+                    # Clients of the node that restarted last reconnect meanwhile. Older controllers ignore minReadySeconds.
+                    sleep 15
+                    unserved=0 shown=
+                    until reason=$(quorate cluster safe-to-stop "$POD_NAME" --endpoint "$POD_NAME.$domain" --timeout 10s "$@" 2>&1); do
+                        # Readiness decides if the node gives no verdict, as without a login, or may itself be cut off.
+                        if [[ $reason != *"is not safe to stop"* ]] || ! is_ready "$own"; then
+                            others_are_ready && break
+                        fi
+                        # Nothing is left to protect if DNS works, and every pod has been unready or terminating for longer than an election.
+                        if resolves "$name-ready.$POD_NAMESPACE.svc" || ! resolves kubernetes.default.svc; then
+                            unserved=0
+                        elif ((++unserved > 10)); then
+                            break
+                        fi
+                        [ "$reason" = "$shown" ] || echo "preStop waits: $reason" >>/proc/1/fd/2
+                        shown=$reason
+                        sleep 3
+                    done
+                  - pre-stop
+                  - quorate
           resources:
             requests: { cpu: "2", memory: 4Gi }
             # Publishes are refused above 60% of the memory limit. No CPU limit: throttling delays heartbeats.

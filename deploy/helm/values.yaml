@@ -14,7 +14,7 @@ replicaCount: 3
 
 admin:
   # A Secret with username and password. That administrator exists, and logins are on, before the first client is served.
-  # The password of an existing user is never changed. Keep the Secret current: lowering replicaCount logs in with it.
+  # The password of an existing user is never changed. Keep the Secret current: upgrades log in with it.
   existingSecret: ""
 
 # Flags of `quorate serve`, without the dashes. The chart sets the addresses, ports, data directory and TLS files.
@@ -80,10 +80,13 @@ antiAffinityKey: kubernetes.io/hostname
 # Pods are spread over the values of this label of the Kubernetes nodes, as far as that is possible. A pod's own label of this
 # name is its node's zone: Kubernetes 1.35 and later copy the default one to pods. Empty does neither.
 zoneKey: topology.kubernetes.io/zone
+# The nodes need their own token to fetch the keys of service accounts: see docs/identity-providers.md.
+automountServiceAccountToken: false
 nodeSelector: {}
 tolerations: []
 podAnnotations: {}
-# Above the setting drain-timeout, which is 20 s by default.
+# Above the setting drain-timeout, which is 20 s by default. With three or more pods, the chart adds a year, in which a
+# deleted pod waits until its node is safe to stop.
 terminationGracePeriodSeconds: 30
 podSecurityContext:
   runAsNonRoot: true

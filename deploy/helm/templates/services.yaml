@@ -14,6 +14,18 @@ spec:
     - { name: peer, port: 7401, targetPort: peer }
     - { name: http, port: 7480, targetPort: http }
 ---
+# Resolves while a pod is ready and not terminating. The preStop hook looks it up.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ include "quorate.name" . }}-ready
+  {{- include "quorate.metadata" . | nindent 2 }}
+spec:
+  clusterIP: None
+  selector: {{- include "quorate.selector" . | nindent 4 }}
+  ports:
+    - { name: client, port: 7400, targetPort: client }
+---
 # For clients: any ready node.
 apiVersion: v1
 kind: Service

@@ -1,4 +1,6 @@
-{{- include "quorate.checkTlsChange" . -}}
+{{- include "quorate.checkTlsChange" . }}
+{{- /* Fewer nodes are never safe to stop. */}}
+{{- $waits := ge (int .Values.replicaCount) 3 -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -19,7 +21,8 @@ spec:
       annotations: {{ toJson .Values.podAnnotations }}
     spec:
       {{- include "quorate.pod" . | nindent 6 }}
-      terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
+      # A year more for the preStop hook: at the end of this period the node is killed, safe or not.
+      terminationGracePeriodSeconds: {{ add .Values.terminationGracePeriodSeconds (ternary 31536000 0 $waits) }}
       {{- with .Values.antiAffinityKey }}
       affinity:
         podAntiAffinity:
@@ -43,10 +46,29 @@ spec:
           args:
             - serve
             {{- include "quorate.flags" . | nindent 12 }}
+          {{- if $waits }}
+          lifecycle:
+            preStop:
+              exec:
+                command:
+                  - bash
+                  - -c
+                  - {{ .Files.Get "files/pre-stop.sh" | toJson }}
+                  - pre-stop
+                  - {{ include "quorate.name" . | quote }}
+                  {{- if .Values.tls.existingSecret }}
+                  - --tls-ca=/tls/ca.crt
+                  {{- if get (.Values.settings | default dict) "tls-require-client-cert" }}
+                  - --tls-cert=/tls/tls.crt
+                  - --tls-key=/tls/tls.key
+                  {{- end }}
+                  {{- end }}
+          {{- end }}
           env:
             - name: POD_NAME
               valueFrom:
                 fieldRef: { fieldPath: metadata.name }
+            - { name: POD_NAMESPACE, value: {{ quote .Release.Namespace }} }
             {{- with .Values.zoneKey }}
             - name: QUORATE_ZONE
               valueFrom:
@@ -80,12 +102,14 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 4
             failureThreshold: 360
+            terminationGracePeriodSeconds: {{ max 1 .Values.terminationGracePeriodSeconds }}
           # A minute, because one long log entry, such as a large purge, delays the answer.
           livenessProbe:
             httpGet: { path: /healthz, port: http }
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
+            terminationGracePeriodSeconds: {{ max 1 .Values.terminationGracePeriodSeconds }}
           readinessProbe:
             httpGet: { path: /readyz, port: http }
             periodSeconds: 2

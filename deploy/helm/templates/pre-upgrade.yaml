@@ -9,6 +9,7 @@ metadata:
   annotations:
     helm.sh/hook: pre-upgrade,pre-rollback
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook-output-log-policy: hook-failed
 spec:
   backoffLimit: 2
   template:
@@ -18,15 +19,18 @@ spec:
       restartPolicy: Never
       {{- include "quorate.pod" . | nindent 6 }}
       containers:
-        - name: remove-members
+        - name: pre-upgrade
           {{- include "quorate.container" . | nindent 10 }}
           command: [bash, -c]
           args:
-            - {{ .Files.Get "files/remove-members.sh" | toJson }}
-            - remove-members
+            - {{ .Files.Get "files/pre-upgrade.sh" | toJson }}
+            - pre-upgrade
             - {{ quote $name }}
             - {{ quote .Values.replicaCount }}
-            - {{ $name }}-{{ .Values.replicaCount }}.{{ include "quorate.domain" . }}
+            {{- /* More than stay, because a pod that is not scheduled has no DNS name and would hide the ones above it. */}}
+            {{- range until (add .Values.replicaCount 4 | int) }}
+            - {{ $name }}-{{ . }}.{{ include "quorate.domain" $ }}
+            {{- end }}
           env:
             - { name: QUORATE_ENDPOINT, value: {{ include "quorate.firstPods" . | quote }} }
             {{- with (.Values.admin).existingSecret }}
