@@ -98,6 +98,29 @@ def test_passwords_roles_and_tokens_are_managed(cluster: Cluster, page: Dashboar
     assert status("robot", token) == 401
 
 
+def test_quotas_and_disabled_authentication_are_shown(cluster: Cluster, page: Dashboard) -> None:
+    cluster.cli("vhost", "add", "shop")
+    cluster.cli("user", "add", "root", "--role=admin", "--password=secret")
+    cluster.cli("user", "add", "shop", "--role=monitor", "--password=secret")
+    cluster.cli("quota", "set", "vhost", "shop", "--queues=1000", "--bytes=10GiB")
+    cluster.cli("quota", "set", "user", "shop", "--connections=50", "--channels=0")
+    page.open("/vhosts")
+    page.wait_for("1,000 queues\n10 GiB", "tr[data-key=shop]")
+    assert "unlimited" in page.text("tr[data-key='/']")
+    page.click("authentication off", "//header")
+    page.wait_for("50 connections per node\n0 channels per node", "tr[data-key=shop]")
+    assert "unlimited" in page.text("tr[data-key=root]")
+
+    page.click("Vhosts")
+    page.wait_for("10 GiB")
+    cluster.cli("auth", "enable")
+    page.type("name", "shop")
+    page.type("password", "secret", Keys.ENTER)
+    page.wait_for("Consumers")
+    assert "Quota" not in page.text("main")
+    assert "authentication off" not in page.text("header")
+
+
 def test_definitions_are_previewed_imported_and_exported(
     cluster: Cluster, page: Dashboard, logs: Path
 ) -> None:

@@ -140,3 +140,39 @@ def test_a_connection_shows_its_channels(cluster: Cluster, page: Dashboard) -> N
         for text in ("1\tconfirms\tunlimited", "2\t\N{EN DASH}\t7\tunlimited\t2\t0", f"packing as {HTML}"):
             page.wait_for(text, "tbody")
     page.wait_for("This connection has ended.")
+
+
+def test_without_a_leader_the_overview_keeps_its_last_totals(cluster: Cluster, page: Dashboard) -> None:
+    cluster.make_leader(cluster.nodes[0])
+    cluster.cli("queue", "declare", "jobs")
+    cluster.cli("publish", "jobs", "--count=3", "--size=1")
+    page.open("/")
+    page.wait_for("no consumer", "#problems")
+    assert page.text("td .badge.good") == "leader"
+    for node in cluster.nodes[1:]:
+        node.stop(signal.SIGKILL)
+    page.wait_for("need a leader. Those below are", "#problems")
+    assert "Queue jobs has 3 waiting messages" in page.text("#problems")
+    assert "Ready\n≈ 3" in page.text(".tiles")
+    assert page.text("td .badge.good") == ""
+
+    page.browser.refresh()
+    page.wait_for("need a leader. They are unknown.", "#problems")
+    cluster.start(*cluster.nodes[1:])
+    page.wait_for("Ready\n3", ".tiles")
+
+
+def test_events_are_paged(cluster: Cluster, page: Dashboard) -> None:
+    connections = [pika.BlockingConnection(pika.URLParameters(cluster.nodes[1].url)) for _ in range(23)]
+    listed = json.loads(cluster.cli("connections", "--json"))["connections"]
+    ids = [it["id"] for it in listed if it["protocol"] == "amqp"]
+    assert len(ids) == len(connections)
+    cluster.cli("connections", "close", *ids)
+    page.open("/events?kind=connection-closed")
+    page.wait_for("1 to 20 of 23 events")
+    first = page.text(".timeline")
+    page.click("Next")
+    page.wait_for("21 to 23 of 23 events")
+    addresses = [re.findall(r"from (\S+)", text) for text in (first, page.text(".timeline"))]
+    assert [len(found) for found in addresses] == [20, 3]
+    assert len({*addresses[0], *addresses[1]}) == 23

@@ -68,7 +68,7 @@ def test_nothing_unknown_looks_current(cluster: Cluster, page: Dashboard) -> Non
     page = Dashboard(page.browser, restarted.web_url)
     page.open("/")
     page.wait_for("Shard 1 of placement shop is unavailable", "#problems")
-    assert "quorate placement recover 1" in page.text("#problems code")
+    assert "quorate cluster recover" in page.text("#problems code")
     assert "`" not in page.text("main")
     page.wait_for(f"Ready\n≥ {ready}\nDelayed\n?", ".tiles")
     page.wait_for("unavailable\t?\t?", "#placements")

@@ -1,6 +1,7 @@
 """Schedules and delivery limits in the dashboard."""
 
 import json
+import re
 from urllib.parse import quote
 
 import requests
@@ -27,7 +28,7 @@ def test_a_schedule_is_added_run_paused_and_deleted(cluster: Cluster, page: Dash
     page.wait_for("never", "dialog [role=alert]")
     page.type("cron", "30 2 29 feb *", Keys.ENTER)
     page.wait_for("is saved", "#notice")
-    assert page.text("#notice").count("-02-29T02:30:00") == 3
+    assert page.text("#notice").count("-02-29 02:30:00.000 UTC+9") == 3
     page.wait_for("Asia/Tokyo", "tbody")
 
     page.click("eu/leap")
@@ -46,6 +47,20 @@ def test_a_schedule_is_added_run_paused_and_deleted(cluster: Cluster, page: Dash
     assert (
         json.loads(cluster.cli("queue", "show", "reports", "--vhost=shop", "--json"))["counts"]["ready"] == 1
     )
+
+
+def test_the_times_of_a_schedule_have_one_format(cluster: Cluster, page: Dashboard) -> None:
+    cluster.cli("queue", "declare", "reports")
+    url = f"{cluster.nodes[0].web_url}/api/v1/schedules/leap"
+    schedule = {"queue": "reports", "cron": "30 2 29 2 *", "zone": "Pacific/Marquesas"}
+    requests.put(url, json.dumps({**schedule, "message": {"body": ""}}), timeout=30).raise_for_status()
+    requests.post(f"{url}/run", timeout=30).raise_for_status()
+    page.browser.execute_cdp_cmd("Emulation.setTimezoneOverride", {"timezoneId": "Asia/Kolkata"})
+    page.open("/schedules/leap")
+    page.wait_for("In its zone")
+    times = re.findall(r"\d{4}-\d\d-\d\d ([\d:.]+) (UTC\S+)", page.text("main"))
+    assert times[:6] == 3 * [("17:30:00.000", "UTC+5:30")] + 3 * [("02:30:00.000", "UTC-9:30")]
+    assert [zone for _, zone in times[6:]] == ["UTC+5:30"]
 
 
 def test_a_refused_schedule_is_found_among_many_and_markup_stays_text(

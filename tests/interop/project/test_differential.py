@@ -2,6 +2,7 @@
 
 from harness import docs
 from harness.differential import allowed, wire
+from harness.differential.bursts import generate_bursts
 from harness.differential.difference import Difference
 from harness.differential.generator import generate
 from harness.differential.program import Program, Step
@@ -34,6 +35,14 @@ def test_a_refusal_fails_and_leniency_does_not() -> None:
     # Using a locked queue, or deleting one that is not empty, is not leniency.
     assert fails([DECLARE, GET], {ERROR: 405}, {})
     assert fails([DECLARE, Step(0, 1, "queue.delete", {"queue": "q", "if_empty": True})], {ERROR: 406}, {})
+
+
+def test_a_burst_fails_if_one_of_its_channels_differs() -> None:
+    burst = [Step(0, channel, "queue.declare", {"queue": "q"}, burst=1) for channel in (1, 2)]
+    other: Path = ("0.2", "error")
+    assert not fails(burst, {ERROR: 404, other: 406}, {other: 406, ERROR: 404})
+    assert fails(burst, {ERROR: 404, other: 406}, {ERROR: 404})
+    assert fails(burst, {ERROR: 404, other: 406}, {ERROR: 406, other: 404})
 
 
 def test_a_lost_extra_or_changed_message_fails() -> None:
@@ -74,11 +83,12 @@ def test_shrinking_leaves_only_the_cause() -> None:
 
 def test_a_seed_determines_its_program() -> None:
     assert generate(7) == generate(7) != generate(8)
+    assert generate_bursts(7) == generate_bursts(7) != generate_bursts(8)
 
 
 def test_properties_of_every_type_survive_encoding() -> None:
     properties = {"correlation_id": BINARY, "headers": {"all": EVERY_TYPE}, "priority": 0}
-    frames = wire.encode(1, "basic.publish", {"properties": properties})
+    frames = b"".join(wire.encode(1, "basic.publish", {"properties": properties}))
     method_frame = b"\1\0\1\0\0\0\x09" + b"\0\x3c\0\x28\0\0\0\0\0" + b"\xce"
     assert frames.startswith(method_frame)
     assert wire.decode_header(frames[len(method_frame) + 7 : -1]) == (0, properties)

@@ -1,17 +1,22 @@
-"""The programs in examples/ finish their work although the leader is killed."""
+"""The programs in examples/ finish their work although a node is killed."""
 
 import json
+import os
 import re
 import shlex
+import shutil
 import signal
 import sys
 import time
 from contextlib import ExitStack
 from pathlib import Path
 
+import pytest
+
 from harness.cluster import Cluster
-from harness.paths import ROOT
-from harness.process import Process, wait_for, wait_for_count
+from harness.paths import CACHE, ROOT
+from harness.process import Command, Process, call, wait_for, wait_for_count
+from harness.suites.project import example_libraries
 
 EXAMPLES = ROOT / "examples"
 
@@ -120,6 +125,76 @@ def test_celery_workers_share_one_limit_and_need_no_beat(cluster: Cluster, logs:
         published = paused["schedule"]["counts"]["published"]
         wait_for("every published reminder", lambda: len(set(reminders())) == published)
         assert len(reminders()) == published, "a reminder ran twice"
+
+
+@pytest.fixture(scope="module")
+def go(tmp_path_factory: pytest.TempPathFactory) -> tuple[Command, Command]:
+    """Lints and builds the Go example. Returns the commands of its publisher and its worker."""
+    module = shutil.copytree(EXAMPLES / "go", tmp_path_factory.mktemp("go") / "orders")
+    client = "github.com/rabbitmq/amqp091-go"
+    source = example_libraries() / "usr/share/gocode/src" / client
+    env = {"GOPROXY": "off", "CGO_ENABLED": "0", "GOCACHE": str(CACHE / "go-build")}
+    assert call(["gofmt", "-d", module]) == ""
+    call(["go", "mod", "edit", f"-replace={client}={source}"], env, module)
+    call(["go", "vet"], env, module)
+    call(["go", "build"], env, module)
+    return [module / "orders", "publish"], [module / "orders", "work"]
+
+
+@pytest.fixture(scope="module")
+def java(tmp_path_factory: pytest.TempPathFactory) -> tuple[Command, Command]:
+    """Lints and builds the Java example. Returns the commands of its publisher and its worker."""
+    classes = tmp_path_factory.mktemp("java")
+    jars = example_libraries() / "usr/share/java"
+    libraries = [f"{jars}/{name}.jar" for name in ("amqp-client", "slf4j-api", "slf4j-simple")]
+    class_path = ":".join([str(classes), *libraries])
+    call(["javac", "-Xlint", "-Werror", "-cp", class_path, "-d", classes, *EXAMPLES.glob("java/*.java")])
+    return ["java", "-cp", class_path, "Publisher"], ["java", "-cp", class_path, "Worker"]
+
+
+@pytest.mark.parametrize("role", ["follower", "leader"])
+@pytest.mark.parametrize("language", ["go", "java"])
+def test_orders_survive_the_loss_of_their_node(
+    language: str, role: str, request: pytest.FixtureRequest, cluster: Cluster, logs: Path
+) -> None:
+    count = 10_050  # The last batch is not full.
+    publish, work = request.getfixturevalue(language)
+    node = cluster.nodes[0]
+    if role == "leader":
+        cluster.make_leader(node)
+    env = {"AMQP_URL": ";".join(node.url for node in cluster.nodes)}
+    with ExitStack() as stack:
+
+        def start(name: str, *command: str | Path) -> Process:
+            return stack.enter_context(Process(command, logs / f"{name}.log", env))
+
+        def confirmed() -> int:
+            assert publisher.status() in (None, 0), publisher.output()
+            return max(map(int, re.findall(r"confirmed (\d+)\n", publisher.output())), default=0)
+
+        def processed() -> set[int]:
+            return logged_numbers([worker], r"processed (\d+)\n")
+
+        def counts() -> dict[str, int]:
+            return dict(json.loads(cluster.cli("queue", "show", "orders", "--json"))["counts"])
+
+        worker, frozen = start("worker", *work), start("frozen-worker", *work)
+        wait_for("the workers", lambda: all("waiting" in each.output() for each in (worker, frozen)))
+        # It gets orders and never processes them. With automatic acks they would be lost.
+        os.kill(frozen.pid, signal.SIGSTOP)
+        publisher = start("publisher", *publish, str(count))
+        wait_for_count("confirms", confirmed, 500)
+        wait_for("a processed order", processed)
+        node.stop(signal.SIGKILL)
+
+        wait_for_count("confirms", confirmed, count)
+        assert publisher.wait(120) == 0, publisher.output()
+        wait_for_count("orders", lambda: len(processed()), count)
+        assert processed() == set(range(count))
+        for client in (publisher, worker):
+            assert "node 0 failed" in client.output(), f"the kill did not interrupt it: {client.log}"
+        wait_for("the last acks", lambda: counts()["ready"] == counts()["leased"] == 0)
+        assert counts()["published"] == count, "a republished order was enqueued twice"
 
 
 def logged_numbers(workers: list[Process], pattern: str) -> set[int]:

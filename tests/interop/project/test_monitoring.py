@@ -24,6 +24,7 @@ CONFIG = ROOT / "deploy" / "monitoring" / "prometheus"
 BOARDS = ROOT / "deploy" / "monitoring" / "grafana" / "dashboards"
 PORT = 9090
 TIMEOUT_S = 30
+SLOW_FLUSH_S = 0.2
 # Each vhost has a queue `jobs` with this many dead messages, to expose a query that mixes vhosts or nodes.
 DEAD_COUNTS = {"/": 2, "shop": 3}
 TROUBLED = ["paused", "stuck", "unread"]
@@ -175,9 +176,13 @@ def wait_for_alerts(names: set[str]) -> None:
 
 
 def active_alerts() -> set[str]:
-    """Without those that depend on the machine's disk."""
-    names = {alert["labels"]["alertname"] for alert in api("alerts")["alerts"]}
-    return names - {"QuorateDiskFilling", "QuorateSlowDisk"}
+    """Without the alerts that the machine's disk has caused. A slow disk must show in the flush times."""
+    names = set()
+    for labels in (alert["labels"] for alert in api("alerts")["alerts"]):
+        slow_flush = f'quorate_log_flush_max_seconds{{instance="{labels.get("instance")}"}} >= {SLOW_FLUSH_S}'
+        if labels["alertname"] != "QuorateSlowDisk" or not values(slow_flush):
+            names.add(labels["alertname"])
+    return names - {"QuorateDiskFilling"}
 
 
 def expand(query: str, vhost: str) -> str:

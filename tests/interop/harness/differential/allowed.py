@@ -145,7 +145,8 @@ ALLOWED = (
         "AMQP 1.0, streams, `channel.flow` off, other exchange types, "
         "`rabbitmqctl` outside [the RabbitMQ image](rabbitmq.md#commands), and the plugins' "
         "paths of the [management API](management-api.md). "
-        "`connection.update-secret` has no effect.",
+        "`connection.update-secret` renews only the "
+        "[token of an identity provider](identity-providers.md#renewal-and-expiry).",
         [matchers.unsupported],
     ),
 )
@@ -159,7 +160,8 @@ PLACED = (
 
 
 def explaining(difference: Difference) -> Row | None:
-    rows = (*PLACED, *ALLOWED)
+    # Bursts avoid the deliberate differences, and a matcher would see only the last of their steps.
+    rows = () if difference.step.burst else (*PLACED, *ALLOWED)
     return next((row for row in rows if any(matcher(difference) for matcher in row.explains)), None)
 
 

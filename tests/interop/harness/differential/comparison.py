@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from . import allowed
 from .difference import Difference
-from .program import SHORT_TTL_MS, Program, with_one_publisher
+from .program import SHORT_TTL_MS, Program, with_one_publisher, writes
 from .runner import Runner
 from .shrinker import shrink
 
@@ -54,13 +54,14 @@ class Comparison:
     def run(self, program: Program, patience: int = 1) -> Difference | None:
         ports = (self.rabbitmq_port, self.quorate_port)
         runners = [Runner(port, f"~{next(_runs):05x}", self.has_one_publisher) for port in ports]
-        has_timers = False
+        has_timers, count = False, 0
         try:
-            for count, step in enumerate(program, 1):
+            for steps in writes(program):
+                count += len(steps)
                 for runner in runners:
-                    runner.perform(step)
-                has_timers = has_timers or step.starts_timer
-                if has_timers or patience > 1 or step.method == "connection.break":
+                    runner.perform(steps)
+                has_timers = has_timers or any(step.starts_timer for step in steps)
+                if has_timers or patience > 1 or steps[0].method == "connection.break":
                     time.sleep(PAUSE_S * patience**0.5)
                 if difference := self._await_agreement(program[:count], runners, AGREEMENT_S * patience):
                     return difference

@@ -2,6 +2,7 @@
 
 import socket
 import struct
+from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -14,7 +15,7 @@ from .wire import Fields
 TIMEOUT_S = 30
 _CAPABILITIES = {"consumer_cancel_notify": True, "basic.nack": True, "publisher_confirms": True}
 _WITH_CONTENT = ("basic.deliver", "basic.get-ok", "basic.return")
-_UNASKED = ("basic.deliver", "basic.return", "basic.ack", "basic.nack", "basic.cancel")
+UNASKED = ("basic.deliver", "basic.return", "basic.ack", "basic.nack", "basic.cancel")
 
 
 @dataclass
@@ -52,9 +53,36 @@ class Connection:
         self._send(channel, method, fields)
         while self.is_open and wire.has_reply(method, fields):
             received = self._receive()
-            if not self.is_open or (received.channel == channel and received.method not in _UNASKED):
+            if not self.is_open or (received.channel == channel and received.method not in UNASKED):
                 return received
         return None
+
+    def call_all(self, methods: list[tuple[int, str, Fields]]) -> None:
+        """Writes the methods at once, each new channel's `channel.open` too, and reads all their replies."""
+        frames: list[bytes] = []
+        contents: dict[int, list[bytes]] = {}
+        awaited: Counter[int] = Counter()
+        for channel, method, fields in methods:
+            if channel not in self.channels:
+                self.channels.add(channel)
+                frames += wire.encode(channel, "channel.open", {})
+                awaited[channel] += 1
+            frames += contents.pop(channel, [])
+            own = wire.encode(channel, method, fields)
+            if fields.get("split"):
+                own, contents[channel] = own[:1], own[1:]
+            frames += own
+            awaited[channel] += wire.has_reply(method, fields)
+        self._write(frames + [frame for content in contents.values() for frame in content])
+        closing = {channel for channel, method, _ in methods if method == "channel.close"}
+        while self.is_open and +awaited:
+            received = self._receive()
+            if received.method in ("channel.close", "channel.close-ok"):
+                # After a refusal, the broker answers only a close.
+                is_refusal = received.method == "channel.close"
+                awaited[received.channel] = int(is_refusal and received.channel in closing)
+            elif received.method not in UNASKED and received.channel in self.channels:
+                awaited[received.channel] -= 1
 
     def drop(self) -> None:
         self.is_open = False
@@ -63,9 +91,12 @@ class Connection:
         self._socket.close()
 
     def _send(self, channel: int, method: str, fields: Fields) -> None:
+        self._write(wire.encode(channel, method, fields))
+
+    def _write(self, frames: list[bytes]) -> None:
         # The next read finds out why the socket has ended.
         with suppress(OSError):
-            self._socket.sendall(wire.encode(channel, method, fields).replace(RUN.encode(), self._run))
+            self._socket.sendall(b"".join(frames).replace(RUN.encode(), self._run))
 
     def _receive(self) -> Received:
         try:

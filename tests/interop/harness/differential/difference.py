@@ -37,9 +37,11 @@ class Difference:
     @property
     def errors(self) -> list[Any]:
         """RabbitMQ's reply code and Quorate's. None if it did not refuse the step."""
+        paths = [path for path in self.theirs | self.ours if path[1:] == ("error",)]
+        # In a burst, several channels may be refused.
+        paths = [path for path in paths if path in self.paths] or paths
         return [
-            next((code for path, code in facts.items() if path[1:] == ("error",)), None)
-            for facts in (self.theirs, self.ours)
+            next((facts[path] for path in paths if path in facts), None) for facts in (self.theirs, self.ours)
         ]
 
     @property
@@ -50,7 +52,7 @@ class Difference:
     def kind(self) -> str:
         """What a smaller program must keep to show the same fault."""
         if self.errors[0] != self.errors[1]:
-            return f"{self.step.method} {self.errors}"
+            return f"{'burst' if self.step.burst else self.step.method} {self.errors}"
         return " ".join(sorted({str(path[0] if path[0] == "queue" else path[1]) for path in self.paths}))
 
     def steps(self, method: str) -> Program:

@@ -1,7 +1,9 @@
 """A program is a list of steps. Any part of a program is a program too, so that it can be shrunk."""
 
 import re
+from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
+from itertools import groupby
 
 from .wire import Fields, Typed
 
@@ -22,18 +24,23 @@ class Step:
     have the same effect. Without any, it clears the policy.
 
     An ack, nack or reject without a `delivery_tag` settles the channel's `nth` unacked delivery, if any.
+
+    Consecutive steps with the same `burst` other than 0 are written to their one connection at once, before
+    any reply is read. There, the content of a `split` publish waits for the next method of its channel.
     """
 
     connection: int
     channel: int
     method: str
     fields: Fields = field(default_factory=dict)
+    burst: int = 0
 
     def __str__(self) -> str:
         fields = " ".join(
             name if value is True else f"{name}={shown(value)}" for name, value in self.fields.items()
         )
-        return f"{self.connection}.{self.channel} {self.method} {fields}".strip()
+        burst = f"burst {self.burst}:" if self.burst else ""
+        return f"{burst} {self.connection}.{self.channel} {self.method} {fields}".strip()
 
     @property
     def arguments(self) -> Fields:
@@ -58,12 +65,19 @@ class Step:
 Program = list[Step]
 
 
+def writes(program: Program) -> Iterator[Program]:
+    """Each burst, and each other step alone."""
+    for burst, group in groupby(program, lambda step: step.burst):
+        steps = list(group)
+        yield from [steps] if burst else ([step] for step in steps)
+
+
 def with_one_publisher(program: Program) -> Program:
-    """Moves every publish to the channel of the first."""
+    """Moves every publish to the channel of the first. In bursts, each queue has one publisher already."""
     publishes = [step for step in program if step.method == "basic.publish"]
     return [
         replace(step, connection=publishes[0].connection, channel=publishes[0].channel)
-        if step.method == "basic.publish"
+        if step.method == "basic.publish" and not step.burst
         else step
         for step in program
     ]

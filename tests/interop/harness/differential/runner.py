@@ -2,7 +2,8 @@
 
 A fact has a path and a value: `("0.1", "deliver", "c1", 0, "body")` is the body of the step's first delivery
 to the consumer `c1` on channel 1 of connection 0. Facts omit what a broker may choose: texts of errors,
-generated names, times, and the order of deliveries to different consumers.
+generated names, times, and the order of deliveries to different consumers. In a burst, the order of
+each channel's replies is a fact too.
 """
 
 import re
@@ -14,8 +15,8 @@ from typing import Any
 
 from ..management import Management
 from ..process import HarnessError
-from .connection import Connection, Received
-from .program import LAST_REPLY_TO, REPLY_TO, RUN, Step
+from .connection import UNASKED, Connection, Received
+from .program import LAST_REPLY_TO, REPLY_TO, RUN, Program, Step
 from .wire import Fields
 
 Path = tuple[str | int, ...]
@@ -24,6 +25,8 @@ Facts = dict[Path, Any]
 # The channel of each connection on which queues are counted. Programs do not use it.
 _PROBE = 9
 _SETTLEMENTS = ("basic.ack", "basic.nack", "basic.reject")
+# RabbitMQ's queues send these, so later replies of the channel overtake them, and a close discards them.
+_FROM_QUEUES = ("basic.ack", "basic.consume-ok", "basic.cancel-ok")
 _GENERATED = re.compile(r"^(amq\.gen-|amq\.ctag-|amq\.rabbitmq\.reply-to\.).*", re.DOTALL)
 # RabbitMQ applies a change to the whole vhost, so concurrent changes can undo each other.
 _POLICY_LOCKS: dict[int, threading.Lock] = defaultdict(threading.Lock)
@@ -45,6 +48,9 @@ class _Channel:
     uncommitted: list[_Delivery] | None = None
     no_ack_consumers: set[str] = field(default_factory=set)
     last_delivery_tag: int = 0
+    # For each get that awaits its reply, whether a later step can settle its message.
+    gets: list[bool] = field(default_factory=list)
+    confirmed: set[int] = field(default_factory=set)
 
 
 class Runner:
@@ -65,9 +71,55 @@ class Runner:
         self._facts: Facts = {}
         self._counts: Counter[Path] = Counter()
 
-    def perform(self, step: Step) -> None:
-        self._steps.append(step)
+    def perform(self, steps: Program) -> None:
+        """One step, or a burst."""
+        self._steps += steps
         self._facts, self._counts, self.errors = {}, Counter(), []
+        if steps[0].burst:
+            self._perform_burst(steps)
+        else:
+            self._perform_step(*steps)
+
+    def observe(self) -> Facts:
+        """The facts of the last step so far. A broker may still add to them."""
+        queues = {name: self._count(name, owner) for name, owner in list(self._queues.items())}
+        for index, connection in list(self._connections.items()):
+            for number in sorted(connection.channels - {_PROBE}):
+                _synchronize(connection, number)
+            self._record(index)
+        return self._facts | dict(
+            _flatten(("queue",), {name: counts for name, counts in queues.items() if counts})
+        )
+
+    def clean_up(self) -> None:
+        for connection in self._connections.values():
+            connection.call(0, "connection.close", {})
+        connection = self._connection(-1)
+        for queue in self._queues:
+            connection.call(_PROBE, "queue.delete", {"queue": queue})
+        for exchange in self._exchanges:
+            connection.call(_PROBE, "exchange.delete", {"exchange": exchange})
+        connection.call(0, "connection.close", {})
+        for name in list(self._policies):
+            self._set_policy(name, {})
+
+    def _perform_burst(self, steps: Program) -> None:
+        connection = self._connection(steps[0].connection)
+        prepared = [(step, self._prepare(step)) for step in steps]
+        connection.call_all(
+            [(step.channel, step.method, each) for step, each in prepared if each is not None]
+        )
+        for number in sorted({step.channel for step in steps}):
+            if number in connection.channels:
+                _synchronize(connection, number)
+        connection.received = [
+            each
+            for each in connection.received
+            if each.method not in _FROM_QUEUES or each.channel in connection.channels
+        ]
+        self._record(steps[0].connection)
+
+    def _perform_step(self, step: Step) -> None:
         if step.method == "policy.set":
             self._set_policy(step.fields.get("queue") or step.fields["exchange"], step.arguments)
             return
@@ -92,29 +144,6 @@ class Runner:
                 if each.method != "basic.deliver" or each.channel in connection.channels
             ]
         self._record(step.connection)
-
-    def observe(self) -> Facts:
-        """The facts of the last step so far. A broker may still add to them."""
-        queues = {name: self._count(name, owner) for name, owner in list(self._queues.items())}
-        for index, connection in list(self._connections.items()):
-            for number in sorted(connection.channels - {_PROBE}):
-                _synchronize(connection, number)
-            self._record(index)
-        return self._facts | dict(
-            _flatten(("queue",), {name: counts for name, counts in queues.items() if counts})
-        )
-
-    def clean_up(self) -> None:
-        for connection in self._connections.values():
-            connection.call(0, "connection.close", {})
-        connection = self._connection(-1)
-        for queue in self._queues:
-            connection.call(_PROBE, "queue.delete", {"queue": queue})
-        for exchange in self._exchanges:
-            connection.call(_PROBE, "exchange.delete", {"exchange": exchange})
-        connection.call(0, "connection.close", {})
-        for name in list(self._policies):
-            self._set_policy(name, {})
 
     def _set_policy(self, name: str, arguments: Fields) -> None:
         """The policy is named after its queue or exchange."""
@@ -156,6 +185,8 @@ class Runner:
                     channel.no_ack_consumers.add if fields.get("no_ack") else channel.no_ack_consumers.discard
                 )
                 note(fields["consumer_tag"] or "amq.ctag-")
+            case "basic.get":
+                channel.gets.append(not fields.get("no_ack"))
             case "basic.recover":
                 channel.unacked = []
             case "tx.select" if channel.uncommitted is None:
@@ -193,26 +224,30 @@ class Runner:
     def _describe(self, index: int, received: Received) -> Iterator[tuple[Path, Any]]:
         where, method, fields = f"{index}.{received.channel}", received.method, dict(received.fields)
         channel, text = self._channels[index, received.channel], fields.pop("text", "")
+        if self._steps[-1].burst and method not in (*UNASKED, *_FROM_QUEUES):
+            yield self._numbered((where, "reply")), method
+        is_held = method.startswith("basic.get-") and bool(channel.gets) and channel.gets.pop(0)
         if method in ("channel.close", "connection.close", "connection.lost"):
             self.errors.append(text)
             yield (where, "error"), fields.get("code", "lost")
         elif method in ("basic.ack", "basic.nack"):
-            # Each publish is confirmed before the next, so `multiple` adds nothing.
-            yield (where, "confirm", fields["delivery_tag"]), method
+            last = fields["delivery_tag"]
+            tags = {last, *(set(range(1, last)) - channel.confirmed if fields["multiple"] else ())}
+            channel.confirmed |= tags
+            yield from (((where, "confirm", tag), method) for tag in tags)
         elif method == "basic.cancel":
             yield (where, "cancel", _plain(fields["consumer_tag"])), True
         elif method in ("basic.deliver", "basic.get-ok"):
             consumer, tag = _plain(fields.pop("consumer_tag", "get")), fields.pop("delivery_tag")
             fields["tag_increment"], channel.last_delivery_tag = tag - channel.last_delivery_tag, tag
-            is_get = method == "basic.get-ok"
-            if not (self._steps[-1].fields.get("no_ack") if is_get else consumer in channel.no_ack_consumers):
+            if is_held or (method == "basic.deliver" and consumer not in channel.no_ack_consumers):
                 channel.unacked.append(_Delivery(len(self._steps), consumer, tag))
             self._reply_to = fields["properties"].get("reply_to", self._reply_to)
             yield from _flatten(self._numbered((where, "deliver", consumer)), fields)
         elif method == "basic.return":
             yield from _flatten(self._numbered((where, "return", "")), fields)
         else:
-            yield from _flatten((where, method), fields)
+            yield from _flatten(self._numbered((where, method)), fields)
 
     def _numbered(self, path: Path) -> Path:
         self._counts[path] += 1
@@ -228,7 +263,9 @@ def _synchronize(connection: Connection, channel: int) -> None:
 
 def _settle(channel: _Channel, fields: Fields) -> Fields | None:
     if "delivery_tag" in fields:
-        settled = channel.unacked if fields.get("multiple") and not fields["delivery_tag"] else []
+        settled = []
+        if fields.get("multiple") and not fields["delivery_tag"]:
+            settled, channel.gets = channel.unacked, [False] * len(channel.gets)
     elif channel.unacked:
         chosen = sorted(channel.unacked)[fields.get("nth", 0) % len(channel.unacked)]
         settled = [chosen]

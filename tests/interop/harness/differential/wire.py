@@ -107,7 +107,7 @@ def has_reply(method: str, fields: Fields) -> bool:
     return f"{method}-ok" in _METHODS and not fields.get("nowait")
 
 
-def encode(channel: int, method: str, fields: Fields) -> bytes:
+def encode(channel: int, method: str, fields: Fields) -> list[bytes]:
     """The frames of a method. A publish has its content in the fields `properties` and `body`."""
     class_id, method_id, layout = _METHODS[method]
     payload, bit = bytearray(struct.pack(">HH", class_id, method_id)), 0
@@ -129,7 +129,7 @@ def encode(channel: int, method: str, fields: Fields) -> bytes:
         frames.append((HEADER, struct.pack(">HHQH", class_id, 0, len(body), flags) + values))
         part = FRAME_BYTES_MAX - 8
         frames += [(BODY, body[start : start + part]) for start in range(0, len(body), part)]
-    return b"".join(struct.pack(">BHI", kind, channel, len(data)) + data + b"\xce" for kind, data in frames)
+    return [struct.pack(">BHI", kind, channel, len(data)) + data + b"\xce" for kind, data in frames]
 
 
 def decode_method(payload: bytes) -> tuple[str, Fields]:

@@ -10,6 +10,7 @@ from pathlib import Path
 from .. import rabbitmq
 from ..broker import PORT
 from ..cluster import binary
+from ..differential.bursts import generate_bursts
 from ..differential.comparison import Comparison
 from ..differential.generator import generate
 from ..paths import INTEROP
@@ -22,8 +23,12 @@ from .suite import Context, Suite
 SEEDS = range(100)
 # The seeds that run again with every queue in a placement, by its partitions.
 PLACED_SEEDS = {1: range(16), 3: range(8)}
+# The key begins the name of a result.
+GENERATORS = {"seed": generate, "bursts": generate_bursts}
+# Only multiples of this give a program of bursts, so that they add only seconds to the default run.
+BURSTS_SEED_STEP = 8
 PYTEST_FILES = ["project/test_differential.py", "project/test_differential_metrics.py"]
-PYTEST_COUNT = 15
+PYTEST_COUNT = 16
 RABBITMQ_PORT = 5772
 PLUGINS = ("rabbitmq_consistent_hash_exchange", "rabbitmq_sharding", rabbitmq.MANAGEMENT_PLUGIN)
 # Programs spend most of their time waiting.
@@ -42,35 +47,38 @@ def differential(seeds: range = SEEDS, installation: Path | None = None) -> Suit
     )
 
 
-def _runs(seeds: range) -> dict[int, list[int]]:
-    """The seeds by their number of partitions, which is 0 without a placement."""
-    placed = {count: [seed for seed in seeds if seed in share] for count, share in PLACED_SEEDS.items()}
-    return {0: list(seeds)} | placed
+def _runs(seeds: range) -> dict[int, list[tuple[str, int]]]:
+    """The generators and seeds by their number of partitions, which is 0 without a placement."""
+    cases = [("seed", seed) for seed in seeds]
+    cases += [("bursts", seed) for seed in seeds if seed % BURSTS_SEED_STEP == 0]
+    placed = {count: [case for case in cases if case[1] in share] for count, share in PLACED_SEEDS.items()}
+    return {0: cases} | placed
 
 
 def _run(seeds: range, context: Context) -> Iterator[Result]:
     env = {"QUORATE_BIN": str(binary()), "INTEROP_LOGS": str(context.logs), "RABBITMQ": str(context.source)}
     yield from run_pytest(replace(context, source=INTEROP), PYTEST_FILES, env, test_timeout_s=180)
     allowed: Counter[str] = Counter()
-    shrunk: dict[str, int] = {}
+    shrunk: dict[str, tuple[str, int]] = {}
 
-    def name_of(partitions: int, seed: int) -> str:
-        return f"seed-{seed}" + (f"-partitions-{partitions}" if partitions else "")
+    def name_of(partitions: int, generator: str, seed: int) -> str:
+        return f"{generator}-{seed}" + (f"-partitions-{partitions}" if partitions else "")
 
-    def check(partitions: int, seed: int) -> tuple[Result, set[str]]:
-        name = name_of(partitions, seed)
+    def check(partitions: int, case: tuple[str, int]) -> tuple[Result, set[str]]:
+        generator, seed = case
+        name = name_of(partitions, generator, seed)
         comparison = Comparison(RABBITMQ_PORT, PORT, partitions_in_force(partitions) > 1)
-        difference, subjects = comparison.check(generate(seed))
+        difference, subjects = comparison.check(GENERATORS[generator](seed))
         if not difference:
             return Result(name, Outcome.PASSED), subjects
         # Shrinking takes many runs, so it is done for one failure of each kind.
-        if shrunk.setdefault(difference.kind, seed) == seed:
+        if shrunk.setdefault(difference.kind, case) == case:
             difference = comparison.shrunk(difference)
         message = f"tests/interop/run --suite differential --seeds {seed}..{seed + 1}\n{difference}"
         (context.logs / f"{name}.txt").write_text(message + "\n")
         return Result(name, Outcome.FAILED, message), subjects
 
-    def run_all(partitions: int, selected: list[int]) -> Iterator[Result]:
+    def run_all(partitions: int, selected: list[tuple[str, int]]) -> Iterator[Result]:
         logs = context.logs / f"partitions-{partitions}"
         logs.mkdir(exist_ok=True)
         with (
@@ -88,8 +96,8 @@ def _run(seeds: range, context: Context) -> Iterator[Result]:
                 pool.shutdown(wait=False, cancel_futures=True)
 
     with rabbitmq.running_rabbitmq(context.source, context.logs, RABBITMQ_PORT, PLUGINS):
-        for partitions, share in _runs(seeds).items():
-            if selected := [seed for seed in share if context.test_filter in name_of(partitions, seed)]:
+        for partitions, cases in _runs(seeds).items():
+            if selected := [case for case in cases if context.test_filter in name_of(partitions, *case)]:
                 yield from run_all(partitions, selected)
     for subject, count in allowed.most_common():
         print(f"  allowed in {count} programs: {subject}")

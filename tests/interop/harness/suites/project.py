@@ -3,10 +3,11 @@
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from .. import fetch, helm, prometheus, rabbitmq, tools
+from .. import fetch, helm, prometheus, providers, rabbitmq, tools
 from ..cluster import binary
 from ..paths import INTEROP
 from ..results import Result
+from . import go, java
 from .pytest_runner import run_pytest
 from .suite import Context, Suite
 
@@ -34,12 +35,25 @@ def _suite(
     return Suite(name, name, test_count, timeout_s=900, prepare=prepare, run=run)
 
 
+def example_libraries() -> Path:
+    """Debian's Go and Java clients, unpacked, in the versions whose own tests the harness runs."""
+    packages = go.PACKAGES | java.PACKAGES
+    name = f"clients-go-{go.VERSION}-java-{java.VERSION}"
+    return fetch.cached(name, lambda directory: fetch.debian_packages(packages, directory))
+
+
 CHART = _suite("chart", 4, download=helm.program)
 CHAT = _suite("chat", 3, {"chromedriver": "chromium-driver"})
-DASHBOARD = _suite("dashboard", 44, {"chromedriver": "chromium-driver", "nginx": "nginx-light"})
+DASHBOARD = _suite("dashboard", 52, {"chromedriver": "chromium-driver", "nginx": "nginx-light"})
 FLOWER = _suite("flower", 1)
 GRPC = _suite("grpc", 2)
 HAPROXY = _suite("haproxy", 2, {"haproxy": "haproxy"})
+ISSUERS = _suite(
+    "issuers",
+    50,
+    {"chromedriver": "chromium-driver"},
+    lambda: (rabbitmq.install(), providers.install_glewlwyd(), providers.install_kubernetes()),
+)
 OPENAPI = _suite("openapi", 2)
 PAGES = _suite("pages", 5, {"curl": "curl", "nc.openbsd": "netcat-openbsd", "redis-cli": "redis-tools"})
 MIGRATE = _suite("migrate", 24, download=lambda: (rabbitmq.install(), rabbitmq.install_from_debian()))
@@ -50,7 +64,7 @@ ZEROMQ = _suite("zeromq", 3)
 CELERY_CRASHES = _suite("celery-crashes", 2)
 CELERY_FINDINGS = _suite("celery-findings", 2, download=prometheus.programs)
 CELERY_SCALE_OUT = _suite("celery-scale-out", 2)
-EXAMPLES = _suite("examples", 3)
+EXAMPLES = _suite("examples", 7, {"go": "golang-go", "javac": "default-jdk-headless"}, example_libraries)
 FAILOVER = _suite("failover", 2)
 TLS = _suite("tls", 2)
 MONITORING = _suite("monitoring", 3, download=prometheus.programs)
