@@ -7,6 +7,7 @@
 //! A command that would change more is refused as [`Moving`](Rejection::Moving), and so is one for a queue that has left. That
 //! outcome is not remembered, so the request can be repeated under its id.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorate_mutants::mutant;
@@ -14,7 +15,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::broker::Broker;
 use crate::capacity::Reservations;
-use crate::command::{Command, DEFAULT_EXCHANGE, Destination, Request, SettingsPatch, Subject, Target};
+use crate::command::{
+    Command, DEFAULT_EXCHANGE, Destination, Publish, Request, SettingsPatch, Subject, Target,
+};
 use crate::deadlines::Due;
 use crate::exchange::Node;
 use crate::ids::{Millis, QueueId, QueueName, Timestamp, VhostName};
@@ -140,6 +143,34 @@ impl Broker {
             self.check_is_here(queue, PUBLISHES_FOLLOW_FOR)?;
         }
         self.check_unplaced(queue, "takes no messages from outside it")
+    }
+
+    /// In a shard: refuses a publish through the default exchange that names a queue that has just left. The exchange would
+    /// drop its message as unroutable. The root keeps every name, and [refuses the queue](Self::check_takes_messages).
+    #[inline]
+    pub(crate) fn check_names_no_departed(&self, publish: &Publish) -> Result<(), Rejection> {
+        let applies =
+            self.moves.has_sealed && self.shard_role.is_some() && self.version >= MachineVersion::V5;
+        let Some(exchange) = publish
+            .target
+            .exchange()
+            .filter(|it| applies && it.as_str() == DEFAULT_EXCHANGE)
+        else {
+            return Ok(());
+        };
+        let named = publish
+            .routing_keys()
+            .filter_map(|key| QueueName::join(exchange.vhost(), key).ok());
+        let missing = BTreeSet::from_iter(named.filter(|name| !self.names.contains_key(name)));
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let mut departed = self
+            .moves
+            .departed
+            .iter()
+            .filter(|(_, (name, _))| missing.contains(name));
+        departed.try_for_each(|(id, _)| self.check_is_here(*id, PUBLISHES_FOLLOW_FOR))
     }
 
     pub(crate) fn check_not_sealed(&self, node: Node) -> Result<(), Rejection> {

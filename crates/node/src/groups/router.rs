@@ -9,8 +9,8 @@ use std::sync::atomic::Ordering;
 
 use quorate_core::Broker as State;
 use quorate_core::command::{Command, DEFAULT_EXCHANGE, NewMessage, Settlement, Target};
-use quorate_core::ids::{QueueName, ShardId, Token, VhostName};
-use quorate_core::outcome::{Rejection, Reply};
+use quorate_core::ids::{ExchangeName, QueueName, ShardId, Token, VhostName};
+use quorate_core::outcome::{Published, Rejection, Reply};
 use quorate_core::placement::{Placement, ROOT};
 use quorate_mutants::mutant;
 
@@ -68,7 +68,7 @@ impl Groups {
 
     /// The group in which to repeat a publish that `shard` has not taken. This node's root can lack a delete and a new
     /// declare of the target, so it catches up first, unless it has since the answer. None if the answer stands.
-    /// A refusal is replaced if the publish no longer fits into one group.
+    /// A refusal is replaced if the publish no longer fits into one group, and a success if it has missed a queue of another group.
     pub(crate) async fn rerouted(
         &self,
         shard: ShardId,
@@ -77,11 +77,29 @@ impl Groups {
         answer: &mut Answered<Reply>,
         has_caught_up: &mut bool,
     ) -> Option<ShardId> {
-        if !may_be_misrouted(shard, command, answer) {
+        let (may_repeat, missed) = (
+            may_be_misrouted(shard, command, answer),
+            missed_queues(shard, command, answer),
+        );
+        if !may_repeat && missed.is_empty() {
             return None;
         }
         if !std::mem::replace(has_caught_up, true) {
             Box::pin(self.root().catch_up_if_possible()).await;
+        }
+        if !may_repeat {
+            let exists = |queue: &&QueueName| self.look_at_root(|state| state.queue_named(queue).is_some());
+            if let Some(queue) = missed
+                .iter()
+                .filter(exists)
+                .find(|it| !self.known_groups_of(it).contains(&shard))
+            {
+                let why = format!(
+                    "queue {queue} has left the placement, and the rest of the request was applied without it"
+                );
+                *answer = Err(BrokerError::Unknown(why));
+            }
+            return None;
         }
         match self.look_at_root(|state| route(state, command, publisher)) {
             Ok((current, has_unknown)) => (current != shard && !has_unknown).then_some(current),
@@ -219,6 +237,7 @@ fn may_be_misrouted(shard: ShardId, command: &Command, answer: &Answered<Reply>)
         let mut exchanges = command.publishes().iter().filter_map(|it| it.target.exchange());
         exchanges.all(|name| name.as_str() == DEFAULT_EXCHANGE)
     };
+    let has_no_route = |it: &Published| it.unroutable.len() == it.count as usize;
     let rejection = match answer {
         Err(BrokerError::Rejected(Rejection::TransactionRefused { cause, .. })) => Some(&**cause),
         Err(BrokerError::Rejected(rejection)) => Some(rejection),
@@ -230,9 +249,42 @@ fn may_be_misrouted(shard: ShardId, command: &Command, answer: &Answered<Reply>)
         _ if shard == ShardId::ROOT => false,
         (Some(Rejection::QueueNotFound(_) | Rejection::ExchangeNotFound(_)), _) => true,
         (Some(Rejection::Unroutable { .. }), _) => names_queues(),
-        (_, Ok((_, Reply::Published(it)))) => it.unroutable.len() == it.count as usize && names_queues(),
+        (_, Ok((_, Reply::Published(it)))) => has_no_route(it) && names_queues(),
+        (_, Ok((_, Reply::Transacted { settled, published }))) => {
+            settled.is_empty() && published.iter().all(has_no_route) && names_queues()
+        }
         _ => false,
     }
+}
+
+/// The queues that a command names through the default exchange, and that a shard has not found.
+fn missed_queues(shard: ShardId, command: &Command, answer: &Answered<Reply>) -> Vec<QueueName> {
+    let published = match answer {
+        _ if shard == ShardId::ROOT => &[],
+        Ok((_, Reply::Published(one))) => std::slice::from_ref(one),
+        Ok((_, Reply::Transacted { published, .. })) => &published[..],
+        _ => &[],
+    };
+    let mut missed = Vec::new();
+    for (publish, Published { unroutable, .. }) in command.publishes().iter().zip(published) {
+        if let Some(exchange) = publish
+            .target
+            .exchange()
+            .filter(|it| it.as_str() == DEFAULT_EXCHANGE)
+        {
+            let fields = unroutable
+                .iter()
+                .filter_map(|place| publish.messages.get(*place as usize)?.routing_fields.as_deref());
+            missed.extend(fields.filter_map(|it| queue_of_key(exchange, &it.routing_key)));
+        }
+    }
+    missed
+}
+
+/// The queue that a routing key names for the default exchange.
+fn queue_of_key(exchange: &ExchangeName, key: &str) -> Option<QueueName> {
+    let vhost = VhostName::new(exchange.vhost()).expect("it was checked with the name");
+    QueueName::in_vhost(&vhost, key).ok()
 }
 
 /// Also returns whether the command names something unknown.
@@ -283,10 +335,8 @@ impl<'a> Route<'a> {
             Target::Queue(queue) | Target::Import(queue) => self.add_queue(state, queue),
             Target::Exchange { name, .. } | Target::ExchangeWithKeys { name, .. } => {
                 if name.as_str() == DEFAULT_EXCHANGE {
-                    let vhost = VhostName::new(name.vhost()).expect("it was checked with the name");
-                    let add = |key| {
-                        QueueName::in_vhost(&vhost, key).map_or(Ok(()), |queue| self.add_queue(state, &queue))
-                    };
+                    let add =
+                        |key| queue_of_key(name, key).map_or(Ok(()), |queue| self.add_queue(state, &queue));
                     return routing_keys.try_for_each(add);
                 }
                 self.add(
@@ -331,6 +381,61 @@ impl<'a> Route<'a> {
                  its messages, also those that it acks, the same group, or send them separately"
             ))),
             _ => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_core::command::{Publish, RoutingFields};
+    use quorate_core::ids::{MessageId, Timestamp};
+    use quorate_core::outcome::Settled;
+
+    use super::*;
+    use crate::position::Position;
+
+    #[test]
+    fn a_transaction_is_routed_again_only_if_its_shard_has_done_nothing() {
+        let publish = Publish {
+            target: Target::Exchange {
+                name: ExchangeName::new(DEFAULT_EXCHANGE).unwrap(),
+                mandatory: false,
+            },
+            messages: vec![NewMessage {
+                routing_fields: Some(
+                    RoutingFields {
+                        routing_key: "jobs".to_owned(),
+                        ..RoutingFields::default()
+                    }
+                    .into(),
+                ),
+                ..NewMessage::default()
+            }],
+        };
+        let command = Command::Transact {
+            settlements: Vec::new(),
+            publishes: vec![publish; 2],
+        };
+        for (settlements, routed, expected) in [
+            (0, [false; 2], true),
+            (0, [false, true], false),
+            (1, [false; 2], false),
+        ] {
+            let published = routed.map(|is_routed| Published {
+                first: MessageId { index: 1, number: 0 },
+                count: 1,
+                unroutable: Vec::from_iter((!is_routed).then_some(0)),
+                duplicates: Vec::new(),
+            });
+            let reply = Reply::Transacted {
+                settled: vec![Settled { leased_until: None }; settlements],
+                published: published.into(),
+            };
+            let (index, term, at) = (1, 1, Timestamp(1));
+            let answer = Ok((Position { index, term, at }, reply));
+            assert_eq!(may_be_misrouted(ShardId(1), &command, &answer), expected);
+            let missed = missed_queues(ShardId(1), &command, &answer);
+            assert_eq!(missed.len(), routed.iter().filter(|it| !**it).count());
         }
     }
 }

@@ -9,7 +9,7 @@ use proptest::test_runner::{RngAlgorithm, TestRng};
 use quorate_core::browse::Filter;
 use quorate_core::command::{
     Command, DEFAULT_EXCHANGE, Destination, ExchangeSettingsPatch, NewMessage, Operation, PUBSUB_EXCHANGE,
-    Publish, PurgeStates, RoutingFields, Selector, SettingsPatch, Settlement, Verdict,
+    Publish, PurgeStates, RoutingFields, Selector, SettingsPatch, Settlement, Target, Verdict,
 };
 use quorate_core::effect::Leased;
 use quorate_core::ids::{ConsumerId, MessageId, Millis, ShardId, VhostName};
@@ -24,7 +24,9 @@ use super::{
     ONE, THREE, change, declare, default_exchange, delete, name, placed, placed_exchange, policy,
     set_default, set_policy, update,
 };
-use crate::log::{Log, SESSION, attach, binding, declare_exchange, exchange, get, patch, queue, subscribe};
+use crate::log::{
+    Log, SESSION, attach, binding, declare_exchange, exchange, get, message, patch, queue, subscribe,
+};
 
 const ROOT: ShardId = ShardId::ROOT;
 
@@ -449,6 +451,36 @@ fn a_retry_is_refused_only_while_its_queue_moves_and_is_executed_once() {
     assert_eq!(again.first.in_shard(ONE).to_string(), first.first.to_string());
     assert!(cluster.group(ONE).request(6, publish).is_ok());
     assert_eq!(cluster.group(ONE).counts("jobs").ready, 2);
+}
+
+#[test]
+fn a_shard_does_not_drop_what_the_default_exchange_routes_to_a_queue_that_has_left() {
+    let mut cluster = with_jobs(patch!());
+    cluster.root().run(default_exchange());
+    cluster.root().declare("stays", patch!());
+    cluster.move_to("stays", "one");
+    cluster.move_to("jobs", "one");
+    cluster.move_to("jobs", "three");
+    let to = |queues: &[&str]| Publish {
+        target: Target::Exchange {
+            name: exchange(DEFAULT_EXCHANGE),
+            mandatory: false,
+        },
+        messages: queues.iter().map(|name| message(name, 0)).collect(),
+    };
+    let transact = |publishes| Command::Transact {
+        settlements: Vec::new(),
+        publishes,
+    };
+    for command in [
+        transact(vec![to(&["jobs"])]),
+        transact(vec![to(&["stays"]), to(&["jobs"])]),
+        Command::Offer(to(&["stays", "jobs"])),
+    ] {
+        assert_eq!(cluster.group(ONE).outcome(command), Err(Rejection::Moving(0)));
+    }
+    cluster.group(ONE).run(transact(vec![to(&["stays", "missing"])]));
+    assert_eq!(cluster.group(ONE).counts("stays").ready, 1);
 }
 
 #[test]
