@@ -253,6 +253,12 @@ async fn list(Context { client, output, .. }: &Context) -> Result<(), Failure> {
             keys_text(issuer),
         ]
     })?;
+    if let Some(issuer) = issuers.iter().find(|it| it.excludes_stored_logins) {
+        note!(
+            "stored users cannot log in: the auth_backends that configure {} lack internal",
+            issuer.name
+        );
+    }
     let mappings = issuers
         .iter()
         .flat_map(|issuer| issuer.mappings.iter().map(|mapping| (&issuer.name, mapping)));

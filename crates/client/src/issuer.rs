@@ -65,6 +65,8 @@ pub struct IssuerInfo {
     pub mappings: Vec<IssuerMapping>,
     /// Why the leader's last fetch of the keys failed.
     pub fetch_error: Option<String>,
+    /// Stored users cannot log in with credentials of their own. Only RabbitMQ's configuration sets it.
+    pub excludes_stored_logins: bool,
 }
 
 /// A token whose claim has this value, or is a list with it, logs in as a stored user.
@@ -182,6 +184,7 @@ impl Client {
             key_ids: issuer.key_ids,
             mappings: issuer.mappings.into_iter().map(mapping).collect(),
             fetch_error: Some(issuer.fetch_error).filter(|error| !error.is_empty()),
+            excludes_stored_logins: issuer.excludes_stored_logins,
         });
         Ok(infos.collect())
     }

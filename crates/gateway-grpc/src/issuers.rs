@@ -121,7 +121,7 @@ fn settings(given: v1::IssuerSettings) -> Result<IssuerSettings, BrokerError> {
         scope_aliases: given.scope_aliases.into_iter().map(alias).collect(),
         name_claims: given.name_claims,
         checks_at_login_only: given.check_at_login_only,
-        // An administrator could lock everyone out with it, so only a node's configuration sets it.
+        // Only a node's configuration changes it.
         excludes_stored_logins: false,
         dashboard_client_id: given.dashboard_client_id,
         dashboard_parameters: given.dashboard_parameters,
@@ -165,6 +165,7 @@ fn info(
         key_ids: issuer.keys().map(|key| key.id.clone()).collect(),
         mappings: issuer.mappings.iter().map(mapping).collect(),
         fetch_error: fetch_failure.unwrap_or_default(),
+        excludes_stored_logins: issuer.settings.excludes_stored_logins,
     }
 }
 

@@ -149,8 +149,7 @@ async fn set_issuer(config: &Config, operator: &Broker) -> Result<(), Fatal> {
         }
         ConfiguredIssuer::Present(settings) => {
             store_marker(marker, String::new()).await?;
-            let (settings, replace) = (settings.clone(), true);
-            let set = change(IssuerRequest::Set { settings, replace }).await;
+            let set = change(IssuerRequest::Configure(settings.clone())).await;
             set.map_err(|error| invalid("auth_oauth2", error))?;
         }
         ConfiguredIssuer::Absent if marker.exists() => {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use lapin::{Connection, ConnectionProperties};
-use quorate_client::{Client, Reason};
+use quorate_client::{Client, Reason, Role};
 use quorate_test_cluster::{Cluster, Ports, THREADS_VARIABLE, free_port, threads_of};
 use quorate_tests::program;
 use serde_json::json;
@@ -149,6 +149,25 @@ async fn the_issuer_follows_the_configuration_at_every_start() -> Result<()> {
         assert_eq!(reason(anonymous.describe_access().await)?, Reason::LoginRefused);
         node.tool(0, "rabbitmqctl list_users")?;
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replaced_issuer_still_excludes_stored_logins() -> Result<()> {
+    let (mut node, key) = (DropIn::new()?, Key::new("main")?);
+    fs::write(node.dir.path().join("key.pem"), &key.public_pem)?;
+    let conf = "auth_backends.1 = oauth2\nauth_oauth2.resource_server_id = mq\nauth_oauth2.signing_keys.main = key.pem\n";
+    assert!(node.start(conf).await?, "{}", node.log()?);
+    let claims = json!({ "aud": "mq", "sub": "ann", "scope": "mq.tag:administrator", "exp": after(HOUR) });
+    let admin = node.client(Client::builder().api_token(&key.sign(&claims)))?;
+    admin.add_user("stored", Some(PASSWORD), Role::Admin).await?;
+
+    let mut settings = admin.list_issuers().await?.remove(0).settings;
+    settings.keys = [("main".to_owned(), key.public_pem.clone())].into();
+    settings.scope_claims.push("roles".to_owned());
+    admin.set_issuer("oauth2", settings, true).await?;
+    assert!(node.amqp(&format!("stored:{PASSWORD}")).await.is_err());
+    assert!(admin.list_issuers().await?[0].excludes_stored_logins);
     Ok(())
 }
 

@@ -24,11 +24,13 @@ const FIRST_FETCH_WITHIN: Duration = Duration::from_secs(4);
 pub enum IssuerRequest {
     /// Adds it. With `replace`, an issuer of this name gets these settings, and keeps its mappings and logins.
     Set {
-        /// All its settings.
+        /// All its settings. Whether it excludes stored logins stays as it is, because that could lock everyone out.
         settings: Box<IssuerSettings>,
         /// Without it, an issuer with other settings is refused.
         replace: bool,
     },
+    /// Adds or replaces it as a node's configuration says, which may exclude stored logins.
+    Configure(Box<IssuerSettings>),
     /// Removes it, and ends its logins.
     Remove,
     /// Sets or removes the user that a claim logs in as. Logins by the previous mapping end.
@@ -90,23 +92,32 @@ impl Broker {
         name: IssuerName,
         request: IssuerRequest,
     ) -> Answered<()> {
-        let (change, fetches) = match request {
-            IssuerRequest::Set { settings, replace } => {
-                check_issuer_settings(&settings)?;
-                let (id, secret, fetches) = (rand::random(), Secret(rand::random()), settings.has_source());
-                (
-                    IssuerChange::Set {
-                        id,
-                        secret,
-                        settings,
-                        replace,
-                    },
-                    fetches,
-                )
-            }
-            IssuerRequest::Remove => (IssuerChange::Remove, false),
-            IssuerRequest::Map(claim, user) => (IssuerChange::Map(claim, user), false),
+        let set = |settings: Box<IssuerSettings>, replace| {
+            check_issuer_settings(&settings).map(|()| IssuerChange::Set {
+                id: rand::random(),
+                secret: Secret(rand::random()),
+                settings,
+                replace,
+            })
         };
+        let change = match request {
+            IssuerRequest::Set {
+                mut settings,
+                replace,
+            } => {
+                self.root().catch_up_if_possible().await;
+                let present = self
+                    .groups()
+                    .look_at_root(|state| state.issuers().get(&name).cloned());
+                settings.excludes_stored_logins =
+                    present.is_some_and(|it| it.settings.excludes_stored_logins);
+                set(settings, replace)?
+            }
+            IssuerRequest::Configure(settings) => set(settings, true)?,
+            IssuerRequest::Remove => IssuerChange::Remove,
+            IssuerRequest::Map(claim, user) => IssuerChange::Map(claim, user),
+        };
+        let fetches = matches!(&change, IssuerChange::Set { settings, .. } if settings.has_source());
         let (position, ()) = self
             .change_access(id, AccessChange::ChangeIssuer(name.clone(), change))
             .await?;

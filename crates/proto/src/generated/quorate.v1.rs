@@ -7977,6 +7977,9 @@ pub struct IssuerInfo {
     /// Why the leader's last fetch of the keys failed. Empty if it did not.
     #[prost(string, tag = "5")]
     pub fetch_error: ::prost::alloc::string::String,
+    /// Stored users cannot log in with credentials of their own. Only RabbitMQ's configuration sets it.
+    #[prost(bool, tag = "6")]
+    pub excludes_stored_logins: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 #[prost(skip_debug)]
