@@ -19,7 +19,10 @@ use crate::failure::{Failure, RetryHint};
 use crate::reason::Reason;
 
 /// Far above the broker's limit for a login.
-const TOKEN_FILE_BYTES_MAX: u64 = 64 << 10;
+const TOKEN_FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// Most bytes of a token that are sent. That is above the broker's limit for a token, and within HTTP/2's for headers.
+const TOKEN_BYTES_SENT_MAX: usize = 15 << 10;
 
 /// Where the credentials of new connections come from.
 #[derive(Clone)]
@@ -128,7 +131,13 @@ impl Credentials {
     fn bearer(token: &str) -> Self {
         // Encoding never changes a valid token. It only makes an invalid one safe to send, and the broker
         // refuses it.
-        Self::new(&format!("Bearer {}", utf8_percent_encode(token.trim(), CONTROLS)))
+        let mut token = utf8_percent_encode(token.trim(), CONTROLS).to_string();
+        if token.len() > TOKEN_BYTES_SENT_MAX {
+            // HTTP/2 would refuse it without a reason. Without its middle, the broker refuses it for its size.
+            let half = TOKEN_BYTES_SENT_MAX / 2;
+            token.replace_range(half..token.len() - half, "");
+        }
+        Self::new(&format!("Bearer {token}"))
     }
 
     /// Records that a node has answered a request with these credentials.

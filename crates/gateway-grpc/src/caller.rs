@@ -16,7 +16,7 @@ use quorate_http2::Cork;
 use quorate_node::access::LOGIN_BYTES_MAX;
 use quorate_node::connection::{LoggedIn, Logins};
 use quorate_node::memory::Use;
-use quorate_node::socket::{ChargedBody, Socket};
+use quorate_node::socket::{ChargedBody, Control, Socket};
 use quorate_node::types::{Role, VhostName};
 use quorate_node::{Broker, BrokerError};
 use quorate_proto::v1::VHOST_METADATA_KEY;
@@ -48,6 +48,7 @@ pub(crate) struct Connection {
 /// The other end of a connection.
 pub(crate) struct Client {
     logins: Logins,
+    socket: Arc<Control>,
     has_logged_in: Notify,
 }
 
@@ -60,14 +61,15 @@ impl Connection {
         socket.control().set_multiplexed(true);
         let client = Arc::new(Client {
             logins: Logins::new(broker.for_socket(&socket)),
+            socket: socket.control().clone(),
             has_logged_in: Notify::new(),
         });
-        let (watched, control) = (client.clone(), socket.control().clone());
+        let watched = client.clone();
         let ended = async move {
             tokio::select! {
                 biased;
                 () = watched.revoked() => {}
-                () = silence::of_client(&control) => {}
+                () = silence::of_client(&watched.socket) => {}
             }
         };
         Self {
@@ -79,7 +81,7 @@ impl Connection {
 }
 
 impl Client {
-    async fn revoked(self: Arc<Self>) {
+    async fn revoked(&self) {
         self.has_logged_in.notified().await;
         loop {
             tokio::time::sleep(RECHECK_EVERY).await;
@@ -186,7 +188,8 @@ where
                 .get::<Arc<Client>>()
                 .cloned()
                 .expect("every connection has its client");
-            let account = client.logins.anonymous().account().clone();
+            client.socket.note_request();
+            let account = client.socket.account().clone();
             let authorization = request.headers_mut().remove(header::AUTHORIZATION);
             let admitted = if request.uri().path().starts_with("/grpc.") {
                 account.try_reserve(Use::Work, LOGIN_BYTES_MAX).map(Some)

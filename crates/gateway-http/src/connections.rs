@@ -149,6 +149,7 @@ async fn respond(
     mut request: Request<Incoming>,
 ) -> Result<axum::response::Response<ChargedBody<Body>>, Infallible> {
     // The head is parsed, and whoever reads the body charges it.
+    client.socket.note_request();
     client.socket.consume_input();
     let account = client.socket.account().clone();
     account.wait_for_space(Use::Output, ALLOWANCE_BYTES / 2).await;

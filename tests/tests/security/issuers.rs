@@ -6,10 +6,13 @@ use anyhow::{Context, Result, ensure};
 use lapin::BasicProperties;
 use quorate_client::schedule::Schedule;
 use quorate_client::{Binding, Client, Destination, IssuerSettings, Message, Reason, Role, Target};
+use quorate_proto::v1::{self, cluster_client::ClusterClient};
 use quorate_test_cluster::Cluster;
 use quorate_tests::{harm, program};
 use serde_json::{Value, json};
+use tokio::net::TcpStream;
 
+use super::tls::answer;
 use super::{PASSWORD, log, logged, reason, secured, user};
 use crate::amqp::{AmqpCluster, consume, next};
 use crate::placements::settled;
@@ -110,6 +113,49 @@ async fn a_wrong_token_is_refused_with_its_reason_and_is_not_logged() -> Result<
     let log = log(&cluster.nodes, 0);
     for token in cases.iter().map(|(token, _)| token).chain([&token]) {
         assert!(!log.contains(&token[token.find('.').unwrap()..][..40]));
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_token_that_no_request_can_carry_is_refused_and_audited() -> Result<()> {
+    let (cluster, root) = secured(Cluster::builder(1), 1).await?;
+    let provider = Provider::of(&root).await?;
+    let ports = cluster.nodes.ports(0);
+    let mut audited = 0;
+    let mut wait_for_audit_line = async || {
+        audited += 1;
+        let lines =
+            async || (log(&cluster.nodes, 0).matches("login failed").count() >= audited).then_some(());
+        cluster.nodes.wait_until("the audit line", lines).await
+    };
+    let mut tokens = Vec::new();
+    for bytes in [15_000, 40_000, 200_000] {
+        let mut claims = provider.claims("ann", ALL_SCOPES, HOUR);
+        claims["groups"] = "g".repeat(bytes).into();
+        let token = provider.key.sign(&claims);
+
+        let request = format!("GET /metrics HTTP/1.1\r\nauthorization: Bearer {token}\r\n\r\n");
+        let socket = TcpStream::connect(("127.0.0.1", ports.http)).await?;
+        let response = answer(socket, request.as_bytes()).await;
+        assert!(!response.starts_with("HTTP/1.1 200"), "{response}");
+        wait_for_audit_line().await?;
+
+        let mut request = tonic::Request::new(v1::StatusRequest {});
+        (request.metadata_mut()).insert("authorization", format!("Bearer {token}").parse()?);
+        let mut grpc = ClusterClient::connect(format!("http://127.0.0.1:{}", ports.client)).await?;
+        assert!(grpc.status(request).await.is_err());
+        drop(grpc);
+        wait_for_audit_line().await?;
+        tokens.push(token);
+    }
+    assert!(!log(&cluster.nodes, 0).contains("no login within"));
+    for token in tokens {
+        let refused = with_token(&cluster, &token)
+            .await
+            .err()
+            .context("it has logged in")?;
+        assert!(refused.to_string().contains("more than 10240 bytes"), "{refused}");
     }
     Ok(())
 }

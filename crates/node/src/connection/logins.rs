@@ -6,13 +6,16 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use quorate_core::ids::{UserName, VhostName};
 
-use crate::access::Credentials;
+use crate::access::{Credentials, LOGIN_BYTES_MAX, audit_oversized_login};
 use crate::broker::Broker;
 use crate::error::BrokerError;
 use crate::registry::Registration;
 
 /// Maximum cached logins per socket. A proxy may carry more, which are then checked again.
 const REMEMBERED_MAX: usize = 16;
+
+/// The fewest bytes that HTTP/2 needs for headers above [`LOGIN_BYTES_MAX`]: its shortest Huffman code has five bits.
+const OVERSIZED_BYTES_MIN: usize = LOGIN_BYTES_MAX * 5 / 8;
 
 /// How one socket counts against the quotas: once for each user and vhost, whichever of its logins are still cached.
 type Registrations = Arc<Mutex<BTreeMap<(Option<UserName>, VhostName), Registration>>>;
@@ -121,6 +124,17 @@ impl Logins {
     /// Stops counting the socket against the quotas, before it opens a [connection](super::Connection::open) that counts instead.
     pub fn leave_vhosts(&self) {
         self.registrations.lock().clear();
+    }
+}
+
+/// The HTTP layer refuses oversized headers without telling the gateway, so their audit line is written when the socket closes.
+impl Drop for Logins {
+    fn drop(&mut self) {
+        if let Some(socket) = self.anonymous.requester().login().socket()
+            && socket.bytes_before_first_request() >= OVERSIZED_BYTES_MIN
+        {
+            audit_oversized_login(socket.origin());
+        }
     }
 }
 

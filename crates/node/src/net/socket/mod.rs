@@ -4,7 +4,8 @@
 //!
 //! - Input that the gateway has not [consumed](Control::consume_input) counts against the socket's
 //!   [memory account](crate::memory), and reading pauses while that has no space.
-//! - While authentication is enabled, a socket without a login is closed after [`LOGIN_WITHIN`].
+//! - While authentication is enabled, a socket without a login is closed after [`LOGIN_WITHIN`]. It is closed sooner if the
+//!   head of its first request exceeds its allowance.
 //! - While the node lacks memory, unread output moves to a file. Sockets that still hold much and move little are closed.
 //! - A socket whose client has vanished is closed.
 //!
@@ -99,6 +100,8 @@ pub struct Control {
     input: Mutex<Charge>,
     /// After the login, the gateway charges each request itself.
     is_multiplexed: AtomicBool,
+    /// Whether the gateway of a multiplexed socket has got the head of a request.
+    has_request: AtomicBool,
     /// Whether it is [`Buffered`], and so can move its output to a file in `spill_dir`.
     can_spill: AtomicBool,
     spill_dir: OnceLock<Arc<Path>>,
@@ -146,6 +149,7 @@ impl Sockets {
             input: Mutex::new(account.charge(Use::Input, 0)),
             account,
             is_multiplexed: AtomicBool::new(false),
+            has_request: AtomicBool::new(false),
             can_spill: AtomicBool::new(false),
             spill_dir: OnceLock::new(),
             spill_wanted: Notify::new(),
@@ -237,6 +241,20 @@ impl Control {
     /// stop all its requests, so after the login its gateway charges each request's body itself.
     pub fn set_multiplexed(&self, is_multiplexed: bool) {
         self.is_multiplexed.store(is_multiplexed, Relaxed);
+    }
+
+    /// Records that the gateway of a multiplexed socket has got the head of a request.
+    pub fn note_request(&self) {
+        self.has_request.store(true, Relaxed);
+    }
+
+    /// The input of a multiplexed socket that needs a login, if its gateway has got no request. Otherwise 0.
+    pub(crate) fn bytes_before_first_request(&self) -> usize {
+        let waits = self.is_multiplexed.load(Relaxed) && !self.has_request.load(Relaxed);
+        match waits && self.account.needs_login() {
+            true => self.input.lock().bytes(),
+            false => 0,
+        }
     }
 
     /// Declares for how long the client may be silent under its negotiated heartbeat. Its unread output does not close it sooner.

@@ -15,11 +15,13 @@ use tokio::time::Instant;
 use super::{CLOSED_BY_OPERATOR, Control, LOGIN_WITHIN, Origin, tcp};
 use crate::error::BrokerError;
 use crate::net::listener::ListenerInfo;
-use crate::net::memory::{Budget, Holding};
+use crate::net::memory::{ALLOWANCE_BYTES, Budget, Holding};
 use crate::net::stalls::Stalls;
 use crate::net::tls::{Expiry, Tls};
 
 const CHECK_EVERY: Duration = Duration::from_millis(200);
+/// How long a gateway may take to find the head of the first request in input that fills the allowance.
+const PARSE_WITHIN: Duration = Duration::from_secs(1);
 /// Among more sockets than this, one that was idle at its last check skips [`IDLE_SKIPS`] checks.
 const MANY_SOCKETS: usize = 1_000;
 const IDLE_SKIPS: u8 = 4;
@@ -256,6 +258,12 @@ impl Watched {
             self.logged_in_at = now;
         } else if now - self.logged_in_at + CHECK_EVERY >= LOGIN_WITHIN {
             let why = format!("no login within {LOGIN_WITHIN:?}");
+            control.close(BrokerError::LoginRefused(why.into()));
+        } else if control.bytes_before_first_request() >= ALLOWANCE_BYTES
+            && control.read.load(Relaxed) == self.read.0
+            && now - self.read.1 >= PARSE_WITHIN
+        {
+            let why = format!("the head of the first request has more than {ALLOWANCE_BYTES} bytes");
             control.close(BrokerError::LoginRefused(why.into()));
         }
     }
