@@ -7,7 +7,7 @@ use quorate_node::BrokerError;
 use quorate_node::activity::Count;
 use quorate_node::broker::Publish;
 use quorate_node::config::BODY_BYTES_MAX;
-use quorate_node::connection::{ChannelMode, Pending};
+use quorate_node::connection::{ChannelMode, Connection as Handle, Pending};
 use quorate_node::memory::{Charge, Decoding};
 use quorate_node::types::{ExchangeName, Rejection, Reply, Target};
 use quorate_rabbitmq::arguments::PROPERTY_PREFIX;
@@ -188,10 +188,7 @@ impl Connection {
         self.handle
             .counter()
             .add(Count::ReceivedForConfirm, is_answered.into());
-        let Inbound {
-            mut publication,
-            extra_keys,
-        } = properties::inbound(
+        let inbound = properties::inbound(
             &header.encoded,
             body,
             method.routing_key.to_string(),
@@ -199,7 +196,17 @@ impl Connection {
             || self.handle.identity(),
             reply_queue,
             || self.handle.routes_by_header(PROPERTY_PREFIX),
-        )?;
+        );
+        if inbound.is_err() {
+            // As in RabbitMQ, a refusal of the exchange comes before a refusal of the properties.
+            let name = exchanges::name(&self.handle.client().vhost, method.exchange.as_str())?;
+            let checked = check(&self.handle, |handle| check_exchange(handle, &name, &method));
+            Box::pin(self.wire.during(checked)).await??;
+        }
+        let Inbound {
+            mut publication,
+            extra_keys,
+        } = inbound?;
         let headers_bytes = publication.headers_memory_bytes();
         let target = self.target(&method, extra_keys, is_transactional).await?;
         let content = &mut publication.content;
@@ -271,7 +278,8 @@ impl Connection {
         }
         let name = exchanges::name(&self.handle.client().vhost, method.exchange.as_str())?;
         let exists = check(&self.handle, |handle| match handle.exchange(&name) {
-            None => Err(BrokerError::from(Rejection::ExchangeNotFound(name.clone())).into()),
+            None => check_exchange(handle, &name, method),
+            // The command is authorized as a whole.
             Some(_) => Ok(()),
         });
         self.wire.during(exists).await??;
@@ -422,5 +430,14 @@ impl Connection {
         }
         self.reply(id, nowait, confirm::AMQPMethod::SelectOk(confirm::SelectOk {}));
         Ok(())
+    }
+}
+
+/// A user who may not write to an exchange does not learn whether it exists.
+fn check_exchange(handle: &Handle, name: &ExchangeName, method: &basic::Publish) -> Result<()> {
+    handle.check_may_write(name, method.routing_key.as_str())?;
+    match handle.exchange(name) {
+        None => Err(BrokerError::from(Rejection::ExchangeNotFound(name.clone())).into()),
+        Some(_) => Ok(()),
     }
 }

@@ -313,7 +313,16 @@ impl Scope {
                 })
                 .await?;
             }
-            let mut settings = arguments::queue_settings(&self.handle.client().vhost, &declare.arguments)?;
+            let settings = arguments::queue_settings(&self.handle.client().vhost, &declare.arguments);
+            if settings.is_err() {
+                // As in RabbitMQ, a missing permission comes before a wrong argument.
+                let plain = Command::DeclareQueue {
+                    name: name.clone(),
+                    settings: Default::default(),
+                };
+                check(&self.handle, |handle| Ok(handle.authorize(&plain)?)).await?;
+            }
+            let mut settings = settings?;
             self.handle.queue_settings(&name, |existing| {
                 arguments::keep_consumer_timeout(&mut settings, existing);
             });

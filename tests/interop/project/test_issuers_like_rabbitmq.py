@@ -106,6 +106,11 @@ ACTIONS: dict[str, Callable[[BlockingChannel], object]] = {
     "publish to a topic": publish("amq.topic", "eu.1"),
     "publish to another topic": publish("amq.topic", "us.1"),
     "publish directly": publish("amq.direct", "us.1"),
+    "publish to a missing exchange": publish("missing", "us.1"),
+    "publish to a missing exchange as bob": publish("missing", "us.1", user_id="bob"),
+    "declare with a wrong argument": lambda channel: channel.queue_declare(
+        "other", durable=True, arguments={"x-max-length": "many"}
+    ),
     "bind": lambda channel: channel.queue_bind("ann-jobs", "amq.topic", "us.#"),
     "bind another key": lambda channel: channel.queue_bind("ann-jobs", "amq.topic", "eu.#"),
 }
@@ -185,8 +190,7 @@ def outcomes(port: int, password: str) -> int | dict[str, int]:
                 action(channel)
             except ChannelClosedByBroker as error:
                 codes[name] = error.reply_code
-    # The brokers check the permission and the user_id in different orders.
-    return {name: code for name, code in codes.items() if codes["publish"] == 200 or " as " not in name}
+    return codes
 
 
 @pytest.mark.parametrize("case", ALIKE)

@@ -380,7 +380,7 @@ impl Rights<'_> {
         self.check_name(Action::Write, QueueName::KIND, vhost, queue)
     }
 
-    fn write_to_exchange<'k>(
+    pub(crate) fn write_to_exchange<'k>(
         &self,
         exchange: &ExchangeName,
         mut keys: impl Iterator<Item = &'k str>,

@@ -179,6 +179,13 @@ impl Connection {
         self.broker.rights()?.check(Action::Inspect, name)
     }
 
+    /// Checks that the user may write to the exchange. The routing key counts only for the default exchange.
+    pub fn check_may_write(&self, name: &ExchangeName, routing_key: &str) -> Result<(), BrokerError> {
+        self.broker
+            .rights()?
+            .write_to_exchange(name, [routing_key].into_iter())
+    }
+
     /// Checks that the user may run a command, without running it.
     pub fn authorize(&self, command: &Command) -> Result<(), BrokerError> {
         self.broker.rights()?.command(command)
