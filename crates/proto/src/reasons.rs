@@ -107,10 +107,11 @@ macro_rules! with_reasons { ($declare:ident) => { $declare! {
     ExclusiveConsumer "EXCLUSIVE_CONSUMER" Conflict;
     /// The credentials are missing, wrong, expired or revoked.
     LoginRefused "LOGIN_REFUSED" Unauthenticated
-        "Log in with --user and QUORATE_PASSWORD, with --api-token, or with --tls-cert.";
+        "Log in with --user and QUORATE_PASSWORD, with --api-token or --token-file, or with --tls-cert.";
     /// The user lacks a permission or a role.
     AccessRefused "ACCESS_REFUSED" Denied
-        "An administrator grants a missing right with `quorate permission set` or `quorate user set-role`.";
+        "An administrator grants a missing right with `quorate permission set` or `quorate user set-role`. \
+         For the token of an identity provider, `quorate issuer explain` shows its rights.";
     /// The change would leave authentication enabled with no administrator.
     AdminRequired "ADMIN_REQUIRED" Conflict
         "`quorate user add NAME --role admin` adds one.";

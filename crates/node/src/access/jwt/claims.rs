@@ -31,7 +31,10 @@ pub(super) fn mapping<'a>(
     claims: &Value,
     issuer: &'a Issuer,
 ) -> Result<Option<(&'a Claim, &'a UserName)>, String> {
-    let has = |claim: &Claim| values(claims, &claim.name).contains(&&Value::from(claim.value.as_str()));
+    let has = |claim: &Claim| {
+        let mut found = values(claims, &claim.name).into_iter();
+        found.any(|value| has_text(value, &claim.value))
+    };
     let matching = Vec::from_iter(issuer.mappings.iter().filter(|(claim, _)| has(claim)));
     if let Some(of_subject) = matching.iter().find(|(claim, _)| claim.name == "sub") {
         return Ok(Some(*of_subject));
@@ -42,6 +45,16 @@ pub(super) fn mapping<'a>(
             matching[0].0
         )),
         None => Ok(matching.first().copied()),
+    }
+}
+
+/// A number or a boolean has the text that JSON writes for it.
+fn has_text(value: &Value, text: &str) -> bool {
+    match value {
+        Value::String(own) => own == text,
+        Value::Number(number) => number.to_string() == text,
+        Value::Bool(own) => text.parse() == Ok(*own),
+        _ => false,
     }
 }
 
@@ -228,6 +241,21 @@ mod tests {
         let (scopes, ignored) = scopes(&claims, &settings).unwrap();
         assert_eq!(scopes.tags, ["a", "b", "c", "d"]);
         assert_eq!(ignored, ["openid"]);
+    }
+
+    #[test]
+    fn a_mapping_matches_texts_numbers_and_booleans() {
+        for (value, text, matches) in [
+            (json!("42"), "42", true),
+            (json!(42), "42", true),
+            (json!(42), "042", false),
+            (json!(true), "true", true),
+            (json!(false), "true", false),
+            (json!(null), "null", false),
+            (json!({}), "{}", false),
+        ] {
+            assert_eq!(has_text(&value, text), matches, "{value} {text}");
+        }
     }
 
     #[test]
