@@ -1309,6 +1309,23 @@ fn version_5_is_written_as_it_was() {
     check_kept_snapshot("snapshot-v5.bin", &broker, version);
 }
 
+/// Checks that each command needs exactly this version, and that their batch equals the sample.
+fn check_kept_batch<const N: usize>(
+    sample: &str,
+    commands: [Command; N],
+    version: MachineVersion,
+) -> [Request; N] {
+    assert!(
+        commands
+            .iter()
+            .all(|command| command.machine_version() == version)
+    );
+    let requests = commands.map(|command| Request { id: None, command });
+    let written = batch::encode(version, Timestamp(20_000), &requests, &[]);
+    assert_eq!(kept(sample, &written), written);
+    requests
+}
+
 /// A fork, a salvaged node, the rule on logins, and a running move with its longest pause.
 #[test]
 fn the_records_of_recoveries_are_written_as_they_were() {
@@ -1331,14 +1348,7 @@ fn the_records_of_recoveries_are_written_as_they_were() {
         Command::ChangeAccess(AccessChange::SetLoginRule(quorate_core::access::LoginRule::Required).into()),
         Command::ChangePlacement(PlacementChange::Move(MoveStep::BeginWithin(request, Millis(9_000))).into()),
     ];
-    assert!(
-        commands
-            .iter()
-            .all(|command| command.machine_version() == version)
-    );
-    let requests = commands.map(|command| Request { id: None, command });
-    let written = batch::encode(version, Timestamp(20_000), &requests, &[]);
-    assert_eq!(kept("batch-v5-recovery.bin", &written), written);
+    let requests = check_kept_batch("batch-v5-recovery.bin", commands, version);
 
     let mut root = crate::log::Log::root();
     root.declare("jobs", patch!());
@@ -1398,14 +1408,7 @@ fn issuers_of_version_5_keep_their_encoding() {
     ];
     let commands =
         changes.map(|change| Command::ChangeAccess(AccessChange::ChangeIssuer(name.clone(), change).into()));
-    assert!(
-        commands
-            .iter()
-            .all(|command| command.machine_version() == version)
-    );
-    let requests = commands.map(|command| Request { id: None, command });
-    let written = batch::encode(version, Timestamp(20_000), &requests, &[]);
-    assert_eq!(kept("batch-v5-issuers.bin", &written), written);
+    let requests = check_kept_batch("batch-v5-issuers.bin", commands, version);
 
     let mut root = crate::log::Log::root();
     for request in requests {
