@@ -188,7 +188,7 @@ impl Broker {
         reservations: &mut Reservations,
     ) -> Result<Plan<'a>, Rejection> {
         self.check_messages(&publish.messages, contents)?;
-        self.check_names_no_departed(publish)?;
+        self.check_routes_are_here(publish)?;
         let mut plan = Plan {
             messages: &publish.messages,
             exchange: None,

@@ -230,7 +230,8 @@ impl Broker {
         })
     }
 
-    /// After a recovery of the root, an id may have another name there.
+    /// Exchanges go first: one that outlived its moved queues by an entry would drop messages as unroutable. After a recovery
+    /// of the root, an id may have another name there.
     fn removals<'a>(&'a self, wanted: &'a Definitions) -> impl Iterator<Item = Change> + 'a {
         let queues = self.queues.iter().filter(|(id, queue)| {
             let is_redeclared = || wanted.queues.values().any(|it| it.name == queue.head.name);
@@ -250,8 +251,8 @@ impl Broker {
             .values()
             .flat_map(|exchange| exchange.bindings.iter());
         let bindings = bindings.filter(|binding| !wanted.bindings.contains(*binding));
-        (queues.map(|(id, _)| Change::RemoveQueue(*id)))
-            .chain(exchanges.map(|(id, _)| Change::RemoveExchange(*id)))
+        (exchanges.map(|(id, _)| Change::RemoveExchange(*id)))
+            .chain(queues.map(|(id, _)| Change::RemoveQueue(*id)))
             .chain(bindings.map(|binding| Change::Unbind(Binding::clone(binding))))
     }
 

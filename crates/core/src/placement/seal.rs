@@ -145,22 +145,29 @@ impl Broker {
         self.check_unplaced(queue, "takes no messages from outside it")
     }
 
-    /// In a shard: refuses a publish through the default exchange that names a queue that has just left. The exchange would
-    /// drop its message as unroutable. The root keeps every name, and [refuses the queue](Self::check_takes_messages).
+    /// In a shard: refuses a publish whose route a move may have removed, because its exchange would drop it as unroutable.
+    /// The root keeps every route, and [refuses the queue](Self::check_takes_messages).
     #[inline]
-    pub(crate) fn check_names_no_departed(&self, publish: &Publish) -> Result<(), Rejection> {
-        let applies =
-            self.moves.has_sealed && self.shard_role.is_some() && self.version >= MachineVersion::V5;
-        let Some(exchange) = publish
-            .target
-            .exchange()
-            .filter(|it| applies && it.as_str() == DEFAULT_EXCHANGE)
+    pub(crate) fn check_routes_are_here(&self, publish: &Publish) -> Result<(), Rejection> {
+        let applies = self.moves.has_sealed && self.version >= MachineVersion::V5;
+        let Some((role, exchange)) = self.shard_role.filter(|_| applies).zip(publish.target.exchange())
         else {
             return Ok(());
         };
+        if exchange.as_str() == DEFAULT_EXCHANGE {
+            return self.check_names_no_departed(exchange.vhost(), publish);
+        }
+        // The definitions of a large move take several entries, and the exchanges go before their sealed queues.
+        match role.partial_revision.is_some() && self.queues.iter().any(|(_, queue)| queue.is_sealed()) {
+            true => Err(Rejection::Moving(0)),
+            false => Ok(()),
+        }
+    }
+
+    fn check_names_no_departed(&self, vhost: &str, publish: &Publish) -> Result<(), Rejection> {
         let named = publish
             .routing_keys()
-            .filter_map(|key| QueueName::join(exchange.vhost(), key).ok());
+            .filter_map(|key| QueueName::join(vhost, key).ok());
         let missing = BTreeSet::from_iter(named.filter(|name| !self.names.contains_key(name)));
         if missing.is_empty() {
             return Ok(());

@@ -13,6 +13,7 @@ use quorate_core::command::{
 };
 use quorate_core::effect::Leased;
 use quorate_core::ids::{ConsumerId, MessageId, Millis, ShardId, VhostName};
+use quorate_core::limits::DEFINITIONS_PER_ENTRY_MAX;
 use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::placement::{
     CopiedLease, Cursor, Import, Item, MoveRequest, MoveStep, PlacementChange, Selection, ShardChange,
@@ -27,6 +28,7 @@ use super::{
 use crate::log::{
     Log, SESSION, attach, binding, declare_exchange, exchange, get, message, patch, queue, subscribe,
 };
+use crate::support;
 
 const ROOT: ShardId = ShardId::ROOT;
 
@@ -481,6 +483,54 @@ fn a_shard_does_not_drop_what_the_default_exchange_routes_to_a_queue_that_has_le
     }
     cluster.group(ONE).run(transact(vec![to(&["stays", "missing"])]));
     assert_eq!(cluster.group(ONE).counts("stays").ready, 1);
+}
+
+/// Each key has a queue, and with `are_chained` an exchange in front of that queue.
+#[test]
+fn a_shard_confirms_nothing_by_the_rest_of_the_routes_that_are_leaving_it() {
+    for are_chained in [false, true] {
+        let (mut cluster, keys) = (Cluster::new(), 0..=DEFINITIONS_PER_ENTRY_MAX);
+        let root = cluster.root();
+        let mut apply = |command| drop(support::apply(&mut root.broker, root.now, command));
+        let exchange_in_one = |name: &str| declare_exchange(name, placed_exchange("one"));
+        let keys = Vec::from_iter(keys.map(|number| format!("q{number}")));
+        let inner = keys.iter().filter(|_| are_chained);
+        inner.for_each(|key| apply(exchange_in_one(key)));
+        apply(exchange_in_one("orders"));
+        for key in &keys {
+            apply(declare(key, placed("one", patch!())));
+            let mut first = binding("orders", key, key);
+            if are_chained {
+                apply(Command::Bind(binding(key, key, key)));
+                first.destination = Destination::Exchange(exchange(key));
+            }
+            apply(Command::Bind(first));
+        }
+        cluster.follow();
+        let id = cluster.begin("q0", "three");
+        let switch = cluster.copy(id);
+        cluster.step_in_root(switch);
+
+        let wanted = cluster.root().broker.definitions(ONE).unwrap();
+        let source = cluster.group(ONE);
+        while let Some(define) = source.broker.next_define(&wanted) {
+            source.run(Command::Define(define.into()));
+            let outcome = source.outcome(Command::Publish(Publish {
+                target: Target::Exchange {
+                    name: exchange("orders"),
+                    mandatory: false,
+                },
+                messages: vec![message("q0", 0)],
+            }));
+            assert!(
+                matches!(
+                    outcome,
+                    Err(Rejection::Moving(_) | Rejection::ExchangeNotFound(_))
+                ),
+                "{are_chained}: {outcome:?}"
+            );
+        }
+    }
 }
 
 #[test]
