@@ -219,13 +219,16 @@ impl Broker {
             return None;
         }
         let mut changes = self.removals(wanted).chain(self.additions(wanted));
+        let mut part = Vec::from_iter(changes.by_ref().take(DEFINITIONS_PER_ENTRY_MAX));
+        // An entry is atomic, so it can remove its queues first, as every release writes it.
+        part.sort_by_key(|change| !matches!(change, Change::RemoveQueue(_)));
         Some(Define {
             revision: wanted.revision,
             follows: self.shard_role.unwrap_or_default().defines,
             partition: wanted.partition,
             is_one_of_several: wanted.is_one_of_several,
             root_grants: wanted.root_grants,
-            changes: changes.by_ref().take(DEFINITIONS_PER_ENTRY_MAX).collect(),
+            changes: part,
             is_complete: changes.next().is_none(),
         })
     }
