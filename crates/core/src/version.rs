@@ -44,6 +44,7 @@
 //! | 5 | the limit on the bytes of ready messages counts only their bodies | `broker` |
 //! | 5 | a subscriber's credit, and a changed one, may be up to a million | `session` |
 //! | 5 | the pause of a move extends TTLs | `placement::seal` |
+//! | 5 | a shard refuses a publish whose route a move may have removed | `placement::seal` |
 //! | 5 | a recovered state records its fork | `fork` |
 //! | 5 | a shard that is being recovered gets no other replicas | `placement::change` |
 //!

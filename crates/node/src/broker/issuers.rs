@@ -24,7 +24,7 @@ const FIRST_FETCH_WITHIN: Duration = Duration::from_secs(4);
 pub enum IssuerRequest {
     /// Adds it. With `replace`, an issuer of this name gets these settings, and keeps its mappings and logins.
     Set {
-        /// All its settings. Whether it excludes stored logins stays as it is, because that could lock everyone out.
+        /// All its settings except `excludes_stored_logins`, with which an administrator could lock everyone out.
         settings: Box<IssuerSettings>,
         /// Without it, an issuer with other settings is refused.
         replace: bool,
