@@ -117,6 +117,7 @@ impl Broker {
             return Err(invalid("wait_ms", problem));
         }
         let queue = self.queue_id(pull.queue)?;
+        self.check_leasable(queue)?;
         if self.held(queue).head.settings.single_active_consumer {
             return Err(Rejection::SingleActiveConsumer(pull.queue.clone()));
         }
@@ -135,6 +136,7 @@ impl Broker {
     pub(crate) fn get(&mut self, session: SessionId, consumer: ConsumerId, name: &QueueName) -> Outcome {
         let node = self.sessions.get(session)?.head.node;
         let queue = self.queue_id(name)?;
+        self.check_leasable(queue)?;
         if self.held(queue).head.settings.single_active_consumer && !self.allows_gets(queue) {
             return Err(Rejection::SingleActiveConsumer(name.clone()));
         }
@@ -205,6 +207,7 @@ impl Broker {
 
     /// Assigns a queue's ready messages to its recipients.
     pub(crate) fn assign(&mut self, id: QueueId) {
+        self.follow_stream(id);
         if self
             .queues
             .get(&id)

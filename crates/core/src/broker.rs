@@ -22,7 +22,9 @@ use crate::fork::Forks;
 use crate::hash::RollingHash;
 use crate::ids::{Incarnation, Millis, NodeId, QueueId, QueueName, RequestId, Timestamp};
 use crate::leadership::LeadershipStart;
-use crate::limits::{DUE_PER_ENTRY_MAX, LEASE_MIN, REQUESTS_PER_ENTRY_MAX, SESSION_LEASE};
+use crate::limits::{
+    CHUNKS_REMOVED_PER_ENTRY_MAX, DUE_PER_ENTRY_MAX, LEASE_MIN, REQUESTS_PER_ENTRY_MAX, SESSION_LEASE,
+};
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::pending_deletes::PendingDeletes;
 use crate::placement::{Moves, Placements, ShardRole};
@@ -123,6 +125,8 @@ pub struct Broker {
     pub(crate) queues_with_unread: BTreeSet<QueueId>,
     /// Index: the queues whose [assignment](crate::assign) continues in the next entry.
     pub(crate) unfinished: BTreeSet<QueueId>,
+    /// Index: the [streams](crate::stream) whose loose messages fill a block.
+    pub(crate) packable: BTreeSet<QueueId>,
 
     /// The version that the current entry requests; in force after that entry.
     pub(crate) upgrade: Option<MachineVersion>,
@@ -147,6 +151,8 @@ pub struct Broker {
     pub(crate) assigned: usize,
     /// Leases of ended sessions that the current entry has returned.
     pub(crate) returned: usize,
+    /// Chunks that retention has removed in the current entry.
+    pub(crate) removed_chunks: usize,
     /// What the last entry has discarded, until it is [taken](Self::take_garbage).
     pub(crate) garbage: Vec<Garbage>,
     /// Dirty queues, on which assignment must run; empty between commands.
@@ -205,6 +211,7 @@ impl Broker {
         self.ended_early = 0;
         self.assigned = 0;
         self.returned = 0;
+        self.removed_chunks = 0;
         self.garbage.clear();
         while let Some(queue) = self.unfinished.pop_first() {
             self.dirty_queues.insert(queue);
@@ -430,6 +437,7 @@ impl Broker {
                 };
                 check_credit(*credit, crate::limits::CREDIT_MAX)?;
                 check_lease("lease_ms", *lease)?;
+                (self.queue_named(queue)).map_or(Ok(()), |id| self.check_leasable(id))?;
                 self.consume(*session, *consumer, queue, &asked)
             }
             Command::Subscribe {
@@ -451,6 +459,8 @@ impl Broker {
                     exclusive: *exclusive,
                 };
                 check_credit(*credit, self.version.credit_max())?;
+                let leases_from = self.queue_named(queue).filter(|_| *credit > 0);
+                leases_from.map_or(Ok(()), |id| self.check_leasable(id))?;
                 self.consume(*session, *consumer, queue, &asked)
             }
             Command::Get {
@@ -498,6 +508,8 @@ impl Broker {
             Command::ChangeSites(change) => self.change_sites(change),
             Command::ChangeShard(change) => self.change_shard(change, contents),
             Command::SetCopyLimits(limits) => self.set_copy_limits(limits),
+            Command::TrimStream { name, before } => self.trim_stream(name, *before),
+            Command::Pack(pack) => self.pack(*pack, contents),
             Command::Tick => Ok(Reply::Done),
             Command::Upgrade { to } => {
                 self.upgrade = self.upgrade.max(Some(*to));
@@ -574,12 +586,15 @@ impl Broker {
                 Some(Due::ExchangeWindow { exchange }) => {
                     self.change_exchange_window(exchange, |exchange| exchange.dedup.forget_some());
                 }
+                Some(Due::Retention { queue }) if self.removed_chunks < CHUNKS_REMOVED_PER_ENTRY_MAX => {
+                    self.follow_stream(queue);
+                }
                 None if self.requests.next_deadline().is_some_and(|at| at <= self.now) => {
                     for (client, sequence) in self.requests.forget_longest_silent() {
                         self.remove_waiter(client, sequence);
                     }
                 }
-                None => break,
+                Some(Due::Retention { .. }) | None => break,
             }
         }
         self.assign_dirty_queues();

@@ -88,6 +88,7 @@ impl Broker {
     pub(crate) fn check_drops_nothing(&self, queue: QueueId, more: Tally) -> Result<(), Rejection> {
         let queue = self.held(queue);
         let limit = match queue.ready_limit_passed_by(more) {
+            _ if queue.head.settings.is_stream() => return Ok(()),
             Some((name, max)) => format!("{name} is {max}"),
             None if queue.lacks_capacity(more) => "max_length or max_bytes is reached".to_owned(),
             None => return Ok(()),

@@ -250,7 +250,8 @@ pub enum Command {
     /// The first command of a leadership, and the first of its entry: the time since the
     /// previous entry is added to running leases.
     BeginLeadership,
-    /// Like `Consume`, for a consumer whose leases last as long as its session, or that is exclusive.
+    /// Like `Consume`, for a consumer whose leases last as long as its session, or that is exclusive. A stream accepts one without
+    /// credit, which lists a reader among its consumers.
     Subscribe {
         /// The session.
         session: SessionId,
@@ -391,6 +392,16 @@ pub enum Command {
     },
     /// Records zones and standbys.
     ChangeSites(Box<crate::sites::SiteChange>),
+    /// Removes the oldest messages of a [stream](crate::stream) or a history. The reply is
+    /// [`Purged`](crate::outcome::Reply::Purged).
+    TrimStream {
+        /// Its queue.
+        name: QueueName,
+        /// The first offset that stays. One beyond the end removes all messages, and no later ones.
+        before: u64,
+    },
+    /// Replaces messages of a stream or a history by a block.
+    Pack(crate::stream::Pack),
 }
 
 impl Command {
@@ -410,6 +421,7 @@ impl Command {
     pub fn contents(&self) -> usize {
         match self {
             Self::ChangeShard(ShardChange::Import(import)) => import.contents(),
+            Self::Pack(_) => 1,
             _ => self.publishes().iter().map(|it| it.messages.len()).sum(),
         }
     }
@@ -458,6 +470,9 @@ pub enum Target {
     /// As `Queue`, for messages that another broker has routed. A queue that would drop a message for them refuses them
     /// instead. Their exchange and routing key are only in their contents, where a dead-letter exchange reads them.
     Import(QueueName),
+    /// As `Import`, for messages that a node has read from a [stream](crate::stream) or a history. No client supplies their
+    /// contents, so it needs only the permission to write.
+    Replay(QueueName),
 }
 
 impl Target {
@@ -465,7 +480,7 @@ impl Target {
     #[must_use]
     pub fn exchange(&self) -> Option<&ExchangeName> {
         match self {
-            Self::Queue(_) | Self::Import(_) => None,
+            Self::Queue(_) | Self::Import(_) | Self::Replay(_) => None,
             Self::Exchange { name, .. } | Self::ExchangeWithKeys { name, .. } => Some(name),
         }
     }
@@ -474,7 +489,7 @@ impl Target {
     #[must_use]
     pub fn vhost(&self) -> &str {
         match self {
-            Self::Queue(name) | Self::Import(name) => name.vhost(),
+            Self::Queue(name) | Self::Import(name) | Self::Replay(name) => name.vhost(),
             Self::Exchange { name, .. } | Self::ExchangeWithKeys { name, .. } => name.vhost(),
         }
     }
@@ -484,7 +499,7 @@ impl Target {
     pub fn extra_keys(&self) -> Option<&[String]> {
         match self {
             Self::ExchangeWithKeys { extra_keys, .. } => Some(extra_keys),
-            Self::Queue(_) | Self::Import(_) | Self::Exchange { .. } => None,
+            Self::Queue(_) | Self::Import(_) | Self::Replay(_) | Self::Exchange { .. } => None,
         }
     }
 }

@@ -10,7 +10,16 @@ use serde::{Deserialize, Serialize};
 use crate::broker::Broker;
 use crate::effect::Effect;
 use crate::ids::MessageId;
-use crate::queue::{Page, Pages, Record};
+use crate::queue::{Page, Pages, Queue};
+
+/// The content of a record or of a [chunk](crate::stream::Chunk). Persisted with a chunk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ContentRef {
+    pub(crate) id: MessageId,
+    pub(crate) bytes: u32,
+    /// Others refer to it too, or did.
+    pub(crate) is_shared: bool,
+}
 
 /// The contents of the messages that a move has brought. They keep their ids, and their contents are in the entries that
 /// imported them.
@@ -44,17 +53,17 @@ impl MovedContents {
     }
 }
 
-/// An index: for each content that is or was shared, the number of records that refer to it, including pending deletes.
+/// An index: for each content that is or was shared, the number of records and chunks that refer to it, including pending deletes.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct SharedContents {
     references: BTreeMap<MessageId, u64>,
 }
 
 impl SharedContents {
-    /// Counts an existing record.
-    pub(crate) fn count(&mut self, record: &Record) {
-        if record.shared {
-            self.add(record.id, 1);
+    /// Counts an existing reference.
+    pub(crate) fn count(&mut self, content: ContentRef) {
+        if content.is_shared {
+            self.add(content.id, 1);
         }
     }
 
@@ -63,17 +72,17 @@ impl SharedContents {
         *self.references.entry(id).or_default() += references;
     }
 
-    /// Drops a record's reference to its content. Returns true if it was the last.
-    fn release(&mut self, record: &Record) -> bool {
-        if !record.shared {
+    /// Drops a reference. Returns true if it was the last.
+    fn release(&mut self, content: ContentRef) -> bool {
+        if !content.is_shared {
             return true;
         }
-        let left = self.references.get_mut(&record.id).expect("it was counted");
+        let left = self.references.get_mut(&content.id).expect("it was counted");
         *left -= 1;
         if *left > 0 {
             return false;
         }
-        self.references.remove(&record.id);
+        self.references.remove(&content.id);
         true
     }
 }
@@ -93,25 +102,46 @@ impl Broker {
         }
     }
 
-    /// Gives an imported record the content at `key`, unless another copy of its message has brought one.
-    pub(crate) fn add_moved_content(&mut self, record: &mut Record, key: MessageId) {
-        let (moved, id, bytes) = (&mut self.moved_contents, record.id, record.content_bytes);
+    /// Computes the index of shared contents from all records and chunks.
+    pub(crate) fn recount_shared(&self) -> SharedContents {
+        let pending = &self.pending_deletes;
+        let records =
+            (self.queues.values().map(|it| &it.records)).chain(pending.queue.iter().map(|it| &it.records));
+        let pending_chunks = pending
+            .chunks
+            .iter()
+            .flat_map(Pages::iter)
+            .map(|(_, chunk)| chunk);
+        let chunks = self.queues.values().flat_map(Queue::chunks).chain(pending_chunks);
+        let mut shared = SharedContents::default();
+        (records.flat_map(Pages::iter).map(|(_, record)| record.content()))
+            .chain(chunks.map(|chunk| chunk.content))
+            .for_each(|content| shared.count(content));
+        shared
+    }
+
+    /// Finds an imported content at `key`, unless another copy of its message has brought one. Returns the new reference.
+    pub(crate) fn add_moved_content(&mut self, content: ContentRef, key: MessageId) -> ContentRef {
+        let (moved, ContentRef { id, bytes, .. }) = (&mut self.moved_contents, content);
         if !moved.by_id.contains_key(&id) {
             let number = moved.next_number();
             moved.entries.insert(number, MovedContent { id, key, bytes });
             moved.by_id.insert(id, number);
         }
-        record.shared = true;
-        self.shared.count(record);
+        self.shared.add(id, 1);
+        ContentRef {
+            is_shared: true,
+            ..content
+        }
     }
 
-    /// Releases the content of a removed record, and emits an effect if that was the last reference.
-    pub(crate) fn drop_content(&mut self, record: &Record) {
-        if self.shared.release(record) {
+    /// Releases the content of a removed record or chunk, and emits an effect if that was the last reference.
+    pub(crate) fn drop_content(&mut self, content: ContentRef) {
+        if self.shared.release(content) {
             let moved = &mut self.moved_contents;
-            let number = record.id.is_moved().then(|| moved.by_id.remove(&record.id));
+            let number = content.id.is_moved().then(|| moved.by_id.remove(&content.id));
             let entry = number.flatten().and_then(|number| moved.entries.remove(number));
-            let id = entry.map_or(record.id, |it| it.key);
+            let id = entry.map_or(content.id, |it| it.key);
             self.effects.push(Effect::ContentDropped { id });
         }
     }

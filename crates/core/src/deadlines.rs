@@ -38,6 +38,8 @@ pub(crate) enum Due {
         session: SessionId,
         consumer: ConsumerId,
     },
+    /// The oldest chunk of a [stream](crate::stream) is removed.
+    Retention { queue: QueueId },
 }
 
 /// An index: rebuilt on restore, equal to what was there before except for the deadlines of [pending deletes](crate::pending_deletes).
@@ -135,7 +137,7 @@ impl Deadlines {
     /// The set for a deadline that is not a message's.
     fn home(&mut self, due: Due) -> &mut BTreeSet<(Timestamp, Due)> {
         match due {
-            Due::QueueWindow { .. } | Due::ExchangeWindow { .. } => &mut self.windows,
+            Due::QueueWindow { .. } | Due::ExchangeWindow { .. } | Due::Retention { .. } => &mut self.windows,
             _ => &mut self.by_time,
         }
     }

@@ -12,6 +12,9 @@ impl Broker {
     pub fn explain(&self, name: &QueueName) -> Option<Vec<Obstacle>> {
         let id = *self.names.get(name)?;
         let queue = self.held(id);
+        if queue.head.settings.is_stream() {
+            return Some(Vec::new());
+        }
         let paused = queue.head.paused.then_some(Obstacle::Paused);
         let others = [
             queue.is_idle().then_some(Obstacle::Empty),

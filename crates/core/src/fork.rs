@@ -11,6 +11,7 @@ use crate::broker::Broker;
 use crate::command::Destination;
 use crate::ids::{MessageId, NodeId, Timestamp};
 use crate::queue::{Head, State};
+use crate::stream::Chunk;
 use crate::version::MachineVersion;
 
 /// Of more forks, or more salvaged nodes, the oldest is forgotten.
@@ -51,6 +52,8 @@ pub struct StoredMessage {
     pub due_at: Option<Timestamp>,
     /// The end of its TTL, in wall time.
     pub expires_at: Option<Timestamp>,
+    /// Set if the content is a block of a stream: its chunk, and the last entry whose messages the cluster has.
+    pub block: Option<(Box<Chunk>, u64)>,
 }
 
 impl Fork {
@@ -155,8 +158,25 @@ impl Broker {
                         _ => None,
                     },
                     expires_at: wall(record.expires_at),
+                    block: None,
                 })
             }));
+            messages.extend(
+                queue
+                    .chunks()
+                    .filter(|_| settings.is_stream())
+                    .filter_map(|chunk| {
+                        Some(StoredMessage {
+                            key: (self.content_key(chunk.content.id))
+                                .filter(|key| key.index > last_shared)?,
+                            bytes: chunk.content.bytes,
+                            destination: destination(&queue.head),
+                            due_at: None,
+                            expires_at: None,
+                            block: chunk.is_block().then(|| (Box::new(chunk.clone()), last_shared)),
+                        })
+                    }),
+            );
         }
         messages.sort_by_key(|message| message.key);
         messages

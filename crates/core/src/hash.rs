@@ -112,6 +112,7 @@ fn code(rejection: &Rejection) -> u8 {
         Rejection::PlacementNotFound(_) => 28,
         Rejection::PlacementConflict { .. } => 29,
         Rejection::Moving(_) => 30,
+        Rejection::WrongQueueType { .. } => 31,
     }
 }
 

@@ -230,7 +230,7 @@ impl MessageId {
         Self { number, ..self }
     }
 
-    fn unmarked(self) -> Self {
+    pub(crate) fn unmarked(self) -> Self {
         let number = self.number % Self::RETURNED;
         Self { number, ..self }
     }

@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use crate::broker::Broker;
-use crate::contents::SharedContents;
 use crate::deadlines::Due;
 use crate::exchange::{Exchange, Exchanges};
 use crate::ids::{ConsumerId, QueueId, SessionId, Timestamp};
@@ -152,7 +151,7 @@ impl Checker<'_> {
             )
         });
         let totals = queue.head.totals;
-        self.ensure(totals.published == tallies.all().count + totals.left(), || {
+        self.ensure(totals.published == queue.stored().count + totals.left(), || {
             format!("queue {name}: {totals:?} do not explain {tallies:?}")
         });
         self.ensure(totals.published == queue.head.next_position, || {
@@ -198,9 +197,34 @@ impl Checker<'_> {
                 format!("queue {name}: bucket {key} has no limit")
             });
         }
+        self.check_stream(id, queue);
         self.check_backlog(id, queue);
         self.check_recipients(id, queue);
         self.check_assigned(id, queue);
+    }
+
+    /// Invariant 11.
+    fn check_stream(&mut self, id: QueueId, queue: &Queue) {
+        let (name, stream) = (&queue.head.name, queue.stream.as_ref());
+        self.deadlines
+            .extend((queue.retention_deadline()).map(|at| (at, Due::Retention { queue: id })));
+        self.ensure(stream.is_none_or(|it| it.is_consistent()), || {
+            format!("queue {name}: its chunks are out of order, or miscounted")
+        });
+        self.ensure(
+            !queue.head.settings.is_stream() || stream.is_some() && queue.records.is_empty(),
+            || format!("queue {name}: a stream has records, or no offset"),
+        );
+        self.ensure(
+            stream.is_some_and(|it| it.is_packable()) == self.broker.packable.contains(&id),
+            || format!("queue {name}: it is not indexed by its need for a block"),
+        );
+        self.ensure(
+            queue
+                .chunks()
+                .all(|it| self.broker.content_key(it.content.id).is_some()),
+            || format!("queue {name}: a chunk was moved here without a content"),
+        );
     }
 
     /// Checks a record, and collects its expected deadline and lease.
@@ -386,17 +410,7 @@ impl Checker<'_> {
 
     /// Invariant 8: references to shared contents.
     fn check_shared(&mut self) {
-        let mut recounted = SharedContents::default();
-        let queues = self.broker.queues.values().map(|queue| &queue.records);
-        let pending_deletes = self
-            .broker
-            .pending_deletes
-            .queue
-            .iter()
-            .map(|pending_delete| &pending_delete.records);
-        for records in queues.chain(pending_deletes) {
-            records.iter().for_each(|(_, record)| recounted.count(record));
-        }
+        let recounted = self.broker.recount_shared();
         self.ensure(recounted == self.broker.shared, || {
             format!(
                 "references to contents are {:?}, recounted {recounted:?}",

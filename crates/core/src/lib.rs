@@ -74,6 +74,7 @@
 //! 8. Every index agrees with the records.
 //! 9. A queue with a single active consumer has one active consumer if any of its consumers is in an attached session.
 //! 10. The source and the destination of every binding exist.
+//! 11. The chunks of a [stream] rise in offset and time, and end before its next offset. Its messages count as ready.
 //!
 //! # Data structures
 //!
@@ -146,6 +147,7 @@ mod shared_credit;
 mod single_active;
 pub mod sites;
 pub mod snapshot;
+pub mod stream;
 mod subject;
 mod timed_out;
 mod transact;

@@ -102,7 +102,7 @@ impl Broker {
         ttl.map_or(Timestamp::NEVER, |ttl| begin.after(ttl))
     }
 
-    /// A message leaves the broker.
+    /// A message leaves its queue for good. An acked one may stay in the queue's [history](crate::stream).
     pub(crate) fn remove(&mut self, queue: QueueId, position: u64, removal: RemovalReason) {
         let held = match self.record(queue, position).state {
             State::Leased(ref lease) if removal == RemovalReason::Acked => Some(self.now.since(lease.since)),
@@ -116,11 +116,14 @@ impl Broker {
             held,
         };
         let record = self.leave(queue, position, removal, left);
-        self.drop_content(&record);
         if let Some(held) = held
             && let Some(consumer) = self.sessions.holder(queue, &record)
         {
             consumer.quantum.acked(held, consumer.in_flight == 0);
+        }
+        match held.is_some() && self.held(queue).head.settings.keeps_history() {
+            true => self.append_to_stream(queue, record),
+            false => self.drop_content(record.content()),
         }
     }
 
@@ -143,8 +146,15 @@ impl Broker {
 
     // ------------------------------------------------ records and their indexes
 
-    /// Appends a record to a queue, in the named group or in none if the name is empty. Returns its position.
+    /// Appends a record to a queue, in the named group or in none if the name is empty. Returns its position, at which
+    /// a stream has no record.
     pub(crate) fn insert(&mut self, id: QueueId, mut record: Record, group: &str) -> u64 {
+        let head = &self.held(id).head;
+        if head.settings.is_stream() {
+            let position = head.next_position;
+            self.append_to_stream(id, record);
+            return position;
+        }
         self.count_bytes(id, Tally::of(&record).bytes.cast_signed());
         let queue = self.held_mut(id);
         record.group = queue.join_group(group);

@@ -258,3 +258,14 @@ pub const DEFINITIONS_PER_ENTRY_MAX: usize = 256;
 
 /// Most evicted clients whose last request is remembered where unknown clients are accepted.
 pub const EVICTED_CLIENTS_MAX: usize = 16 * 1024;
+
+/// Most bytes of the messages in a [block](crate::stream). A read fetches whole blocks, and retention removes them.
+pub const BLOCK_BYTES_MAX: usize = 256 * 1024;
+/// Most messages in a block, which bounds the loose messages of a stream and the work of the entry that packs them.
+pub const BLOCK_MESSAGES_MAX: usize = 2_048;
+/// Fewest messages in a block. Larger messages take about one hundredth of their size in memory, and are written only once.
+pub const BLOCK_MESSAGES_MIN: usize = 32;
+/// Most chunks that retention removes in one entry.
+pub const CHUNKS_REMOVED_PER_ENTRY_MAX: usize = 16_384;
+/// Chunks expire at multiples of this, so that an idle stream needs few entries.
+pub const RETENTION_SWEEP: Millis = Millis(1_000);

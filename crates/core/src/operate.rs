@@ -57,6 +57,10 @@ impl Broker {
             return Err(invalid("messages", problem));
         }
         let queue = self.queue_id(queue)?;
+        self.check_not_stream(
+            queue,
+            "whose messages cannot be changed; trim it, or replay them to a queue",
+        )?;
         self.check_operation(queue, operation)?;
         let mut freed_in = BTreeSet::new();
         let results = messages

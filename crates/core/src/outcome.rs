@@ -24,7 +24,7 @@ pub enum Reply {
         /// False if it already existed with the same settings.
         created: bool,
     },
-    /// Of PurgeQueue.
+    /// Of PurgeQueue and TrimStream.
     Purged {
         /// Messages removed.
         count: u64,
@@ -294,6 +294,14 @@ pub enum Rejection {
     /// none. It is not remembered as the outcome of its request id. A bind that is refused in this way may have begun the move.
     #[error("a queue is being moved to another placement; try again in a moment")]
     Moving(u64),
+    /// The request does not apply to a queue of this type, such as a lease from a [stream](crate::stream).
+    #[error("queue {queue} {problem}")]
+    WrongQueueType {
+        /// The queue.
+        queue: QueueName,
+        /// What it is, and what to do.
+        problem: String,
+    },
 }
 
 impl MessageState {

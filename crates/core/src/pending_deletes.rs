@@ -15,16 +15,19 @@ use crate::ids::{Millis, QueueId, QueueName, Timestamp};
 use crate::limits::{PENDING_DELETES_PER_ENTRY_MAX, PENDING_DELETES_PER_ENTRY_MAX_V3};
 use crate::outcome::RemovalReason;
 use crate::queue::{Pages, Record, State};
+use crate::stream::Chunk;
 use crate::version::MachineVersion;
 
 /// How long after an entry the pending deletes request another. Entries of clients do the work if they come sooner, and then
 /// wait behind no other.
 const PAUSE: Millis = Millis(2);
 
-/// The pending deletes, oldest first. Each has at least one record.
+/// The pending deletes, oldest first. None is empty.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PendingDeletes {
     pub(crate) queue: VecDeque<PendingDelete>,
+    /// Of streams and histories. They have no events.
+    pub(crate) chunks: VecDeque<Pages<Chunk>>,
 }
 
 /// Records that belong to no queue any more.
@@ -93,7 +96,8 @@ impl Broker {
     }
 
     pub(crate) fn pending_deletes_deadline(&self) -> Option<Timestamp> {
-        (!self.pending_deletes.queue.is_empty()).then(|| self.now.after(PAUSE))
+        let PendingDeletes { queue, chunks } = &self.pending_deletes;
+        (!queue.is_empty() || !chunks.is_empty()).then(|| self.now.after(PAUSE))
     }
 
     /// The first deadline that is due. Those of pending deletes are skipped, because a node that has restored a snapshot lacks them.
@@ -130,6 +134,16 @@ impl Broker {
             false => PENDING_DELETES_PER_ENTRY_MAX_V3,
         };
         for _ in 0..count_max {
+            let Some(chunks) = self.pending_deletes.chunks.front_mut() else {
+                break;
+            };
+            let chunk = chunks.pop_first().expect("no pending delete is empty");
+            if chunks.is_empty() {
+                self.pending_deletes.chunks.pop_front();
+            }
+            self.drop_content(chunk.content);
+        }
+        for _ in 0..count_max {
             let Some(PendingDelete { head, records }) = self.pending_deletes.queue.front_mut() else {
                 return;
             };
@@ -150,7 +164,7 @@ impl Broker {
             if records.is_empty() {
                 self.pending_deletes.queue.pop_front();
             }
-            self.drop_content(&record);
+            self.drop_content(record.content());
         }
     }
 }

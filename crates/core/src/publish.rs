@@ -49,7 +49,7 @@ pub(crate) struct Plan<'a> {
     pub(crate) dedup_hits: DedupHits,
     /// The full queues, which dead-letter these messages at once.
     overflowing: BTreeSet<QueueId>,
-    /// Its target is [`Target::Import`].
+    /// Its target is [`Target::Import`] or [`Target::Replay`].
     is_import: bool,
 }
 
@@ -202,10 +202,14 @@ impl Broker {
             duplicates: Vec::new(),
             dedup_hits: DedupHits::default(),
             overflowing: BTreeSet::new(),
-            is_import: matches!(publish.target, Target::Import(_)),
+            is_import: matches!(publish.target, Target::Import(_) | Target::Replay(_)),
         };
         match &publish.target {
-            Target::Queue(name) | Target::Import(name) => plan.routes = Routes::One(self.queue_id(name)?),
+            Target::Queue(name) | Target::Import(name) | Target::Replay(name) => {
+                let queue = self.queue_id(name)?;
+                self.check_not_delayed(queue, &publish.messages)?;
+                plan.routes = Routes::One(queue);
+            }
             Target::Exchange { name, mandatory } => self.route_all(&mut plan, name, *mandatory)?,
             Target::ExchangeWithKeys { name, extra_keys } => {
                 check_extra_keys(extra_keys)?;
@@ -348,7 +352,7 @@ impl Broker {
             }
             if copies.is_shared(place) {
                 record.shared = true;
-                self.shared.count(&record);
+                self.shared.count(record.content());
             }
             let message = &plan.messages[place as usize];
             if !overflows {
@@ -357,7 +361,7 @@ impl Broker {
             let published = Change::Published {
                 exchange: plan.exchange.cloned(),
                 delayed_until: match record.state {
-                    State::Delayed { until } => Some(until),
+                    State::Delayed { until } if !self.held(queue).head.settings.is_stream() => Some(until),
                     _ => None,
                 },
                 dedup_id: record.dedup_id().map(ToString::to_string).unwrap_or_default(),

@@ -10,7 +10,8 @@ use crate::ids::{ConsumerId, Millis, QueueId, QueueName, SessionId};
 use crate::limits;
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::placement;
-use crate::queue::{Head, Queue, Recipient, State, Totals};
+use crate::policy::QueueType;
+use crate::queue::{Head, Queue, Recipient, State, Totals, invalid};
 use crate::session::Ending;
 use crate::version::MachineVersion;
 
@@ -36,6 +37,16 @@ impl Broker {
             (settings.placement.as_ref(), settings.placed_by),
             patch.placement.as_ref(),
         ));
+        let (is, default) = (
+            settings.type_of_queue(),
+            self.type_by_default(name.vhost(), patch),
+        );
+        // An AMQP declare names a stream, and the other types by its arguments.
+        let implied = (settings.is_stream() && patch.arguments.is_some())
+            .then(|| default.unwrap_or(QueueType::Classic));
+        if let Some(asked) = patch.queue_type.or(implied).filter(|asked| *asked != is) {
+            differing.insert(0, format!("type: is {}, asked {}", is.name(), asked.name()));
+        }
         if !differing.is_empty() {
             let queue = name.clone();
             return Err(Rejection::QueueConflict { queue, differing });
@@ -60,10 +71,13 @@ impl Broker {
             return Ok(Reply::Declared { created: false });
         }
         let mut settings = Settings::default().patched(patch);
-        if patch.arguments.is_some() && patch.two_priorities.is_none() {
-            settings.two_priorities = self.is_quorum_by_default(name.vhost(), &settings);
+        let by_default = self.type_by_default(name.vhost(), patch);
+        settings.two_priorities |= by_default == Some(QueueType::Quorum);
+        if self.version >= MachineVersion::V5 {
+            settings.queue_type = by_default.or(Some(settings.type_of_queue()));
         }
         settings.check()?;
+        settings.check_type()?;
         self.check_scope(name.vhost(), &settings.target_vhosts())?;
         self.check_queue_count()?;
         self.check_queue_quotas(name, &settings)?;
@@ -101,7 +115,11 @@ impl Broker {
             has_exclusive_consumer: false,
         };
         self.names.insert(name.clone(), id);
-        self.queues.insert(id, Queue::new(head));
+        let mut queue = Queue::new(head);
+        if queue.head.settings.is_stream() {
+            queue.continue_stream_at(crate::recovery::first_offset(self.index));
+        }
+        self.queues.insert(id, queue);
         self.count_queue(id, 1);
         self.note_use(id);
     }
@@ -110,11 +128,18 @@ impl Broker {
         let id = self.queue_id(name)?;
         let before = &self.held(id).head.settings;
         placement::check_unchanged(before.placement.as_ref(), patch.placement.as_ref())?;
+        if patch
+            .queue_type
+            .is_some_and(|asked| asked != before.type_of_queue())
+        {
+            return Err(invalid("type", "only the first declare sets it".to_owned()));
+        }
         let settings = Settings {
             placement: before.placement.clone(),
             ..before.declared().patched(patch)
         };
         settings.check()?;
+        settings.check_type()?;
         self.check_scope(name.vhost(), &settings.target_vhosts())?;
         if settings.owner != before.owner {
             return Err(Rejection::QueueLocked(name.clone()));
@@ -164,6 +189,9 @@ impl Broker {
 
     pub(crate) fn pause_queue(&mut self, name: &QueueName, paused: bool) -> Outcome {
         let queue = self.queue_id(name)?;
+        if paused {
+            self.check_not_stream(queue, "which cannot be paused; stop its readers")?;
+        }
         self.held_mut(queue).head.paused = paused;
         let placement = self.held(queue).head.settings.placement.clone();
         self.revise(placement.as_ref(), Node::Queue(queue));
@@ -173,6 +201,10 @@ impl Broker {
 
     pub(crate) fn purge_queue(&mut self, name: &QueueName, states: PurgeStates) -> Outcome {
         let queue = self.queue_id(name)?;
+        self.check_not_stream(queue, "which cannot be purged; trim it")?;
+        if states.ready {
+            self.discard_stream(queue);
+        }
         let tallies = self.held(queue).tallies;
         let named = [
             (states.ready, tallies.ready),
@@ -214,8 +246,7 @@ impl Broker {
         if if_empty {
             self.check_known_empty(id)?;
         }
-        let tallies = self.held(id).tallies;
-        let count = tallies.all().count - tallies.leased.count;
+        let count = self.held(id).stored().count - self.held(id).tallies.leased.count;
         if if_empty && count > 0 {
             let queue = name.clone();
             return Err(Rejection::QueueNotEmpty { queue, count });
@@ -240,7 +271,7 @@ impl Broker {
 
     pub(crate) fn check_empty(&self, name: &QueueName) -> Result<(), Rejection> {
         self.check_known_empty(self.queue_id(name)?)?;
-        match self.held(self.queue_id(name)?).tallies.all().count {
+        match self.held(self.queue_id(name)?).stored().count {
             0 => Ok(()),
             count => Err(Rejection::QueueNotEmpty {
                 queue: name.clone(),
@@ -252,9 +283,10 @@ impl Broker {
     /// Removes a queue with its messages, consumers and bindings. Returns how many messages it held.
     pub(crate) fn remove_queue(&mut self, id: QueueId) -> u64 {
         self.forget_moves_of(id);
-        let count = self.held(id).tallies.all().count;
+        let count = self.held(id).stored().count;
         self.cancel_recipients(id);
-        self.defer_delete(id, count, |_| true);
+        self.discard_stream(id);
+        self.defer_delete(id, self.held(id).tallies.all().count, |_| true);
         self.change_queue_window(id, |queue| queue.dedup.clear());
         self.unlink_queue(id);
         self.end_suspects_wait(id);

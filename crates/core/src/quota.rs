@@ -103,7 +103,7 @@ impl Broker {
             .queues
             .values()
             .filter(|queue| owner.owns(&queue.head.name, &queue.head.settings));
-        owned.map(|queue| queue.tallies.all().bytes).sum::<u64>() + self.schedule_bytes(owner)
+        owned.map(|queue| queue.stored().bytes).sum::<u64>() + self.schedule_bytes(owner)
     }
 
     fn schedule_bytes(&self, owner: &QuotaOwner) -> u64 {

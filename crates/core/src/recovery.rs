@@ -1,8 +1,8 @@
-//! Prepares the state of a recovered group, and keeps it from reusing message ids and fences.
+//! Prepares the state of a recovered group, and keeps it from reusing message ids, fences and offsets.
 //!
 //! A recovery does not know how far the lost log had come, and the same backup may be restored twice. So the log continues at
 //! an index that follows from the wall clock, and that no log can have reached yet. Message ids derive from the index, and the
-//! fences skip in proportion.
+//! fences and the offsets of streams skip in proportion.
 
 use std::collections::BTreeSet;
 
@@ -23,6 +23,8 @@ const BY_CLOCK_MAX: u64 = 3 << 46;
 const ENTRIES_SKIPPED: u64 = 1 << 32;
 /// That is 64,000 leases a second in a shard, and keeps fences below 2^53 for 17 years, so that JSON holds them exactly.
 const GRANTS_PER_ENTRY: u64 = 128;
+/// That is 16 million messages a second in a stream. Offsets stay below 2^53 for as long as fences do.
+pub(crate) const OFFSETS_PER_ENTRY: u64 = 128;
 
 /// The index at which a log continues that is recovered at wall time `now`, and whose last entry has index `last`.
 #[must_use]
@@ -38,13 +40,23 @@ pub fn index_by_clock(now: Timestamp) -> Option<u64> {
     (now > EPOCH && index < BY_CLOCK_MAX).then_some(index)
 }
 
+/// The first offset of a stream that is declared at this index. In a recovered log it is above those of any lost stream, whose
+/// readers would otherwise wait for offsets that they have seen.
+pub(crate) fn first_offset(index: u64) -> u64 {
+    match index >= RECOVERED_INDEX_MIN {
+        true => index * OFFSETS_PER_ENTRY,
+        false => 0,
+    }
+}
+
 impl Broker {
-    /// Skips the fences that the lost entries before `index` may have granted. No entry records this, so the recovered log
+    /// Skips the fences and offsets that the lost entries before `index` may have used. No entry records this, so the recovered log
     /// must begin with a snapshot.
     pub fn skip_fences(&mut self, index: u64) {
         let skipped = (index - self.index) * GRANTS_PER_ENTRY;
         let skipped = skipped.max((index * GRANTS_PER_ENTRY).saturating_sub(self.grants));
         self.grants += skipped.next_multiple_of(1 << PARTITION_BITS);
+        self.skip_offsets(index);
     }
 
     /// Makes a root that is recovered at `index` switch to these voters and standbys, which keep their replicas of shards. As with

@@ -202,6 +202,12 @@ settings! {
         37 group_rate_burst "group_rate_burst": u32 = 0,
         /// Most leased messages; 0 = unlimited.
         38 leased_max "max_leased": u32 = 0,
+        /// A stream keeps its messages for this long; zero = no limit.
+        39 max_age "max_age_ms": Millis = Millis(0),
+        /// Acked messages stay in its [history](crate::stream) for this long; zero = it has none.
+        40 keep_acked "keep_acked_ms": Millis = Millis(0),
+        /// The bytes of its history, which must have this limit.
+        41 keep_bytes "keep_bytes": u64 = 0,
     }
     unlisted {
         /// All arguments of its AMQP declare, as a JSON object.
@@ -222,6 +228,8 @@ settings! {
         107 seal: crate::placement::Seal,
         /// Set while it takes no messages, because a delete checks that it is empty.
         108 delete_check: crate::placement::DeleteCheck,
+        /// Only the first declare sets it, from machine version 5 on. See [`Settings::type_of_queue`].
+        109 queue_type: crate::policy::QueueType,
     }
 }
 

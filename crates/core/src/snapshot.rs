@@ -40,6 +40,7 @@ use crate::schedule::Schedule;
 use crate::session::{Consumer, SessionHead};
 use crate::shared_credit::SharedCredit;
 use crate::sites::Sites;
+use crate::stream::Stream;
 use crate::version::MachineVersion;
 use crate::wall_time::{DeliveryTime, WallOffset};
 
@@ -96,6 +97,7 @@ struct SavedQueue {
     buckets: Pages<Bucket>,
     isolated: BTreeSet<u64>,
     suspects_wait: Option<Period>,
+    stream: Option<Box<Stream>>,
 }
 
 /// An exchange without its indexes.
@@ -163,6 +165,7 @@ impl Broker {
                     buckets: queue.buckets.clone(),
                     isolated: queue.isolated.clone(),
                     suspects_wait: queue.suspects_wait,
+                    stream: queue.stream.clone(),
                 })
                 .collect(),
             exchanges: self
@@ -202,7 +205,11 @@ impl Broker {
     /// Estimates the encoded size from typical sizes per item.
     fn approximate_bytes(&self) -> u64 {
         let messages: u64 = self.queues.values().map(|queue| queue.tallies.all().count).sum();
-        let rest = self.queues.len()
+        let streams = self.queues.values().filter_map(|queue| queue.stream.as_ref());
+        let rest = streams
+            .map(|it| it.packed.count() + it.loose.count())
+            .sum::<usize>()
+            + self.queues.len()
             + self.exchanges.by_id.len()
             + self.exchanges.bindings
             + self.schedules.by_name.len()
@@ -231,11 +238,14 @@ impl Snapshot {
     /// The keys of the contents that its messages refer to, each once, and their lengths. Not those of messages that are gone,
     /// except for moved ones that are still to be dropped: another copy of such a message may yet arrive.
     pub fn contents(&self) -> impl Iterator<Item = (MessageId, u32)> + '_ {
-        let records = self.queues.iter().flat_map(|queue| queue.records.iter());
+        let contents = self.queues.iter().flat_map(|queue| {
+            let chunks = queue.stream.iter().flat_map(|it| it.chunks());
+            (queue.records.iter().map(|(_, record)| record.content())).chain(chunks.map(|it| it.content))
+        });
         let mut seen = BTreeSet::new();
-        records
-            .filter(move |(_, record)| !record.shared || !record.id.is_moved() && seen.insert(record.id))
-            .map(|(_, record)| (record.id, record.content_bytes))
+        contents
+            .filter(move |it| !it.is_shared || !it.id.is_moved() && seen.insert(it.id))
+            .map(|it| (it.id, it.bytes))
             .chain(self.moved_contents.iter().map(|(_, it)| (it.key, it.bytes)))
     }
 

@@ -37,7 +37,9 @@ impl Command {
             | Self::Consume { queue, .. }
             | Self::Subscribe { queue, .. }
             | Self::Get { queue, .. } => Subject::Deliveries(queue),
-            Self::PurgeQueue { name: queue, .. } | Self::Operate { queue, .. } => Subject::Messages(queue),
+            Self::PurgeQueue { name: queue, .. }
+            | Self::TrimStream { name: queue, .. }
+            | Self::Operate { queue, .. } => Subject::Messages(queue),
             Self::DeclareExchange { name, .. }
             | Self::UpdateExchange { name, .. }
             | Self::DeleteExchange { name, .. }
@@ -74,6 +76,7 @@ impl Command {
             | Self::NodeGone { .. }
             | Self::SetWallOffset(_)
             | Self::RouteLetters { .. }
+            | Self::Pack(_)
             | Self::SetCopyLimits(_)
             | Self::ChangeShard(_)
             | Self::ChangeSites(_)

@@ -70,7 +70,7 @@ impl Broker {
         for queue in self.queues.values() {
             usage.queues.add(&queue.head, queue.head.quota_weight());
             if let Some(bytes) = &mut usage.bytes {
-                bytes.add(&queue.head, queue.tallies.all().bytes.cast_signed());
+                bytes.add(&queue.head, queue.stored().bytes.cast_signed());
             }
         }
         usage
@@ -92,7 +92,7 @@ impl Broker {
         self.usage
             .queues
             .add(&queue.head, sign * queue.head.quota_weight());
-        self.count_bytes(id, sign * queue.tallies.all().bytes.cast_signed());
+        self.count_bytes(id, sign * queue.stored().bytes.cast_signed());
     }
 
     /// The bytes of a queue's messages have changed.

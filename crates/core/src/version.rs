@@ -47,6 +47,7 @@
 //! | 5 | a shard refuses a publish whose route a move may have removed | `placement::seal` |
 //! | 5 | a recovered state records its fork | `fork` |
 //! | 5 | a shard that is being recovered gets no other replicas | `placement::change` |
+//! | 5 | a new queue stores its type, which may be stream | `queues`, `stream` |
 //!
 //! Each branch compares with [`MachineVersion::V1`] or a later constant and has a row here. Versions 1 to 4 are
 //! released and frozen, so a new command, rule or shape needs a later one.
@@ -60,6 +61,7 @@ use crate::codec::v1;
 use crate::command::{Command, ExchangeKind, Selector, SettingsPatch, Target};
 use crate::limits::{CREDIT_MAX, UNLIMITED_CREDIT};
 use crate::placement::{MoveStep, PlacementChange};
+use crate::policy::QueueType;
 use crate::sites::SiteChange;
 
 /// A version of the state machine. It is also the first byte of a batch and of a snapshot.
@@ -156,17 +158,19 @@ impl Command {
             {
                 MachineVersion::V5
             }
-            Self::ChangeAccess(change)
-                if matches!(
-                    **change,
-                    AccessChange::SetLoginRule(_) | AccessChange::ChangeIssuer(..)
-                ) =>
+            Self::ChangeAccess(change) if change.needs_v5() => MachineVersion::V5,
+            _ if (self.publishes().iter())
+                .any(|it| matches!(it.target, Target::Import(_) | Target::Replay(_))) =>
             {
                 MachineVersion::V5
             }
-            _ if (self.publishes().iter()).any(|it| matches!(it.target, Target::Import(_))) => {
+            Self::DeclareQueue { settings, .. } | Self::UpdateQueue { settings, .. }
+                if settings.needs_v5() =>
+            {
                 MachineVersion::V5
             }
+            Self::SetPolicy(policy) if policy.queue.needs_v5() => MachineVersion::V5,
+            Self::TrimStream { .. } | Self::Pack(_) => MachineVersion::V5,
             Self::SetWallOffset(_)
             | Self::RouteLetters { .. }
             | Self::SetCopyLimits(_)
@@ -326,6 +330,13 @@ impl SettingsPatch {
 }
 
 impl AccessChange {
+    fn needs_v5(&self) -> bool {
+        match self {
+            Self::SetVhostInfo(_, info) => info.default_queue_type == Some(QueueType::Stream),
+            other => matches!(other, Self::SetLoginRule(_) | Self::ChangeIssuer(..)),
+        }
+    }
+
     fn needs_v3(&self) -> bool {
         matches!(
             self,

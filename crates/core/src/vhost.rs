@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::check_count;
 use crate::broker::Broker;
-use crate::command::Settings;
+use crate::command::SettingsPatch;
 use crate::ids::{ExchangeName, QueueName, VhostName};
 use crate::limits::VHOSTS_MAX;
 use crate::outcome::{Outcome, Rejection, Reply};
@@ -59,15 +59,19 @@ impl Broker {
     #[must_use]
     pub fn default_queue_type(&self, vhost: &str) -> Option<QueueType> {
         let global = self.access.parameters.get(DEFAULT_QUEUE_TYPE);
-        let is_quorum = self.version >= MachineVersion::V5 && global.is_some_and(|json| json == "\"quorum\"");
+        let global = global.filter(|_| self.version >= MachineVersion::V5);
+        let is_global = |it: &QueueType| global.is_some_and(|json| *json == format!("\"{}\"", it.name()));
         let own = self.vhost_info(vhost).and_then(|info| info.default_queue_type);
-        own.or(is_quorum.then_some(QueueType::Quorum))
+        own.or_else(|| [QueueType::Quorum, QueueType::Stream].into_iter().find(is_global))
     }
 
-    pub(crate) fn is_quorum_by_default(&self, vhost: &str, settings: &Settings) -> bool {
-        !settings.transient
-            && !settings.auto_delete
-            && self.default_queue_type(vhost) == Some(QueueType::Quorum)
+    /// The type that an AMQP declare gets from its vhost, if it names none and is of a durable queue.
+    pub(crate) fn type_by_default(&self, vhost: &str, patch: &SettingsPatch) -> Option<QueueType> {
+        let names_none =
+            patch.arguments.is_some() && patch.two_priorities.is_none() && patch.queue_type.is_none();
+        let is_durable = patch.transient != Some(true) && patch.auto_delete != Some(true);
+        self.default_queue_type(vhost)
+            .filter(|_| names_none && is_durable)
     }
 
     /// The vhost of a queue or an exchange exists, and the names that it refers to are in the same one.

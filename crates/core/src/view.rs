@@ -95,7 +95,7 @@ impl Partial {
 /// dead_lettered + dropped + deleted + moved`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueCounts {
-    /// Messages that can be leased.
+    /// Messages that can be leased, or all messages of a stream.
     pub ready: u64,
     /// Messages whose delay has not passed.
     pub delayed: u64,
@@ -371,12 +371,14 @@ impl Broker {
         self.queues.get(&id).map(|queue| &queue.head.name)
     }
 
-    /// Bytes of the contents of all messages, dead ones included. One that is in several queues counts once in each.
-    /// Walks through the queues.
+    /// Bytes of the contents of all messages, those of dead sets and histories included. One that is in several queues counts once in
+    /// each. Walks through the queues.
     #[must_use]
     pub fn content_bytes(&self) -> u64 {
         let queues = self.queues.values();
-        queues.map(|queue| queue.tallies.all().bytes).sum()
+        queues
+            .map(|queue| queue.tallies.all().bytes + queue.stream.as_ref().map_or(0, |it| it.tally.bytes))
+            .sum()
     }
 
     fn queue_view(&self, id: QueueId) -> QueueView {
@@ -569,12 +571,12 @@ impl Queue {
         }
         let totals = self.head.totals;
         QueueCounts {
-            ready: self.tallies.ready.count,
+            ready: self.tallies.ready.count + self.streamed().count,
             delayed: self.tallies.delayed.count,
             leased: self.tallies.leased.count,
             dead: self.tallies.dead.count,
             dead_letter_backlog: self.backlog.len() as u64,
-            bytes: self.tallies.all().bytes,
+            bytes: self.stored().bytes,
             consumers: self.consumers.len() as u64,
             published: totals.published,
             acked: totals.acked,

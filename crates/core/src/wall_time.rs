@@ -100,7 +100,8 @@ impl Broker {
     ) {
         if at != Timestamp(0)
             && self.version >= MachineVersion::V4
-            && matches!(self.record(queue, position).state, State::Delayed { .. })
+            && (self.held(queue).records.get(position))
+                .is_some_and(|it| matches!(it.state, State::Delayed { .. }))
         {
             let time = DeliveryTime { at, delayed_until };
             self.held_mut(queue).delivery_times.insert(position, time);

@@ -81,6 +81,7 @@ impl Broker {
         let queue = self.held(id);
         let others = queue.tallies.all().count - queue.backlog.len() as u64;
         self.cancel_recipients(id);
+        self.discard_stream(id);
         self.defer_delete(id, others, |state| {
             !matches!(state, State::Dead { backlog: true, .. })
         });

@@ -179,6 +179,7 @@ impl Broker {
             bytes_max: length(settings.bytes_max),
             ready_max: settings.ready_max.map(length),
             ready_bytes_max: settings.ready_bytes_max.map(length),
+            keep_bytes: share(settings.keep_bytes),
             leased_max: share(settings.leased_max.into()) as u32,
             rate_limit: settings.rate_limit.map(|rate| rate_share(rate, count)),
             rate_burst: share(settings.queue_limit().map_or(0, |limit| limit.burst)) as u32,

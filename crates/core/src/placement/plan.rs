@@ -29,7 +29,8 @@ pub struct MovePlan {
     pub to: Option<PlacementName>,
     /// The queues and exchanges that are not there yet, each with its placement.
     pub members: Vec<(Destination, Option<PlacementName>)>,
-    /// Those of [a whole vhost](Selection::All) that stay in the root, because they are linked to a built-in object.
+    /// Those of [a whole vhost](Selection::All) that stay, because they are linked to a built-in object, or to a stream that
+    /// the target would divide.
     pub staying: Vec<Destination>,
     /// For a whole vhost: its policies that go on placing new queues or exchanges elsewhere.
     pub other_policies: Vec<PolicyId>,
@@ -55,7 +56,13 @@ impl Broker {
         let links = self.links(vhost);
         let Selection::Named(names) = selection else {
             let is_fixed = |node: &Node| to.is_some() && self.name_of_node(*node).is_fixed_in_root();
-            let staying = links.component(self.nodes_in(vhost).filter(is_fixed));
+            let divides = to
+                .as_ref()
+                .is_some_and(|to| self.placements.by_name[to].shards.len() > 1);
+            let is_stream =
+                |node: &Node| matches!(node, Node::Queue(id) if self.held(*id).head.settings.is_stream());
+            let staying =
+                links.component((self.nodes_in(vhost)).filter(|it| is_fixed(it) || divides && is_stream(it)));
             let members = self.nodes_in(vhost).filter(|node| !staying.contains(node));
             let plan = self.plan_of(&members.collect(), to.clone())?;
             let staying = staying.into_iter().filter(|node| !is_fixed(node));

@@ -157,6 +157,12 @@ impl Broker {
             ),
         ];
         let problem = match limits.into_iter().find(|(_, limit)| (1..count).contains(limit)) {
+            _ if settings.is_stream() => {
+                return Err(Rejection::CrossPlacement(format!(
+                    "stream {name} cannot have {count} partitions, because they would have no common offsets; give it the \
+                     placement {ROOT}, or one with one partition"
+                )));
+            }
             _ if settings.single_active_consumer => {
                 "cannot have a single active consumer; turn that off".to_owned()
             }

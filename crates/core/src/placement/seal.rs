@@ -56,7 +56,9 @@ impl Broker {
     pub fn move_of_target(&self, target: &Target, routing_key: &str) -> Option<u64> {
         let current = self.moves.current.as_ref()?;
         let destination = match target {
-            Target::Queue(name) | Target::Import(name) => Destination::Queue(name.clone()),
+            Target::Queue(name) | Target::Import(name) | Target::Replay(name) => {
+                Destination::Queue(name.clone())
+            }
             Target::Exchange { name, .. } | Target::ExchangeWithKeys { name, .. } => match name.as_str() {
                 DEFAULT_EXCHANGE => Destination::Queue(QueueName::join(name.vhost(), routing_key).ok()?),
                 _ => Destination::Exchange(name.clone()),
@@ -202,7 +204,7 @@ impl Broker {
     /// Whether a deadline waits for the end of a move.
     pub(crate) fn is_of_sealed_queue(&self, due: Due) -> bool {
         self.moves.has_sealed
-            && matches!(due, Due::Message { queue, .. } | Due::Backlog { queue } | Due::Queue { queue }
+            && matches!(due, Due::Message { queue, .. } | Due::Backlog { queue } | Due::Queue { queue } | Due::Retention { queue }
                 if self.held(queue).is_sealed())
     }
 
@@ -307,11 +309,13 @@ impl Broker {
         if let Some(deferred) = self.pending_deletes.queue.back_mut().filter(|_| count > 0) {
             deferred.head.is_moved = true;
         }
+        self.discard_stream(id);
         self.change_queue_window(id, |queue| queue.dedup.clear());
         self.end_suspects_wait(id);
         self.drop_buckets(id);
         self.queues_with_unread.remove(&id);
         let queue = self.held_mut(id);
+        queue.stream = queue.head.settings.is_stream().then(Box::default);
         queue.unread = crate::queue::Pages::default();
         (queue.head.totals, queue.head.next_position) = (Totals::default(), 0);
     }

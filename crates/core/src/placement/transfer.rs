@@ -17,6 +17,7 @@ use crate::ids::{ClientId, MessageId, QueueId, RequestId, ShardId, Timestamp};
 use crate::outcome::{Outcome, Rejection, RemovalReason, Reply};
 use crate::queue::{Queue, Record, State, Totals, invalid};
 use crate::requests::{Admission, Executed};
+use crate::stream::{Chunk, StreamHead};
 use crate::wall_time::DeliveryTime;
 
 /// A page ends with the item that brings it to this many bytes, contents included.
@@ -38,6 +39,10 @@ enum Piece {
     Request(RequestId, Option<Reply>),
     /// A request that may have been executed in parts. Its retry is refused as forgotten, so its outcome stays unknown.
     Forgotten(RequestId),
+    /// Of a stream or a history.
+    Chunk(QueueId, Box<Chunk>),
+    /// Of a stream, after its chunks.
+    StreamHead(QueueId, StreamHead),
 }
 
 /// A record with what a queue keeps beside it.
@@ -82,12 +87,22 @@ pub struct Import {
 }
 
 impl Item {
-    /// Of a message: its id and the length of its content.
+    /// Of a message or a chunk: the id and the length of its content.
     #[must_use]
     pub fn content(&self) -> Option<(MessageId, u32)> {
         match &self.0 {
             Piece::Message(_, message) => Some((message.record.id, message.record.content_bytes)),
+            Piece::Chunk(_, chunk) => Some(chunk.content()),
             _ => None,
+        }
+    }
+
+    /// The messages in it.
+    #[must_use]
+    pub fn messages(&self) -> u64 {
+        match &self.0 {
+            Piece::Chunk(_, chunk) => chunk.end() - chunk.offset(),
+            other => matches!(other, Piece::Message(..)).into(),
         }
     }
 
@@ -126,7 +141,7 @@ impl Item {
     #[must_use]
     pub fn shard(&self, from: ShardId, to: Option<&Placement>) -> Option<ShardId> {
         let (queue, key) = match &self.0 {
-            Piece::Totals(queue, _) => (queue, None),
+            Piece::Totals(queue, _) | Piece::Chunk(queue, _) | Piece::StreamHead(queue, _) => (queue, None),
             Piece::Message(queue, it) => {
                 let group = Some(&it.group).filter(|group| !group.is_empty());
                 (queue, group.or(it.record.dedup_id()))
@@ -228,10 +243,21 @@ impl Broker {
                     _ => (cursor, Piece::Request(id, reply.cloned())),
                 })
             });
+        let chunks = queues(5).flat_map(|(id, queue, start)| {
+            let stream = queue.stream.as_deref();
+            let chunks = (stream.into_iter().flat_map(move |it| it.chunks_at(start)))
+                .map(move |it| (it.offset(), Piece::Chunk(id, Box::new(it.clone()))));
+            let head = stream
+                .filter(|_| queue.head.settings.is_stream())
+                .map(|it| it.head);
+            (chunks.chain(head.map(|it| (it.next_offset, Piece::StreamHead(id, it)))))
+                .map(move |(offset, piece)| (Cursor(5, id.0, offset), piece))
+        });
         (totals.chain(messages))
             .chain(queue_windows)
             .chain(exchange_windows)
             .chain(requests)
+            .chain(chunks)
     }
 
     /// In a target group: whether it has dropped all earlier messages of its sealed queues.
@@ -242,12 +268,12 @@ impl Broker {
     }
 
     pub(super) fn import(&mut self, import: &Import, mut contents: Contents<'_>) -> Result<(), Rejection> {
-        let is_outdated = |item: &Item| match &item.0 {
-            Piece::Totals(id, _) | Piece::Message(id, _) | Piece::QueueDedupId(id, _) => {
-                let seal = self.queues.get(id).map(|queue| queue.head.settings.seal);
-                seal.is_some_and(|seal| !seal.is_some_and(|it| it.is_target && it.copy == import.copy))
-            }
-            Piece::ExchangeDedupId(..) | Piece::Request(..) | Piece::Forgotten(_) => false,
+        let is_outdated = |Item(piece): &Item| {
+            let seal = piece
+                .queue()
+                .and_then(|id| self.queues.get(&id))
+                .map(|it| it.head.settings.seal);
+            seal.is_some_and(|seal| !seal.is_some_and(|it| it.is_target && it.copy == import.copy))
         };
         if import.items.iter().any(is_outdated) {
             return Err(invalid("copy", "it has ended".to_owned()));
@@ -267,13 +293,18 @@ impl Broker {
                 |id| id.moved_to(import.shard),
                 |time| self.wall_offset.to_cluster(time),
             );
-            let content = matches!(piece, Piece::Message(..)).then(|| contents.next(1).0);
+            let content = matches!(piece, Piece::Message(..) | Piece::Chunk(..)).then(|| contents.next(1).0);
+            let key = MessageId {
+                index: self.index,
+                number: content.unwrap_or_default(),
+            };
             match piece {
                 // It was deleted during the move.
-                Piece::Totals(id, _) | Piece::Message(id, _) | Piece::QueueDedupId(id, _)
-                    if !self.queues.contains_key(&id) => {}
+                _ if piece.queue().is_some_and(|id| !self.queues.contains_key(&id)) => {}
+                Piece::Chunk(id, chunk) => self.import_chunk(id, *chunk, key),
+                Piece::StreamHead(id, head) => self.import_stream_head(id, head),
                 Piece::Totals(id, totals) => self.held_mut(id).add_totals(totals),
-                Piece::Message(id, message) => self.import_message(id, *message, content.unwrap_or_default()),
+                Piece::Message(id, message) => self.import_message(id, *message, key),
                 Piece::QueueDedupId(id, entry) => self.change_queue_window(id, |queue| {
                     queue.dedup.remember(entry, queue.head.settings.dedup());
                 }),
@@ -295,8 +326,8 @@ impl Broker {
             && (self.exchanges.by_id.get(&id)).is_some_and(|it| it.dedup.is_no_later_than(entry.at))
     }
 
-    /// `number` is that of its content in this entry.
-    fn import_message(&mut self, queue: QueueId, message: Message, number: u32) {
+    /// `key` is that of its content in this entry.
+    fn import_message(&mut self, queue: QueueId, message: Message, key: MessageId) {
         let Message {
             mut record,
             group,
@@ -319,16 +350,12 @@ impl Broker {
         if (record.consumer()).is_some_and(|(session, _)| !self.keep_session_for_leases(session)) {
             record.state = State::Ready;
         }
-        let key = MessageId {
-            index: self.index,
-            number,
-        };
         let properties_bytes = self
             .properties_bytes
             .as_ref()
-            .and_then(|all| all.get(number as usize));
+            .and_then(|all| all.get(key.number as usize));
         record.properties_bytes = properties_bytes.map_or(0, |bytes| record.content_bytes.min(*bytes));
-        self.add_moved_content(&mut record, key);
+        record.shared = self.add_moved_content(record.content(), key).is_shared;
         let (from, removal) = (self.held(queue).head.name.clone(), RemovalReason::Moved);
         self.tell(queue, record.id, Change::Arrived { from, removal });
         let position = self.insert(queue, record, &group);
@@ -420,6 +447,17 @@ impl Message {
 }
 
 impl Piece {
+    fn queue(&self) -> Option<QueueId> {
+        match self {
+            Self::Totals(id, _)
+            | Self::Message(id, _)
+            | Self::QueueDedupId(id, _)
+            | Self::Chunk(id, _)
+            | Self::StreamHead(id, _) => Some(*id),
+            Self::ExchangeDedupId(..) | Self::Request(..) | Self::Forgotten(_) => None,
+        }
+    }
+
     fn convert(&mut self, id: impl Fn(MessageId) -> MessageId, time: impl Fn(Timestamp) -> Timestamp) {
         match self {
             Self::Message(_, message) => {
@@ -437,7 +475,8 @@ impl Piece {
                     }
                 }
             }
-            Self::Totals(..) | Self::Request(_, None) | Self::Forgotten(_) => {}
+            Self::Chunk(_, chunk) => (chunk.content.id, chunk.at) = (id(chunk.content.id), time(chunk.at)),
+            Self::Totals(..) | Self::StreamHead(..) | Self::Request(_, None) | Self::Forgotten(_) => {}
         }
     }
 }

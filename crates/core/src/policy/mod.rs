@@ -37,7 +37,7 @@ pub struct Policy {
     pub pattern: String,
     /// What it may apply to.
     pub apply_to: ApplyTo,
-    /// The queue types that it does not apply to, because they lack one of its keys.
+    /// Which of classic and quorum queues it does not apply to, because they lack one of its keys.
     pub unsupported_by: Vec<QueueType>,
     /// The highest applies.
     pub priority: i64,
@@ -81,12 +81,13 @@ pub enum ApplyTo {
     Streams,
 }
 
-/// The type that a queue would have in RabbitMQ. Both are replicated alike.
+/// The type of a queue, as in RabbitMQ. All are replicated alike, and only a [stream](crate::stream) has rules of its own. Persisted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "named as in RabbitMQ")]
 pub enum QueueType {
     Classic,
     Quorum,
+    Stream,
 }
 
 /// The policies that apply to a queue or an exchange.
@@ -374,12 +375,16 @@ impl ApplyTo {
 }
 
 impl QueueType {
+    /// Every one.
+    pub const ALL: [Self; 3] = [Self::Classic, Self::Quorum, Self::Stream];
+
     /// As RabbitMQ spells it.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Classic => "classic",
             Self::Quorum => "quorum",
+            Self::Stream => "stream",
         }
     }
 }

@@ -129,9 +129,24 @@ subject!(Settings);
 subject!(ExchangeSettings);
 
 impl Settings {
-    /// A queue is a quorum queue unless an AMQP client has declared it as a classic one.
+    /// The type of the queue. One from before machine version 5 has none stored, and its declared settings show it.
+    #[must_use]
+    pub fn type_of_queue(&self) -> QueueType {
+        self.queue_type
+            .unwrap_or_else(|| match self.has_quorum_settings() {
+                true => QueueType::Quorum,
+                false => QueueType::Classic,
+            })
+    }
+
+    /// Whether it is a quorum queue.
     #[must_use]
     pub fn is_quorum(&self) -> bool {
+        self.type_of_queue() == QueueType::Quorum
+    }
+
+    /// All queues have them, except those that an AMQP client has declared as classic ones.
+    fn has_quorum_settings(&self) -> bool {
         let declared = self.overrides.as_ref().map(|overrides| &overrides.declared);
         let is_amqp = declared
             .and_then(|it| it.dead_letter_history)
@@ -143,17 +158,19 @@ impl Settings {
     }
 
     fn is_selected_by(&self, name: &str, policy: &Policy) -> bool {
-        let (queue_type, of_type) = match self.is_quorum() {
-            true => (QueueType::Quorum, ApplyTo::QuorumQueues),
-            false => (QueueType::Classic, ApplyTo::ClassicQueues),
+        let queue_type = self.type_of_queue();
+        let of_type = match queue_type {
+            QueueType::Classic => ApplyTo::ClassicQueues,
+            QueueType::Quorum => ApplyTo::QuorumQueues,
+            QueueType::Stream => ApplyTo::Streams,
         };
         let is_internal = self.is_internal() || name.starts_with(REPLY_TO) && self.owner.is_some();
         [ApplyTo::All, ApplyTo::Queues, of_type].contains(&policy.apply_to)
-            && !policy.unsupported_by.contains(&queue_type)
+            && policy.fits(queue_type)
             && !is_internal
     }
 
-    fn declared_names(&self) -> Vec<&'static str> {
+    pub(crate) fn declared_names(&self) -> Vec<&'static str> {
         let mut defaults = Self::default();
         if self.dead_letter_history {
             defaults = defaults.patched(&SettingsPatch::amqp_defaults());
@@ -165,7 +182,11 @@ impl Settings {
 
     /// The part of a policy that takes effect. `self` is declared, and `current` includes the policies before this one.
     fn taken_from(&self, policy: &Policy, current: &Self) -> SettingsPatch {
-        let (declared, asked) = (self.declared_names(), current.patched(&policy.queue));
+        let given = match self.is_stream() {
+            true => Cow::Owned(policy.stream_patch()),
+            false => Cow::Borrowed(&policy.queue),
+        };
+        let (declared, asked) = (self.declared_names(), current.patched(&given));
         let is_operator = policy.id.kind == PolicyKind::Operator;
         let wins = |name: &&str| match (*name, asked.limit(name)) {
             ("rate_burst", _) if loosens(current.queue_limit(), asked.queue_limit()) => false,
@@ -175,7 +196,7 @@ impl Settings {
             ("dead_letter_queue" | "dead_letter_exchange", _) => is_operator || !self.sends_dead_letters(),
             _ => is_operator || !declared.contains(name),
         };
-        let mut patch = asked.patch_of(&policy.queue.names().filter(wins).collect::<Vec<_>>());
+        let mut patch = asked.patch_of(&given.names().filter(wins).collect::<Vec<_>>());
         // A queue has one dead-letter target.
         if current.sends_dead_letters()
             && (patch.dead_letter_queue.is_some() || patch.dead_letter_exchange.is_some())
@@ -203,6 +224,8 @@ impl Settings {
             "group_rate_limit" => self.group_rate_limit.map(Rate::magnitude),
             "group_rate_burst" => nonzero(self.group_rate_burst.into()),
             "max_leased" => nonzero(self.leased_max.into()),
+            "max_age_ms" => nonzero(self.max_age.0),
+            "keep_bytes" => nonzero(self.keep_bytes),
             _ => return None,
         };
         Some(limit.unwrap_or(u64::MAX))

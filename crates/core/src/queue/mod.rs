@@ -37,10 +37,11 @@ use crate::outcome::RemovalReason;
 use crate::poison::Period;
 use crate::quantum::Burst;
 use crate::rate_limit::Bucket;
+use crate::stream::Stream;
 use crate::wall_time::DeliveryTime;
 
-/// A queue. `head`, `records`, `due_times`, `delivery_times`, `fields`, `unread`, `dedup`, `buckets`, `isolated`, `suspects_wait`, the
-/// heads of groups and the full targets of its backlog are its state; the rest are indexes that are rebuilt from the state of the broker.
+/// A queue. `head`, `records`, `due_times`, `delivery_times`, `fields`, `unread`, `dedup`, `buckets`, `isolated`, `suspects_wait`,
+/// `stream`, the heads of groups and the full targets of its backlog are its state; the rest are indexes that are rebuilt from the state of the broker.
 #[derive(Debug)]
 pub(crate) struct Queue {
     pub(crate) head: Head,
@@ -78,6 +79,8 @@ pub(crate) struct Queue {
     /// The expired leases of its [timed-out](crate::timed_out) consumers.
     pub(crate) expired_grants: BTreeMap<u64, (SessionId, ConsumerId)>,
     pub(crate) burst: Burst,
+    /// The messages of a stream, which has no records. In another queue, the history, once it has kept an acked message.
+    pub(crate) stream: Option<Box<Stream>>,
 }
 
 /// What is persisted of a queue besides its messages; cheap to clone.
@@ -180,6 +183,7 @@ impl Queue {
             standby: BTreeMap::new(),
             expired_grants: BTreeMap::new(),
             burst: Burst::default(),
+            stream: None,
         }
     }
 
@@ -214,6 +218,9 @@ impl Queue {
         } = *self.head.settings;
         if self.head.settings.delete_check.is_some() {
             return Some("it is being deleted".to_owned());
+        }
+        if self.head.settings.is_stream() {
+            return None;
         }
         let elsewhere = self.head.settings.use_of_other_partitions();
         let mut held = self.tallies.live().minus(freed).plus(elsewhere.live_elsewhere);
@@ -258,7 +265,7 @@ impl Queue {
     /// Whether a record would exceed the byte limit even in an empty queue.
     pub(crate) fn is_too_small_for(&self, record: &Record) -> bool {
         let bytes_max = self.head.settings.bytes_max;
-        bytes_max != 0 && Tally::of(record).bytes > bytes_max
+        bytes_max != 0 && Tally::of(record).bytes > bytes_max && !self.head.settings.is_stream()
     }
 
     /// Whether adding `more` would exceed the length or byte limit.

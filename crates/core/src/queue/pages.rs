@@ -104,8 +104,41 @@ impl<T: Clone> Pages<T> {
 
     pub(crate) fn last_position(&self) -> Option<u64> {
         let (directory, pages) = self.directories.back()?;
-        let (page, items) = pages.iter().last()?;
-        Some((directory * ITEMS + page) * ITEMS + items.iter().last()?.0)
+        let page = directory * ITEMS + u64::from(pages.present.checked_ilog2()?);
+        Some(page * ITEMS + u64::from(pages.items.back()?.present.checked_ilog2()?))
+    }
+
+    pub(crate) fn first(&self) -> Option<&T> {
+        self.directories.front()?.1.items.front()?.items.front()
+    }
+
+    pub(crate) fn last(&self) -> Option<&T> {
+        self.directories.back()?.1.items.back()?.items.back()
+    }
+
+    /// Inserts an item behind the last.
+    pub(crate) fn push(&mut self, item: T) {
+        self.insert(self.last_position().map_or(0, |last| last + 1), item);
+    }
+
+    pub(crate) fn pop_first(&mut self) -> Option<T> {
+        self.remove(self.first_position()?)
+    }
+
+    /// The position behind the leading items that meet a condition, by a binary search. The positions must have no gaps.
+    pub(crate) fn partition_point(&self, is_before: impl Fn(&T) -> bool) -> u64 {
+        let (mut low, mut high) = self
+            .first_position()
+            .zip(self.last_position().map(|it| it + 1))
+            .unwrap_or((0, 0));
+        while low < high {
+            let middle = low + (high - low) / 2;
+            match self.get(middle).is_some_and(&is_before) {
+                true => low = middle + 1,
+                false => high = middle,
+            }
+        }
+        low
     }
 
     /// How many items there are. Walks the pages.

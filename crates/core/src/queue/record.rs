@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::contents::ContentRef;
 use crate::dead_letter::RoutingInfo;
 use crate::effect::{DeadLetter, DeadReason};
 use crate::event::LeasedBy;
@@ -130,6 +131,14 @@ impl Record {
             State::Dead { .. } => Timestamp::NEVER,
         };
         (due != Timestamp::NEVER).then_some(due)
+    }
+
+    pub(crate) fn content(&self) -> ContentRef {
+        ContentRef {
+            id: self.id,
+            bytes: self.content_bytes,
+            is_shared: self.shared,
+        }
     }
 
     /// Whether its TTL has passed. Leased and dead messages stay regardless.

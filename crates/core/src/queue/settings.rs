@@ -42,6 +42,13 @@ impl Settings {
         }
         check_weights(&self.group_weights)?;
         check_span("idle_ttl_ms", self.idle_ttl)?;
+        check_span("max_age_ms", self.max_age)?;
+        check_span("keep_acked_ms", self.keep_acked)?;
+        if self.keeps_history() && self.keep_bytes == 0 {
+            let problem =
+                "a history needs a limit on its size, because quotas do not count it; set keep_bytes too";
+            return Err(invalid("keep_acked_ms", problem.to_owned()));
+        }
         check_span("consumer_timeout_ms", self.consumer_timeout.unwrap_or_default())?;
         check_label("dedup_header", self.dedup_header.as_deref().unwrap_or_default())?;
         self.delayed_retry

@@ -230,7 +230,9 @@ impl Broker {
         self.check_scope(name.vhost(), &[Some(target.vhost())])?;
         match target {
             Target::Queue(queue) => self.queue_id(queue).map(drop),
-            Target::Import(_) => Err(invalid("queue", "a schedule does not import".to_owned())),
+            Target::Import(_) | Target::Replay(_) => {
+                Err(invalid("queue", "a schedule does not import".to_owned()))
+            }
             Target::Exchange { name, .. } | Target::ExchangeWithKeys { name, .. } => {
                 self.exchanges.id(name).map(drop)
             }

@@ -33,6 +33,7 @@ use crate::requests::{ClientHead, Executed};
 use crate::schedule::Schedule;
 use crate::session::{Consumer, SessionHead};
 use crate::sites::Sites;
+use crate::stream::{Chunk, StreamHead};
 use crate::timed_out::TimedOut;
 use crate::vhost::VhostInfo;
 use crate::wall_time::{DeliveryTime, WallOffset};
@@ -178,6 +179,12 @@ pub(super) enum Frame<'a> {
     PauseMax(Millis),
     /// Behind `Access`.
     Issuer(IssuerName, Box<Cow<'a, Issuer>>),
+    /// Of the queue before it.
+    Stream(StreamHead),
+    /// Whether they are loose, and the number and the items of a page of the chunks of the stream before it.
+    Chunks(bool, u64, Cow<'a, Page<Chunk>>),
+    /// Whether it begins a pending delete, and the number and the items of a page of its chunks.
+    PendingChunks(bool, u64, Cow<'a, Page<Chunk>>),
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

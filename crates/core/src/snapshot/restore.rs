@@ -419,6 +419,18 @@ impl Restoring {
                 self.broker.leaderships.push_back(start);
                 true
             }
+            Frame::Stream(head) => self.queue().is_some_and(|queue| {
+                let is_new = queue.stream.is_none();
+                queue.stream.get_or_insert_default().head = head;
+                is_new
+            }),
+            Frame::Chunks(is_loose, number, page) => (self.queue().and_then(|queue| queue.stream.as_mut()))
+                .is_some_and(|stream| stream.restore(is_loose, number, page.into_owned())),
+            Frame::PendingChunks(is_first, number, page) => {
+                let all = &mut self.broker.pending_deletes.chunks;
+                all.extend(is_first.then(Pages::default));
+                (all.back_mut()).is_some_and(|chunks| chunks.restore(number, page.into_owned()))
+            }
             Frame::End { .. } => unreachable!("the caller takes the end"),
         };
         if fresh {
@@ -614,8 +626,10 @@ fn build_indexes(broker: &mut Broker) {
         broker.held_mut(id).count_groups();
         for (position, record) in records.iter() {
             broker.held_mut(id).lookup.insert(position, record);
-            broker.shared.count(record);
             broker.index_record(id, position);
+        }
+        if broker.held(id).stream.is_some() {
+            broker.index_stream(id);
         }
     }
     for (id, exchange) in &broker.exchanges.by_id {
@@ -623,12 +637,7 @@ fn build_indexes(broker: &mut Broker) {
             broker.deadlines.insert(at, Due::ExchangeWindow { exchange: *id });
         }
     }
-    for pending_delete in &broker.pending_deletes.queue {
-        pending_delete
-            .records
-            .iter()
-            .for_each(|(_, record)| broker.shared.count(record));
-    }
+    broker.shared = broker.recount_shared();
     broker.usage = broker.recount_usage();
     if broker.version >= MachineVersion::V4 {
         broker.keep_unfinished(broker.queues.keys().copied().collect());

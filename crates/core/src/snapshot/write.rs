@@ -47,6 +47,7 @@ impl Snapshot {
             buckets,
             isolated,
             suspects_wait,
+            stream,
         } in &self.queues
         {
             writer.frame(&match self.version {
@@ -100,6 +101,19 @@ impl Snapshot {
             }
             if let Some(wait) = suspects_wait {
                 writer.frame(&Frame::SuspectsWait(*wait))?;
+            }
+            if let Some(stream) = stream {
+                writer.frame(&Frame::Stream(stream.head))?;
+                for (is_loose, chunks) in [(false, &stream.packed), (true, &stream.loose)] {
+                    for (number, page) in chunks.pages() {
+                        writer.frame(&Frame::Chunks(is_loose, number, Cow::Borrowed(page)))?;
+                    }
+                }
+            }
+        }
+        for chunks in &self.pending_deletes.chunks {
+            for (place, (number, page)) in chunks.pages().enumerate() {
+                writer.frame(&Frame::PendingChunks(place == 0, number, Cow::Borrowed(page)))?;
             }
         }
         for PendingDelete { head, records } in &self.pending_deletes.queue {

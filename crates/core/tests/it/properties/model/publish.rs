@@ -145,7 +145,9 @@ impl Model {
                 (None, vec![vec![queue]; messages.len()])
             }
             Target::Exchange { name, .. } => (Some(name), self.route_all(name, messages, false)?),
-            Target::ExchangeWithKeys { .. } | Target::Import(_) => unreachable!("random logs have none"),
+            Target::ExchangeWithKeys { .. } | Target::Import(_) | Target::Replay(_) => {
+                unreachable!("random logs have none")
+            }
         };
         let unroutable: Vec<u32> = (0..messages.len())
             .filter(|n| routes[*n].is_empty())

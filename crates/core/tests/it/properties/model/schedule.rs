@@ -122,7 +122,7 @@ impl Model {
             return Err(invalid());
         }
         match &publish.target {
-            Target::Queue(name) | Target::Import(name) => self.queue(name).map(drop),
+            Target::Queue(name) | Target::Import(name) | Target::Replay(name) => self.queue(name).map(drop),
             Target::Exchange { name, .. } | Target::ExchangeWithKeys { name, .. } => {
                 self.exchange(name).map(drop)
             }

@@ -1,0 +1,146 @@
+//! The type of a queue, and the settings, policies and commands that go with a stream.
+
+use crate::broker::Broker;
+use crate::command::{NewMessage, Settings, SettingsPatch};
+use crate::ids::{Millis, QueueId};
+use crate::limits::SPAN_MAX;
+use crate::outcome::Rejection;
+use crate::policy::{Policy, QueueType};
+use crate::queue::invalid;
+
+const MAX_AGE: &str = "max_age_ms";
+
+/// The settings that a stream may have. The others concern leases, dead letters or lifetimes.
+const STREAM_SETTINGS: [&str; 8] = [
+    MAX_AGE,
+    "max_bytes",
+    "max_ready_bytes",
+    "dedup_window_ms",
+    "dedup_max_ids",
+    "consumer_timeout_ms",
+    "arguments",
+    "declared_by",
+];
+
+/// Reads RabbitMQ's `max-age`: a positive number with one of the units `Y`, `M`, `D`, `h`, `m` and `s`. More than ten years
+/// count as ten.
+#[must_use]
+pub fn parse_max_age(text: &str) -> Option<Millis> {
+    const DAY: u64 = 24 * 3_600;
+    let units = [
+        ('Y', 365 * DAY),
+        ('M', 30 * DAY),
+        ('D', DAY),
+        ('h', 3_600),
+        ('m', 60),
+        ('s', 1),
+    ];
+    let (digits, seconds) = (units.iter()).find_map(|(unit, it)| Some((text.strip_suffix(*unit)?, it)))?;
+    let count: u64 = digits.parse().ok().filter(|_| !digits.starts_with('+'))?;
+    (count > 0).then(|| Millis(count.saturating_mul(seconds * 1_000)).min(SPAN_MAX))
+}
+
+impl Settings {
+    /// Whether the queue is a [stream](crate::stream).
+    #[must_use]
+    #[inline]
+    pub fn is_stream(&self) -> bool {
+        self.queue_type == Some(QueueType::Stream)
+    }
+
+    /// Whether the queue keeps its acked messages.
+    #[must_use]
+    #[inline]
+    pub fn keeps_history(&self) -> bool {
+        self.keep_acked != Millis(0)
+    }
+
+    /// The bytes that a stream keeps. Both limits on the bytes of a queue mean that.
+    #[must_use]
+    pub fn stream_bytes_max(&self) -> Option<u64> {
+        let limits = [Some(self.bytes_max).filter(|max| *max != 0), self.ready_bytes_max];
+        limits.into_iter().flatten().min()
+    }
+
+    /// Refuses the declared settings that its type does not have.
+    pub fn check_type(&self) -> Result<(), Rejection> {
+        let mut names = self.declared_names().into_iter();
+        let (refused, problem) = match self.is_stream() {
+            true => (
+                names.find(|name| !STREAM_SETTINGS.contains(name)),
+                "a stream does not have this setting; limit it by max_age_ms or max_bytes",
+            ),
+            false => (
+                names.find(|name| *name == MAX_AGE),
+                "only a stream has this setting; use message_ttl_ms, or keep_acked_ms for a history",
+            ),
+        };
+        refused.map_or(Ok(()), |name| Err(invalid(name, problem.to_owned())))
+    }
+}
+
+impl SettingsPatch {
+    pub(crate) fn needs_v5(&self) -> bool {
+        self.queue_type.is_some() || self.max_age.is_some() || self.sets_history()
+    }
+
+    /// Whether it sets a limit of a history.
+    #[must_use]
+    pub fn sets_history(&self) -> bool {
+        self.keep_acked.is_some() || self.keep_bytes.is_some()
+    }
+}
+
+impl Policy {
+    /// Whether a queue of this type has all its keys.
+    pub(crate) fn fits(&self, queue_type: QueueType) -> bool {
+        match queue_type {
+            // A key that one of the other two types lacks belongs to the other one alone, and one that both lack to streams.
+            QueueType::Stream => {
+                self.unsupported_by.len() != 1 && self.queue.names().all(|it| STREAM_SETTINGS.contains(&it))
+            }
+            _ => !self.unsupported_by.contains(&queue_type) && self.queue.max_age.is_none(),
+        }
+    }
+
+    /// What it sets on a stream. `max-age` is read from the definition, because earlier releases have stored it only there.
+    pub(crate) fn stream_patch(&self) -> SettingsPatch {
+        let value = self.definition.split_once(r#""max-age":""#);
+        let max_age = value.and_then(|(_, rest)| parse_max_age(rest.split_once('"')?.0));
+        SettingsPatch {
+            max_age: self.queue.max_age.or(max_age),
+            ..self.queue.clone()
+        }
+    }
+}
+
+impl Broker {
+    /// Refuses an action if the queue is a stream. `problem` completes "queue NAME is a stream, ".
+    #[inline]
+    pub(crate) fn check_not_stream(&self, id: QueueId, problem: &str) -> Result<(), Rejection> {
+        let head = &self.held(id).head;
+        match head.settings.is_stream() {
+            true => Err(Rejection::WrongQueueType {
+                queue: head.name.clone(),
+                problem: format!("is a stream, {problem}"),
+            }),
+            false => Ok(()),
+        }
+    }
+
+    /// Refuses a lease or a consumer that would take the messages of a stream.
+    pub(crate) fn check_leasable(&self, id: QueueId) -> Result<(), Rejection> {
+        self.check_not_stream(id, "whose messages are not leased; read it from an offset")
+    }
+
+    /// Refuses delayed messages that are addressed to a stream.
+    pub(crate) fn check_not_delayed(&self, id: QueueId, messages: &[NewMessage]) -> Result<(), Rejection> {
+        match self.held(id).head.settings.is_stream() && messages.iter().any(|it| self.due(it).is_some()) {
+            true => self.check_not_stream(
+                id,
+                "which cannot delay a message; use a schedule, or a delayed-message exchange",
+            ),
+            false => Ok(()),
+        }
+    }
+}
