@@ -17,6 +17,7 @@
 //! | broker | [`broker`] | one caller's handle, with one method per client operation |
 //! | services | [`session`] | the consumers and leases of a client, and the delivery loop |
 //! | services | `registry` | this node's connections, which it blocks and closes |
+//! | services | `readers` | this node's readers of streams, for listings |
 //! | services | `channels` | this node's pub/sub subscriptions |
 //! | services | [`admin`] | the first step of every administrative request |
 //! | services | [`relay`] | connections to the native API of any node, for administration over HTTP |
@@ -31,6 +32,7 @@
 //! | controllers | `summaries` | adds up the counts of a queue's partitions |
 //! | controllers | [`schedule`] | computes the times of schedules, and proposes their occurrences |
 //! | controllers | `dead_letters` | reads the contents that the route of a dead letter needs |
+//! | controllers | `streams` | packs streams into blocks, and trims histories when disk space runs short |
 //! | controllers | [`issuers`] | fetches the keys of identity providers |
 //! | controllers | `watermarks` | raises an alarm when disk or memory run short |
 //! | requests | `requests` | one caller's commands and queries, for any Raft group |
@@ -84,10 +86,12 @@ mod grant;
 mod groups;
 mod moves;
 mod publication;
+mod readers;
 mod registry;
 mod replicas;
 mod requests;
 mod step_check;
+mod streams;
 mod summaries;
 mod task;
 mod trace;
@@ -167,6 +171,7 @@ pub mod types {
     pub use quorate_core::quota::{Quota, QuotaOwner};
     pub use quorate_core::rate_limit::{Rate, RateLimit};
     pub use quorate_core::schedule::{Next, Occurrence, OccurrenceResult, Schedule, ScheduleCounts, Timing};
+    pub use quorate_core::stream::{Details, Extent, Letter, Start, parse_max_age};
     pub use quorate_core::vhost::{DEFAULT_QUEUE_TYPE, VhostInfo};
     pub use quorate_core::{
         ConsumerView, HeldLeases, MachineVersion, Partial, QueueCounts, QueueView, WallOffset,

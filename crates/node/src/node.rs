@@ -127,6 +127,7 @@ impl Node {
         };
         tasks.extend([
             tokio::spawn(dead_letters.run()),
+            tokio::spawn(crate::streams::keep_streams(groups.root_member())),
             tokio::spawn(Scheduler::new(&groups).run()),
             spawn(&services, |it| async move { it.sites.run().await }),
             tokio::spawn(commands.run(groups.clone(), None)),

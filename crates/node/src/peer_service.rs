@@ -195,6 +195,16 @@ impl Forward for Service {
         ))))
     }
 
+    async fn stream_readers(
+        &self,
+        request: GrpcRequest<ShardMessage>,
+    ) -> Result<Response<ShardMessage>, Status> {
+        let (member, _) = self.admit(request.get_ref().envelope.as_ref())?;
+        let queue = decode(&request.get_ref().payload).map_err(|error| malformed(&error))?;
+        let readers = self.services()?.readers.of(queue, member.groups().node_id());
+        Ok(Response::new(message(encode(&readers))))
+    }
+
     type HostSessionStream = BoxStream<'static, Result<ShardMessage, Status>>;
 
     async fn host_session(

@@ -16,7 +16,7 @@ use crate::error::BrokerError;
 #[derive(Clone, Debug, Default)]
 pub struct Publication {
     /// Headers, body and the other properties that a consumer sees. The exchange is overwritten with the
-    /// publish's, except in an [import](Target::Import).
+    /// publish's, except in an [import](Target::Import) or a replay.
     pub content: Content,
     /// Delay before the first delivery.
     pub delay: Millis,
@@ -105,7 +105,7 @@ impl<'a> Encoder<'a> {
         check_count("messages", messages.len())?;
         check_count("messages", self.contents.len() + messages.len())?;
         let exchange = target.exchange().map(ToString::to_string).unwrap_or_default();
-        let is_import = matches!(target, Target::Import(_));
+        let is_import = matches!(target, Target::Import(_) | Target::Replay(_));
         let with_headers =
             !is_import && !matches!(&target, Target::Queue(name) if !self.routed.contains(name));
         self.contents.reserve(messages.len());

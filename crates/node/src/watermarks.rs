@@ -2,7 +2,7 @@
 //!
 //! Each Raft group decides by itself. Its members hold the same messages, so all would run out together. While its leader has an alarm, or no majority is
 //! without one, publishes are refused; everything that removes messages goes on, and the alarm ends by itself.
-//! Before a watermark is reached, the node releases its log and shrinks its caches.
+//! Before a watermark is reached, the node releases its log, shrinks its caches, and trims the histories of queues.
 //!
 //! A measurement that hangs or fails neither raises nor ends an alarm, and does not stop the other measurement.
 
@@ -191,6 +191,8 @@ impl Watermarks {
                     ..
                 } = &**member.shard();
                 consensus.set_pressure(is_disk_short, is_memory_short);
+                let known = &member.shard().is_disk_short;
+                known.send_if_modified(|known| std::mem::replace(known, is_disk_short) != is_disk_short);
                 consensus.set_alarm(alarm.clone());
                 let has_diverged = consensus.divergence().borrow().is_some();
                 consensus.set_condition(Condition {

@@ -132,4 +132,7 @@ macro_rules! with_reasons { ($declare:ident) => { $declare! {
     /// The placement has another number of partitions, is still in use, or is not ready.
     PlacementConflict "PLACEMENT_CONFLICT" Conflict
         "`quorate placement show {placement}` shows its shards and what uses it.";
+    /// The call does not apply to a queue of this type: a stream has no leases, and another queue has no offsets.
+    WrongQueueType "WRONG_QUEUE_TYPE" Conflict
+        "`quorate queue show {queue}` shows its type and its history. `quorate read` reads a stream.";
 } } }

@@ -9,7 +9,7 @@ use quorate_core::access::{Permissions, Role, User};
 use quorate_core::command::{
     Binding, Command, Destination, Operation, Publish, Selector, SettingsPatch, Settlement, Subject, Target,
 };
-use quorate_core::ids::{ExchangeName, QueueName, VhostName};
+use quorate_core::ids::{ExchangeName, Millis, QueueName, VhostName};
 use quorate_core::policy::{PolicyId, PolicyKind};
 
 use super::Access;
@@ -274,6 +274,7 @@ impl Rights<'_> {
             Command::DeclareQueue { name, settings }
                 if is_for_replies(name.as_str()) && matches!(settings.owner, Some(Some(_))) =>
             {
+                self.history(settings)?;
                 self.dead_letter_targets(name, settings)
             }
             // It changes nothing, and keeps the queue from expiring.
@@ -282,8 +283,11 @@ impl Rights<'_> {
             }
             Command::DeclareQueue { name, settings } | Command::UpdateQueue { name, settings } => {
                 self.check(Configure, name)?;
+                self.history(settings)?;
                 self.dead_letter_targets(name, settings)
             }
+            // Every reader of a stream has the permission to read.
+            Command::TrimStream { name, .. } => self.check(Configure, name),
             Command::DeclareExchange { name, settings, .. } | Command::UpdateExchange { name, settings } => {
                 self.check(Configure, name)?;
                 settings.alternate.iter().flatten().try_for_each(|alternate| {
@@ -312,7 +316,7 @@ impl Rights<'_> {
                     .iter()
                     .try_for_each(|publish| self.publish(publish))
             }
-            Command::SetPolicy(policy) => self.policy(&policy.id),
+            Command::SetPolicy(policy) => self.policy(&policy.id).and_then(|()| self.history(&policy.queue)),
             Command::ClearPolicy(id) => self.policy(id),
             _ => match command.subject() {
                 Subject::Queue(name) => self.check(Configure, name),
@@ -323,6 +327,17 @@ impl Rights<'_> {
                 Subject::Session => Ok(()),
                 Subject::Other => self.role(Role::Admin),
             },
+        }
+    }
+
+    /// Only an administrator gives a queue a history, because no quota counts it.
+    fn history(&self, settings: &SettingsPatch) -> Checked {
+        let allows_space = settings.keep_acked > Some(Millis(0)) || settings.keep_bytes > Some(0);
+        match allows_space && self.role(Role::Admin).is_err() {
+            true => Err(self.refused(format_args!(
+                "needs the role admin to set keep_acked or keep_bytes"
+            ))),
+            false => Ok(()),
         }
     }
 
@@ -362,7 +377,9 @@ impl Rights<'_> {
 
     fn publish(&self, publish: &Publish) -> Checked {
         match &publish.target {
-            Target::Queue(queue) => self.write_to_queue(queue.vhost(), queue.as_str()),
+            Target::Queue(queue) | Target::Replay(queue) => {
+                self.write_to_queue(queue.vhost(), queue.as_str())
+            }
             // It may claim any exchange and any `user_id`.
             Target::Import(_) => self.role(Role::Admin),
             Target::Exchange { name, .. } | Target::ExchangeWithKeys { name, .. } => {

@@ -72,7 +72,7 @@ impl Rights<'_> {
         let publish = &schedule.definition.publish;
         let checked = match &publish.target {
             Target::Queue(queue) if is_secret(queue.as_str()) => self.role(Role::Admin),
-            Target::Queue(queue) | Target::Import(queue) => self.check(action, queue),
+            Target::Queue(queue) | Target::Import(queue) | Target::Replay(queue) => self.check(action, queue),
             Target::Exchange { name, .. } | Target::ExchangeWithKeys { name, .. } => {
                 let may = |action| self.topic(action, name, publish.routing_keys()).is_ok();
                 let has_keys = || match action {

@@ -137,6 +137,14 @@ fn command(command: &Command, reply: Option<&Reply>, state: &State) -> (&'static
                 object! { queue: text(name), states: states, purged: removed },
             )
         }
+        Command::TrimStream { name, before } => (
+            "trim-stream",
+            object! { queue: text(name), before: text(before), purged: removed },
+        ),
+        Command::Pack(pack) => (
+            "pack",
+            object! { queue: state.name_of_queue(pack.queue).map(text), offset: text(pack.offset), count: pack.count },
+        ),
         Command::PauseQueue { name, paused } => {
             ("pause-queue", object! { queue: text(name), paused: *paused })
         }
@@ -368,7 +376,7 @@ fn ms(span: Option<Millis>) -> Option<u64> {
 
 fn target(target: &Target) -> Object {
     match target {
-        Target::Queue(name) | Target::Import(name) => object! { queue: text(name) },
+        Target::Queue(name) | Target::Import(name) | Target::Replay(name) => object! { queue: text(name) },
         Target::Exchange { name, .. } | Target::ExchangeWithKeys { name, .. } => {
             object! { exchange: text(name) }
         }

@@ -2,11 +2,14 @@
 
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, join_all};
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, OptionFuture, join_all};
 use quorate_core::Broker as State;
 use quorate_core::access::Role;
 use quorate_core::command::DEFAULT_EXCHANGE;
 use quorate_core::ids::{ExchangeName, NodeId, QueueId, ShardId, VhostName};
+use quorate_proto::internal::ShardMessage;
+use tonic::{Response, Status};
 
 use super::Broker;
 use super::services::Services;
@@ -32,33 +35,42 @@ impl Broker {
             if matches!(rows, Rows::Totals) {
                 self.require_role(Role::Monitor).ok()?;
             }
-            let (request, unreachable) = (
-                wire::encode(&rows),
-                self.unreachable_members().unwrap_or_default(),
-            );
-            let mut others = self.root().consensus.status().members;
-            others.retain(|it| {
-                it.node_id != self.node_id() && !it.standby && !unreachable.contains(&it.node_id)
-            });
-            let answers = join_all(others.iter().map(async |member| {
-                let (mut client, message) = self
-                    .groups()
-                    .call_node(member.node_id, ShardId::ROOT, request.clone())
-                    .ok()?;
-                tokio::time::timeout(ANSWER_WITHIN, client.activity(message))
-                    .await
-                    .ok()
-            }));
+            let call = async |mut client: wire::Client, message| client.activity(message).await;
+            let answers = self.ask_other_nodes(wire::encode(&rows), call).await;
             let mut counts = self.groups().activity().read(&rows);
-            for answer in answers.await.into_iter().flatten() {
+            for answer in answers.into_iter().flatten() {
                 match answer {
-                    Ok(answer) => counts.add(wire::decode(&answer.get_ref().payload).ok()?),
+                    Ok(payload) => counts.add(wire::decode(&payload).ok()?),
                     Err(status) if status.code() == tonic::Code::Unimplemented => return None,
                     Err(_) => {}
                 }
             }
             Some(counts)
         })
+    }
+
+    /// Sends a request to the other nodes that serve clients. None stands for one that is unreachable, or does not answer in time.
+    pub(super) async fn ask_other_nodes<F: Future<Output = Result<Response<ShardMessage>, Status>>>(
+        &self,
+        request: Bytes,
+        call: impl Fn(wire::Client, ShardMessage) -> F,
+    ) -> Vec<Option<Result<Bytes, Status>>> {
+        let unreachable = self.unreachable_members().unwrap_or_default();
+        let mut others = self.root().consensus.status().members;
+        others.retain(|it| it.node_id != self.node_id() && !it.standby);
+        let calls = Vec::from_iter(others.iter().map(|member| {
+            let node = Some(member.node_id).filter(|it| !unreachable.contains(it))?;
+            let (client, message) = self
+                .groups()
+                .call_node(node, ShardId::ROOT, request.clone())
+                .ok()?;
+            Some(tokio::time::timeout(ANSWER_WITHIN, call(client, message)))
+        }));
+        let mut answers = Vec::with_capacity(calls.len());
+        for answer in join_all(calls.into_iter().map(OptionFuture::from)).await {
+            answers.push(answer.and_then(Result::ok).map(|it| Ok(it?.into_inner().payload)));
+        }
+        answers
     }
 
     /// The members that did not answer this node in the last second. None in its first second.

@@ -27,6 +27,9 @@ impl Broker {
     /// The first page from the cursor on that is not empty, or that ends at the scan limit. The root's state must be current.
     pub(super) async fn next_page(&self, browse: &Browse) -> Result<Page, BrokerError> {
         self.rights()?.read(&browse.queue)?;
+        if self.browses_kept(browse) {
+            return Box::pin(self.next_kept_page(browse)).await;
+        }
         let (shards, mut skipped) = (self.groups().groups_of(&browse.queue).await, Vec::new());
         for (partition, from) in from_cursor(&shards, browse.from) {
             let Some(filter) = local_filter(partition, &browse.filter, self.groups().has_moved_messages())
@@ -123,7 +126,12 @@ impl Broker {
                 Err(other) => error = other,
             }
         }
-        Err(error)
+        match error {
+            BrokerError::Rejected(_) => Box::pin(self.find_kept(queue, selector, with_content)).await?,
+            _ => None,
+        }
+        .map(|message| (index, message))
+        .ok_or(error)
     }
 
     /// Redrives the dead letters of a queue that match a filter. It skips those that arrive after it began, so it ends even
@@ -234,13 +242,13 @@ impl Broker {
 }
 
 /// The partitions that a cursor has not passed, each with the position to start at.
-fn from_cursor(shards: &[ShardId], cursor: u64) -> impl Iterator<Item = (Partition, u64)> {
+pub(super) fn from_cursor(shards: &[ShardId], cursor: u64) -> impl Iterator<Item = (Partition, u64)> {
     let left =
         Partition::all(shards).skip_while(move |partition| partition.number < partition.split(cursor).0);
     left.map(move |partition| (partition, partition.local(cursor).unwrap_or(0)))
 }
 
-fn next_cursor(shards: &[ShardId], partition: Partition, next: Option<u64>) -> Option<u64> {
+pub(super) fn next_cursor(shards: &[ShardId], partition: Partition, next: Option<u64>) -> Option<u64> {
     let following = Partition::all(shards).nth(partition.number as usize + 1);
     next.map(|next| partition.qualify(next))
         .or(following.map(|following| following.qualify(0)))

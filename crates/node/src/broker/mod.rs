@@ -17,6 +17,9 @@
 //! | `leasing` | pull leases and settlements |
 //! | `transact` | transactions of settlements and publishes |
 //! | `messages` | browse, trace, redrive and operator actions on individual messages |
+//! | `reader` | reads a stream |
+//! | `streams` | describes and trims a stream or a history |
+//! | `kept`, `replay` | browses those, and publishes their messages again |
 //! | `dead_letters` | groups dead letters by origin, reason and error |
 //! | `access` | vhosts, users, permissions, tokens and quotas |
 //! | `issuers` | identity providers, their mappings, and the explanation of a token |
@@ -39,6 +42,7 @@ mod exchanges;
 mod explain;
 mod gauges;
 mod issuers;
+mod kept;
 mod leasing;
 mod login;
 mod messages;
@@ -49,11 +53,14 @@ mod policies;
 mod propose;
 mod publish;
 mod queues;
+mod reader;
 mod readiness;
 mod recovery;
+mod replay;
 mod schedules;
 mod services;
 mod sites;
+mod streams;
 mod time;
 mod transact;
 
@@ -73,9 +80,14 @@ pub use self::leasing::SubmittedSettle;
 pub use self::moves::{MoveOptions, PAUSE_MAX_DEFAULT};
 pub use self::publish::SubmittedPublishes;
 pub use self::queues::Explanation;
+pub use self::reader::{
+    FILTER_HEADER, FILTER_VALUES_MAX, ReadOptions, StreamFilter, StreamPage, StreamReader,
+};
 pub use self::recovery::SalvagedMessage;
+pub use self::replay::{REPLAY_HEADER, Replay, ReplayCursor, Replayed};
 pub use self::schedules::{NewSchedule, ScheduleView};
 pub(crate) use self::services::Services;
+pub use self::streams::StreamInfo;
 pub use self::transact::Transacted;
 pub use crate::access::MembershipChange;
 use crate::access::Rights;
@@ -86,10 +98,12 @@ pub use crate::moves::{MoveMember, MoveStatus, MoveView, RunningMove};
 pub use crate::placed::{PlacementView, PlacementsView, ReplicaRole, ReplicaView, ShardState, ShardView};
 pub use crate::position::{Answered, Position};
 pub use crate::publication::{Publication, Publish, Published};
+pub use crate::readers::{ReaderInfo, ReaderProgress};
 pub use crate::recovery::{GroupRecovery, RecoveryOptions, RecoveryView};
 use crate::requests::Requester;
 pub use crate::requests::{
-    Browse, BrowsedMessage, ContentFilter, LeaseOptions, Leases, Page, Redrive, Redriven, Undone,
+    Browse, BrowsedMessage, ContentFilter, LeaseOptions, Leases, Page, Redrive, Redriven, StreamMessage,
+    Undone,
 };
 use crate::shard::Shard;
 pub use crate::sites::{SitesView, StandbyView, ZoneRisk};

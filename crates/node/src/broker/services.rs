@@ -15,6 +15,7 @@ use crate::events::EventLog;
 use crate::groups::Groups;
 use crate::moves::Mover;
 use crate::placed::PlacementController;
+use crate::readers::Readers;
 use crate::registry::Registry;
 use crate::relay::Relays;
 use crate::sites::SiteController;
@@ -32,6 +33,7 @@ pub(crate) struct Services {
     pub(crate) levels: Arc<Mutex<Levels>>,
     pub(crate) events: Arc<EventLog>,
     pub(crate) registry: Arc<Registry>,
+    pub(crate) readers: Arc<Readers>,
     pub(crate) subscriptions: Arc<Subscriptions>,
     pub(crate) peers: Peers,
     pub(crate) relays: Relays,
@@ -60,6 +62,7 @@ impl Services {
             placements,
             events,
             subscriptions,
+            readers: Arc::default(),
             levels: Arc::default(),
             peers: Peers::default(),
             turns: Turns::default(),

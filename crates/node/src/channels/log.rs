@@ -25,6 +25,10 @@ impl Subscriptions {
             return;
         };
         for ((ordinal, request), outcome) in (0..).zip(requests).zip(&applied.outcomes) {
+            // A command can have contents that it does not publish.
+            let mut contents = contents
+                .split_off(..request.command.contents())
+                .unwrap_or_default();
             for publish in request.command.publishes() {
                 let own = contents.split_off(..publish.messages.len()).unwrap_or_default();
                 if let Some(exchange) = publish.target.exchange()

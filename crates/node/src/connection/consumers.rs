@@ -11,6 +11,7 @@ use quorate_core::ids::{ConsumerId, QueueName, ShardId};
 use quorate_core::outcome::Reply;
 
 use super::Connection;
+use crate::broker::{ReadOptions, StreamReader};
 use crate::error::{BrokerError, unexpected};
 use crate::session::{Event, Session, Subscription, locate};
 use crate::shard::stats::activity::Count;
@@ -59,6 +60,13 @@ impl Connection {
             self.entry.0.note_use(shard);
         }
         Ok(())
+    }
+
+    /// Opens a reader of a stream, after the connection's earlier publishes. A [consumer](Self::subscribe) without credit lists it
+    /// among the consumers of the stream.
+    pub async fn read_stream(&self, options: ReadOptions) -> Result<StreamReader, BrokerError> {
+        self.catch_up().await?;
+        self.broker.read_stream(options).await
     }
 
     /// Removes consumers. Returns their leases that were not passed on yet, for the caller to deliver or release.

@@ -122,6 +122,7 @@ impl Reason {
             Rejection::PlacementNotFound(_) => Self::PlacementNotFound,
             Rejection::PlacementConflict { .. } => Self::PlacementConflict,
             Rejection::Moving(_) => Self::NoLeader,
+            Rejection::WrongQueueType { .. } => Self::WrongQueueType,
         }
     }
 }
@@ -179,6 +180,7 @@ fn rejection_context(rejection: &Rejection) -> BTreeMap<String, String> {
         Rejection::QueueLocked(queue)
         | Rejection::ExclusiveConsumer(queue)
         | Rejection::QueueNotFound(queue)
+        | Rejection::WrongQueueType { queue, .. }
         | Rejection::SingleActiveConsumer(queue) => {
             vec![pair("queue", queue)]
         }

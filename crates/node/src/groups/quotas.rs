@@ -118,7 +118,7 @@ impl Member {
 
 fn destinations(state: &State, publish: &Publish) -> Vec<QueueName> {
     let name = match &publish.target {
-        Target::Queue(queue) | Target::Import(queue) => return vec![queue.clone()],
+        Target::Queue(queue) | Target::Import(queue) | Target::Replay(queue) => return vec![queue.clone()],
         Target::Exchange { name, .. } | Target::ExchangeWithKeys { name, .. } => name,
     };
     let routes = publish.messages.iter().filter_map(|message| {

@@ -104,6 +104,9 @@ pub(crate) fn message(payload: Bytes) -> ShardMessage {
     }
 }
 
+/// A client for the peer port of another node.
+pub(crate) type Client = ForwardClient<Channel>;
+
 impl Groups {
     /// A client for another node's peer port, and the first message of a call about a shard.
     pub(crate) fn call_node(
@@ -111,7 +114,7 @@ impl Groups {
         node: NodeId,
         shard: ShardId,
         payload: Bytes,
-    ) -> Result<(ForwardClient<Channel>, ShardMessage), BrokerError> {
+    ) -> Result<(Client, ShardMessage), BrokerError> {
         let found = forward::to_node(&self.root().consensus, node);
         let (client, envelope) = found.map_err(|_| BrokerError::ShardUnavailable(shard))?;
         let message = ShardMessage {

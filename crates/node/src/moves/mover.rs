@@ -198,7 +198,7 @@ impl Mover {
                         Vec::from_iter(page.items.into_iter().filter_map(Item::without_partial_reply));
                     dedup_ids.extend(page.items.extract_if(.., |item| item.dedup_time().is_some()));
                 }
-                let messages = contents.len() as u64;
+                let messages: u64 = page.items.iter().map(Item::messages).sum();
                 transfer.send(source, page.items, contents).await?;
                 self.progress.lock().messages += messages;
             }

@@ -7,12 +7,13 @@ use quorate_core::ids::{Millis, PlacementName, ShardId, VhostName};
 use quorate_core::limits::MOVED_LEASES_MAX;
 use quorate_core::outcome::Rejection;
 use quorate_core::placement::{MovePlan, Selection};
+use quorate_core::stream::Start;
 use quorate_core::{Broker as State, QueueView};
 
 use super::Mover;
 use super::mover::too_many_leases;
 use crate::error::BrokerError;
-use crate::requests::stored;
+use crate::requests::{StreamRead, stored};
 
 /// The rates and the fixed time of an estimate. They are those of slow machines, so that a pause is rarely longer.
 const MESSAGES_PER_MS: u64 = 50;
@@ -106,7 +107,11 @@ impl Mover {
         if sum(|it| it.leased) > MOVED_LEASES_MAX as u64 {
             return Err(Rejection::LimitExceeded(too_many_leases()).into());
         }
-        let copy_ms = sum(|it| it.messages) / MESSAGES_PER_MS + sum(|it| it.bytes) / BYTES_PER_MS;
+        // A stream or a history is copied in blocks.
+        let streams = queues.iter().filter(|it| it.settings.is_stream());
+        let messages = sum(|it| it.messages) - streams.map(|it| it.counts.ready).sum::<u64>();
+        let bytes = sum(|it| it.bytes) + self.history_bytes(&queues).await?;
+        let copy_ms = messages / MESSAGES_PER_MS + bytes / BYTES_PER_MS;
         Ok(MoveView {
             id: None,
             estimated_pause: Millis(if queues.is_empty() {
@@ -117,6 +122,23 @@ impl Mover {
             changes: changes(vhost, selection, plan, &queues, targets.len()),
             members,
         })
+    }
+
+    /// The counts of a queue leave these out.
+    async fn history_bytes(&self, queues: &[QueueView]) -> Result<u64, BrokerError> {
+        let mut bytes = 0;
+        for queue in queues.iter().filter(|it| it.settings.keeps_history()) {
+            for partition in 0..self.groups().known_groups_of(&queue.name).len() {
+                let read = StreamRead::seek(queue.id, Start::First);
+                bytes += self
+                    .node
+                    .read_kept(&queue.name, partition, read)
+                    .await?
+                    .extent
+                    .bytes;
+            }
+        }
+        Ok(bytes)
     }
 }
 
@@ -157,7 +179,8 @@ fn changes(
     for it in &plan.staying {
         let (kind, name) = (it.kind(), it.name());
         changes.push(format!(
-            "The {kind} {name} stays in the root, because it is linked to a built-in exchange."
+            "The {kind} {name} stays where it is, because it is linked to a built-in exchange, or because it is or has a \
+             stream, which cannot have several partitions."
         ));
     }
     if plan.to.is_some() && queues.iter().any(|queue| queue.settings.placement.is_none()) {
@@ -172,6 +195,12 @@ fn changes(
             .push("A batch or a transaction whose messages are in several partitions is refused.".to_owned());
     }
     for QueueView { name, settings, .. } in queues {
+        if settings.keeps_history() {
+            changes.push(format!(
+                "The history of queue {name} is copied too, into one partition, which keeps its share of keep_bytes. A running \
+                 replay of it must start again. `quorate queue trim {name} --all` shortens the pause."
+            ));
+        }
         if partitions > 1
             && (settings.limits_length() || settings.queue_limit().is_some() || settings.leased_max > 0)
         {

@@ -472,6 +472,7 @@ impl Replicas {
                 }
                 .run(),
             ),
+            Task::spawn(crate::streams::keep_streams(bound.clone())),
             Task::spawn(leader::define(bound.clone())),
             Task::spawn(leader::supervise(bound.clone(), self.leader_return_after)),
             Task::spawn(shares::run(bound.clone())),

@@ -10,7 +10,7 @@ use quorate_core::browse::{Filter, MessageView};
 use quorate_core::command::Selector;
 use quorate_core::effect::Leased;
 use quorate_core::history::LeaseDetails;
-use quorate_core::ids::{MessageId, QueueName, ShardId};
+use quorate_core::ids::{MessageId, QueueName, ShardId, Timestamp};
 use quorate_core::outcome::Rejection;
 use quorate_raft::ContentError;
 use serde::{Deserialize, Serialize};
@@ -246,6 +246,9 @@ pub struct BrowsedMessage {
     pub details: LeaseDetails,
     /// Whether the queue holds another copy of the message.
     pub has_copies: bool,
+    /// Of a message of a history: when it was acked. Only the origin sets it.
+    #[serde(skip)]
+    pub acked_at: Option<Timestamp>,
 }
 
 /// A condition on contents, which may interpret a protocol's properties.
@@ -258,6 +261,7 @@ impl BrowsedMessage {
             content,
             details: LeaseDetails::default(),
             has_copies: false,
+            acked_at: None,
         }
     }
 

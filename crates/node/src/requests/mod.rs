@@ -11,6 +11,7 @@
 //! | `empty` | shows that a placed queue is empty |
 //! | `queries` | the reads that a replica serves for any node |
 //! | `browse` | reads messages and their contents |
+//! | `streams` | reads a page of a stream or a history |
 //! | `operate` | redrives and their undo |
 //! | `summary`, `gauges` | reads the counts of one partition |
 //! | `export` | reads the state that a move copies |
@@ -24,6 +25,7 @@ mod partitions;
 mod polling;
 mod propose;
 mod queries;
+mod streams;
 mod summary;
 
 use std::net::IpAddr;
@@ -40,6 +42,8 @@ pub(crate) use self::gauges::Head;
 pub use self::operate::{Redrive, Redriven, Undone};
 pub use self::polling::{LeaseOptions, Leases};
 pub(crate) use self::queries::serve_query;
+pub use self::streams::StreamMessage;
+pub(crate) use self::streams::StreamRead;
 pub(crate) use self::summary::{QueueSummary, Scope, ShardSummary, stored};
 use crate::access::{Login, Rights};
 use crate::caller::{Caller, Route};

@@ -54,7 +54,7 @@ impl Requester {
             Command::Publish(_) | Command::Offer(_) | Command::Transact { .. } => {
                 self.publish_in_its_group(id, command, contents).await
             }
-            Command::PurgeQueue { ref name, .. } => {
+            Command::PurgeQueue { ref name, .. } | Command::TrimStream { ref name, .. } => {
                 let commands = self
                     .groups()
                     .groups_of(name)

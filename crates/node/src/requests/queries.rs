@@ -27,6 +27,7 @@ use super::Requester;
 use super::browse::{Browse, BrowsedMessage, Page};
 use super::gauges::{Head, PartitionGauges};
 use super::operate::{Redrive, Redriven, Undone};
+use super::streams::{StoredSlice, StreamRead};
 use super::summary::{Scope, ShardSummary};
 use crate::caller::Caller;
 use crate::content::Content;
@@ -189,6 +190,16 @@ queries! {
     query_can_import CanImport(replica) -> bool {
         replica.can_import().await?
     }
+
+    /// None unless the group has the messages of the queue.
+    query_chunks Chunks(replica, read: StreamRead) -> Option<StoredSlice> {
+        replica.read_chunks(read).await?
+    }
+
+    /// As `query_chunks`: the messages from each of these offsets on.
+    query_lags Lags(replica, queue: QueueId, offsets: Vec<u64>) -> Option<Vec<u64>> {
+        replica.member().read_state(|state| offsets.iter().map(|it| state.stream_lag(queue, *it)).collect()).await?
+    }
 }
 
 impl Requester {
@@ -200,6 +211,7 @@ impl Requester {
             | Query::Message(..)
             | Query::Content(..)
             | Query::Properties(..)
+            | Query::Chunks(..)
             | Query::Export(..) => transfer_time(CONTENT_BYTES_MAX as usize),
             _ => Duration::ZERO,
         };

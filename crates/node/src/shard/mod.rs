@@ -17,6 +17,7 @@
 //! | `request_ids` | request ids for calls that the node retries itself |
 //! | `observers` | passes applied entries to the modules below, and to the audit log |
 //! | `dispatch`, `outbox` | deliver the effects that are addressed to this node |
+//! | `tails` | wakes the readers that wait at the end of a stream |
 //! | [`journal`] | recent message events, for tracing |
 //! | `stats` | the rates, history and findings of the group's queues |
 
@@ -37,6 +38,7 @@ pub(crate) mod observers;
 pub(crate) mod outbox;
 pub(crate) mod request_ids;
 pub(crate) mod stats;
+mod tails;
 pub(crate) mod ticker;
 pub(crate) mod upgrade;
 pub(crate) mod work;
@@ -44,6 +46,7 @@ pub(crate) mod work;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_core::command::{Command, Request};
 use quorate_core::ids::{Incarnation, Timestamp};
@@ -75,6 +78,8 @@ pub(crate) struct Shard {
     pub(crate) announced: watch::Sender<bool>,
     /// When the alarm that stops publishes on this node began.
     pub(crate) alarm_since: parking_lot::Mutex<Option<Instant>>,
+    /// Whether this node's free disk space is close to its watermark, or past it.
+    pub(crate) is_disk_short: watch::Sender<bool>,
     /// Held while a backup is read.
     pub(crate) backup: Arc<tokio::sync::Mutex<()>>,
     currency: Currency,
@@ -98,6 +103,7 @@ impl Shard {
             request_ids: RequestIds::new(),
             announced: watch::Sender::new(false),
             alarm_since: parking_lot::Mutex::default(),
+            is_disk_short: watch::Sender::new(false),
             backup: Arc::default(),
             currency: Currency::default(),
             request_timeout: limits.request_timeout,
@@ -182,8 +188,21 @@ impl Shard {
 
     /// Proposes a command of the node itself once, and only if this node leads. Returns whether it was applied.
     pub(crate) async fn propose_own_as_leader(&self, command: Command, within: Duration) -> bool {
+        self.propose_own_with(command, Vec::new(), within).await
+    }
+
+    /// [`propose_own_as_leader`](Self::propose_own_as_leader) for a command with contents.
+    pub(crate) async fn propose_own_with(
+        &self,
+        command: Command,
+        contents: Vec<Bytes>,
+        within: Duration,
+    ) -> bool {
         let deadline = Instant::now() + within + self.consensus.recent_delay();
-        let proposal = self.own(command).proposal;
+        let proposal = Proposal {
+            contents,
+            ..self.own(command).proposal
+        };
         self.batcher.propose(proposal, deadline).await.is_ok()
     }
 

@@ -16,6 +16,7 @@ use crate::shard::dispatch::Dispatch;
 use crate::shard::journal::Journal;
 use crate::shard::stats::activity::{Activity, Count};
 use crate::shard::stats::{Flow, History, Meter, Progress, Unroutable};
+use crate::shard::tails::Tails;
 
 /// Sees each entry before it is answered.
 pub(crate) type OnPayload = Box<dyn Fn(Payload<'_>) + Send + Sync>;
@@ -37,6 +38,9 @@ pub(crate) struct Observers {
     pub(crate) unroutable: Unroutable,
     /// Signals a change of [`State::next_advance`], in cluster time.
     pub(crate) next_advance: watch::Sender<Option<Timestamp>>,
+    /// Signals a change of [`State::has_runs`].
+    pub(crate) has_runs: watch::Sender<bool>,
+    pub(crate) tails: Tails,
     /// Signals a change of the placements. 0 while there has never been one.
     pub(crate) placements_changed_at: watch::Sender<u64>,
     /// There has been a placement.
@@ -71,6 +75,8 @@ impl Observers {
             progress: Mutex::default(),
             unroutable: Unroutable::default(),
             next_advance: watch::Sender::new(None),
+            has_runs: watch::Sender::new(false),
+            tails: Tails::default(),
             placements_changed_at: watch::Sender::new(0),
             has_placements: AtomicBool::new(false),
             is_standby: AtomicBool::new(false),
@@ -126,7 +132,10 @@ impl Observers {
         }
     }
 
-    fn follow_times(&self, state: &State) {
+    /// Signals the work that the state has for this node's tasks.
+    fn follow_duties(&self, state: &State) {
+        let has_runs = state.has_runs();
+        (self.has_runs).send_if_modified(|known| std::mem::replace(known, has_runs) != has_runs);
         self.wall_offset.store(state.wall_offset().0, Ordering::Relaxed);
         let next = state.next_advance().map(|at| state.wall_offset().to_cluster(at));
         self.next_advance
@@ -171,11 +180,12 @@ impl Observer for Observers {
             at: state.now(),
         };
         self.dispatch.applied(position, entry.effects);
+        self.tails.applied(entry.events);
         self.flow.applied(entry.events);
         self.meter.applied(position.at, entry.events);
         self.unroutable.applied(position.at, entry.events, state);
         self.journal.applied(entry.index, entry.events, state);
-        self.follow_times(state);
+        self.follow_duties(state);
     }
 
     fn restored(&self, index: u64, term: u64, state: &State) {
@@ -184,7 +194,7 @@ impl Observer for Observers {
         self.queue_count.store(state.queue_count(), Ordering::Relaxed);
         self.dispatch.restored(index);
         self.journal.restored(index);
-        self.follow_times(state);
+        self.follow_duties(state);
     }
 
     fn keep(&self, index: u64) {

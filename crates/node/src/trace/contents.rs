@@ -119,14 +119,16 @@ impl Search<'_> {
     }
 
     fn in_entry(&mut self, index: u64, batch: &Batch) {
-        let publishes = batch
-            .requests
-            .iter()
-            .flat_map(|request| request.command.publishes());
-        let targets =
-            publishes.flat_map(|publish| std::iter::repeat_n(&publish.target, publish.messages.len()));
+        let targets = batch.requests.iter().flat_map(|request| {
+            let publishes = request.command.publishes().iter();
+            let targets = publishes.flat_map(|it| std::iter::repeat_n(Some(&it.target), it.messages.len()));
+            // A command can have contents that it does not publish.
+            targets
+                .chain(std::iter::repeat(None))
+                .take(request.command.contents())
+        });
         for (number, (target, content)) in (0..).zip(targets.zip(&batch.contents)) {
-            if target.vhost() == self.vhost.as_str()
+            if target.is_some_and(|it| it.vhost() == self.vhost.as_str())
                 && Content::decode(content).is_ok_and(|content| (self.filter)(&content))
                 && self.may_continue()
             {

@@ -2329,6 +2329,28 @@ pub mod forward_client {
                 .insert(GrpcMethod::new("quorate.internal.v1.Forward", "Activity"));
             self.inner.unary(req, path, codec).await
         }
+        /// Lists the readers of a stream on the called node. Release 0.4.0 and earlier do not have it.
+        pub async fn stream_readers(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ShardMessage>,
+        ) -> std::result::Result<tonic::Response<super::ShardMessage>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.internal.v1.Forward/StreamReaders",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("quorate.internal.v1.Forward", "StreamReaders"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -2445,6 +2467,11 @@ pub mod forward_server {
         >;
         /// Returns what the called node has counted since it started. Release 0.3.0 and earlier do not have it.
         async fn activity(
+            &self,
+            request: tonic::Request<super::ShardMessage>,
+        ) -> std::result::Result<tonic::Response<super::ShardMessage>, tonic::Status>;
+        /// Lists the readers of a stream on the called node. Release 0.4.0 and earlier do not have it.
+        async fn stream_readers(
             &self,
             request: tonic::Request<super::ShardMessage>,
         ) -> std::result::Result<tonic::Response<super::ShardMessage>, tonic::Status>;
@@ -3042,6 +3069,49 @@ pub mod forward_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ActivitySvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.internal.v1.Forward/StreamReaders" => {
+                    #[allow(non_camel_case_types)]
+                    struct StreamReadersSvc<T: Forward>(pub Arc<T>);
+                    impl<T: Forward> tonic::server::UnaryService<super::ShardMessage>
+                    for StreamReadersSvc<T> {
+                        type Response = super::ShardMessage;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ShardMessage>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Forward>::stream_readers(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = StreamReadersSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -1,0 +1,243 @@
+//! The reader of a stream, for all protocols. Any node serves one, and it writes nothing to the log.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use quorate_core::ids::{Millis, QueueId, QueueName};
+use quorate_core::limits::{CONSUMER_NAME_BYTES_MAX, LABEL_BYTES_MAX};
+use quorate_core::outcome::Rejection;
+use quorate_core::stream::{Extent, Start};
+use quorate_mutants::mutant;
+
+use super::Broker;
+use crate::caller::Route;
+use crate::content::Content;
+use crate::error::{BrokerError, Class};
+use crate::net::memory::Charge;
+use crate::readers::{ListedReader, ReaderProgress};
+use crate::requests::{Requester, StreamMessage, StreamRead};
+
+/// The header that a [`StreamFilter`] selects by.
+pub const FILTER_HEADER: &str = "x-stream-filter-value";
+
+/// Most values of a filter.
+pub const FILTER_VALUES_MAX: usize = 1_024;
+
+/// A reader at the end of its stream checks its permission, its node and the place of its stream this often.
+const CHECK_EVERY: Millis = Millis(1_000);
+
+/// The pause before a connection's reader tries again.
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// What to read.
+#[derive(Clone, Debug)]
+pub struct ReadOptions {
+    /// The stream.
+    pub queue: QueueName,
+    /// Where to begin.
+    pub start: Start,
+    /// Which messages to pass on.
+    pub filter: StreamFilter,
+    /// For listings; up to 255 bytes.
+    pub name: String,
+}
+
+/// Selects messages by their [`FILTER_HEADER`]. Without values it selects all.
+#[derive(Clone, Debug, Default)]
+pub struct StreamFilter {
+    /// Up to 1,024, of up to 255 bytes each.
+    pub values: BTreeSet<String>,
+    /// Selects the messages without that header too.
+    pub match_unfiltered: bool,
+}
+
+/// Reads a stream in order. It is listed among the readers of that stream until it is dropped.
+pub struct StreamReader {
+    requester: Requester,
+    name: QueueName,
+    id: QueueId,
+    filter: StreamFilter,
+    offset: u64,
+    /// The stream when the reader was opened.
+    extent: Extent,
+    listed: ListedReader,
+}
+
+/// The next part of a stream. Its memory counts for the caller until it is dropped.
+#[derive(Default)]
+pub struct StreamPage {
+    /// The offsets before these messages that the stream does not have: retention has removed them before they were read, or a
+    /// recovery has skipped them.
+    pub missed: Option<Range<u64>>,
+    /// In order. Empty if none has come for a second, or none has passed the filter.
+    pub messages: Vec<StreamMessage>,
+    /// Where the reader continues.
+    pub next_offset: u64,
+    /// The stream at this read. The reader is at its end if `next_offset` is not below that of the extent.
+    pub extent: Extent,
+    _charge: Option<Charge>,
+}
+
+impl Broker {
+    /// Opens a reader. Its start includes every publish that was confirmed before this call.
+    #[inline(never)]
+    #[must_use]
+    pub fn read_stream(&self, options: ReadOptions) -> BoxFuture<'_, Result<StreamReader, BrokerError>> {
+        Box::pin(async move {
+            options.check()?;
+            let requester = match self.requester.route() {
+                Route::Redirect => self.requester.on_any_node(),
+                _ => self.requester.clone(),
+            };
+            requester.member().check_open()?;
+            let name = options.queue;
+            requester.begin_read(false).await?.1.read(&name)?;
+            let (id, settings) = self.kept_queue(&name)?;
+            if !settings.is_stream() {
+                let problem = "is no stream, so it has no offsets; consume from it".to_owned();
+                return Err(Rejection::WrongQueueType { queue: name, problem }.into());
+            }
+            let (offset, extent) = seek(&requester, (&name, id), 0, options.start).await?;
+            Ok(StreamReader {
+                listed: self.services.readers.add(id, options.name, offset)?,
+                requester,
+                name,
+                id,
+                filter: options.filter,
+                offset,
+                extent,
+            })
+        })
+    }
+}
+
+/// The offset at which a read of a partition begins. An offset that the caller gave stays, so that its read shows a gap.
+pub(super) async fn seek(
+    requester: &Requester,
+    (name, id): (&QueueName, QueueId),
+    partition: usize,
+    start: Start,
+) -> Result<(u64, Extent), BrokerError> {
+    let read = StreamRead {
+        with_messages: matches!(start, Start::At(_)),
+        ..StreamRead::seek(id, start)
+    };
+    let page = requester.read_kept(name, partition, read).await?;
+    let offset = match start {
+        Start::Offset(offset) => offset,
+        Start::At(at) => {
+            let earlier = page.messages.iter().take_while(|it| it.details.entered_at < at);
+            page.from + earlier.count() as u64
+        }
+        Start::First | Start::Last | Start::Next => page.from,
+    };
+    Ok((offset, page.extent))
+}
+
+impl StreamReader {
+    /// Differs between two streams that had the same name one after the other.
+    #[must_use]
+    pub fn stream_id(&self) -> QueueId {
+        self.id
+    }
+
+    /// The offset at which the next page begins.
+    #[must_use]
+    pub fn offset(&self) -> u64 {
+        self.offset
+    }
+
+    /// The stream when the reader was opened.
+    #[must_use]
+    pub fn extent(&self) -> Extent {
+        self.extent
+    }
+
+    /// Listings count a page as read when the next one is asked for. A gateway that passes a page on slowly can say more.
+    #[must_use]
+    pub fn progress(&self) -> ReaderProgress {
+        self.listed.progress.clone()
+    }
+
+    /// The next page. At the end of the stream it waits for a message, for about a second. Cancel-safe.
+    ///
+    /// # Errors
+    ///
+    /// `QueueNotFound` if the stream was deleted, and a refusal if the caller may not read it any more. The reader of a
+    /// [`Connection`](crate::connection::Connection) waits through an outage and for the renewal of its token. Any other fails as
+    /// unavailable then, so that its client can continue on another node.
+    #[inline(never)]
+    pub fn next_page(&mut self) -> BoxFuture<'_, Result<StreamPage, BrokerError>> {
+        Box::pin(async move {
+            self.listed.progress.reach(self.offset);
+            // Pages in memory come without a wait, and would keep the thread from other clients.
+            tokio::task::yield_now().await;
+            loop {
+                match self.read().await {
+                    Err(error) if self.waits_out(&error) => tokio::time::sleep(RETRY_PAUSE).await,
+                    result => return result.inspect(|page| self.offset = page.next_offset),
+                }
+            }
+        })
+    }
+
+    async fn read(&self) -> Result<StreamPage, BrokerError> {
+        let (requester, root) = (&self.requester, self.requester.groups().root());
+        requester.member().check_open()?;
+        let read = StreamRead {
+            is_current: false,
+            wait: CHECK_EVERY,
+            ..StreamRead::page(self.id, Start::Offset(self.offset))
+        };
+        let mut page = requester.read_kept(&self.name, 0, read).await?;
+        requester.login().rights()?.read(&self.name)?;
+        // A node that is cut off must not look like a stream without news.
+        if page.messages.is_empty() && root.check_current().is_err() {
+            root.catch_up().await?;
+        }
+        let next_offset = page.from + page.messages.len() as u64;
+        page.messages.retain(|it| self.filter.selects(&it.content));
+        Ok(StreamPage {
+            missed: Some(self.offset..page.from).filter(|it| !it.is_empty() && !mutant!("stream-hides-gap")),
+            messages: page.messages,
+            next_offset,
+            extent: page.extent,
+            _charge: page.charge,
+        })
+    }
+
+    fn waits_out(&self, error: &BrokerError) -> bool {
+        let is_passing = matches!(error.reason().class(), Class::Unavailable | Class::Exhausted);
+        self.requester.route() == Route::Pipeline && (is_passing || self.requester.login().has_expired())
+    }
+}
+
+impl ReadOptions {
+    fn check(&self) -> Result<(), BrokerError> {
+        let values = &self.filter.values;
+        let (field, problem) = if self.name.len() > CONSUMER_NAME_BYTES_MAX {
+            (
+                "name",
+                format!("at most {CONSUMER_NAME_BYTES_MAX} bytes, not {}", self.name.len()),
+            )
+        } else if values.len() > FILTER_VALUES_MAX || values.iter().any(|it| it.len() > LABEL_BYTES_MAX) {
+            (
+                "filter",
+                format!("at most {FILTER_VALUES_MAX} values of up to {LABEL_BYTES_MAX} bytes"),
+            )
+        } else {
+            return Ok(());
+        };
+        Err(BrokerError::Invalid { field, problem })
+    }
+}
+
+impl StreamFilter {
+    fn selects(&self, content: &Content) -> bool {
+        self.values.is_empty()
+            || (content.headers.get(FILTER_HEADER))
+                .map_or(self.match_unfiltered, |it| self.values.contains(it))
+    }
+}

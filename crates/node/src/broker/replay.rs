@@ -1,0 +1,302 @@
+//! Replays: publishes the messages of a history or a stream again, to one queue.
+//!
+//! A replay is a loop of its client, and a [`ReplayCursor`] is all of its state. The first call fixes where it ends, so it never
+//! replays what it has published itself. Each later call is at most one publish, whose messages follow from the cursor alone. A
+//! retry under its request id therefore publishes nothing twice.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
+
+use futures_util::future::BoxFuture;
+use quorate_core::browse::Filter;
+use quorate_core::command::Target;
+use quorate_core::ids::{QueueId, QueueName, RequestId, ShardId, Timestamp};
+use quorate_core::outcome::Rejection;
+use quorate_core::stream::Start;
+
+use super::Broker;
+use super::kept::SCAN_BYTES_MAX;
+use super::reader::seek;
+use super::streams::check_keeps;
+use crate::config::check_count;
+use crate::error::BrokerError;
+use crate::groups::Partition;
+use crate::publication::{Publication, Publish};
+use crate::requests::{StreamMessage, StreamRead};
+
+/// The header of a replayed message that has the id of the original.
+pub const REPLAY_HEADER: &str = "x-replay-of";
+
+/// A publish of a replay ends with the message that brings it to this many bytes, and a larger message goes alone.
+const PUBLISH_BYTES_MAX: usize = 1 << 20;
+
+/// One call of a replay.
+#[derive(Clone, Debug)]
+pub struct Replay {
+    /// A queue with a history, or a stream.
+    pub queue: QueueName,
+    /// The queue that gets the messages. None is `queue` itself, which a stream must not be.
+    pub to: Option<QueueName>,
+    /// As in a browse of acked messages. Its states are ignored, and after the first call its times too.
+    pub filter: Filter,
+    /// Required headers.
+    pub headers: BTreeMap<String, String>,
+    /// None in the first call, which publishes nothing.
+    pub cursor: Option<ReplayCursor>,
+    /// Most messages that this call publishes: 1 to 4,096.
+    pub count_max: usize,
+    /// Only counts.
+    pub is_dry_run: bool,
+}
+
+/// The result of one call.
+#[derive(Clone, Debug, Default)]
+pub struct Replayed {
+    /// The messages that it has published, or would have.
+    pub messages: u64,
+    /// Of their bodies.
+    pub bytes: u64,
+    /// Whether messages were removed, or lost in a recovery, before the replay reached them.
+    pub has_missed: bool,
+    /// About how many kept messages are still to be looked at, matching or not.
+    pub remaining: u64,
+    /// None at the end.
+    pub next: Option<ReplayCursor>,
+}
+
+/// How far a replay has come. Clients treat its text as opaque.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReplayCursor {
+    queue: QueueId,
+    /// The index of the queue's last move, which gives a history other offsets. 0 for a stream.
+    arrival: u64,
+    /// The wall times of its filter, or 0. They are here so that a relative time does not move with a continued replay.
+    times: [u64; 2],
+    /// The next offset and the end in each partition.
+    partitions: Vec<[u64; 2]>,
+}
+
+impl Broker {
+    /// Takes the next step of a replay. It needs the permissions to read the queue and to write to the target.
+    #[inline(never)]
+    #[must_use]
+    pub fn replay(
+        &self,
+        id: Option<RequestId>,
+        replay: Replay,
+    ) -> BoxFuture<'_, Result<Replayed, BrokerError>> {
+        Box::pin(async move {
+            check_count("max_messages", replay.count_max)?;
+            let (name, to) = (&replay.queue, replay.to.as_ref().unwrap_or(&replay.queue));
+            let (_, rights) = self.requester.begin_read(false).await?;
+            rights.read(name)?;
+            rights.write_to_queue(to.vhost(), to.as_str())?;
+            let (queue, settings) = self.kept_queue(name)?;
+            check_keeps(name, &settings)?;
+            self.kept_queue(to)?;
+            if settings.is_stream() && to == name {
+                let problem =
+                    "is a stream, which still has its messages; name a queue to replay them to".to_owned();
+                return Err(Rejection::WrongQueueType {
+                    queue: name.clone(),
+                    problem,
+                }
+                .into());
+            }
+            let arrival = || {
+                let of_move = |state: &quorate_core::Broker| Some(state.moves().arrival(queue)?.index);
+                self.groups()
+                    .look_at_root(of_move)
+                    .filter(|_| !settings.is_stream())
+                    .unwrap_or(0)
+            };
+            let Some(mut cursor) = replay.cursor.clone() else {
+                let cursor = self.begin_replay(&replay, queue, arrival()).await?;
+                return self.with_cursor(name, cursor, Replayed::default()).await;
+            };
+            let (shards, known) = (
+                self.groups().known_groups_of(name),
+                (cursor.queue, cursor.arrival),
+            );
+            let check = |partitions| match known == (queue, arrival()) && partitions == shards.len() {
+                true => Ok(()),
+                false => Err(invalid_cursor(
+                    "its queue is another one, or has moved since; start the replay again",
+                )),
+            };
+            check(cursor.partitions.len())?;
+            let (messages, has_missed) = self.next_messages(&replay, &shards, &mut cursor).await?;
+            check(cursor.partitions.len())?;
+            let replayed = Replayed {
+                messages: messages.len() as u64,
+                bytes: messages.iter().map(|it| it.content.body.len() as u64).sum(),
+                has_missed,
+                ..Replayed::default()
+            };
+            // Nothing may fail after the publish, or the call would count as refused.
+            let replayed = self.with_cursor(name, cursor, replayed).await?;
+            if !replay.is_dry_run && !messages.is_empty() {
+                let (target, messages) = (
+                    Target::Replay(to.clone()),
+                    messages.into_iter().map(republication).collect(),
+                );
+                self.publish(Publish { id, target, messages }).await?;
+            }
+            Ok(replayed)
+        })
+    }
+
+    async fn begin_replay(
+        &self,
+        replay: &Replay,
+        queue: QueueId,
+        arrival: u64,
+    ) -> Result<ReplayCursor, BrokerError> {
+        let times = [replay.filter.published_from, replay.filter.published_before]
+            .map(|at| self.wall_offset().show(at));
+        let (start, mut partitions) = (Start::At(Timestamp(times[0])), Vec::new());
+        for partition in 0..self.groups().known_groups_of(&replay.queue).len() {
+            let (offset, extent) = seek(&self.requester, (&replay.queue, queue), partition, start).await?;
+            partitions.push([offset, extent.next_offset]);
+        }
+        Ok(ReplayCursor {
+            queue,
+            arrival,
+            times,
+            partitions,
+        })
+    }
+
+    /// Selects the messages of one publish, and moves the cursor behind them. A call that finds a gap only passes it, and says so.
+    async fn next_messages(
+        &self,
+        replay: &Replay,
+        shards: &[ShardId],
+        cursor: &mut ReplayCursor,
+    ) -> Result<(Vec<StreamMessage>, bool), BrokerError> {
+        let [published_from, published_before] =
+            (cursor.times).map(|at| (at != 0).then(|| self.wall_offset().to_cluster(Timestamp(at))));
+        let filter = Filter {
+            published_from,
+            published_before,
+            ..replay.filter.clone()
+        };
+        let mut partitions = Partition::all(shards).zip(&mut cursor.partitions);
+        let Some((partition, [next, end])) = partitions.find(|(_, [next, end])| next < end) else {
+            return Ok((Vec::new(), false));
+        };
+        let to = replay.to.as_ref().unwrap_or(&replay.queue);
+        let placement = self
+            .groups()
+            .look_at_root(|state| state.placement_of_queue(to).cloned());
+        let (mut selected, mut scanned, mut bytes, mut target) = (Vec::new(), 0, 0, None);
+        loop {
+            let read = StreamRead::page(cursor.queue, Start::Offset(*next));
+            let page = self
+                .requester
+                .read_kept(&replay.queue, partition.number as usize, read)
+                .await?;
+            if page.from > *next || page.messages.is_empty() {
+                if scanned == 0 {
+                    *next = if page.messages.is_empty() { *end } else { page.from };
+                }
+                return Ok((selected, scanned == 0));
+            }
+            for message in page.messages {
+                if self.selects(&filter, &replay.headers, partition, &message) {
+                    // No publish spans two partitions.
+                    let group = Some(message.content.group.as_bytes()).filter(|it| !it.is_empty());
+                    let shard = placement
+                        .as_ref()
+                        .zip(group)
+                        .map(|(it, key)| it.shard_of_key(key));
+                    bytes += message.content_bytes as usize;
+                    let fits =
+                        bytes <= PUBLISH_BYTES_MAX && shard.is_none_or(|it| *target.get_or_insert(it) == it);
+                    if !fits && !selected.is_empty() && !replay.is_dry_run {
+                        return Ok((selected, false));
+                    }
+                    selected.push(message.clone());
+                }
+                (*next, scanned) = (message.offset + 1, scanned + message.content_bytes as usize);
+                if *next >= *end || selected.len() >= replay.count_max || scanned >= SCAN_BYTES_MAX {
+                    return Ok((selected, false));
+                }
+            }
+        }
+    }
+
+    /// Adds the cursor and what is left behind it to a result.
+    async fn with_cursor(
+        &self,
+        name: &QueueName,
+        cursor: ReplayCursor,
+        mut replayed: Replayed,
+    ) -> Result<Replayed, BrokerError> {
+        let mut has_more = false;
+        for (partition, offsets) in cursor
+            .partitions
+            .iter()
+            .enumerate()
+            .filter(|(_, [next, end])| next < end)
+        {
+            let lags = self
+                .requester
+                .stream_lags((name, cursor.queue), partition, offsets.to_vec())
+                .await?;
+            replayed.remaining += lags[0].saturating_sub(lags[1]);
+            has_more = true;
+        }
+        replayed.next = has_more.then_some(cursor);
+        Ok(replayed)
+    }
+}
+
+/// A dedup id would drop the message, and further routing keys belong to its first publish.
+fn republication(StreamMessage { id, mut content, .. }: StreamMessage) -> Publication {
+    (content.dedup_id, content.extra_keys) = (String::new(), Vec::new());
+    content.headers.insert(REPLAY_HEADER.to_owned(), id.to_string());
+    if content.check_headers().is_err() {
+        content.headers.remove(REPLAY_HEADER);
+    }
+    Publication {
+        content,
+        ..Publication::default()
+    }
+}
+
+fn invalid_cursor(problem: &str) -> BrokerError {
+    BrokerError::Invalid {
+        field: "cursor",
+        problem: problem.to_owned(),
+    }
+}
+
+impl fmt::Display for ReplayCursor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:x}.{:x}", self.queue.0, self.arrival)?;
+        let pairs = std::iter::once(&self.times).chain(&self.partitions);
+        pairs.flatten().try_for_each(|number| write!(f, ".{number:x}"))
+    }
+}
+
+impl FromStr for ReplayCursor {
+    type Err = BrokerError;
+
+    fn from_str(text: &str) -> Result<Self, BrokerError> {
+        let numbers = text.trim().split('.').map(|it| u64::from_str_radix(it, 16).ok());
+        let numbers = numbers.collect::<Option<Vec<_>>>().unwrap_or_default();
+        match numbers.as_chunks() {
+            ([[queue, arrival], times, partitions @ ..], []) if !partitions.is_empty() => Ok(Self {
+                queue: QueueId(*queue),
+                arrival: *arrival,
+                times: *times,
+                partitions: partitions.to_vec(),
+            }),
+            _ => Err(invalid_cursor(
+                "it is not one that a replay has returned; copy all of it",
+            )),
+        }
+    }
+}

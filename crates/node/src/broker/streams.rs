@@ -1,0 +1,133 @@
+//! Describes and trims the stream or the history of a queue.
+
+use futures_util::future::BoxFuture;
+use quorate_core::command::{Command, Settings};
+use quorate_core::ids::{QueueId, QueueName, RequestId, Timestamp};
+use quorate_core::outcome::{Rejection, Reply};
+use quorate_core::stream::Start;
+
+use super::Broker;
+use super::reader::seek;
+use crate::access::Action;
+use crate::error::{BrokerError, unexpected};
+use crate::groups::wire;
+use crate::position::Answered;
+use crate::readers::ReaderInfo;
+use crate::requests::StreamRead;
+
+/// What the stream or the history of a queue holds, in all partitions.
+#[derive(Clone, Debug, Default)]
+pub struct StreamInfo {
+    /// Of a stream: the offset of its oldest message, or the next one if it is empty, and the offset that the next message gets.
+    /// None for a history.
+    pub offsets: Option<(u64, u64)>,
+    /// Its messages.
+    pub messages: u64,
+    /// Of their contents.
+    pub bytes: u64,
+    /// When the oldest message entered, in wall time.
+    pub oldest_at: Option<Timestamp>,
+    /// The same of the newest.
+    pub newest_at: Option<Timestamp>,
+    /// The readers of a stream, by node.
+    pub readers: Vec<ReaderInfo>,
+    /// Whether a node has not answered, so that readers may be missing.
+    pub lacks_readers: bool,
+}
+
+impl Broker {
+    /// Returns the read index, and what a stream or a history holds. Any node serves it.
+    #[inline(never)]
+    #[must_use]
+    pub fn stream_info<'a>(
+        &'a self,
+        name: &'a QueueName,
+    ) -> BoxFuture<'a, Result<(u64, StreamInfo), BrokerError>> {
+        Box::pin(async move {
+            let requester = self.requester.on_any_node();
+            let (index, rights) = requester.begin_read(false).await?;
+            rights.check(Action::Inspect, name)?;
+            let (id, settings) = self.kept_queue(name)?;
+            check_keeps(name, &settings)?;
+            let partitions = 0..self.groups().known_groups_of(name).len();
+            let first = |it| requester.read_kept(name, it, StreamRead::page(id, Start::First));
+            let mut info = StreamInfo::default();
+            for partition in partitions {
+                let page = first(partition).await?;
+                let (extent, oldest_at) =
+                    (page.extent, page.messages.first().map(|it| it.details.entered_at));
+                info.offsets = settings
+                    .is_stream()
+                    .then_some((extent.first_offset, extent.next_offset));
+                (info.messages, info.bytes) = (info.messages + extent.messages, info.bytes + extent.bytes);
+                info.oldest_at = info.oldest_at.into_iter().chain(oldest_at).min();
+                info.newest_at = info.newest_at.max(extent.newest_at);
+            }
+            if settings.is_stream() {
+                (info.readers, info.lacks_readers) = self.readers_of(id).await;
+                let offsets = Vec::from_iter(info.readers.iter().map(|it| it.offset));
+                let lags = requester.stream_lags((name, id), 0, offsets).await?;
+                (info.readers.iter_mut().zip(lags)).for_each(|(reader, lag)| reader.lag = lag);
+            }
+            Ok((index, info))
+        })
+    }
+
+    /// Removes the messages of a stream that a reader from `before` would not get, and returns their number. A history can only be
+    /// emptied, with [`Start::Next`].
+    pub async fn trim_stream(&self, id: Option<RequestId>, name: QueueName, before: Start) -> Answered<u64> {
+        self.requester
+            .begin_read(false)
+            .await?
+            .1
+            .check(Action::Configure, &name)?;
+        let (queue, settings) = self.kept_queue(&name)?;
+        check_keeps(&name, &settings)?;
+        let before = match before {
+            Start::Next => u64::MAX,
+            _ if settings.is_stream() => seek(&self.requester, (&name, queue), 0, before).await?.0,
+            _ => {
+                let problem =
+                    "is no stream, so its history can only be trimmed as a whole, or by lower limits"
+                        .to_owned();
+                return Err(Rejection::WrongQueueType { queue: name, problem }.into());
+            }
+        };
+        match self.propose(id, Command::TrimStream { name, before }).await? {
+            (position, Reply::Purged { count }) => Ok((position, count)),
+            (_, other) => Err(unexpected(&other)),
+        }
+    }
+
+    /// The id and the settings of a queue in this node's state.
+    pub(super) fn kept_queue(&self, name: &QueueName) -> Result<(QueueId, Settings), Rejection> {
+        let found =
+            (self.groups()).look_at_root(|state| state.queue_named(name).zip(state.settings(name).cloned()));
+        found.ok_or_else(|| Rejection::QueueNotFound(name.clone()))
+    }
+
+    /// The readers on all nodes, and whether a node has not answered.
+    async fn readers_of(&self, id: QueueId) -> (Vec<ReaderInfo>, bool) {
+        let call = async |mut client: wire::Client, message| client.stream_readers(message).await;
+        let (mut readers, mut is_partial) = (self.services.readers.of(id, self.node_id()), false);
+        for answer in self.ask_other_nodes(wire::encode(&id), call).await {
+            match answer.and_then(|it| wire::decode::<Vec<ReaderInfo>>(&it.ok()?).ok()) {
+                Some(more) => readers.extend(more),
+                None => is_partial = true,
+            }
+        }
+        readers.sort_by_key(|it| it.node);
+        (readers, is_partial)
+    }
+}
+
+/// Refuses a queue that is no stream and has no history.
+pub(super) fn check_keeps(name: &QueueName, settings: &Settings) -> Result<(), Rejection> {
+    match settings.is_stream() || settings.keeps_history() {
+        true => Ok(()),
+        false => Err(Rejection::WrongQueueType {
+            queue: name.clone(),
+            problem: "is no stream, and keeps no acked messages; set keep_acked and keep_bytes to keep them from now on".to_owned(),
+        }),
+    }
+}

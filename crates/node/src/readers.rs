@@ -1,0 +1,107 @@
+//! The readers of streams on this node, for listings. No other node and no log entry knows their offsets.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+use quorate_core::ids::{NodeId, QueueId};
+use quorate_core::limits::CONSUMERS_PER_QUEUE_MAX;
+use quorate_core::outcome::Rejection;
+use serde::{Deserialize, Serialize};
+
+/// Most readers on one node. Each has a task, and may hold a page.
+const READERS_MAX: usize = 100_000;
+
+/// A reader of a stream. A format between nodes.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ReaderInfo {
+    /// As its client calls it; may be empty.
+    pub name: String,
+    /// The node that serves it.
+    pub node: NodeId,
+    /// The next offset that it gets.
+    pub offset: u64,
+    /// The messages from that offset on, whether or not they pass its filter.
+    pub lag: u64,
+}
+
+/// The offset that listings show for a reader.
+#[derive(Clone, Debug)]
+pub struct ReaderProgress(Arc<AtomicU64>);
+
+#[derive(Default)]
+pub(crate) struct Readers(Mutex<Table>);
+
+#[derive(Default)]
+struct Table {
+    by_queue: BTreeMap<QueueId, BTreeMap<u64, (String, ReaderProgress)>>,
+    count: usize,
+    last_number: u64,
+}
+
+/// Lists a reader until it is dropped.
+pub(crate) struct ListedReader {
+    readers: Arc<Readers>,
+    queue: QueueId,
+    number: u64,
+    pub(crate) progress: ReaderProgress,
+}
+
+impl ReaderProgress {
+    /// Records that the client has got all messages before this offset.
+    pub fn reach(&self, offset: u64) {
+        self.0.store(offset, Ordering::Relaxed);
+    }
+}
+
+impl Readers {
+    pub(crate) fn add(
+        self: &Arc<Self>,
+        queue: QueueId,
+        name: String,
+        offset: u64,
+    ) -> Result<ListedReader, Rejection> {
+        let mut table = self.0.lock();
+        if table.count >= READERS_MAX
+            || table.by_queue.get(&queue).map_or(0, BTreeMap::len) >= CONSUMERS_PER_QUEUE_MAX
+        {
+            return Err(Rejection::LimitExceeded(format!(
+                "{CONSUMERS_PER_QUEUE_MAX} readers of one stream, or {READERS_MAX} of all streams, on one node"
+            )));
+        }
+        (table.count, table.last_number) = (table.count + 1, table.last_number + 1);
+        let (number, progress) = (table.last_number, ReaderProgress(Arc::new(offset.into())));
+        (table.by_queue.entry(queue).or_default()).insert(number, (name, progress.clone()));
+        Ok(ListedReader {
+            readers: self.clone(),
+            queue,
+            number,
+            progress,
+        })
+    }
+
+    /// Oldest first, and without their lags. `node` is this one.
+    pub(crate) fn of(&self, queue: QueueId, node: NodeId) -> Vec<ReaderInfo> {
+        let table = self.0.lock();
+        let readers = table.by_queue.get(&queue).into_iter().flat_map(BTreeMap::values);
+        Vec::from_iter(readers.map(|(name, progress)| ReaderInfo {
+            name: name.clone(),
+            node,
+            offset: progress.0.load(Ordering::Relaxed),
+            lag: 0,
+        }))
+    }
+}
+
+impl Drop for ListedReader {
+    fn drop(&mut self) {
+        let mut table = self.readers.0.lock();
+        table.count -= 1;
+        let readers = table.by_queue.entry(self.queue).or_default();
+        readers.remove(&self.number);
+        if readers.is_empty() {
+            table.by_queue.remove(&self.queue);
+        }
+    }
+}
