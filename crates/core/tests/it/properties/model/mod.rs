@@ -594,6 +594,8 @@ impl Model {
             | Command::BindAsDeclared { .. }
             | Command::ChangeSites(_)
             | Command::ChangeShard(_)
+            | Command::TrimStream { .. }
+            | Command::Pack(_)
             | Command::ChangeAccess(_) => unreachable!("random logs have none"),
             Command::PauseQueue { name, paused } => {
                 let q = self.queue(name)?;
