@@ -4,14 +4,17 @@
 //! The group records its own [`Fork`]s, and the root those of all groups.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::broker::Broker;
 use crate::command::Destination;
-use crate::ids::{MessageId, NodeId, Timestamp};
-use crate::queue::{Head, State};
-use crate::stream::Chunk;
+use crate::contents::ContentRef;
+use crate::ids::{MessageId, NodeId, ShardId, Timestamp};
+use crate::queue::{Head, Queue, State};
+use crate::stream::{BlockError, Chunk};
 use crate::version::MachineVersion;
 
 /// Of more forks, or more salvaged nodes, the oldest is forgotten.
@@ -42,9 +45,11 @@ pub struct Forks {
 /// A message in a superseded copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredMessage {
-    /// The key of its content.
+    /// The index of the entry that brought it.
+    pub entry: u64,
+    /// The key of its content, or of the block that has it.
     pub key: MessageId,
-    /// Of its content.
+    /// Of the content with that key.
     pub bytes: u32,
     /// Its queue, or what its internal queue serves.
     pub destination: Destination,
@@ -52,8 +57,52 @@ pub struct StoredMessage {
     pub due_at: Option<Timestamp>,
     /// The end of its TTL, in wall time.
     pub expires_at: Option<Timestamp>,
-    /// Set if the content is a block of a stream: its chunk, and the last entry whose messages the cluster has.
-    pub block: Option<(Box<Chunk>, u64)>,
+    /// Where its content is in a block of a stream, if it is in one.
+    pub part: Option<Range<u32>>,
+}
+
+/// A block of a stream in a superseded copy, which may also have messages from before the fork.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoredBlock {
+    /// The block as if it were one message.
+    pub whole: StoredMessage,
+    chunk: Chunk,
+    last_shared: u64,
+}
+
+impl StoredMessage {
+    /// The length of its own content.
+    #[must_use]
+    pub fn own_bytes(&self) -> u64 {
+        self.part
+            .as_ref()
+            .map_or(self.bytes, |part| part.end - part.start)
+            .into()
+    }
+}
+
+impl StoredBlock {
+    /// Its messages that came after the fork, given its content.
+    ///
+    /// # Errors
+    ///
+    /// If that cannot be decoded.
+    pub fn messages(&self, content: Bytes) -> Result<Vec<StoredMessage>, BlockError> {
+        let (kept, mut end) = (self.chunk.messages(ShardId::ROOT, content)?, self.whole.bytes);
+        // The contents end with the block.
+        let mut messages = Vec::from_iter(kept.iter().rev().map(|it| {
+            let part = end - it.content.len() as u32..end;
+            end = part.start;
+            StoredMessage {
+                entry: it.published_in.unwrap_or(self.whole.entry),
+                part: Some(part),
+                ..self.whole.clone()
+            }
+        }));
+        messages.retain(|it| it.entry > self.last_shared);
+        messages.reverse();
+        Ok(messages)
+    }
 }
 
 impl Fork {
@@ -132,54 +181,80 @@ impl Broker {
     }
 
     /// In a superseded copy: the messages that came after its fork, or all without one, oldest first. Left out are those of queues
-    /// that end with their connection, and the unfinished copy of a move.
+    /// that end with their connection, the unfinished copy of a move, and those in [blocks](Self::blocks_after).
     #[must_use]
     pub fn messages_after(&self, fork: Option<&Fork>) -> Vec<StoredMessage> {
-        let last_shared = fork.map_or(0, |fork| {
-            let later = self.leaderships().find(|start| start.at > fork.led_since);
-            later.map_or(fork.index, |start| fork.index.min(start.index))
-        });
+        let last_shared = self.last_shared(fork);
         let wall = |at: Timestamp| (at != Timestamp::NEVER).then(|| self.wall_offset.to_wall(at));
         let mut messages = Vec::new();
-        for queue in self.queues.values() {
-            let settings = &queue.head.settings;
-            if settings.owner.is_some() || settings.seal.is_some_and(|seal| seal.is_target) {
-                continue;
-            }
+        for queue in self.salvaged_queues() {
+            let stored = |content| self.stored_after(last_shared, queue, content);
             messages.extend(queue.records.iter().filter_map(|(_, record)| {
                 Some(StoredMessage {
-                    key: self
-                        .content_key(record.id)
-                        .filter(|key| key.index > last_shared)?,
-                    bytes: record.content_bytes,
-                    destination: destination(&queue.head),
                     due_at: match record.state {
                         State::Delayed { until } => wall(until),
                         _ => None,
                     },
                     expires_at: wall(record.expires_at),
-                    block: None,
+                    ..stored(record.content())?
                 })
             }));
-            messages.extend(
-                queue
-                    .chunks()
-                    .filter(|_| settings.is_stream())
-                    .filter_map(|chunk| {
-                        Some(StoredMessage {
-                            key: (self.content_key(chunk.content.id))
-                                .filter(|key| key.index > last_shared)?,
-                            bytes: chunk.content.bytes,
-                            destination: destination(&queue.head),
-                            due_at: None,
-                            expires_at: None,
-                            block: chunk.is_block().then(|| (Box::new(chunk.clone()), last_shared)),
-                        })
-                    }),
-            );
+            let single = queue
+                .chunks()
+                .filter(|it| queue.head.settings.is_stream() && !it.is_block());
+            messages.extend(single.filter_map(|chunk| stored(chunk.content)));
         }
         messages.sort_by_key(|message| message.key);
         messages
+    }
+
+    /// The blocks of streams that may have further such messages.
+    #[must_use]
+    pub fn blocks_after(&self, fork: Option<&Fork>) -> Vec<StoredBlock> {
+        let last_shared = self.last_shared(fork);
+        let streams = self.salvaged_queues().filter(|it| it.head.settings.is_stream());
+        Vec::from_iter(streams.flat_map(|queue| {
+            queue
+                .chunks()
+                .filter(|it| it.is_block())
+                .filter_map(move |chunk| {
+                    Some(StoredBlock {
+                        whole: self.stored_after(last_shared, queue, chunk.content)?,
+                        chunk: chunk.clone(),
+                        last_shared,
+                    })
+                })
+        }))
+    }
+
+    /// The last entry of this log that the cluster has too.
+    fn last_shared(&self, fork: Option<&Fork>) -> u64 {
+        fork.map_or(0, |fork| {
+            let later = self.leaderships().find(|start| start.at > fork.led_since);
+            later.map_or(fork.index, |start| fork.index.min(start.index))
+        })
+    }
+
+    fn salvaged_queues(&self) -> impl Iterator<Item = &Queue> {
+        self.queues.values().filter(|queue| {
+            let settings = &queue.head.settings;
+            settings.owner.is_none() && !settings.seal.is_some_and(|seal| seal.is_target)
+        })
+    }
+
+    fn stored_after(&self, last_shared: u64, queue: &Queue, content: ContentRef) -> Option<StoredMessage> {
+        let key = self
+            .content_key(content.id)
+            .filter(|key| key.index > last_shared)?;
+        Some(StoredMessage {
+            entry: key.index,
+            key,
+            bytes: content.bytes,
+            destination: destination(&queue.head),
+            due_at: None,
+            expires_at: None,
+            part: None,
+        })
     }
 }
 

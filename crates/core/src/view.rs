@@ -164,6 +164,8 @@ pub struct Totals {
     pub bindings: u64,
     /// The counts of all queues together.
     pub counts: QueueCounts,
+    /// Those of the ready messages that are in streams. No consumer removes them, and they take almost no memory.
+    pub streamed: u64,
     /// Sessions, orphaned ones included.
     pub sessions: u64,
     /// Lease commands that wait.
@@ -477,7 +479,9 @@ impl Broker {
             ..Totals::default()
         };
         for queue in self.queues.values() {
-            totals.counts.add(&queue.counts());
+            let counts = queue.counts();
+            totals.counts.add(&counts);
+            totals.streamed += counts.ready * u64::from(queue.head.settings.is_stream());
         }
         totals
     }
@@ -589,6 +593,21 @@ impl Queue {
             groups: self.groups.count(),
             duplicates: totals.duplicates,
         }
+    }
+}
+
+impl Totals {
+    /// The messages that have a record in memory: those of all states, outside streams.
+    #[must_use]
+    pub fn queued(&self) -> u64 {
+        let QueueCounts {
+            ready,
+            delayed,
+            leased,
+            dead,
+            ..
+        } = self.counts;
+        ready + delayed + leased + dead - self.streamed
     }
 }
 

@@ -129,10 +129,7 @@ impl Watermarks {
             );
             let (disk, resident) = (space.last, usage.last);
             let members = Vec::from_iter(groups.replicas().into_iter().chain([groups.root_member()]));
-            let messages = || {
-                let counts = consensus.with_state(State::totals).counts;
-                counts.ready + counts.delayed + counts.leased + counts.dead + groups.messages_in_replicas()
-            };
+            let messages = || consensus.with_state(State::totals).queued() + groups.messages_in_replicas();
             let is_disk_short = disk.is_some_and(|disk| disk.free_bytes / 2 < self.disk_free_min(disk));
             let is_memory_short = resident > Some(self.memory_max() as u64 / 100 * MEMORY_PRESSURE_PERCENT);
             let memory = resident.and_then(|resident| {

@@ -11,7 +11,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use clap::Args;
 use quorate_client::recovery::{self as wire, SalvageRequest, SalvagedMessage};
 use quorate_client::{Client, Cluster, Error, Result};
-use quorate_node::types::{Destination, Fork, StoredMessage, Timestamp};
+use quorate_node::types::{Destination, Fork, MessageId, StoredMessage, Timestamp};
 use quorate_node::{OpenError, SUPERSEDED_PREFIX, StartError, StoredGroup, UNUSED_PREFIX};
 use serde::Serialize;
 
@@ -226,7 +226,7 @@ impl Salvage<'_> {
         after: Option<Fork>,
         found: &mut Found,
     ) -> Result<()> {
-        let all = group.with_state(|state| state.messages_after(after.as_ref()));
+        let all = messages_after(group, after.as_ref()).await?;
         let mut previous = after.filter(|it| it.cluster == cluster_id);
         self.check_destinations(&all).await?;
         let mut left = &all[..];
@@ -234,7 +234,7 @@ impl Salvage<'_> {
             let part = left.split_off(..request_length(left)).unwrap_or_default();
             if !self.args.dry_run {
                 let (term, index) =
-                    (left.first()).map_or((group.end.term, group.end.index), |next| (0, next.key.index - 1));
+                    (left.first()).map_or((group.end.term, group.end.index), |next| (0, next.entry - 1));
                 let fork = group.with_state(|state| state.fork_at(cluster_id, term, index));
                 self.cluster
                     .salvage(request(group, part, fork, previous).await?)
@@ -242,7 +242,7 @@ impl Salvage<'_> {
                 previous = Some(previous.map_or(fork, |it| it.later(fork)));
             }
             found.messages += part.len();
-            found.bytes += part.iter().map(|it| u64::from(it.bytes)).sum::<u64>();
+            found.bytes += part.iter().map(StoredMessage::own_bytes).sum::<u64>();
             if left.is_empty() {
                 return Ok(());
             }
@@ -250,16 +250,38 @@ impl Salvage<'_> {
     }
 }
 
+/// All, also those in the blocks of streams, in the order of their entries.
+async fn messages_after(group: &StoredGroup, fork: Option<&Fork>) -> Result<Vec<StoredMessage>> {
+    let (single, blocks) = group.with_state(|state| (state.messages_after(fork), state.blocks_after(fork)));
+    let mut all = Vec::new();
+    for block in blocks {
+        let content = group.content(block.whole.key, block.whole.bytes).await;
+        all.extend(
+            block
+                .messages(content.map_err(unreadable_message)?)
+                .map_err(unreadable_message)?,
+        );
+    }
+    // Within an entry, the messages of a block precede the loose ones of its stream.
+    all.extend(single);
+    all.sort_by_key(|it| it.entry);
+    Ok(all)
+}
+
+fn unreadable_message(error: impl std::fmt::Display) -> Error {
+    Error::Invalid(format!("a message cannot be read: {error}"))
+}
+
 /// How many of the messages fit into one request. Those of one entry stay together if they can, so that none is repeated.
 fn request_length(messages: &[StoredMessage]) -> usize {
     let mut bytes = 0;
     let fitting = messages.iter().take(REQUEST_MESSAGES_MAX).take_while(|it| {
-        bytes += u64::from(it.bytes);
+        bytes += it.own_bytes();
         bytes <= REQUEST_BYTES_MAX
     });
     let length = fitting.count().max(1).min(messages.len());
-    let split_entry = messages.get(length).map(|next| next.key.index);
-    match messages[..length].partition_point(|it| Some(it.key.index) != split_entry) {
+    let split_entry = messages.get(length).map(|next| next.entry);
+    match messages[..length].partition_point(|it| Some(it.entry) != split_entry) {
         0 => length,
         whole_entries => whole_entries,
     }
@@ -276,11 +298,19 @@ async fn request(
         .unwrap_or_default()
         .as_millis();
     let (now, mut messages) = (Timestamp(now_ms as u64), Vec::new());
+    let mut last: Option<(MessageId, _)> = None;
     for stored in part {
-        let content = group.content(stored.key, stored.bytes).await;
+        // The messages of a block follow each other.
+        let whole = match last.take() {
+            Some((key, whole)) if key == stored.key => whole,
+            _ => (group.content(stored.key, stored.bytes).await).map_err(unreadable_message)?,
+        };
+        let range = stored.part.clone().unwrap_or(0..stored.bytes);
+        let content = whole.slice(range.start as usize..range.end as usize);
+        last = Some((stored.key, whole));
         let due_at = stored.due_at.filter(|at| *at > now);
         messages.push(SalvagedMessage {
-            content: content.map_err(|error| Error::Invalid(format!("a message cannot be read: {error}")))?,
+            content,
             deliver_at_ms: due_at.map_or(0, |at| at.0),
             // An expired message gets the shortest TTL, so that its queue dead-letters it.
             ttl_ms: stored

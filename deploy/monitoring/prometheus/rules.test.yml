@@ -133,6 +133,8 @@ tests:
       - { series: 'quorate_node_finding{instance="b", kind="repeated-elections"}', values: 1 stale }
       - { series: 'quorate_node_finding{instance="a", kind="dropped-log-lines"}', values: 1x2 }
       - { series: 'quorate_node_finding{instance="b", kind="dropped-log-lines"}', values: 1 stale }
+      - { series: 'quorate_node_finding{instance="a", kind="history-trimmed"}', values: 1x2 }
+      - { series: 'quorate_node_finding{instance="b", kind="history-trimmed"}', values: 1 stale }
     alert_rule_test:
       - { alertname: QuorateNodeStalled, eval_time: 0m }
       - alertname: QuorateNodeStalled
@@ -164,6 +166,12 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, instance: a, kind: dropped-log-lines }
             exp_annotations: { summary: "a has dropped log lines. Check the reader of its log." }
+      - { alertname: QuorateHistoryTrimmed, eval_time: 0m }
+      - alertname: QuorateHistoryTrimmed
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: a, kind: history-trimmed }
+            exp_annotations: { summary: "a is short of disk space, and removes acked messages. Add disk space." }
 
   - name: a slow disk and a wrong clock, but not for a moment
     interval: 1m

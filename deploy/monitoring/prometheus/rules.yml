@@ -142,6 +142,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has dropped log lines. Check the reader of its log."
 
+      - alert: QuorateHistoryTrimmed
+        expr: quorate_node_finding{kind="history-trimmed"} == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is short of disk space, and removes acked messages. Add disk space."
+
       - alert: QuorateSlowDisk
         expr: quorate_node_finding{kind="slow-disk"} == 1
         for: 5m

@@ -16,6 +16,7 @@ use quorate_node::activity::{Count, Rows};
 use quorate_node::broker::HeadReads;
 use quorate_node::connection::ConnectionInfo;
 use quorate_node::metrics::Share;
+use quorate_node::types::QueueType;
 use quorate_rabbitmq::declared::stored_value;
 use quorate_rabbitmq::{DEFAULT_CLUSTER_NAME, RABBITMQ_VERSION, exchanges, message};
 
@@ -26,6 +27,7 @@ use self::table::{Objects, Queue};
 const AMQP: (&str, &str) = ("protocol", "amqp091");
 const CLASSIC: (&str, &str) = ("queue_type", "rabbit_classic_queue");
 const QUORUM: (&str, &str) = ("queue_type", "rabbit_quorum_queue");
+const STREAM: (&str, &str) = ("queue_type", "rabbit_stream_queue");
 
 /// The text of an endpoint. None if a task has panicked.
 pub(crate) async fn scrape(broker: &Broker, endpoint: Endpoint, query: &str) -> Option<String> {
@@ -115,10 +117,10 @@ async fn queues(broker: &Broker, share: &Share<'_>, page: &mut Page) -> Option<u
                 page.put_object(group, &labels, &queue);
             }
             if page.has_objects() {
-                let kind = if queue.view.settings.is_quorum() {
-                    QUORUM
-                } else {
-                    CLASSIC
+                let kind = match queue.view.settings.type_of_queue() {
+                    QueueType::Classic => CLASSIC,
+                    QueueType::Quorum => QUORUM,
+                    QueueType::Stream => STREAM,
                 };
                 let info = [labels[0], labels[1], kind, ("membership", "leader")];
                 page.put(&table::QUEUE_INFO, &info, &());
@@ -166,6 +168,7 @@ async fn counters(share: &Share<'_>, page: &mut Page) {
         &[AMQP, CLASSIC],
         &share.counts.of_classic_queues,
     );
+    page.put(&table::DELIVERIES, &[AMQP, STREAM], &share.counts.of_streams);
     for group in table::TOTALS {
         page.put(group, &[], totals);
     }

@@ -4,6 +4,7 @@ use quorate_core::Broker as State;
 use quorate_core::command::{Settlement, Verdict};
 use quorate_core::effect::Leased;
 use quorate_core::ids::{ExchangeName, QueueId, VhostName};
+use quorate_core::policy::QueueType;
 
 use super::Groups;
 use crate::shard::stats::activity::{Activity, Count};
@@ -45,10 +46,11 @@ impl Counter<'_> {
         self.0.activity().add_to_exchange(vhost.as_str(), exchange, count);
     }
 
-    pub(crate) fn add_to_queue(self, queue: QueueId, count: Count, more: u64) {
-        let is_quorum = |state: &State| Some(state.settings(state.name_of_queue(queue)?)?.is_quorum());
-        let is_quorum = || self.0.look_at_root(is_quorum) == Some(true);
-        self.0.activity().add_to_queue(queue, count, more, is_quorum);
+    /// For a count that is kept by queue, such as the deliveries from a stream.
+    pub fn add_to_queue(self, queue: QueueId, count: Count, more: u64) {
+        let of_queue = |state: &State| Some(state.settings(state.name_of_queue(queue)?)?.type_of_queue());
+        let queue_type = || self.0.look_at_root(of_queue).unwrap_or(QueueType::Classic);
+        self.0.activity().add_to_queue(queue, count, more, queue_type);
     }
 }
 

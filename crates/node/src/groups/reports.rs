@@ -91,6 +91,9 @@ pub(crate) struct ReplicaReport {
     pub(crate) disk_bytes: u64,
     pub(crate) diverged: Option<String>,
     pub(crate) messages: u64,
+    /// Those of them that are not in streams. Only in this node's own reports.
+    #[serde(skip)]
+    queued: u64,
     pub(crate) bytes: u64,
     /// The rest is set only by a leader.
     pub(crate) alarm: Option<String>,
@@ -220,6 +223,7 @@ impl Member {
             disk_bytes: status.disk_bytes,
             diverged: status.diverged.map(|found| found.to_string()),
             messages: 0,
+            queued: 0,
             bytes: 0,
             alarm: None,
             quota_bytes: Vec::new(),
@@ -231,9 +235,9 @@ impl Member {
             owners = self.groups.byte_quotas();
         }
         self.consensus().with_state(|state| {
-            let counts = state.totals().counts;
-            report.messages = counts.ready + counts.delayed + counts.leased + counts.dead;
-            (report.bytes, report.revision) = (counts.bytes, state.defined_revision());
+            let totals = state.totals();
+            (report.messages, report.queued) = (totals.queued() + totals.streamed, totals.queued());
+            (report.bytes, report.revision) = (totals.counts.bytes, state.defined_revision());
             let held = |(owner, _)| {
                 let bytes = state.bytes_held_by(&owner);
                 (owner, bytes)
@@ -245,10 +249,10 @@ impl Member {
 }
 
 impl Groups {
-    /// The messages in this node's replicas.
+    /// The messages in this node's replicas, outside streams.
     pub(crate) fn messages_in_replicas(&self) -> u64 {
         let own = self.shards().reports.own.lock();
-        own.values().map(|report| report.messages).sum()
+        own.values().map(|report| report.queued).sum()
     }
 
     /// The disk space of this node's replicas.

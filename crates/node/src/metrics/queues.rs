@@ -144,6 +144,19 @@ fn totals(broker: &Broker, families: &mut Families) {
     if !broker.services().summaries.has_read_all_shards() {
         return;
     }
+    totals.counts.ready -= totals.streamed;
+    let mut leave_out = |queue: QueueProbe<'_>| {
+        if queue.settings().is_stream() && queue.settings().placement.is_some() {
+            let mut counts = QueueCounts::default();
+            broker
+                .services()
+                .summaries
+                .add_partition_counts(queue.id(), &mut counts);
+            totals.counts.ready = totals.counts.ready.saturating_sub(counts.ready);
+        }
+    };
+    let mut after = None;
+    while broker.groups().has_placements() && broker.root().probe_page(&mut after, &mut leave_out) {}
     families.count(metric::MESSAGE_BYTES, &[], totals.counts.bytes);
     for (state, count) in by_state(&totals.counts) {
         families.count(metric::MESSAGES, &[("state", state)], count);
@@ -237,8 +250,13 @@ fn state(queue: &QueueView, demand: Demand, now: Timestamp, families: &mut Famil
             return;
         }
     }
-    for (state, count) in by_state(counts) {
-        families.count(metric::QUEUE_MESSAGES, &with(&labels, ("state", state)), count);
+    // Alerts take ready messages for a backlog.
+    if queue.settings.is_stream() {
+        families.count(metric::QUEUE_STREAM_MESSAGES, &labels, counts.ready);
+    } else {
+        for (state, count) in by_state(counts) {
+            families.count(metric::QUEUE_MESSAGES, &with(&labels, ("state", state)), count);
+        }
     }
     families.count(metric::QUEUE_BYTES, &labels, counts.bytes);
     families.count(metric::QUEUE_BACKLOG, &labels, counts.dead_letter_backlog);

@@ -168,6 +168,8 @@ metrics! {
         "Redeliveries: leases of messages that were leased before.";
     QUEUE_RETURNED = Counter "quorate_queue_returned_total":
         "Leases that ended without an ack while this process ran, by reason.";
+    QUEUE_STREAM_MESSAGES = Gauge "quorate_queue_stream_messages":
+        "Messages that a stream keeps.";
     QUEUE_THROTTLED = Gauge "quorate_queue_throttled":
         "1 while a limit holds back ready messages of a queue.";
     QUEUE_TO_ACK = Histogram "quorate_queue_time_to_ack_seconds":

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use quorate_core::Broker as State;
 use quorate_core::ids::{Millis, ShardId};
 use quorate_raft::{CLOCK_TOLERANCE, ELECTIONS_WINDOW};
 
@@ -47,6 +48,8 @@ pub enum NodeFindingKind {
     SupersededCopy,
     /// It cannot fetch the keys of an identity provider.
     IssuerUnavailable,
+    /// Its disk is close to its watermark, so it removes the histories of queues.
+    HistoryTrimmed,
 }
 
 /// Something that an operator should repair on a node.
@@ -74,6 +77,7 @@ impl NodeFindingKind {
             Self::DroppedLogLines => "dropped-log-lines",
             Self::SupersededCopy => "superseded-copy",
             Self::IssuerUnavailable => "issuer-unavailable",
+            Self::HistoryTrimmed => "history-trimmed",
         }
     }
 
@@ -103,6 +107,7 @@ impl NodeFindingKind {
             Self::IssuerUnavailable => {
                 "repair the provider or the issuer's settings before it changes its key; tokens of the stored keys still log in"
             }
+            Self::HistoryTrimmed => "add disk space, or lower keep_bytes or disk-free-min",
             Self::DroppedLogLines => {
                 "check the program or the disk that takes its standard error, or log less"
             }
@@ -130,6 +135,7 @@ pub fn node_findings(broker: &Broker) -> Vec<NodeFinding> {
         (NodeFindingKind::CertificateRefused, refused_certificates(broker)),
         (NodeFindingKind::DroppedLogLines, dropped_lines()),
         (NodeFindingKind::IssuerUnavailable, unavailable_issuers(broker)),
+        (NodeFindingKind::HistoryTrimmed, trimmed_histories(broker)),
         (
             NodeFindingKind::SupersededCopy,
             broker.groups().superseded_copies(),
@@ -152,6 +158,15 @@ fn unavailable_issuers(broker: &Broker) -> Option<String> {
             .map(|(name, why)| format!("issuer {name} ({why})")),
     );
     (!each.is_empty()).then(|| format!("cannot fetch the keys of {}", each.join(" and ")))
+}
+
+fn trimmed_histories(broker: &Broker) -> Option<String> {
+    let has_history = |state: &State| state.probes(None).any(|queue| queue.settings().keeps_history());
+    let is_short = *broker.root().is_disk_short.borrow() && !broker.groups().is_standby();
+    (is_short && broker.groups().look_at_root(has_history)).then(|| {
+        "has less than twice disk-free-min to spare, and removes the acked messages that queues keep"
+            .to_owned()
+    })
 }
 
 fn stuck_disk(broker: &Broker) -> Option<String> {

@@ -122,6 +122,10 @@ pub(crate) async fn record_history(broker: Broker, memory_max: usize) {
                 .services()
                 .summaries
                 .add_partition_counts(queue.id(), &mut counts);
+            // The depths are those of backlogs.
+            if queue.settings().is_stream() {
+                counts.ready = 0;
+            }
             let traffic = traffic.get(&queue.id()).copied().unwrap_or_default();
             history.lock().record(period, queue.id(), &traffic, &counts);
         };

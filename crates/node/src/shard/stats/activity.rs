@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use quorate_core::command::DEFAULT_EXCHANGE;
 use quorate_core::event::{Change, Event};
 use quorate_core::ids::{ExchangeName, QueueId, VhostName};
+use quorate_core::policy::QueueType;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -105,6 +106,9 @@ pub struct Counts {
     pub of_classic_queues: Counted,
     /// The same for quorum queues.
     pub of_quorum_queues: Counted,
+    /// The same for streams, in this node's own counts.
+    #[serde(skip)]
+    pub of_streams: Counted,
     /// A queue without activity has no entry.
     pub queues: BTreeMap<QueueId, Counted>,
     /// The same for exchanges. A publish straight to a queue counts for the default exchange.
@@ -120,10 +124,8 @@ pub(crate) struct Samples<const N: usize>([(Instant, [u64; N]); 2]);
 #[derive(Default)]
 struct Table {
     totals: Row<OF_NODE>,
-    /// Of classic queues, and of quorum queues.
-    by_queue_type: [Row<OF_QUEUE>; 2],
-    /// With whether it is a quorum queue.
-    queues: HashMap<QueueId, (Row<OF_QUEUE>, bool)>,
+    by_queue_type: [Row<OF_QUEUE>; QueueType::ALL.len()],
+    queues: HashMap<QueueId, (Row<OF_QUEUE>, QueueType)>,
     exchanges: HashMap<ExchangeName, Row<OF_EXCHANGE>>,
     /// The name that was needed last, because making one allocates.
     default_exchange: Option<ExchangeName>,
@@ -175,10 +177,16 @@ impl Activity {
         self.0.lock().totals.counts[count as usize] += more;
     }
 
-    /// `is_quorum` is called for a new row, and may lock the state: apply takes this table's lock under the state's.
-    pub(crate) fn add_to_queue(&self, queue: QueueId, count: Count, more: u64, is_quorum: impl Fn() -> bool) {
+    /// `queue_type` is called for a new row, and may lock the state: apply takes this table's lock under the state's.
+    pub(crate) fn add_to_queue(
+        &self,
+        queue: QueueId,
+        count: Count,
+        more: u64,
+        queue_type: impl Fn() -> QueueType,
+    ) {
         while !self.0.lock().add_to_queue(queue, count, more) {
-            let row = (Row::default(), is_quorum());
+            let row = (Row::default(), queue_type());
             self.0.lock().queues.entry(queue).or_insert(row);
         }
     }
@@ -228,8 +236,9 @@ impl Activity {
         let exchange = |name: &ExchangeName| Some((name.clone(), table.exchanges.get(name)?.read(now)));
         Counts {
             totals: table.totals.read(now),
-            of_classic_queues: table.by_queue_type[0].read(now),
-            of_quorum_queues: table.by_queue_type[1].read(now),
+            of_classic_queues: table.by_queue_type[QueueType::Classic as usize].read(now),
+            of_quorum_queues: table.by_queue_type[QueueType::Quorum as usize].read(now),
+            of_streams: table.by_queue_type[QueueType::Stream as usize].read(now),
             queues: match rows {
                 Rows::Queues(ids) => ids.iter().filter_map(queue).collect(),
                 Rows::All => table.queues.keys().filter_map(queue).collect(),
@@ -271,12 +280,12 @@ impl Activity {
 impl Table {
     /// False if the queue has no row.
     fn add_to_queue(&mut self, queue: QueueId, count: Count, more: u64) -> bool {
-        let Some((row, is_quorum)) = self.queues.get_mut(&queue) else {
+        let Some((row, queue_type)) = self.queues.get_mut(&queue) else {
             return false;
         };
         row.counts[count as usize] += more;
         self.totals.counts[count as usize] += more;
-        self.by_queue_type[usize::from(*is_quorum)].counts[count as usize] += more;
+        self.by_queue_type[*queue_type as usize].counts[count as usize] += more;
         true
     }
 
@@ -384,8 +393,8 @@ mod tests {
     #[test]
     fn the_totals_keep_what_a_deleted_queue_has_counted() {
         let activity = Activity::default();
-        activity.add_to_queue(QueueId(1), Count::Acked, 2, || true);
-        activity.add_to_queue(QueueId(2), Count::Acked, 3, || false);
+        activity.add_to_queue(QueueId(1), Count::Acked, 2, || QueueType::Quorum);
+        activity.add_to_queue(QueueId(2), Count::Acked, 3, || QueueType::Classic);
         activity.forget(&[QueueId(1)], &[]);
         let counts = activity.read(&Rows::All);
         assert_eq!(Vec::from_iter(counts.queues.into_keys()), [QueueId(2)]);

@@ -19,6 +19,9 @@ use crate::words::{count, span};
 /// The samples cannot tell a shorter stall from progress.
 const STALL_MIN: Millis = Millis(2 * PERIOD_MS);
 
+/// A stream without retention is a finding from this many bytes on. A smaller one may well be meant to keep everything.
+const UNLIMITED_STREAM_BYTES: u64 = 1 << 30;
+
 /// Why a queue needs attention, the most severe first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum FindingKind {
@@ -34,6 +37,8 @@ pub enum FindingKind {
     DeadLetters,
     /// It is at a limit and drops its oldest messages, which a ring buffer does on purpose.
     Dropping,
+    /// It is a large stream without a limit on age or size, so it will fill the disk.
+    UnlimitedStream,
 }
 
 /// A queue that needs attention.
@@ -112,6 +117,7 @@ impl FindingKind {
             Self::NoConsumer => "no-consumer",
             Self::DeadLetters => "dead-letters",
             Self::Dropping => "dropping",
+            Self::UnlimitedStream => "unlimited-stream",
         }
     }
 
@@ -127,6 +133,7 @@ impl FindingKind {
             Self::NoConsumer => "start a consumer",
             Self::DeadLetters => "fix the cause, then redrive them",
             Self::Dropping => "unless that is intended, add consumers or raise its limit",
+            Self::UnlimitedStream => "set its max_age or max_bytes, or trim it",
         }
     }
 }
@@ -142,8 +149,7 @@ impl QueueFinding {
     ) -> Vec<Self> {
         let mut kinds: BTreeMap<FindingKind, (u64, Millis)> = BTreeMap::new();
         kinds.extend(
-            queue
-                .is_dropping_with(counts)
+            (!queue.settings().is_stream() && queue.is_dropping_with(counts))
                 .then(|| (FindingKind::Dropping, Default::default())),
         );
         for part in parts {
@@ -194,6 +200,9 @@ impl QueueFinding {
                 "is full with {} and drops its oldest messages",
                 messages("message")
             ),
+            FindingKind::UnlimitedStream => {
+                format!("is a stream of {} that nothing removes", messages("message"))
+            }
         }
     }
 }
@@ -214,6 +223,14 @@ impl<'a> Survey<'a> {
     fn visit(&mut self, queue: QueueProbe<'_>) {
         let (name, settings, counts) = (queue.name(), queue.settings(), queue.counts());
         if settings.placement.is_some() {
+            return;
+        }
+        // The messages of a stream are no backlog.
+        if settings.is_stream() {
+            let is_limited = settings.max_age != Millis(0) || settings.stream_bytes_max().is_some();
+            if !is_limited && counts.bytes >= UNLIMITED_STREAM_BYTES {
+                self.report(name, FindingKind::UnlimitedStream, counts.ready);
+            }
             return;
         }
         let (target, is_forwarding) = (Target::of(queue), only_forwards(settings, &counts));
