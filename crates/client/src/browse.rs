@@ -86,6 +86,8 @@ pub struct MessageDetails {
     pub properties_json: Option<String>,
     /// Whether the queue holds another message with this id; see [`MessageInfo::copy_id`].
     pub has_copies: bool,
+    /// For a message of a history: when it was acked, in cluster time (milliseconds since the Unix epoch).
+    pub acked_at_ms: Option<u64>,
 }
 
 /// A message in a queue, as returned by a browse.
@@ -96,9 +98,9 @@ pub struct MessageInfo {
     pub message_id: String,
     /// The name of the queue.
     pub queue: String,
-    /// The message's position in the queue.
+    /// The message's position in the queue. In a stream, it is the offset.
     pub position: u64,
-    /// `ready`, `delayed`, `leased` or `dead`.
+    /// `ready`, `delayed`, `leased` or `dead`, and in a history `acked`.
     #[cfg_attr(feature = "json", serde(serialize_with = "crate::json::state"), schema(value_type = String))]
     pub state: MessageState,
     /// When a delayed message becomes ready, in cluster time (milliseconds since the Unix epoch).
@@ -423,6 +425,7 @@ impl MessageDetails {
         Self {
             properties_json: given(std::mem::take(&mut wire.properties_json)),
             has_copies: wire.has_copies,
+            acked_at_ms: nonzero(wire.acked_at_ms),
             info: MessageInfo::new(wire, with_content),
         }
     }
@@ -434,6 +437,7 @@ impl From<MessageInfo> for MessageDetails {
             info,
             properties_json: None,
             has_copies: false,
+            acked_at_ms: None,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Message filters for browse and redrive.
+//! Message filters for browse, redrive and replay.
 
 use quorate_proto::v1;
 
@@ -27,7 +27,8 @@ impl MessageFilter {
         Self::default()
     }
 
-    /// Adds a state. A message must be in one of the added states.
+    /// Adds a state. A message must be in one of the added states. [`Acked`](MessageState::Acked), without another state, selects
+    /// the queue's history; the two times then apply to the ack.
     #[must_use]
     pub fn state(self, state: MessageState) -> Self {
         self.states([state])

@@ -70,6 +70,12 @@
 //! individual messages. [`Client::redrive`] requeues dead letters, and [`Client::undo_redrive`] reverses
 //! that.
 //!
+//! # Streams and replay
+//!
+//! A queue of the [type](DeclareQueue::queue_type) `stream` keeps its messages until retention removes them, and
+//! [`Client::read_stream`] reads it from any offset. Any other queue can [keep](UpdateQueue::keep_acked) its acked messages, and
+//! [`Client::replay`] publishes those again.
+//!
 //! # Vhosts and users
 //!
 //! A client works in one vhost, `/` unless [`Builder::vhost`] names another.
@@ -98,6 +104,7 @@
 mod access;
 mod backoff;
 mod backup;
+mod batches;
 mod binding;
 mod browse;
 mod call;
@@ -137,9 +144,11 @@ mod publisher;
 mod queue;
 mod queue_settings;
 mod random;
+mod reader;
 mod reason;
 pub mod recovery;
 mod redrive;
+mod replay;
 mod request_id;
 mod resources;
 mod retry_policy;
@@ -150,6 +159,7 @@ mod setting;
 mod settle;
 mod sites;
 mod state;
+mod stream;
 mod target;
 mod tls;
 mod trace;
@@ -195,14 +205,17 @@ pub use queue::{
     QueueInfo, Removed, UpdateQueue,
 };
 pub use queue_settings::{Overflow, QUEUE_SETTINGS, QueueSettings};
+pub use reader::{ReadStream, StreamItem, StreamReader};
 pub use reason::{Reason, ReasonClass};
 pub use redrive::{Redrive, RedriveBatch, Redriven, UndoReport, Undone};
+pub use replay::{Replay, Replayed};
 pub use request_id::RequestId;
 pub use resources::{ListenerInfo, NodeResources};
 pub use setting::{Setting, SettingKind, SettingValue, SettingValues};
 pub use settle::{SETTLE_MAX, SettleResults, Settled, Verdict};
 pub use sites::{Standby, ZoneRisk};
 pub use state::MessageState;
+pub use stream::{StreamInfo, StreamMessage, StreamReaderInfo, StreamStart};
 pub use target::Target;
 pub use tls::Tls;
 pub use trace::{JournalGap, Trace, TraceEvent, TraceQuery, TracedNode};

@@ -116,6 +116,9 @@ methods! {
     RedriveRequest => RedriveResponse, "redrive", Repeatable;
     UndoRedriveRequest => UndoRedriveResponse, "undo redrive", Repeatable;
     TraceRequest => TraceResponse, "trace", None;
+    GetStreamRequest => GetStreamResponse, "get stream", None;
+    TrimStreamRequest => TrimStreamResponse, "trim stream", Repeatable;
+    ReplayRequest => ReplayResponse, "replay", Repeatable;
 }
 
 methods! {

@@ -49,7 +49,7 @@ macro_rules! queue_settings {
     )*])*) => {
         /// All settings of a queue, in the order in which they are shown.
         pub static QUEUE_SETTINGS: &[Setting] = &[$($(Setting {
-            name: stringify!($wire),
+            name: without_raw_prefix(stringify!($wire)),
             kind: SettingKind::$kind $(($($argument),*))?,
             flag: $flag,
             label: $label,
@@ -254,6 +254,33 @@ queue_settings! {
             "Placement (root: none)",
             "Placement that holds its messages, root = none; `placement move` changes it [new queue: that of its \
              links, policy or vhost]";
+        /// `classic`, `quorum` (default) or `stream`. Only the first declare sets it.
+        queue_type: String = r#type, Text("TYPE"), "type",
+            "Type (classic, quorum or stream)",
+            "classic, quorum, or stream, which keeps its messages for `quorate read`; it cannot be changed [new \
+             queue: quorum]";
+        /// A stream removes messages that are older than this; zero (default) for no limit.
+        max_age: Duration = max_age_ms, Duration, "max-age",
+            "Max age in a stream (0: unlimited)",
+            "A stream removes older messages, 0s = unlimited; --max-bytes limits its size [new queue: 0s]";
+        /// Acked messages stay in the queue's history for this long; zero (default) for no history. It needs a limit on the
+        /// bytes too, and the role admin.
+        keep_acked: Duration = keep_acked_ms, Duration, "keep-acked",
+            "Keep acked messages for (0: no history)",
+            "Keep acked messages this long for `quorate replay`, 0s = no history; needs --keep-bytes and the \
+             role admin [new queue: 0s]";
+        /// The maximum bytes of the history. Its oldest messages are removed first.
+        keep_bytes: u64 = keep_bytes, Size, "keep-bytes",
+            "Max bytes of the history",
+            "Maximum total size of the kept acked messages, such as 10GiB; the oldest are removed first";
+    }
+}
+
+/// A field that is named like a keyword is a raw identifier.
+const fn without_raw_prefix(name: &str) -> &str {
+    match name.as_bytes() {
+        [b'r', b'#', ..] => name.split_at(2).1,
+        _ => name,
     }
 }
 

@@ -1,29 +1,21 @@
 //! Requeues dead letters by filter, in batches and with an optional rate limit.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::future::pending;
-use std::time::Duration;
 
-use futures_util::future::{BoxFuture, Shared};
 use futures_util::{FutureExt as _, Stream, StreamExt as _, stream};
 use quorate_proto::v1;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::Instant;
 
+use crate::batches::{Pace, Shutdown};
 use crate::client::Client;
-use crate::error::{Error, Refusal, Result};
+use crate::error::{Error, Result};
 use crate::filter::MessageFilter;
 use crate::message::{Commit, commit, nonzero};
 use crate::operate::OperateResult;
-use crate::reason::Reason;
 
-/// Maximum messages per command, to keep each command short.
-const BATCH_MAX: u64 = 1_000;
-/// Batches per second when a rate limit is set.
-const BATCHES_PER_SECOND: u64 = 10;
 /// Maximum number of individual refusals kept in [`Redriven`].
 const REFUSALS_KEPT: usize = 1_000;
-/// How long a shutdown waits for the response to a batch that was sent.
-const LAST_BATCH_WITHIN: Duration = Duration::from_secs(1);
 
 /// Builder for a redrive; see [`Client::redrive`].
 #[derive(Debug)]
@@ -33,8 +25,7 @@ pub struct Redrive {
     queue: String,
     filter: MessageFilter,
     to: String,
-    max: Option<u64>,
-    rate: Option<u32>,
+    pace: Pace,
     continues: Option<u64>,
     from: u64,
 }
@@ -120,8 +111,7 @@ impl Client {
             queue: queue.into(),
             filter: MessageFilter::new(),
             to: String::new(),
-            max: None,
-            rate: None,
+            pace: Pace::default(),
             continues: None,
             from: 0,
         }
@@ -199,39 +189,6 @@ impl Client {
     }
 }
 
-/// Resolves when the caller shuts down.
-struct Shutdown(Shared<BoxFuture<'static, ()>>);
-
-impl Shutdown {
-    fn new(signal: impl Future<Output = ()> + Send + 'static) -> Self {
-        Self(signal.boxed().shared())
-    }
-
-    /// Makes a call when it is due, unless the shutdown comes first.
-    async fn run_batch<T>(&self, due: Instant, call: impl Future<Output = Result<T>>) -> Result<T> {
-        tokio::select! {
-            biased;
-            () = self.0.clone() => return Err(Error::from(Refusal {
-                reason: Reason::ShuttingDown,
-                message: "interrupted by a shutdown; repeat the request for the remaining messages".to_owned(),
-                retryable: true,
-                retry_after: None,
-                context: BTreeMap::new(),
-                request_id: None,
-            })),
-            () = sleep_until(due) => {}
-        }
-        tokio::select! {
-            answer = call => answer,
-            () = self.0.clone().then(|()| sleep(LAST_BATCH_WITHIN)) => Err(Error::Unknown {
-                action: "the last batch",
-                cause: "interrupted by a shutdown".to_owned(),
-                request_id: None,
-            }),
-        }
-    }
-}
-
 /// The state of a redrive between batches.
 struct Progress {
     redrive: Redrive,
@@ -259,13 +216,13 @@ impl Redrive {
 
     /// Limits the number of messages, including refused ones. The default is no limit.
     pub fn max(mut self, messages: u64) -> Self {
-        self.max = Some(messages);
+        self.pace.max = Some(messages);
         self
     }
 
     /// Limits the rate in messages per second, at least 1. The default is no limit.
     pub fn rate(mut self, messages_per_second: u32) -> Self {
-        self.rate = Some(messages_per_second.max(1));
+        self.pace.rate = Some(messages_per_second.max(1));
         self
     }
 
@@ -322,21 +279,6 @@ impl Redrive {
         })
         .boxed()
     }
-
-    fn batch_max(&self, handled: u64) -> u64 {
-        let paced = self.rate.map_or(BATCH_MAX, |rate| {
-            u64::from(rate).div_ceil(BATCHES_PER_SECOND).min(BATCH_MAX)
-        });
-        let left = self.max.map_or(u64::MAX, |max| max.saturating_sub(handled));
-        paced.min(left)
-    }
-
-    /// Returns how long `handled` messages take at the configured rate.
-    fn time_for(&self, handled: u64) -> Duration {
-        self.rate.map_or(Duration::ZERO, |rate| {
-            Duration::from_secs_f64(handled as f64 / f64::from(rate))
-        })
-    }
 }
 
 impl Progress {
@@ -353,11 +295,11 @@ impl Progress {
 
     async fn next(&mut self) -> Option<Result<RedriveBatch>> {
         let from = self.from?;
-        let max = self.redrive.batch_max(self.handled);
+        let max = self.redrive.pace.batch_max(self.handled);
         if max == 0 {
             return None;
         }
-        let due = self.start + self.redrive.time_for(self.handled);
+        let due = self.start + self.redrive.pace.time_for(self.handled);
         let request = v1::RedriveRequest {
             request_id: None,
             queue: self.redrive.queue.clone(),
@@ -404,31 +346,5 @@ impl From<v1::RedriveResponse> for RedriveBatch {
             queues: wire.queues,
             refused: wire.refused.into_iter().map(OperateResult::from).collect(),
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn redrive() -> Redrive {
-        let client = Client::builder().endpoint("nobody:1").connect_lazy();
-        client.unwrap().redrive("jobs")
-    }
-
-    #[tokio::test]
-    async fn a_batch_is_a_tenth_of_a_second_at_most() {
-        assert_eq!(redrive().batch_max(0), 1_000);
-        assert_eq!(redrive().rate(50).batch_max(0), 5);
-        assert_eq!(redrive().rate(0).batch_max(0), 1);
-        assert_eq!(redrive().rate(1_000_000).batch_max(0), 1_000);
-        assert_eq!(redrive().rate(50).max(12).batch_max(10), 2);
-        assert_eq!(redrive().max(12).batch_max(12), 0);
-    }
-
-    #[tokio::test]
-    async fn messages_take_their_time() {
-        assert_eq!(redrive().time_for(1_000_000), Duration::ZERO);
-        assert_eq!(redrive().rate(200).time_for(500), Duration::from_millis(2_500));
     }
 }

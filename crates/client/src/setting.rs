@@ -94,9 +94,33 @@ impl Setting {
     pub fn is_added(&self) -> bool {
         self.is_added
     }
+
+    /// Returns whether a stream has this setting, or else whether any other queue has it.
+    #[must_use]
+    pub fn applies(&self, is_stream: bool) -> bool {
+        match self.name {
+            "type" | "max_bytes" | "max_ready_bytes" | "dedup_window_ms" | "dedup_max_ids" | "placement" => {
+                true
+            }
+            "max_age_ms" => is_stream,
+            _ => !is_stream,
+        }
+    }
 }
 
 impl SettingValues {
+    /// Returns whether the type is `stream`.
+    #[must_use]
+    pub fn is_stream(&self) -> bool {
+        self.0.r#type.as_deref() == Some("stream")
+    }
+
+    /// Returns whether the queue keeps its acked messages.
+    #[must_use]
+    pub fn keeps_history(&self) -> bool {
+        self.0.keep_acked_ms > Some(0)
+    }
+
     /// Returns the value of a setting, if it is set.
     #[must_use]
     pub fn get(&self, setting: &Setting) -> Option<SettingValue> {

@@ -1,5 +1,7 @@
 //! Message history, merged from the trace journals of all nodes.
 
+mod kept;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::{BoxFuture, join_all};

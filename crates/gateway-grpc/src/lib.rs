@@ -2,7 +2,7 @@
 //!
 //! This gateway converts generated messages to calls on [`quorate_node::Broker`] and back (`convert`), and
 //! maps errors to status codes with an `ErrorDetail` (`error`). The leader serves requests. Other nodes
-//! return `NOT_LEADER` with the leader's address, except for reads of their local state or journal, and for
+//! return `NOT_LEADER` with the leader's address, except for reads of their local state, their journal or a stream, and for
 //! explaining a queue while there is no leader.
 //!
 //! | file | purpose |
@@ -11,6 +11,7 @@
 //! | `queues`, `exchanges` | declare, update, delete, describe |
 //! | `messages` | publish, lease, settle, transact |
 //! | `operate` | browse, get, operate, redrive |
+//! | `streams` | read, describe, trim, replay |
 //! | `trace` | the event history of a message |
 //! | `publish_stream` | a long-lived publisher with many requests in flight |
 //! | `consume` | a push consumer: its session, deliveries, credit, settlements |
@@ -56,6 +57,7 @@ mod rpcs;
 mod schedules;
 mod service;
 mod silence;
+mod streams;
 mod trace;
 
 use std::future::Future;

@@ -9,9 +9,6 @@ use crate::{answer_size, convert, error};
 
 type Answer<T> = Result<T, BrokerError>;
 
-/// Default number of messages that a redrive selects.
-const REDRIVE_DEFAULT: usize = 1_000;
-
 pub(crate) async fn browse(
     broker: Broker,
     vhost: VhostName,
@@ -108,14 +105,17 @@ pub(crate) async fn redrive(
 ) -> Answer<v1::RedriveResponse> {
     let id = convert::request_id(request.request_id)?;
     let mut wanted = request.filter.unwrap_or_default();
+    if wanted.states().any(|state| state == v1::MessageState::Acked) {
+        return Err(error::invalid(
+            "states",
+            "acked messages are not redriven; replay them",
+        ));
+    }
     let redrive = Redrive {
         queue: convert::queue_name(&vhost, &request.queue)?,
         headers: std::mem::take(&mut wanted.headers),
         filter: convert::filter(&vhost, wanted, broker.wall_offset())?,
-        count_max: match request.max_messages {
-            0 => REDRIVE_DEFAULT,
-            count => count as usize,
-        },
+        count_max: convert::batch_size(request.max_messages),
         to: convert::optional(&request.to, |name| convert::target_queue(&vhost, name))?,
         from: request.from,
         continues: convert::log_index(request.continues),

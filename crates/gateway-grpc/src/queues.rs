@@ -1,7 +1,7 @@
 //! RPCs for queues.
 
-use quorate_node::types::VhostName;
-use quorate_node::{Broker, BrokerError};
+use quorate_node::types::{MachineVersion, Millis, QueueName, Settings, SettingsPatch, VhostName};
+use quorate_node::{Broker, BrokerError, Reason};
 use quorate_proto::v1;
 
 use crate::{answer_size, convert};
@@ -15,7 +15,7 @@ pub(crate) async fn declare_queue(
 ) -> Answer<v1::DeclareQueueResponse> {
     let id = convert::request_id(request.request_id)?;
     let name = convert::queue_name(&vhost, &request.name)?;
-    let settings = convert::settings_patch(&vhost, request.settings)?;
+    let settings = patch_of(&broker, (&vhost, &name), request.settings).await?;
     let (position, created) = broker.declare_queue(id, name, settings).await?;
     Ok(v1::DeclareQueueResponse {
         commit: Some(convert::commit(position, broker.wall_offset())),
@@ -30,11 +30,37 @@ pub(crate) async fn update_queue(
 ) -> Answer<v1::UpdateQueueResponse> {
     let id = convert::request_id(request.request_id)?;
     let name = convert::queue_name(&vhost, &request.name)?;
-    let settings = convert::settings_patch(&vhost, request.settings)?;
+    let settings = patch_of(&broker, (&vhost, &name), request.settings).await?;
     let (position, ()) = broker.update_queue(id, name, settings).await?;
     Ok(v1::UpdateQueueResponse {
         commit: Some(convert::commit(position, broker.wall_offset())),
     })
+}
+
+/// A client may send back all the settings that it was shown. Before machine version 5, those of that version are left out where
+/// they change nothing.
+async fn patch_of(
+    broker: &Broker,
+    (vhost, name): (&VhostName, &QueueName),
+    settings: Option<v1::QueueSettings>,
+) -> Answer<SettingsPatch> {
+    let mut patch = convert::settings_patch(vhost, settings)?;
+    let has_new = patch.queue_type.is_some() || patch.max_age.is_some() || patch.sets_history();
+    if !has_new || broker.status().machine_version >= MachineVersion::V5 {
+        return Ok(patch);
+    }
+    patch.max_age.take_if(|it| *it == Millis(0));
+    patch.keep_acked.take_if(|it| *it == Millis(0));
+    patch.keep_bytes.take_if(|it| *it == 0);
+    if patch.queue_type.is_some() {
+        let present = match broker.queue(name).await {
+            Ok((_, queue)) => queue.settings.type_of_queue(),
+            Err(error) if error.reason() == Reason::QueueNotFound => Settings::default().type_of_queue(),
+            Err(error) => return Err(error),
+        };
+        patch.queue_type.take_if(|asked| *asked == present);
+    }
+    Ok(patch)
 }
 
 pub(crate) async fn describe_queue(

@@ -46,10 +46,12 @@ impl Rpc {
             "ImportMessages" => publish(Message(&[(3, Message(&[(3, Unknown(0))]))])),
             "Settle" => settlement(),
             "Consume" => settlement().streamed(),
-            "Lease" | "OperateMessages" | "Redrive" | "UndoRedrive" => row(Kind::Messages, ""),
+            "Lease" | "OperateMessages" | "Redrive" | "UndoRedrive" | "ReadStream" | "Replay" => {
+                row(Kind::Messages, "")
+            }
             "Status" | "SafeToStop" | "Usage" | "Resources" | "ListPlacements" | "ListEvents"
             | "DescribeQueue" | "ExplainQueue" | "GetMessage" | "GetSchedule" | "GetHistory"
-            | "PreviewRoute" | "Trace" | "GetMoveStatus" => row(Kind::Read, ""),
+            | "PreviewRoute" | "Trace" | "GetMoveStatus" | "GetStream" => row(Kind::Read, ""),
             "ListQueues" | "ListExchanges" | "ListVhosts" | "ListPolicies" | "ListSchedules"
             | "ListConnections" | "ListConsumers" | "ListFindings" | "ListQueueActivity" | "Browse" => {
                 row(Kind::List, "")

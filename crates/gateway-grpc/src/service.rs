@@ -2,7 +2,7 @@
 
 use std::pin::Pin;
 
-use futures_util::Stream;
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
 use quorate_node::types::VhostName;
 use quorate_node::{Broker, BrokerError};
 use quorate_proto::v1;
@@ -12,7 +12,7 @@ use crate::addresses::Addresses;
 use crate::caller::Caller;
 use crate::receive::Messages;
 use crate::route::ServedBy;
-use crate::{consume, error, exchanges, messages, operate, publish_stream, queues, trace};
+use crate::{consume, error, exchanges, messages, operate, publish_stream, queues, streams, trace};
 
 /// Holds no broker, because each call carries its caller's handle.
 pub(crate) struct Service;
@@ -66,6 +66,21 @@ impl v1::broker_server::Broker for Service {
         redrive(RedriveRequest) -> RedriveResponse = operate::redrive;
         undo_redrive(UndoRedriveRequest) -> UndoRedriveResponse = operate::undo_redrive;
         trace(TraceRequest) -> TraceResponse = trace::trace;
+        get_stream(GetStreamRequest) -> GetStreamResponse = streams::get;
+        trim_stream(TrimStreamRequest) -> TrimStreamResponse = streams::trim;
+        replay(ReplayRequest) -> ReplayResponse = streams::replay;
+    }
+
+    type ReadStreamStream = Answers<v1::ReadStreamResponse>;
+
+    async fn read_stream(&self, request: Request<v1::ReadStreamRequest>) -> Answer<Self::ReadStreamStream> {
+        let addresses = Addresses::of(&request);
+        let pages = self.answer(request, streams::read).await?;
+        Ok(pages.map(|pages| {
+            pages
+                .map_err(move |error| error::status(&error, &addresses))
+                .boxed()
+        }))
     }
 
     type PublishStreamStream = Answers<v1::PublishStreamResponse>;

@@ -23,6 +23,9 @@ pub struct Message {
     pub copy_id: String,
     /// Whether the queue holds another message with this id.
     pub has_copies: bool,
+    /// When it was acked. Present for a message of a history.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub acked_at_ms: Option<u64>,
     /// Empty unless the content was requested.
     #[serde(flatten)]
     pub content: MessageContent,
@@ -34,6 +37,7 @@ impl From<&MessageDetails> for Message {
             info: details.info.clone(),
             copy_id: details.info.copy_id(),
             has_copies: details.has_copies,
+            acked_at_ms: details.acked_at_ms,
             content: details.into(),
         }
     }
@@ -77,6 +81,25 @@ impl From<&MessageDetails> for MessageContent {
             routing_key: Some(info.routing_key.clone()),
             properties: Some(details.properties_json.as_deref().and_then(Properties::parse)),
         }
+    }
+}
+
+/// The events of messages, and their contents where a queue has kept them.
+#[derive(Serialize, ToSchema)]
+pub struct TraceWithKept {
+    /// The events.
+    #[serde(flatten)]
+    pub trace: Trace,
+    /// The traced messages that a history or a stream still has, up to about 100 or 4 MiB. Null if that is unknown, because the
+    /// queues have not answered.
+    pub kept: Option<Vec<Message>>,
+}
+
+impl TraceWithKept {
+    /// `kept` is the result of [`Client::kept_messages`](quorate_client::Client::kept_messages).
+    pub fn new(trace: Trace, kept: Option<&[MessageDetails]>) -> Self {
+        let kept = kept.map(|kept| kept.iter().map(Message::from).collect());
+        Self { trace, kept }
     }
 }
 

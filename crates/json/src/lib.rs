@@ -10,6 +10,7 @@
 //! | --- | --- |
 //! | `queues`, `settings`, `exchanges` | queues with their settings, exchanges and bindings |
 //! | `browse` | messages in a queue, and their traces |
+//! | `streams` | the messages of a stream, and the results of a trim and a replay |
 //! | `outcome` | the position of a change, and the parts that failed |
 //! | `monitoring` | findings, rates, history and cluster events |
 //! | `definitions` | the result of an import |
@@ -40,6 +41,7 @@ mod policies;
 mod queues;
 mod schedules;
 mod settings;
+mod streams;
 
 pub use access::*;
 pub use browse::*;
@@ -54,6 +56,7 @@ pub use policies::*;
 pub use queues::*;
 pub use schedules::*;
 pub use settings::*;
+pub use streams::*;
 
 /// A value on one line.
 pub fn text(value: &Value) -> String {

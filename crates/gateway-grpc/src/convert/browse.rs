@@ -3,8 +3,8 @@
 use quorate_node::BrokerError;
 use quorate_node::broker::{Browse, BrowsedMessage, CopyId, ErrorPattern};
 use quorate_node::types::{
-    DeadReason, Filter, LeaseView, LeasedBy, MessageId, MessageState, Millis, Operation, QueueName, Selector,
-    Timestamp, VhostName, WallOffset,
+    DeadReason, Filter, LeaseView, LeasedBy, MessageId, MessageState, Millis, Operation, QueueName,
+    RemovalReason, Selector, Timestamp, VhostName, WallOffset,
 };
 use quorate_proto::v1;
 use quorate_proto::v1::operate_messages_request::Operation as WireOperation;
@@ -79,9 +79,10 @@ fn held_state(state: i32) -> Result<MessageState, BrokerError> {
         Ok(v1::MessageState::Delayed) => Ok(MessageState::Delayed),
         Ok(v1::MessageState::Leased) => Ok(MessageState::Leased),
         Ok(v1::MessageState::Dead) => Ok(MessageState::Dead),
+        Ok(v1::MessageState::Acked) => Ok(MessageState::Gone(RemovalReason::Acked)),
         _ => Err(invalid(
             "states",
-            "a message in a queue is ready, delayed, leased or dead",
+            "a message in a queue is ready, delayed, leased or dead, and one in a history is acked",
         )),
     }
 }
@@ -157,6 +158,7 @@ pub(crate) fn message_info(browsed: BrowsedMessage, offset: WallOffset) -> v1::M
         view,
         content,
         has_copies,
+        acked_at,
         ..
     } = browsed;
     let content = content.unwrap_or_default();
@@ -189,6 +191,7 @@ pub(crate) fn message_info(browsed: BrowsedMessage, offset: WallOffset) -> v1::M
         routing_key: content.routing_key,
         properties_json,
         has_copies,
+        acked_at_ms: offset.show(acked_at),
     }
 }
 
@@ -232,7 +235,7 @@ mod tests {
     #[test]
     fn a_malformed_filter_is_named() {
         let gone = problem(v1::MessageFilter {
-            states: vec![v1::MessageState::Acked.into()],
+            states: vec![v1::MessageState::Expired.into()],
             ..v1::MessageFilter::default()
         });
         assert!(gone.starts_with("states: "), "{gone}");

@@ -9,6 +9,7 @@ mod policies;
 mod publish;
 mod queues;
 mod schedules;
+mod streams;
 mod trace;
 
 use quorate_node::BrokerError;
@@ -32,12 +33,15 @@ pub(crate) use self::queues::{
     QUEUE_SETTINGS, partial, purge_states, queue_activity, queue_info, settings, settings_patch,
 };
 pub(crate) use self::schedules::{new_schedule, occurrence, schedule_info, schedule_name};
+pub(crate) use self::streams::{offsets, start, stream_info, stream_message};
 pub(crate) use self::trace::{trace_of, traced};
 use crate::error::invalid;
 
 /// Items on one page of a listing.
 const PAGE_SIZE_DEFAULT: u32 = 100;
 const PAGE_SIZE_MAX: u32 = 1_000;
+/// Messages that one call of a redrive or a replay selects.
+const BATCH_SIZE_DEFAULT: usize = 1_000;
 
 pub(crate) fn request_id(id: Option<v1::RequestId>) -> Result<Option<RequestId>, BrokerError> {
     let Some(id) = id else { return Ok(None) };
@@ -86,6 +90,14 @@ pub(crate) fn page_size(size: u32) -> Result<usize, BrokerError> {
         0 => Ok(PAGE_SIZE_DEFAULT as usize),
         1..=PAGE_SIZE_MAX => Ok(size as usize),
         _ => Err(invalid("page_size", format!("1 to {PAGE_SIZE_MAX}, not {size}"))),
+    }
+}
+
+/// The node checks its upper bound.
+pub(crate) fn batch_size(size: u32) -> usize {
+    match size {
+        0 => BATCH_SIZE_DEFAULT,
+        size => size as usize,
     }
 }
 

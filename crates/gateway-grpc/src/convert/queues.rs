@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use quorate_node::BrokerError;
 use quorate_node::rates::Rates;
 use quorate_node::types::{
-    ExchangeName, Millis, Overflow, Partial, PlacementName, PurgeStates, QueueCounts, QueueName, QueueView,
-    Rate, Settings, SettingsPatch, VhostName, WallOffset,
+    ExchangeName, Millis, Overflow, Partial, PlacementName, PurgeStates, QueueCounts, QueueName, QueueType,
+    QueueView, Rate, Settings, SettingsPatch, VhostName, WallOffset,
 };
 use quorate_proto::v1;
 
@@ -18,7 +18,7 @@ use crate::error::invalid;
 macro_rules! settings {
     ($($wire:ident => $core:ident,)*) => {
         /// The fields of `v1::QueueSettings`.
-        pub(crate) const QUEUE_SETTINGS: &[&str] = &[$(stringify!($wire),)* "placement"];
+        pub(crate) const QUEUE_SETTINGS: &[&str] = &[$(stringify!($wire),)* "placement", "type"];
 
         pub(crate) fn settings_patch(
             vhost: &VhostName,
@@ -31,6 +31,7 @@ macro_rules! settings {
                     None => None,
                 },)*
                 placement: placement(settings.placement)?,
+                queue_type: optional(settings.r#type.unwrap_or_default().trim(), queue_type)?,
                 ..Default::default()
             })
         }
@@ -39,6 +40,7 @@ macro_rules! settings {
             v1::QueueSettings {
                 $($wire: settings.$core.wire(),)*
                 placement: settings.placement.as_ref().map(ToString::to_string),
+                r#type: Some(settings.type_of_queue().name().to_owned()),
             }
         }
     };
@@ -71,6 +73,9 @@ settings! {
     group_rate_limit => group_rate_limit,
     group_rate_burst => group_rate_burst,
     max_leased => leased_max,
+    max_age_ms => max_age,
+    keep_acked_ms => keep_acked,
+    keep_bytes => keep_bytes,
 }
 
 /// A type of the core's settings.
@@ -142,6 +147,11 @@ pub(super) fn placement(name: Option<String>) -> Result<Option<PlacementName>, B
     optional(&name.unwrap_or_default(), |name| {
         named("placement", name, PlacementName::new)
     })
+}
+
+fn queue_type(name: &str) -> Result<QueueType, BrokerError> {
+    let found = (QueueType::ALL.into_iter()).find(|it| it.name().eq_ignore_ascii_case(name));
+    found.ok_or_else(|| invalid("type", "must be classic, quorum or stream"))
 }
 
 fn overflow(overflow: i32) -> Result<Option<Overflow>, BrokerError> {
@@ -324,6 +334,10 @@ mod tests {
             group_rate_burst: Some(15),
             max_leased: Some(16),
             placement: Some("orders".to_owned()),
+            r#type: Some("stream".to_owned()),
+            max_age_ms: Some(17),
+            keep_acked_ms: Some(18),
+            keep_bytes: Some(19),
         };
         let patch = settings_patch(&VhostName::default(), Some(asked.clone())).unwrap();
         let kept = Settings::default().patched(&patch);

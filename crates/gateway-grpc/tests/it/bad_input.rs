@@ -196,7 +196,7 @@ async fn of_browsing() {
         refused(client.redrive(redrive).await, field, text);
     };
     let gone = v1::MessageFilter {
-        states: vec![v1::MessageState::Acked.into()],
+        states: vec![v1::MessageState::Expired.into()],
         ..v1::MessageFilter::default()
     };
     refuse(gone, "states", "leased").await;

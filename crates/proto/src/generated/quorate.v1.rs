@@ -155,6 +155,20 @@ pub struct QueueSettings {
     /// Default: that of the objects that it is linked to, of its policy, or else of its vhost.
     #[prost(string, optional, tag = "27")]
     pub placement: ::core::option::Option<::prost::alloc::string::String>,
+    /// `classic`, `quorum` (default) or `stream`. Only the first declare sets it. The first two differ only in the policies that
+    /// select them and in their AMQP defaults.
+    #[prost(string, optional, tag = "28")]
+    pub r#type: ::core::option::Option<::prost::alloc::string::String>,
+    /// A stream removes messages that are older than this: up to 10 years; 0 (default) = no limit. `max_bytes` limits its size.
+    #[prost(uint64, optional, tag = "29")]
+    pub max_age_ms: ::core::option::Option<u64>,
+    /// Acked messages stay in the queue's history for this long: up to 10 years; 0 (default) = no history. Needs `keep_bytes`,
+    /// and the role admin.
+    #[prost(uint64, optional, tag = "30")]
+    pub keep_acked_ms: ::core::option::Option<u64>,
+    /// The maximum bytes of the history. Its oldest messages are removed first.
+    #[prost(uint64, optional, tag = "31")]
+    pub keep_bytes: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GroupWeights {
@@ -964,7 +978,8 @@ pub struct TransactResponse {
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MessageFilter {
     /// Matches any of these states. Empty = all states. DEAD_LETTERED is a further condition: the message is in the
-    /// dead set, or arrived as a dead letter.
+    /// dead set, or arrived as a dead letter. ACKED, without another state, selects the queue's history; the two times then
+    /// apply to the ack.
     #[prost(enumeration = "MessageState", repeated, tag = "1")]
     pub states: ::prost::alloc::vec::Vec<i32>,
     /// Matches messages published before, or at or after, this cluster time. 0 = no bound.
@@ -1072,6 +1087,9 @@ pub struct MessageInfo {
     /// The queue holds another message with this id.
     #[prost(bool, tag = "27")]
     pub has_copies: bool,
+    /// For a message of a history: the cluster time of its ack.
+    #[prost(uint64, tag = "28")]
+    pub acked_at_ms: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeaseInfo {
@@ -1330,6 +1348,213 @@ pub struct UndoRedriveResponse {
     /// The messages that stay where they are, each with its reason: their former queue is full or missing.
     #[prost(message, repeated, tag = "4")]
     pub refused: ::prost::alloc::vec::Vec<OperateResult>,
+}
+/// A position in a stream.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StreamStart {
+    #[prost(oneof = "stream_start::Start", tags = "1, 2, 3")]
+    pub start: ::core::option::Option<stream_start::Start>,
+}
+/// Nested message and enum types in `StreamStart`.
+pub mod stream_start {
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Start {
+        #[prost(enumeration = "super::StreamEdge", tag = "1")]
+        Edge(i32),
+        /// This offset, which may lie beyond the end.
+        #[prost(uint64, tag = "2")]
+        Offset(u64),
+        /// The first message that entered at or after this cluster time, or else the next one.
+        #[prost(uint64, tag = "3")]
+        AtMs(u64),
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadStreamRequest {
+    #[prost(string, tag = "1")]
+    pub queue: ::prost::alloc::string::String,
+    /// Unset = the next message. It accounts for every publish that was confirmed before the call.
+    #[prost(message, optional, tag = "2")]
+    pub start: ::core::option::Option<StreamStart>,
+    /// Only the messages whose header `x-stream-filter-value` is one of these: up to 1,024 values of up to 255 bytes.
+    /// Empty = all messages.
+    #[prost(string, repeated, tag = "3")]
+    pub filter_values: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// With `filter_values`: also the messages without that header.
+    #[prost(bool, tag = "4")]
+    pub match_unfiltered: bool,
+    /// Shown by GetStream; up to 255 bytes.
+    #[prost(string, tag = "5")]
+    pub name: ::prost::alloc::string::String,
+    /// Include StreamMessage.properties_json.
+    #[prost(bool, tag = "6")]
+    pub with_properties: bool,
+}
+/// The first response comes at once, without messages. Later ones come at least about once a second, and may be empty.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReadStreamResponse {
+    /// In the order of their offsets.
+    #[prost(message, repeated, tag = "1")]
+    pub messages: ::prost::alloc::vec::Vec<StreamMessage>,
+    /// Offsets before these messages that the stream does not have: retention has removed them before they were read, or a
+    /// recovery has skipped them.
+    #[prost(message, optional, tag = "2")]
+    pub missed: ::core::option::Option<OffsetRange>,
+    /// Where the reader continues. In the first response, the offset that `start` stands for.
+    #[prost(uint64, tag = "3")]
+    pub next_offset: u64,
+    /// As QueueInfo.id. The offsets of a stream with another id are unrelated.
+    #[prost(uint64, tag = "4")]
+    pub stream_id: u64,
+    /// What the stream holds now. The reader is at its end if `next_offset` is not below the end of this range.
+    #[prost(message, optional, tag = "5")]
+    pub stream: ::core::option::Option<OffsetRange>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OffsetRange {
+    #[prost(uint64, tag = "1")]
+    pub first_offset: u64,
+    /// The offset after the last one. It equals `first_offset` if the range is empty.
+    #[prost(uint64, tag = "2")]
+    pub next_offset: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StreamMessage {
+    #[prost(uint64, tag = "1")]
+    pub offset: u64,
+    #[prost(string, tag = "2")]
+    pub message_id: ::prost::alloc::string::String,
+    /// When it was published, and when it entered the stream, in cluster time. They differ for a dead letter or a moved message.
+    #[prost(uint64, tag = "3")]
+    pub published_at_ms: u64,
+    #[prost(uint64, tag = "4")]
+    pub entered_at_ms: u64,
+    /// This field and the next six have the values that the message was published with.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub body: ::prost::bytes::Bytes,
+    #[prost(btree_map = "string, string", tag = "6")]
+    pub headers: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    #[prost(string, tag = "7")]
+    pub exchange: ::prost::alloc::string::String,
+    #[prost(string, tag = "8")]
+    pub routing_key: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "9")]
+    pub priority: u32,
+    #[prost(string, tag = "10")]
+    pub group: ::prost::alloc::string::String,
+    #[prost(string, tag = "11")]
+    pub dedup_id: ::prost::alloc::string::String,
+    /// Set on a message that was dead-lettered into this stream.
+    #[prost(message, optional, tag = "12")]
+    pub dead_letter: ::core::option::Option<DeadLetterInfo>,
+    /// As MessageInfo.properties_json. Set only if the request has `with_properties`.
+    #[prost(string, tag = "13")]
+    pub properties_json: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetStreamRequest {
+    #[prost(string, tag = "1")]
+    pub queue: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetStreamResponse {
+    /// Unset for a history.
+    #[prost(message, optional, tag = "1")]
+    pub offsets: ::core::option::Option<OffsetRange>,
+    #[prost(uint64, tag = "2")]
+    pub messages: u64,
+    #[prost(uint64, tag = "3")]
+    pub bytes: u64,
+    /// When the oldest and the newest message entered, in cluster time; for a history, when they were acked. 0 = it is empty.
+    #[prost(uint64, tag = "4")]
+    pub oldest_at_ms: u64,
+    #[prost(uint64, tag = "5")]
+    pub newest_at_ms: u64,
+    /// On all nodes.
+    #[prost(message, repeated, tag = "6")]
+    pub readers: ::prost::alloc::vec::Vec<StreamReaderInfo>,
+    /// Readers may be missing: a node has not answered, or they do not fit into the response.
+    #[prost(bool, tag = "7")]
+    pub lacks_readers: bool,
+    #[prost(uint64, tag = "8")]
+    pub read_index: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StreamReaderInfo {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub node_id: u64,
+    /// The next offset that the node sends to it.
+    #[prost(uint64, tag = "3")]
+    pub offset: u64,
+    /// The messages from that offset on, whether or not they pass its filter.
+    #[prost(uint64, tag = "4")]
+    pub lag: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TrimStreamRequest {
+    #[prost(message, optional, tag = "1")]
+    pub request_id: ::core::option::Option<RequestId>,
+    #[prost(string, tag = "2")]
+    pub queue: ::prost::alloc::string::String,
+    /// Removes the messages before this position. STREAM_EDGE_NEXT removes all, and is the only one for a history.
+    #[prost(message, optional, tag = "3")]
+    pub before: ::core::option::Option<StreamStart>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TrimStreamResponse {
+    #[prost(message, optional, tag = "1")]
+    pub commit: ::core::option::Option<Commit>,
+    /// Messages removed.
+    #[prost(uint64, tag = "2")]
+    pub trimmed: u64,
+}
+/// The first call has no cursor. It publishes nothing, and fixes the end of the replay and the times of its filter. Each later
+/// call is at most one publish. The messages get new ids, and the header `x-replay-of` with the id of the original.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReplayRequest {
+    #[prost(message, optional, tag = "1")]
+    pub request_id: ::core::option::Option<RequestId>,
+    /// A queue with a history, or a stream.
+    #[prost(string, tag = "2")]
+    pub queue: ::prost::alloc::string::String,
+    /// As in a browse of acked messages. Its states are ignored. Send it with every call.
+    #[prost(message, optional, tag = "3")]
+    pub filter: ::core::option::Option<MessageFilter>,
+    /// The destination queue. Empty = `queue`, which must then not be a stream.
+    #[prost(string, tag = "4")]
+    pub to: ::prost::alloc::string::String,
+    /// The previous response's `next`.
+    #[prost(string, tag = "5")]
+    pub cursor: ::prost::alloc::string::String,
+    /// 1 to 4,096; default 1,000.
+    #[prost(uint32, tag = "6")]
+    pub max_messages: u32,
+    /// Only count.
+    #[prost(bool, tag = "7")]
+    pub dry_run: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReplayResponse {
+    /// The messages that this call has published, or would have. It can be 0 although more follow.
+    #[prost(uint64, tag = "1")]
+    pub replayed: u64,
+    /// Of their bodies.
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+    /// Retention has removed messages before the replay reached them.
+    #[prost(bool, tag = "3")]
+    pub has_missed: bool,
+    /// About how many kept messages are still to be examined, matching or not.
+    #[prost(uint64, tag = "4")]
+    pub remaining: u64,
+    /// Pass this as `cursor` to continue. Empty when finished.
+    #[prost(string, tag = "5")]
+    pub next: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TraceRequest {
@@ -1611,6 +1836,8 @@ pub enum Reason {
     PlacementNotFound = 63,
     /// The placement has another number of partitions, is still in use, or is not ready.
     PlacementConflict = 64,
+    /// The call does not apply to a queue of this type: a stream has no leases, and another queue has no offsets.
+    WrongQueueType = 65,
     /// This node is not the leader. `leader` names the leader, if it is known.
     NotLeader = 30,
     /// There is no leader at the moment, or it has lost its majority.
@@ -1675,6 +1902,7 @@ impl Reason {
             Self::CrossPlacement => "REASON_CROSS_PLACEMENT",
             Self::PlacementNotFound => "REASON_PLACEMENT_NOT_FOUND",
             Self::PlacementConflict => "REASON_PLACEMENT_CONFLICT",
+            Self::WrongQueueType => "REASON_WRONG_QUEUE_TYPE",
             Self::NotLeader => "REASON_NOT_LEADER",
             Self::NoLeader => "REASON_NO_LEADER",
             Self::Overloaded => "REASON_OVERLOADED",
@@ -1724,6 +1952,7 @@ impl Reason {
             "REASON_CROSS_PLACEMENT" => Some(Self::CrossPlacement),
             "REASON_PLACEMENT_NOT_FOUND" => Some(Self::PlacementNotFound),
             "REASON_PLACEMENT_CONFLICT" => Some(Self::PlacementConflict),
+            "REASON_WRONG_QUEUE_TYPE" => Some(Self::WrongQueueType),
             "REASON_NOT_LEADER" => Some(Self::NotLeader),
             "REASON_NO_LEADER" => Some(Self::NoLeader),
             "REASON_OVERLOADED" => Some(Self::Overloaded),
@@ -1900,6 +2129,41 @@ impl ExchangeKind {
             "EXCHANGE_KIND_HEADERS" => Some(Self::Headers),
             "EXCHANGE_KIND_CONSISTENT_HASH" => Some(Self::ConsistentHash),
             "EXCHANGE_KIND_MODULUS_HASH" => Some(Self::ModulusHash),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum StreamEdge {
+    Unspecified = 0,
+    /// The oldest message.
+    First = 1,
+    /// The newest message.
+    Last = 2,
+    /// The next message that is published.
+    Next = 3,
+}
+impl StreamEdge {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "STREAM_EDGE_UNSPECIFIED",
+            Self::First => "STREAM_EDGE_FIRST",
+            Self::Last => "STREAM_EDGE_LAST",
+            Self::Next => "STREAM_EDGE_NEXT",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "STREAM_EDGE_UNSPECIFIED" => Some(Self::Unspecified),
+            "STREAM_EDGE_FIRST" => Some(Self::First),
+            "STREAM_EDGE_LAST" => Some(Self::Last),
+            "STREAM_EDGE_NEXT" => Some(Self::Next),
             _ => None,
         }
     }
@@ -2095,7 +2359,7 @@ pub mod broker_client {
                 .insert(GrpcMethod::new("quorate.v1.Broker", "ListQueues"));
             self.inner.unary(req, path, codec).await
         }
-        /// Removes a queue's messages, except leased ones.
+        /// Removes a queue's messages, except leased ones. A purge of ready messages also empties its history.
         pub async fn purge_queue(
             &mut self,
             request: impl tonic::IntoRequest<super::PurgeQueueRequest>,
@@ -2639,6 +2903,101 @@ pub mod broker_client {
             req.extensions_mut().insert(GrpcMethod::new("quorate.v1.Broker", "Trace"));
             self.inner.unary(req, path, codec).await
         }
+        /// Reads a stream in order, and waits at its end for more. Any node serves it, and it writes nothing to the log. After a
+        /// retryable error, call it again on any node with the last `next_offset`, and compare `stream_id`.
+        pub async fn read_stream(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReadStreamRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::ReadStreamResponse>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.v1.Broker/ReadStream",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("quorate.v1.Broker", "ReadStream"));
+            self.inner.server_streaming(req, path, codec).await
+        }
+        /// Returns what a stream or the history of a queue holds, and the readers of a stream. Any node serves it.
+        pub async fn get_stream(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetStreamRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetStreamResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.v1.Broker/GetStream",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("quorate.v1.Broker", "GetStream"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Removes the oldest messages of a stream, or empties a history.
+        pub async fn trim_stream(
+            &mut self,
+            request: impl tonic::IntoRequest<super::TrimStreamRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::TrimStreamResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.v1.Broker/TrimStream",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("quorate.v1.Broker", "TrimStream"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Publishes the next messages of a history or a stream again. A replay is a series of these calls.
+        pub async fn replay(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReplayRequest>,
+        ) -> std::result::Result<tonic::Response<super::ReplayResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/quorate.v1.Broker/Replay");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("quorate.v1.Broker", "Replay"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -2686,7 +3045,7 @@ pub mod broker_server {
             tonic::Response<super::ListQueuesResponse>,
             tonic::Status,
         >;
-        /// Removes a queue's messages, except leased ones.
+        /// Removes a queue's messages, except leased ones. A purge of ready messages also empties its history.
         async fn purge_queue(
             &self,
             request: tonic::Request<super::PurgeQueueRequest>,
@@ -2861,6 +3220,39 @@ pub mod broker_server {
             &self,
             request: tonic::Request<super::TraceRequest>,
         ) -> std::result::Result<tonic::Response<super::TraceResponse>, tonic::Status>;
+        /// Server streaming response type for the ReadStream method.
+        type ReadStreamStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::ReadStreamResponse, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Reads a stream in order, and waits at its end for more. Any node serves it, and it writes nothing to the log. After a
+        /// retryable error, call it again on any node with the last `next_offset`, and compare `stream_id`.
+        async fn read_stream(
+            &self,
+            request: tonic::Request<super::ReadStreamRequest>,
+        ) -> std::result::Result<tonic::Response<Self::ReadStreamStream>, tonic::Status>;
+        /// Returns what a stream or the history of a queue holds, and the readers of a stream. Any node serves it.
+        async fn get_stream(
+            &self,
+            request: tonic::Request<super::GetStreamRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetStreamResponse>,
+            tonic::Status,
+        >;
+        /// Removes the oldest messages of a stream, or empties a history.
+        async fn trim_stream(
+            &self,
+            request: tonic::Request<super::TrimStreamRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::TrimStreamResponse>,
+            tonic::Status,
+        >;
+        /// Publishes the next messages of a history or a stream again. A replay is a series of these calls.
+        async fn replay(
+            &self,
+            request: tonic::Request<super::ReplayRequest>,
+        ) -> std::result::Result<tonic::Response<super::ReplayResponse>, tonic::Status>;
     }
     #[derive(Debug)]
     pub struct BrokerServer<T> {
@@ -4118,6 +4510,181 @@ pub mod broker_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = TraceSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.v1.Broker/ReadStream" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReadStreamSvc<T: Broker>(pub Arc<T>);
+                    impl<
+                        T: Broker,
+                    > tonic::server::ServerStreamingService<super::ReadStreamRequest>
+                    for ReadStreamSvc<T> {
+                        type Response = super::ReadStreamResponse;
+                        type ResponseStream = T::ReadStreamStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReadStreamRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Broker>::read_stream(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReadStreamSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.v1.Broker/GetStream" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetStreamSvc<T: Broker>(pub Arc<T>);
+                    impl<T: Broker> tonic::server::UnaryService<super::GetStreamRequest>
+                    for GetStreamSvc<T> {
+                        type Response = super::GetStreamResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetStreamRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Broker>::get_stream(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetStreamSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.v1.Broker/TrimStream" => {
+                    #[allow(non_camel_case_types)]
+                    struct TrimStreamSvc<T: Broker>(pub Arc<T>);
+                    impl<T: Broker> tonic::server::UnaryService<super::TrimStreamRequest>
+                    for TrimStreamSvc<T> {
+                        type Response = super::TrimStreamResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::TrimStreamRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Broker>::trim_stream(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = TrimStreamSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.v1.Broker/Replay" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReplaySvc<T: Broker>(pub Arc<T>);
+                    impl<T: Broker> tonic::server::UnaryService<super::ReplayRequest>
+                    for ReplaySvc<T> {
+                        type Response = super::ReplayResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReplayRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Broker>::replay(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReplaySvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

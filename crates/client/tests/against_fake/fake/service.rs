@@ -224,6 +224,24 @@ impl Broker for Node {
     async fn trace(&self, request: Request<v1::TraceRequest>) -> Answer<v1::TraceResponse> {
         self.reply(request)
     }
+
+    type ReadStreamStream = futures_util::stream::Empty<Result<v1::ReadStreamResponse, Status>>;
+
+    async fn read_stream(&self, _: Request<v1::ReadStreamRequest>) -> Answer<Self::ReadStreamStream> {
+        Err(Status::unimplemented("the fake keeps no data"))
+    }
+
+    async fn get_stream(&self, request: Request<v1::GetStreamRequest>) -> Answer<v1::GetStreamResponse> {
+        self.reply(request)
+    }
+
+    async fn trim_stream(&self, request: Request<v1::TrimStreamRequest>) -> Answer<v1::TrimStreamResponse> {
+        self.reply(request)
+    }
+
+    async fn replay(&self, request: Request<v1::ReplayRequest>) -> Answer<v1::ReplayResponse> {
+        self.reply(request)
+    }
 }
 
 #[tonic::async_trait]

@@ -1,0 +1,104 @@
+//! The pace and the shutdown of an operation that the client runs in batches: a redrive or a replay.
+
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, Shared};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::error::{Error, Refusal, Result};
+use crate::reason::Reason;
+
+/// Maximum messages per command, to keep each command short.
+const BATCH_MAX: u64 = 1_000;
+/// Batches per second when a rate limit is set.
+const BATCHES_PER_SECOND: u64 = 10;
+/// How long a shutdown waits for the response to a batch that was sent.
+const LAST_BATCH_WITHIN: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Pace {
+    /// Most messages in all.
+    pub(crate) max: Option<u64>,
+    /// Most messages per second; at least 1.
+    pub(crate) rate: Option<u32>,
+}
+
+impl Pace {
+    /// The most messages of the next batch, after `handled` ones.
+    pub(crate) fn batch_max(self, handled: u64) -> u64 {
+        let paced = self.rate.map_or(BATCH_MAX, |rate| {
+            u64::from(rate).div_ceil(BATCHES_PER_SECOND).min(BATCH_MAX)
+        });
+        let left = self.max.map_or(u64::MAX, |max| max.saturating_sub(handled));
+        paced.min(left)
+    }
+
+    /// Returns how long `handled` messages take at the configured rate.
+    pub(crate) fn time_for(self, handled: u64) -> Duration {
+        self.rate.map_or(Duration::ZERO, |rate| {
+            Duration::from_secs_f64(handled as f64 / f64::from(rate))
+        })
+    }
+}
+
+/// Resolves when the caller shuts down.
+pub(crate) struct Shutdown(Shared<BoxFuture<'static, ()>>);
+
+impl Shutdown {
+    pub(crate) fn new(signal: impl Future<Output = ()> + Send + 'static) -> Self {
+        Self(signal.boxed().shared())
+    }
+
+    /// Makes a call when it is due, unless the shutdown comes first.
+    pub(crate) async fn run_batch<T>(
+        &self,
+        due: Instant,
+        call: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        tokio::select! {
+            biased;
+            () = self.0.clone() => return Err(Error::from(Refusal {
+                retryable: true,
+                ..Refusal::of(
+                    Reason::ShuttingDown,
+                    "interrupted by a shutdown; repeat the request for the remaining messages".to_owned(),
+                )
+            })),
+            () = sleep_until(due) => {}
+        }
+        tokio::select! {
+            answer = call => answer,
+            () = self.0.clone().then(|()| sleep(LAST_BATCH_WITHIN)) => Err(Error::Unknown {
+                action: "the last batch",
+                cause: "interrupted by a shutdown".to_owned(),
+                request_id: None,
+            }),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pace(rate: Option<u32>, max: Option<u64>) -> Pace {
+        Pace { max, rate }
+    }
+
+    #[test]
+    fn a_batch_is_a_tenth_of_a_second_at_most() {
+        assert_eq!(pace(None, None).batch_max(0), 1_000);
+        assert_eq!(pace(Some(50), None).batch_max(0), 5);
+        assert_eq!(pace(Some(1), None).batch_max(0), 1);
+        assert_eq!(pace(Some(1_000_000), None).batch_max(0), 1_000);
+        assert_eq!(pace(Some(50), Some(12)).batch_max(10), 2);
+        assert_eq!(pace(None, Some(12)).batch_max(12), 0);
+    }
+
+    #[test]
+    fn messages_take_their_time() {
+        assert_eq!(pace(None, None).time_for(1_000_000), Duration::ZERO);
+        assert_eq!(pace(Some(200), None).time_for(500), Duration::from_millis(2_500));
+    }
+}

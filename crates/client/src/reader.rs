@@ -1,0 +1,358 @@
+//! Reads a stream, and continues at its next offset on any node when its own fails or falls silent.
+
+use std::fmt;
+use std::ops::Range;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::future::BoxFuture;
+use futures_util::stream::{self, BoxStream};
+use quorate_proto::v1;
+use tokio::time::{Instant, sleep};
+use tonic::{Status, Streaming};
+
+use crate::backoff::Backoff;
+use crate::client::Client;
+use crate::config::ANSWER_MAX;
+use crate::error::{CallTarget, Error, Refusal, Result};
+use crate::failure::Failure;
+use crate::method::{self, AnyAnswer, Call, Effect, Method};
+use crate::pool::Link;
+use crate::reason::Reason;
+use crate::stream::{StreamMessage, StreamStart};
+use crate::watchdog::{Needs, Watchdog};
+
+/// A node sends a response about once a second. After this time without one, the reader checks its node.
+const RESPONSE_LATE: Duration = Duration::from_secs(2);
+
+/// Builder for a reader; see [`Client::read_stream`].
+#[derive(Debug)]
+#[must_use = "nothing happens until `open` is called"]
+pub struct ReadStream {
+    client: Client,
+    request: v1::ReadStreamRequest,
+    stops_at_end: bool,
+}
+
+/// Returns the messages of a stream in order, each once, and reports the offsets that it has missed.
+pub struct StreamReader {
+    responses: BoxStream<'static, Result<v1::ReadStreamResponse>>,
+    stream_id: u64,
+    /// The offset at which it stops.
+    end: u64,
+    /// The rest of the latest response, and the offset after that.
+    missed: Option<Range<u64>>,
+    messages: std::vec::IntoIter<v1::StreamMessage>,
+    next_offset: u64,
+}
+
+/// What a [`StreamReader`] returns.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(clippy::large_enum_variant, reason = "nearly every item is a message")]
+pub enum StreamItem {
+    /// The next message that passes the filter.
+    Message(StreamMessage),
+    /// The stream does not have these offsets: retention or a trim has removed them before they were read, or a recovery has
+    /// skipped them. The reader continues after them.
+    Missed(Range<u64>),
+}
+
+/// The calls of one reader.
+struct Source {
+    client: Client,
+    /// Once a node has answered, its start is the next offset.
+    request: v1::ReadStreamRequest,
+    stream_id: Option<u64>,
+    call: Option<OpenCall>,
+    /// Selects the node of the next call.
+    turn: usize,
+    backoff: Backoff,
+}
+
+pub(crate) struct OpenCall {
+    responses: Streaming<v1::ReadStreamResponse>,
+    link: Link,
+}
+
+impl Client {
+    /// Reads a stream, by default from the next message on. Any node serves a reader, and the first endpoint is tried first.
+    /// The broker does not store its position: to continue later, keep its [offset](StreamReader::offset).
+    ///
+    /// ```no_run
+    /// use quorate_client::{StreamItem, StreamStart};
+    ///
+    /// # async fn example(client: quorate_client::Client) -> quorate_client::Result<()> {
+    /// let mut reader = client.read_stream("events").from(StreamStart::First).open().await?;
+    /// while let Some(item) = reader.next().await {
+    ///     match item? {
+    ///         StreamItem::Message(message) => println!("{}: {:?}", message.offset, message.body),
+    ///         StreamItem::Missed(offsets) => eprintln!("retention has removed {offsets:?}"),
+    ///     }
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub fn read_stream(&self, queue: impl Into<String>) -> ReadStream {
+        ReadStream {
+            client: self.clone(),
+            request: v1::ReadStreamRequest {
+                queue: queue.into(),
+                ..Default::default()
+            },
+            stops_at_end: false,
+        }
+    }
+}
+
+impl ReadStream {
+    /// Sets where the reader begins.
+    pub fn from(mut self, start: StreamStart) -> Self {
+        self.request.start = Some(start.into_wire());
+        self
+    }
+
+    /// Returns only the messages whose header `x-stream-filter-value` is one of these values: up to 1,024, of up to 255 bytes.
+    pub fn filter<I>(mut self, values: I) -> Self
+    where
+        I: IntoIterator,
+        I::Item: Into<String>,
+    {
+        self.request.filter_values = values.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// With a [filter](Self::filter), also returns the messages without that header.
+    pub fn match_unfiltered(mut self) -> Self {
+        self.request.match_unfiltered = true;
+        self
+    }
+
+    /// Sets the name that [`Client::stream_info`] shows; up to 255 bytes.
+    pub fn name(mut self, name: impl Into<String>) -> Self {
+        self.request.name = name.into();
+        self
+    }
+
+    /// Includes [`StreamMessage::properties_json`].
+    pub fn with_properties(mut self) -> Self {
+        self.request.with_properties = true;
+        self
+    }
+
+    /// Ends after the messages that the stream has when the reader is opened, instead of waiting for more.
+    pub fn until_end(mut self) -> Self {
+        self.stops_at_end = true;
+        self
+    }
+
+    /// Opens the reader. Its start accounts for every publish that was confirmed before this call.
+    ///
+    /// # Errors
+    ///
+    /// [`Refused`](Error::Refused) with `QUEUE_NOT_FOUND`, `WRONG_QUEUE_TYPE` if the queue is no stream, or `INVALID_ARGUMENT`.
+    /// [`Unreachable`](Error::Unreachable) if no node serves it in time.
+    pub async fn open(self) -> Result<StreamReader> {
+        self.open_boxed().await
+    }
+
+    #[inline(never)]
+    fn open_boxed(self) -> BoxFuture<'static, Result<StreamReader>> {
+        Box::pin(async move {
+            // A discovery learns the other members, which the reader needs when its node fails.
+            drop(self.client.caller.pool.leader().await);
+            let mut source = Source {
+                backoff: Backoff::new(&self.client.caller.config),
+                client: self.client,
+                request: self.request,
+                stream_id: None,
+                call: None,
+                turn: 0,
+            };
+            let first = source.next().await?;
+            let responses = stream::unfold(Some(source), |source| async {
+                let mut source = source?;
+                let response = source.next().await;
+                let goes_on = matches!(response, Ok(_) | Err(Error::Unreachable { .. }));
+                Some((response, goes_on.then_some(source)))
+            });
+            Ok(StreamReader {
+                responses: responses.fuse().boxed(),
+                stream_id: first.stream_id,
+                end: (first.stream.filter(|_| self.stops_at_end)).map_or(u64::MAX, |it| it.next_offset),
+                missed: None,
+                messages: Vec::new().into_iter(),
+                next_offset: first.next_offset,
+            })
+        })
+    }
+}
+
+impl StreamReader {
+    /// Returns the next item, and waits for one at the end of the stream. Cancel-safe.
+    ///
+    /// It returns [`Unreachable`](Error::Unreachable) if no node has served it for the client's timeout; another call then tries
+    /// again. Any other error is final, and `None` follows: `QUEUE_NOT_FOUND` if the stream was deleted, also if it has been
+    /// declared again, or a refusal of the user.
+    pub async fn next(&mut self) -> Option<Result<StreamItem>> {
+        while self.offset() < self.end {
+            if let Some(missed) = self.missed.take() {
+                return Some(Ok(StreamItem::Missed(missed)));
+            }
+            if let Some(message) = self.messages.next() {
+                return Some(Ok(StreamItem::Message(message.into())));
+            }
+            match self.responses.next().await? {
+                Ok(response) => {
+                    self.missed = response.missed.map(|it| it.first_offset..it.next_offset);
+                    (self.messages, self.next_offset) = (response.messages.into_iter(), response.next_offset);
+                }
+                Err(error) => return Some(Err(error)),
+            }
+        }
+        None
+    }
+
+    /// The offset at which another reader would continue after the items that this one has returned.
+    #[must_use]
+    pub fn offset(&self) -> u64 {
+        let message = self.messages.as_slice().first().map(|it| it.offset);
+        let offset = (self.missed.as_ref().map(|it| it.start)).or(message);
+        offset.unwrap_or(self.next_offset)
+    }
+
+    /// The [id](crate::QueueInfo::id) of the stream. An offset is meaningless in a stream with another id.
+    #[must_use]
+    pub fn stream_id(&self) -> u64 {
+        self.stream_id
+    }
+}
+
+impl fmt::Debug for StreamReader {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StreamReader")
+            .field("stream_id", &self.stream_id)
+            .field("offset", &self.offset())
+            .finish_non_exhaustive()
+    }
+}
+
+impl Source {
+    /// The next response, from whichever node serves it.
+    async fn next(&mut self) -> Result<v1::ReadStreamResponse> {
+        let (mut deadline, mut patience) = (None, self.client.caller.config.attempt_timeout() * 2);
+        loop {
+            let response = match self.call.take() {
+                Some(call) => self.receive(call).await,
+                None => self.begin_call(patience).await,
+            };
+            let cause = match response {
+                Ok(response) if *self.stream_id.get_or_insert(response.stream_id) != response.stream_id => {
+                    let problem = format!(
+                        "stream {} was deleted and declared again, so its offsets are those of other messages",
+                        self.request.queue
+                    );
+                    return Err(Refusal::of(Reason::QueueNotFound, problem).into());
+                }
+                Ok(response) => {
+                    self.request.start = Some(StreamStart::Offset(response.next_offset).into_wire());
+                    return Ok(response);
+                }
+                Err(Error::Unreachable { cause, .. }) => cause,
+                Err(error) => return Err(error),
+            };
+            self.turn += 1;
+            if self
+                .turn
+                .is_multiple_of(self.client.caller.pool.addresses().len())
+            {
+                patience = patience.max((patience * 2).min(ANSWER_MAX));
+            }
+            let (now, pause) = (Instant::now(), self.backoff.pause());
+            if now + pause >= *deadline.get_or_insert(now + self.client.timeout()) {
+                return Err(unreachable(cause));
+            }
+            sleep(pause).await;
+        }
+    }
+
+    async fn begin_call(&mut self, patience: Duration) -> Result<v1::ReadStreamResponse> {
+        let (caller, request) = (&self.client.caller, self.request.clone());
+        let addresses = caller.pool.addresses();
+        let address = &addresses[self.turn % addresses.len()];
+        let (first, call) = caller
+            .call_node(address, request, patience)
+            .await
+            .inspect_err(|error| {
+                if matches!(error, Error::Unreachable { .. }) {
+                    caller.pool.lost(address);
+                }
+            })?;
+        caller.pool.count_stream(&call.link);
+        self.call = Some(call);
+        Ok(first)
+    }
+
+    async fn receive(&mut self, mut call: OpenCall) -> Result<v1::ReadStreamResponse> {
+        let pool = &self.client.caller.pool;
+        let watchdog = Watchdog::new(pool, &call.link, Needs::ReadyNode);
+        watchdog.expect_within(RESPONSE_LATE);
+        let deadline = Instant::now() + ANSWER_MAX;
+        let cause = match watchdog.guard(call.responses.message(), deadline, true).await {
+            Ok(Ok(Some(response))) => {
+                self.backoff.reset();
+                self.call = Some(call);
+                return Ok(response);
+            }
+            Ok(Ok(None)) => format!("{} has ended the call", call.link.address),
+            Ok(Err(status)) => match call
+                .link
+                .credentials
+                .retry_if_renewed(Failure::from_status(&status))
+            {
+                Failure::Retryable(hint) => hint.cause,
+                Failure::Final(refusal) | Failure::Forgotten(refusal) | Failure::SessionLost(refusal) => {
+                    return Err(refusal.into());
+                }
+            },
+            Err(cause) => cause,
+        };
+        pool.retire(&call.link);
+        Err(unreachable(cause))
+    }
+}
+
+fn unreachable(cause: String) -> Error {
+    Error::Unreachable {
+        who: CallTarget::Any,
+        cause,
+        request_id: None,
+    }
+}
+
+impl Call for v1::ReadStreamRequest {
+    type Answer = (v1::ReadStreamResponse, OpenCall);
+}
+
+impl Method for v1::ReadStreamRequest {
+    fn action(&self) -> &'static str {
+        "read stream"
+    }
+
+    fn effect(&self) -> Effect {
+        Effect::None
+    }
+
+    #[inline(never)]
+    fn send<'a>(&self, link: &'a Link, _: Option<v1::RequestId>) -> BoxFuture<'a, Result<AnyAnswer, Status>> {
+        let request = link.request(self.clone());
+        Box::pin(async move {
+            link.check_vhost().await?;
+            let mut responses = method::broker(link).read_stream(request).await?.into_inner();
+            let first = responses.message().await?;
+            let first =
+                first.ok_or_else(|| Status::unavailable("the call ended before its first response"))?;
+            link.credentials.note_accepted();
+            let link = link.clone();
+            Ok(Box::new((first, OpenCall { responses, link })) as AnyAnswer)
+        })
+    }
+}
