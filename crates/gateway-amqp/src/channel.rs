@@ -12,6 +12,10 @@ use quorate_node::types::{ConsumerId, Settlement, Token};
 
 use crate::error::{Code, Result};
 use crate::publish::Returnable;
+use crate::stream::Sent;
+
+/// Most unacked deliveries of one channel. A tag stays until it is acked, also after its consumer timed out.
+const UNACKED_MAX: usize = 1 << 20;
 
 #[derive(Default)]
 pub(crate) struct Channel {
@@ -31,11 +35,18 @@ pub(crate) struct Channel {
     /// Its consumer of direct replies, and the queue behind that.
     pub(crate) reply_to: Option<(ConsumerId, ShortString)>,
     pub(crate) last_delivery_tag: u64,
-    pub(crate) unacked: BTreeMap<u64, Token>,
+    pub(crate) unacked: BTreeMap<u64, Held>,
     /// The consumers of the unacked deliveries that have a [timeout](crate::timeout).
     pub(crate) timed: BTreeMap<u64, ConsumerId>,
     /// What listings show of it.
     pub(crate) status: Arc<ChannelStatus>,
+}
+
+/// What a delivery tag stands for.
+#[derive(Clone, Copy)]
+pub(crate) enum Held {
+    Lease(Token),
+    Offset(Sent),
 }
 
 #[derive(Default)]
@@ -55,6 +66,8 @@ pub(crate) struct Transaction {
     pub(crate) publishes: Vec<(Publish, Option<Box<Returnable>>)>,
     /// By delivery tag.
     pub(crate) settlements: Vec<(u64, Settlement)>,
+    /// The settled deliveries from streams by delivery tag, each with whether it was acked.
+    pub(crate) offsets: Vec<(u64, Sent, bool)>,
     pub(crate) bytes: usize,
 }
 
@@ -74,7 +87,9 @@ impl Channel {
     /// Deliveries that are unacked, or settled in a transaction that is not committed.
     pub(crate) fn held(&self) -> usize {
         match &self.mode {
-            Mode::Transaction(transaction) => self.unacked.len() + transaction.settlements.len(),
+            Mode::Transaction(transaction) => {
+                self.unacked.len() + transaction.settlements.len() + transaction.offsets.len()
+            }
             _ => self.unacked.len(),
         }
     }
@@ -85,19 +100,32 @@ impl Channel {
         self.incoming.as_deref().and_then(missing).unwrap_or(0)
     }
 
+    /// Gives an unacked delivery its tag. `id` is the number of this channel.
+    pub(crate) fn hold(&mut self, id: u16, held: Held) -> Result<u64> {
+        if self.unacked.len() >= UNACKED_MAX {
+            return Err(Code::NotAllowed.because(format_args!(
+                "channel {id} has {UNACKED_MAX} leased messages; ack them, or set a prefetch"
+            )));
+        }
+        self.last_delivery_tag += 1;
+        self.unacked.insert(self.last_delivery_tag, held);
+        self.status.set_unacked(self.unacked.len());
+        Ok(self.last_delivery_tag)
+    }
+
     /// Removes a delivery, or with `multiple` all up to it, from the unacked ones. Tag 0 with `multiple` means all.
-    pub(crate) fn take_unacked(&mut self, tag: u64, multiple: bool) -> Result<Vec<(u64, Token)>> {
+    pub(crate) fn take_unacked(&mut self, tag: u64, multiple: bool) -> Result<Vec<(u64, Held)>> {
         if multiple && tag == 0 {
             self.status.set_unacked(0);
             return Ok(std::mem::take(&mut self.unacked).into_iter().collect());
         }
         let unknown = || Code::PreconditionFailed.because(format_args!("unknown delivery tag {tag}"));
-        let token = self.unacked.remove(&tag).ok_or_else(unknown)?;
+        let held = self.unacked.remove(&tag).ok_or_else(unknown)?;
         let mut taken = Vec::new();
         while multiple && let Some(earlier) = self.unacked.first_entry().filter(|first| *first.key() < tag) {
             taken.push(earlier.remove_entry());
         }
-        taken.push((tag, token));
+        taken.push((tag, held));
         self.status.set_unacked(self.unacked.len());
         Ok(taken)
     }
@@ -105,9 +133,12 @@ impl Channel {
     /// Drops what an open transaction holds. Its deliveries are unacked again.
     pub(crate) fn roll_back(&mut self) {
         if let Mode::Transaction(transaction) = &mut self.mode {
-            let settlements = std::mem::take(transaction).settlements.into_iter();
-            self.unacked
-                .extend(settlements.map(|(tag, settlement)| (tag, settlement.token)));
+            let Transaction {
+                settlements, offsets, ..
+            } = std::mem::take(transaction);
+            let leases = settlements.iter().map(|(tag, it)| (*tag, Held::Lease(it.token)));
+            let offsets = offsets.iter().map(|(tag, sent, _)| (*tag, Held::Offset(*sent)));
+            self.unacked.extend(leases.chain(offsets));
             self.status.set_unacked(self.unacked.len());
         }
     }
@@ -123,6 +154,15 @@ impl Channel {
             _ => 0,
         };
         in_transaction + header.map_or(0, Header::bytes)
+    }
+}
+
+impl Held {
+    pub(crate) fn token(self) -> Option<Token> {
+        match self {
+            Self::Lease(token) => Some(token),
+            Self::Offset(_) => None,
+        }
     }
 }
 

@@ -14,13 +14,14 @@ use quorate_rabbitmq::requeue::Requeue;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use crate::channel::Channel;
+use crate::channel::{Channel, Held};
 use crate::consume::{Consumer, Decision};
 use crate::error::{Code, Fault, Refusal, Result};
 use crate::frame::{self, Frame, Payload};
 use crate::handshake::{Opened, Peer};
 use crate::publish::InFlight;
 use crate::running::Running;
+use crate::stream::Streams;
 use crate::wire::Wire;
 
 /// Publishes of one connection that wait for their answer; beyond, the socket is not read.
@@ -37,6 +38,7 @@ pub(crate) struct Connection {
     pub(crate) channels: BTreeMap<u16, Channel>,
     pub(crate) running: Running,
     pub(crate) consumers: BTreeMap<ConsumerId, Consumer>,
+    pub(crate) streams: Streams,
     /// The consumers whose `basic.consume` is not answered yet.
     pub(crate) starting: Vec<ConsumerId>,
     pub(crate) last_consumer_number: u16,
@@ -63,6 +65,7 @@ impl Connection {
             channels: BTreeMap::new(),
             consumers: BTreeMap::new(),
             running: Running::default(),
+            streams: Streams::default(),
             starting: Vec::new(),
             content_bytes: None,
             last_consumer_number: 0,
@@ -76,6 +79,7 @@ impl Connection {
     pub(crate) async fn run(mut self) {
         let Err(fault) = self.serve().await;
         self.running.stop().await;
+        self.streams.stop().await;
         self.flush_settlements();
         if fault.is_caused_by_client() {
             self.requeue_counted();
@@ -98,8 +102,8 @@ impl Connection {
         let tokens = self
             .channels
             .values()
-            .flat_map(|channel| channel.unacked.values());
-        let settlements = tokens.map(|token| self.settlement(*token, Decision::Requeue(Requeue::Close)));
+            .flat_map(|channel| channel.unacked.values().copied().filter_map(Held::token));
+        let settlements = tokens.map(|token| self.settlement(token, Decision::Requeue(Requeue::Close)));
         let counted: Vec<_> = settlements
             .filter(|settlement| settlement.verdict != Verdict::Release)
             .collect();
@@ -141,6 +145,7 @@ impl Connection {
             tokio::select! {
                 () = async { self.in_flight[0].wait().await }, if has_in_flight => {}
                 () = self.running.wait(), if !is_idle => {}
+                () = self.streams.wait() => {}
                 () = self.handle.wait_for_event_before(can_deliver, &self.starting) => {}
                 Some(()) = async { tokio::time::sleep_until(settle_at?).await; Some(()) } => {}
                 stepped = self.wire.step(may_read) => match stepped {
@@ -365,7 +370,7 @@ impl Connection {
         let cancel = async move |handle: Arc<Handle>| handle.cancel(&consumers).await.map_err(fatal);
         self.wait_for(id, cancel, move |connection, unsent| {
             let requeue = |token| connection.settlement(token, Decision::Requeue(Requeue::Close));
-            let mut released = Vec::from_iter(unacked.into_values().map(requeue));
+            let mut released = Vec::from_iter(unacked.into_values().filter_map(Held::token).map(requeue));
             released.extend(unsent?.into_iter().map(|(_, leased)| Settlement {
                 token: leased.token,
                 verdict: Verdict::Release,

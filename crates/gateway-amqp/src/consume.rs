@@ -7,21 +7,26 @@ use std::vec;
 use amq_protocol::protocol::basic::{self, AMQPMethod as Basic};
 use amq_protocol::protocol::queue;
 use amq_protocol::types::{FieldTable, ShortString};
+use quorate_node::Reason;
 use quorate_node::activity::Count;
 use quorate_node::connection::{ChannelConsumer, Connection as Handle};
 use quorate_node::content::Content;
 use quorate_node::session::{Event, Leases, Subscription};
-use quorate_node::types::{CREDIT_MAX, ConsumerId, Leased, Millis, QueueName, Settlement, Token, Verdict};
+use quorate_node::types::{
+    CREDIT_MAX, ConsumerId, Leased, Millis, QueueName, Settings, Settlement, Token, Verdict,
+};
 use quorate_rabbitmq::arguments::{self, CONSUMER_TIMEOUT};
 use quorate_rabbitmq::requeue::Requeue;
+use quorate_rabbitmq::streams;
 use quorate_rabbitmq::table::json_object;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-use crate::channel::Mode;
+use crate::channel::{Held, Mode};
 use crate::connection::{Connection, not_for_servers};
 use crate::error::{Code, Fault, Result};
 use crate::properties::{self, Outbound};
+use crate::stream::{self, Reading};
 use crate::timeout::Timeout;
 use crate::topology::{REPLY_TO, Scope, count, random_name};
 
@@ -38,8 +43,6 @@ const AUTO_ACK_WITHIN: Duration = Duration::from_millis(25);
 const AUTO_ACKS_MAX: usize = 64;
 /// The group of the consumers of direct replies, which no global prefetch limits. Other groups are channels, and none has this number.
 const UNLIMITED_GROUP: u16 = 0;
-/// Most unacked deliveries of one channel. A tag stays until it is acked, also after its consumer timed out.
-const UNACKED_MAX: usize = 1 << 20;
 /// The bytes of messages that the gets and cancels of a connection have read and not sent. A larger message is read alone.
 const READ_BYTES_MAX: u32 = 1 << 20;
 /// Listings show a consumer's arguments up to this size as JSON. Those that have an effect are much smaller.
@@ -47,12 +50,14 @@ const LISTED_ARGUMENTS_BYTES_MAX: usize = 256;
 
 pub(crate) struct Consumer {
     pub(crate) channel: u16,
-    tag: ShortString,
+    pub(crate) tag: ShortString,
     no_ack: bool,
     /// Its credit, if it acks and has no prefetch.
     sliding_credit: Option<u32>,
-    prefetch: u16,
+    pub(crate) prefetch: u16,
     pub(crate) timeout: Option<Box<Timeout>>,
+    /// Set if its queue is a stream.
+    pub(crate) reading: Option<Box<Reading>>,
 }
 
 impl Consumer {
@@ -106,19 +111,28 @@ impl Connection {
     }
 
     fn settle(&mut self, id: u16, tag: u64, multiple: bool, decision: Decision) -> Result<()> {
-        let taken = self.take_settled(id, tag, multiple)?.into_iter();
-        let settled: Vec<_> = taken
-            .map(|(tag, token)| (tag, self.settlement(token, decision)))
-            .collect();
+        let (mut settled, mut offsets) = (Vec::new(), Vec::new());
+        for (tag, held) in self.take_settled(id, tag, multiple)? {
+            match held {
+                Held::Lease(token) => settled.push((tag, self.settlement(token, decision))),
+                Held::Offset(sent) => offsets.push((tag, sent, matches!(decision, Decision::Ack))),
+            }
+        }
         self.settle_at = None;
         match &mut self.channel(id)?.mode {
-            Mode::Transaction(transaction) => transaction.settlements.extend(settled),
+            Mode::Transaction(transaction) => {
+                transaction.settlements.extend(settled);
+                transaction.offsets.extend(offsets);
+            }
             _ => {
                 self.handle
                     .counter()
                     .acks(settled.iter().map(|(_, settlement)| settlement));
                 self.settlements
                     .extend(settled.into_iter().map(|(_, settlement)| settlement));
+                for (_, sent, is_ack) in offsets {
+                    self.settle_offset(sent, is_ack);
+                }
             }
         }
         Ok(())
@@ -142,9 +156,13 @@ impl Connection {
         if !requeue {
             return Err(Code::NotImplemented.because("requeue=false"));
         }
-        for (_, token) in self.take_settled(id, 0, true)? {
-            self.settlements
-                .push(self.settlement(token, Decision::Requeue(Requeue::Recover)));
+        for (_, held) in self.take_settled(id, 0, true)? {
+            match held {
+                Held::Lease(token) => {
+                    (self.settlements).push(self.settlement(token, Decision::Requeue(Requeue::Recover)));
+                }
+                Held::Offset(sent) => self.settle_offset(sent, false),
+            }
         }
         self.reply(id, nowait, Basic::RecoverOk(basic::RecoverOk {}));
         Ok(())
@@ -182,7 +200,7 @@ impl Connection {
     fn set_prefetch_of_consumers(&mut self, id: u16, prefetch: u16) -> Result<()> {
         let unlimited = self.credit_beyond_held(id)?;
         for (consumer_id, consumer) in &mut self.consumers {
-            if consumer.channel == id && !consumer.no_ack {
+            if consumer.channel == id && !consumer.no_ack && consumer.reading.is_none() {
                 consumer.sliding_credit = (prefetch == 0).then_some(unlimited);
                 consumer.prefetch = prefetch;
                 self.handle.set_credit(*consumer_id, consumer.credit());
@@ -193,35 +211,48 @@ impl Connection {
 
     fn list_prefetch(&mut self, id: u16, qos: &basic::Qos) -> Result<()> {
         let (changes_consumers, count) = (self.peer.qos_changes_consumers, qos.prefetch_count);
-        self.channel(id)?.status.update(|setup| {
+        let status = Arc::clone(&self.channel(id)?.status);
+        let leases = |id: &ConsumerId| self.consumers.get(id).is_none_or(|it| it.reading.is_none());
+        status.update(|setup| {
             if qos.global {
                 setup.global_prefetch = count;
                 return;
             }
             (setup.prefetch, setup.global_prefetch) = (count, 0);
             if changes_consumers {
-                setup
-                    .consumers
-                    .values_mut()
-                    .for_each(|consumer| consumer.prefetch = count);
+                let changed = setup.consumers.iter_mut().filter(|(id, _)| leases(id));
+                changed.for_each(|(_, consumer)| consumer.prefetch = count);
             }
         });
         Ok(())
     }
 
+    /// This node may lag, so it only guesses whether the queue is a stream. The broker refuses a wrong guess.
     fn consume(&mut self, id: u16, consume: basic::Consume) -> Result<()> {
-        let basic::Consume {
-            no_ack, exclusive, ..
-        } = consume;
+        let queue = self.scope(id)?.named_queue(&consume.queue);
+        let is_known_stream = |queue| self.handle.queue_settings(&queue, Settings::is_stream) == Some(true);
+        let is_stream = consume.queue.as_str() != REPLY_TO
+            && (queue.is_ok_and(is_known_stream) || streams::consumer_argument(&consume.arguments).is_some());
+        self.consume_as(id, consume, is_stream)
+    }
+
+    fn consume_as(&mut self, id: u16, consume: basic::Consume, is_stream: bool) -> Result<()> {
+        // As in RabbitMQ, no consumer of a stream is exclusive.
+        let (no_ack, exclusive) = (consume.no_ack, consume.exclusive && !is_stream);
         let tag = if consume.consumer_tag.as_str().is_empty() {
             random_name("amq.ctag-")
         } else {
-            consume.consumer_tag
+            consume.consumer_tag.clone()
         };
-        if self.channel(id)?.consumers.contains_key(&tag) {
+        let channel = self.channel(id)?;
+        if channel.consumers.contains_key(&tag) {
             return Err(Code::NotAllowed.because(format_args!("attempt to reuse consumer tag '{tag}'")));
         }
-        let (priority, timeout) = arguments::consumer(&consume.arguments)?;
+        let options = is_stream.then(|| stream::options(channel, &consume.arguments, no_ack));
+        let (priority, timeout) = match is_stream {
+            true => (0, None),
+            false => arguments::consumer(&consume.arguments)?,
+        };
         let consumer = self.unused_consumer_id(if consume.queue.as_str() == REPLY_TO {
             UNLIMITED_GROUP
         } else {
@@ -247,15 +278,16 @@ impl Connection {
         let lease = timeout
             .or_else(|| timeout_of_queue()?)
             .or(Some(self.consumer_timeout))
-            .filter(|lease| *lease > Millis(0) && !no_ack);
+            .filter(|lease| *lease > Millis(0) && !no_ack && !is_stream);
         let prefetch = self.channel(id)?.prefetch;
-        let state = Consumer {
+        let mut state = Consumer {
             channel: id,
             tag: tag.clone(),
             no_ack,
             sliding_credit: (prefetch == 0 && !no_ack).then_some(CREDIT_AHEAD),
             prefetch,
             timeout: lease.map(Timeout::new),
+            reading: None,
         };
         let listed = ChannelConsumer {
             tag: tag.to_string(),
@@ -268,7 +300,7 @@ impl Connection {
         let subscription = Subscription {
             consumer,
             queue,
-            credit: state.credit(),
+            credit: if is_stream { 0 } else { state.credit() },
             leases: Leases::Held {
                 timeout: lease,
                 is_exclusive: exclusive,
@@ -279,14 +311,25 @@ impl Connection {
         self.starting.push(consumer);
         let declares_queue = reply_queue.is_some();
         let subscribe = async move |_| {
-            if declares_queue {
-                declare_reply_queue(&scope, &subscription.queue).await?;
+            if let Some(options) = options {
+                let opened = stream::open(&scope.handle, subscription, options).await;
+                return opened.map(|reader| reader.map(Some));
             }
-            Ok::<_, Fault>(scope.handle.subscribe(subscription).await?)
+            if declares_queue && let Err(fault) = declare_reply_queue(&scope, &subscription.queue).await {
+                return Ok(Err(fault));
+            }
+            scope.handle.subscribe(subscription).await.map(|()| Ok(None))
         };
         self.wait_for(id, subscribe, move |connection, subscribed| {
             connection.starting.retain(|other| *other != consumer);
-            subscribed?;
+            let reader = match subscribed {
+                Err(error) if error.reason() == Reason::WrongQueueType => {
+                    return connection.consume_as(id, consume, !is_stream);
+                }
+                subscribed => subscribed??,
+            };
+            let Connection { streams, handle, .. } = &mut *connection;
+            state.reading = reader.map(|it| streams.add(handle, consumer, listed.queue.clone(), it));
             let channel = connection.channel(id)?;
             if let Some(queue) = reply_queue {
                 channel.reply_to = Some((consumer, queue));
@@ -404,7 +447,7 @@ impl Connection {
             self.content_reader(),
         );
         let get = async move |handle: Arc<Handle>| {
-            let Some(leased) = handle.get(queue).await? else {
+            let Some(leased) = handle.get(queue).await.map_err(Fault::of_take)? else {
                 return Ok::<_, Fault>(None);
             };
             let ready = handle
@@ -437,32 +480,42 @@ impl Connection {
         Ok(())
     }
 
-    /// Passes on what the broker has for this connection's consumers, while the output buffer has space.
+    /// Passes on what the broker has for this connection's consumers, while the output buffer has space. Queues and streams take turns.
     pub(crate) fn deliver(&mut self) -> Result<()> {
-        while self.wire.can_deliver()
-            && let Some(event) = self.handle.next_event_before(&self.starting)
-        {
-            match event {
-                Event::Deliver {
-                    consumer,
-                    leased,
-                    content,
-                    ..
-                } => {
-                    if !self.withholds(consumer, &leased) {
-                        self.deliver_to(consumer, &leased, content)?;
-                        self.slide_credit(consumer)?;
-                    }
-                }
-                Event::Cancelled { consumer, .. } => {
-                    if let Some(Consumer { channel, tag, .. }) = self
-                        .forget_consumer(consumer)?
-                        .filter(|_| self.peer.understands_cancel)
-                    {
-                        self.announce_cancel(channel, tag);
-                    }
+        self.take_pages()?;
+        let (mut has_events, mut has_pages) = (true, true);
+        while (has_events || has_pages) && self.wire.can_deliver() {
+            has_events = has_events && self.pass_event()?;
+            has_pages = has_pages && self.deliver_from_stream()?;
+        }
+        Ok(())
+    }
+
+    /// Returns false if there is none.
+    fn pass_event(&mut self) -> Result<bool> {
+        match self.handle.next_event_before(&self.starting) {
+            Some(Event::Deliver {
+                consumer,
+                leased,
+                content,
+                ..
+            }) => {
+                if !self.withholds(consumer, &leased) {
+                    self.deliver_to(consumer, &leased, content)?;
+                    self.slide_credit(consumer)?;
                 }
             }
+            Some(Event::Cancelled { consumer, .. }) => self.on_cancelled(consumer)?,
+            None => return Ok(false),
+        }
+        Ok(true)
+    }
+
+    /// The broker has cancelled a consumer.
+    pub(crate) fn on_cancelled(&mut self, consumer: ConsumerId) -> Result<()> {
+        let forgotten = self.forget_consumer(consumer)?;
+        if let Some(Consumer { channel, tag, .. }) = forgotten.filter(|_| self.peer.understands_cancel) {
+            self.announce_cancel(channel, tag);
         }
         Ok(())
     }
@@ -552,21 +605,15 @@ impl Connection {
         };
         let message = properties::outbound(leased, content, &details.unwrap_or_default());
         let (channel, token) = (self.channel(id)?, leased.token);
+        if !no_ack {
+            return Ok((channel.hold(id, Held::Lease(token))?, message));
+        }
         channel.last_delivery_tag += 1;
         let tag = channel.last_delivery_tag;
-        if no_ack {
-            self.settlements.push(Settlement {
-                token,
-                verdict: Verdict::Ack,
-            });
-        } else if channel.unacked.len() < UNACKED_MAX {
-            channel.unacked.insert(tag, token);
-            channel.status.set_unacked(channel.unacked.len());
-        } else {
-            return Err(Code::NotAllowed.because(format_args!(
-                "channel {id} has {UNACKED_MAX} leased messages; ack them, or set a prefetch"
-            )));
-        }
+        self.settlements.push(Settlement {
+            token,
+            verdict: Verdict::Ack,
+        });
         Ok((tag, message))
     }
 }

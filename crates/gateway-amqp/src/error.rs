@@ -108,6 +108,14 @@ impl Fault {
         }
     }
 
+    /// For `basic.get` and `queue.purge`, which RabbitMQ does not implement for streams.
+    pub(crate) fn of_take(error: BrokerError) -> Self {
+        match error.reason() {
+            Reason::WrongQueueType => Code::NotImplemented.because(error),
+            _ => error.into(),
+        }
+    }
+
     /// The same, but it ends the connection.
     pub(crate) fn fatal(mut self) -> Self {
         if let Self::Refused(refusal) = &mut self {
@@ -170,6 +178,7 @@ fn inequivalent(what: &str, name: &dyn Display, vhost: &str, differing: &[String
     let (argument, values) = match first.unwrap_or_default() {
         ("transient", "is true, asked false") => ("durable", "is false, asked true"),
         ("transient", _) => ("durable", "is true, asked false"),
+        ("type", values) => ("x-queue-type", values),
         ("kind", values) => ("type", values),
         ("alternate_exchange", values) => ("alternate-exchange", values),
         other => other,

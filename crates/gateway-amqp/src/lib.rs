@@ -16,6 +16,7 @@
 //! | `publish` | publishes, confirms, returns |
 //! | `transaction` | `tx.select`, commits, rollbacks |
 //! | `consume` | consumers, deliveries, `basic.get`, acks |
+//! | `stream` | the consumers of streams |
 //! | `properties` | message properties, in and out |
 //! | `error` | the table of reply codes |
 
@@ -32,6 +33,7 @@ mod handshake;
 mod properties;
 mod publish;
 mod running;
+mod stream;
 mod timeout;
 mod topology;
 mod transaction;

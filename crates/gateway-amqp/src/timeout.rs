@@ -5,9 +5,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_node::types::{ConsumerId, Leased, Millis, Settlement, Token, Verdict};
+use quorate_node::types::{ConsumerId, Leased, Millis, Settlement, Verdict};
 use tokio::time::Instant;
 
+use crate::channel::Held;
 use crate::connection::Connection;
 use crate::error::Result;
 
@@ -77,7 +78,7 @@ impl Connection {
         channel: u16,
         tag: u64,
         multiple: bool,
-    ) -> Result<Vec<(u64, Token)>> {
+    ) -> Result<Vec<(u64, Held)>> {
         let channel = self.channel(channel)?;
         let taken = channel.take_unacked(tag, multiple)?;
         let timed = taken

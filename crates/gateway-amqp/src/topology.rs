@@ -8,13 +8,13 @@ use quorate_node::BrokerError;
 pub(crate) use quorate_node::access::{DEFAULT_EXCHANGE, REPLY_TO};
 use quorate_node::connection::Connection as Handle;
 use quorate_node::types::{
-    Binding, Command, Destination, ExchangeKind, ExchangeName, Millis, PurgeStates, QueueName, Rejection,
-    Reply, SettingsPatch,
+    Binding, Command, Destination, ExchangeKind, ExchangeName, Millis, PurgeStates, QueueCounts, QueueName,
+    QueueType, Rejection, Reply, Settings, SettingsPatch,
 };
-use quorate_rabbitmq::arguments::{self, ExchangeFlags};
-use quorate_rabbitmq::declared;
+use quorate_rabbitmq::arguments::{self, ExchangeFlags, QueueFlags};
 use quorate_rabbitmq::exchanges::{self, RESERVED_PREFIX};
 use quorate_rabbitmq::table::short;
+use quorate_rabbitmq::{declared, streams};
 
 use crate::connection::{Connection, check, not_for_servers};
 use crate::error::{Code, Fault, Result};
@@ -242,7 +242,8 @@ impl Scope {
                             name,
                             states: PurgeStates::WAITING,
                         })
-                        .await?,
+                        .await
+                        .map_err(Fault::of_take)?,
                 );
                 Queue::PurgeOk(queue::PurgeOk { message_count })
             }
@@ -253,22 +254,36 @@ impl Scope {
                 ..
             }) => {
                 let name = self.named_queue(&queue)?;
-                let message_count = match self
-                    .handle
-                    .execute(Command::DeleteQueueIgnoringLeases {
-                        name,
-                        if_empty,
-                        if_unused,
-                    })
-                    .await
-                {
-                    Err(BrokerError::Rejected(Rejection::QueueNotFound(_))) => 0,
-                    reply => removed(&reply?),
-                };
+                let message_count = self.delete_queue(name, if_empty, if_unused).await?;
                 Queue::DeleteOk(queue::DeleteOk { message_count })
             }
             _ => return Err(not_for_servers()),
         }))
+    }
+
+    /// As in RabbitMQ, a stream is deleted whatever the conditions, and reports no messages.
+    async fn delete_queue(&self, name: QueueName, if_empty: bool, if_unused: bool) -> Result<u32> {
+        // A node that lags must not drop the conditions for a newer queue of that name.
+        if self.is_stream(&name)
+            || self.handle.queue_settings(&name, |_| ()).is_none() && (if_empty || if_unused)
+        {
+            self.handle.catch_up().await?;
+        }
+        let is_stream = self.is_stream(&name);
+        let delete = Command::DeleteQueueIgnoringLeases {
+            name,
+            if_empty: if_empty && !is_stream,
+            if_unused: if_unused && !is_stream,
+        };
+        match self.handle.execute(delete).await {
+            Err(BrokerError::Rejected(Rejection::QueueNotFound(_))) => Ok(0),
+            Ok(_) if is_stream => Ok(0),
+            reply => Ok(removed(&reply?)),
+        }
+    }
+
+    fn is_stream(&self, name: &QueueName) -> bool {
+        self.handle.queue_settings(name, Settings::is_stream) == Some(true)
     }
 
     async fn declare_queue(&self, declare: &queue::Declare) -> Result<queue::DeclareOk> {
@@ -285,6 +300,16 @@ impl Scope {
             name => (short(name), false),
         };
         let name = self.handle.queue_name(queue.as_str())?;
+        let declare_ok = |counts: QueueCounts| queue::DeclareOk {
+            queue: queue.clone(),
+            message_count: count(counts.ready),
+            // RabbitMQ does not count the consumers of a stream here.
+            consumer_count: if self.is_stream(&name) {
+                0
+            } else {
+                count(counts.consumers)
+            },
+        };
         if queue.as_str().starts_with(REPLY_TO) {
             // A server asks this way whether the client that it would answer is still there.
             self.handle.catch_up().await?;
@@ -313,7 +338,7 @@ impl Scope {
                 })
                 .await?;
             }
-            let settings = arguments::queue_settings(&self.handle.client().vhost, &declare.arguments);
+            let settings = self.declared_settings(&name, declare, is_generated).await?;
             if settings.is_err() {
                 // As in RabbitMQ, a missing permission comes before a wrong argument.
                 let plain = Command::DeclareQueue {
@@ -322,24 +347,45 @@ impl Scope {
                 };
                 check(&self.handle, |handle| Ok(handle.authorize(&plain)?)).await?;
             }
-            let mut settings = settings?;
-            self.handle.queue_settings(&name, |existing| {
-                arguments::keep_consumer_timeout(&mut settings, existing);
-            });
-            self.ensure_queue(&name, declare, settings).await?;
-            let counts = self.handle.queue_counts(&name).await.unwrap_or_default();
-            return Ok(queue::DeclareOk {
-                queue,
-                message_count: count(counts.ready),
-                consumer_count: count(counts.consumers),
-            });
+            self.ensure_queue(&name, declare, settings?).await?;
+            return Ok(declare_ok(
+                self.handle.queue_counts(&name).await.unwrap_or_default(),
+            ));
         }
-        let counts = self.handle.known_queue_counts(&name).await?;
-        Ok(queue::DeclareOk {
-            queue,
-            message_count: count(counts.ready),
-            consumer_count: count(counts.consumers),
-        })
+        Ok(declare_ok(self.handle.known_queue_counts(&name).await?))
+    }
+
+    /// The inner error is a refusal of the flags or the arguments.
+    async fn declared_settings(
+        &self,
+        name: &QueueName,
+        declare: &queue::Declare,
+        is_server_named: bool,
+    ) -> Result<arguments::Result<SettingsPatch>> {
+        let (handle, table) = (&self.handle, &declare.arguments);
+        let flags = QueueFlags {
+            durable: declare.durable,
+            exclusive: declare.exclusive,
+            auto_delete: declare.auto_delete,
+            is_server_named,
+        };
+        // The meaning of the arguments then depends on the state. Without them, the state machine applies the default type itself.
+        if streams::has_queue_arguments(table)
+            || arguments::asked_type(table, flags, handle.default_queue_type()) == Some(QueueType::Stream)
+        {
+            handle.catch_up().await?;
+        }
+        let (vhost, existing) = (
+            &handle.client().vhost,
+            handle.queue_settings(name, Settings::clone),
+        );
+        Ok(arguments::declare(
+            vhost,
+            table,
+            flags,
+            handle.default_queue_type(),
+            existing.as_ref(),
+        ))
     }
 
     /// Declares a queue with the flags of a method.

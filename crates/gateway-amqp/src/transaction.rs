@@ -70,7 +70,11 @@ impl Connection {
                 connection.drop_or_return(id, exchange.as_ref(), returnable);
             }
             committed?;
-            connection.channel(id)?.mode = Mode::Transaction(Transaction::default());
+            if let Mode::Transaction(transaction) = &mut connection.channel(id)?.mode {
+                for (_, sent, is_ack) in std::mem::take(transaction).offsets {
+                    connection.settle_offset(sent, is_ack);
+                }
+            }
             connection
                 .wire
                 .send(id, tx::AMQPMethod::CommitOk(tx::CommitOk {}));

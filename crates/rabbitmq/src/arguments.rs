@@ -9,10 +9,11 @@ use amq_protocol::types::{AMQPValue, FieldTable};
 use quorate_node::types::{
     DELIVERIES_MAX, DelayedRetry, DelayedReturns, ExchangeKind, ExchangeSettingsPatch, HeaderMatch, Millis,
     Overflow, PlacementName, QueueType, RATE_COUNT_MAX, Rate, SPAN_MAX, Settings, SettingsPatch, VhostName,
+    parse_max_age,
 };
 
 use crate::table::{as_integer, as_str, field, text, typed_text};
-use crate::{declared, exchanges};
+use crate::{declared, exchanges, streams};
 
 /// An argument of a queue or of a consumer.
 pub const CONSUMER_TIMEOUT: &str = "x-consumer-timeout";
@@ -27,6 +28,8 @@ pub const HASHED_PROPERTIES: [&str; 3] = ["correlation_id", "message_id", "times
 pub(crate) const PLACEMENT: &str = "x-placement";
 pub(crate) const DELIVERY_LIMIT: &str = "x-delivery-limit";
 pub(crate) const DEAD_LETTER_STRATEGY: &str = "x-dead-letter-strategy";
+pub(crate) const MAX_AGE: &str = "x-max-age";
+pub(crate) const QUEUE_TYPE: &str = "x-queue-type";
 const SPANS: RangeInclusive<i64> = 0..=SPAN_MAX.0.cast_signed();
 const COUNTS: RangeInclusive<i64> = 0..=i64::MAX;
 const BURSTS: RangeInclusive<i64> = 0..=RATE_COUNT_MAX as i64;
@@ -35,7 +38,7 @@ const BURSTS: RangeInclusive<i64> = 0..=RATE_COUNT_MAX as i64;
 pub(crate) const NOT_COMPARED: [&str; 8] = [
     PLACEMENT,
     DEAD_LETTER_STRATEGY,
-    "x-queue-type",
+    QUEUE_TYPE,
     "x-queue-mode",
     "x-message-deduplication",
     "x-delayed-retry-type",
@@ -56,10 +59,74 @@ pub(crate) struct Reader<'a> {
     pub(crate) read: BTreeMap<String, String>,
 }
 
+/// The flags of a queue declaration.
+#[derive(Clone, Copy, Debug, Default)]
+#[allow(missing_docs, reason = "named as in AMQP")]
+pub struct QueueFlags {
+    pub durable: bool,
+    pub exclusive: bool,
+    pub auto_delete: bool,
+    pub is_server_named: bool,
+}
+
+/// The settings that a declare asks for, apart from an owner. `default_type` is that of the vhost.
+pub fn declare(
+    vhost: &VhostName,
+    table: &FieldTable,
+    flags: QueueFlags,
+    default_type: Option<QueueType>,
+    existing: Option<&Settings>,
+) -> Result<SettingsPatch> {
+    let is_stream = asked_type(table, flags, default_type) == Some(QueueType::Stream);
+    let unfit = [
+        (flags.auto_delete, "auto-delete"),
+        (flags.exclusive, "exclusive-owner"),
+        (!flags.durable, "non-durable"),
+        (flags.is_server_named, "server-named"),
+    ];
+    if let Some((_, property)) = unfit
+        .iter()
+        .find(|(is_set, _)| *is_set && is_stream && existing.is_none())
+    {
+        return Err(Invalid(format!(
+            "invalid property '{property}': a stream is durable, has a name, and is neither exclusive nor auto-delete"
+        )));
+    }
+    let mut patch = match is_stream {
+        true => streams::settings(vhost, table, existing.is_none())?,
+        false => queue_settings(vhost, table)?,
+    };
+    match existing {
+        Some(existing) if is_stream => streams::fit_to_native(&mut patch, existing),
+        Some(existing) => keep_consumer_timeout(&mut patch, existing),
+        None => {}
+    }
+    (patch.transient, patch.auto_delete) = (Some(!flags.durable), Some(flags.auto_delete));
+    Ok(patch)
+}
+
+/// The type that a declare names, or else the default type if the flags allow it.
+#[must_use]
+pub fn asked_type(
+    table: &FieldTable,
+    flags: QueueFlags,
+    default_type: Option<QueueType>,
+) -> Option<QueueType> {
+    match field(table, QUEUE_TYPE) {
+        Some(named) => QueueType::ALL
+            .into_iter()
+            .find(|it| as_str(named) == Some(it.name())),
+        None => default_type.filter(|_| flags.durable && !flags.exclusive && !flags.auto_delete),
+    }
+}
+
 /// The settings of a queue that is declared over AMQP. Where no argument says otherwise they are RabbitMQ's defaults.
 pub fn queue_settings(vhost: &VhostName, table: &FieldTable) -> Result<SettingsPatch> {
     let mut arguments = Reader::new(table);
-    let is_quorum = arguments.choice("x-queue-type", &[("classic", false), ("quorum", true)])?;
+    let is_quorum = match arguments.choice(QUEUE_TYPE, &QueueType::ALL.map(|it| (it.name(), it)))? {
+        Some(QueueType::Stream) => return streams::settings(vhost, table, true),
+        named => named.map(|it| it == QueueType::Quorum),
+    };
     arguments.choice("x-queue-mode", &[("default", ()), ("lazy", ())])?;
     // The plugin also takes the text, which is what RabbitMQ's management page sends.
     let deduplicates = field(table, "x-message-deduplication").is_some_and(|value| text(value) == "true");
@@ -113,8 +180,9 @@ pub fn default_queue_type(text: &str) -> Result<Option<QueueType>> {
         "" | "undefined" => Ok(None),
         "classic" => Ok(Some(QueueType::Classic)),
         "quorum" => Ok(Some(QueueType::Quorum)),
+        "stream" => Ok(Some(QueueType::Stream)),
         _ => Err(Invalid(format!(
-            "default_queue_type must be classic or quorum, not {text}"
+            "default_queue_type must be classic, quorum or stream, not {text}"
         ))),
     }
 }
@@ -210,10 +278,13 @@ pub fn header_match(table: &FieldTable, kind: Option<ExchangeKind>) -> Result<Op
     Ok(Some(HeaderMatch { any, headers }))
 }
 
-/// The priority and the timeout of a consumer.
+/// The priority and the timeout of a consumer whose queue is no stream.
 pub fn consumer(table: &FieldTable) -> Result<(i32, Option<Millis>)> {
-    if table.contains_key("x-stream-offset") {
-        return Err(invalid("x-stream-offset", "there are no streams"));
+    if let Some(name) = streams::consumer_argument(table) {
+        return Err(invalid(
+            name,
+            "the queue is no stream; declare it with x-queue-type stream",
+        ));
     }
     let priority = Reader::new(table)
         .integer::<i64>("x-priority", i64::MIN..=i64::MAX)?
@@ -229,7 +300,7 @@ fn consumer_timeout(table: &FieldTable) -> Option<Millis> {
 }
 
 /// Changes a redeclare so that `x-consumer-timeout` does not conflict: as in RabbitMQ, the first value stays.
-pub fn keep_consumer_timeout(redeclare: &mut SettingsPatch, existing: &Settings) {
+fn keep_consumer_timeout(redeclare: &mut SettingsPatch, existing: &Settings) {
     if let Some(arguments) = &mut redeclare.arguments {
         arguments.remove(CONSUMER_TIMEOUT);
         let kept = existing.arguments.get_key_value(CONSUMER_TIMEOUT);
@@ -308,7 +379,12 @@ impl<'a> Reader<'a> {
         }))
     }
 
-    fn placement(&mut self) -> Result<Option<PlacementName>> {
+    pub(crate) fn max_age(&mut self) -> Result<Option<Millis>> {
+        let expected = "a number above 0 with one of the units Y, M, D, h, m and s, such as 7D";
+        self.get(MAX_AGE, expected, |value| parse_max_age(as_str(value)?))
+    }
+
+    pub(crate) fn placement(&mut self) -> Result<Option<PlacementName>> {
         self.get(PLACEMENT, "the name of a placement, or root", |value| {
             PlacementName::new(as_str(value)?).ok()
         })
@@ -323,7 +399,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn get<T>(
+    pub(crate) fn get<T>(
         &mut self,
         name: &str,
         expected: &str,
@@ -391,7 +467,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-fn invalid(name: &str, problem: &str) -> Invalid {
+pub(crate) fn invalid(name: &str, problem: &str) -> Invalid {
     Invalid(format!("invalid arg '{name}': {problem}"))
 }
 

@@ -11,7 +11,7 @@ use quorate_node::types::{
 };
 use serde_json::{Map, Value};
 
-use crate::arguments::{DELIVERY_LIMIT, PLACEMENT, PROPERTY_PREFIX, header_match};
+use crate::arguments::{DELIVERY_LIMIT, PLACEMENT, PROPERTY_PREFIX, QUEUE_TYPE, header_match};
 use crate::exchanges::shown;
 use crate::table::{field_table, json_object};
 
@@ -28,8 +28,14 @@ const TEXT_ARGUMENTS: [&str; 3] = [
 /// The arguments of a queue.
 #[must_use]
 pub fn queue_arguments(settings: &Settings) -> Arguments {
-    let arguments = parsed(settings.declared_arguments.as_deref())
+    let mut arguments = parsed(settings.declared_arguments.as_deref())
         .unwrap_or_else(|| understood_arguments(&settings.declared()));
+    // The type may have come from its vhost.
+    arguments.extend(
+        settings
+            .is_stream()
+            .then(|| (QUEUE_TYPE.to_owned(), "stream".into())),
+    );
     with_present_placement(arguments, settings.placement.as_ref())
 }
 
@@ -171,7 +177,7 @@ pub(crate) fn implied(settings: &Settings) -> Vec<(&'static str, Value)> {
     let mut arguments = Vec::new();
     // RabbitMQ refuses a delivery limit for a classic queue.
     if settings.two_priorities || settings.arguments.contains_key(DELIVERY_LIMIT) {
-        arguments.push(("x-queue-type", "quorum".into()));
+        arguments.push((QUEUE_TYPE, "quorum".into()));
     }
     if let Some(placement) = &settings.placement {
         arguments.push((PLACEMENT, placement.as_str().into()));

@@ -12,6 +12,7 @@
 //! | [`exchanges`] | the default exchange and the other `amq.` exchanges |
 //! | [`message`] | the AMQP properties of messages |
 //! | [`requeue`] | what a requeue costs a message |
+//! | [`streams`] | the arguments of streams and of their consumers |
 //! | [`table`] | reading and building field tables |
 //! | [`definitions`] | import and export of RabbitMQ's definitions JSON |
 
@@ -27,6 +28,7 @@ pub mod limits;
 pub mod message;
 pub mod policy;
 pub mod requeue;
+pub mod streams;
 pub mod table;
 
 /// The release that the management API and the metrics stand in for. Tools choose their requests by it.

@@ -8,7 +8,7 @@ use quorate_node::admin::{JSON_DEPTH_MAX, check_nesting};
 use quorate_node::types::QueueType::{self, Classic, Quorum};
 use quorate_node::types::{
     ApplyTo, ExchangeSettingsPatch, Given, Pattern, Policies, Policy, PolicyId, PolicyKind, SettingsPatch,
-    VhostName,
+    VhostName, parse_max_age,
 };
 use serde_json::{Value, json};
 
@@ -20,6 +20,9 @@ use crate::table::field_table;
 
 /// The component of the runtime parameters that are operator policies.
 pub const OPERATOR_POLICY: &str = "operator_policy";
+
+/// The state machine reads this key from the definition.
+const MAX_AGE: &str = "max-age";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Key {
@@ -33,7 +36,7 @@ enum Key {
     Mirroring,
 }
 
-/// RabbitMQ's keys, each with the queue types to which RabbitMQ applies no policy that has it.
+/// RabbitMQ's keys, each with those of classic and quorum queues to which RabbitMQ applies no policy that has it.
 const KEYS: [(&str, Key, &[QueueType]); 28] = [
     ("max-length", Limit, &[]),
     ("max-length-bytes", Limit, &[]),
@@ -54,7 +57,7 @@ const KEYS: [(&str, Key, &[QueueType]); 28] = [
     ("max-in-memory-bytes", Storage, &[Classic]),
     ("target-group-size", Storage, &[Classic]),
     ("initial-cluster-size", Storage, &[Classic, Quorum]),
-    ("max-age", Storage, &[Classic, Quorum]),
+    (MAX_AGE, Limit, &[Classic, Quorum]),
     ("stream-max-segment-size-bytes", Storage, &[Classic, Quorum]),
     ("stream-filter-size-bytes", Storage, &[]),
     ("ha-mode", Mirroring, &[Quorum]),
@@ -145,7 +148,8 @@ pub fn effective_definition(policies: &Policies) -> Arguments {
     let of = |policy: &Option<Arc<Policy>>| policy.as_deref().map(definition).unwrap_or_default();
     let mut merged = of(&policies.regular);
     for (key, value) in of(&policies.operator) {
-        let limit = |value: &Value| value.as_u64().unwrap_or(u64::MAX);
+        let age = |value: &Value| Some(parse_max_age(value.as_str()?)?.0);
+        let limit = |value: &Value| value.as_u64().or_else(|| age(value)).unwrap_or(u64::MAX);
         if class(&key) != Some(Limit)
             || merged
                 .get(&key)
@@ -163,9 +167,11 @@ pub fn definition(policy: &Policy) -> Arguments {
     parsed(Some(&policy.definition)).unwrap_or_default()
 }
 
-/// Whether RabbitMQ 4.2 accepts a key with this value.
-pub(crate) fn is_portable(key: &str, value: &Value) -> bool {
-    class(key).is_some_and(|class| class != Mirroring) && !is_native_overflow(key, value)
+/// Whether RabbitMQ 4.2 accepts a key with this value in a policy of this kind.
+pub(crate) fn is_portable(kind: PolicyKind, key: &str, value: &Value) -> bool {
+    class(key).is_some_and(|class| class != Mirroring)
+        && !is_native_overflow(key, value)
+        && (key != MAX_AGE || kind == PolicyKind::Regular)
 }
 
 fn class(key: &str) -> Option<Key> {
@@ -198,6 +204,7 @@ fn settings(vhost: &VhostName, definition: &Arguments) -> Result<(SettingsPatch,
         priority_max: keys.integer("x-max-priority", 0..=255)?,
         ..keys.shared_settings(vhost)?
     };
+    let has_max_age = keys.max_age()?.is_some();
     let alternate = keys
         .string("x-alternate-exchange")?
         .filter(|name| !name.is_empty());
@@ -212,7 +219,8 @@ fn settings(vhost: &VhostName, definition: &Arguments) -> Result<(SettingsPatch,
             continue;
         }
         let (name, given) = (key.replace('-', "_"), given(vhost, value));
-        if queue.names().chain(exchange.names()).any(|set| set == name) {
+        if queue.names().chain(exchange.names()).any(|set| set == name) || has_max_age && name == "max_age_ms"
+        {
             return Err(Invalid(format!("the key '{key}' sets the same as another key")));
         }
         let invalid = |expected| Invalid(format!("invalid key '{key}': expected {expected}, got {value}"));
@@ -280,6 +288,16 @@ mod tests {
     }
 
     #[test]
+    fn the_shorter_age_is_effective() {
+        let of = |kind, definition| policy(kind, definition).ok().map(Arc::new);
+        let policies = Policies {
+            regular: of(PolicyKind::Regular, r#"{"max-age": "90m"}"#),
+            operator: of(PolicyKind::Operator, r#"{"max-age": "2h"}"#),
+        };
+        assert_eq!(effective_definition(&policies)["max-age"], "90m");
+    }
+
+    #[test]
     fn a_refusal_names_the_key() {
         for (definition, expected) in [
             ("{}", "no key"),
@@ -292,6 +310,8 @@ mod tests {
                 r#"{"lease_ms": "soon"}"#,
                 "key 'lease_ms': expected a whole number",
             ),
+            (r#"{"max-age": "7d"}"#, "key 'max-age': expected a number"),
+            (r#"{"max-age": "7D", "max_age_ms": 6}"#, "the same as another"),
             (r#"{"lease_ms": 1}"#, "100 to"),
             (r#"{"auto_delete": true}"#, "only a declare"),
             (r#"{"expires": 5, "idle_ttl_ms": 6}"#, "the same as another"),

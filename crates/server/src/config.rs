@@ -18,7 +18,7 @@ use quorate_node::Recovery;
 use quorate_node::audit::{Audit, AuditFile};
 use quorate_node::listener::{PeerTransport, Proxies};
 use quorate_node::tls::{Port, Tls, TlsSettings, Usage};
-use quorate_node::types::{MachineVersion, Millis, SPAN_MAX, Secret, UserName};
+use quorate_node::types::{MachineVersion, Millis, QueueType, SPAN_MAX, Secret, UserName};
 use quorate_values::{CLIENT_PORT, PEER_PORT, address, host, host_port, ip_address, items, text};
 use serde::Deserialize as _;
 
@@ -155,8 +155,8 @@ pub(crate) struct Config {
     pub(crate) require_login: Option<bool>,
     /// The text of a configuration file that cannot be read again.
     pub(crate) piped_file: Option<String>,
-    /// RabbitMQ's configuration makes `quorum` the default queue type.
-    pub(crate) is_quorum_default: bool,
+    /// RabbitMQ's configuration makes this the default queue type. None = classic.
+    pub(crate) default_queue_type: Option<QueueType>,
     /// From RabbitMQ's configuration.
     pub(crate) issuer: crate::rabbitmq::ConfiguredIssuer,
     pub(crate) definitions: Definitions,
@@ -406,7 +406,7 @@ impl Config {
             first_user,
             require_login: settings.require_login,
             piped_file: None,
-            is_quorum_default: translated.is_quorum_default,
+            default_queue_type: translated.default_queue_type,
             issuer: translated.issuer,
             definitions,
             pid_file: translated.pid_file,

@@ -31,7 +31,7 @@ const ADMIN_PASSWORD: &str = "QUORATE_INITIAL_ADMIN_PASSWORD";
 const MARKER_FILE: &str = "DEFAULTS_APPLIED";
 /// Keeps logins required when the password that was the reason is no longer configured.
 const LOGIN_MARKER_FILE: &str = "LOGIN_REQUIRED";
-/// `default_queue_type` was `quorum` at the last start, so a start without that removes the global parameter.
+/// `default_queue_type` was `quorum` or `stream` at the last start, so a start without that removes the global parameter.
 const QUORUM_MARKER_FILE: &str = "QUORUM_DEFAULT";
 /// RabbitMQ's configuration had an issuer at the last start, so a start without one removes it.
 const ISSUER_MARKER_FILE: &str = "ISSUER_CONFIGURED";
@@ -111,21 +111,21 @@ pub(crate) async fn set_up(config: &Config, broker: &Broker) -> Result<(), Fatal
 /// Makes the global parameter follow RabbitMQ's configuration. A node that has never had that key waits for no leader.
 async fn set_default_queue_type(config: &Config, operator: &Broker) -> Result<(), Fatal> {
     let marker = config.data().join(QUORUM_MARKER_FILE);
-    if !config.is_quorum_default && !marker.exists() {
+    if config.default_queue_type.is_none() && !marker.exists() {
         return Ok(());
     }
     // The start would wait for ever for a version that this node holds back.
-    if config.is_quorum_default && config.node.machine_version_max < MachineVersion::V5 {
+    if config.default_queue_type.is_some() && config.node.machine_version_max < MachineVersion::V5 {
         tracing::warn!(
             "not honoured: default_queue_type needs machine version 5; remove --machine-version-max"
         );
         return Ok(());
     }
     store_marker(marker.clone(), String::new()).await?;
-    let json = config.is_quorum_default.then(|| "\"quorum\"".to_owned());
+    let json = config.default_queue_type.map(|it| format!("\"{}\"", it.name()));
     let set = retry(|| operator.set_parameter(None, DEFAULT_QUEUE_TYPE.to_owned(), json.clone()));
     set.await.map_err(|error| invalid(DEFAULT_QUEUE_TYPE, error))?;
-    if !config.is_quorum_default {
+    if config.default_queue_type.is_none() {
         // If it stays, the next start repeats this.
         drop(tokio::fs::remove_file(marker).await);
     }

@@ -21,7 +21,7 @@ const FLAGS: [(&str, &str); 11] = [
     ("rabbitmq_4.0.0", NO_EFFECT),
     ("rabbitmq_4.1.0", NO_EFFECT),
     ("rabbitmq_4.2.0", NO_EFFECT),
-    ("stream_queue", "Has no effect in Quorate, which has no streams"),
+    ("stream_queue", "Queues of the type stream, over AMQP 0-9-1"),
     ("user_limits", "Limits on the connections and channels of a user"),
     ("virtual_host_metadata", "Descriptions and tags of vhosts"),
 ];

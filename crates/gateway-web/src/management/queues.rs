@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use quorate_node::activity::{Counts, Rows};
 use quorate_node::broker::{HeadReads, QueueGauges};
-use quorate_node::types::{Command, Partial, Policy, PurgeStates, QueueId, QueueView, SettingsPatch};
+use quorate_node::types::{Command, Partial, Policy, PurgeStates, QueueId, QueueView};
+use quorate_rabbitmq::arguments::QueueFlags;
 use quorate_rabbitmq::exchanges::RESERVED_PREFIX;
 use quorate_rabbitmq::table::field_table;
 use quorate_rabbitmq::{arguments, declared, message, policy};
@@ -63,19 +64,22 @@ pub(super) async fn show(call: &Call) -> Answer {
 pub(super) async fn put(call: &Call) -> Answer {
     let vhost = call.vhost().await?;
     let name = call.queue(&vhost)?;
-    let mut settings = SettingsPatch {
-        transient: Some(!call.flag("durable")?.unwrap_or(false)),
-        auto_delete: Some(call.flag("auto_delete")?.unwrap_or(false)),
-        ..arguments::queue_settings(&vhost, &field_table(&call.object("arguments")?))?
+    let flags = QueueFlags {
+        durable: call.flag("durable")?.unwrap_or(false),
+        auto_delete: call.flag("auto_delete")?.unwrap_or(false),
+        ..QueueFlags::default()
     };
-    match call.broker.queue(&name).await {
-        Ok((_, existing)) => arguments::keep_consumer_timeout(&mut settings, &existing.settings),
+    let table = field_table(&call.object("arguments")?);
+    let existing = match call.broker.queue(&name).await {
+        Ok((_, existing)) => Some(existing.settings),
         Err(error) if error.is_retryable() => return Err(error.into()),
         Err(_) if name.as_str().starts_with(RESERVED_PREFIX) => {
             return Err(exchanges::reserved(name.as_str()));
         }
-        Err(_) => {}
-    }
+        Err(_) => None,
+    };
+    let default_type = call.broker.vhost_info(&vhost).default_queue_type;
+    let settings = arguments::declare(&vhost, &table, flags, default_type, existing.as_ref())?;
     exchanges::declare_standard(call, &vhost).await?;
     stored(call.broker.declare_queue(None, name, settings).await?.1)
 }
@@ -140,7 +144,7 @@ fn json(queue: &QueueView) -> Value {
     json!({
         "name": queue.name.as_str(),
         "vhost": queue.name.vhost(),
-        "type": if settings.is_quorum() { "quorum" } else { "classic" },
+        "type": settings.type_of_queue().name(),
         "durable": !settings.transient,
         "auto_delete": settings.auto_delete,
         "exclusive": settings.owner.is_some(),

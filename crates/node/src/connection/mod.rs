@@ -30,6 +30,7 @@ use quorate_core::effect::Leased;
 use quorate_core::history::LeaseDetails;
 use quorate_core::ids::{ExchangeName, QueueName, SessionId, ShardId, Token, VhostName};
 use quorate_core::outcome::{Rejection, Reply};
+use quorate_core::policy::QueueType;
 use quorate_core::{Broker as State, QueueCounts};
 use tokio::sync::{OnceCell, watch};
 
@@ -480,6 +481,12 @@ impl Connection {
     /// Reads a queue's settings from this node's state.
     pub fn queue_settings<T>(&self, name: &QueueName, read: impl FnOnce(&Settings) -> T) -> Option<T> {
         self.look(|state| state.settings(name).map(read))
+    }
+
+    /// The default queue type of its vhost in this node's state.
+    #[must_use]
+    pub fn default_queue_type(&self) -> Option<QueueType> {
+        self.look(|state| state.default_queue_type(self.client().vhost.as_str()))
     }
 
     /// Reads the settings of a lease's queue from this node's state.

@@ -232,7 +232,7 @@ fn global_parameter((name, json): (&String, &String)) -> format::Parameter {
 fn add_policy(file: &mut File, policy: &Policy, notes: &mut Vec<String>) {
     let (portable, own): (Arguments, Arguments) = policy::definition(policy)
         .into_iter()
-        .partition(|(key, value)| policy::is_portable(key, value));
+        .partition(|(key, value)| policy::is_portable(policy.id.kind, key, value));
     let item = format::Policy {
         name: policy.id.name.to_string(),
         vhost: Some(policy.id.vhost.to_string()),
@@ -382,10 +382,10 @@ impl<'a> Scope<'a> {
         let mut arguments = declared::queue_arguments(settings);
         // RabbitMQ refuses a number that was declared as a string, and would give the queue its vhost's default type.
         arguments.extend(declared::understood_arguments(settings));
-        if is_quorum_default && !settings.is_quorum() {
+        if is_quorum_default && !settings.is_quorum() || default_type == Some(QueueType::Stream) {
             arguments
                 .entry("x-queue-type")
-                .or_insert(QueueType::Classic.name().into());
+                .or_insert(settings.type_of_queue().name().into());
         }
         let plain = Settings {
             transient: settings.transient,
@@ -398,9 +398,10 @@ impl<'a> Scope<'a> {
             ..Settings::default()
         };
         let mut patch = queue_settings(&vhost, &field_table(&arguments)).unwrap_or_default();
+        let takes_default = !settings.transient && !settings.auto_delete && !settings.is_stream();
         patch
             .two_priorities
-            .get_or_insert(is_quorum_default && !settings.transient && !settings.auto_delete);
+            .get_or_insert(is_quorum_default && takes_default);
         let mut own = native::write(settings.changes_from(&plain.patched(&patch)));
         let set = native::write(settings.changes_from(&plain));
         let noted = own.iter().filter(|(name, _)| set.contains_key(*name));

@@ -387,7 +387,7 @@ impl Import<'_> {
                 _ if is_dry_run => Ok(()),
                 Change::Vhost(name, info) => {
                     broker.declare_vhost(None, name.clone()).await?;
-                    let is_descriptive = info.default_queue_type != Some(QueueType::Quorum);
+                    let is_descriptive = matches!(info.default_queue_type, None | Some(QueueType::Classic));
                     match broker.set_vhost_info(None, name, info).await {
                         Err(BrokerError::UpgradePending(_)) if is_descriptive => Ok(()),
                         set => set.map(drop),

@@ -9,8 +9,8 @@ use quorate_node::broker::undeclared;
 use quorate_node::types::{
     Binding, Destination, ExchangeKind, ExchangeName, ExchangeSettings, ExchangeSettingsPatch,
     PARTITIONS_MAX, Permissions, PlacedBy, PlacementName, Policy, PolicyId, PolicyKind, PolicyName,
-    QueueName, Quota, QuotaOwner, REPLICAS_DEFAULT, Settings, SettingsPatch, TopicPermissions, User,
-    UserName, VhostInfo, VhostName, replica_count,
+    QueueName, QueueType, Quota, QuotaOwner, REPLICAS_DEFAULT, Settings, SettingsPatch, TopicPermissions,
+    User, UserName, VhostInfo, VhostName, replica_count,
 };
 use serde::Deserialize as _;
 use serde_json::Value;
@@ -18,7 +18,7 @@ use serde_json::Value;
 use super::format::{self, Arguments, DestinationType, Tags};
 use super::native::{self, PAUSED, ROOT};
 use super::topology::Topology;
-use crate::arguments::{self, ExchangeFlags, Invalid, NOT_COMPARED, PLACEMENT};
+use crate::arguments::{self, ExchangeFlags, Invalid, NOT_COMPARED, PLACEMENT, QueueFlags};
 use crate::exchanges::{self, DEFAULT_EXCHANGE, RESERVED_PREFIX};
 use crate::table::field_table;
 use crate::{declared, policy};
@@ -238,17 +238,30 @@ impl Planner {
     pub(super) fn queue(&mut self, queue: &format::Queue) -> Planned {
         let vhost = self.existing_vhost(queue.vhost.as_deref())?;
         let name = QueueName::in_vhost(&vhost, &queue.name)?;
-        if queue.kind.as_deref() == Some("stream") {
-            return Err(Invalid("streams are not supported".to_owned()));
-        }
-        let mut patch = SettingsPatch {
-            transient: Some(!queue.durable),
-            auto_delete: Some(queue.auto_delete),
-            ..arguments::queue_settings(&vhost, &field_table(&queue.arguments))?
+        let flags = QueueFlags {
+            durable: queue.durable,
+            auto_delete: queue.auto_delete,
+            ..QueueFlags::default()
         };
-        patch.two_priorities = patch
-            .two_priorities
-            .or(queue.kind.as_ref().map(|kind| kind == "quorum"));
+        let default_type = match &queue.kind {
+            Some(kind) => (kind == "stream").then_some(QueueType::Stream),
+            None => self.topology.vhosts[&vhost].default_queue_type,
+        };
+        let stream = self.topology.queues.get(&name).filter(|it| it.is_stream());
+        let mut patch = arguments::declare(
+            &vhost,
+            &field_table(&queue.arguments),
+            flags,
+            default_type,
+            stream,
+        )?;
+        let is_stream = patch.queue_type == Some(QueueType::Stream);
+        let is_quorum = queue
+            .kind
+            .as_ref()
+            .filter(|_| !is_stream)
+            .map(|kind| kind == "quorum");
+        patch.two_priorities = patch.two_priorities.or(is_quorum);
         let is_read = |name: &str| {
             patch
                 .arguments
@@ -269,6 +282,9 @@ impl Planner {
             check_shared(&name, known)?;
             let mut differences = known.conflicts(&patch);
             differences.extend(known.conflicts(&own_patch));
+            if known.is_stream() != is_stream {
+                differences.insert(0, format!("type: is {}", known.type_of_queue().name()));
+            }
             let is = known.placement.as_ref().map_or(ROOT, PlacementName::as_str);
             // As a redeclare, a file may still name the placement from before a move.
             let is_moved = matches!(known.placed_by, Some(PlacedBy::Move(_)));
@@ -281,6 +297,7 @@ impl Planner {
         }
         let settings = Settings::default().patched(&patch);
         settings.check()?;
+        settings.check_type()?;
         self.topology.queues.insert(name.clone(), settings);
         self.topology.paused.extend(is_paused.then(|| name.clone()));
         let settings = Box::new(patch);

@@ -21,7 +21,9 @@ use quorate_node::config::AMQP_HEADERS_BYTES_MAX;
 
 pub use self::json::{check_headers, from_json, to_json};
 pub use self::native::{has_field, json_of_browsed, json_of_delivery, set_content_type, set_properties};
-pub use self::properties::{Inbound, Outbound, imported, inbound, outbound, stored_routing};
+pub use self::properties::{
+    Inbound, Outbound, imported, inbound, outbound, outbound_of_stream, stored_routing,
+};
 pub use self::property_list::{PropertyList, table as parse_table, timestamp};
 
 /// Tables and arrays within one another. The parser recurses, and must not run out of stack.

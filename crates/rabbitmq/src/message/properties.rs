@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use amq_protocol::types::{AMQPValue, FieldTable, ShortString};
 use bytes::Bytes;
 use quorate_node::access::{Identity, REPLY_TO};
-use quorate_node::broker::Publication;
+use quorate_node::broker::{Publication, REPLAY_HEADER, StreamMessage};
 use quorate_node::content::{AmqpRouting, Content};
 use quorate_node::schedule;
 use quorate_node::types::{
@@ -19,6 +19,7 @@ use super::property_list::{Property, PropertyList};
 use super::{Error, Result, deaths};
 use crate::arguments::{self, DEDUPLICATION_HEADER, HASHED_PROPERTIES, PROPERTY_PREFIX};
 use crate::exchanges::shown;
+use crate::streams::OFFSET;
 use crate::table::{as_integer, field, label, short, string, table, text, typed_text};
 
 const DELAY: &str = "x-delay";
@@ -27,6 +28,7 @@ const DEDUP_ID: &str = "x-dedup-id";
 const DELIVERY_COUNT: &str = "x-delivery-count";
 /// RabbitMQ 4.3 sets it beside [`DELIVERY_COUNT`].
 const ACQUIRED_COUNT: &str = "x-acquired-count";
+const TRANSIENT: u8 = 1;
 const PERSISTENT: u8 = 2;
 
 /// A message as a publisher sent it.
@@ -249,6 +251,48 @@ pub fn outbound(leased: &Leased, content: Content, details: &LeaseDetails) -> Ou
     }
 }
 
+/// A message of a stream, with its offset in a header.
+///
+/// RabbitMQ converts the messages of a stream to AMQP 1.0 and back. As there, a message always has a delivery mode and never a
+/// cluster id, and a dead letter keeps its expiration.
+#[must_use]
+pub fn outbound_of_stream(queue: &QueueName, message: StreamMessage) -> Outbound {
+    let (content, letter) = (message.content, message.details.letter);
+    let (dead_letter, history) = letter.map(|it| (it.dead_letter, it.history)).unzip();
+    let details = LeaseDetails {
+        history: history.flatten(),
+        ..LeaseDetails::default()
+    };
+    let (exchange, routing_key, plain) =
+        outbound_from(queue, dead_letter.as_ref(), false, &content, &details);
+    let with_offset = || -> Result<Bytes> {
+        let mut properties = PropertyList::parse(&plain)?;
+        if content.headers.contains_key(OFFSET) {
+            properties.change_headers(&[OFFSET], &FieldTable::default())?;
+        }
+        properties.append_header(OFFSET, message.offset.cast_signed());
+        if properties.get(Property::DeliveryMode) != Some(&[PERSISTENT]) {
+            properties.set(Property::DeliveryMode, Some(vec![TRANSIENT]));
+        }
+        properties.set(Property::ClusterId, None);
+        if dead_letter.is_some()
+            && let Ok(published) = PropertyList::parse(&content.amqp_properties)
+        {
+            properties.set(
+                Property::Expiration,
+                published.get(Property::Expiration).map(<[u8]>::to_vec),
+            );
+        }
+        Ok(properties.encode())
+    };
+    Outbound {
+        exchange,
+        routing_key,
+        properties: with_offset().unwrap_or_else(|_| plain.clone()),
+        body: content.body,
+    }
+}
+
 /// The exchange, routing key and properties of a message that need not be leased.
 #[inline]
 pub(super) fn outbound_from(
@@ -271,6 +315,7 @@ pub(super) fn outbound_from(
     let (exchange, routing_key) = published.after(&history.route);
     let counts_deliveries = redelivered && details.is_durable;
     let is_native = content.amqp_properties.is_empty();
+    let replay_of = content.headers.get(REPLAY_HEADER);
     let changed = || -> Result<Bytes> {
         let mut properties = if is_native {
             of_native(content)?
@@ -281,6 +326,12 @@ pub(super) fn outbound_from(
             let added = schedule::HEADERS.map(|name| Some((name, string(content.headers.get(name)?))));
             properties.change_headers(&[], &table(added.into_iter().flatten()))?;
         }
+        // A publisher's own header keeps its type.
+        if let Some(id) = replay_of
+            && field(&properties.headers()?, REPLAY_HEADER).is_none_or(|own| text(own) != *id)
+        {
+            properties.change_headers(&[], &table([(REPLAY_HEADER, string(id))]))?;
+        }
         if !history.deaths.is_empty() {
             deaths::describe(&mut properties, &history, &published)?;
         }
@@ -290,7 +341,11 @@ pub(super) fn outbound_from(
         }
         Ok(properties.encode())
     };
-    let is_changed = is_native || content.is_scheduled || counts_deliveries || !history.deaths.is_empty();
+    let is_changed = is_native
+        || content.is_scheduled
+        || replay_of.is_some()
+        || counts_deliveries
+        || !history.deaths.is_empty();
     let properties = is_changed
         .then(changed)
         .and_then(Result::ok)

@@ -27,6 +27,7 @@ pub(super) enum Property {
     MessageId = 8,
     Timestamp = 9,
     UserId = 11,
+    ClusterId = 13,
 }
 
 #[derive(Clone, Copy)]
@@ -78,7 +79,14 @@ impl<'a> PropertyList<'a> {
     }
 
     pub(super) fn encode(&self) -> Bytes {
-        let (mut flags, mut encoded) = (0, vec![0; 2]);
+        let bytes_max = self
+            .0
+            .iter()
+            .flatten()
+            .map(|value| 4 + value.len())
+            .sum::<usize>();
+        let (mut flags, mut encoded) = (0, Vec::with_capacity(2 + bytes_max));
+        encoded.put_u16(0);
         for (place, value) in self.0.iter().enumerate() {
             let Some(value) = value else { continue };
             flags |= flag(place);
@@ -103,6 +111,19 @@ impl<'a> PropertyList<'a> {
     /// The headers. Bytes of a name that are not UTF-8 are replaced.
     pub(super) fn headers(&self) -> Result<FieldTable> {
         table(self.get(Property::Headers).unwrap_or_default(), 0)
+    }
+
+    /// Adds an integer header without reading the others, of which none may have its name. The name has at most 255 bytes.
+    pub(super) fn append_header(&mut self, name: &str, number: i64) {
+        let others = self.get(Property::Headers).unwrap_or_default();
+        let field = [
+            others,
+            &[name.len() as u8],
+            name.as_bytes(),
+            b"l",
+            &number.to_be_bytes(),
+        ];
+        self.set(Property::Headers, Some(field.concat()));
     }
 
     /// Removes the headers of some names, and adds or replaces others.

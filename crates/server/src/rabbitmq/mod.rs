@@ -31,6 +31,8 @@ mod variables;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use quorate_node::types::QueueType;
+
 use self::keys::Keys;
 pub(crate) use self::oauth::ConfiguredIssuer;
 pub(crate) use self::variables::Variables;
@@ -53,8 +55,8 @@ pub(crate) struct Translated {
     pub(crate) restricts_access: bool,
     /// Definitions are imported even if they have not changed.
     pub(crate) always_imports: bool,
-    /// `default_queue_type` is `quorum`.
-    pub(crate) is_quorum_default: bool,
+    /// None = classic.
+    pub(crate) default_queue_type: Option<QueueType>,
     pub(crate) issuer: ConfiguredIssuer,
     pub(crate) pid_file: Option<PathBuf>,
     pub(crate) warnings: Vec<String>,
@@ -126,9 +128,11 @@ impl Translation<'_> {
         // Erlang's format also has the names of modules.
         match key.value.trim_start_matches("rabbit_").trim_end_matches("_queue") {
             "classic" | "undefined" => {}
-            "quorum" => self.result.is_quorum_default = true,
-            "stream" => self.unsafe_to_ignore.push(format!("{key}: there are no streams")),
-            _ => self.unsafe_to_ignore.push(key.invalid("classic or quorum")),
+            "quorum" => self.result.default_queue_type = Some(QueueType::Quorum),
+            "stream" => self.result.default_queue_type = Some(QueueType::Stream),
+            _ => self
+                .unsafe_to_ignore
+                .push(key.invalid("classic, quorum or stream")),
         }
     }
 

@@ -457,13 +457,13 @@ fn the_consumer_timeout_is_honoured_or_refused() {
 
 #[test]
 fn the_default_queue_type_is_honoured_or_refused() {
-    let is_quorum = |text| conf(text).map(|(_, translated)| translated.is_quorum_default);
-    assert_eq!(is_quorum("default_queue_type = quorum"), Ok(true));
-    assert_eq!(is_quorum("default_queue_type = classic"), Ok(false));
+    let name = |text| conf(text).map(|(_, translated)| translated.default_queue_type.map(|it| it.name()));
+    assert_eq!(name("default_queue_type = quorum"), Ok(Some("quorum")));
+    assert_eq!(name("default_queue_type = stream"), Ok(Some("stream")));
+    assert_eq!(name("default_queue_type = classic"), Ok(None));
     assert_eq!(
-        is_quorum("[{rabbit, [{default_queue_type, rabbit_quorum_queue}]}]."),
-        Ok(true)
+        name("[{rabbit, [{default_queue_type, rabbit_quorum_queue}]}]."),
+        Ok(Some("quorum"))
     );
-    assert!(is_quorum("default_queue_type = stream").is_err());
-    assert!(is_quorum("default_queue_type = fast").is_err());
+    assert!(name("default_queue_type = fast").is_err());
 }

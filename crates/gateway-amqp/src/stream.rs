@@ -1,0 +1,255 @@
+//! The consumers of streams.
+//!
+//! Such a consumer is a [`StreamReader`], and a subscription without credit that lists it. Its offset and its prefetch exist only
+//! here, so its acks write nothing to the log. It holds one page at a time, and a task reads the next when that is sent.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+use std::vec;
+
+use amq_protocol::protocol::basic::{self, AMQPMethod as Basic};
+use amq_protocol::types::FieldTable;
+use quorate_node::activity::Count;
+use quorate_node::broker::{ReadOptions, StreamFilter, StreamMessage, StreamPage, StreamReader};
+use quorate_node::connection::Connection as Handle;
+use quorate_node::session::Subscription;
+use quorate_node::types::{ConsumerId, QueueId, QueueName, Start, Timestamp};
+use quorate_node::{BrokerError, Class};
+use quorate_rabbitmq::{message, streams};
+use tokio::task::{AbortHandle, JoinError, JoinSet};
+
+use crate::channel::{Channel, Held};
+use crate::connection::Connection;
+use crate::error::{Code, Fault, Result};
+
+/// The reads of a connection's stream consumers, and their turns.
+#[derive(Default)]
+pub(crate) struct Streams {
+    reads: JoinSet<Read>,
+    /// A read that has ended, and that its consumer has not got yet.
+    done: Option<Result<Read, JoinError>>,
+    /// The consumers that have a message to send and prefetch left. Each sends one message in its turn.
+    turns: VecDeque<ConsumerId>,
+}
+
+type Read = (ConsumerId, Result<Box<Page>, BrokerError>);
+
+/// The state of one consumer.
+pub(crate) struct Reading {
+    queue: QueueName,
+    stream: QueueId,
+    /// None while it is being read.
+    page: Option<Box<Page>>,
+    read: AbortHandle,
+    /// Its deliveries that are unacked, or settled in a transaction that is not committed.
+    held: u32,
+    has_turn: bool,
+}
+
+struct Page {
+    reader: StreamReader,
+    /// Not empty.
+    unsent: vec::IntoIter<StreamMessage>,
+    /// It holds the memory of the messages.
+    _page: StreamPage,
+}
+
+/// An unacked delivery from a stream.
+#[derive(Clone, Copy)]
+pub(crate) struct Sent {
+    consumer: ConsumerId,
+    stream: QueueId,
+}
+
+/// Where a consumer with these arguments begins on this channel and what it selects, or why a stream refuses it.
+pub(crate) fn options(
+    channel: &Channel,
+    arguments: &FieldTable,
+    no_ack: bool,
+) -> Result<(Start, StreamFilter)> {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let options = streams::consumer(arguments, Timestamp(now.as_millis() as u64))?;
+    if channel.prefetch == 0 {
+        return Err(Code::PreconditionFailed.because(
+            "consumer prefetch count is not set for stream queue; call basic.qos first, without global",
+        ));
+    }
+    if no_ack {
+        return Err(Code::NotImplemented
+            .because("automatic acknowledgement not supported by stream queues; consume with manual acks"));
+    }
+    if channel.has_shared_prefetch {
+        return Err(Code::NotImplemented
+            .because("a stream does not support global qos; call basic.qos without global"));
+    }
+    Ok(options)
+}
+
+/// Opens a reader and lists it. As in RabbitMQ, a missing permission or a missing queue comes before a refusal of the options.
+pub(crate) async fn open(
+    handle: &Handle,
+    subscription: Subscription,
+    options: Result<(Start, StreamFilter)>,
+) -> Result<Result<StreamReader>, BrokerError> {
+    let (start, filter) = options.as_ref().cloned().unwrap_or_default();
+    let read = handle.read_stream(ReadOptions {
+        queue: subscription.queue.clone(),
+        start,
+        filter,
+        name: subscription.name.clone(),
+    });
+    let reader = read.await?;
+    if options.is_ok() {
+        handle.subscribe(subscription).await?;
+    }
+    Ok(options.map(|_| reader))
+}
+
+impl Streams {
+    /// Starts a consumer.
+    pub(crate) fn add(
+        &mut self,
+        handle: &Arc<Handle>,
+        id: ConsumerId,
+        queue: QueueName,
+        reader: StreamReader,
+    ) -> Box<Reading> {
+        Box::new(Reading {
+            queue,
+            stream: reader.stream_id(),
+            page: None,
+            read: self.read(handle, id, reader),
+            held: 0,
+            has_turn: false,
+        })
+    }
+
+    /// Waits until a read has ended. Cancel-safe.
+    pub(crate) async fn wait(&mut self) {
+        if self.done.is_none() && self.reads.is_empty() {
+            return std::future::pending().await;
+        }
+        if self.done.is_none() {
+            self.done = self.reads.join_next().await;
+        }
+    }
+
+    pub(crate) async fn stop(&mut self) {
+        self.reads.shutdown().await;
+        *self = Self::default();
+    }
+
+    /// Reads until a page has a message.
+    fn read(&mut self, handle: &Arc<Handle>, id: ConsumerId, mut reader: StreamReader) -> AbortHandle {
+        let handle = Arc::clone(handle);
+        self.reads.spawn(async move {
+            loop {
+                match reader.next_page().await {
+                    Ok(page) if page.messages.is_empty() => {}
+                    Ok(mut page) => {
+                        let page = Page {
+                            reader,
+                            unsent: std::mem::take(&mut page.messages).into_iter(),
+                            _page: page,
+                        };
+                        return (id, Ok(Box::new(page)));
+                    }
+                    // The subscription may be of a newer queue with the same name.
+                    Err(error) if cancels(&error) => return (id, handle.cancel(&[id]).await.and(Err(error))),
+                    Err(error) => return (id, Err(error)),
+                }
+            }
+        })
+    }
+}
+
+impl Connection {
+    /// Gives the pages that were read to their consumers.
+    pub(crate) fn take_pages(&mut self) -> Result<()> {
+        while let Some(joined) = (self.streams.done.take()).or_else(|| self.streams.reads.try_join_next()) {
+            match joined {
+                Ok((id, Ok(page))) => self.change_reading(id, |reading| reading.page = Some(page)),
+                Ok((id, Err(error))) if cancels(&error) => self.on_cancelled(id)?,
+                Ok((_, Err(error))) => return Err(Fault::from(error).fatal()),
+                Err(error) if error.is_cancelled() => {}
+                Err(error) => std::panic::resume_unwind(error.into_panic()),
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends a message to the consumer whose turn it is. Returns false if none has a turn.
+    pub(crate) fn deliver_from_stream(&mut self) -> Result<bool> {
+        let Some(id) = self.streams.turns.pop_front() else {
+            return Ok(false);
+        };
+        let Some(consumer) = self.consumers.get_mut(&id) else {
+            return Ok(true);
+        };
+        let Some(reading) = &mut consumer.reading else {
+            return Ok(true);
+        };
+        let Some((message, page)) = (reading.page.as_mut()).and_then(|it| Some((it.unsent.next()?, it)))
+        else {
+            return Ok(true);
+        };
+        page.reader.progress().reach(message.offset + 1);
+        if let Some(sent) = reading.page.take_if(|it| it.unsent.len() == 0) {
+            reading.read = self.streams.read(&self.handle, id, sent.reader);
+        }
+        let (channel, consumer_tag, stream) = (consumer.channel, consumer.tag.clone(), reading.stream);
+        let message = message::outbound_of_stream(&reading.queue, message);
+        let held = Held::Offset(Sent { consumer: id, stream });
+        let method = basic::Deliver {
+            consumer_tag,
+            delivery_tag: self.channel(channel)?.hold(channel, held)?,
+            redelivered: false,
+            exchange: message.exchange,
+            routing_key: message.routing_key,
+        };
+        (self.wire).send_content(
+            channel,
+            Basic::Deliver(method),
+            &message.properties,
+            &message.body,
+        );
+        self.handle.counter().add_to_queue(stream, Count::Delivered, 1);
+        self.change_reading(id, |reading| {
+            (reading.held, reading.has_turn) = (reading.held + 1, false);
+        });
+        Ok(true)
+    }
+
+    /// Whatever the client says of a delivery, it only frees prefetch.
+    pub(crate) fn settle_offset(&mut self, Sent { consumer, stream }: Sent, is_ack: bool) {
+        if is_ack {
+            self.handle.counter().add_to_queue(stream, Count::Acked, 1);
+        }
+        self.change_reading(consumer, |reading| reading.held = reading.held.saturating_sub(1));
+    }
+
+    /// Changes a consumer if it is still there, and gives it a turn if it can send.
+    fn change_reading(&mut self, id: ConsumerId, change: impl FnOnce(&mut Reading)) {
+        if let Some(consumer) = self.consumers.get_mut(&id)
+            && let Some(reading) = &mut consumer.reading
+        {
+            change(reading);
+            if !reading.has_turn && reading.page.is_some() && reading.held < consumer.prefetch.into() {
+                reading.has_turn = true;
+                self.streams.turns.push_back(id);
+            }
+        }
+    }
+}
+
+impl Drop for Reading {
+    fn drop(&mut self) {
+        self.read.abort();
+    }
+}
+
+/// The stream is deleted, or the user may not read it any more. Any other failure ends the connection.
+fn cancels(error: &BrokerError) -> bool {
+    matches!(error.reason().class(), Class::NotFound | Class::Denied)
+}

@@ -1,0 +1,143 @@
+//! The arguments of streams, and of their consumers.
+
+use amq_protocol::types::{AMQPValue, FieldTable};
+use quorate_node::broker::StreamFilter;
+use quorate_node::types::{
+    Millis, QueueType, Settings, SettingsPatch, Start, Timestamp, VhostName, parse_max_age,
+};
+
+use crate::arguments::{DEAD_LETTER_STRATEGY, MAX_AGE, Reader, Result, invalid};
+use crate::declared;
+use crate::table::{as_integer, as_str, field, text};
+
+/// An argument of a consumer, and the header of a delivery.
+pub const OFFSET: &str = "x-stream-offset";
+const FILTER: &str = "x-stream-filter";
+const MATCH_UNFILTERED: &str = "x-stream-match-unfiltered";
+const SEGMENT_SIZE: &str = "x-stream-max-segment-size-bytes";
+const CLUSTER_SIZE: &str = "x-initial-cluster-size";
+
+/// The arguments that a stream shares with other queues.
+const SHARED: [&str; 2] = ["x-max-length-bytes", "x-dedup-window"];
+/// Those that only other queues have, besides the ones that [`Reader::shared_settings`] reads.
+const OF_OTHER_QUEUES: [&str; 8] = [
+    DEAD_LETTER_STRATEGY,
+    "x-max-priority",
+    "x-queue-mode",
+    "x-queue-version",
+    "x-queue-master-locator",
+    "x-quorum-initial-group-size",
+    "x-max-in-memory-length",
+    "x-max-in-memory-bytes",
+];
+
+/// The settings of a stream that is declared over AMQP. As in RabbitMQ, only a new one refuses the arguments of other queues.
+pub(crate) fn settings(vhost: &VhostName, table: &FieldTable, is_new: bool) -> Result<SettingsPatch> {
+    let mut arguments = Reader::new(table);
+    let placement = arguments.placement()?;
+    arguments.integer::<u8>("x-stream-filter-size-bytes", 16..=255)?;
+    arguments.read.clear();
+
+    let given = arguments.shared_settings(vhost)?;
+    let is_refused = |name: &&str| {
+        OF_OTHER_QUEUES.contains(name) || arguments.read.contains_key(*name) && !SHARED.contains(name)
+    };
+    let mut names = table.into_iter().map(|(name, _)| name.as_str());
+    if let Some(name) = names.find(is_refused).filter(|_| is_new) {
+        let problem = "a stream does not have it; limit a stream by x-max-age or x-max-length-bytes";
+        return Err(invalid(name, problem));
+    }
+    arguments.read.retain(|name, _| SHARED.contains(&name.as_str()));
+    // They have no effect, but a redeclare compares them.
+    arguments.integer::<u64>(SEGMENT_SIZE, 0..=3_000_000_000)?;
+    arguments.integer::<u64>(CLUSTER_SIZE, 1..=i64::MAX)?;
+    let locators = ["client-local", "balanced", "random", "least-leaders"];
+    arguments.choice("x-queue-leader-locator", &locators.map(|it| (it, ())))?;
+    Ok(SettingsPatch {
+        queue_type: Some(QueueType::Stream),
+        max_age: arguments.max_age()?,
+        ready_bytes_max: given.ready_bytes_max,
+        dedup_window: given.dedup_window,
+        placement,
+        declared_arguments: Some(declared::stored(table)),
+        arguments: Some(arguments.read),
+        ..SettingsPatch::default()
+    })
+}
+
+/// Whether a declare has an argument whose meaning depends on whether the queue is a stream.
+#[must_use]
+pub fn has_queue_arguments(table: &FieldTable) -> bool {
+    [MAX_AGE, SEGMENT_SIZE, CLUSTER_SIZE]
+        .iter()
+        .any(|name| table.contains_key(name))
+}
+
+/// A stream that was declared natively has no arguments. Those of a redeclare fit it if they give the same limits.
+pub(crate) fn fit_to_native(redeclare: &mut SettingsPatch, existing: &Settings) {
+    let (is, asked) = (existing.declared(), Settings::default().patched(redeclare));
+    let limits = |it: &Settings| (it.max_age, it.stream_bytes_max());
+    let has_same_window = redeclare.dedup_window.is_none_or(|it| it == is.dedup_window);
+    if is.arguments.is_empty() && limits(&is) == limits(&asked) && has_same_window {
+        redeclare.arguments = Some(is.arguments.clone());
+    }
+}
+
+/// One of a consumer's arguments that only a stream takes.
+#[must_use]
+pub fn consumer_argument(table: &FieldTable) -> Option<&'static str> {
+    [OFFSET, FILTER, MATCH_UNFILTERED]
+        .into_iter()
+        .find(|name| table.contains_key(name))
+}
+
+/// Where the consumer of a stream begins, and which messages it gets. `now` is the wall time.
+pub fn consumer(table: &FieldTable, now: Timestamp) -> Result<(Start, StreamFilter)> {
+    if table.contains_key("x-priority") {
+        let problem = "each consumer of a stream gets every message, so none has a priority";
+        return Err(invalid("x-priority", problem));
+    }
+    let expected = "first, last, next, an offset, a timestamp, or an age such as 30s, 5m, 1h or 7D";
+    let start = Reader::new(table).get(OFFSET, expected, |value| start(value, now))?;
+    Ok((start.unwrap_or_default(), filter(table)?))
+}
+
+fn start(value: &AMQPValue, now: Timestamp) -> Option<Start> {
+    if let AMQPValue::Timestamp(seconds) = value {
+        // The later half of the range would overflow when it is converted to the cluster's time.
+        let millis = seconds.saturating_mul(1_000).min(u64::MAX / 4);
+        return Some(Start::At(Timestamp(millis)));
+    }
+    if let Some(offset) = as_integer(value) {
+        return Some(u64::try_from(offset).map_or(Start::First, Start::Offset));
+    }
+    Some(match text(value).as_str() {
+        "first" => Start::First,
+        "last" => Start::Last,
+        "next" => Start::Next,
+        _ => {
+            let Millis(age) = parse_max_age(as_str(value)?)?;
+            Start::At(Timestamp(now.0.saturating_sub(age)))
+        }
+    })
+}
+
+/// As in RabbitMQ, only strings count, and an empty filter value is the same as none.
+fn filter(table: &FieldTable) -> Result<StreamFilter> {
+    let given = match field(table, FILTER) {
+        Some(AMQPValue::FieldArray(values)) => values.as_slice(),
+        Some(value @ AMQPValue::LongString(_)) => std::slice::from_ref(value),
+        _ => return Ok(StreamFilter::default()),
+    };
+    let strings = given.iter().filter(|it| it.as_long_string().is_some());
+    let mut filter = StreamFilter {
+        values: strings.map(text).collect(),
+        match_unfiltered: field(table, MATCH_UNFILTERED) == Some(&AMQPValue::Boolean(true)),
+    };
+    if filter.values.is_empty() {
+        return Err(invalid(FILTER, "the list has no string"));
+    }
+    filter.match_unfiltered |= filter.values.contains("");
+    filter.values.extend(filter.match_unfiltered.then(String::new));
+    Ok(filter)
+}
