@@ -2,7 +2,11 @@
 
 use std::ops::Range;
 
+use amq_protocol::types::parsing::parse_value;
 use bytes::{Buf as _, Bytes};
+
+/// The argument of a consumer that says where it begins in a stream, and the header that has the offset of a delivery.
+pub const STREAM_OFFSET: &str = "x-stream-offset";
 
 /// The class and method ids of `basic.deliver` and `basic.get-ok`.
 const DELIVER: [u8; 4] = [0, 60, 0, 60];
@@ -60,6 +64,24 @@ impl Delivery {
         let fields = self.properties.get(self.find(HEADERS)?)?.windows(FIELD.len() + 8);
         let counts = fields.filter_map(|field| field.strip_prefix(FIELD)?.try_get_u64().ok());
         counts.max()
+    }
+
+    /// The header [`STREAM_OFFSET`].
+    #[must_use]
+    pub fn stream_offset(&self) -> Option<u64> {
+        let mut fields = self.properties.get(self.find(HEADERS)?)?.get(4..)?;
+        loop {
+            let (name, mut value) = (short_string(&mut fields)?, fields);
+            fields = match value.try_get_u8().ok()? {
+                b'l' if name == STREAM_OFFSET.as_bytes() => return value.try_get_u64().ok(),
+                // These are skipped by their length, because the parser recurses.
+                b'A' | b'F' | b'S' | b'x' => {
+                    let bytes = value.try_get_u32().ok()?;
+                    value.get(bytes as usize..)?
+                }
+                _ => parse_value(fields).ok()?.0,
+            };
+        }
     }
 
     /// The properties with which `user` may publish the message. A broker refuses the `user_id` of another user.

@@ -11,5 +11,5 @@ mod delivery;
 mod url;
 
 pub use connection::{Closed, Connection, Options, PRODUCT, REPLY_WITHIN, Received, Stream, dial};
-pub use delivery::Delivery;
+pub use delivery::{Delivery, STREAM_OFFSET};
 pub use url::Url;

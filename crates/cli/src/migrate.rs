@@ -1,7 +1,7 @@
 //! `quorate migrate`: moves the definitions and the queued messages of a running RabbitMQ to this cluster.
 //!
 //! A message is acked on RabbitMQ only after this cluster has stored it, so a failure can duplicate messages. It loses only
-//! a message in transit that is at RabbitMQ's delivery limit.
+//! a message in transit that is at RabbitMQ's delivery limit. A stream is copied, and RabbitMQ keeps its messages.
 //!
 //! | module | purpose |
 //! | --- | --- |
@@ -12,6 +12,7 @@
 //! | `transfer` | runs the drains of all queues |
 //! | `drain` | moves the messages of one queue |
 //! | `reader` | takes and settles them on RabbitMQ |
+//! | `stream` | the progress and the offsets of the copy of a stream |
 //! | `pace` | how many it takes at a time |
 //! | `report` | the result |
 
@@ -23,6 +24,7 @@ mod reader;
 mod report;
 mod selection;
 mod source;
+mod stream;
 mod transfer;
 
 use std::path::PathBuf;
@@ -48,6 +50,7 @@ const FAILED_FOR: Duration = Duration::from_secs(30);
 #[command(after_help = "\
 Without --vhost it moves all vhosts. Without --timeout it waits 30s for a broker that does not answer.
 It exits with 1 if a message stays on RabbitMQ or a definition is skipped, and is safe to run again.
+Streams are copied: RabbitMQ keeps their messages, and the output says which offsets they have here.
 
 Examples:
   quorate migrate --from http://admin:secret@rabbit:15672 --dry-run

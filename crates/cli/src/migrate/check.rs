@@ -122,6 +122,10 @@ pub(super) async fn broker(
                 queue.limit("expires").is_some(),
                 "expires with its messages here too, unless it has a consumer or this command runs",
             ),
+            (
+                queue.is_stream(),
+                "is a stream: RabbitMQ keeps its messages, and their offsets and times may differ here",
+            ),
         ];
         for (_, risk) in risks.into_iter().filter(|(applies, _)| *applies) {
             report.note(format!("{} {risk}", queue.label()));
@@ -179,7 +183,7 @@ pub(super) async fn backlog(
                 messages(count)
             ));
         }
-        if queue.consumers > Some(0) {
+        if queue.consumers > Some(0) && !queue.is_stream() {
             report.note(format!(
                 "{label} has consumers on RabbitMQ, which share its messages with this command"
             ));

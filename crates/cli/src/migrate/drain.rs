@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use anyhow::Context as _;
 use quorate_amqp_client::{Closed, Delivery};
 use quorate_client::{Client, ImportedMessage, Overflow, PUBLISH_MESSAGES_MAX, QueueDetails, Reason};
 use tokio::time::Instant;
@@ -11,6 +12,7 @@ use super::pace::Pace;
 use super::reader::{BATCH_BYTES, Reader, size};
 use super::selection::Queue;
 use super::source::{Source, describe};
+use super::stream::StreamCopy;
 use crate::values::{bytes, messages};
 
 /// The protocol's limit. A node may have a lower one.
@@ -35,6 +37,8 @@ pub(super) struct Drain {
     pub(super) problem: Option<Problem>,
     /// Since when RabbitMQ may have more than a declare counts: the queue has consumers, a connection broke, or it is empty too soon.
     pub(super) in_doubt_since: Option<Instant>,
+    /// Some for a stream. Its counts leave out the messages that are copied already.
+    pub(super) stream: Option<StreamCopy>,
     /// Some while it holds messages.
     reader: Option<Reader>,
     was_empty: bool,
@@ -81,6 +85,7 @@ impl Drain {
     pub(super) fn new(queue: Queue) -> Self {
         Self {
             in_doubt_since: (queue.messages_unacknowledged > Some(0)).then(Instant::now),
+            stream: queue.is_stream().then(StreamCopy::default),
             queue,
             before: None,
             left: None,
@@ -102,7 +107,10 @@ impl Drain {
     /// Moves the next batch. Returns false if RabbitMQ has none. After a failure here, the messages stay held for the next step.
     pub(super) async fn step(&mut self, source: &Source, client: &Client) -> Result<bool, Problem> {
         self.postpone_expiry(client).await;
-        let outcome = self.try_step(source, client).await;
+        let outcome = match self.stream {
+            Some(_) => self.try_stream_step(source, client).await,
+            None => self.try_step(source, client).await,
+        };
         self.after(source, outcome)
     }
 
@@ -117,7 +125,8 @@ impl Drain {
 
     /// Whether it has taken as many messages as the queue had at the start of this pass. Publishers may have added more.
     pub(super) fn is_at_goal(&self) -> bool {
-        self.goal == Some(0) && self.reader.as_ref().is_none_or(Reader::is_between_rounds)
+        let is_caught_up = self.stream.as_ref().is_some_and(|it| it.is_caught_up);
+        (self.goal == Some(0) || is_caught_up) && self.reader.as_ref().is_none_or(Reader::is_between_rounds)
     }
 
     /// Awaits a future while the connection that holds messages stays open.
@@ -132,6 +141,11 @@ impl Drain {
     /// if RabbitMQ would drop one.
     pub(super) async fn finish(&mut self, source: &Source) {
         self.goal = None;
+        if let Some(copy) = &self.stream {
+            self.left = copy.is_complete.then_some(0);
+            (self.before, self.reader) = (self.left.map(|_| self.moved), None);
+            return;
+        }
         let outcome = async {
             let reader = open(&mut self.reader, source, &self.queue).await?;
             reader.release(source, &self.queue).await?;
@@ -229,6 +243,46 @@ impl Drain {
         Ok(true)
     }
 
+    /// Copies the next batch of a stream. After a failure it holds nothing, and the next step finds out how far the copy has come.
+    async fn try_stream_step(&mut self, source: &Source, client: &Client) -> anyhow::Result<bool> {
+        let copy = self.stream.as_mut().expect("the queue is a stream");
+        (copy.is_caught_up, copy.is_complete) = (false, false);
+        if !std::mem::take(&mut copy.is_current) {
+            copy.scan(client, &self.queue.name).await.map_err(Problem::here)?;
+        }
+        let reader = open(&mut self.reader, source, &self.queue).await?;
+        let (is_first_batch, began) = (reader.is_between_rounds(), Instant::now());
+        let asked = self.pace.round_max + 1;
+        if is_first_batch {
+            reader.begin_stream_round(asked, copy.last_offset());
+        }
+        reader.receive().await?;
+        let (count, largest_bytes) = (reader.received.len(), reader.received.iter().map(size).max());
+        let blocked = |text| Problem::new(ProblemKind::Blocked, text);
+        if is_first_batch && copy.is_repeated(reader.received.front()).map_err(blocked)? {
+            reader.mark_stored(1);
+        }
+        let is_short = is_first_batch && count < asked.into() && reader.has_round_ended();
+        let last = reader
+            .received
+            .back()
+            .map(|it| (it.stream_offset(), it.body.clone()));
+        self.store(client, Room::OF_STREAM).await?;
+        let copy = self.stream.as_mut().expect("the queue is a stream");
+        (copy.is_caught_up, copy.is_complete) = (is_short, is_short && last.is_none());
+        if let Some((offset, body)) = last {
+            copy.reach(offset.context("a delivery from the stream has no offset")?, body);
+        }
+        copy.is_current = true;
+        let reader = self.reader.as_mut().expect("it was opened");
+        reader.settle(source, &self.queue).await?;
+        if is_first_batch && !is_short {
+            self.pace
+                .observe(count, largest_bytes.unwrap_or(0), began.elapsed());
+        }
+        Ok(!copy.is_complete)
+    }
+
     /// Stores or refuses each received message.
     async fn store(&mut self, client: &Client, mut room: Room) -> Result<(), Problem> {
         let reader = self.reader.as_mut().expect("it was opened");
@@ -290,6 +344,9 @@ impl Drain {
         }
         outcome.map_err(|error| {
             let problem = error.downcast().unwrap_or_else(|error| Problem::there(&error));
+            if self.stream.as_ref().is_some_and(|it| !it.is_current) {
+                self.reader = None;
+            }
             if is_broken {
                 self.left = (problem.kind == ProblemKind::Deleted).then_some(0);
                 self.pace = Pace::new();
@@ -381,6 +438,13 @@ fn depends_on_batch(reason: Reason) -> bool {
 }
 
 impl Room {
+    /// Retention makes room in a stream.
+    const OF_STREAM: Self = Self {
+        count: u64::MAX,
+        body_bytes_max: BODY_BYTES_MAX,
+        bytes: u64::MAX,
+    };
+
     pub(super) fn of(QueueDetails { info, settings, .. }: &QueueDetails) -> Self {
         let counts = &info.counts;
         let nonzero = |limit: Option<u64>| limit.filter(|limit| *limit > 0);

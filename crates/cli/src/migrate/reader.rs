@@ -8,6 +8,8 @@
 //! - It never requeues. A message that cannot be moved stays unacked until the connection closes.
 //! - It replaces a message that would not survive its return by a copy at the end of the queue.
 //! - It acks in transactions. A channel holds back many single acks for a quorum queue, and forgets them when it closes.
+//!
+//! A stream is read in rounds too, each from an offset.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,9 +17,9 @@ use std::time::Duration;
 
 use amq_protocol::protocol::basic::{self, AMQPMethod as Basic};
 use amq_protocol::protocol::{AMQPClass, confirm, queue, tx};
-use amq_protocol::types::ShortString;
+use amq_protocol::types::{AMQPValue, FieldTable, ShortString};
 use anyhow::{Context as _, Result, bail};
-use quorate_amqp_client::{Connection, Delivery, REPLY_WITHIN, Received};
+use quorate_amqp_client::{Connection, Delivery, REPLY_WITHIN, Received, STREAM_OFFSET};
 use tokio::time::timeout;
 
 use super::selection::Queue;
@@ -37,6 +39,9 @@ pub(super) struct Reader {
     name: ShortString,
     /// The cancel of its last consumer would delete the queue with its messages, so it is read with `basic.get`.
     is_auto_delete: bool,
+    /// Set from the beginning of a stream's round until its first delivery. The count of a stream is seconds old, so a declare then
+    /// marks the end of the round: RabbitMQ answers it after all deliveries that it has.
+    needs_end_mark: bool,
     /// Only quorum queues have one.
     delivery_limit: Option<u64>,
     /// The deliveries of this round that have not arrived.
@@ -68,6 +73,7 @@ impl Reader {
             connection,
             is_auto_delete: queue.auto_delete,
             delivery_limit: queue.delivery_limit(source),
+            needs_end_mark: false,
             expected: 0,
             consumer_tag: None,
             received: VecDeque::new(),
@@ -79,7 +85,11 @@ impl Reader {
 
     /// Whether the last round has ended, and each of its messages is stored or refused.
     pub(super) fn is_between_rounds(&self) -> bool {
-        self.expected == 0 && self.consumer_tag.is_none() && self.received.is_empty()
+        self.has_round_ended() && self.received.is_empty()
+    }
+
+    pub(super) fn has_round_ended(&self) -> bool {
+        self.expected == 0 && self.consumer_tag.is_none()
     }
 
     /// The messages that return to the queue when the connection closes, without those that have not arrived.
@@ -87,13 +97,17 @@ impl Reader {
         (self.received.len() + self.stored.len() + self.refused.len()) as u64
     }
 
-    pub(super) async fn counts(&mut self) -> Result<Counts> {
+    fn send_declare(&mut self) {
         let declare = queue::AMQPMethod::Declare(queue::Declare {
             queue: self.name.clone(),
             passive: true,
             ..queue::Declare::default()
         });
         self.connection.send(AMQPClass::Queue(declare));
+    }
+
+    pub(super) async fn counts(&mut self) -> Result<Counts> {
+        self.send_declare();
         loop {
             if let AMQPClass::Queue(queue::AMQPMethod::DeclareOk(declared)) = self.next_method().await? {
                 let (ready, consumers) = (declared.message_count.into(), declared.consumer_count.into());
@@ -104,6 +118,19 @@ impl Reader {
 
     /// Asks for the next `count` messages, at least one.
     pub(super) fn begin_round(&mut self, count: u16) {
+        self.ask_for(count, FieldTable::default());
+    }
+
+    /// Asks for up to `count` messages of a stream, from an offset or from the first that it has.
+    pub(super) fn begin_stream_round(&mut self, count: u16, offset: Option<u64>) {
+        let mut arguments = FieldTable::default();
+        let offset = AMQPValue::LongLongInt(offset.unwrap_or(0).cast_signed());
+        arguments.insert(STREAM_OFFSET.into(), offset);
+        self.needs_end_mark = true;
+        self.ask_for(count, arguments);
+    }
+
+    fn ask_for(&mut self, count: u16, arguments: FieldTable) {
         static ROUNDS: AtomicU64 = AtomicU64::new(0);
         let queue = self.name.clone();
         self.expected = count;
@@ -123,6 +150,7 @@ impl Reader {
         self.send(Basic::Consume(basic::Consume {
             queue,
             consumer_tag: tag.clone(),
+            arguments,
             ..basic::Consume::default()
         }));
         self.consumer_tag = Some(tag);
@@ -136,6 +164,12 @@ impl Reader {
                 Some(Received::Delivery(delivery)) => {
                     bytes += size(&delivery);
                     self.add(delivery);
+                    if std::mem::take(&mut self.needs_end_mark) {
+                        self.send_declare();
+                    }
+                }
+                Some(Received::Method(AMQPClass::Queue(queue::AMQPMethod::DeclareOk(_)))) => {
+                    self.expected = 0
                 }
                 Some(Received::Method(AMQPClass::Basic(Basic::GetEmpty(_)))) => self.expected -= 1,
                 Some(Received::Method(_)) => {}

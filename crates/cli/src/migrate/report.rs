@@ -6,6 +6,7 @@ use serde_json::json;
 
 use super::drain::{Drain, ProblemKind};
 use super::selection::Queue;
+use super::stream::{OffsetRange, StreamCopy};
 use crate::body::escaped_line;
 use crate::definitions::{DRY_RUN, report_text, skipped_count};
 use crate::exit::{Class, Failure};
@@ -37,6 +38,9 @@ pub(super) struct Row {
     moved: u64,
     on_rabbitmq: Option<u64>,
     on_quorate: Option<u64>,
+    /// Of a stream that was copied.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    offsets: Option<Vec<OffsetRange>>,
 }
 
 /// Progress, on standard error. With `--json` that stream has only the error.
@@ -146,6 +150,9 @@ impl Report {
                 "{label}: {missing} left it meanwhile, by other consumers, a TTL or a limit of RabbitMQ"
             ));
         }
+        for note in drain.stream.iter().flat_map(StreamCopy::notes) {
+            self.note(format!("{label}: {note}"));
+        }
         if drain.may_have_lost {
             let text = "a connection broke while messages were at RabbitMQ's delivery limit, so RabbitMQ may have dropped or dead-lettered them";
             self.problem(Class::Unknown, format!("{label}: {text}"));
@@ -162,13 +169,19 @@ impl Report {
             (None, _) if !drain.refused.is_empty() => {}
             (None, _) => {
                 let advice = "run this command again, or with --follow while publishers use RabbitMQ";
-                self.problem(Class::Refused, format!("{label} is not empty yet; {advice}"));
+                let state = if drain.stream.is_some() {
+                    "may have new messages"
+                } else {
+                    "is not empty yet"
+                };
+                self.problem(Class::Refused, format!("{label} {state}; {advice}"));
             }
         }
         self.add(Row {
             on_rabbitmq_before: drain.before,
             moved: drain.moved,
             on_rabbitmq: drain.left,
+            offsets: drain.stream.map(|it| it.ranges),
             ..Row::of(&drain.queue, on_quorate)
         });
     }
@@ -253,6 +266,7 @@ impl Row {
             moved: 0,
             on_rabbitmq: queue.messages,
             on_quorate,
+            offsets: None,
         }
     }
 

@@ -184,13 +184,17 @@ impl Queue {
         format!("queue '{}' in vhost '{}'", self.name, self.vhost)
     }
 
+    pub(super) fn is_stream(&self) -> bool {
+        self.kind == "stream"
+    }
+
     /// Why its messages cannot be moved at all.
     pub(super) fn why_immovable(&self) -> Option<String> {
         match self.kind.as_str() {
             _ if self.exclusive => {
                 Some("it is exclusive to a connection, whose client must declare it here".to_owned())
             }
-            "classic" | "quorum" | "" => None,
+            "classic" | "quorum" | "stream" | "" => None,
             kind => Some(format!("Quorate has no queues of the type {kind}")),
         }
     }

@@ -274,8 +274,9 @@ impl<'a> Transfer<'a> {
     async fn count_unseen(&self, drains: &mut [Drain]) {
         // A quorum queue's totals are old, and may show messages that were moved since. They are worth waiting for only in doubt.
         let is_quorum = |drain: &Drain| drain.queue.kind == "quorum";
-        let is_counted =
-            |it: &&mut Drain| it.left.is_some() && (!is_quorum(it) || it.in_doubt_since.is_some());
+        let is_counted = |it: &&mut Drain| {
+            it.left.is_some() && it.stream.is_none() && (!is_quorum(it) || it.in_doubt_since.is_some())
+        };
         let mut counted = Vec::from_iter(drains.iter_mut().filter(is_counted));
         let since = counted
             .iter()
@@ -310,8 +311,17 @@ impl<'a> Transfer<'a> {
 
     async fn report(&self, drains: Vec<Drain>, report: &mut Report) {
         let is_abandoned = self.abandoned_for.borrow().is_some();
-        let with_count_here = async |drain: Drain| {
+        let with_count_here = async |mut drain: Drain| {
             let client = self.client(&drain.queue.vhost).ok().filter(|_| !is_abandoned);
+            if let (Some(copy), Some(client)) = (&mut drain.stream, &client)
+                && let Err(error) = copy.scan(client, &drain.queue.name).await
+            {
+                let text = format!("its offsets here could not be read: {error}");
+                drain
+                    .problem
+                    .get_or_insert(Problem::new(ProblemKind::Failed, text));
+                drain.left = None;
+            }
             let details = async { client?.queue_details(&drain.queue.name).await.ok() }.await;
             (Row::count_of(details), drain)
         };
