@@ -100,6 +100,11 @@ bench-migrate:
     cargo build --release
     bash -c '. tests/interop/venv.sh && python -u -m harness.migration_rate'
 
+# Compares the rates of a stream over AMQP with RabbitMQ's; ARGS are the messages and the runs
+bench-streams *ARGS:
+    cargo build --release
+    bash -c '. tests/interop/venv.sh && python -u -m harness.stream_rate {{ARGS}}'
+
 # Benchmarks three temporary nodes, or a running cluster (`--endpoint`)
 bench *ARGS:
     cargo run --release -- bench {{ARGS}}

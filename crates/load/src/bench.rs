@@ -16,6 +16,7 @@ use crate::disk_space;
 use crate::patterns::{Pattern, Run};
 use crate::progress::{Progress, grouped, short};
 use crate::report::{Latency, Phase, Report};
+use crate::streams;
 use crate::usage::Meter;
 use crate::workload::{Counts, Shape, Target, WINDOW_MAX, Workload};
 
@@ -38,6 +39,12 @@ pub struct BenchArgs {
         "endpoint", "connections", "publishers", "consumers", "window", "prefetch", "rate", "count", "fill", "drain", "queue", "drain_timeout", "plot",
     ])]
     pattern: Option<Pattern>,
+    /// Publish this many messages to a temporary stream instead, and read them with one reader and with ten; needs --amqp
+    #[arg(long, value_name = "N", requires = "amqp", value_parser = clap::value_parser!(u64).range(1..), conflicts_with_all = [
+        "endpoint", "connections", "publishers", "consumers", "window", "prefetch", "rate", "count", "fill", "drain", "queue", "drain_timeout", "plot",
+        "pattern", "duration", "warm_up",
+    ])]
+    stream: Option<u64>,
     /// Number of publishers, each with its own stream
     #[arg(long, default_value_t = 4)]
     publishers: usize,
@@ -126,10 +133,30 @@ pub fn run_amqp<'a>(
     urls: Vec<Url>,
     interrupted: Interrupted<'a>,
 ) -> BoxFuture<'a, Result<bool>> {
-    match args.pattern {
-        Some(pattern) => Box::pin(run_pattern(args, pattern, urls, interrupted)),
-        None => run_on(args, Target::Amqp(urls), interrupted),
+    match (args.pattern, args.stream) {
+        (Some(pattern), _) => Box::pin(run_pattern(args, pattern, urls, interrupted)),
+        (_, Some(messages)) => Box::pin(run_stream(args, messages, urls, interrupted)),
+        _ => run_on(args, Target::Amqp(urls), interrupted),
     }
+}
+
+async fn run_stream(
+    args: &BenchArgs,
+    messages: u64,
+    urls: Vec<Url>,
+    interrupted: Interrupted<'_>,
+) -> Result<bool> {
+    let (queues, body) = ([temporary_queue()], vec![0; usize::try_from(args.size.0)?]);
+    let measure = async { print_report(args, &streams::measure(&urls, &queues[0], messages, &body).await?) };
+    on_queues(
+        &Target::Amqp(urls.clone()),
+        (&queues, "stream"),
+        true,
+        measure,
+        interrupted,
+    )
+    .await?;
+    Ok(true)
 }
 
 async fn run_pattern(
@@ -149,14 +176,21 @@ async fn run_pattern(
         duration: args.duration,
     };
     let measure = async { print_report(args, &run.measure().await?) };
-    on_queues(&Target::Amqp(urls.clone()), &queues, true, measure, interrupted).await?;
+    on_queues(
+        &Target::Amqp(urls.clone()),
+        (&queues, "quorum"),
+        true,
+        measure,
+        interrupted,
+    )
+    .await?;
     Ok(true)
 }
 
 /// Declares the queues and runs `work` until it ends or is interrupted. Temporary queues are then deleted, also after a failure.
 async fn on_queues<T>(
     target: &Target,
-    queues: &[String],
+    (queues, queue_type): (&[String], &str),
     are_temporary: bool,
     work: impl Future<Output = Result<T>>,
     interrupted: Interrupted<'_>,
@@ -164,7 +198,10 @@ async fn on_queues<T>(
     let mut declared = 0;
     let run = async {
         for queue in queues {
-            target.declare(queue).await.context("declare the queue")?;
+            target
+                .declare(queue, queue_type)
+                .await
+                .context("declare the queue")?;
             declared += 1;
         }
         work.await
@@ -244,7 +281,7 @@ fn run_on<'a>(
         };
         on_queues(
             &target,
-            std::slice::from_ref(&queue),
+            (std::slice::from_ref(&queue), "quorum"),
             !keeps_queue,
             work,
             interrupted,

@@ -13,6 +13,7 @@
 //! | [`usage`] | CPU time, memory and disk writes of the nodes |
 //! | [`mod@bench`] | the command's options and phases |
 //! | `patterns` | request and reply, and a confirm beside a bulk publisher |
+//! | `streams` | the rates of a stream's publisher and readers |
 //! | [`disk_space`] | the disk space check before a fill |
 //! | `report` | the report as a table and as JSON |
 //! | `series` | per-second statistics |
@@ -32,6 +33,7 @@ pub mod progress;
 mod report;
 mod series;
 pub mod stamp;
+mod streams;
 mod timer;
 pub mod usage;
 pub mod workload;

@@ -72,7 +72,12 @@ class RabbitMq:
 
 @contextmanager
 def running_rabbitmq(
-    prefix: Path, logs: Path, port: int = PORT, plugins: Sequence[str] = (), config: str = ""
+    prefix: Path,
+    logs: Path,
+    port: int = PORT,
+    plugins: Sequence[str] = (),
+    config: str = "",
+    uses_all_cores: bool = False,
 ) -> Iterator[RabbitMq]:
     """`prefix` is an installation with bin/rabbitmq-server, such as a conda environment.
 
@@ -80,6 +85,8 @@ def running_rabbitmq(
     """
     with tempfile.TemporaryDirectory(prefix="data-", dir=CACHE) as data:
         broker = RabbitMq(prefix, Path(data), logs, port, plugins, config)
+        if uses_all_cores:
+            del broker.env["RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS"]
         # Erlang would otherwise start its port mapper as a daemon that outlives the run.
         with Process(["epmd"], logs / "epmd.log", broker.env):
             wait_for("epmd to listen", lambda: is_listening(EPMD_PORT))

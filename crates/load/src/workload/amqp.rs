@@ -23,9 +23,9 @@ const CONNECTS_MAX: usize = 1_000;
 /// How long a node may take to accept a connection before the next is tried too.
 const NEXT_NODE_AFTER: Duration = Duration::from_millis(500);
 
-pub(super) async fn declare(urls: &[Url], queue: &str) -> Result<()> {
+pub(super) async fn declare(urls: &[Url], queue: &str, queue_type: &str) -> Result<()> {
     let mut arguments = FieldTable::default();
-    arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
+    arguments.insert("x-queue-type".into(), AMQPValue::LongString(queue_type.into()));
     let declare = queue::Declare {
         queue: name(queue)?,
         durable: true,

@@ -356,10 +356,11 @@ impl Workload {
 
 impl Target {
     /// Declares a queue without an attempt limit, so that no redelivered message is dead-lettered and counted as lost.
-    pub(crate) async fn declare(&self, queue: &str) -> Result<()> {
+    /// `queue_type` applies over AMQP.
+    pub(crate) async fn declare(&self, queue: &str, queue_type: &str) -> Result<()> {
         match self {
             Self::Native(clients) => drop(clients[0].declare_queue(queue).max_deliveries(0).send().await?),
-            Self::Amqp(urls) => amqp::declare(urls, queue).await?,
+            Self::Amqp(urls) => amqp::declare(urls, queue, queue_type).await?,
         }
         Ok(())
     }
