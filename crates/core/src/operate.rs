@@ -253,6 +253,10 @@ impl Broker {
             return Ok(());
         };
         let target = self.queue_id(from)?;
+        self.check_not_stream(
+            target,
+            "and not the queue that the message came from; move it instead",
+        )?;
         let arrival = Arrival {
             target,
             state: found.state.clone(),

@@ -12,6 +12,7 @@ use crate::outcome::{Outcome, Rejection, Reply};
 use crate::placement;
 use crate::policy::QueueType;
 use crate::queue::{Head, Queue, Recipient, State, Totals, invalid};
+use crate::recovery::first_offset;
 use crate::session::Ending;
 use crate::version::MachineVersion;
 
@@ -76,6 +77,7 @@ impl Broker {
         if self.version >= MachineVersion::V5 {
             settings.queue_type = by_default.or(Some(settings.type_of_queue()));
         }
+        settings.offset_min = Some(first_offset(self.index)).filter(|it| *it > 0 && settings.is_stream());
         settings.check()?;
         settings.check_type()?;
         self.check_scope(name.vhost(), &settings.target_vhosts())?;
@@ -117,7 +119,8 @@ impl Broker {
         self.names.insert(name.clone(), id);
         let mut queue = Queue::new(head);
         if queue.head.settings.is_stream() {
-            queue.continue_stream_at(crate::recovery::first_offset(self.index));
+            queue.continue_stream_at(first_offset(self.index));
+            queue.follow_offset_min();
         }
         self.queues.insert(id, queue);
         self.count_queue(id, 1);
@@ -177,6 +180,7 @@ impl Broker {
                 queue.dedup.clear();
             }
             queue.set_settings(settings);
+            queue.follow_offset_min();
         });
         self.count_queue(id, 1);
         self.follow_limits(id, &before);

@@ -230,6 +230,8 @@ settings! {
         108 delete_check: crate::placement::DeleteCheck,
         /// Only the first declare sets it, from machine version 5 on. See [`Settings::type_of_queue`].
         109 queue_type: crate::policy::QueueType,
+        /// Of a stream: its next offset is at least this. A recovered root tells it to the shards, which may not have been recovered.
+        110 offset_min: u64,
     }
 }
 

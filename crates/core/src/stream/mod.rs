@@ -20,6 +20,9 @@ mod read;
 mod retention;
 mod settings;
 
+use std::sync::Arc;
+
+use quorate_mutants::mutant;
 use serde::{Deserialize, Serialize};
 
 pub use self::block::{BlockError, KeptMessage, encode_block};
@@ -168,7 +171,7 @@ impl Broker {
         if !queue.head.settings.is_stream() && !queue.head.settings.keeps_history() {
             return;
         }
-        if queue.head.settings.is_stream() {
+        if queue.head.settings.is_stream() && !mutant!("move-renumbers-stream") {
             queue.continue_stream_at(chunk.offset);
         }
         chunk.content = self.add_moved_content(chunk.content, key);
@@ -197,8 +200,17 @@ impl Broker {
     /// Makes each stream and each history continue above the offsets that the entries before `index` may have used.
     pub(crate) fn skip_offsets(&mut self, index: u64) {
         let (floor, lost) = (crate::recovery::first_offset(index), index - self.index);
+        if mutant!("recovery-reuses-offsets") {
+            return;
+        }
+        let is_root = self.shard_role.is_none();
         for id in Vec::from_iter(self.queues.keys().copied()) {
-            if let Some(Stream { head, .. }) = self.held_mut(id).stream.as_deref_mut() {
+            let queue = self.held_mut(id);
+            // The lost entries may have ended its move, and the target may have continued where the source has stopped.
+            if is_root && queue.is_sealed() && queue.head.settings.is_stream() {
+                Arc::make_mut(&mut queue.head.settings).offset_min = Some(floor);
+            }
+            if let Some(Stream { head, .. }) = queue.stream.as_deref_mut() {
                 // A stream is above the floor only if it has come from a group whose clock was ahead.
                 head.next_offset = match head.next_offset < floor {
                     true => floor,
@@ -224,6 +236,15 @@ impl Queue {
     /// Its history, or the messages of its stream.
     pub(crate) fn chunks(&self) -> impl Iterator<Item = &Chunk> {
         self.stream.iter().flat_map(|stream| stream.chunks())
+    }
+
+    /// Applies [`offset_min`](crate::command::Settings::offset_min). The target of a move takes the offsets of its source instead.
+    pub(crate) fn follow_offset_min(&mut self) {
+        let settings = &self.head.settings;
+        let is_target = settings.seal.is_some_and(|seal| seal.is_target);
+        if let Some(offset) = settings.offset_min.filter(|_| !is_target) {
+            self.continue_stream_at(offset);
+        }
     }
 
     /// Raises the next offset of its stream.

@@ -474,5 +474,9 @@ fn settings(settings: &Settings) -> Object {
         group_rate_limit: settings.group_rate_limit.map(rate),
         group_rate_burst: unless_empty(settings.group_rate_burst),
         max_leased: unless_empty(settings.leased_max),
+        stream: unless_empty(settings.is_stream()),
+        max_age_ms: unless_empty(settings.max_age.0),
+        keep_acked_ms: unless_empty(settings.keep_acked.0),
+        keep_bytes: unless_empty(settings.keep_bytes),
     }
 }
