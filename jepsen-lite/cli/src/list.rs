@@ -18,6 +18,7 @@ pub(crate) fn run() -> Verdict {
     for name in jepsen_lite_workload::NAMES.into_iter().chain([
         jepsen_lite_workload::placed::NAME,
         jepsen_lite_workload::moves::NAME,
+        jepsen_lite_workload::streams::NAME,
         jepsen_lite_core::check::degraded::WORKLOAD,
     ]) {
         println!("  {name}");

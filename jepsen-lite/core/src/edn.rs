@@ -173,6 +173,7 @@ fn operation(record: &Record) -> Result<Option<Operation>> {
         Record::Receive(one) => ("receive".to_owned(), one.invoked, one.process),
         Record::Read(one) => ("read".to_owned(), one.invoked, one.process),
         Record::Operation(one) => (name(&one.act)?, one.invoked, one.process),
+        Record::ReaderStep(one) => ("read-stream".to_owned(), one.at, one.process),
         Record::Write(one) => ("write".to_owned(), one.at, one.process),
         Record::Kill(_) | Record::Mark(_) => return Ok(None),
     };

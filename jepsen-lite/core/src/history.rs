@@ -306,6 +306,43 @@ pub enum View {
     },
 }
 
+/// A step of a reader of a stream.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReaderStep {
+    /// The reading process.
+    pub process: u32,
+    /// The reader, as a number unique in the run.
+    pub reader: u64,
+    /// When the process received it. For the first step, when it asked for the reader.
+    #[serde(with = "nanos")]
+    pub at: Duration,
+    /// The stream.
+    pub queue: String,
+    /// Where the step begins.
+    pub offset: u64,
+    /// What the reader got there.
+    pub item: Item,
+}
+
+/// What a reader of a stream gets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Item {
+    /// The reader is open.
+    Start,
+    /// A message.
+    Message {
+        /// Its id.
+        id: MessageId,
+        /// The key in its body; `None` if the body is corrupt.
+        key: Option<u64>,
+    },
+    /// The stream has no message before this offset.
+    Gap(u64),
+    /// The reader began at the oldest message, and has read all that the stream had then.
+    End,
+}
+
 /// An operator's request on a queue or exchange.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -422,6 +459,8 @@ pub struct History {
     pub receives: Vec<Receive>,
     /// In order of completion.
     pub reads: Vec<Read>,
+    /// In the order of each reader.
+    pub reader_steps: Vec<ReaderStep>,
     /// In order of completion.
     pub operations: Vec<Operation>,
     /// In the order in which the register saw them.
@@ -442,6 +481,7 @@ pub enum Record {
     Settle(Settle),
     Receive(Receive),
     Read(Read),
+    ReaderStep(ReaderStep),
     Operation(Operation),
     Write(Write),
     Kill(Kill),
@@ -552,6 +592,10 @@ impl Mark {
     pub const SHARD: &'static str = "shard";
     /// The operator sees another move of queues running, whose id is the marker's index, or none.
     pub const MOVE: &'static str = "move";
+    /// The runbooks begin that may lose confirmed entries.
+    pub const RESTORE: &'static str = "restore";
+    /// Those runbooks have ended.
+    pub const RESTORED: &'static str = "restored";
 }
 
 impl Record {
@@ -564,6 +608,7 @@ impl Record {
             Self::Settle(settle) => settle.answered,
             Self::Receive(receive) => receive.answered,
             Self::Read(read) => read.answered,
+            Self::ReaderStep(step) => step.at,
             Self::Operation(operation) => operation.answered,
             Self::Write(write) => write.at,
             Self::Kill(kill) => kill.at,
@@ -581,6 +626,7 @@ impl History {
             Record::Settle(settle) => self.settles.push(settle),
             Record::Receive(receive) => self.receives.push(receive),
             Record::Read(read) => self.reads.push(read),
+            Record::ReaderStep(step) => self.reader_steps.push(step),
             Record::Operation(operation) => self.operations.push(operation),
             Record::Write(write) => self.writes.push(write),
             Record::Kill(kill) => self.kills.push(kill),
@@ -597,6 +643,7 @@ impl History {
         records.extend(self.settles.iter().cloned().map(Record::Settle));
         records.extend(self.receives.iter().cloned().map(Record::Receive));
         records.extend(self.reads.iter().cloned().map(Record::Read));
+        records.extend(self.reader_steps.iter().cloned().map(Record::ReaderStep));
         records.extend(self.operations.iter().cloned().map(Record::Operation));
         records.extend(self.writes.iter().copied().map(Record::Write));
         records.extend(self.kills.iter().copied().map(Record::Kill));
@@ -809,6 +856,23 @@ mod tests {
             taken: true,
             ..Write::default()
         }));
+        for item in [
+            Item::Start,
+            Item::Gap(3),
+            Item::Message {
+                id: message,
+                key: Some(9),
+            },
+        ] {
+            history.push(Record::ReaderStep(ReaderStep {
+                process: 1,
+                reader: 2,
+                at: at(9),
+                queue: "events".to_owned(),
+                offset: 1 << 50,
+                item,
+            }));
+        }
         history.push(Record::Kill(Kill {
             process: 4,
             at: at(10),
@@ -821,7 +885,7 @@ mod tests {
 
         let mut lines = Vec::new();
         history.write(&mut lines)?;
-        assert_eq!(lines.iter().filter(|&&byte| byte == b'\n').count(), 12);
+        assert_eq!(lines.iter().filter(|&&byte| byte == b'\n').count(), 15);
         assert_eq!(History::read(&lines[..])?, history);
 
         let torn = &lines[..lines.len() - 5];

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::audit::Audit;
-use crate::check::{self, Ends, Violation, degraded, moves, placed};
+use crate::check::{self, Ends, Violation, degraded, moves, placed, streams};
 use crate::cluster::Done;
 use crate::history::{Act, History, Mark, MessageId, Outcome, STALE_LEASE};
 use crate::resolve::resolve;
@@ -29,7 +29,13 @@ const FAILOVER_MS: u64 = 1_000;
 pub fn judge(run: &Run) -> Results {
     let mut findings = of_the_layer(run);
     let mut seen = seen(run);
-    if moves::has_moves(&run.history) {
+    if !run.history.reader_steps.is_empty() {
+        findings.extend(of_streams(run));
+        let evidence = streams::evidence(run)
+            .into_iter()
+            .chain(moves::evidence(&run.audit));
+        seen.extend(evidence.map(|(name, count)| (name.to_owned(), count)));
+    } else if moves::has_moves(&run.history) {
         findings.extend(of_moved_queues(run));
         seen.extend(moves::evidence(&run.audit).map(|(name, count)| (name.to_owned(), count)));
     } else if (run.schedule.steps.iter()).any(|step| step.fault == Fault::Runbook(Runbook::LostAtRandom)) {
@@ -114,7 +120,7 @@ fn of_the_layer(run: &Run) -> Vec<Finding> {
         ));
     }
     // It must know which groups hold the queues.
-    if !moves::has_moves(&run.history) {
+    if !moves::has_moves(&run.history) && run.history.reader_steps.is_empty() {
         let confirmed = check::publishes_are_confirmed(&run.history, &run.effects, run.schedule.nodes);
         findings.extend(if_checked("I36", "progress under routine faults", confirmed));
     }
@@ -350,13 +356,41 @@ fn of_the_shards(run: &Run) -> Vec<Finding> {
     findings
 }
 
-/// I40, and the other checks that need neither the replay of a log nor the positions and times of a single group.
-fn of_moved_queues(run: &Run) -> Vec<Finding> {
-    let (history, logs) = (&run.history, run.audit.groups());
-    let (publishes, deliveries) = (history.publishes.len() as u64, history.deliveries.len() as u64);
+/// The checks of each group's log that need no replay.
+fn of_all_logs(run: &Run) -> [Finding; 2] {
+    let logs = run.audit.groups();
     let of_logs = |check: fn(&Audit) -> Vec<Violation>| logs.clone().flat_map(check).collect();
     let compared = logs.clone().map(Audit::compared).sum();
     let entries = logs.clone().flat_map(Audit::entries).count() as u64;
+    [
+        finding("I10", "convergence", compared, of_logs(check::replicas_agree)),
+        finding("I14", "cluster time", entries, of_logs(check::time_goes_forward)),
+    ]
+}
+
+/// I46 to I49. The replay of a log knows no retention, which has no events.
+fn of_streams(run: &Run) -> Vec<Finding> {
+    let streams = streams::Streams::of(run);
+    let checks = [
+        ("I46", "readers agree", streams.readers_agree()),
+        ("I47", "readers skip nothing", streams.readers_skip_nothing()),
+        ("I47", "gaps are true", streams.gaps_are_true()),
+        (
+            "I48",
+            "one offset for a publish",
+            streams.publishes_have_one_offset(),
+        ),
+        ("I48", "streams lose nothing", streams.nothing_is_lost()),
+    ];
+    let checks = checks.map(|(invariant, name, (checked, found))| finding(invariant, name, checked, found));
+    let reuse = if_checked("I49", "no offset is reused", streams.no_offset_is_reused());
+    checks.into_iter().chain(reuse).chain(of_all_logs(run)).collect()
+}
+
+/// I40, and the other checks that need neither the replay of a log nor the positions and times of a single group.
+fn of_moved_queues(run: &Run) -> Vec<Finding> {
+    let history = &run.history;
+    let (publishes, deliveries) = (history.publishes.len() as u64, history.deliveries.len() as u64);
     let begun = history
         .marks
         .iter()
@@ -377,9 +411,8 @@ fn of_moved_queues(run: &Run) -> Vec<Finding> {
             begun.count() as u64,
             moves::every_move_ends(history),
         ),
-        finding("I10", "convergence", compared, of_logs(check::replicas_agree)),
-        finding("I14", "cluster time", entries, of_logs(check::time_goes_forward)),
     ];
+    findings.extend(of_all_logs(run));
     let attempts = check::attempts_count_failures(history, deliveries_max(run));
     let of_deliveries = [
         (
@@ -729,6 +762,8 @@ fn thin(run: &Run, seen: &BTreeMap<String, u64>) -> Vec<String> {
         ("moves_done", evidence.moves_done),
         ("moves_undone", evidence.moves_undone),
         ("copies_restarted", evidence.copies_restarted),
+        ("blocks", evidence.blocks),
+        ("gaps", evidence.gaps),
         ("stalled_samples", evidence.stalled_samples),
         ("overloaded_samples", evidence.overloaded_samples),
     ];

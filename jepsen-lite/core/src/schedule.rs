@@ -391,6 +391,10 @@ pub struct Evidence {
     pub moves_undone: u64,
     /// Copies of a move that followed an unfinished one.
     pub copies_restarted: u64,
+    /// Blocks that streams packed.
+    pub blocks: u64,
+    /// Gaps that were reported to readers of streams.
+    pub gaps: u64,
     /// Status samples that were taken when clients had made no progress for 10 s.
     pub stalled_samples: u64,
     /// Status samples that were taken under overload.

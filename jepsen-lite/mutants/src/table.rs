@@ -63,6 +63,7 @@ const PROPERTIES: Hunt = tests(LOGS);
 const STORE: Hunt = tests(POWER_CUTS);
 const PLACEMENTS: Hunt = simulation("placements", 20, 240);
 const MOVES: Hunt = simulation("queue-moves-at-steps", 20, 240);
+const STREAMS: Hunt = simulation("streams", 10, 240);
 const DEGRADED: Hunt = simulation("degraded-quick", 3, 240);
 
 const fn tests(scenario: &'static str) -> Hunt {
@@ -437,6 +438,30 @@ pub const MUTANTS: &[Mutant] = &[
         does: "keeps what the target of a move has of an earlier copy",
         breaks: &["I40"],
         hunts: &[MOVES],
+    },
+    Mutant {
+        name: "stream-hides-gap",
+        does: "does not tell a reader that retention has overtaken it",
+        breaks: &["I47"],
+        hunts: &[STREAMS],
+    },
+    Mutant {
+        name: "stream-packs-changed-run",
+        does: "takes a block for other messages than it was read from",
+        breaks: &["I46"],
+        hunts: &[PROPERTIES],
+    },
+    Mutant {
+        name: "move-renumbers-stream",
+        does: "numbers the messages of a moved stream from 0",
+        breaks: &["I46", "I48"],
+        hunts: &[STREAMS],
+    },
+    Mutant {
+        name: "recovery-reuses-offsets",
+        does: "continues a recovered stream at its next offset",
+        breaks: &["I49"],
+        hunts: &[PROPERTIES, simulation("runbook-streams-lost-site", 3, 240)],
     },
     Mutant {
         name: "leader-never-gives-way",

@@ -54,6 +54,10 @@ pub(crate) fn promise(invariant: &str) -> Option<&'static str> {
         "I40" => "A move of queues loses, doubles and reorders nothing, and finishes or is undone.",
         "I43" => "A healthy majority confirms within 5 s, plus the time that the bytes need.",
         "I44" => "A node whose clients make no progress is not ready, and overload leaves a node ready.",
+        "I46" => "Every reader of a stream gets the same message at an offset.",
+        "I47" => "A reader gets every offset in turn, or is told that the stream does not have it.",
+        "I48" => "A confirmed publish to a stream has one offset, and stays until retention removes it.",
+        "I49" => "No recovery reuses an offset.",
         _ => return None,
     })
 }

@@ -134,6 +134,13 @@ impl Access {
         })
     }
 
+    /// Whose native clients try this node first, counted around.
+    pub(crate) fn beginning_with(&self, node: usize) -> Self {
+        let mut access = self.clone();
+        access.endpoints.rotate_left(node % self.endpoints.len());
+        access
+    }
+
     /// A connection that breaks when this process is killed.
     pub(crate) async fn dial(&self, address: &str) -> io::Result<KillableStream> {
         hang((self.dial)(address.to_owned()), Arc::clone(&self.kill_switch)).await

@@ -74,6 +74,7 @@ pub mod scenarios;
 pub mod schedules;
 mod signal;
 pub mod stats;
+pub mod streams;
 pub mod trial;
 pub mod watch;
 pub mod workload;
@@ -126,6 +127,7 @@ pub fn by_name(name: &str, parameters: &BTreeMap<String, u64>) -> Result<Arc<dyn
         "schedules" => Arc::new(schedules::Schedules::with_parameters(parameters)?),
         "rate-limits" => Arc::new(rate_limits::RateLimits::with_parameters(parameters)?),
         moves::NAME => Arc::new(moves::Moves::with_parameters(parameters)?),
+        streams::NAME => Arc::new(streams::Streams::with_parameters(parameters)?),
         placed::NAME => Arc::new(placed::Placed::with_parameters(parameters)?),
         degraded::WORKLOAD => Arc::new(probes::Probes::with_parameters(parameters)?),
         _ => bail!("there is no workload {name}; there are {}", NAMES.join(", ")),

@@ -127,6 +127,11 @@ impl Participant {
         Some(Self { access, ..self })
     }
 
+    /// The native API, whose readers of streams try this node first.
+    pub(crate) fn connect_near(&self, node: usize) -> Native {
+        Native(self.access.beginning_with(node).client(self.post.timeout))
+    }
+
     /// The native API, with so little patience for one attempt that requests are sent again while the first is
     /// under way.
     pub(crate) fn connect_hastily(&self, attempt: Duration) -> Native {

@@ -10,7 +10,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use jepsen_lite_core::history::{Delivery, History, Kill, Mark, Progress, Read, Record, View, Write};
+use jepsen_lite_core::history::{
+    Delivery, History, Kill, Mark, Progress, Read, ReaderStep, Record, View, Write,
+};
 use tokio::time::Instant;
 
 /// Writes a history; clones write the same one.
@@ -97,6 +99,11 @@ impl Recorder {
             read_index,
             view,
         }));
+    }
+
+    /// Adds a step of a reader of a stream.
+    pub fn reader_step(&self, step: ReaderStep) {
+        self.push(Record::ReaderStep(step));
     }
 
     /// Adds a write into a register outside of the broker, at this moment.

@@ -8,12 +8,14 @@
 //!    [gateway] has accepted, if the load used it.
 //! 5. The queues are drained, and so is the schedule's [backlog], which was published before the first fault.
 //! 6. A barrier is committed; any request applied after it is late. All members converge to the same state.
-//! 7. If the schedule restores a backup or file copies, the cluster must have the [backlog] of the chosen history.
+//! 7. If the schedule restores a backup or file copies, the cluster must have the [backlog] of the chosen history. A
+//!    workload may [run again](Workload::runs_through_restores) meanwhile.
 //!
 //! Every wait has a timeout. If the cluster misses one, that is a finding, and the run continues so that the rest
 //! can still be checked. If the harness itself fails, it starts no new fault, heals the cluster anyway and reports
 //! the failure.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -31,6 +33,7 @@ use crate::load::Load;
 use crate::nemesis::{Nemesis, is_restore};
 use crate::recorder::Recorder;
 use crate::watch::{self, Seen, Watch};
+use crate::workload::Workload;
 use crate::{backlog, gateway};
 
 /// How long undoing faults may take, beyond what the cluster has to be whole: nodes that come back read their
@@ -116,7 +119,16 @@ pub async fn conduct_before<C: Cluster>(
         facts.observed.push(watch::addresses_stay(&sights));
     }
     if schedule.steps.iter().any(is_restore) {
-        match Box::pin(restore(schedule, &mut nemesis, access)).await {
+        match Box::pin(restore(
+            schedule,
+            &mut nemesis,
+            access,
+            workload,
+            recorder,
+            &mut facts,
+        ))
+        .await
+        {
             Ok(finding) => facts.observed.push(finding),
             Err(error) => facts.failures.push(format!("restore: {error:#}")),
         }
@@ -137,10 +149,26 @@ async fn restore<C: Cluster>(
     schedule: &Schedule,
     nemesis: &mut Nemesis<'_, C>,
     access: &Access,
+    workload: Arc<dyn Workload>,
+    recorder: &Recorder,
+    facts: &mut Facts,
 ) -> Result<Finding> {
     let count = schedule.backlog.context("the schedule has no backlog")?;
     backlog::publish(access, count..2 * count).await?;
+    let load = match workload.runs_through_restores() {
+        true => Some(Box::pin(Load::start(workload, access, !schedule.seed, recorder)).await?),
+        false => None,
+    };
+    recorder.mark(Mark::RESTORE, "", None);
     nemesis.finish(schedule).await?;
+    recorder.mark(Mark::RESTORED, "", None);
+    if let Some(load) = load
+        && let Err(error) = load.stop().await
+    {
+        facts
+            .overdue
+            .push(format!("stop the load after the restore: {error:#}"));
+    }
     let intact = [
         Runbook::KeepIntactHistory,
         Runbook::LostSite,

@@ -48,6 +48,11 @@ pub trait Workload: fmt::Debug + Send + Sync + 'static {
         Box::pin(async { None })
     }
 
+    /// Whether it is started again for the runbooks that follow the run and may lose entries. Its checks must allow for that.
+    fn runs_through_restores(&self) -> bool {
+        false
+    }
+
     /// Where that goes in the end what is left in a queue; `None` = it is acked and gone.
     fn onward(&self, queue: &str) -> Option<&str> {
         let _ = queue;

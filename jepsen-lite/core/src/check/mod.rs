@@ -35,6 +35,7 @@ mod progress;
 mod register;
 pub mod replay;
 mod served;
+pub mod streams;
 mod wgl;
 
 pub use by_key::{each_key_is_enqueued_once, keys_are_in_order, no_key_is_lost};
