@@ -52,6 +52,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "quorate-json",
             "quorate-node",
             "quorate-rabbitmq",
+            "quorate-values",
         ],
     ),
     ("quorate-json", &["quorate-client"]),

@@ -130,12 +130,25 @@ export function get(view, segments, values = {}) {
  * @returns {Promise<T>}
  */
 export async function request(view, method, segments, values = {}, body = undefined) {
+  return (await requestWithText(view, method, segments, values, body)).answer;
+}
+
+/**
+ * @template T
+ * @param {View} view
+ * @param {string} method
+ * @param {string[]} segments
+ * @param {import("./route.js").Params} [values]
+ * @param {object} [body]
+ * @returns {Promise<{ answer: T, text: string }>} As `call`.
+ */
+export async function requestWithText(view, method, segments, values = {}, body = undefined) {
   if (segments.some((segment) => segment === "." || segment === "..")) {
     throw new ApiError("A browser cannot put the names . and .. into a URL. Use the command line.", 400);
   }
   const path = `api/v1/${segments.map(encodeURIComponent).join("/")}`;
   const all = CLUSTER_WIDE.has(segments[0]) ? values : { vhost: view.vhost, ...values };
-  return (await call(view, method, path, all, body instanceof Blob ? body : body && JSON.stringify(body))).answer;
+  return call(view, method, path, all, body instanceof Blob ? body : body && JSON.stringify(body));
 }
 
 /**

@@ -25,6 +25,7 @@ const RATES = {
   out_per_second: "delayed",
   redelivered_per_second: "warning",
 };
+const STREAM_RATES = { in_per_second: RATES.in_per_second };
 /** Only the total has it, and only for the role `monitor`. */
 const UNROUTABLE = { unroutable_per_second: "danger" };
 const DEPTHS = { ready: "ready", delayed: "delayed", leased: "leased", dead: "dead" };
@@ -35,7 +36,8 @@ const GAP_STEPS = 1.5;
  * Draws the rates and the depth by state, over the range that the URL names.
  * @param {View} view
  * @param {string[]} segments The path of the history in the API.
- * @param {import("./types.js").Counts} [counts] The current ones, with which the depths end.
+ * @param {import("./types.js").Counts | null} [counts] The current ones, with which the depths end. Null for a stream, which
+ *   has only a rate in.
  * @returns {Promise<HTMLElement>}
  */
 export async function charts(view, segments, counts) {
@@ -47,6 +49,7 @@ export async function charts(view, segments, counts) {
   const samples = history.samples.filter(({ at_ms }) => endMs - at_ms <= spanMs);
   const axis = { endMs, spanMs, gapMs: GAP_STEPS * history.step_ms };
   const hasUnroutable = samples.some((sample) => typeof sample.unroutable_per_second === "number");
+  const rates = { ...RATES, ...(hasUnroutable && UNROUTABLE) };
   return h(
     "div",
     { id: "charts" },
@@ -57,8 +60,9 @@ export async function charts(view, segments, counts) {
     h(
       "div",
       { class: "columns" },
-      chart("Messages per second", samples, { ...RATES, ...(hasUnroutable && UNROUTABLE) }, axis),
-      chart("Messages by state", counts ? [...samples, { ...counts, at_ms: endMs }] : samples, DEPTHS, axis),
+      chart("Messages per second", samples, counts === null ? STREAM_RATES : rates, axis),
+      counts !== null &&
+        chart("Messages by state", counts ? [...samples, { ...counts, at_ms: endMs }] : samples, DEPTHS, axis),
     ),
   );
 }

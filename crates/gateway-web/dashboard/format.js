@@ -104,6 +104,32 @@ export function parseCount(text) {
 }
 
 /**
+ * @param {string} text Bytes, or a size as `bytes` writes it.
+ * @returns {number}
+ */
+export function parseSize(text) {
+  const [, amount, prefix, isBinary] = text.match(/^\s*(\d+(?:\.\d+)?)\s*(?:([KMGT])(i)?)?B\s*$/i) ?? [];
+  if (!amount && /[a-z]/i.test(text)) throw new Error(`"${text}" is not a size; write it like 500MiB or 10GiB`);
+  if (!amount) return parseCount(text);
+  return Math.round(Number(amount) * (isBinary ? 1024 : 1000) ** " KMGT".indexOf(prefix?.toUpperCase() ?? " "));
+}
+
+/**
+ * @param {string} text An age, or a time as `time` writes it. Without a zone it is in the browser's.
+ * @returns {number} Milliseconds since the Unix epoch, at least 1.
+ */
+export function parseTime(text) {
+  if (/^(\s*[\d.]+\s*(ms|[dhms]))+\s*$/.test(text)) return Math.max(now() - parseDuration(text), 1);
+  const form = /^(\d{4}-\d\d-\d\d)(?:[ T](\d\d:[\d:.]+))?\s*(Z|UTC)?(?:([+-])(\d\d?):?(\d\d)?)?$/;
+  const [, day, clock = "00:00", utc, sign, hours, minutes = "00"] = text.trim().match(form) ?? [];
+  const ms = day
+    ? Date.parse(`${day}T${clock}${sign ? `${sign}${hours.padStart(2, "0")}:${minutes}` : utc ? "Z" : ""}`)
+    : NaN;
+  if (Number.isNaN(ms)) throw new Error(`"${text}" is not an age or a time; write it like 2h or 2026-12-24 18:00`);
+  return Math.max(ms, 1);
+}
+
+/**
  * @param {number | null} sinceMs
  * @returns {string} The time since then.
  */

@@ -3,7 +3,7 @@
 /**
  * @typedef {Record<"ready" | "delayed" | "leased" | "dead" | "bytes" | "consumers" | "published" | "acked"
  *   | "redelivered", number>} Counts
- * @typedef {{ queues: number, counts: Counts, partial?: Partial }} Totals
+ * @typedef {{ queues: number, counts: Counts, stream_messages?: number, partial?: Partial }} Totals
  * @typedef {Totals & { vhosts: Record<string, Totals>, with_dead_letters: { messages: number } }} Overview
  *
  * @typedef {"declared" | "policy" | "operator_policy"} Source
@@ -29,13 +29,25 @@
  * @property {number | null} oldest_ready_published_at_ms
  * @property {number | null} oldest_leased_published_at_ms
  *
+ * @typedef {object} StreamInfo Of a stream, or of a history, which has no offsets and no readers.
+ * @property {number | null} first_offset
+ * @property {number | null} next_offset
+ * @property {number} messages
+ * @property {number} bytes
+ * @property {number | null} oldest_at_ms
+ * @property {number | null} newest_at_ms
+ * @property {{ name: string, node_id: string, offset: number, lag: number }[]} readers
+ * @property {boolean} lacks_readers
+ *
  * @typedef {object} Message
  * @property {string} message_id
+ * @property {string} queue
  * @property {string} state
  * @property {number} attempts
  * @property {number} priority
  * @property {number} content_bytes
  * @property {number} published_at_ms
+ * @property {number} [acked_at_ms]
  * @property {number | null} ready_at_ms
  * @property {number | null} expires_at_ms
  * @property {string | null} group
@@ -112,7 +124,8 @@
  * @property {string | null} exchange
  * @property {string[]} queues
  *
- * @typedef {{ events: TraceEvent[], gaps: unknown[], truncated: boolean, nodes: { begins_at_ms: number | null }[] }} Trace
+ * @typedef {{ events: TraceEvent[], gaps: unknown[], truncated: boolean, nodes: { begins_at_ms: number | null }[],
+ *   kept?: import("./views/messages.js").Message[] | null }} Trace
  *
  * @typedef {{ any: boolean, headers: Record<string, string>, present: string[] }} HeaderMatch
  * @typedef {{ source: string, destination: string, name: string, routing_key: string, headers: HeaderMatch | null }} Binding

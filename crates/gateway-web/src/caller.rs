@@ -133,6 +133,14 @@ impl Messenger {
 }
 
 impl Visitor {
+    /// Logs in with a token of the query, if there is one. A browser may add a password of its own accord, which then does not count.
+    pub(crate) fn with_token(mut self, token: Option<String>) -> Self {
+        if let Some(token) = token {
+            self.authorization = Some(format!("Bearer {}", token.trim()).into_bytes());
+        }
+        self
+    }
+
     pub(crate) fn credentials(&self) -> Credentials {
         self.peer.logins.credentials(self.authorization.as_deref())
     }

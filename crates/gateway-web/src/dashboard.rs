@@ -38,6 +38,7 @@ const FILES: &[(&str, &str)] = files![
     "views/events.js",
     "views/findings.js",
     "views/graph.js",
+    "views/kept.js",
     "views/message.js",
     "views/messages.js",
     "views/nodes.js",
@@ -47,9 +48,11 @@ const FILES: &[(&str, &str)] = files![
     "views/publish.js",
     "views/queue.js",
     "views/queues.js",
+    "views/replay.js",
     "views/routing.js",
     "views/schedules.js",
     "views/settings.js",
+    "views/stream.js",
     "views/tokens.js",
     "views/trace.js",
     "widgets.js",
@@ -105,6 +108,7 @@ fn settings() -> Value {
     let fields = QUEUE_SETTINGS.iter().map(|setting| {
         let kind = match setting.kind {
             SettingKind::Duration => "duration",
+            SettingKind::Size => "size",
             SettingKind::CountLimit | SettingKind::SizeLimit => "limit",
             SettingKind::Text(_) => "text",
             SettingKind::Overflow => "overflow",
@@ -112,7 +116,8 @@ fn settings() -> Value {
             SettingKind::Flag => "flag",
             _ => "count",
         };
-        json!({ "name": setting.name, "label": setting.label, "kind": kind })
+        let (of_streams, of_queues) = (setting.applies(true), setting.applies(false));
+        json!({ "name": setting.name, "label": setting.label, "kind": kind, "of_streams": of_streams, "of_queues": of_queues })
     });
     fields.collect()
 }

@@ -14,7 +14,7 @@ from harness.process import Process
 # These dial a given address, lock the caller out, end a node's service, or wait by design.
 LEFT_OUT = (
     *("add_node", "set_auth", "remove_node", "switch_voters", "transfer_leader"),
-    *("events", "websocket", "lease"),
+    *("events", "read_stream", "websocket", "lease"),
 )
 CHECKS = "not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance"
 
@@ -57,6 +57,7 @@ def test_every_operation_succeeds_within_its_schema(cluster: Cluster) -> None:
     api = Api(cluster)
     declare_everything(api)
     use_messages(api)
+    use_history(api)
     api("safe_to_stop", node=api("cluster_status")["nodes"][0]["node_id"])
     with pika.BlockingConnection(pika.ConnectionParameters(HOST, cluster.nodes[0].amqp_port)) as amqp:
         amqp.channel().basic_consume("x", lambda *_: None)
@@ -76,7 +77,7 @@ def test_every_operation_succeeds_within_its_schema(cluster: Cluster) -> None:
         api(name)
     api("switch_voters", {"nodes": [node["node_id"] for node in api("cluster_status")["nodes"]]})
     api("remove_node", node=api("cluster_status")["nodes"][-1]["node_id"])
-    assert set(api.uncalled) == {"add_node", "backup", "events", "recover_shard", "websocket"}
+    assert set(api.uncalled) == {"add_node", "backup", "events", "read_stream", "recover_shard", "websocket"}
 
 
 def declare_everything(api: Api) -> None:
@@ -92,7 +93,11 @@ def declare_everything(api: Api) -> None:
     api("set_vhost_quota", {"queues": 5})
     api("set_policy", {"pattern": "x", "definition": {"max-length": 100}})
     api("declare_queue")
-    api("declare_queue", {"dead_letter_queue": "x"}, queue="origin")
+    api(
+        "declare_queue",
+        {"dead_letter_queue": "x", "keep_acked_ms": 600_000, "keep_bytes": 9999},
+        queue="origin",
+    )
     api("update_queue", {"max_ready": 200, "rate_limit": "1000/s", "max_leased": 50})
     api("declare_exchange", {"kind": "headers"})
     api("update_exchange", {"dedup_window_ms": 1000})
@@ -118,3 +123,10 @@ def use_messages(api: Api) -> None:
     api("run_schedule")
     api("get_message", message_id=ids[5])
     api("trace", message_id=ids[1])
+
+
+def use_history(api: Api) -> None:
+    assert api("browse", queue="origin", state="acked", body="true")["messages"]
+    assert api("show_stream", queue="origin")["messages"]
+    assert api("replay", {"cursor": api("replay", queue="origin")["cursor"]}, queue="origin")["replayed"]
+    api("trim_stream", {"before": "next"}, queue="origin")

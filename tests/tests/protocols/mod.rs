@@ -21,6 +21,7 @@ mod redis;
 mod released_json;
 mod rules;
 mod schedules;
+mod streams;
 mod without_replica;
 
 use anyhow::{Context, Result, ensure};
@@ -197,9 +198,14 @@ impl Socket {
 
     /// The header lines of an HTTP response, in lower case.
     async fn headers(&mut self) -> Result<String> {
+        Ok(self.paragraph().await?.to_lowercase())
+    }
+
+    /// The lines up to an empty one.
+    async fn paragraph(&mut self) -> Result<String> {
         let mut lines = String::new();
         while !lines.ends_with("\n\n") {
-            lines += &(self.line().await?.to_lowercase() + "\n");
+            lines += &(self.line().await? + "\n");
         }
         Ok(lines)
     }

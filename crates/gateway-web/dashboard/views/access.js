@@ -117,8 +117,9 @@ export async function usersView(view) {
 export async function vhostsView(view) {
   /** @type {[import("../types.js").Overview, { quotas: Quota[] } | null]} Only an administrator may read quotas. */
   const [overview, allowed] = await Promise.all([get(view, ["overview"]), ifAllowed(get(view, ["quotas"]))]);
-  const rows = Object.entries(overview.vhosts).map(([name, { queues, counts }]) => {
-    return { name, queues, counts, messages: counts.ready + counts.delayed + counts.leased + counts.dead };
+  const rows = Object.entries(overview.vhosts).map(([name, { queues, counts, stream_messages = 0 }]) => {
+    const messages = counts.ready + counts.delayed + counts.leased + counts.dead + stream_messages;
+    return { name, queues, counts, messages };
   });
   return [
     h(

@@ -7,6 +7,7 @@ import { bytes, time } from "../format.js";
 import { alert, badge, button, link, note, pairs, section, tabs } from "../widgets.js";
 import { redrive } from "./dead-letters.js";
 import { browse, operations, shownId } from "./messages.js";
+import { isStream } from "./queues.js";
 
 /**
  * @typedef {import("../route.js").View} View
@@ -22,7 +23,18 @@ const COPIES_SHOWN_MAX = 20;
  * @param {string} id
  * @returns {Promise<import("../dom.js").Child[]>}
  */
-export async function messageTab(view, { name }, id) {
+export async function messageTab(view, queue, id) {
+  const { name } = queue;
+  if (isStream(queue) && !id.includes("@")) {
+    return [
+      alert(
+        "info",
+        "A stream finds a message only by its offset. ",
+        link(view, "See its trace", ["trace"], { id }),
+        ".",
+      ),
+    ];
+  }
   /** @type {Message | null} */
   const message = await get(view, ["queues", name, "messages", id]).catch((error) => {
     if (error instanceof ApiError && error.status === 404) return null;
@@ -32,16 +44,19 @@ export async function messageTab(view, { name }, id) {
     return [alert("info", `Message ${id} is not in this queue. `, link(view, "See its trace", ["trace"], { id }), ".")];
   const { dead, dead_letter: origin, message_id, copy_id } = message;
   const { headers: _, ...properties } = message.properties ?? {};
-  const copies = message.has_copies ? (await browse(view, name, { message_id }, COPIES_SHOWN_MAX)).messages : [];
+  // A stream or a history cannot change a message, and has no index of the copies.
+  const isKept = isStream(queue) || message.state === "acked";
+  const copies =
+    message.has_copies && !isKept ? (await browse(view, name, { message_id }, COPIES_SHOWN_MAX)).messages : [];
   const isDeadLetter = Boolean(dead || origin);
   return [
     h(
       "div",
       { class: "row" },
-      h("h2", {}, `Message ${shownId(message)} `, badge(message.state)),
+      h("h2", {}, `Message ${shownId(message)} `, !isStream(queue) && badge(message.state)),
       link(view, "See its trace", ["trace"], { id: message_id }),
-      isDeadLetter && button("Redrive", () => redrive(view, name, 1, { message_ids: [copy_id] })),
-      operations(view, name, async () => [copy_id]),
+      isDeadLetter && !isKept && button("Redrive", () => redrive(view, name, 1, { message_ids: [copy_id] })),
+      !isKept && operations(view, name, async () => [copy_id]),
     ),
     copies.length > 1 &&
       tabs(
@@ -59,10 +74,12 @@ export async function messageTab(view, { name }, id) {
         "Properties",
         pairs([
           ["Published", time(message.published_at_ms)],
+          ["Offset", isStream(queue) && copy_id.split("@")[1]],
+          ["Acked", message.acked_at_ms ? time(message.acked_at_ms) : null],
           ["Due", message.ready_at_ms ? time(message.ready_at_ms) : null],
           ["Leased since", message.lease && time(message.lease.since_ms)],
           ["Expires", message.expires_at_ms ? time(message.expires_at_ms) : null],
-          ["Failed attempts", message.attempts],
+          ["Failed attempts", !isKept && message.attempts],
           ["First error", message.first_error],
           ["Last error", message.last_error ?? origin?.last_error],
           ["Dead-lettered for", (dead ?? origin)?.reason],

@@ -1,7 +1,7 @@
 // The messages of a queue: browsing, and moving, deleting or running those that are selected.
 
 import { ask, errorText, notify, sentence } from "../actions.js";
-import { get, isUnknown, now, request } from "../api.js";
+import { isUnknown, now, request, requestWithText } from "../api.js";
 import { h } from "../dom.js";
 import { age, bytes, count, duration, number, shortened, time } from "../format.js";
 import { badge, button, filters, link, skippedAlerts, table } from "../widgets.js";
@@ -10,11 +10,11 @@ import { badge, button, filters, link, skippedAlerts, table } from "../widgets.j
  * @typedef {import("../route.js").View} View
  * @typedef {import("../types.js").Message & { copy_id: string, has_copies: boolean,
  *   properties?: { headers?: Record<string, unknown> } | null }} Message
- * @typedef {{ messages: Message[], next: number | null, skipped_shards?: number[] }} Page `next` is null at the end.
+ * @typedef {{ messages: Message[], next: string | null, skipped_shards?: number[] }} Page `next` is null at the end.
  * @typedef {import("../route.js").Params} Params
  */
 
-const PAGE_SIZE = 25;
+export const PAGE_SIZE = 25;
 /** A page with bodies ends early at this size. */
 const PAGE_BYTES_MAX = 2 * 1024 * 1024;
 const API_PAGE_SIZE_MAX = 1_000;
@@ -61,15 +61,26 @@ export async function copyIds(view, queue, filter, wanted) {
  * @returns {AsyncGenerator<Page>}
  */
 async function* pages(view, queue, filter, wanted) {
-  const values = { skip_unavailable: true, ...filter };
   for (let [from, left] = [filter.from, wanted]; left > 0; ) {
     const limit = Math.min(left, API_PAGE_SIZE_MAX);
-    /** @type {Page} */
-    const page = await get(view, ["queues", queue, "messages"], { ...values, from, limit });
+    const page = await browsePage(view, queue, { ...filter, from, limit });
     yield page;
     if (!page.next) return;
     [from, left] = [page.next, left - page.messages.length];
   }
+}
+
+/**
+ * @param {View} view
+ * @param {string} queue
+ * @param {Params} query
+ * @returns {Promise<Page>} Its `next` is text, because a position can exceed 2^53.
+ */
+export async function browsePage(view, queue, query) {
+  const path = ["queues", queue, "messages"];
+  const { answer, text } = await requestWithText(view, "GET", path, { skip_unavailable: true, ...query });
+  // The messages come first, and may have a header of that name.
+  return { ...answer, next: text.slice(text.lastIndexOf('"next":')).match(/^"next":(\d+)/)?.[1] ?? null };
 }
 
 /**
@@ -178,9 +189,17 @@ function columns(view, queue, messages) {
     ["Group", ({ group }) => group && shortened(group, 30)],
     ["Size", (message) => bytes(message.content_bytes), "number"],
     ["Last error", ({ last_error }) => last_error && h("code", {}, shortened(last_error, 100)), "text"],
-    ["Body", ({ body }) => (body === undefined ? badge("binary", "") : h("code", {}, shortened(body, 60))), "text"],
+    ["Body", bodyCell, "text"],
   ];
   return all.filter(([, cell]) => messages.some(cell));
+}
+
+/**
+ * @param {Message} message
+ * @returns {HTMLElement}
+ */
+export function bodyCell({ body }) {
+  return body === undefined ? badge("binary", "") : h("code", {}, shortened(body, 60));
 }
 
 /**

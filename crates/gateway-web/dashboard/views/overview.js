@@ -71,10 +71,12 @@ function withoutLeader(readAtMs) {
  * @param {import("../types.js").Partial | undefined} outdated Set if the whole overview is an earlier read.
  * @returns {HTMLElement}
  */
-function totals({ queues, counts, partial, with_dead_letters }, outdated) {
+function totals({ queues, counts, partial, with_dead_letters, stream_messages }, outdated) {
   const mark = partial ?? outdated;
   // The findings also count the letters that wait in a dead-letter queue, where their state is ready.
   const waiting = with_dead_letters.messages - counts.dead;
+  /** @type {[string, string][]} */
+  const inStreams = stream_messages ? [["In streams", marked(stream_messages, mark)]] : [];
   return tiles([
     ["Queues", marked(queues, outdated)],
     ["Consumers", marked(counts.consumers, outdated)],
@@ -82,6 +84,7 @@ function totals({ queues, counts, partial, with_dead_letters }, outdated) {
     ["Delayed", marked(counts.delayed, mark)],
     ["Leased", marked(counts.leased, mark)],
     ["Dead", marked(counts.dead, mark), waiting > 0 && `and ${number(waiting)} ready in dead-letter queues`],
+    ...inStreams,
     ["Size", marked(counts.bytes, mark, bytes)],
   ]);
 }

@@ -10,17 +10,21 @@ import { bindingsSection } from "./bindings.js";
 import { consumersSection } from "./consumers.js";
 import { deadLettersTab } from "./dead-letters.js";
 import { findingAlert } from "./findings.js";
+import { keptTab } from "./kept.js";
 import { messageTab } from "./message.js";
 import { messagesTab } from "./messages.js";
 import { publishToQueue } from "./publish.js";
-import { oldest, queueBadges, timeToDrain } from "./queues.js";
+import { isStream, oldest, queueBadges, timeToDrain } from "./queues.js";
+import { replayProgress } from "./replay.js";
 import { editSettings, settingsSection } from "./settings.js";
+import { streamTab, trim } from "./stream.js";
 
 /**
  * @typedef {import("../route.js").View} View
  * @typedef {import("../dom.js").Child} Child
  * @typedef {import("./queues.js").Summary} Health
  * @typedef {import("../types.js").Queue} Queue
+ * @typedef {[segment: string, title: string, content: (view: View, queue: Queue) => Promise<Child[]>]} Tab
  */
 
 /** The title and the setting of each limit, by the kind of its obstacle. */
@@ -40,26 +44,58 @@ const DELIVERY_LIMITS = new Map([
 export async function queueView(view, name, tab = "", messageId = "") {
   /** @type {Queue} */
   const queue = await get(view, ["queues", name]);
-  const content = { messages: messageId ? messageTab : messagesTab, "dead-letters": deadLettersTab }[tab] ?? summaryTab;
-  const deadLetters =
-    queue.counts.dead && !queue.partial ? `Dead letters (${number(queue.counts.dead)})` : "Dead letters";
+  const all = tabsOf(queue);
+  const [current, , ofTab] = all.find(([segment]) => segment === tab) ?? all[0];
+  const content = current === "messages" && messageId ? messageTab : ofTab;
+  const body = await content(view, queue, messageId);
+  const actions = isStream(queue)
+    ? [button("Trim", () => trim(view, name), "danger")]
+    : [
+        button(queue.paused ? "Resume" : "Pause", () => setPaused(view, name, !queue.paused)),
+        button("Purge", () => purge(view, queue), "danger"),
+      ];
   return [
     h(
       "div",
       { class: "row" },
-      h("h1", {}, name, " ", ...queueBadges(queue)),
+      h("h1", {}, name, " ", isStream(queue) && badge("stream", "info"), ...queueBadges(queue)),
       queue.settings.placement && badge(`placement ${queue.settings.placement}`, "info"),
       button("Publish", () => publishToQueue(view, name)),
-      button(queue.paused ? "Resume" : "Pause", () => setPaused(view, name, !queue.paused)),
-      button("Purge", () => purge(view, queue), "danger"),
-      button("Delete queue", () => remove(view, queue), "danger"),
+      actions,
+      button(isStream(queue) ? "Delete stream" : "Delete queue", () => remove(view, queue), "danger"),
     ),
-    tabs("Queue", [
-      ["Summary", view.url(["queues", name]), content === summaryTab],
-      ["Messages", view.url(["queues", name, "messages"]), tab === "messages"],
-      [deadLetters, view.url(["queues", name, "dead-letters"]), tab === "dead-letters"],
-    ]),
-    ...(await content(view, queue, messageId)),
+    replayProgress(view, name),
+    tabs(
+      "Queue",
+      all.map(([segment, title]) => [title, view.url(["queues", name, segment].filter(Boolean)), segment === current]),
+    ),
+    ...body,
+  ];
+}
+
+/**
+ * @param {Queue} queue
+ * @returns {Tab[]}
+ */
+function tabsOf(queue) {
+  if (isStream(queue)) {
+    return [
+      ["", "Summary", streamTab],
+      ["messages", "Messages", keptTab],
+    ];
+  }
+  const { counts, partial, settings } = queue;
+  /** @type {Tab[]} */
+  const history = settings.keep_acked_ms ? [["acked", "Acked", keptTab]] : [];
+  return [
+    ["", "Summary", summaryTab],
+    ["messages", "Messages", messagesTab],
+    [
+      "dead-letters",
+      counts.dead && !partial ? `Dead letters (${number(counts.dead)})` : "Dead letters",
+      deadLettersTab,
+    ],
+    ...history,
   ];
 }
 
@@ -144,15 +180,16 @@ function setPaused(view, name, isPaused) {
  * @param {View} view
  * @param {Queue} queue
  */
-function purge(view, { name, counts, partial }) {
+function purge(view, { name, counts, partial, settings }) {
   const choices = new Map([
     [`Ready and delayed: ${messages(counts.ready + counts.delayed, partial)}`, ["ready", "delayed"]],
     [`Dead: ${messages(counts.dead, partial)}`, ["dead"]],
     [`All of these: ${messages(counts.ready + counts.delayed + counts.dead, partial)}`, ["ready", "delayed", "dead"]],
   ]);
+  const history = settings.keep_acked_ms ? " A purge of the ready messages also drops the history of acked ones." : "";
   ask(view, {
     title: `Purge ${name}?`,
-    text: "This cannot be undone. Messages that arrive before you confirm are deleted too. Leased messages stay.",
+    text: `This cannot be undone. Messages that arrive before you confirm are deleted too. Leased messages stay.${history}`,
     fields: [{ name: "choice", label: "Delete", options: [...choices.keys()] }],
     submit: "Purge",
     isDestructive: true,
@@ -168,12 +205,16 @@ function purge(view, { name, counts, partial }) {
  * @param {View} view
  * @param {Queue} queue
  */
-function remove(view, { name, counts, settings, partial }) {
+function remove(view, queue) {
+  const { name, counts, settings, partial } = queue;
+  const kind = isStream(queue) ? "stream" : "queue";
+  const history = settings.keep_acked_ms ? " with the history of acked ones," : "";
+  const clients = isStream(queue) ? "ends its readers" : `cancels ${count(counts.consumers, "consumer")}`;
   const stored = counts.ready + counts.delayed + counts.leased + counts.dead;
   ask(view, {
     title: `Delete ${name}?`,
-    text: `This deletes ${messages(stored, partial)} and cancels ${count(counts.consumers, "consumer")}. It cannot be undone.`,
-    submit: "Delete queue",
+    text: `This deletes ${messages(stored, partial)}${history} and ${clients}. It cannot be undone.`,
+    submit: `Delete ${kind}`,
     isDestructive: true,
     run: async () => {
       // A placed queue cannot be checked and deleted in one step.
@@ -181,7 +222,7 @@ function remove(view, { name, counts, settings, partial }) {
       /** @type {{ deleted: number, partial?: import("../types.js").Partial }} */
       const done = await request(view, "DELETE", ["queues", name], { if_empty });
       if (view.isCurrent()) location.assign(view.url(["queues"]));
-      return [`Deleted the queue with ${messages(done.deleted, done.partial)}.`];
+      return [`Deleted the ${kind} with ${messages(done.deleted, done.partial)}.`];
     },
   });
 }

@@ -3,7 +3,7 @@
 import { ask } from "../actions.js";
 import { get, request } from "../api.js";
 import { h } from "../dom.js";
-import { age, bytes, duration, marked, number, rate } from "../format.js";
+import { age, bytes, duration, marked, number, parseDuration, parseSize, rate } from "../format.js";
 import { badge, button, filters, link, pager, partialAlert, sortable, table } from "../widgets.js";
 import { findingTone } from "./findings.js";
 import { PLACEMENT_FIELD } from "./placements.js";
@@ -27,6 +27,10 @@ import { PLACEMENT_FIELD } from "./placements.js";
  */
 
 const PAGE_SIZE = 50;
+const RETENTION_FIELDS = [
+  { name: "max_age", label: "Max age (empty: unlimited)", hint: "7d" },
+  { name: "max_size", label: "Max size (empty: unlimited)", hint: "10GiB" },
+];
 
 /**
  * @param {View} view
@@ -47,13 +51,15 @@ export async function queuesView(view) {
    */
   const counted = (title, key, format = number) => [
     sortable(view, title, key),
-    ({ counts, partial }) => marked(counts[key], partial, format),
+    ({ counts, partial, queue_type }) =>
+      queue_type === "stream" && key !== "bytes" ? "–" : marked(counts[key], partial, format),
     "number",
   ];
   const marks = queues.flatMap(({ partial }) => partial ?? []);
   const worst = marks.find(({ age_ms }) => age_ms === null) ?? marks[0];
   /** @type {import("../widgets.js").Column<Summary>[]} Shown if a queue of the page has a value. */
   const optional = [
+    ["In stream", (it) => it.queue_type === "stream" && marked(it.counts.ready, it.partial), "number"],
     ["Placement", ({ placement }) => placement],
     [
       "Policy",
@@ -65,7 +71,8 @@ export async function queuesView(view) {
       "div",
       { class: "row" },
       h("h1", {}, "Queues"),
-      button("New queue", () => declare(view)),
+      button("New queue", () => declare(view, "queue")),
+      button("New stream", () => declare(view, "stream")),
     ),
     worst && partialAlert(worst),
     h(
@@ -80,16 +87,32 @@ export async function queuesView(view) {
         counted("Delayed", "delayed"),
         counted("Leased", "leased"),
         counted("Dead", "dead"),
-        [sortable(view, "Consumers", "consumers"), ({ counts }) => number(counts.consumers), "number"],
+        [sortable(view, "Consumers", "consumers"), unlessStream(({ counts }) => number(counts.consumers)), "number"],
         counted("Size", "bytes", bytes),
-        [sortable(view, "Oldest", "age"), oldest, "number"],
+        [sortable(view, "Oldest", "age"), unlessStream(oldest), "number"],
         [sortable(view, "In/s", "in"), (queue) => rate(queue.in_per_second, queue.partial), "number"],
-        [sortable(view, "Out/s", "out"), (queue) => rate(queue.out_per_second, queue.partial), "number"],
-        [sortable(view, "Drains in", "drain"), timeToDrain, "number"],
+        [sortable(view, "Out/s", "out"), unlessStream((it) => rate(it.out_per_second, it.partial)), "number"],
+        [sortable(view, "Drains in", "drain"), unlessStream(timeToDrain), "number"],
       ]),
     ),
     pager(view, { from, size: PAGE_SIZE, total }, "queue"),
   ];
+}
+
+/**
+ * @param {import("../types.js").Queue} queue
+ * @returns {boolean}
+ */
+export function isStream({ settings }) {
+  return settings.type === "stream";
+}
+
+/**
+ * @param {(queue: Summary) => string} cell Describes a backlog, which a stream does not have.
+ * @returns {(queue: Summary) => string}
+ */
+function unlessStream(cell) {
+  return (queue) => (queue.queue_type === "stream" ? "–" : cell(queue));
 }
 
 /**
@@ -126,26 +149,37 @@ export function queueBadges({ paused, partial }) {
 function state(queue) {
   const found = queue.findings.filter(({ kind }) => kind !== "paused");
   const badges = [...queueBadges(queue), ...found.map((it) => badge(it.kind.replaceAll("-", " "), findingTone(it)))];
-  return badges.length ? badges : [badge("ok", "good")];
+  return [
+    ...(queue.queue_type === "stream" ? [badge("stream", "info")] : []),
+    ...(badges.length ? badges : [badge("ok", "good")]),
+  ];
 }
 
-/** @param {View} view */
-function declare(view) {
+/**
+ * @param {View} view
+ * @param {"queue" | "stream"} kind
+ */
+function declare(view, kind) {
   ask(view, {
-    title: "New queue",
-    fields: [{ name: "name", label: "Name", required: true }, PLACEMENT_FIELD],
+    title: `New ${kind}`,
+    fields: [
+      { name: "name", label: "Name", required: true },
+      PLACEMENT_FIELD,
+      ...(kind === "stream" ? RETENTION_FIELDS : []),
+    ],
     submit: "Create",
     run: async (values) => {
       const name = values.name.trim();
+      const ofStream = kind === "stream" && {
+        type: kind,
+        max_age_ms: parseDuration(values.max_age) || null,
+        max_bytes: parseSize(values.max_size) || null,
+      };
+      const settings = { placement: values.placement.trim() || null, ...ofStream };
       /** @type {{ created: boolean }} */
-      const { created } = await request(
-        view,
-        "PUT",
-        ["queues", name],
-        {},
-        { placement: values.placement.trim() || null },
-      );
-      return ["Queue ", link(view, name, ["queues", name]), created ? " was created." : " already exists."];
+      const { created } = await request(view, "PUT", ["queues", name], {}, settings);
+      const subject = kind === "stream" ? "Stream " : "Queue ";
+      return [subject, link(view, name, ["queues", name]), created ? " was created." : " already exists."];
     },
   });
 }

@@ -3,7 +3,7 @@
 import { ask } from "../actions.js";
 import { request } from "../api.js";
 import { h } from "../dom.js";
-import { count, duration, parseCount, parseDuration, parsePairs } from "../format.js";
+import { count, duration, parseCount, parseDuration, parsePairs, parseSize } from "../format.js";
 import { button, pairs } from "../widgets.js";
 import { policyPairs, sourceText, withSource } from "./policies.js";
 
@@ -17,6 +17,7 @@ import { policyPairs, sourceText, withSource } from "./policies.js";
 const KINDS = {
   duration: { show: (ms) => duration(Number(ms)), parse: parseDuration },
   count: { show: String, parse: parseCount },
+  size: { show: String, parse: parseSize },
   limit: { show: (limit) => String(limit ?? ""), parse: (text) => (text.trim() ? parseCount(text) : null) },
   text: { show: (text) => String(text ?? ""), parse: (text) => text.trim() },
   overflow: { show: String, parse: String, options: ["reject", "drop-head"] },
@@ -32,7 +33,7 @@ const KINDS = {
   },
 };
 
-/** @type {{ name: string, label: string, kind: string }[]} */
+/** @type {{ name: string, label: string, kind: string, of_streams: boolean, of_queues: boolean }[]} */
 let table = [];
 
 /** @returns {Promise<void>} */
@@ -42,10 +43,12 @@ export async function loadSettings() {
 
 /**
  * @param {Queue["settings"]} settings
- * @returns {[name: string, label: string, kind: Kind][]} Without those that an older leader does not report.
+ * @returns {[name: string, label: string, kind: Kind][]} Those of the queue's type, unless an older leader does not
+ *   report them. The type itself never changes.
  */
 function fieldsOf(settings) {
-  return table.filter(({ name }) => name in settings).map(({ name, label, kind }) => [name, label, KINDS[kind]]);
+  const own = table.filter((it) => (settings.type === "stream" ? it.of_streams : it.of_queues) && it.name !== "type");
+  return own.filter(({ name }) => name in settings).map(({ name, label, kind }) => [name, label, KINDS[kind]]);
 }
 
 /**
@@ -116,7 +119,8 @@ function withoutHint(label, value) {
  * @param {Queue} queue
  */
 export function editSettings(view, queue) {
-  const settings = queue.declared_settings;
+  /** @type {Queue["settings"]} */
+  const settings = { ...queue.declared_settings, type: queue.settings.type };
   /** @type {(name: string, show: Kind["show"]) => string} */
   const inForce = (name, show) => {
     const source = queue.setting_sources[name] ?? "declared";

@@ -4,6 +4,7 @@ import { get } from "../api.js";
 import { h } from "../dom.js";
 import { duration, time } from "../format.js";
 import { alert, filters, link, note, section } from "../widgets.js";
+import { bodySection } from "./message.js";
 
 /**
  * @typedef {import("../route.js").View} View
@@ -79,22 +80,24 @@ async function find(view, search) {
  * @param {Trace} trace
  * @returns {import("../dom.js").Child[]}
  */
-function timelines(view, id, { events, gaps, truncated, nodes }) {
+function timelines(view, id, { events, gaps, truncated, nodes, kept }) {
   const beginnings = nodes.flatMap((node) => node.begins_at_ms || []);
   const reach = beginnings.length
     ? `The journal reaches back to ${time(Math.min(...beginnings))}.`
     : "The journal is empty.";
   const shown = events.slice(0, EVENTS_SHOWN_MAX);
-  const sections = [...new Set(shown.map((event) => event.message_id))].map((messageId) => {
+  const sections = [...new Set(shown.map((event) => event.message_id))].flatMap((messageId) => {
     const own = shown.filter((event) => event.message_id === messageId);
-    return section(
+    const copies = kept?.filter((message) => message.message_id === messageId) ?? [];
+    const timeline = section(
       `Message ${messageId}`,
       h(
         "ol",
         { class: "timeline" },
-        own.map((event, index) => entry(view, event, own[index - 1])),
+        own.map((event, index) => entry(view, event, own[index - 1], copies)),
       ),
     );
+    return copies.length ? [timeline, bodySection(view, copies[0], messageId)] : timeline;
   });
   return [
     !events.length &&
@@ -102,6 +105,7 @@ function timelines(view, id, { events, gaps, truncated, nodes }) {
     gaps.length > 0 && alert("warning", "The journal has gaps, so events may be missing."),
     truncated && alert("warning", "The search reached a size or time limit, so there may be more."),
     shown.length < events.length && alert("warning", "There are more events than are shown."),
+    kept === null && alert("warning", "The queues do not answer, so the bodies of kept messages are not shown."),
     ...sections,
   ];
 }
@@ -110,9 +114,11 @@ function timelines(view, id, { events, gaps, truncated, nodes }) {
  * @param {View} view
  * @param {TraceEvent} event
  * @param {TraceEvent | undefined} previous
+ * @param {import("./messages.js").Message[]} kept Its copies in histories and streams.
  * @returns {HTMLElement}
  */
-function entry(view, event, previous) {
+function entry(view, event, previous, kept) {
+  const id = kept.find(({ queue }) => queue === event.queue)?.copy_id ?? event.message_id;
   const [title, tone] = CHANGES[event.change] ?? [event.change, ""];
   const remainingMs = (event.until_ms ?? 0) - event.at_ms;
   const details = [
@@ -131,7 +137,7 @@ function entry(view, event, previous) {
       "p",
       {},
       h("b", {}, title),
-      event.queue && [" in ", link(view, event.queue, ["queues", event.queue, "messages", event.message_id])],
+      event.queue && [" in ", link(view, event.queue, ["queues", event.queue, "messages", id])],
     ),
     event.error && h("p", {}, h("code", {}, event.error)),
     h("p", { class: "muted" }, details.filter(Boolean).join(" · ")),

@@ -1,15 +1,10 @@
 //! Leases, their settlements, and deliveries as server-sent events.
 
-use std::convert::Infallible;
-use std::time::Duration;
-
 use axum::Json;
-use axum::body::Body;
 use axum::extract::Path;
 use axum::http::{HeaderMap, Method};
-use axum::response::IntoResponse;
+use axum::response::Response;
 use bytes::Bytes;
-use futures_util::{StreamExt as _, stream};
 use quorate_json::{Outcome, Properties, messages as json};
 use quorate_node::broker::LeaseOptions;
 use quorate_node::config::MESSAGES_PER_REQUEST_MAX;
@@ -17,7 +12,7 @@ use quorate_node::connection::{Availability, Connection};
 use quorate_node::content::Content;
 use quorate_node::memory::Use;
 use quorate_node::session::{self, Event, Leases};
-use quorate_node::types::{ConsumerId, Leased, Millis, REASON_BYTES_MAX, Settlement, Verdict};
+use quorate_node::types::{ConsumerId, DeadLetter, Leased, Millis, REASON_BYTES_MAX, Settlement, Verdict};
 use quorate_node::{Broker, BrokerError};
 use quorate_rabbitmq::message::json_of_delivery;
 use serde::{Deserialize, Serialize};
@@ -25,14 +20,12 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use utoipa::{IntoParams, ToSchema};
 
+use super::event_stream::{self, COMMENT, COMMENT_EVERY, encode};
 use super::{Answer, Routes, routes};
 use crate::SEND_WITHIN;
 use crate::caller::{Messenger, Settler, Visitor};
 use crate::input::{Input, Query};
 use crate::problem::{Problem, Result};
-
-/// An idle event stream gets a comment this often, which keeps proxies from closing it.
-const COMMENT_EVERY: Duration = Duration::from_secs(15);
 
 const PREFETCH_MAX: u32 = 1_000;
 
@@ -167,10 +160,10 @@ async fn events(
     headers: HeaderMap,
     Path(queue): Path<String>,
     Query(subscription): Query<Subscription>,
-) -> Result<impl IntoResponse> {
+) -> Result<Response> {
     visitor.web.sites.check_known_page(&headers)?;
     let login = visitor.logged_in().await?;
-    let (sender, mut receiver) = mpsc::channel(1);
+    let (sender, response) = event_stream::open();
     if method == Method::HEAD {
         // It is a safe method, so it leases nothing.
         let messenger = visitor.enter().await?;
@@ -183,10 +176,7 @@ async fn events(
         subscription.open(&mut connection, ConsumerId(1), &queue).await?;
         tokio::spawn(forward(login.broker.clone(), connection, sender));
     }
-    let events = stream::poll_fn(move |context| receiver.poll_recv(context)).map(Ok::<_, Infallible>);
-    // nginx would otherwise hold deliveries back while their leases run out.
-    let headers = [("content-type", "text/event-stream"), ("x-accel-buffering", "no")];
-    Ok((headers, Body::from_stream(events)))
+    Ok(response)
 }
 
 /// A task, because a response is not polled while its client does not read, and its session must stay attached. If the
@@ -211,14 +201,14 @@ async fn forward(broker: Broker, mut connection: Connection, events: mpsc::Sende
             () = tokio::time::sleep_until(sent_at + if can_deliver { COMMENT_EVERY } else { SEND_WITHIN }) => match permit.take() {
                 Some(permit) => {
                     sent_at = Instant::now();
-                    permit.send(Bytes::from_static(b":\n\n"));
+                    permit.send(Bytes::from_static(COMMENT));
                 }
                 None => return,
             },
         }
         match next {
             Some(Event::Deliver { leased, content, .. }) => {
-                let event = encode("", &delivery(&broker, leased, content));
+                let event = Bytes::from(encode("", &delivery(&broker, leased, content)));
                 let event = broker
                     .account()
                     .charge(Use::Output, event.len())
@@ -231,15 +221,8 @@ async fn forward(broker: Broker, mut connection: Connection, events: mpsc::Sende
         }
     };
     drop(permit);
-    let told = events.send_timeout(encode("event: problem\n", &problem), SEND_WITHIN);
+    let told = event_stream::end(&events, &problem);
     let _ = tokio::join!(told, tokio::time::timeout(SEND_WITHIN, connection.close()));
-}
-
-fn encode(fields: &str, data: &impl Serialize) -> Bytes {
-    let mut event = format!("{fields}data: ").into_bytes();
-    serde_json::to_writer(&mut event, data).expect("its keys are strings");
-    event.extend(b"\n\n");
-    event.into()
 }
 
 /// Zero is the queue's lease, as in the native API.
@@ -248,7 +231,6 @@ fn lease_of(lease_ms: Option<u64>) -> Option<Millis> {
 }
 
 pub(crate) fn delivery(broker: &Broker, leased: Leased, content: Content) -> json::Delivery {
-    let given = |text: String| (!text.is_empty()).then_some(text);
     let offset = broker.wall_offset();
     json::Delivery {
         properties: Properties::parse(&json_of_delivery(broker, &leased, &content)),
@@ -267,16 +249,27 @@ pub(crate) fn delivery(broker: &Broker, leased: Leased, content: Content) -> jso
         group: given(content.group),
         dedup_id: given(content.dedup_id),
         last_error: given(leased.last_error),
-        dead_letter: leased.dead_letter.map(|dead| json::DeadLetter {
-            origin_queue: dead.origin.as_str().to_owned(),
-            reason: dead.reason.name().to_owned(),
-            attempts: dead.attempts,
-            first_error: given(dead.first_error),
-            last_error: given(dead.last_error),
-            at_ms: offset.show(dead.at),
-        }),
+        dead_letter: leased
+            .dead_letter
+            .map(|dead| dead_letter_of(offset.show(dead.at), dead)),
         body: content.body.into(),
     }
+}
+
+/// `at_ms` is its time as a wall time.
+pub(super) fn dead_letter_of(at_ms: u64, dead: DeadLetter) -> json::DeadLetter {
+    json::DeadLetter {
+        origin_queue: dead.origin.as_str().to_owned(),
+        reason: dead.reason.name().to_owned(),
+        attempts: dead.attempts,
+        first_error: given(dead.first_error),
+        last_error: given(dead.last_error),
+        at_ms,
+    }
+}
+
+pub(super) fn given(text: String) -> Option<String> {
+    (!text.is_empty()).then_some(text)
 }
 
 impl Subscription {

@@ -19,7 +19,7 @@ pub(crate) fn of(method: &str, operation: &Value) -> Kind {
         _ if is_read && id.starts_with("list_") => Kind::List,
         _ if is_read => Kind::Read,
         ("messages", _) => Kind::Messages,
-        ("queues" | "exchanges", _) => Kind::Change,
+        ("queues" | "exchanges" | "streams", _) => Kind::Change,
         ("policies", _) => Kind::PolicyChange,
         ("schedules", _) | (_, "close_connection") => Kind::AuditedChange,
         _ => Kind::AdminChange,

@@ -2,13 +2,14 @@
 
 mod filter;
 mod operate;
+mod replay;
 
 use std::time::Duration;
 
 use axum::Json;
 use axum::extract::Path;
 use quorate_client::{Browse, GetMessage, MessageFilter, MessageState, Selector, TraceQuery};
-use quorate_json::{DeadLetterGroup, Message, Trace};
+use quorate_json::{DeadLetterGroup, Message, TraceWithKept};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use utoipa::{IntoParams, ToSchema};
@@ -19,14 +20,14 @@ use crate::caller::Caller;
 use crate::input::{Query, With as _, header_pair, header_pairs};
 use crate::problem::{Problem, Result};
 
-/// A browse skips empty pages for this long.
+/// A browse skips empty pages for this long, and a trace looks for contents for this long.
 const SEARCH_WITHIN: Duration = Duration::from_secs(3);
 
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 struct BrowseInput {
-    /// `ready`, `delayed`, `leased` or `dead`.
+    /// `ready`, `delayed`, `leased` or `dead`; or only `acked`, for the history, where the times are those of the acks.
     #[serde(default)]
     state: Vec<String>,
     /// `name=value`
@@ -105,7 +106,7 @@ struct TraceInput {
 struct MessagePage {
     /// In queue order. A page can be short, or even empty, although more follow.
     messages: Vec<Message>,
-    /// The `from` of the next page. Null on the last page.
+    /// The `from` of the next page. Null on the last page. In a history it can exceed 2^53.
     next: Option<u64>,
     /// The page reflects the log up to this index.
     read_index: u64,
@@ -136,6 +137,7 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(dead_letter_groups))
         .routes(routes!(trace))
         .merge(operate::routes())
+        .merge(replay::routes())
 }
 
 /// List a page of a queue's messages without leasing them.
@@ -237,9 +239,9 @@ async fn dead_letter_groups(
 }
 
 /// Show the history of the messages that one parameter selects. Properties and headers are searched in the queues and
-/// in the recent log.
+/// in the recent log. `kept` has the contents that a history or a stream still holds.
 #[utoipa::path(get, path = "/api/v1/trace", params(TraceInput))]
-async fn trace(Caller(client): Caller, Query(input): Query<TraceInput>) -> Answer<Trace> {
+async fn trace(Caller(client): Caller, Query(input): Query<TraceInput>) -> Answer<TraceWithKept> {
     let by_id = |id: String| match id
         .split('@')
         .next()
@@ -267,5 +269,8 @@ async fn trace(Caller(client): Caller, Query(input): Query<TraceInput>) -> Answe
             ));
         }
     };
-    Ok(Json(trace))
+    // A trace needs no leader, and the contents do.
+    let kept = tokio::time::timeout(SEARCH_WITHIN, client.kept_messages(&trace)).await;
+    let kept = kept.ok().and_then(Result::ok);
+    Ok(Json(TraceWithKept::new(trace, kept.as_deref())))
 }

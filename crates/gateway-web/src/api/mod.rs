@@ -9,6 +9,9 @@
 //! | `summaries` | totals and queue lists for the dashboard |
 //! | `publish`, `new_message` | `/topics`, publishes and transactions, and their messages |
 //! | `consume` | leases, their settlements, and server-sent events |
+//! | `read` | a stream as server-sent events |
+//! | `event_stream` | the format of server-sent events |
+//! | `streams` | the contents and readers of a stream or a history, and trim |
 //! | `messages` | messages as an operator sees them |
 //! | `cluster` | nodes, vhosts and connections |
 //! | `placements` | placements, moves of queues, rebalancing and the recovery of shards |
@@ -20,6 +23,7 @@ mod access;
 mod cluster;
 pub(crate) mod consume;
 mod document;
+mod event_stream;
 mod exchanges;
 pub(crate) mod kinds;
 mod messages;
@@ -31,14 +35,16 @@ mod publish;
 mod queue_settings;
 mod queues;
 mod quotas;
+mod read;
 mod schedules;
+mod streams;
 mod summaries;
 mod typed;
 
 use std::sync::Arc;
 
 use axum::http::header::CONTENT_TYPE;
-use axum::middleware::from_fn_with_state;
+use axum::middleware::{from_fn, from_fn_with_state};
 use axum::routing::get;
 use axum::{Json, Router};
 use bytes::Bytes;
@@ -63,15 +69,22 @@ pub(crate) fn router(web: &Arc<Web>) -> Router<Arc<Web>> {
         ("publish", "Publishes and transactions.", publish::routes()),
         (
             "consume",
-            "Leases, settlements and streams.",
-            consume::routes().routes(utoipa_axum::routes!(socket::open)),
+            "Leases, settlements and event streams.",
+            consume::routes()
+                .merge(read::routes())
+                .routes(utoipa_axum::routes!(socket::open)),
         ),
         ("queues", "Queues and their settings.", queues::routes()),
         ("exchanges", "Exchanges and bindings.", exchanges::routes()),
         (
             "messages",
-            "Browse, change, redrive and trace.",
+            "Browse, change, redrive, replay and trace.",
             messages::routes(),
+        ),
+        (
+            "streams",
+            "Streams, and histories of acked messages.",
+            streams::routes(),
         ),
         ("policies", "Policies and operator policies.", policies::routes()),
         ("schedules", "Recurring messages.", schedules::routes()),
@@ -90,9 +103,12 @@ pub(crate) fn router(web: &Arc<Web>) -> Router<Arc<Web>> {
     for (_, paths, handlers) in groups.into_iter().flat_map(|(_, _, routes)| routes.0) {
         for path in paths.paths.keys() {
             let contracts = Arc::new(Contracts::of(&document, path));
-            let handlers = handlers
+            let mut handlers = handlers
                 .clone()
                 .route_layer(from_fn_with_state((web.clone(), contracts), contract::enforce));
+            if path == read::PATH {
+                handlers = handlers.route_layer(from_fn(read::keep_retrying));
+            }
             if path == "/topics/{name}" {
                 // A name may have slashes that are not percent-encoded.
                 router = router.route("/topics/{name}/{*rest}", handlers.clone());

@@ -11,7 +11,7 @@ use axum::extract::Path;
 use quorate_json::monitoring::{Activity, Finding, Findings};
 use quorate_node::Broker;
 use quorate_node::monitoring::{self, FindingKind, Loss, QueueFinding};
-use quorate_node::types::{Partial, QueueCounts, QueueView, Timestamp};
+use quorate_node::types::{Partial, QueueCounts, QueueType, QueueView, Timestamp};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -63,8 +63,10 @@ struct Overview {
 struct Totals {
     /// The number of queues.
     queues: usize,
-    /// The sums of their counts.
+    /// The sums of their counts. The messages of streams are no backlog, and do not count as ready.
     counts: SummaryCounts,
+    /// The messages of the streams among them.
+    stream_messages: u64,
     /// Present if the counts of a queue are not current.
     #[serde(skip_serializing_if = "Option::is_none")]
     partial: Option<quorate_json::Partial>,
@@ -99,7 +101,7 @@ struct QueueSummary {
     name: String,
     /// Whether delivery is paused.
     paused: bool,
-    /// `quorum`, or `classic` if an AMQP client has declared it so. Both are replicated.
+    /// `quorum`, `classic` or `stream`. All are replicated.
     queue_type: &'static str,
     /// Its placement.
     placement: Option<String>,
@@ -130,7 +132,7 @@ struct QueueHealth {
 /// The main counts of a queue, or their sums.
 #[derive(Clone, Serialize, ToSchema)]
 struct SummaryCounts {
-    /// Ready messages.
+    /// Ready messages. Of a stream: all its messages.
     ready: u64,
     /// Delayed messages.
     delayed: u64,
@@ -168,7 +170,7 @@ async fn overview(visitor: Visitor, only: VhostFilter) -> Answer<Overview> {
     let kinds = [FindingKind::NoConsumer, FindingKind::DeadLetters];
     let named = kinds.into_iter().flat_map(|kind| of_kind(kind).take(FLAGGED_MAX));
     let mut named: BTreeMap<_, _> = named.map(|finding| (&finding.queue, None)).collect();
-    let mut all = (0, QueueCounts::default(), None);
+    let mut all = (0, QueueCounts::default(), 0, None);
     let names = visitor.login().await?.list_vhosts().await?.into_iter();
     let mut vhosts: BTreeMap<_, _> = names
         .filter(|name| only.matches(name))
@@ -178,9 +180,13 @@ async fn overview(visitor: Visitor, only: VhostFilter) -> Answer<Overview> {
         let Some(of_vhost) = vhosts.get_mut(queue.name.vhost()) else {
             return;
         };
-        for (queues, counts, partial) in [of_vhost, &mut all] {
+        for (queues, counts, in_streams, partial) in [of_vhost, &mut all] {
             (*queues, *partial) = (*queues + 1, queue.partial.max(*partial));
             counts.add(&queue.counts);
+            if queue.settings.is_stream() {
+                counts.ready -= queue.counts.ready;
+                *in_streams += queue.counts.ready;
+            }
         }
         if let Some(summary) = named.get_mut(&queue.name) {
             *summary = Some(QueueSummary::new(&broker, &queue));
@@ -195,11 +201,13 @@ async fn overview(visitor: Visitor, only: VhostFilter) -> Answer<Overview> {
             .filter_map(|finding| named[&finding.queue].clone())
             .collect(),
     });
-    let totals = |(queues, counts, partial): (usize, QueueCounts, Option<Partial>)| Totals {
-        queues,
-        partial: partial.map(marker),
-        counts: (&counts).into(),
-    };
+    let totals =
+        |(queues, counts, stream_messages, partial): (usize, QueueCounts, u64, Option<Partial>)| Totals {
+            queues,
+            stream_messages,
+            partial: partial.map(marker),
+            counts: (&counts).into(),
+        };
     Ok(Json(Overview {
         totals: totals(all),
         vhosts: vhosts
@@ -283,7 +291,7 @@ async fn with_findings(broker: &Broker, queues: Vec<QueueSummary>) -> Result<Vec
 fn sort_key(name: &str) -> Result<fn(&QueueSummary) -> u64> {
     Ok(match name {
         "name" => |_| 0,
-        "ready" => |queue| queue.counts.ready,
+        "ready" => QueueSummary::backlog,
         "delayed" => |queue| queue.counts.delayed,
         "leased" => |queue| queue.counts.leased,
         "dead" => |queue| queue.counts.dead,
@@ -297,7 +305,7 @@ fn sort_key(name: &str) -> Result<fn(&QueueSummary) -> u64> {
         "in" => |queue| queue.activity.in_per_second.to_bits(),
         "out" => |queue| queue.activity.out_per_second.to_bits(),
         "drain" => |queue| {
-            let never = if queue.counts.ready > 0 { u64::MAX } else { 0 };
+            let never = if queue.backlog() > 0 { u64::MAX } else { 0 };
             queue.activity.drain_ms.unwrap_or(never)
         },
         _ => {
@@ -361,11 +369,13 @@ fn loss(found: &Loss) -> Finding {
 
 impl QueueSummary {
     fn new(broker: &Broker, queue: &QueueView) -> Self {
+        let is_stream = queue.settings.is_stream();
         let earliest = |times: [Option<Timestamp>; 2]| {
             times
                 .into_iter()
                 .flatten()
                 .min()
+                .filter(|_| !is_stream)
                 .map(|at| broker.wall_offset().show(at))
         };
         let rates = broker.rates(queue);
@@ -373,11 +383,7 @@ impl QueueSummary {
             vhost: queue.name.vhost().to_owned(),
             name: queue.name.as_str().to_owned(),
             paused: queue.paused,
-            queue_type: if queue.settings.is_quorum() {
-                "quorum"
-            } else {
-                "classic"
-            },
+            queue_type: queue.settings.type_of_queue().name(),
             placement: queue.settings.placement.as_ref().map(ToString::to_string),
             policy: queue.policies.regular.as_ref().map(|it| it.id.name.to_string()),
             operator_policy: queue.policies.operator.as_ref().map(|it| it.id.name.to_string()),
@@ -387,9 +393,20 @@ impl QueueSummary {
             activity: Activity {
                 in_per_second: rates.published,
                 out_per_second: rates.left,
-                drain_ms: rates.time_to_drain(queue).map(quorate_json::millis),
+                drain_ms: rates
+                    .time_to_drain(queue)
+                    .filter(|_| !is_stream)
+                    .map(quorate_json::millis),
                 oldest_due_at_ms: earliest([queue.oldest.ready_due, queue.oldest.leased_due]),
             },
+        }
+    }
+
+    /// The ready messages that wait for a consumer.
+    fn backlog(&self) -> u64 {
+        match self.queue_type == QueueType::Stream.name() {
+            true => 0,
+            false => self.counts.ready,
         }
     }
 }
