@@ -11,6 +11,7 @@ mod late_routing;
 mod like_rabbitmq;
 mod outages;
 mod slow_workers;
+mod streams;
 
 use std::time::Duration;
 

@@ -169,7 +169,7 @@ impl Reader {
                     }
                 }
                 Some(Received::Method(AMQPClass::Queue(queue::AMQPMethod::DeclareOk(_)))) => {
-                    self.expected = 0
+                    self.expected = 0;
                 }
                 Some(Received::Method(AMQPClass::Basic(Basic::GetEmpty(_)))) => self.expected -= 1,
                 Some(Received::Method(_)) => {}

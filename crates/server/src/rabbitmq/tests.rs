@@ -457,7 +457,7 @@ fn the_consumer_timeout_is_honoured_or_refused() {
 
 #[test]
 fn the_default_queue_type_is_honoured_or_refused() {
-    let name = |text| conf(text).map(|(_, translated)| translated.default_queue_type.map(|it| it.name()));
+    let name = |text| conf(text).map(|(_, translated)| translated.default_queue_type.map(QueueType::name));
     assert_eq!(name("default_queue_type = quorum"), Ok(Some("quorum")));
     assert_eq!(name("default_queue_type = stream"), Ok(Some("stream")));
     assert_eq!(name("default_queue_type = classic"), Ok(None));
