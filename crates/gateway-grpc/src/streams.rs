@@ -73,8 +73,9 @@ impl Read {
                 refused = self.broker.revoked(&self.vhost, Some(&self.queue)) => return Err(refused),
             };
             let (messages, with_properties) = (take(&mut self.page.messages), self.with_properties);
-            self.unsent =
-                Vec::from_iter((messages.into_iter()).map(|it| convert::stream_message(it, with_properties)));
+            self.unsent = Vec::from_iter(
+                (messages.into_iter()).map(|it| convert::stream_message(&self.queue, it, with_properties)),
+            );
         }
         let mut messages = take(&mut self.unsent);
         self.unsent = answer_size::split_off(&mut messages);

@@ -2,9 +2,9 @@
 
 use quorate_node::BrokerError;
 use quorate_node::broker::{StreamInfo, StreamMessage};
-use quorate_node::types::{Start, Timestamp, WallOffset};
+use quorate_node::types::{QueueName, Start, Timestamp, WallOffset};
 use quorate_proto::v1;
-use quorate_rabbitmq::message::to_json;
+use quorate_rabbitmq::message::{outbound_of_stream, to_json};
 use serde_json::Value;
 
 use super::dead_letter;
@@ -37,10 +37,15 @@ pub(crate) fn offsets((first_offset, next_offset): (u64, u64)) -> v1::OffsetRang
     }
 }
 
-pub(crate) fn stream_message(message: StreamMessage, with_properties: bool) -> v1::StreamMessage {
+pub(crate) fn stream_message(
+    queue: &QueueName,
+    message: StreamMessage,
+    with_properties: bool,
+) -> v1::StreamMessage {
+    let has_properties = !message.content.amqp_properties.is_empty() || message.details.letter.is_some();
+    let outbound = (with_properties && has_properties).then(|| outbound_of_stream(queue, message.clone()));
+    let properties = outbound.and_then(|it| to_json(&it.properties).ok());
     let StreamMessage { details, content, .. } = message;
-    let properties = Some(&content.amqp_properties).filter(|it| with_properties && !it.is_empty());
-    let properties = properties.and_then(|it| to_json(it).ok());
     v1::StreamMessage {
         offset: message.offset,
         message_id: super::text(message.id),
