@@ -25,6 +25,14 @@ pub(crate) fn escaped_line(text: &str) -> String {
     escaped(text.as_bytes()).replace('\n', "\\n").replace('\t', "\\t")
 }
 
+/// A body as `consume` and `read` print it: unchanged, except in a terminal.
+pub(crate) fn line(body: &[u8], is_terminal: bool) -> Vec<u8> {
+    match is_terminal {
+        true => (escaped(body) + "\n").into_bytes(),
+        false => [body, b"\n"].concat(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

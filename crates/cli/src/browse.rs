@@ -17,15 +17,16 @@ use crate::values::{States, client_address, messages, states};
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  quorate browse jobs --state dead --older-than 5m\n  \
-    quorate browse jobs --header tenant=acme --body\n  quorate browse failed --by-error"
+    quorate browse jobs --header tenant=acme --body\n  quorate browse jobs --state acked --newer-than 2h\n  \
+    quorate browse failed --by-error"
 )]
 pub struct BrowseArgs {
     #[command(flatten)]
     pub(crate) options: Options,
-    /// Queue to browse
+    /// Queue or stream to browse
     queue: String,
-    /// Only messages in these states: ready, delayed, leased, dead [default: all]
-    #[arg(long, value_name = "STATE,…", value_parser = states(&["ready", "delayed", "leased", "dead"]),
+    /// Only messages in these states: ready, delayed, leased, dead; or acked, for the queue's history [default: all but acked]
+    #[arg(long, value_name = "STATE,…", value_parser = states(&["ready", "delayed", "leased", "dead", "acked"]),
         help_heading = "Which messages")]
     state: Vec<States>,
     /// Count all dead letters by origin queue, reason and error instead of listing messages

@@ -7,14 +7,13 @@ use clap::Args;
 use quorate_client::{CREDIT_MAX, Consumer, Delivery, SettleFuture};
 use tokio::time::timeout;
 
-use crate::body::escaped;
 use crate::exit::{Class, Failure, quoted};
 use crate::interrupts::Interrupts;
-use crate::json;
 use crate::options::{Context, Options};
 use crate::pipe::Pipe;
 use crate::values::{messages, positive_duration};
 use crate::worker::{self, Outcome};
+use crate::{body, json};
 
 /// Arguments of `consume`.
 #[derive(Debug, Args)]
@@ -213,10 +212,8 @@ impl Session<'_> {
         let output = self.context.output;
         let line = if output.is_json() {
             format!("{}\n", json::delivery(&delivery)).into_bytes()
-        } else if self.pipe.is_none() && output.is_terminal() {
-            format!("{}\n", escaped(delivery.body())).into_bytes()
         } else {
-            [delivery.body(), b"\n".as_slice()].concat()
+            body::line(delivery.body(), self.pipe.is_none() && output.is_terminal())
         };
         let mut last = false;
         let printed = match self.pipe {
@@ -300,7 +297,7 @@ impl Session<'_> {
 }
 
 /// Resolves when the reader closes the pipe; never if there is no pipe.
-async fn closed(pipe: Option<&Pipe>) {
+pub(crate) async fn closed(pipe: Option<&Pipe>) {
     match pipe {
         Some(pipe) => pipe.closed().await,
         None => std::future::pending().await,

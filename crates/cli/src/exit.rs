@@ -250,6 +250,18 @@ fn refused_advice(refusal: &Refusal, subject: Option<&Subject>) -> Option<String
         ReasonClass::Conflict if refusal.message.contains("placement: is ") => {
             "Only the first declare sets the placement. `quorate placement move` changes it."
         }
+        ReasonClass::Conflict if refusal.message.contains("type: is ") => {
+            "Only the first declare sets the type. Declare a queue with another name, or delete this one first."
+        }
+        ReasonClass::Conflict if refusal.message.ends_with("read it from an offset") => {
+            "`quorate read {queue}` prints its messages, and with --follow it waits for more."
+        }
+        ReasonClass::Conflict if refusal.message.ends_with("; trim it") => {
+            "`quorate queue trim {queue} --all` removes all its messages."
+        }
+        ReasonClass::Conflict if refusal.message.contains("keeps no acked messages") => {
+            "An administrator can give it a history: `quorate queue update {queue} --keep-acked 24h --keep-bytes 1GiB`."
+        }
         ReasonClass::Conflict
             if matches!(subject, Some(Subject::Vhost(_))) && refusal.reason == Reason::CrossPlacement =>
         {
@@ -289,7 +301,7 @@ fn with_names<'a>(advice: &str, name: impl Fn(&str) -> Option<&'a str>) -> Strin
 /// Quotes a name for a shell, if necessary.
 pub(crate) fn quoted(name: &str) -> String {
     let plain = |c: char| c.is_alphanumeric() || "-_./:@".contains(c);
-    if name.chars().all(plain) {
+    if !name.is_empty() && name.chars().all(plain) {
         name.to_owned()
     } else {
         format!("'{}'", name.replace('\'', r"'\''"))
@@ -335,6 +347,7 @@ mod tests {
     #[test]
     fn names_are_quoted_for_a_shell() {
         assert_eq!(quoted("jobs.high"), "jobs.high");
+        assert_eq!(quoted(""), "''");
         assert_eq!(quoted("my jobs"), "'my jobs'");
         assert_eq!(quoted("it's"), r"'it'\''s'");
     }

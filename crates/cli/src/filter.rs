@@ -1,4 +1,4 @@
-//! The message filter options of `browse` and `redrive`.
+//! The message filter options of `browse`, `redrive` and `replay`.
 
 use std::time::Duration;
 
@@ -6,20 +6,19 @@ use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use quorate_client::MessageFilter;
 
-use crate::json::millis;
-use crate::timestamp::now_ms;
+use crate::timestamp::ms_ago;
 use crate::values::{duration, header};
 
 /// Message filters. A message must match all that are given.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Which messages")]
 pub(crate) struct FilterArgs {
-    /// Only messages published longer ago than this, by this machine's clock
+    /// Only messages published (in a history: acked) longer ago than this, by this machine's clock
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     older_than: Option<Duration>,
-    /// Only messages published no longer ago than this
+    /// Only messages published (in a history: acked) no longer ago than this
     #[arg(long, value_name = "DURATION", value_parser = duration)]
-    newer_than: Option<Duration>,
+    pub(crate) newer_than: Option<Duration>,
     /// Only messages with this header; may be repeated
     #[arg(long, value_name = "NAME=VALUE", value_parser = header)]
     header: Vec<(String, String)>,
@@ -46,14 +45,12 @@ pub(crate) struct FilterArgs {
 impl FilterArgs {
     /// Builds the filter, with ages relative to the current time.
     pub(crate) fn filter(&self) -> MessageFilter {
-        // Zero would stand for no limit.
-        let before = |age: Duration| now_ms().saturating_sub(millis(age)).max(1);
         let mut filter = MessageFilter::new().message_ids(self.id.iter().cloned());
         if let Some(age) = self.older_than {
-            filter = filter.published_before_ms(before(age));
+            filter = filter.published_before_ms(ms_ago(age));
         }
         if let Some(age) = self.newer_than {
-            filter = filter.published_from_ms(before(age));
+            filter = filter.published_from_ms(ms_ago(age));
         }
         for (name, value) in &self.header {
             filter = filter.header(name, value);

@@ -1,5 +1,7 @@
 //! Listens for Ctrl-C and SIGTERM, so that a command can shut down cleanly.
 
+use futures_util::{Stream, StreamExt as _};
+
 use crate::exit::Failure;
 
 /// Ctrl-C and SIGTERM.
@@ -11,6 +13,27 @@ pub(crate) struct Interrupts {
 }
 
 impl Interrupts {
+    /// Waits for the next batch of a redrive or a replay. The first interrupt lets the batch finish; the second stops waiting.
+    pub(crate) async fn next_batch<T>(
+        &mut self,
+        batches: &mut (impl Stream<Item = T> + Unpin),
+        interrupted: &mut bool,
+    ) -> Option<T> {
+        loop {
+            tokio::select! {
+                batch = batches.next() => return batch,
+                () = self.next() => {
+                    if *interrupted {
+                        note!("quorate: one more batch than reported may have been applied");
+                        return None;
+                    }
+                    note!("quorate: waiting for the batch to end; interrupt again to exit immediately");
+                    *interrupted = true;
+                }
+            }
+        }
+    }
+
     #[cfg(unix)]
     pub(crate) fn listen() -> Result<Self, Failure> {
         use tokio::signal::unix::{SignalKind, signal};

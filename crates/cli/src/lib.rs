@@ -18,8 +18,9 @@
 //! | `options`, `login` | options that all commands share |
 //! | `queue`, `exchange`, `binding`, `policy` | queues, routing and policies |
 //! | `publish`, `lease`, `settle`, `transact`, `consume` | publishing, consuming and settling |
+//! | `read`, `stream` | reading, showing and trimming a stream |
 //! | `cron` | recurring messages |
-//! | `browse`, `message`, `redrive`, `trace` | inspecting and managing messages |
+//! | `browse`, `message`, `redrive`, `replay`, `trace` | inspecting and managing messages |
 //! | `cluster`, `status`, `backup` | node status, membership and backups |
 //! | `placement` | placements, their shards, and the progress of moves |
 //! | `vhost`, `connections` | vhosts and client connections |
@@ -70,9 +71,12 @@ mod publish;
 mod queue;
 mod queue_settings;
 mod quota;
+mod read;
 mod redrive;
+mod replay;
 mod settle;
 mod status;
+mod stream;
 mod table;
 mod timestamp;
 mod token;
@@ -99,7 +103,7 @@ pub use values::endpoints;
 /// The commands, to be flattened into a program's own.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Declare, inspect, update, pause, purge and delete queues
+    /// Declare, inspect, update, pause, purge, trim and delete queues and streams
     Queue(queue::QueueArgs),
     /// Declare, inspect, update and delete exchanges
     Exchange(exchange::ExchangeArgs),
@@ -129,6 +133,8 @@ pub enum Command {
     Transact(transact::TransactArgs),
     /// Print messages as they arrive, or run a command for each
     Consume(consume::ConsumeArgs),
+    /// Print the messages of a stream, from any offset or time
+    Read(read::ReadArgs),
     /// List the messages of a queue without consuming them
     Browse(browse::BrowseArgs),
     /// Show, delete, move or reschedule individual messages
@@ -137,6 +143,8 @@ pub enum Command {
     Schedule(browse::ScheduleArgs),
     /// Requeue dead letters, or undo a redrive
     Redrive(redrive::RedriveArgs),
+    /// Publish acked messages again from a queue's history, or those of a stream to a queue
+    Replay(replay::ReplayArgs),
     /// Show the history of a message
     Trace(trace::TraceArgs),
     /// Show cluster status, change members, rebalance, recover, and write backups and snapshots
@@ -171,14 +179,17 @@ pub const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
         "Queues and exchanges",
         &["queue", "exchange", "bind", "unbind", "policy"],
     ),
-    ("Publish and consume", &["publish", "cron", "consume", "lease"]),
+    (
+        "Publish and consume",
+        &["publish", "cron", "consume", "lease", "read"],
+    ),
     (
         "Settle leases",
         &["ack", "nack", "release", "dead-letter", "extend", "transact"],
     ),
     (
         "Inspect and manage messages",
-        &["browse", "message", "schedule", "redrive", "trace"],
+        &["browse", "message", "schedule", "redrive", "replay", "trace"],
     ),
     (
         "Cluster",
@@ -251,10 +262,12 @@ impl Command {
             Command::Extend(args) => &args.options,
             Command::Transact(args) => &args.options,
             Command::Consume(args) => &args.options,
+            Command::Read(args) => &args.options,
             Command::Browse(args) => &args.options,
             Command::Message(args) => &args.options,
             Command::Schedule(args) => &args.options,
             Command::Redrive(args) => &args.options,
+            Command::Replay(args) => &args.options,
             Command::Trace(args) => &args.options,
             Command::Cluster(args) => &args.options,
             Command::Placement(args) => &args.options,
@@ -288,10 +301,12 @@ impl Command {
             Command::Extend(args) => settle::extend(args, context).await,
             Command::Transact(args) => transact::run(args, context).await,
             Command::Consume(args) => consume::run(args, context).await,
+            Command::Read(args) => read::run(args, context).await,
             Command::Browse(args) => browse::run(args, context).await,
             Command::Message(args) => message::run(args, context).await,
             Command::Schedule(args) => browse::schedule(args, context).await,
             Command::Redrive(args) => redrive::run(args, context).await,
+            Command::Replay(args) => replay::run(args, context).await,
             Command::Trace(args) => trace::run(args, context).await,
             Command::Cluster(args) => cluster::run(args, context).await,
             Command::Placement(args) => placement::run(args, context).await,
@@ -432,7 +447,12 @@ mod tests {
             "queue purge jobs --state leased",
             "queue purge jobs --state ,",
             "browse",
-            "browse jobs --state acked",
+            "browse jobs --state expired",
+            "read events --from yesterday",
+            "read events --match-unfiltered",
+            "queue trim events",
+            "queue trim events --all --before 5",
+            "replay jobs --continue=",
             "browse jobs --reason sadness",
             "browse jobs --limit 0",
             "browse jobs --local --at a:1",

@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 
 use crate::body::{escaped, escaped_line};
 use crate::table::{Align, indented, pairs, table};
-use crate::timestamp::{ago, ahead, lease_end_text, rough, timestamp_text};
+use crate::timestamp::{ago, ahead, at, lease_end_text, rough, timestamp_text};
 use crate::values::bytes;
 
 /// One row for each message.
@@ -34,7 +34,7 @@ pub(crate) fn list_text(messages: &[MessageDetails], now_ms: u64) -> String {
                 bytes(message.content_bytes),
                 message.priority.to_string(),
                 message.attempts.to_string(),
-                about_text(message, now_ms),
+                about_text(details, now_ms),
             ]
         })
         .collect();
@@ -50,8 +50,9 @@ fn shown_id(details: &MessageDetails) -> String {
 }
 
 /// The ABOUT column: details of the state, the last error, the group and the dedup id.
-fn about_text(message: &MessageInfo, now_ms: u64) -> String {
-    let mut parts = Vec::new();
+fn about_text(details: &MessageDetails, now_ms: u64) -> String {
+    let message = &details.info;
+    let mut parts = Vec::from_iter(details.acked_at_ms.map(|ms| format!("acked {}", ago(ms, now_ms))));
     parts.extend(
         message
             .ready_at_ms
@@ -103,6 +104,7 @@ pub(crate) fn message_text(details: &MessageDetails, now_ms: u64) -> String {
     ];
     let mut add = |name, value: Option<String>| lines.extend(value.map(|value| (name, value)));
     let told = |text: &Option<String>| text.as_ref().map(|text| escaped_line(text));
+    add("acked", details.acked_at_ms.map(|ms| at(ms, now_ms)));
     add("expires", message.expires_at_ms.map(timestamp_text));
     add("exchange", told(&message.exchange));
     add("routing key", told(&message.routing_key));
@@ -198,10 +200,6 @@ fn state_text(message: &MessageInfo, now_ms: u64) -> String {
         Some(dead) => format!("{state} since {}: {}", timestamp_text(dead.since_ms), dead.reason),
         None => state.to_string(),
     }
-}
-
-fn at(ms: u64, now_ms: u64) -> String {
-    format!("{}, {}", timestamp_text(ms), ago(ms, now_ms))
 }
 
 #[cfg(test)]

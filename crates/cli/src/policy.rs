@@ -9,6 +9,7 @@ use crate::json;
 use crate::options::{Context, Options};
 use crate::queue_settings::SettingsArgs;
 use crate::table::{Align, indented, pairs};
+use crate::values::{duration, size};
 
 type Definition = Map<String, Value>;
 
@@ -29,6 +30,7 @@ enum PolicyCommand {
     #[command(after_help = "Examples:\n  \
         quorate policy set retries '^jobs\\.' --backoff-initial 1s --max-deliveries 10\n  \
         quorate policy set dlx '.*' '{\"dead-letter-exchange\":\"dlx\"}' --apply-to queues\n  \
+        quorate policy set history '^jobs\\.' --keep-acked 24h --keep-bytes 10GiB\n  \
         quorate policy set cap '.*' max-length=100000 --operator")]
     Set(Box<SetArgs>),
     /// Remove a policy
@@ -105,6 +107,8 @@ fn definition_part(text: &str) -> Result<Definition, String> {
 fn definition(parts: Vec<Definition>, settings: &SettingValues) -> Result<String, Failure> {
     let mut all = json::given_settings(settings);
     for (key, value) in parts.into_iter().flatten() {
+        let (key, value) =
+            with_units(key.clone(), value).map_err(|problem| Failure::Usage(format!("{key}: {problem}")))?;
         if all.insert(key.clone(), value).is_some() {
             return Err(Failure::Usage(format!("the key {key} is given twice")));
         }
@@ -114,6 +118,20 @@ fn definition(parts: Vec<Definition>, settings: &SettingValues) -> Result<String
         return Err(Failure::Usage(problem.to_owned()));
     }
     Ok(Value::from(all).to_string())
+}
+
+/// Accepts the limits of a stream and a history with the names and the units of their flags.
+fn with_units(key: String, value: Value) -> Result<(String, Value), String> {
+    let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    let is_rabbitmq_age =
+        (text.strip_suffix(['Y', 'M', 'D', 'h', 'm', 's'])).is_some_and(|it| it.parse::<u64>().is_ok());
+    let (key, number) = match key.replace('_', "-").as_str() {
+        "keep-acked" => ("keep_acked_ms", json::millis(duration(&text)?)),
+        "keep-bytes" => ("keep_bytes", size(&text)?),
+        "max-age" if key != "max-age" || !is_rabbitmq_age => ("max_age_ms", json::millis(duration(&text)?)),
+        _ => return Ok((key, value)),
+    };
+    Ok((key.to_owned(), number.into()))
 }
 
 async fn clear(name: &str, is_operator: bool, context: &Context) -> Result<(), Failure> {

@@ -13,14 +13,14 @@ use serde_json::json;
 use crate::body::escaped;
 use crate::cluster::history::{HistoryArgs, history};
 use crate::connections;
-use crate::exit::Failure;
+use crate::exit::{Failure, quoted};
 use crate::json::monitoring::{Activity, Extended};
 use crate::options::{Context, Options};
 use crate::queue_settings::{SettingsArgs, settings_pairs, value_text};
 use crate::table::{Align, indented, pairs, table};
 use crate::timestamp::{ago, now_ms, rough};
 use crate::values::{States, bytes, messages, states};
-use crate::{hint, json, policy};
+use crate::{hint, json, policy, stream};
 
 /// Arguments of `queue`.
 #[derive(Debug, Args)]
@@ -36,7 +36,8 @@ enum QueueCommand {
     /// Create a queue, or check that the existing one has these settings
     #[command(
         after_help = "Examples:\n  quorate queue declare jobs --max-deliveries 5 --lease 30s\n  \
-        quorate queue declare tenants --group-weight tenant-a=5 --dead-letter failed"
+        quorate queue declare tenants --group-weight tenant-a=5 --dead-letter failed\n  \
+        quorate queue declare events --type stream --max-age 7d --max-bytes 10GiB"
     )]
     Declare {
         /// Name of the queue: 1 to 255 bytes
@@ -47,7 +48,7 @@ enum QueueCommand {
     /// List all queues with their message counts, rates and time to drain
     #[command(after_help = "Example:\n  quorate queue list")]
     List,
-    /// Show settings and counts of a queue
+    /// Show settings and counts of a queue, its history, or the readers of a stream
     #[command(after_help = "Example:\n  quorate queue show jobs")]
     Show {
         /// Name of the queue
@@ -77,7 +78,8 @@ enum QueueCommand {
     #[command(
         mut_group("SettingsArgs", |settings| settings.required(true)),
         override_usage = "quorate queue update [OPTIONS] <QUEUE> <--SETTING <VALUE>>...",
-        after_help = "Example:\n  quorate queue update jobs --max-deliveries 10 --backoff-initial 1s",
+        after_help = "Examples:\n  quorate queue update jobs --max-deliveries 10 --backoff-initial 1s\n  \
+        quorate queue update jobs --keep-acked 24h --keep-bytes 10GiB",
     )]
     Update {
         /// Name of the queue
@@ -97,7 +99,7 @@ enum QueueCommand {
         /// Name of the queue
         queue: String,
     },
-    /// Remove the messages of a queue, except leased ones
+    /// Remove the messages of a queue, except leased ones; a purge of ready messages also empties its history
     #[command(after_help = "Example:\n  quorate queue purge jobs --state delayed,dead")]
     Purge {
         /// Name of the queue
@@ -107,6 +109,8 @@ enum QueueCommand {
             default_value = "ready,delayed")]
         state: Vec<States>,
     },
+    /// Remove the oldest messages of a stream, or empty the history of a queue
+    Trim(stream::TrimArgs),
     /// Delete a queue with all its messages
     #[command(after_help = "Example:\n  quorate queue delete jobs --if-empty --if-unused")]
     Delete {
@@ -129,7 +133,7 @@ pub(crate) async fn run(args: QueueArgs, context: &Context) -> Result<(), Failur
         }
         QueueCommand::List => list(context).await,
         QueueCommand::Show { queue } => show(&queue, context).await,
-        QueueCommand::Consumers { queue } => connections::consumers(&queue, context).await,
+        QueueCommand::Consumers { queue } => consumers(&queue, context).await,
         QueueCommand::History { queue, args } => history(Some(&queue), args, context).await,
         QueueCommand::Explain { queue } => explain(&queue, context).await,
         QueueCommand::Update { queue, settings } => update(&queue, settings.0, context).await,
@@ -143,6 +147,7 @@ pub(crate) async fn run(args: QueueArgs, context: &Context) -> Result<(), Failur
             )
             .await
         }
+        QueueCommand::Trim(args) => stream::trim(args, context).await,
         QueueCommand::Delete {
             queue,
             if_empty,
@@ -204,7 +209,7 @@ async fn list(context: &Context) -> Result<(), Failure> {
     context.output.text(&list_text(&rows))
 }
 
-fn row(listed: &ListedQueue, activity: Option<&QueueActivity>) -> [String; 11] {
+fn row(listed: &ListedQueue, activity: Option<&QueueActivity>) -> [String; 12] {
     let (queue, counts) = (&listed.info, &listed.info.counts);
     let known = |cell| {
         if listed.partial.is_some_and(|it| it.age.is_none()) {
@@ -217,17 +222,25 @@ fn row(listed: &ListedQueue, activity: Option<&QueueActivity>) -> [String; 11] {
     let mut about = policy::names(&listed.policies);
     about.extend(queue.paused.then(|| "paused".to_owned()));
     about.extend(listed.partial.map(partial_text));
+    let of_queue = |cell| {
+        if listed.settings.is_stream() {
+            "-".to_owned()
+        } else {
+            cell
+        }
+    };
     [
         queue.name.clone(),
         known(counts.ready.to_string()),
-        known(counts.delayed.to_string()),
-        known(counts.leased.to_string()),
-        known(counts.dead.to_string()),
+        of_queue(known(counts.delayed.to_string())),
+        of_queue(known(counts.leased.to_string())),
+        of_queue(known(counts.dead.to_string())),
         known(bytes(counts.bytes)),
-        counts.consumers.to_string(),
+        of_queue(counts.consumers.to_string()),
         rate_in,
-        rate_out,
-        drain,
+        of_queue(rate_out),
+        of_queue(drain),
+        listed.settings.queue_type().unwrap_or_else(|| "-".to_owned()),
         about.join(", "),
     ]
 }
@@ -259,7 +272,7 @@ fn activity_cells(queue: &QueueInfo, activity: Option<&QueueActivity>) -> [Strin
     ]
 }
 
-fn list_text(rows: &[[String; 11]]) -> String {
+fn list_text(rows: &[[String; 12]]) -> String {
     let columns = [
         ("QUEUE", Align::Left),
         ("READY", Align::Right),
@@ -271,6 +284,7 @@ fn list_text(rows: &[[String; 11]]) -> String {
         ("IN/S", Align::Right),
         ("OUT/S", Align::Right),
         ("DRAIN", Align::Right),
+        ("TYPE", Align::Left),
         ("ABOUT", Align::Left),
     ];
     table(columns, rows)
@@ -284,13 +298,43 @@ async fn show(queue: &str, context: &Context) -> Result<(), Failure> {
         .map_err(Failure::of_queue(queue))?;
     let activity = context.client.queue_activity(Some(queue)).await.ok();
     let activity = activity.map(|mut all| all.remove(queue).unwrap_or_default());
-    context.output.show(
-        || Extended {
+    let is_stream = details.settings.is_stream();
+    let has_kept = is_stream || details.settings.keeps_history();
+    let kept = match has_kept && details.partial.is_none() {
+        true => context.client.stream_info(queue).await.ok(),
+        false => None,
+    };
+    let json = || {
+        let mut value = json!(Extended {
             base: json::queue_details(&details),
             more: activity.as_ref().map(Activity::from),
-        },
-        || show_text(&details, activity.as_ref(), context.vhost.as_deref(), now_ms()),
-    )
+        });
+        if has_kept {
+            value[if is_stream { "stream" } else { "history" }] = json!(kept);
+        }
+        value
+    };
+    let text = || {
+        let mut text = show_text(&details, activity.as_ref(), context.vhost.as_deref(), now_ms());
+        if has_kept {
+            text += &stream::kept_text(is_stream, kept.as_ref(), now_ms());
+        }
+        text
+    };
+    context.output.show(json, text)
+}
+
+async fn consumers(queue: &str, context: &Context) -> Result<(), Failure> {
+    connections::consumers(queue, context).await?;
+    let details = context.client.queue_details(queue);
+    if !context.output.is_json() && details.await.is_ok_and(|it| it.settings.is_stream()) {
+        let hint = format!(
+            "it is a stream; `quorate queue show {}` lists its readers",
+            quoted(queue)
+        );
+        note!("{}", context.hint(&hint));
+    }
+    Ok(())
 }
 
 fn show_text(
@@ -333,6 +377,17 @@ fn show_text(
         return head;
     }
     let count = |count: u64| count.to_string();
+    let [rate_in, rate_out, drain] = activity_cells(queue, activity);
+    if details.settings.is_stream() {
+        let totals = pairs(&[
+            ("published", format!("{}, now {rate_in}/s", counts.published)),
+            ("removed by age", count(counts.expired)),
+            ("removed by size", count(counts.dropped)),
+            ("trimmed", count(counts.deleted)),
+            ("duplicates", count(counts.duplicates)),
+        ]);
+        return format!("{head}\nsince it was declared\n{}", indented(&totals));
+    }
     let oldest = |published: Option<u64>, due: Option<u64>| match (published, due) {
         (Some(published), Some(due)) if due > published => {
             format!(", oldest became due {}", ago(due, now_ms))
@@ -359,7 +414,6 @@ fn show_text(
         queue.oldest_leased_published_at_ms,
         activity.and_then(|it| it.oldest_leased_due_at_ms),
     );
-    let [rate_in, rate_out, drain] = activity_cells(queue, activity);
     let holds = pairs(&[
         ("ready", count(counts.ready) + &ready),
         ("delayed", count(counts.delayed)),
@@ -455,12 +509,20 @@ fn changed(queue: &str, what: &str, commit: &Commit, context: &Context) -> Resul
 }
 
 async fn purge(queue: &str, states: Vec<MessageState>, context: &Context) -> Result<(), Failure> {
+    let has_ready = states.contains(&MessageState::Ready);
     let call = context.client.purge_queue(queue).states(states);
     let purged = call.send().await.map_err(Failure::of_queue(queue))?;
-    context.output.show(
-        || json::with_commit(json!({ "queue": queue, "purged": purged.count }), &purged.commit),
-        || format!("{} removed from queue {queue}\n", messages(purged.count)),
-    )
+    // The purge is done, so a failure of this read must not fail the command.
+    let details = context.client.queue_details(queue);
+    let mut about = json!({ "queue": queue, "purged": purged.count });
+    let mut text = format!("{} removed from queue {queue}\n", messages(purged.count));
+    if has_ready && details.await.is_ok_and(|it| it.settings.keeps_history()) {
+        about["history_emptied"] = true.into();
+        text.push_str("its history of acked messages was emptied too\n");
+    }
+    context
+        .output
+        .show(|| json::with_commit(about, &purged.commit), || text)
 }
 
 async fn delete(queue: &str, if_empty: bool, if_unused: bool, context: &Context) -> Result<(), Failure> {
@@ -532,8 +594,8 @@ mod tests {
     #[test]
     fn a_queue_is_listed_on_a_line() {
         let expected = "\
-QUEUE  READY  DELAYED  LEASED  DEAD     SIZE  CONSUMERS  IN/S  OUT/S  DRAIN  ABOUT
-jobs       7        0       0     3  2.0 KiB          2   0.0    0.0  never  paused
+QUEUE  READY  DELAYED  LEASED  DEAD     SIZE  CONSUMERS  IN/S  OUT/S  DRAIN  TYPE  ABOUT
+jobs       7        0       0     3  2.0 KiB          2   0.0    0.0  never  -     paused
 ";
         let mut listed = ListedQueue::default();
         listed.info = jobs();

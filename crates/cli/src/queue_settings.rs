@@ -155,42 +155,65 @@ fn limit(number: fn(&str) -> Result<u64, String>) -> impl Fn(&str) -> Result<Set
     }
 }
 
-/// All settings with their names. Related settings share a line.
+/// All settings that the queue's type has, with their names. Related settings share a line.
 pub(crate) fn settings_pairs(values: &SettingValues) -> Vec<(String, String)> {
     let settings = &QueueSettings::from(values.clone());
-    let pairs = QUEUE_SETTINGS.iter().filter_map(|setting| {
-        let (name, text) = match setting.flag {
-            "lease" => (
-                "lease",
-                value_text(setting.kind, values.get(setting))
-                    + " (not for AMQP, which has no timeout by default)",
-            ),
-            "dead-letter" => ("dead letters to", dead_letter_text(settings)),
-            "placement" => ("placement", values.placement()?),
-            "backoff-initial" => ("backoff", backoff_text(settings)),
-            "priority-ageing" => ("priorities", priorities_text(settings)),
-            "group-concurrency" => ("groups", groups_text(settings)),
-            "single-active-consumer" => ("active consumers", active_consumers_text(settings)),
-            "dedup-window" => ("dedup", dedup_text(settings.dedup_window, settings.dedup_max_ids)),
-            "rate-limit" => ("rate limit", rate_text(values.rate_limit(), values.rate_burst())),
-            "group-rate-limit" => (
-                "group rate limit",
-                rate_text(values.group_rate_limit(), values.group_rate_burst()),
-            ),
-            "dead-letter-exchange"
-            | "dead-letter-key"
-            | "backoff-max"
-            | "group-weight"
-            | "dedup-max-ids"
-            | "rate-burst"
-            | "group-rate-burst" => {
-                return None;
-            }
-            flag => (flag, value_text(setting.kind, values.get(setting))),
-        };
-        Some((name.replace('-', " "), text))
-    });
-    pairs.collect()
+    let is_stream = values.is_stream();
+    let pairs = QUEUE_SETTINGS
+        .iter()
+        .filter(|it| it.applies(is_stream))
+        .filter_map(|setting| {
+            let (name, text) = match setting.flag {
+                "max-bytes" if is_stream => {
+                    let limits = [
+                        values.max_bytes().filter(|max| *max != 0),
+                        values.max_ready_bytes()?,
+                    ];
+                    let least = SettingValue::Limit(limits.into_iter().flatten().min());
+                    (setting.flag, value_text(setting.kind, Some(least)))
+                }
+                "max-ready-bytes" if is_stream => return None,
+                "keep-acked" => (
+                    setting.flag,
+                    match values.keep_acked()? {
+                        Duration::ZERO => "off".to_owned(),
+                        age => format!("for {}, up to {}", span(age), bytes(values.keep_bytes()?)),
+                    },
+                ),
+                "lease" => (
+                    "lease",
+                    value_text(setting.kind, values.get(setting))
+                        + " (not for AMQP, which has no timeout by default)",
+                ),
+                "dead-letter" => ("dead letters to", dead_letter_text(settings)),
+                "placement" => ("placement", values.placement()?),
+                "backoff-initial" => ("backoff", backoff_text(settings)),
+                "priority-ageing" => ("priorities", priorities_text(settings)),
+                "group-concurrency" => ("groups", groups_text(settings)),
+                "single-active-consumer" => ("active consumers", active_consumers_text(settings)),
+                "dedup-window" => ("dedup", dedup_text(settings.dedup_window, settings.dedup_max_ids)),
+                "rate-limit" => ("rate limit", rate_text(values.rate_limit(), values.rate_burst())),
+                "group-rate-limit" => (
+                    "group rate limit",
+                    rate_text(values.group_rate_limit(), values.group_rate_burst()),
+                ),
+                "dead-letter-exchange"
+                | "dead-letter-key"
+                | "backoff-max"
+                | "group-weight"
+                | "dedup-max-ids"
+                | "type"
+                | "keep-bytes"
+                | "rate-burst"
+                | "group-rate-burst" => {
+                    return None;
+                }
+                flag => (flag, value_text(setting.kind, values.get(setting))),
+            };
+            Some((name.replace('-', " "), text))
+        });
+    let queue_type = values.queue_type().map(|name| ("type".to_owned(), name));
+    queue_type.into_iter().chain(pairs).collect()
 }
 
 pub(crate) fn value_text(kind: SettingKind, value: Option<SettingValue>) -> String {

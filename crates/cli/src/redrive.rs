@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use futures_util::{Stream, StreamExt as _};
+use futures_util::Stream;
 use quorate_client::{Error, OperateResult, RedriveBatch};
 use serde_json::{Value, json};
 
@@ -60,7 +60,7 @@ enum RedriveCommand {
 }
 
 /// How often progress is shown.
-const PROGRESS_PAUSE: Duration = Duration::from_secs(1);
+pub(crate) const PROGRESS_PAUSE: Duration = Duration::from_secs(1);
 /// Maximum number of refusals kept for the JSON output.
 const REFUSALS_MAX: usize = 1_000;
 /// Maximum number of refusals in the text output.
@@ -132,7 +132,7 @@ async fn follow(mut batches: impl Batches, context: &Context) -> Result<Tally, F
     };
     let mut shown = Instant::now();
     while !tally.interrupted {
-        match next(&mut batches, &mut interrupts, &mut tally.interrupted).await {
+        match interrupts.next_batch(&mut batches, &mut tally.interrupted).await {
             None => break,
             Some(Ok(batch)) => tally.add(batch),
             Some(Err(error)) => tally.stopped = Some(error),
@@ -143,29 +143,6 @@ async fn follow(mut batches: impl Batches, context: &Context) -> Result<Tally, F
         }
     }
     Ok(tally)
-}
-
-/// Waits for the next batch. The first interrupt lets the batch finish; the second stops waiting.
-async fn next(
-    batches: &mut impl Batches,
-    interrupts: &mut Interrupts,
-    interrupted: &mut bool,
-) -> Option<Result<RedriveBatch, Error>> {
-    let batch = batches.next();
-    tokio::pin!(batch);
-    loop {
-        tokio::select! {
-            batch = &mut batch => return batch,
-            () = interrupts.next() => {
-                if *interrupted {
-                    note!("quorate: one more batch than reported may have been redriven");
-                    return None;
-                }
-                note!("quorate: waiting for the batch to end; interrupt again to exit immediately");
-                *interrupted = true;
-            }
-        }
-    }
 }
 
 impl Tally {

@@ -15,6 +15,11 @@ pub(crate) fn now_ms() -> u64 {
     since_epoch(SystemTime::now()).unwrap_or(0)
 }
 
+/// The time that has this age now. Never 0, which the API reads as no time.
+pub(crate) fn ms_ago(age: Duration) -> u64 {
+    now_ms().saturating_sub(crate::json::millis(age)).max(1)
+}
+
 /// Parses a delivery time, which the broker limits to ten years ahead. The broker checks it again by cluster time.
 pub(crate) fn delivery_time(text: &str) -> Result<u64, String> {
     within_horizon(timestamp_ms(text)?, now_ms())
@@ -48,6 +53,11 @@ pub(crate) fn lease_end_text(since_ms: u64, until_ms: u64) -> String {
 /// The time since a timestamp, such as `2m 3s ago`. It is `0s ago` if this machine's clock is behind.
 pub(crate) fn ago(ms: u64, now_ms: u64) -> String {
     format!("{} ago", rough(Duration::from_millis(now_ms.saturating_sub(ms))))
+}
+
+/// A timestamp, and the time since it.
+pub(crate) fn at(ms: u64, now_ms: u64) -> String {
+    format!("{}, {}", timestamp_text(ms), ago(ms, now_ms))
 }
 
 /// The time until a timestamp, such as `in 2m 3s`, or `now` if it has passed.

@@ -4,15 +4,19 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
-use quorate_client::{Trace, TraceEvent, TraceQuery, TracedNode};
+use quorate_client::{MessageDetails, Trace, TraceEvent, TraceQuery, TracedNode};
 
-use crate::body::escaped_line;
+use crate::body::{escaped, escaped_line};
 use crate::exit::Failure;
+use crate::json;
 use crate::options::{Context, Options};
 use crate::status::silence_text;
 use crate::table::{Align, indented, table};
 use crate::timestamp::{lease_end_text, rough, timestamp_text};
 use crate::values::header;
+
+/// A trace needs no leader, so it waits only this long for the bodies, which do.
+const KEPT_WITHIN: Duration = Duration::from_secs(3);
 
 /// Arguments of `trace`.
 #[derive(Debug, Args)]
@@ -63,7 +67,12 @@ pub(crate) async fn run(args: TraceArgs, context: &Context) -> Result<(), Failur
     if trace.events.is_empty() {
         return Err(nothing(&trace, &name));
     }
-    context.output.show(|| &trace, || trace_text(&trace))
+    let kept = context.patient_client(KEPT_WITHIN).kept_messages(&trace).await;
+    let json = || json::TraceWithKept::new(trace.clone(), kept.as_deref().ok());
+    context.output.show(json, || match &kept {
+        Ok(kept) => trace_text(&trace, kept),
+        Err(error) => trace_text(&trace, &[]) + &format!("no bodies were looked up: {error}\n"),
+    })
 }
 
 /// The failure for a trace that found no events.
@@ -104,7 +113,7 @@ fn begin_text(node: &TracedNode) -> String {
 }
 
 /// One timeline per message, earliest first, followed by the range and gaps of the journals.
-fn trace_text(trace: &Trace) -> String {
+fn trace_text(trace: &Trace, kept: &[MessageDetails]) -> String {
     let mut timelines: BTreeMap<(u64, &str), Vec<&TraceEvent>> = BTreeMap::new();
     let mut begins: BTreeMap<&str, u64> = BTreeMap::new();
     for event in &trace.events {
@@ -120,10 +129,36 @@ fn trace_text(trace: &Trace) -> String {
     for ((_, message_id), events) in &timelines {
         text.push_str(&format!("message {message_id}\n"));
         text.push_str(&indented(&timeline_text(events, &addresses)));
+        let own = kept.iter().filter(|it| it.info.message_id == *message_id);
+        text.extend(own.map(|message| indented(&kept_text(message))));
         text.push('\n');
     }
     text.push_str(&reach_text(trace));
     text
+}
+
+/// Where a message is kept, its headers and its body.
+fn kept_text(
+    MessageDetails {
+        info, acked_at_ms, ..
+    }: &MessageDetails,
+) -> String {
+    let mut text = match acked_at_ms {
+        Some(_) => format!(
+            "kept in the history of queue {} as {}\n",
+            info.queue,
+            info.copy_id()
+        ),
+        None => format!("kept in stream {} at offset {}\n", info.queue, info.position),
+    };
+    for (name, value) in &info.headers {
+        text.push_str(&format!(
+            "header {}={}\n",
+            escaped_line(name),
+            escaped_line(value)
+        ));
+    }
+    text + "body\n" + &indented(&escaped(info.body.as_deref().unwrap_or_default()))
 }
 
 /// Client addresses of the nodes that answered, by node id.
@@ -346,7 +381,7 @@ gap: no journal has log index 40 to 50, so events in that range are missing
 the result is truncated: trace one message by its id
 h:2 does not answer: connection refused
 ";
-        assert_eq!(trace_text(&trace()), expected);
+        assert_eq!(trace_text(&trace(), &[]), expected);
     }
 
     #[test]

@@ -10,8 +10,10 @@ mod mistakes;
 mod placements;
 mod policies;
 mod rate_limits;
+mod replay;
 mod routing;
 mod settings;
+mod streams;
 
 use std::fs;
 

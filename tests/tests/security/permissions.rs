@@ -30,6 +30,32 @@ fn of<T>(user: &str, message: T) -> tonic::Request<T> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn only_an_administrator_gives_a_history_and_a_replay_needs_read_and_write() -> Result<()> {
+    let (cluster, root) = secured(Cluster::builder(1), 1).await?;
+    let maker =
+        format!(r#"{{"users": [{{"name": "maker", "password": "{PASSWORD}", "tags": "policymaker"}}]}}"#);
+    root.import_definitions(maker, false).await?;
+    root.set_permissions("maker", "/", Some(permissions([".*", "^own$", "^(own|other)$"])))
+        .await?;
+    let maker = super::login("maker")
+        .endpoints(cluster.nodes.endpoints())
+        .connect()
+        .await?;
+    let history = || Policy::new("history", ".*", r#"{"keep_acked_ms":60000,"keep_bytes":1000}"#);
+    maker
+        .set_policy(Policy::new("cap", "^none$", r#"{"max-length":1}"#))
+        .await?;
+    assert_eq!(reason(maker.set_policy(history()).await)?, Reason::AccessRefused);
+    root.set_policy(history()).await?;
+    for queue in ["own", "other"] {
+        maker.declare_queue(queue).send().await?;
+    }
+    maker.replay("other").to("own").send().await?;
+    assert_eq!(reason(maker.replay("other").send().await)?, Reason::AccessRefused);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_delay_queue_has_the_permissions_of_its_exchange() -> Result<()> {
     let (cluster, root) = secured(Cluster::builder(1), 1).await?;
     let ann = user(&cluster.nodes, &root, "ann", ["^(ann|amq)\\."; 3]).await?;

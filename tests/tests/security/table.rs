@@ -52,6 +52,7 @@ async fn start() -> Result<(AmqpCluster, Client)> {
         .await?;
     root.declare_queue("q").send().await?;
     root.declare_queue("tokens").send().await?;
+    root.declare_queue("stream").queue_type("stream").send().await?;
     Ok((cluster, root))
 }
 
@@ -110,6 +111,14 @@ fn rpcs(channel: &Channel, authorization: Option<String>, token: &str) -> Vec<Ro
         definition: r#"{"max-length":1}"#.to_owned(),
         ..Default::default()
     };
+    let history = || v1::QueueSettings {
+        keep_acked_ms: Some(60_000),
+        keep_bytes: Some(1 << 20),
+        ..Default::default()
+    };
+    let all = v1::StreamStart {
+        start: Some(v1::stream_start::Start::Edge(v1::StreamEdge::Next.into())),
+    };
     let schedule = |name: &str| v1::Schedule {
         name: name.to_owned(),
         cron: "@yearly".to_owned(),
@@ -122,6 +131,8 @@ fn rpcs(channel: &Channel, authorization: Option<String>, token: &str) -> Vec<Ro
         "a" broker.declare_queue DeclareQueueRequest { name: "dying", settings: dead_letters() };
         "ca" broker.update_queue UpdateQueueRequest { name: "q", settings: v1::QueueSettings { lease_ms: Some(9_000), ..Default::default() } };
         "a" broker.update_queue UpdateQueueRequest { name: "dying", settings: dead_letters() };
+        "a" broker.declare_queue DeclareQueueRequest { name: "kept", settings: history() };
+        "a" broker.update_queue UpdateQueueRequest { name: "q", settings: history() };
         "rwcma" broker.describe_queue DescribeQueueRequest { name: "q" };
         "rwcma" broker.list_queues ListQueuesRequest {};
         "ra" broker.purge_queue PurgeQueueRequest { name: "q" };
@@ -150,6 +161,10 @@ fn rpcs(channel: &Channel, authorization: Option<String>, token: &str) -> Vec<Ro
         "ra" broker.redrive RedriveRequest { queue: "q" };
         "a" broker.redrive RedriveRequest { queue: "q", to: "tokens" };
         "ra" broker.undo_redrive UndoRedriveRequest { queue: "q", redrive: 1_u64 };
+        "ra" broker.read_stream ReadStreamRequest { queue: "stream" };
+        "rwcma" broker.get_stream GetStreamRequest { queue: "stream" };
+        "ca" broker.trim_stream TrimStreamRequest { queue: "stream", before: all };
+        "a" broker.replay ReplayRequest { queue: "stream", to: "q" };
         // Its answer has only the queues that the caller may read.
         "rwcma" broker.trace TraceRequest { message: v1::trace_request::Message::MessageId("1-0".to_owned()) };
         "a" admin.declare_vhost DeclareVhostRequest { name: "new" };

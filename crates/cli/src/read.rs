@@ -1,0 +1,215 @@
+//! `quorate read`
+
+use clap::Args;
+use futures_util::FutureExt as _;
+use quorate_client::{Error, StreamItem, StreamReader, StreamStart};
+use quorate_values::timestamp_ms;
+use serde_json::json;
+
+use crate::consume::closed;
+use crate::exit::Failure;
+use crate::interrupts::Interrupts;
+use crate::options::{Context, Options};
+use crate::output::Output;
+use crate::pipe::Pipe;
+use crate::timestamp::ms_ago;
+use crate::values::duration;
+use crate::{body, json};
+
+/// Arguments of `read`.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  quorate read events\n  quorate read events --from 1h --filter eu --json\n  \
+    quorate read events --from last --follow"
+)]
+pub struct ReadArgs {
+    #[command(flatten)]
+    pub(crate) options: Options,
+    /// Stream to read
+    queue: String,
+    /// Where to begin: first, last, next (which implies --follow), an offset, an age such as 1h, or a time
+    #[arg(long, value_name = "START", default_value = "first", value_parser = start)]
+    from: StreamStart,
+    /// Wait for more messages at the end of the stream, instead of exiting
+    #[arg(long, short)]
+    follow: bool,
+    /// Stop after this many messages
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    count: Option<u64>,
+    /// Only messages whose header x-stream-filter-value has this value; may be repeated
+    #[arg(long, value_name = "VALUE")]
+    filter: Vec<String>,
+    /// With --filter: also the messages without that header
+    #[arg(long, requires = "filter")]
+    match_unfiltered: bool,
+}
+
+/// Messages that have arrived together are written in parts of about this many bytes.
+const WRITE_BYTES: usize = 32 << 10;
+
+struct Printer<'a> {
+    queue: &'a str,
+    follows: bool,
+    output: Output,
+    /// Standard output, if it is a pipe.
+    pipe: Option<&'a Pipe>,
+    reader: StreamReader,
+    /// The messages that are still to be printed.
+    left: u64,
+    unwritten: Vec<u8>,
+    /// The offset after the lines that have been written.
+    written_to: u64,
+}
+
+pub(crate) async fn run(args: ReadArgs, context: &Context) -> Result<(), Failure> {
+    let (output, follows) = (context.output, args.follow || args.from == StreamStart::Next);
+    let name = format!("quorate read, process {}", std::process::id());
+    let mut read = (context.client.read_stream(&args.queue).from(args.from))
+        .filter(args.filter)
+        .name(name);
+    if args.match_unfiltered {
+        read = read.match_unfiltered();
+    }
+    if output.is_json() {
+        read = read.with_properties();
+    }
+    if !follows {
+        read = read.until_end();
+    }
+    let reader = read.open().await.map_err(Failure::of_queue(&args.queue))?;
+    let (mut interrupts, pipe) = (Interrupts::listen()?, Pipe::of(output));
+    let mut printer = Printer {
+        queue: &args.queue,
+        follows,
+        output,
+        pipe: pipe.as_ref(),
+        written_to: reader.offset(),
+        reader,
+        left: args.count.unwrap_or(u64::MAX),
+        unwritten: Vec::new(),
+    };
+    let (result, is_interrupted) = tokio::select! {
+        biased;
+        () = interrupts.next() => (Ok(()), true),
+        printed = printer.print() => (printed, false),
+        () = closed(pipe.as_ref()) => return Err(Failure::OutputClosed),
+    };
+    let has_lost_nodes = matches!(
+        result,
+        Err(Failure::Client {
+            error: Error::Unreachable { .. },
+            ..
+        })
+    );
+    if (is_interrupted || has_lost_nodes) && !output.is_json() {
+        note!(
+            "quorate: to continue, repeat the command with --from {}",
+            printer.written_to
+        );
+    }
+    result
+}
+
+impl Printer<'_> {
+    async fn print(&mut self) -> Result<(), Failure> {
+        let (is_json, is_terminal) = (self.output.is_json(), self.output.is_terminal());
+        while self.left > 0 {
+            let before = self.reader.offset();
+            let has_room = self.unwritten.len() < WRITE_BYTES;
+            let item = match has_room.then(|| self.reader.next().now_or_never()).flatten() {
+                Some(item) => item,
+                None => {
+                    self.write(before).await?;
+                    self.reader.next().await
+                }
+            };
+            let line = match item {
+                None => break,
+                Some(Ok(StreamItem::Message(message))) => {
+                    self.left -= 1;
+                    match is_json {
+                        true => json_line(&json!(json::StreamMessage::from(message))),
+                        false => body::line(&message.body, is_terminal),
+                    }
+                }
+                Some(Ok(StreamItem::Missed(offsets))) if is_json => {
+                    json_line(&json!({ "missed": json::Missed::from(offsets) }))
+                }
+                Some(Ok(StreamItem::Missed(offsets))) => {
+                    self.write(before).await?;
+                    note!(
+                        "quorate: missed offsets {} to {} of stream {}: they were removed before they were read, or a recovery \
+                         has skipped them",
+                        offsets.start,
+                        offsets.end - 1,
+                        self.queue
+                    );
+                    continue;
+                }
+                Some(Err(error @ Error::Unreachable { .. })) if self.follows => {
+                    note!("quorate: {error}; trying again");
+                    continue;
+                }
+                Some(Err(error)) => {
+                    self.write(before).await?;
+                    return Err(Failure::of_queue(self.queue)(error));
+                }
+            };
+            self.unwritten.extend(line);
+        }
+        self.write(self.reader.offset()).await
+    }
+
+    /// Writes the lines of the messages before `offset`.
+    async fn write(&mut self, offset: u64) -> Result<(), Failure> {
+        match self.pipe {
+            _ if self.unwritten.is_empty() => {}
+            Some(pipe) => pipe.send(&self.unwritten).await?,
+            None => self.output.bytes(&self.unwritten)?,
+        }
+        self.unwritten.clear();
+        self.written_to = offset;
+        // A reader that never waits would keep an interrupt from being seen.
+        tokio::task::yield_now().await;
+        Ok(())
+    }
+}
+
+fn json_line(value: &serde_json::Value) -> Vec<u8> {
+    (json::text(value) + "\n").into_bytes()
+}
+
+/// A number is always an offset.
+fn start(text: &str) -> Result<StreamStart, String> {
+    let word = text.trim().to_lowercase();
+    Ok(match word.as_str() {
+        "first" => StreamStart::First,
+        "last" => StreamStart::Last,
+        "next" => StreamStart::Next,
+        _ => {
+            let age = || duration(text.trim().trim_end_matches(" ago")).map(ms_ago);
+            let time = || age().or_else(|_| timestamp_ms(text)).map(StreamStart::AtMs);
+            (word.parse().map(StreamStart::Offset).or_else(|_| time())).map_err(|_| {
+                "write first, last, next, an offset, an age such as 90m, or a time such as 2026-12-24T18:00:00Z or @1798135200"
+            })?
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_start_is_a_word_an_offset_an_age_or_a_time() {
+        assert_eq!(start(" Last"), Ok(StreamStart::Last));
+        assert_eq!(start("1798135200"), Ok(StreamStart::Offset(1_798_135_200)));
+        for time in ["@1798135200", "2026-12-24T19:00:00+01:00"] {
+            assert_eq!(start(time), Ok(StreamStart::AtMs(1_798_135_200_000)));
+        }
+        assert_eq!(start("1000years ago"), Ok(StreamStart::AtMs(1)));
+        for bad in ["", "-1", "5M", "2026-12-24T18:00:00"] {
+            assert!(start(bad).is_err(), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,278 @@
+//! `quorate replay`
+
+use std::time::Instant;
+
+use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
+use quorate_client::{Replay, Replayed};
+use serde_json::{Value, json};
+
+use crate::exit::{Failure, quoted};
+use crate::filter::FilterArgs;
+use crate::interrupts::Interrupts;
+use crate::json;
+use crate::options::{Context, Options};
+use crate::redrive::PROGRESS_PAUSE;
+use crate::timestamp::{at, ms_ago, now_ms};
+use crate::values::{bytes, messages, rate, span};
+
+/// Arguments of `replay`.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  quorate replay jobs --newer-than 2h --header tenant=acme --dry-run\n  \
+    quorate replay jobs --newer-than 2h --header tenant=acme --rate 50/s\n  quorate replay events --to staging"
+)]
+pub struct ReplayArgs {
+    #[command(flatten)]
+    pub(crate) options: Options,
+    /// Queue that keeps its acked messages (`queue update --keep-acked`), or a stream
+    queue: String,
+    /// Publish to this queue instead; required for a stream
+    #[arg(long, value_name = "QUEUE", value_parser = NonEmptyStringValueParser::new())]
+    to: Option<String>,
+    /// Maximum rate, such as 50/s
+    #[arg(long, value_name = "N/s", value_parser = rate)]
+    rate: Option<u32>,
+    /// Stop after this many messages, and print the command that continues
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    max: Option<u64>,
+    /// Only count the messages
+    #[arg(long)]
+    dry_run: bool,
+    /// Continue at the cursor that an earlier replay has printed. Give the same filters; the times stay those of its start
+    #[arg(long = "continue", value_name = "CURSOR", value_parser = NonEmptyStringValueParser::new())]
+    cursor: Option<String>,
+    #[command(flatten)]
+    filter: FilterArgs,
+}
+
+/// The options whose values are not printed.
+const SECRETS: [&str; 2] = ["--password", "--api-token"];
+
+/// A replay that runs.
+struct Report<'a> {
+    args: &'a ReplayArgs,
+    context: &'a Context,
+    done: Replayed,
+    /// Why it may lack messages that the user expects.
+    warnings: Vec<String>,
+}
+
+pub(crate) async fn run(args: ReplayArgs, context: &Context) -> Result<(), Failure> {
+    let mut report = Report {
+        args: &args,
+        context,
+        done: Replayed::default(),
+        warnings: Vec::new(),
+    };
+    report.done.cursor.clone_from(&args.cursor);
+    report.check_reach().await?;
+    let result = report.follow().await;
+    // An error before the broker's first answer is the whole result.
+    if report.done.remaining.is_none() {
+        return result;
+    }
+    let command = (report.done.cursor.as_deref()).map(|cursor| {
+        let words = std::env::args_os()
+            .skip(1)
+            .map(|it| it.to_string_lossy().into_owned());
+        continuation(words, &args.options, cursor)
+    });
+    let json = || {
+        let mut value = report.json();
+        (value["continue"], value["warnings"]) = (json!(command), json!(report.warnings));
+        value
+    };
+    let shown = context.output.show(json, || report.text(command.as_deref()));
+    if let (Err(_), Some(command)) = (&shown, &command) {
+        note!("quorate: the replay has stopped; to continue: {command}");
+        return result.and(shown).map_err(|failure| match failure {
+            // That would exit with 0.
+            Failure::OutputClosed => Failure::Interrupted,
+            other => other,
+        });
+    }
+    result.and(shown)
+}
+
+impl ReplayArgs {
+    fn replay(&self, context: &Context) -> Replay {
+        let mut replay = context.client.replay(&self.queue).filter(self.filter.filter());
+        if let Some(to) = &self.to {
+            replay = replay.to(to);
+        }
+        if let Some(max) = self.max {
+            replay = replay.max(max);
+        }
+        if let Some(rate) = self.rate {
+            replay = replay.rate(rate);
+        }
+        if let Some(cursor) = &self.cursor {
+            replay = replay.resume(cursor);
+        }
+        if self.dry_run {
+            replay = replay.dry_run();
+        }
+        replay
+    }
+}
+
+impl Report<'_> {
+    /// Warns if `--newer-than` asks for more than the queue has kept.
+    async fn check_reach(&mut self) -> Result<(), Failure> {
+        let ReplayArgs {
+            queue,
+            filter,
+            cursor,
+            ..
+        } = self.args;
+        let Some(age) = filter.newer_than.filter(|_| cursor.is_none()) else {
+            return Ok(());
+        };
+        let info = self.context.client.stream_info(queue).await;
+        match info.map_err(Failure::of_queue(queue))?.oldest_at_ms {
+            Some(oldest) if oldest <= ms_ago(age) => {}
+            Some(oldest) => self.warn(format!(
+                "the messages that queue {queue} has kept reach back only to {}, not {}",
+                at(oldest, now_ms()),
+                span(age)
+            )),
+            None => self.warn(format!("queue {queue} has no kept messages")),
+        }
+        Ok(())
+    }
+
+    /// Shows progress until the replay ends or is interrupted.
+    async fn follow(&mut self) -> Result<(), Failure> {
+        let (output, mut interrupts) = (self.context.output, Interrupts::listen()?);
+        let mut progress = self.args.replay(self.context).progress();
+        let (mut is_interrupted, mut shown_at) = (false, None::<Instant>);
+        while let Some(done) = interrupts.next_batch(&mut progress, &mut is_interrupted).await {
+            let before = std::mem::replace(&mut self.done, done);
+            if self.done.has_missed && !before.has_missed {
+                self.warn("retention has removed messages before the replay reached them".to_owned());
+            }
+            if let Some(error) = self.done.stopped.take() {
+                if error.may_have_applied() && before.cursor.is_some() && !self.args.dry_run {
+                    self.warn(
+                        "one more batch may have been published; a continued replay repeats it".to_owned(),
+                    );
+                }
+                return Err(Failure::of_queue(&self.args.queue)(error));
+            }
+            let Some(cursor) = &self.done.cursor else {
+                return Ok(());
+            };
+            if is_interrupted {
+                break;
+            }
+            let is_due = shown_at.map_or(!self.args.dry_run, |at| at.elapsed() >= PROGRESS_PAUSE);
+            if output.is_json() && !self.args.dry_run && (is_due || self.done.cursor != before.cursor) {
+                output.line(&self.json())?;
+            } else if is_due && !output.is_json() {
+                note!("{}; --continue {cursor}", self.progress_text());
+            }
+            if is_due || shown_at.is_none() {
+                shown_at = Some(Instant::now());
+            }
+        }
+        match is_interrupted {
+            true => Err(Failure::Interrupted),
+            false => Ok(()),
+        }
+    }
+
+    fn warn(&mut self, warning: String) {
+        if !self.context.output.is_json() {
+            note!("quorate: warning: {warning}");
+        }
+        self.warnings.push(warning);
+    }
+
+    fn target(&self) -> &str {
+        self.args.to.as_ref().unwrap_or(&self.args.queue)
+    }
+
+    fn json(&self) -> Value {
+        let mut value = json!(json::Replayed::from(&self.done));
+        (value["queue"], value["to"]) = (json!(self.args.queue), json!(self.target()));
+        value["dry_run"] = self.args.dry_run.into();
+        value["waits_for"] = json!(self.done.waits_for.as_ref().map(|it| &it.message));
+        value
+    }
+
+    fn progress_text(&self) -> String {
+        let verb = if self.args.dry_run { "found" } else { "replayed" };
+        let mut parts = vec![format!("{} {verb}", self.done.replayed)];
+        parts.extend(
+            self.done
+                .remaining
+                .map(|count| format!("{count} left to examine")),
+        );
+        parts.extend((self.done.waits_for.as_ref()).map(|it| format!("waiting, because {}", it.message)));
+        parts.join(", ")
+    }
+
+    fn text(&self, command: Option<&str>) -> String {
+        let verb = if self.args.dry_run {
+            "would be replayed"
+        } else {
+            "replayed"
+        };
+        let (count, size) = (messages(self.done.replayed), bytes(self.done.bytes));
+        let rest = command.map(|command| format!("to continue: {command}\n"));
+        format!("{count} {verb} to queue {} ({size})\n", self.target()) + &rest.unwrap_or_default()
+    }
+}
+
+/// The command line `words` with another cursor and without secrets. The cluster and the vhost are added if variables named them.
+fn continuation(mut words: impl Iterator<Item = String>, options: &Options, cursor: &str) -> String {
+    let name = |word: &str| word.split('=').next().unwrap_or_default().to_owned();
+    let (mut kept, mut last, mut comment) = (vec!["quorate".to_owned()], Vec::new(), String::new());
+    while let Some(word) = words.next() {
+        let option = name(&word);
+        if word == "--" {
+            last.extend(std::iter::once(word).chain(&mut words));
+        } else if option == "--continue" || SECRETS.contains(&option.as_str()) {
+            if option == word {
+                words.next();
+            }
+            if option != "--continue" {
+                comment = format!("  # and give {option} again");
+            }
+        } else {
+            kept.push(word);
+        }
+    }
+    let endpoint = options.endpoint.as_ref().map(|all| all.join(","));
+    for (option, value) in [("--endpoint", &endpoint), ("--vhost", &options.vhost)] {
+        if !kept.iter().any(|word| name(word) == option) {
+            kept.extend(value.as_ref().map(|value| format!("{option}={value}")));
+        }
+    }
+    kept.extend(["--continue".to_owned(), cursor.to_owned()]);
+    Vec::from_iter(kept.iter().chain(&last).map(|word| quoted(word))).join(" ") + &comment
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Program {
+        #[command(flatten)]
+        options: Options,
+    }
+
+    #[test]
+    fn the_command_that_continues_has_one_cursor_and_no_secret() {
+        let options = Program::parse_from(["quorate", "--endpoint", "a:1", "--vhost", "my shop"]).options;
+        let words = "replay|--endpoint|a:1|--continue=1|--password|s3cret|--error||--header|a=$(b)|--|-jobs";
+        assert_eq!(
+            continuation(words.split('|').map(str::to_owned), &options, "2"),
+            r"quorate replay --endpoint a:1 --error '' --header 'a=$(b)' '--vhost=my shop' --continue 2 -- -jobs  # and give --password again"
+        );
+    }
+}

@@ -1,0 +1,137 @@
+//! A queue keeps its acked messages, and `quorate replay` publishes them again.
+
+use std::io::{BufRead as _, BufReader};
+use std::process::{Command, Stdio};
+
+use anyhow::{Context as _, Result, ensure};
+use quorate_client::Message;
+use quorate_test_cluster::Cluster;
+use quorate_tests::program::{self, run};
+use serde_json::Value;
+
+use super::{DONE, REFUSED, many, one, refused, shown, text};
+
+/// Two tenants take turns, and each has five groups.
+const MESSAGES: usize = 120;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn acked_messages_are_browsed_traced_and_replayed_once() -> Result<()> {
+    let cluster = Cluster::start(1).await?;
+    let client = cluster.client().await?;
+    one(&cluster, "placement create wide --partitions 2")?;
+    one(&cluster, "queue declare jobs")?;
+    one(&cluster, "queue declare spread --placement wide")?;
+    let refusal = refused(&cluster, "replay jobs")?;
+    ensure!(text(&refusal["advice"])?.contains("--keep-acked"), "{refusal}");
+    one(&cluster, "queue update jobs --keep-acked 24h --keep-bytes 10GiB")?;
+    one(
+        &cluster,
+        "policy set history ^spread keep-acked=1d keep-bytes=10GiB",
+    )?;
+    let has_history = async || client.stream_info("spread").await.ok();
+    cluster.wait_until("the policy to apply", has_history).await?;
+
+    for queue in ["jobs", "spread"] {
+        for number in 0..MESSAGES {
+            let message = Message::from(number.to_string()).header("tenant", ["acme", "it's"][number % 2]);
+            client
+                .publish(queue, message.group(format!("g{}", number % 10)))
+                .await?;
+        }
+        work(&cluster, queue, MESSAGES)?;
+        let acked = many(
+            &cluster,
+            &format!("browse {queue} --state acked --header tenant=acme --body"),
+        )?;
+        ensure!(
+            acked.len() == MESSAGES / 2 && acked[0]["acked_at_ms"].is_u64(),
+            "{acked:?}"
+        );
+        for message in [&acked[0], &acked[MESSAGES / 2 - 1]] {
+            let trace = one(&cluster, &format!("trace {}", text(&message["message_id"])?))?;
+            ensure!(trace["kept"][0]["body"] == message["body"], "{trace}");
+        }
+        ensure!(one(&cluster, &format!("queue show {queue}"))?["history"]["messages"] == MESSAGES);
+
+        let replay = format!("replay {queue} --newer-than 2h --header tenant=it's");
+        let counted = one(&cluster, &format!("{replay} --dry-run"))?;
+        ensure!(counted["replayed"] == MESSAGES / 2, "{counted}");
+        ensure!(
+            text(&counted["warnings"][0])?.contains("reach back only"),
+            "{counted}"
+        );
+
+        // At this rate it would take a minute.
+        let last = interrupt(&cluster, &format!("{replay} --rate 1/s --json"))?;
+        let command = text(&last["continue"])?.replace("--rate 1/s", "--rate 1000/s");
+        let script = format!(r#"quorate() {{ "$0" "$@"; }}; {command}"#);
+        let continued = Command::new("sh")
+            .args(["-c", &script])
+            .arg(program::path()?)
+            .output()?;
+        ensure!(continued.status.success(), "{command}: {continued:?}");
+        let mut numbers = work(&cluster, queue, MESSAGES / 2)?;
+        // Sorting by group is stable, so it keeps the order within each group.
+        numbers.sort_by_key(|number| number % 10);
+        let groups = (1..10).step_by(2).flat_map(|group| (group..MESSAGES).step_by(10));
+        assert_eq!(numbers, Vec::from_iter(groups));
+        assert_eq!(
+            client.describe_queue(queue).await?.counts.published,
+            MESSAGES as u64 * 3 / 2
+        );
+    }
+
+    // A target that is smaller than a batch is filled, and the replay then stops with its cursor.
+    one(&cluster, "queue declare staging --max-length 50")?;
+    let replay = "replay jobs --header tenant=acme --to staging";
+    let words = format!("{replay} --timeout 1s --json");
+    let full = run(&cluster, &Vec::from_iter(words.split(' ')))?.exits(REFUSED)?;
+    let last = full.json()?.pop().context("it has printed nothing")?;
+    ensure!(
+        full.json_error()?["reason"] == "QUEUE_FULL" && last["replayed"] == 50,
+        "{full:?}"
+    );
+    one(&cluster, "queue update staging --max-length 0")?;
+    let rest = shown(
+        &cluster,
+        &format!("{replay} --continue {}", text(&last["cursor"])?),
+    )?;
+    ensure!(
+        rest.starts_with("10 messages replayed to queue staging"),
+        "{rest}"
+    );
+
+    let cursor = one(&cluster, "replay jobs --dry-run --max 1")?["cursor"].take();
+    ensure!(one(&cluster, "queue trim jobs --all")?["trimmed"] == MESSAGES * 3 / 2);
+    let late = one(&cluster, &format!("replay jobs --continue {}", text(&cursor)?))?;
+    ensure!(late["has_missed"] == true && late["replayed"] == 0, "{late}");
+    ensure!(shown(&cluster, "queue purge spread")?.contains("history"));
+    ensure!(many(&cluster, "browse spread --state acked")?.is_empty());
+    Ok(())
+}
+
+/// Acks messages, and returns their bodies.
+fn work(cluster: &Cluster, queue: &str, count: usize) -> Result<Vec<usize>> {
+    let worker = run(cluster, &["consume", queue, "--count", &count.to_string()])?.exits(DONE)?;
+    Ok(worker.output.lines().map(str::parse).collect::<Result<_, _>>()?)
+}
+
+/// Sends SIGTERM to a replay that has published a message, and returns its last line.
+fn interrupt(cluster: &Cluster, line: &str) -> Result<Value> {
+    let mut replay = Command::new(program::path()?);
+    replay
+        .args(line.split(' '))
+        .env("QUORATE_ENDPOINT", cluster.endpoint(0));
+    let mut replay = replay.stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
+    let (mut last, mut is_signalled) = (Value::Null, false);
+    for line in BufReader::new(replay.stdout.take().context("it is piped")?).lines() {
+        last = serde_json::from_str(&line?)?;
+        ensure!(last["cursor"].is_string(), "{last}");
+        if last["replayed"] != 0 && !std::mem::replace(&mut is_signalled, true) {
+            let kill = format!("kill -TERM {}", replay.id());
+            ensure!(Command::new("sh").args(["-c", &kill]).status()?.success());
+        }
+    }
+    assert_eq!(replay.wait()?.code(), Some(130));
+    Ok(last)
+}
