@@ -11,7 +11,7 @@ use quorate_core::outcome::{MessageState, Rejection, RemovalReason};
 use quorate_core::stream::Start;
 
 use super::Broker;
-use super::messages::{from_cursor, next_cursor};
+use super::messages::{from_cursor, local_filter, next_cursor};
 use super::streams::check_keeps;
 use crate::error::BrokerError;
 use crate::groups::Partition;
@@ -52,6 +52,10 @@ impl Broker {
         }
         let wall_from = filter.published_from.map(|at| self.wall_offset().to_wall(at));
         for (partition, from) in from_cursor(&shards, browse.from) {
+            // A search for an id would otherwise read the other partitions to their ends.
+            if local_filter(partition, filter, self.groups().has_moved_messages()).is_none() {
+                continue;
+            }
             let copies = filter.copies.iter().filter(|_| filter.messages.is_empty());
             let offsets = Vec::from_iter(copies.clone().filter_map(|it| partition.local(it.position)));
             let (first, last) = match (offsets.iter().min().zip(offsets.iter().max()), copies.count()) {

@@ -255,7 +255,7 @@ pub(super) fn next_cursor(shards: &[ShardId], partition: Partition, next: Option
 }
 
 /// None if no message of the partition can match.
-fn local_filter(partition: Partition, filter: &Filter, has_moved: bool) -> Option<Filter> {
+pub(super) fn local_filter(partition: Partition, filter: &Filter, has_moved: bool) -> Option<Filter> {
     let names_messages = |filter: &Filter| !filter.messages.is_empty() || !filter.copies.is_empty();
     let local = Filter {
         messages: filter
