@@ -1,5 +1,6 @@
 //! `cluster recover` and `salvage`, on real nodes. jepsen-lite loses nodes at random moments.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use quorate_test_cluster::Cluster;
 
 use crate::placements::{nodes_of, place, settled, spread};
 use crate::sites::{add_standby, run, status_with};
+use crate::streams;
 
 async fn ready_messages(cluster: &Cluster, queue: &str) -> Result<u64> {
     Ok(cluster.client().await?.describe_queue(queue).await?.counts.ready)
@@ -161,7 +163,18 @@ async fn a_superseded_replica_is_kept_and_named_until_it_is_deleted() -> Result<
     let mut cluster = Cluster::start(5).await?;
     let client = place(&cluster, "jobs", 1).await?;
     let replicas = nodes_of(&settled(&cluster).await?[0])?;
+    // A block of this stream gets messages from before and after the fork.
+    run(&cluster, "queue declare events --type stream --placement jobs")?.exits(0)?;
+    streams::publish(&client, "events", 0..20).await?;
+    let is_level = async || {
+        let all = client.cluster().placements().await.ok()?;
+        let shard = all.shards().next()?;
+        let indexes = BTreeSet::from_iter(shard.replicas.iter().map(|it| it.applied_index));
+        (shard.messages == 20 && indexes.len() == 1).then_some(())
+    };
+    cluster.wait_until("every replica to have them", is_level).await?;
     cluster.kill(replicas[2]).await?;
+    streams::publish(&client, "events", 20..50).await?;
     spread(&client, "jobs", 4).await?;
     cluster.kill_together(&replicas[..2]).await?;
     cluster.restart(replicas[2]).await?;
@@ -181,12 +194,18 @@ async fn a_superseded_replica_is_kept_and_named_until_it_is_deleted() -> Result<
         copies.push(copy.path());
     }
     // A running node's directory stands for its superseded copies.
-    for (dir, count) in [(cluster.node_dir(replicas[0]), 4), (copies[1].clone(), 0)] {
+    for (dir, count) in [(cluster.node_dir(replicas[0]), 34), (copies[1].clone(), 0)] {
         let told = run(&cluster, &format!("salvage {}", dir.display()))?.exits(0)?;
         assert!(told.output.contains(&format!("published {count} ")), "{told:?}");
     }
     copies.iter().try_for_each(fs::remove_dir_all)?;
     assert_eq!(ready_messages(&cluster, "jobs").await?, 4);
+    let read = run(&cluster, "read events --from first")?.exits(0)?.output;
+    assert!(
+        read.lines()
+            .map(|it| it.trim().parse())
+            .eq((0..50).map(Ok::<u64, _>))
+    );
     status_with(&cluster, "Healthy").await?;
     Ok(())
 }

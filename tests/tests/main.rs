@@ -42,6 +42,7 @@ mod single_active;
 mod sites;
 mod standalone;
 mod state;
+mod streams;
 mod threads;
 mod trace;
 mod upgrade;

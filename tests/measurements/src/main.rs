@@ -13,6 +13,7 @@ mod message_memory;
 mod overload;
 mod rate_limits;
 mod scaling;
+mod streams;
 
 use clap::Parser;
 
@@ -42,6 +43,9 @@ enum Measurement {
     /// The gains and costs of placements
     #[command(subcommand)]
     Scaling(scaling::Measure),
+    /// The memory of a stream, the cost of a history, and the effect of a reader on another queue
+    #[command(subcommand)]
+    Streams(streams::Measure),
 }
 
 fn main() -> anyhow::Result<()> {
@@ -55,5 +59,6 @@ fn main() -> anyhow::Result<()> {
         Measurement::Overload(arguments) => overload::run(arguments),
         Measurement::RateLimits(arguments) => rate_limits::run(arguments),
         Measurement::Scaling(arguments) => scaling::run(arguments),
+        Measurement::Streams(measure) => streams::run(measure),
     }
 }

@@ -1,0 +1,186 @@
+//! Streams and histories in blocks, through restarts, snapshots, moves, a restore and a shortage of disk space.
+
+use std::ops::Range;
+
+use anyhow::{Context, Result, bail, ensure};
+use quorate_client::{Client, Message, StreamItem, StreamReader, StreamStart};
+use quorate_test_cluster::Cluster;
+use quorate_tests::converge::Hashes;
+use quorate_tests::harm;
+use quorate_tests::trial::{no_bugs_in_logs, small_snapshots};
+
+use crate::placements::queue_moves::{create_targets, move_queue};
+use crate::sites::run;
+
+/// 36 messages of this size fill a block.
+const BODY_BYTES: usize = 7 << 10;
+
+fn body(number: u64) -> String {
+    format!("{number:>BODY_BYTES$}")
+}
+
+pub(crate) async fn publish(client: &Client, queue: &str, numbers: Range<u64>) -> Result<()> {
+    let messages = numbers.map(|number| Message::new(body(number)));
+    client.publish_all(queue, messages).await?;
+    Ok(())
+}
+
+/// Expects the messages with these numbers, and returns their ids.
+async fn expect(reader: &mut StreamReader, first_offset: u64, numbers: Range<u64>) -> Result<Vec<String>> {
+    let mut ids = Vec::new();
+    for (offset, number) in (first_offset..).zip(numbers) {
+        match reader.next().await.context("the reader has ended")?? {
+            StreamItem::Message(it) if it.offset == offset && it.body == body(number) => {
+                ids.push(it.message_id)
+            }
+            StreamItem::Message(it) => bail!("offset {} is not message {number} at {offset}", it.offset),
+            StreamItem::Missed(range) => bail!("{range:?} is missing before message {number}"),
+        }
+    }
+    Ok(ids)
+}
+
+async fn open(client: &Client, start: StreamStart) -> Result<StreamReader> {
+    Ok(client.read_stream("events").from(start).open().await?)
+}
+
+/// Acks the messages of a queue, and returns their bodies.
+fn consume(cluster: &Cluster, queue: &str) -> Result<Vec<String>> {
+    let told = run(cluster, &format!("consume {queue} --until-empty"))?.exits(0)?;
+    Ok(told.output.lines().map(str::to_owned).collect())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_offset_keeps_its_message_and_a_restore_reuses_none() -> Result<()> {
+    let mut cluster = small_snapshots(3).start().await?;
+    let client = cluster.client().await?;
+    run(&cluster, "queue declare events --type stream")?.exits(0)?;
+    run(&cluster, "queue declare jobs --keep-acked 1h --keep-bytes 1GiB")?.exits(0)?;
+    for queue in ["events", "jobs"] {
+        publish(&client, queue, 0..100).await?;
+    }
+    consume(&cluster, "jobs")?;
+    let mut follower = open(&client, StreamStart::First).await?;
+    let ids = expect(&mut follower, 0, 0..100).await?;
+
+    // A node that has got the blocks with a snapshot serves them, and reading writes nothing.
+    let node = harm::rejoin_empty(&mut cluster, &client).await?;
+    let of_node = Client::connect([cluster.endpoint(node)]).await?;
+    let before = Hashes::default().converge(&cluster).await?.state_index;
+    assert_eq!(
+        expect(&mut open(&of_node, StreamStart::First).await?, 0, 0..100).await?,
+        ids
+    );
+    assert_eq!(Hashes::default().converge(&cluster).await?.state_index, before);
+
+    let client = create_targets(&cluster).await?;
+    assert!(client.move_queues("three").queue("events").start().await.is_err());
+    for (to, first) in [("one", 100), ("root", 150), ("one", 200)] {
+        move_queue(&client, "events", to).await?;
+        publish(&client, "events", first..first + 50).await?;
+        expect(&mut follower, first, first..first + 50).await?;
+    }
+    move_queue(&client, "jobs", "three").await?;
+    assert_eq!(
+        client.trim_stream("events", StreamStart::Offset(10)).await?.count,
+        10
+    );
+    assert_eq!(
+        expect(&mut open(&client, StreamStart::First).await?, 10, 10..100).await?,
+        ids[10..]
+    );
+
+    let file = cluster.node_dir(0).with_extension("backup");
+    let path = file.to_str().context("a path that is no text")?;
+    run(&cluster, &format!("cluster backup {path}"))?.exits(0)?;
+    publish(&client, "events", 250..260).await?;
+    no_bugs_in_logs(&cluster, &[])?;
+    cluster.kill_together(&[0, 1, 2]).await?;
+    cluster.wipe(0)?;
+    cluster.start_with(0, &["--restore", path]).await?;
+    let client = cluster.client().await?;
+    let published = async || publish(&client, "events", 260..261).await.ok();
+    cluster
+        .wait_until("a publish to the restored shard", published)
+        .await?;
+
+    // This reader had got the lost messages.
+    let mut reader = open(&client, StreamStart::Offset(260)).await?;
+    let Some(Ok(StreamItem::Missed(skipped))) = reader.next().await else {
+        bail!("the reader was not told of the restore");
+    };
+    assert!(skipped.start == 260 && skipped.end < 1 << 53, "{skipped:?}");
+    expect(&mut reader, skipped.end, 260..261).await?;
+    expect(&mut open(&client, StreamStart::First).await?, 10, 10..250).await?;
+    assert_eq!(client.replay("jobs").send().await?.replayed, 100);
+    let mut replayed = consume(&cluster, "jobs")?;
+    replayed.sort();
+    assert!(replayed.into_iter().eq((0..100).map(body)));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_idle_stream_shrinks_by_age_and_a_full_one_is_no_finding() -> Result<()> {
+    let cluster = Cluster::start(1).await?;
+    let client = cluster.client().await?;
+    run(&cluster, "queue declare events --type stream --max-bytes 300KiB")?.exits(0)?;
+    publish(&client, "events", 0..200).await?;
+    let info = client.stream_info("events").await?;
+    assert!((300 << 10..556 << 10).contains(&info.bytes), "{info:?}");
+    assert!(client.findings().await?.findings.is_empty());
+    let (_, metrics) = cluster.http(0, "/metrics").await?;
+    assert!(metrics.contains(&format!(
+        "quorate_queue_stream_messages{{queue=\"events\"}} {}\n",
+        info.messages
+    )));
+    assert!(metrics.contains("quorate_messages{state=\"ready\"} 0\n"));
+
+    run(&cluster, "queue update events --max-age 1s")?.exits(0)?;
+    let is_empty = async || {
+        client
+            .stream_info("events")
+            .await
+            .ok()
+            .filter(|it| it.messages == 0)
+    };
+    let info = cluster.wait_until("the stream to expire", is_empty).await?;
+    assert_eq!((info.first_offset, info.next_offset), (Some(200), Some(200)));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_close_to_its_disk_watermark_removes_histories_and_takes_publishes() -> Result<()> {
+    let mut cluster = Cluster::start(1).await?;
+    let client = cluster.client().await?;
+    run(&cluster, "queue declare events --type stream")?.exits(0)?;
+    run(&cluster, "queue declare jobs --keep-acked 1h --keep-bytes 1GiB")?.exits(0)?;
+    for queue in ["events", "jobs"] {
+        publish(&client, queue, 0..100).await?;
+    }
+    consume(&cluster, "jobs")?;
+    assert_eq!(client.stream_info("jobs").await?.messages, 100);
+
+    let free = client
+        .cluster()
+        .resources_of(&cluster.endpoint(0))
+        .await?
+        .disk_free_bytes;
+    cluster.set_setting(0, "disk-free-min", format!("{}MiB", (free >> 20) * 7 / 10));
+    harm::restart_all(&mut cluster).await?;
+    let is_empty = async || {
+        client
+            .stream_info("jobs")
+            .await
+            .ok()
+            .filter(|it| it.messages == 0)
+    };
+    cluster.wait_until("the history to be removed", is_empty).await?;
+    publish(&client, "jobs", 0..1).await?;
+    expect(&mut open(&client, StreamStart::First).await?, 0, 0..100).await?;
+    let findings = cluster.details(0).await?.findings;
+    ensure!(
+        findings.iter().any(|it| it.kind == "history-trimmed"),
+        "{findings:?}"
+    );
+    Ok(())
+}
