@@ -203,9 +203,13 @@ impl Broker {
             })
     }
 
-    /// The current state of the original message with an id.
+    /// The current state of the original message with an id. A stream has no index of ids, so its messages stay ready.
     fn state_of(&self, remembered: &DedupEntry) -> MessageState {
-        let record = self.queues.get(&remembered.queue).and_then(|queue| {
+        let queue = self.queues.get(&remembered.queue);
+        if queue.is_some_and(|it| it.head.settings.is_stream()) {
+            return MessageState::Ready;
+        }
+        let record = queue.and_then(|queue| {
             let position = queue.with_id(remembered.first).next_back()?;
             queue.records.get(position)
         });
