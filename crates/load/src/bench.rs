@@ -576,7 +576,8 @@ mod tests {
             anyhow::anyhow!("interrupted")
         });
         let work = async { Ok(()) };
-        let ended = super::on_queues(&target, &["q".to_owned()], true, work, interrupted).await;
+        let queues = ["q".to_owned()];
+        let ended = super::on_queues(&target, (&queues, "quorum"), true, work, interrupted).await;
         assert_eq!(ended.expect_err("it was interrupted").to_string(), "interrupted");
     }
 }
