@@ -18,9 +18,11 @@ use quorate_core::ids::{
     QueueId, QueueName, RequestId, ScheduleName, SessionId, ShardId, Timestamp, Token, UserName, VhostName,
     ZoneName,
 };
+use quorate_core::limits::PENDING_DELETES_PER_ENTRY_MAX;
 use quorate_core::outcome::{Published, Rejection, Reply};
 use quorate_core::placement::{
-    DeleteCheckStep, Import, MoveRequest, MoveStep, PlacementChange, Selection, ShardChange, Share,
+    Cursor, DeleteCheckStep, Import, Item, MoveRequest, MoveStep, PlacementChange, Selection, ShardChange,
+    Share,
 };
 use quorate_core::policy::{ApplyTo, Policy, PolicyId, PolicyKind, QueueType};
 use quorate_core::quota::QuotaOwner;
@@ -29,10 +31,12 @@ use quorate_core::schedule::{
     Advance, Attempt, Definition, Occurrence, OccurrenceResult, Owner, Refusal, ScheduleChange, Timing,
 };
 use quorate_core::sites::{SiteChange, Superseded};
+use quorate_core::stream::{Pack, Start};
 use quorate_core::vhost::VhostInfo;
 use quorate_core::{Broker, MachineVersion, RestoreError, UnsupportedVersion};
 
 use crate::log::patch;
+use crate::streams::{RECOVERED_AT, stream, trim, with_history};
 
 const V1: MachineVersion = MachineVersion::V1;
 const V2: MachineVersion = MachineVersion::V2;
@@ -1417,6 +1421,129 @@ fn issuers_of_version_5_keep_their_encoding() {
     let issuer = &root.broker.issuers()[&name];
     assert_eq!((&issuer.fetched, issuer.mappings.len()), (&fetched("current"), 1));
     check_kept_snapshot("snapshot-v5-issuers.bin", &root.broker, version);
+}
+
+#[test]
+fn the_commands_of_streams_are_written_as_they_were() {
+    let (version, name) = (MachineVersion::V5, QueueName::new("events").unwrap());
+    let info = VhostInfo {
+        default_queue_type: Some(QueueType::Stream),
+        ..VhostInfo::default()
+    };
+    let (queue, offset, count) = (QueueId(1 << 16), 1 << 40, 40);
+    let commands = [
+        Command::DeclareQueue {
+            name: name.clone(),
+            settings: stream(patch!(max_age: Millis(60_000))),
+        },
+        Command::UpdateQueue {
+            name: name.clone(),
+            settings: with_history(),
+        },
+        Command::SetPolicy(crate::queue_rules::policies::policy("p", "^jobs$", with_history()).into()),
+        Command::ChangeAccess(AccessChange::SetVhostInfo(VhostName::default(), info).into()),
+        Command::TrimStream {
+            name: name.clone(),
+            before: offset,
+        },
+        Command::Pack(Pack { queue, offset, count }),
+        Command::Publish(Publish {
+            target: Target::Replay(name),
+            messages: vec![NewMessage::default()],
+        }),
+    ];
+    assert!(commands.iter().all(|it| it.machine_version() == version));
+    let requests = commands.map(|command| Request { id: None, command });
+    let contents = [&b"block"[..], b"replayed"].map(Bytes::from_static);
+    let written = batch::encode(version, Timestamp(20_000), &requests, &contents);
+    assert_eq!(kept("batch-v5-streams.bin", &written), written);
+    assert_eq!(Batch::decode(written).unwrap().requests, requests);
+}
+
+/// A block with a dead letter, a trim within it, loose messages, a gap, a history, the pending delete of a deep stream, and a move.
+#[test]
+fn the_blocks_frames_and_pieces_of_streams_are_written_as_they_were() {
+    let (version, mut root) = (MachineVersion::V5, crate::log::Log::root());
+    let events = QueueName::new("events").unwrap();
+    root.declare("events", stream(patch!()));
+    let letters = patch!(dead_letter_queue: Some(events.clone()), dead_letter_history: true);
+    root.declare(
+        "jobs",
+        SettingsPatch {
+            keep_acked: Some(Millis(60_000)),
+            keep_bytes: Some(900),
+            ..letters
+        },
+    );
+    root.append("events", 2, 0);
+    root.append("jobs", 2, 0);
+    root.now += 5;
+    root.ack("jobs", 1);
+    let (leased, reason) = (root.get("jobs").unwrap(), "no".to_owned());
+    root.settle(&[leased], &Verdict::DeadLetter { reason });
+
+    let run = root.short_run("events", 3).unwrap();
+    let (block, messages) = (
+        root.block_of(ShardId::ROOT, &run),
+        root.read_from(ShardId::ROOT, "events", Start::First),
+    );
+    let sample = kept("block-v5.bin", &block);
+    assert_eq!(sample, block);
+    root.pack(ShardId::ROOT, &run);
+    let chunk = root
+        .broker
+        .read_stream(run.pack.queue, Start::First, 1)
+        .unwrap()
+        .chunks
+        .remove(0);
+    assert_eq!(chunk.messages(ShardId::ROOT, sample.clone()), Ok(messages));
+    assert!((0..sample.len()).all(|end| chunk.messages(ShardId::ROOT, sample.slice(..end)).is_err()));
+
+    root.run(trim("events", 1));
+    root.recover(RECOVERED_AT);
+    root.append("events", 1, 0);
+    root.declare("later", stream(patch!()));
+    root.run(Command::ChangePlacement(
+        PlacementChange::Move(MoveStep::Begin(MoveRequest {
+            vhost: VhostName::default(),
+            selection: Selection::Named(vec![Destination::Queue(events)]),
+            to: crate::placements::name("one"),
+            messages: 0,
+        }))
+        .into(),
+    ));
+    let (id, copy) = (root.broker.index(), 7);
+    root.run(Command::ChangePlacement(
+        PlacementChange::Move(MoveStep::Copy { id, copy }).into(),
+    ));
+    let items = root.broker.export(copy, ShardId::ROOT, Cursor::default()).items;
+    assert_eq!(items.iter().map(Item::messages).sum::<u64>(), 4);
+    let import = Import {
+        copy,
+        shard: ShardId(1),
+        grants: 0,
+        items,
+    };
+    let command = Command::ChangeShard(ShardChange::Import(import.into()));
+    let contents = vec![Bytes::new(); command.contents()];
+    let written = batch::encode(
+        version,
+        Timestamp(20_000),
+        &[Request { id: None, command }],
+        &contents,
+    );
+    assert_eq!(kept("batch-v5-streams-move.bin", &written), written);
+
+    // One entry drops all but the last of these.
+    root.append("later", PENDING_DELETES_PER_ENTRY_MAX + 1, 0);
+    let (name, if_empty, if_unused) = (QueueName::new("later").unwrap(), false, false);
+    root.run(Command::DeleteQueue {
+        name,
+        if_empty,
+        if_unused,
+    });
+    check_kept_snapshot("snapshot-v5-streams.bin", &root.broker, version);
+    assert_eq!(root.apply_with(Command::Tick, &[]).effects.len(), 1);
 }
 
 #[test]

@@ -9,7 +9,7 @@
 //!
 //! | Command | |
 //! |---|---|
-//! | `declare`, `update` QUEUE [setting=…] | `lease max_deliveries dead_letter_queue dead_letter_exchange dead_letter_routing_key max_length max_bytes overflow ttl backoff backoff_max ageing group_concurrency group_weights single_active dedup_window dedup_max_ids rate burst group_rate group_burst max_leased` |
+//! | `declare`, `update` QUEUE [setting=…] | `lease max_deliveries dead_letter_queue dead_letter_exchange dead_letter_routing_key max_length max_bytes overflow ttl backoff backoff_max ageing group_concurrency group_weights single_active dedup_window dedup_max_ids rate burst group_rate group_burst max_leased type max_age keep_acked keep_bytes` |
 //! | `pause`, `resume` QUEUE | |
 //! | `purge` QUEUE [states=ready,delayed,dead], `delete` QUEUE [if_empty] [if_unused] | |
 //! | `publish` QUEUE LABEL… [delay= at= ttl= bytes= priority= group= dedup=] | or `count=` instead of labels |
@@ -24,6 +24,8 @@
 //! | `schedule` NAME QUEUE or `exchange=`NAME every= [skip_if_pending=true replace=true key= dedup= mandatory=true] | |
 //! | `pause-schedule`, `resume-schedule`, `delete-schedule` NAME, `run` NAME LABEL | |
 //! | `advance` NAME next= [LABEL or refused=REASON] [planned= missed= revision=] | the leader's step; planned and revision: the schedule's unless given |
+//! | `trim` QUEUE OFFSET, `pack` QUEUE from= count= | the leader's step, also for fewer messages than it would pack |
+//! | `read` QUEUE [from= since=] | a stream or a history; from: `first`, `last`, `next` or an offset |
 //! | `upgrade` | from machine version 1 to the newest |
 //! | `failover` | a new leadership begins |
 //! | `tick` [SPAN] | advances time and applies an entry |
@@ -45,6 +47,7 @@ use std::error::Error;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use goldenscript::{ArgumentConsumer, Context, Runner};
 use quorate_core::browse::{ExchangeView, Filter, MessageView, Obstacle};
 use quorate_core::command::{
@@ -56,14 +59,16 @@ use quorate_core::effect::{DeadReason, Effect, Leased};
 use quorate_core::event::{Change, Event, LeasedBy};
 use quorate_core::ids::{
     ClientId, ConsumerId, ExchangeName, Incarnation, MessageId, Millis, NodeId, QueueId, QueueName,
-    RequestId, ScheduleName, SessionId, Timestamp, Token,
+    RequestId, ScheduleName, SessionId, ShardId, Timestamp, Token,
 };
 use quorate_core::outcome::{Duplicate, MessageState, Outcome, Published, RemovalReason, Reply, Settled};
+use quorate_core::policy::QueueType;
 use quorate_core::rate_limit::{Rate, RateLimit};
 use quorate_core::schedule::{
     Advance, Attempt, Definition, Next, Occurrence, OccurrenceResult, Refusal, Schedule, ScheduleChange,
     Timing,
 };
+use quorate_core::stream::{Chunk, Extent, KeptMessage, Pack, Run, Start, encode_block};
 use quorate_core::{Broker, MachineVersion, Meta, Repeated, invariants};
 
 /// A test for each topic, and one that no topic is left out.
@@ -86,7 +91,7 @@ macro_rules! topics {
 
 topics! {
     browse consumers dead_letter dedup delay events expiry groups leases limits operate operating order
-    queues rate_limits requests routing schedule schedules sessions single_active snapshot transact
+    queues rate_limits requests routing schedule schedules sessions single_active snapshot streams transact
 }
 
 /// Runs all scripts of a topic, and names those that fail.
@@ -132,6 +137,8 @@ struct Script {
     routing_fields: BTreeMap<MessageId, String>,
     tokens: BTreeMap<u64, Token>,
     epochs: BTreeMap<SessionId, u64>,
+    /// By the index of the entry that proposed them.
+    blocks: BTreeMap<u64, Bytes>,
     /// All events, each with the index and time of its entry.
     events: Vec<(u64, Timestamp, Event)>,
     /// Between `begin` and `commit`.
@@ -165,6 +172,7 @@ impl Script {
             routing_fields: BTreeMap::new(),
             tokens: BTreeMap::new(),
             epochs: BTreeMap::new(),
+            blocks: BTreeMap::new(),
             events: Vec::new(),
             entry: None,
             transaction: None,
@@ -565,6 +573,81 @@ impl Script {
         }
     }
 
+    /// Only blocks have contents of their own.
+    fn content(&self, chunk: &Chunk) -> Bytes {
+        let (id, bytes) = chunk.content();
+        let block = self.blocks.get(&{ id.index }).cloned();
+        block.unwrap_or_else(|| vec![0; bytes as usize].into())
+    }
+
+    /// The extent, and one page of any size.
+    fn read(&self, args: &mut ArgumentConsumer<'_>, out: &mut String) -> Result<()> {
+        let id = self.broker.queue_named(&queue(args)?).ok_or("no such queue")?;
+        let start = match (moment(args, "since")?, args.take_key("from")) {
+            (Some(at), _) => Start::At(at),
+            (_, None | Some("first")) => Start::First,
+            (_, Some("last")) => Start::Last,
+            (_, Some("next")) => Start::Next,
+            (_, Some(offset)) => Start::Offset(offset.parse()?),
+        };
+        let slice = self.broker.read_stream(id, start, usize::MAX).ok_or("not here")?;
+        let Extent {
+            first_offset,
+            next_offset,
+            bytes,
+            ..
+        } = slice.extent;
+        writeln!(
+            out,
+            "has {first_offset}..{next_offset} in {bytes} bytes, reads from {}",
+            slice.from
+        )?;
+        for chunk in &slice.chunks {
+            let messages = chunk.messages(ShardId::ROOT, self.content(chunk))?.into_iter();
+            for KeptMessage {
+                offset, id, details, ..
+            } in messages.filter(|it| it.offset >= slice.from)
+            {
+                write!(
+                    out,
+                    "    {offset} {} at {}",
+                    self.label(id),
+                    time(details.entered_at)
+                )?;
+                if details.deliveries > 0 {
+                    write!(
+                        out,
+                        ", published {}, {} leases",
+                        time(details.published_at),
+                        details.deliveries
+                    )?;
+                }
+                if let Some(letter) = details.letter {
+                    write!(out, ", dead letter of {}", letter.dead_letter.origin)?;
+                }
+                writeln!(out, "{}", if chunk.is_block() { ", packed" } else { "" })?;
+            }
+        }
+        Ok(())
+    }
+
+    fn pack(&mut self, args: &mut ArgumentConsumer<'_>, entry: &mut Entry) -> Result<Pack> {
+        let queue = self.broker.queue_named(&queue(args)?).ok_or("no such queue")?;
+        let (offset, count) = (
+            number(args, "from", 0)?,
+            u32::try_from(number(args, "count", 1)?)?,
+        );
+        let slice = self.broker.read_stream(queue, Start::Offset(offset), usize::MAX);
+        let chunks = Vec::from_iter(slice.ok_or("not here")?.chunks.into_iter().take(count as usize));
+        let contents = Vec::from_iter(chunks.iter().map(|chunk| self.content(chunk)));
+        let pack = Pack { queue, offset, count };
+        let block = encode_block(&Run { pack, chunks }, ShardId::ROOT, &contents);
+        entry.contents.push(u32::try_from(block.len())?);
+        entry.routing_fields.push(format!("the block from {offset}"));
+        self.blocks.insert(self.index + 1, block);
+        Ok(pack)
+    }
+
     fn filter(&self, args: &mut ArgumentConsumer<'_>) -> Result<Filter> {
         let states = match args.take_key("state") {
             Some(states) => states.split(',').map(state).collect::<Result<_>>()?,
@@ -716,6 +799,7 @@ impl Script {
                     None => out.push_str("end"),
                 }
             }
+            "read" => self.read(&mut args, &mut out)?,
             "find" => {
                 let queue = queue(&mut args)?;
                 let selector = self.selectors(&mut args)?.pop().ok_or("which?")?;
@@ -837,6 +921,11 @@ impl Script {
                 to: MachineVersion::NEWEST,
             },
             "failover" => Command::BeginLeadership,
+            "trim" => Command::TrimStream {
+                name: queue(&mut args)?,
+                before: args.next_pos().ok_or("offset?")?.parse()?,
+            },
+            "pack" => Command::Pack(self.pack(&mut args, entry)?),
             "schedule" | "pause-schedule" | "resume-schedule" | "delete-schedule" | "run" | "advance" => {
                 let name = ScheduleName::new(args.next_pos().ok_or("schedule?")?)?;
                 let change = match command.name.as_str() {
@@ -1470,6 +1559,17 @@ fn settings(args: &mut ArgumentConsumer<'_>) -> Result<SettingsPatch> {
         group_rate_limit: rate(args, "group_rate")?,
         group_rate_burst: args.take_key("group_burst").map(str::parse).transpose()?,
         leased_max: args.take_key("max_leased").map(str::parse).transpose()?,
+        queue_type: (args.take_key("type"))
+            .map(|name| {
+                QueueType::ALL
+                    .into_iter()
+                    .find(|it| it.name() == name)
+                    .ok_or("no such type")
+            })
+            .transpose()?,
+        max_age: span(args, "max_age")?,
+        keep_acked: span(args, "keep_acked")?,
+        keep_bytes: int(args, "keep_bytes")?,
         ..Default::default()
     })
 }

@@ -1,13 +1,18 @@
 //! A test broker with one session, and helpers that build commands.
 
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
 use quorate_core::command::{
-    Binding, Command, Destination, ExchangeKind, ExchangeSettingsPatch, NewMessage, Publish, RoutingFields,
-    SettingsPatch, Settlement, Verdict,
+    Binding, Command, Destination, ExchangeKind, ExchangeSettingsPatch, NewMessage, Publish, Request,
+    RoutingFields, SettingsPatch, Settlement, Verdict,
 };
-use quorate_core::effect::Leased;
-use quorate_core::ids::{ConsumerId, ExchangeName, Incarnation, NodeId, QueueName, SessionId};
+use quorate_core::effect::{Effect, Leased};
+use quorate_core::ids::{
+    ConsumerId, ExchangeName, Incarnation, MessageId, NodeId, QueueName, SessionId, Timestamp,
+};
 use quorate_core::outcome::{Outcome, Reply};
-use quorate_core::{Broker, MachineVersion, QueueCounts};
+use quorate_core::{Applied, Broker, MachineVersion, Meta, QueueCounts};
 
 use crate::support;
 
@@ -18,9 +23,14 @@ pub(crate) use patch;
 
 pub(crate) const SESSION: SessionId = SessionId(7);
 
+/// The content of a message for which a test gives none.
+pub(crate) const FILLER: Bytes = Bytes::from_static(b"x");
+
 pub(crate) struct Log {
     pub(crate) broker: Broker,
     pub(crate) now: u64,
+    /// The contents of its entries by key, except those that the broker has dropped.
+    pub(crate) contents: BTreeMap<MessageId, Bytes>,
 }
 
 impl Log {
@@ -32,6 +42,7 @@ impl Log {
         let mut log = Self {
             broker: Broker::new(),
             now: 1_000,
+            contents: BTreeMap::new(),
         };
         log.run(Command::Upgrade { to });
         log.run(attach());
@@ -39,14 +50,38 @@ impl Log {
     }
 
     pub(crate) fn outcome(&mut self, command: Command) -> Outcome {
-        support::apply_and_restore(&mut self.broker, self.now, command)
-            .outcomes
-            .remove(0)
+        let contents = vec![FILLER; command.contents()];
+        self.apply_with(command, &contents).outcomes.remove(0)
+    }
+
+    pub(crate) fn apply_with(&mut self, command: Command, contents: &[Bytes]) -> Applied {
+        self.apply_at(self.broker.index() + 1, command, contents)
+    }
+
+    /// Goes on from a snapshot after the command, which also checks the invariants.
+    pub(crate) fn apply_at(&mut self, index: u64, command: Command, contents: &[Bytes]) -> Applied {
+        let (at, digest) = (Timestamp(self.now), 0);
+        let lengths = Vec::from_iter(contents.iter().map(|it| it.len() as u32));
+        let applied = (self.broker).apply(
+            Meta { index, at, digest },
+            &[Request { id: None, command }],
+            &lengths,
+        );
+        self.broker = support::restored(&self.broker);
+        let keys = (0..).map(|number| MessageId { index, number });
+        self.contents.extend(keys.zip(contents.iter().cloned()));
+        for effect in &applied.effects {
+            if let Effect::ContentDropped { id } = effect {
+                self.contents.remove(id);
+            }
+        }
+        applied
     }
 
     /// A command that must succeed; returns its deliveries.
     pub(crate) fn run(&mut self, command: Command) -> Vec<Leased> {
-        let applied = support::apply_and_restore(&mut self.broker, self.now, command);
+        let contents = vec![FILLER; command.contents()];
+        let applied = self.apply_with(command, &contents);
         assert!(applied.outcomes[0].is_ok(), "{applied:?}");
         support::deliveries(applied)
     }

@@ -13,5 +13,6 @@ mod properties;
 mod quantum;
 mod queue_rules;
 mod routing;
+mod streams;
 mod support;
 mod work;

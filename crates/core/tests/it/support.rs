@@ -18,8 +18,12 @@ pub(crate) fn apply(broker: &mut Broker, now: u64, command: Command) -> Applied 
 /// Goes on from a snapshot after the command, which also checks the invariants.
 pub(crate) fn apply_and_restore(broker: &mut Broker, now: u64, command: Command) -> Applied {
     let applied = apply(broker, now, command);
-    *broker = Broker::restore([Ok::<_, std::io::Error>(image(broker))].into_iter()).unwrap();
+    *broker = restored(broker);
     applied
+}
+
+pub(crate) fn restored(broker: &Broker) -> Broker {
+    Broker::restore([Ok::<_, std::io::Error>(image(broker))].into_iter()).unwrap()
 }
 
 pub(crate) fn image(broker: &Broker) -> Vec<u8> {

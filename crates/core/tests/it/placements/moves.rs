@@ -1,5 +1,6 @@
 //! Moves between a root and its shards, with the steps that a node's mover takes.
 
+mod streams;
 mod successive;
 
 use std::collections::BTreeMap;
@@ -26,7 +27,7 @@ use super::{
     set_default, set_policy, update,
 };
 use crate::log::{
-    Log, SESSION, attach, binding, declare_exchange, exchange, get, message, patch, queue, subscribe,
+    FILLER, Log, SESSION, attach, binding, declare_exchange, exchange, get, message, patch, queue, subscribe,
 };
 use crate::support;
 
@@ -114,14 +115,21 @@ impl Cluster {
                         items = Vec::from_iter(items.into_iter().filter_map(Item::without_partial_reply));
                     }
                     leases.extend(items.iter().filter_map(|item| item.lease(source, shard)));
+                    let contents = Vec::from_iter(items.iter().filter_map(Item::content).map(|(id, _)| {
+                        let log = &self.groups[&source];
+                        let key =
+                            (log.broker.content_key(id.moved_to(source))).unwrap_or(id.seen_from(source));
+                        log.contents.get(&key).cloned().unwrap_or(FILLER)
+                    }));
                     let import = Import {
                         copy,
                         shard,
                         grants: page.grants,
                         items,
                     };
-                    self.group(shard)
-                        .run(Command::ChangeShard(ShardChange::Import(import.into())));
+                    let import = Command::ChangeShard(ShardChange::Import(import.into()));
+                    let applied = self.group(shard).apply_with(import, &contents);
+                    assert!(applied.outcomes[0].is_ok(), "{applied:?}");
                 }
             }
         }

@@ -9,6 +9,8 @@
 //! - [replayed](snapshots), also in another process and from a snapshot at each entry: all must reach the same state;
 //! - checked against the [guarantees](promises), using only outcomes, effects and events.
 //!
+//! [Streams and histories](streams) need machine version 5, and have random logs and a model of their own.
+//!
 //! A failure message starts with the jepsen-lite invariant that was violated.
 //!
 //! `PROPTEST_CASES` sets the number of logs (default 256); `just layer-0` runs many in a release build. A failure
@@ -24,3 +26,4 @@ mod random_log;
 mod random_schedules;
 mod side_by_side;
 mod snapshots;
+mod streams;

@@ -62,7 +62,10 @@ fn the_matching_policy_with_the_highest_priority_applies_and_a_clear_restores_th
         );
         log.run(Command::ClearPolicy(id));
     }
-    assert_eq!(*log.settings("new"), Settings::default());
+    assert_eq!(
+        *log.settings("new"),
+        Settings::default().patched(&patch!(queue_type: QueueType::Quorum))
+    );
 }
 
 #[test]

@@ -1,0 +1,321 @@
+//! Streams and histories: helpers that publish, pack and read as a node does, and the rules that need large logs, recoveries or
+//! policies. The scripts in `scripts/streams` have the other rules.
+
+use bytes::Bytes;
+use quorate_core::command::{Command, NewMessage, Operation, Publish, Selector, SettingsPatch, Verdict};
+use quorate_core::ids::{MessageId, Millis, ShardId, Timestamp};
+use quorate_core::limits::{BLOCK_MESSAGES_MAX, CHUNKS_REMOVED_PER_ENTRY_MAX, PUBLISH_MESSAGES_MAX};
+use quorate_core::outcome::{Rejection, Reply};
+use quorate_core::placement::ShardChange;
+use quorate_core::policy::{Policy, QueueType};
+use quorate_core::recovery::index_after;
+use quorate_core::stream::{Chunk, Extent, KeptMessage, Pack, Run, Start, encode_block};
+use quorate_core::{Applied, MachineVersion};
+
+use crate::log::{Log, message, patch, queue};
+use crate::queue_rules::policies::policy;
+use crate::support;
+
+const ROOT: ShardId = ShardId::ROOT;
+
+/// 2027-01-15, in milliseconds.
+pub(crate) const RECOVERED_AT: u64 = 1_800_000_000_000;
+
+impl Log {
+    /// Publishes messages of so many bytes, whose contents all differ.
+    pub(crate) fn append(&mut self, name: &str, count: usize, bytes: usize) {
+        let publish = Publish::to_queue(queue(name), vec![NewMessage::default(); count]);
+        let contents = self.next_contents(count, bytes);
+        let applied = self.apply_with(Command::Publish(publish), &contents);
+        assert!(applied.outcomes[0].is_ok(), "{:?}", applied.outcomes);
+    }
+
+    /// Contents for the next entry.
+    pub(crate) fn next_contents(&self, count: usize, bytes: usize) -> Vec<Bytes> {
+        let content = |number| {
+            let mut content = format!("{} {number};", self.broker.index() + 1).into_bytes();
+            content.resize(bytes.max(content.len()), b'.');
+            content.into()
+        };
+        (0..count).map(content).collect()
+    }
+
+    pub(crate) fn extent(&self, name: &str) -> Extent {
+        let id = self.broker.queue_named(&queue(name)).unwrap();
+        self.broker.read_stream(id, Start::Next, 0).unwrap().extent
+    }
+
+    /// Reads to the end in small pages. `shard` is the group that this log stands for.
+    pub(crate) fn read_from(&self, shard: ShardId, name: &str, mut start: Start) -> Vec<KeptMessage> {
+        let (id, mut read) = (self.broker.queue_named(&queue(name)).unwrap(), Vec::new());
+        loop {
+            let slice = self.broker.read_stream(id, start, 200).unwrap();
+            let Some(last) = slice.chunks.last() else {
+                return read;
+            };
+            start = Start::Offset(last.end());
+            for chunk in &slice.chunks {
+                let messages = chunk.messages(shard, self.content_of(chunk)).unwrap();
+                read.extend(messages.into_iter().filter(|it| it.offset >= slice.from));
+            }
+        }
+    }
+
+    pub(crate) fn content_of(&self, chunk: &Chunk) -> Bytes {
+        let (id, bytes) = chunk.content();
+        let content = self
+            .broker
+            .content_key(id)
+            .and_then(|key| self.contents.get(&key));
+        let content = content.unwrap_or_else(|| panic!("I46: the content of {chunk:?} is dropped"));
+        assert_eq!(content.len(), bytes as usize, "I46: {chunk:?}");
+        content.clone()
+    }
+
+    /// Up to `count` messages behind the last block, though they may be fewer than a leader would pack.
+    pub(crate) fn short_run(&self, name: &str, count: usize) -> Option<Run> {
+        let queue = self.broker.queue_named(&queue(name))?;
+        let mut chunks = self.broker.read_stream(queue, Start::First, usize::MAX)?.chunks;
+        chunks.drain(
+            ..chunks
+                .iter()
+                .rposition(Chunk::is_block)
+                .map_or(0, |last| last + 1),
+        );
+        chunks.truncate(count);
+        let (offset, count) = (chunks.first()?.offset(), chunks.len() as u32);
+        let pack = Pack { queue, offset, count };
+        Some(Run { pack, chunks })
+    }
+
+    pub(crate) fn block_of(&self, shard: ShardId, run: &Run) -> Bytes {
+        let contents = Vec::from_iter(run.chunks.iter().map(|chunk| self.content_of(chunk)));
+        encode_block(run, shard, &contents)
+    }
+
+    pub(crate) fn pack(&mut self, shard: ShardId, run: &Run) {
+        let applied = self.apply_with(Command::Pack(run.pack), &[self.block_of(shard, run)]);
+        assert_eq!(applied.outcomes, [Ok(Reply::Done)]);
+    }
+
+    /// Continues the log as a recovery at this wall time does.
+    pub(crate) fn recover(&mut self, at: u64) -> Applied {
+        let index = index_after(self.broker.index(), Timestamp(at));
+        self.broker.skip_fences(index);
+        self.broker = support::restored(&self.broker);
+        self.apply_at(index + 1, Command::ChangeShard(ShardChange::Recovered), &[])
+    }
+
+    pub(crate) fn backup(&self) -> Self {
+        Self {
+            broker: support::restored(&self.broker),
+            now: self.now,
+            contents: self.contents.clone(),
+        }
+    }
+
+    /// Leases and acks so many messages.
+    pub(crate) fn ack(&mut self, name: &str, count: usize) {
+        let leases = Vec::from_iter((0..count).map(|_| self.get(name).unwrap()));
+        self.settle(&leases, &Verdict::Ack);
+    }
+}
+
+pub(crate) fn stream(settings: SettingsPatch) -> SettingsPatch {
+    SettingsPatch {
+        queue_type: Some(QueueType::Stream),
+        ..settings
+    }
+}
+
+pub(crate) fn with_history() -> SettingsPatch {
+    patch!(keep_acked: Millis(3_600_000), keep_bytes: 1 << 20)
+}
+
+pub(crate) fn trim(name: &str, before: u64) -> Command {
+    let name = queue(name);
+    Command::TrimStream { name, before }
+}
+
+fn offsets(log: &Log, name: &str) -> Vec<u64> {
+    Vec::from_iter(log.read_from(ROOT, name, Start::First).iter().map(|it| it.offset))
+}
+
+#[test]
+fn the_leader_packs_full_runs_of_small_messages_and_passes_over_large_ones() {
+    let mut log = Log::new();
+    log.declare("events", stream(patch!()));
+    log.append("events", 3, 200_000);
+    log.append("events", 31, 7_000);
+    assert!(!log.broker.has_runs());
+    log.append("events", 9, 7_000);
+    for _ in 0..=BLOCK_MESSAGES_MAX / 500 {
+        log.append("events", 500, 10);
+    }
+    let (before, runs) = (
+        log.read_from(ROOT, "events", Start::First),
+        log.broker.runs(None, 9),
+    );
+    let packs = Vec::from_iter(runs.iter().map(|run| (run.pack.offset, run.pack.count)));
+    // The third large message shares a run with eight small ones.
+    assert_eq!(packs, [(11, 2_048)]);
+    runs.iter().for_each(|run| log.pack(ROOT, run));
+    assert!(!log.broker.has_runs());
+    assert_eq!(log.read_from(ROOT, "events", Start::First), before);
+    assert_eq!(log.contents.len(), before.len() - 2_047);
+}
+
+#[test]
+fn a_deep_trim_is_exact_at_once_and_drops_its_contents_over_several_entries() {
+    let mut log = Log::new();
+    log.declare("events", stream(patch!()));
+    for _ in 0..=CHUNKS_REMOVED_PER_ENTRY_MAX / PUBLISH_MESSAGES_MAX + 1 {
+        let publish = Publish::to_queue(queue("events"), vec![message("", 0); PUBLISH_MESSAGES_MAX]);
+        support::apply(&mut log.broker, log.now, Command::Publish(publish));
+    }
+    let count = log.extent("events").next_offset - 1;
+    let applied = log.apply_with(trim("events", count), &[]);
+    assert_eq!(applied.outcomes, [Ok(Reply::Purged { count })]);
+    assert_eq!(applied.effects.len(), CHUNKS_REMOVED_PER_ENTRY_MAX);
+    let extent = log.extent("events");
+    assert_eq!((extent.first_offset, extent.messages), (count, 1));
+    assert!(log.broker.next_deadline() <= Some(log.broker.now()));
+    log.run(Command::Tick);
+    assert_eq!(
+        (log.counts("events").ready, log.broker.next_deadline()),
+        (1, None)
+    );
+}
+
+#[test]
+fn two_restores_of_one_backup_share_no_offset() {
+    let mut log = Log::new();
+    log.declare("events", stream(patch!()));
+    log.append("events", 2, 0);
+    let mut used = Vec::from([0, 1]);
+    for at in [RECOVERED_AT, RECOVERED_AT + 1] {
+        let mut restored = log.backup();
+        restored.recover(at);
+        restored.append("events", 1_000, 0);
+        let offsets = offsets(&restored, "events");
+        assert_eq!(offsets[..2], [0, 1]);
+        assert!(offsets[2] > 1 << 40 && offsets[2] < 1 << 53, "{}", offsets[2]);
+        used.extend(&offsets[2..]);
+
+        let id = restored.broker.queue_named(&queue("events")).unwrap();
+        let resumed = restored.broker.read_stream(id, Start::Offset(7), 1).unwrap();
+        assert_eq!(resumed.from, offsets[2]);
+        assert_eq!(restored.broker.stream_lag(id, 1), Some(1_001));
+    }
+    assert!(used.is_sorted_by(|one, next| one < next));
+}
+
+#[test]
+fn a_stream_that_is_declared_again_after_a_restore_begins_above_the_lost_one() {
+    let (backup, mut lost_end) = (Log::new(), 1 << 40);
+    for at in [RECOVERED_AT, RECOVERED_AT + 1] {
+        let mut restored = backup.backup();
+        restored.recover(at);
+        restored.declare("events", stream(patch!()));
+        restored.append("events", 1_000, 0);
+        let extent = restored.extent("events");
+        assert!(extent.first_offset >= lost_end, "{extent:?}");
+        lost_end = extent.next_offset;
+    }
+}
+
+#[test]
+fn a_recovery_with_a_wrong_clock_still_skips_offsets() {
+    let mut log = Log::new();
+    log.declare("events", stream(patch!()));
+    log.declare("jobs", with_history());
+    log.append("jobs", 1, 0);
+    log.ack("jobs", 1);
+    for at in [0, RECOVERED_AT, 0] {
+        let before = ["events", "jobs"].map(|it| log.extent(it).next_offset);
+        log.recover(at);
+        let after = ["events", "jobs"].map(|it| log.extent(it).next_offset);
+        assert!(
+            after
+                .iter()
+                .zip(before)
+                .all(|(after, before)| *after > before + (1 << 32))
+        );
+    }
+}
+
+#[test]
+fn a_policy_applies_to_a_stream_only_if_a_stream_has_all_its_keys() {
+    let mut log = Log::new();
+    log.declare("events", stream(patch!()));
+    log.declare("jobs", patch!());
+    log.append("events", 3, 100);
+    log.set(Policy {
+        priority: 1,
+        ..policy("queues", "", patch!(length_max: 1))
+    });
+    log.set(Policy {
+        definition: r#"{"max-age":"5s","max-length-bytes":200}"#.to_owned(),
+        unsupported_by: vec![QueueType::Classic, QueueType::Quorum],
+        ..policy("streams", "", patch!(ready_bytes_max: Some(200)))
+    });
+    assert_eq!(offsets(&log, "events"), [1, 2]);
+    assert_eq!(["events", "jobs"].map(|it| log.settings(it).length_max), [0, 1]);
+    log.now += 5_000;
+    log.run(Command::Tick);
+    assert_eq!((log.extent("events").first_offset, log.contents.len()), (3, 0));
+}
+
+#[test]
+fn a_redrive_is_not_undone_into_a_stream_that_has_taken_the_name_of_its_queue() {
+    let mut log = Log::new();
+    log.declare("failed", patch!());
+    log.declare("jobs", patch!());
+    log.publish("failed", &[0]);
+    let (leased, reason) = (log.get("failed").unwrap(), String::new());
+    let operate = |name, message: MessageId, operation| Command::Operate {
+        queue: queue(name),
+        messages: vec![Selector::Message(message)],
+        operation,
+    };
+    log.settle(std::slice::from_ref(&leased), &Verdict::DeadLetter { reason });
+    let (to, continues) = (Some(queue("jobs")), None);
+    log.run(operate(
+        "failed",
+        leased.message,
+        Operation::Redrive { to, continues },
+    ));
+    let redrive = log.broker.index();
+    log.run(Command::DeleteQueueIgnoringLeases {
+        name: queue("failed"),
+        if_empty: false,
+        if_unused: false,
+    });
+    log.declare("failed", stream(patch!()));
+    let outcome = log.outcome(operate(
+        "jobs",
+        leased.message,
+        Operation::UndoRedrive { redrive },
+    ));
+    let Ok(Reply::Operated { results, .. }) = outcome else {
+        panic!("{outcome:?}")
+    };
+    assert!(matches!(results[..], [Err(Rejection::WrongQueueType { .. })]));
+    assert_eq!(log.counts("jobs").ready, 1);
+}
+
+#[test]
+fn a_queue_stores_its_type_from_version_5_on() {
+    for (version, stored) in [
+        (MachineVersion::V4, None),
+        (MachineVersion::V5, Some(QueueType::Quorum)),
+    ] {
+        let mut log = Log::at(version);
+        log.declare("jobs", patch!());
+        let settings = log.settings("jobs");
+        assert_eq!(
+            (settings.queue_type, settings.type_of_queue()),
+            (stored, QueueType::Quorum)
+        );
+    }
+}
