@@ -17,6 +17,16 @@ use super::nodes::Members;
 use super::stats::{Stats, with_deliveries};
 use super::{Call, consumers, exchanges};
 
+/// As in RabbitMQ, a stream lacks these fields.
+const NOT_OF_STREAMS: [&str; 6] = [
+    "consumer_capacity",
+    "consumer_utilisation",
+    "delivery_limit",
+    "head_message_timestamp",
+    "message_bytes_ready",
+    "message_bytes_unacknowledged",
+];
+
 /// What was read of some queues besides their views.
 struct Readings {
     members: Members,
@@ -133,6 +143,9 @@ impl Readings {
             fields["message_bytes_ready"] = gauges.ready_bytes.into();
             fields["message_bytes_unacknowledged"] = gauges.leased_bytes.into();
             fields["head_message_timestamp"] = gauges.head_timestamp.into();
+        }
+        if let Some(fields) = fields.as_object_mut().filter(|_| queue.settings.is_stream()) {
+            fields.retain(|name, _| !NOT_OF_STREAMS.contains(&name.as_str()));
         }
         fields
     }
