@@ -306,6 +306,44 @@ def test_messages_that_a_consumer_holds_are_counted(brokers: Brokers) -> None:
     assert [brokers.count_here(queue) for queue in ("jobs", "single")] == [10, 10]
 
 
+def test_a_stream_is_copied_once_and_its_offsets_are_reported(brokers: Brokers) -> None:
+    def publish(channel: BlockingChannel, bodies: list[bytes]) -> None:
+        channel.tx_select()
+        for body in bodies:
+            channel.basic_publish("", "events", body)
+        channel.tx_commit()
+
+    def read(channel: BlockingChannel, count: int) -> list[bytes]:
+        channel.basic_qos(prefetch_count=count)
+        deliveries = channel.consume("events", arguments={"x-stream-offset": "first"}, inactivity_timeout=30)
+        return [next(deliveries)[2] for _ in range(count)]
+
+    stream = {"x-queue-type": "stream", "x-max-age": "1h"}
+    early, late = [b"%01000d" % number for number in range(5000)], [b"a", b"b"]
+    with brokers.there() as channel:
+        channel.queue_declare("events", durable=True, arguments=stream)
+        publish(channel, early)
+    with brokers.start("--follow") as killed:
+        wait_for("a part of the copy", lambda: brokers.count_here("events") > 0)
+        killed.kill()
+    assert "the offsets 0 to 4999 are the same here" in brokers.migrate()
+
+    with brokers.here() as here, brokers.there() as there:
+        publish(here, [b"own"])
+        publish(there, late)
+    assert "RabbitMQ's offsets 5000 to 5001 are 5001 to 5002 here" in brokers.migrate()
+    (row,) = json.loads(brokers.migrate("--json"))["queues"]
+    assert (row["moved"], row["on_quorate"], len(row["offsets"])) == (0, 5003, 2)
+    with brokers.here() as here, brokers.there() as there:
+        assert read(here, 5003) == [*early, b"own", *late]
+        assert read(there, 5002) == early + late
+
+    with brokers.there() as channel:
+        channel.queue_delete("events")
+        channel.queue_declare("events", durable=True, arguments=stream)
+    assert "declared again on RabbitMQ" in brokers.migrate(code=1)
+
+
 def test_a_dry_run_names_what_will_not_work_and_changes_nothing(brokers: Brokers) -> None:
     brokers.fill("jobs", numbered(range(10)), QUORUM)
     brokers.fill("large", [OVERSIZED])
@@ -318,7 +356,7 @@ def test_a_dry_run_names_what_will_not_work_and_changes_nothing(brokers: Brokers
         assert stomp.recv(9) == b"CONNECTED"
         wait_for("the listing", lambda: "STOMP" in brokers.migrate("--dry-run", code=1))
         output = brokers.migrate("--dry-run", code=1)
-    for finding in ("plugin rabbitmq_stomp", "type stream", "a message above the limit of 16", "of disk"):
+    for finding in ("plugin rabbitmq_stomp", "is a stream", "a message above the limit of 16", "of disk"):
         assert finding in output
     assert brokers.vhost not in brokers.cluster.cli("vhost", "list")
     with brokers.there() as channel:

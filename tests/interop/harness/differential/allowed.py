@@ -26,9 +26,9 @@ class Row:
 ALLOWED = (
     Row(
         "Errors",
-        "Some methods that RabbitMQ refuses work, such as a redeclare with another `x-queue-type`. A method "
-        "with two faults may get the other one's code. Unbinding another connection's exclusive queue gets "
-        "405.",
+        "Some methods that RabbitMQ refuses work, such as redeclaring a classic queue as a quorum queue. "
+        "A method with two faults may get the other one's code. Unbinding another connection's exclusive "
+        "queue gets 405.",
         [matchers.more_lenient, matchers.other_code, matchers.unbind_of_locked_queue],
     ),
     Row(
@@ -50,6 +50,15 @@ ALLOWED = (
             matchers.active_consumer_of_quorum_queue,
         ],
         [matchers.consumers_of_quorum_queue, matchers.dead_letter_in_quorum_queue],
+    ),
+    Row(
+        "Streams",
+        "A confirm waits for a sync. Filters and `last` select single messages, not chunks. Retention "
+        "removes blocks of up to 256 KiB, not segments. The message count is current. Headers keep their "
+        "types, tables and arrays included. Consumers have no timeout. An ack never frees the prefetch of "
+        "a later consumer with the same tag.",
+        [matchers.chunks_of_stream, matchers.retention_of_stream],
+        [matchers.stale_count_of_stream, matchers.converted_header_of_stream],
     ),
     Row(
         "Transactions",
@@ -127,8 +136,9 @@ ALLOWED = (
     ),
     Row(
         "Native use",
-        "A queue that was declared natively can be redeclared without arguments only. The CLI calls the "
-        "default exchange `amq.default`. The `amq.` exchanges appear when they are first used.",
+        "A queue that was declared natively can be redeclared without arguments only, and a stream with "
+        "those that give its limits. The CLI calls the default exchange `amq.default`. The `amq.` exchanges "
+        "appear when they are first used.",
     ),
     Row(
         "Permissions",
@@ -142,7 +152,7 @@ ALLOWED = (
     ),
     Row(
         "Not supported",
-        "AMQP 1.0, streams, `channel.flow` off, other exchange types, "
+        "AMQP 1.0, RabbitMQ's stream protocol and super streams, `channel.flow` off, other exchange types, "
         "`rabbitmqctl` outside [the RabbitMQ image](rabbitmq.md#commands), and the plugins' "
         "paths of the [management API](management-api.md). "
         "`connection.update-secret` renews only the "
@@ -156,6 +166,7 @@ ALLOWED = (
 PLACED = (
     Row("Placed queues, 2", "", [matchers.refused_with("cannot span partitions or placements")]),
     Row("Placed queues, 11", "", [matchers.refused_with("partitions, and cannot have a single active")]),
+    Row("Placed streams", "", [matchers.refused_with("partitions, because they would have no common")]),
 )
 
 

@@ -22,10 +22,10 @@ _INFLUENTIAL = {
 
 
 def generate(seed: int) -> Program:
-    return _Generator(seed).program()
+    return Generator(seed).program()
 
 
-class _Generator:
+class Generator:
     def __init__(self, seed: int) -> None:
         self._random = Random(seed)
         self._oddness = self._random.choice([0, 0, 0.03, 0.1, 0.25])
@@ -68,8 +68,11 @@ class _Generator:
         # What is left in the queues is compared too.
         self._channel = (2, 1)
         for queue in self._queues:
-            self._add("basic.consume", queue=queue, consumer_tag=queue, no_ack=True)
+            self._consume_rest(queue)
         return self._steps
+
+    def _consume_rest(self, queue: str) -> None:
+        self._add("basic.consume", queue=queue, consumer_tag=queue, no_ack=True)
 
     def _declare_exchange(self, name: str) -> None:
         flags = self._flags(durable=0.5, auto_delete=0.15, internal=0.04, nowait=0.05)

@@ -337,11 +337,52 @@ def unbind_of_locked_queue(case: Difference) -> bool:
 
 
 def unsupported(case: Difference) -> bool:
-    step = case.step
-    is_unsupported = (
-        step.arguments.get("x-queue-type") == "stream" or step.fields.get("type") == "x-local-random"
+    return case.errors == [None, 406] and case.step.fields.get("type") == "x-local-random"
+
+
+def stale_count_of_stream(case: Difference, path: Path) -> bool:
+    """RabbitMQ counts the messages of a stream every few seconds."""
+    if path[-1] != "messages" or path not in case.theirs or case.theirs[path] > case.ours.get(path, -1):
+        return False
+    if path[0] == "queue":
+        return path[1] in _streams(case)
+    return path[1] == "queue.declare-ok" and case.ours.get((*path[:-1], "queue")) in _streams(case)
+
+
+def converted_header_of_stream(case: Difference, path: Path) -> bool:
+    """RabbitMQ drops tables and arrays, turns bytes into strings, and cuts a timestamp that overflows."""
+    if path[4:5] != ("properties",) or not _is_from_stream(case.ours, path):
+        return False
+    ours = case.ours.get(path)
+    if path[5:] == ("timestamp",):
+        return isinstance(ours, int) and ours >= 2**64 // 1000
+    is_nested = (len(path) > 7 or ours in ([], {})) and not str(path[6]).startswith(("x-", "CC"))
+    return (is_nested and path not in case.theirs) or (isinstance(ours, Typed) and ours.kind == "x")
+
+
+def chunks_of_stream(case: Difference) -> bool:
+    """RabbitMQ delivers the rest of a chunk with `last` or a filter. A commit writes one with several."""
+    selects = "last" in case.declared("x-stream-offset") or case.declared("x-stream-filter")
+    has_chunks = case.steps("tx.commit") or _has_dead_letter_exchange(case)
+    is_theirs_first = any(path[1] == "deliver" and _is_from_stream(case.theirs, path) for path in case.paths)
+    return bool(selects and has_chunks) and is_theirs_first and _only_deliveries_differ(case)
+
+
+def retention_of_stream(case: Difference) -> bool:
+    is_limited = any(
+        step.fields["queue"] in _streams(case) and step.arguments.get("x-max-length-bytes", 10**9) != 10**9
+        for step in case.steps("queue.declare")
     )
-    return case.errors == [None, 406] and is_unsupported
+    return is_limited and _only_messages_differ(case)
+
+
+def _streams(case: Difference) -> set[str]:
+    declares = case.steps("queue.declare")
+    return {step.fields["queue"] for step in declares if step.arguments.get("x-queue-type") == "stream"}
+
+
+def _is_from_stream(facts: Facts, path: Path) -> bool:
+    return (*path[:4], "properties", "headers", "x-stream-offset") in facts
 
 
 def _has_quorum_queue(case: Difference) -> bool:

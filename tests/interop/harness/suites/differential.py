@@ -13,6 +13,7 @@ from ..cluster import binary
 from ..differential.bursts import generate_bursts
 from ..differential.comparison import Comparison
 from ..differential.generator import generate
+from ..differential.streams import generate_streams
 from ..paths import INTEROP
 from ..process import HarnessError
 from ..quorate import partitions_in_force, running_quorate
@@ -24,9 +25,11 @@ SEEDS = range(100)
 # The seeds that run again with every queue in a placement, by its partitions.
 PLACED_SEEDS = {1: range(16), 3: range(8)}
 # The key begins the name of a result.
-GENERATORS = {"seed": generate, "bursts": generate_bursts}
+GENERATORS = {"seed": generate, "bursts": generate_bursts, "streams": generate_streams}
 # Only multiples of this give a program of bursts, so that they add only seconds to the default run.
 BURSTS_SEED_STEP = 8
+# The same for streams. It is odd, so that half of them have policies.
+STREAMS_SEED_STEP = 7
 PYTEST_FILES = ["project/test_differential.py", "project/test_differential_metrics.py"]
 PYTEST_COUNT = 16
 RABBITMQ_PORT = 5772
@@ -51,7 +54,12 @@ def _runs(seeds: range) -> dict[int, list[tuple[str, int]]]:
     """The generators and seeds by their number of partitions, which is 0 without a placement."""
     cases = [("seed", seed) for seed in seeds]
     cases += [("bursts", seed) for seed in seeds if seed % BURSTS_SEED_STEP == 0]
-    placed = {count: [case for case in cases if case[1] in share] for count, share in PLACED_SEEDS.items()}
+    cases += [("streams", seed) for seed in seeds if seed % STREAMS_SEED_STEP == 0]
+    # A stream has one partition.
+    placed = {
+        count: [case for case in cases if case[1] in share and (count == 1 or case[0] != "streams")]
+        for count, share in PLACED_SEEDS.items()
+    }
     return {0: cases} | placed
 
 

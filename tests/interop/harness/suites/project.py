@@ -44,7 +44,7 @@ def example_libraries() -> Path:
 
 CHART = _suite("chart", 4, download=helm.program)
 CHAT = _suite("chat", 3, {"chromedriver": "chromium-driver"})
-DASHBOARD = _suite("dashboard", 52, {"chromedriver": "chromium-driver", "nginx": "nginx-light"})
+DASHBOARD = _suite("dashboard", 54, {"chromedriver": "chromium-driver", "nginx": "nginx-light"})
 FLOWER = _suite("flower", 1)
 GRPC = _suite("grpc", 2)
 HAPROXY = _suite("haproxy", 2, {"haproxy": "haproxy"})
@@ -56,7 +56,7 @@ ISSUERS = _suite(
 )
 OPENAPI = _suite("openapi", 2)
 PAGES = _suite("pages", 5, {"curl": "curl", "nc.openbsd": "netcat-openbsd", "redis-cli": "redis-tools"})
-MIGRATE = _suite("migrate", 24, download=lambda: (rabbitmq.install(), rabbitmq.install_from_debian()))
+MIGRATE = _suite("migrate", 26, download=lambda: (rabbitmq.install(), rabbitmq.install_from_debian()))
 MOVING_IN = _suite("moving-in", 4, download=rabbitmq.install)
 POLICIES = _suite("policies", 162, download=rabbitmq.install)
 TOOLS = _suite("tools", 4, download=lambda: (tools.rabbitmqadmin(), tools.ansible()))
