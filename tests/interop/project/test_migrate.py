@@ -313,7 +313,7 @@ def test_a_stream_is_copied_once_and_its_offsets_are_reported(brokers: Brokers) 
             channel.basic_publish("", "events", body)
         channel.tx_commit()
 
-    def read(channel: BlockingChannel, count: int) -> list[bytes]:
+    def read(channel: BlockingChannel, count: int) -> list[bytes | None]:
         channel.basic_qos(prefetch_count=count)
         deliveries = channel.consume("events", arguments={"x-stream-offset": "first"}, inactivity_timeout=30)
         return [next(deliveries)[2] for _ in range(count)]
