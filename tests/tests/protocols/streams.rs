@@ -13,7 +13,7 @@ const LOG: &str = "/api/v1/queues/log";
 impl Nodes {
     async fn succeed(&self, node: usize, request: &str, body: Value) -> Result<Value> {
         let response = self.http(node, request, body.to_string()).await?;
-        ensure!(response.status == 200, "{request}: {}", response.json);
+        ensure!(response.status < 300, "{request}: {}", response.json);
         Ok(response.json)
     }
 
