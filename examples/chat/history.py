@@ -1,64 +1,49 @@
-"""The history: a durable queue keeps what is said on the channel, and this service moves it into SQLite."""
+"""The history: a stream that is bound to the channel, read as server-sent events."""
 
-import argparse
 import asyncio
 import itertools
-import sqlite3
+import json
 from collections.abc import AsyncIterator
 
 import aiohttp
-from aiohttp import web
 from bus import CHANNEL, NODES
 
-QUEUE = "chat.history"
+STREAM = "chat"
+SETTINGS = {"type": "stream", "max_age_ms": 7 * 24 * 3600 * 1000}
+# A node sends a heartbeat every 15 seconds.
+TIMEOUT = aiohttp.ClientTimeout(sock_connect=5, sock_read=30)
 
 
-async def consume(database: sqlite3.Connection, node: int) -> None:
-    api = f"http://127.0.0.1:{node + 7}/api/v1/"
-    async with aiohttp.ClientSession(api, raise_for_status=True) as session:
-        await session.put(f"queues/{QUEUE}", json={"lease_ms": 5000})
-        await session.post("exchanges/amq.pubsub/bind", json={"queue": QUEUE, "routing_key": CHANNEL})
-        while True:
-            answer = await session.post(f"queues/{QUEUE}/lease", json={"max": 100, "wait_ms": 20_000})
-            if deliveries := (await answer.json())["deliveries"]:
-                # A message may come twice. Its body has an id, so equal bodies are the same message.
-                bodies = [(delivery.get("body"),) for delivery in deliveries]
-                with database:
-                    database.executemany("INSERT OR IGNORE INTO messages (body) VALUES (?)", bodies)
-                await session.post("ack", json={"tokens": [delivery["token"] for delivery in deliveries]})
+def api(node: int) -> aiohttp.ClientSession:
+    url = f"http://127.0.0.1:{node + 7}/api/v1/"
+    return aiohttp.ClientSession(url, timeout=TIMEOUT, raise_for_status=True)
 
 
-async def consume_from_any_node(database: sqlite3.Connection) -> None:
+async def declare() -> None:
     for node in itertools.cycle(NODES):
         try:
-            await consume(database, node)
+            async with api(node) as session:
+                await session.put(f"queues/{STREAM}", json=SETTINGS)
+                await session.post(
+                    "exchanges/amq.pubsub/bind", json={"queue": STREAM, "routing_key": CHANNEL}
+                )
+                return
         except aiohttp.ClientError as error:
-            print(f"trying the next node: {error}", flush=True)
+            print(f"the stream is not declared yet: {error}", flush=True)
             await asyncio.sleep(0.5)
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--database", default="chat.sqlite")
-    database = sqlite3.connect(parser.parse_args().database)
-    database.execute(
-        "CREATE TABLE IF NOT EXISTS messages (number INTEGER PRIMARY KEY, body TEXT NOT NULL UNIQUE)"
-    )
-
-    async def run(_: web.Application) -> AsyncIterator[None]:
-        task = asyncio.create_task(consume_from_any_node(database))
-        yield
-        task.cancel()
-
-    async def messages(request: web.Request) -> web.Response:
-        query = "SELECT number, body FROM messages WHERE number > ? ORDER BY number LIMIT 1000"
-        return web.json_response(database.execute(query, [request.query.get("after", 0)]).fetchall())
-
-    app = web.Application()
-    app.cleanup_ctx.append(run)
-    app.add_routes([web.get("/messages", messages)])
-    web.run_app(app, host="127.0.0.1", port=8090)
-
-
-if __name__ == "__main__":
-    main()
+async def read(offset: int) -> AsyncIterator[tuple[int, str]]:
+    """The offsets and bodies from this offset on, without end. Any node can continue at an offset."""
+    for node in itertools.cycle(NODES):
+        try:
+            async with api(node) as session:
+                events = await session.get(f"queues/{STREAM}/read", params={"from": offset, "name": "page"})
+                async for line in events.content:
+                    # The other events have no body.
+                    if line.startswith(b"data:") and "body" in (message := json.loads(line[5:])):
+                        offset = message["offset"] + 1
+                        yield message["offset"], message["body"]
+        except aiohttp.ClientError as error:
+            print(f"trying the next node: {error}", flush=True)
+        await asyncio.sleep(0.5)

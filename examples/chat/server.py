@@ -7,11 +7,11 @@ from contextlib import suppress
 from pathlib import Path
 
 import aiohttp
+import history
 from aiohttp import web
 from bus import TRANSPORTS, Bus
 
 HERE = Path(__file__).parent
-HISTORY_URL = "http://127.0.0.1:8090/messages"
 MESSAGE_BYTES_MAX = 8192
 
 
@@ -21,42 +21,41 @@ class Server:
         self._pages: set[web.WebSocketResponse] = set()
 
     async def listen(self, _: web.Application) -> AsyncIterator[None]:
-        task = asyncio.create_task(self._bus.run(self._deliver))
+        tasks = asyncio.gather(history.declare(), self._bus.run(self._deliver))
         yield
-        task.cancel()
+        tasks.cancel()
+        with suppress(asyncio.CancelledError):
+            await tasks
 
     async def connect(self, request: web.Request) -> web.WebSocketResponse:
         if request.headers.get("Origin") != f"http://{request.host}":
             raise web.HTTPForbidden
+        offset = request.query.get("from", "0")
+        if not offset.isdecimal():
+            raise web.HTTPBadRequest(text="from must be an offset")
         page = web.WebSocketResponse(max_msg_size=MESSAGE_BYTES_MAX, timeout=1)
         await page.prepare(request)
         self._pages.add(page)
-        replay = asyncio.create_task(self._replay(page))
+        reader = asyncio.create_task(self._send_history(page, int(offset)))
         try:
             async for message in page:
                 if message.type == aiohttp.WSMsgType.TEXT:
                     await self._bus.publish(message.data.encode())
         finally:
             self._pages.remove(page)
-            replay.cancel()
+            reader.cancel()
         return page
 
     async def _deliver(self, body: bytes) -> None:
         for page in list(self._pages):
             with suppress(ConnectionError):
-                await page.send_json({"body": body.decode(errors="replace"), "stored": False})
+                await page.send_json({"body": body.decode(errors="replace")})
 
-    async def _replay(self, page: web.WebSocketResponse) -> None:
-        """Sends all that the history has, and then what it adds. The page shows each message once."""
-        after = 0
-        async with aiohttp.ClientSession(raise_for_status=True) as session:
-            while True:
-                with suppress(aiohttp.ClientError):
-                    async with session.get(HISTORY_URL, params={"after": after}) as response:
-                        for number, body in await response.json():
-                            await page.send_json({"body": body, "stored": True})
-                            after = number
-                await asyncio.sleep(1)
+    async def _send_history(self, page: web.WebSocketResponse, start: int) -> None:
+        """Sends what the page has missed, and then what the stream adds. The page shows each message once."""
+        with suppress(ConnectionError):
+            async for offset, body in history.read(start):
+                await page.send_json({"body": body, "offset": offset})
 
 
 def main() -> None:

@@ -1,4 +1,4 @@
-"""Starts three nodes, the history and two chat servers. Ctrl-C stops all."""
+"""Starts three nodes and two chat servers. Ctrl-C stops all."""
 
 import argparse
 import os
@@ -17,7 +17,7 @@ HERE = Path(__file__).parent
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--via", choices=TRANSPORTS, default="amqp", help="how the servers share messages")
-    parser.add_argument("--data", type=Path, default=Path("chat-data"), help="for the nodes and the history")
+    parser.add_argument("--data", type=Path, default=Path("chat-data"), help="for the nodes")
     options = parser.parse_args()
     quorate = shutil.which(os.environ.get("QUORATE_BIN", "quorate"))
     if not quorate:
@@ -26,7 +26,6 @@ def main() -> None:
     server = [sys.executable, str(HERE / "server.py"), f"--via={options.via}"]
     commands: list[list[str | Path]] = [
         [quorate, "dev", "--data", options.data],
-        [sys.executable, HERE / "history.py", "--database", options.data / "chat.sqlite"],
         [*server, "--port=8080", "--node=0"],
         [*server, "--port=8081", "--node=1"],
     ]

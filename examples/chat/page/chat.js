@@ -7,19 +7,24 @@ const text = /** @type {HTMLInputElement} */ (document.getElementById("text"));
 /** @type {Set<string>} */
 const shown = new Set();
 /**
- * The bodies of this page's messages. Pub/sub may lose one, so each is sent until the history has it.
+ * The bodies of this page's messages. Pub/sub may lose one, so each is sent until the stream has it.
  * @type {Set<string>}
  */
 const unstored = new Set();
+/** Where the page continues in the stream when it connects again. */
+let nextOffset = 0;
 let socket = connect();
 
 /** @returns {WebSocket} */
 function connect() {
-  const opened = new WebSocket(`ws://${location.host}/ws`);
+  const opened = new WebSocket(`ws://${location.host}/ws?from=${nextOffset}`);
   opened.onmessage = (event) => {
-    /** @type {{body: string, stored: boolean}} */
-    const { body, stored } = JSON.parse(event.data);
-    if (stored) unstored.delete(body);
+    /** @type {{body: string, offset?: number}} Only a message from the stream has an offset. */
+    const { body, offset } = JSON.parse(event.data);
+    if (offset !== undefined) {
+      nextOffset = offset + 1;
+      unstored.delete(body);
+    }
     show(JSON.parse(body));
   };
   opened.onclose = () => setTimeout(() => (socket = connect()), 1000);

@@ -41,11 +41,14 @@ class Page:
 
 
 @pytest.mark.parametrize("via", ["amqp", "redis", "zeromq"])
-def test_a_new_page_sees_everything(cluster: Cluster, logs: Path, browser: Chrome, via: str) -> None:
+def test_a_new_or_returning_page_sees_everything(
+    cluster: Cluster, logs: Path, browser: Chrome, via: str
+) -> None:
     with ExitStack() as stack:
 
-        def start(name: str, *arguments: str) -> Process:
-            return stack.enter_context(Process([sys.executable, *arguments], logs / f"{name}.log", cwd=CHAT))
+        def start_server(node: int) -> Process:
+            command = [sys.executable, "server.py", f"--via={via}", f"--port={8080 + node}", f"--node={node}"]
+            return stack.enter_context(Process(command, logs / f"server-{node}.log", cwd=CHAT))
 
         def open_page(port: int, name: str) -> Page:
             page = Page(browser, port, name)
@@ -54,21 +57,21 @@ def test_a_new_page_sees_everything(cluster: Cluster, logs: Path, browser: Chrom
 
         # The first server's own node is the one that is killed.
         cluster.make_leader(cluster.nodes[0])
-        history = start("history", "history.py", f"--database={logs}/chat.sqlite")
-        for node in (0, 1):
-            start(f"server-{node}", "server.py", f"--via={via}", f"--port={8080 + node}", f"--node={node}")
-        wait_for("the history's binding", lambda: "chat.history" in cluster.cli("exchange", "list", "--json"))
+        servers = [start_server(node) for node in (0, 1)]
+        wait_for("the stream's binding", lambda: '"chat"' in cluster.cli("exchange", "list", "--json"))
         first, second = open_page(8080, "first"), open_page(8081, "second")
 
         first.say(HTML)
         second.wait_for([f"first: {HTML}"])
-        history.stop(signal.SIGKILL)
         cluster.nodes[0].stop(signal.SIGKILL)
         second.say("the leader is gone")
-        first.say("so is the history")
-        everything = [f"first: {HTML}", "second: the leader is gone", "first: so is the history"]
-        second.wait_for(everything)
+        everything = [f"first: {HTML}", "second: the leader is gone"]
         first.wait_for(everything)
 
-        start("history", "history.py", f"--database={logs}/chat.sqlite")
+        servers[1].stop(signal.SIGKILL)
+        first.say("so is a server")
+        everything.append("first: so is a server")
+        first.wait_for(everything)
+        start_server(1)
+        second.wait_for(everything)
         open_page(8081, "third").wait_for(everything)
