@@ -31,7 +31,7 @@ async fn expect(reader: &mut StreamReader, first_offset: u64, numbers: Range<u64
     for (offset, number) in (first_offset..).zip(numbers) {
         match reader.next().await.context("the reader has ended")?? {
             StreamItem::Message(it) if it.offset == offset && it.body == body(number) => {
-                ids.push(it.message_id)
+                ids.push(it.message_id);
             }
             StreamItem::Message(it) => bail!("offset {} is not message {number} at {offset}", it.offset),
             StreamItem::Missed(range) => bail!("{range:?} is missing before message {number}"),

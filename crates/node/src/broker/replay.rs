@@ -141,7 +141,17 @@ impl Broker {
                     Target::Replay(to.clone()),
                     messages.into_iter().map(republication).collect(),
                 );
-                self.publish(Publish { id, target, messages }).await?;
+                let (_, published) = self.publish(Publish { id, target, messages }).await?;
+                // This is a retry, and its first attempt had other messages, because the target had other partitions.
+                if published.ids.len() as u64 != replayed.messages {
+                    let counted = Replay {
+                        count_max: published.ids.len(),
+                        is_dry_run: true,
+                        ..replay.clone()
+                    };
+                    let unknown = |error: BrokerError| BrokerError::Unknown(error.to_string());
+                    return self.replay(None, counted).await.map_err(unknown);
+                }
             }
             Ok(replayed)
         })
