@@ -190,6 +190,18 @@ sample 'cron list'
 for name in leap yearly; do sample 'cron show' "$name"; done
 for id in first lost letter later; do sample trace --dedup-id "$id"; done
 
+# A stream and a history
+q queue declare feed --type stream >/dev/null
+q queue declare kept --keep-acked 1h --keep-bytes 1MiB >/dev/null
+q publish feed --count 3 >/dev/null
+sample 'queue trim' feed --before 1
+sample read feed --from 0
+sample replay feed --to kept --newer-than 1h --max 1
+q consume kept --count 1 >/dev/null
+sample browse kept --state acked --body
+sample trace "$(field message_id)"
+for name in feed kept; do sample 'queue show' "$name" && q queue delete "$name" >/dev/null; done
+
 # Monitoring
 sample 'queue pause' jobs
 sample 'queue list'
