@@ -36,6 +36,7 @@ def test_a_stream_has_readers_and_no_backlog(cluster: Cluster, page: Dashboard) 
     page.click("Trim")
     page.type("before", "3")
     page.confirm("Trim log?", "Trim", "Removed 3 messages.")
+    page.click("Dismiss")
     page.click("Edit settings")
     page.type("max_age_ms", "1h")
     page.confirm("Settings of log", "Save", "The settings are saved.")
@@ -57,7 +58,7 @@ def test_a_replay_stops_and_continues(cluster: Cluster, page: Dashboard) -> None
     cluster.cli("queue", "declare", "jobs", "--keep-acked=1h", "--keep-bytes=1MiB")
     cluster.cli("queue", "declare", "staging")
     cluster.cli("publish", "jobs", "--body=wanted", "--header=tenant=acme", "--count=30")
-    other = json.loads(cluster.cli("publish", "jobs", f"--body={HTML}", "--json"))["message_id"]
+    other = json.loads(cluster.cli("publish", "jobs", f"--body={HTML}", "--json"))["message_ids"][0]
     cluster.cli("consume", "jobs", "--count=31")
     page.open(f"/trace?id={other}")
     page.wait_for(HTML, "#body")

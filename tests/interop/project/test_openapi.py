@@ -126,7 +126,7 @@ def use_messages(api: Api) -> None:
 
 
 def use_history(api: Api) -> None:
-    assert api("browse", queue="origin", state="acked", body="true")["messages"]
+    assert api("browse", queue="origin", state="acked")["messages"]
     assert api("show_stream", queue="origin")["messages"]
     assert api("replay", {"cursor": api("replay", queue="origin")["cursor"]}, queue="origin")["replayed"]
     api("trim_stream", {"before": "next"}, queue="origin")

@@ -129,6 +129,8 @@ async function begin(view, name, options) {
     run: async () => {
       const next = { ...options, cursor };
       proceed(view, name, { next, total, replayed: 0, hasMissed: false, isUnsure: false, problem: "" });
+      // The progress is at the top of the page.
+      scrollTo(0, 0);
       return ["The replay has begun. Keep this tab open until it ends."];
     },
   });

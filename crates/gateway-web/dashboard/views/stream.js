@@ -29,6 +29,10 @@ const nodeNames = new Map();
  */
 export async function streamTab(view, queue) {
   const { name, settings } = queue;
+  if (queue.partial) {
+    const problem = alert("warning", "The stream's shard does not answer, so its offsets and readers are unknown.");
+    return [problem, settingsSection(view, queue, "stream")];
+  }
   /** @type {[StreamInfo, import("./queues.js").Summary, Child, Child]} */
   const [info, health, chart, bindings] = await Promise.all([
     get(view, ["queues", name, "stream"]),
