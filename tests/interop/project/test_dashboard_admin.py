@@ -126,9 +126,9 @@ def test_definitions_are_previewed_imported_and_exported(
 ) -> None:
     limit = 2**53 + 1
     queue = {"name": "jobs", "vhost": "/", "durable": True, "arguments": {"x-max-length-bytes": limit}}
-    stream = {"name": HTML, "vhost": "/", "durable": True, "arguments": {"x-queue-type": "stream"}}
+    other = {"name": HTML, "vhost": "/", "durable": True, "arguments": {"x-queue-type": "other"}}
     page.open("/definitions")
-    for name, text in [("broken.json", "{"), ("rabbit.json", json.dumps({"queues": [queue, stream]}))]:
+    for name, text in [("broken.json", "{"), ("rabbit.json", json.dumps({"queues": [queue, other]}))]:
         (logs / name).write_text(text)
         wait_for("the form", lambda: page.browser.find_elements("name", "file"))[0].send_keys(
             str(logs / name)

@@ -223,7 +223,7 @@ async fn everything_that_is_not_honoured_is_listed_by_a_dry_run_too() -> Result<
         "permissions": [{ "user": "old", "vhost": "/", "configure": "(", "write": "", "read": "" }, { "user": "eve", "configure": ".*", "write": ".*", "read": ".*" }],
         "exchanges": [{ "name": "shards", "type": "x-recent-history" }],
         "queues": [
-            { "name": "log", "arguments": { "x-queue-type": "stream" } },
+            { "name": "log", "arguments": { "x-queue-type": "other" } },
             { "name": "native", "arguments": { "x-max-length": 1 } },
             { "name": "kept", "arguments": { "x-queue-leader-locator": "balanced" } },
             { "name": "lost", "vhost": "nowhere" },

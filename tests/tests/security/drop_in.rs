@@ -238,7 +238,7 @@ async fn definitions_are_in_force_at_each_start_and_a_skipped_one_refuses_the_fi
         fs::write(&path, definitions.to_string())
     };
     let conf = "load_definitions = definitions.json";
-    write("events", "stream")?;
+    write("events", "other")?;
     assert!(!node.start(conf).await?);
     assert!(
         node.log()?.contains("queue 'events' in vhost '/': skipped"),
