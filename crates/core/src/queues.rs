@@ -137,10 +137,14 @@ impl Broker {
         {
             return Err(invalid("type", "only the first declare sets it".to_owned()));
         }
-        let settings = Settings {
+        let mut settings = Settings {
             placement: before.placement.clone(),
             ..before.declared().patched(patch)
         };
+        // A classic queue that a client declares again with `x-queue-type: quorum` becomes a quorum queue.
+        if settings.two_priorities && settings.queue_type == Some(QueueType::Classic) {
+            settings.queue_type = Some(QueueType::Quorum);
+        }
         settings.check()?;
         settings.check_type()?;
         self.check_scope(name.vhost(), &settings.target_vhosts())?;

@@ -11,13 +11,12 @@ use crate::queue::invalid;
 const MAX_AGE: &str = "max_age_ms";
 
 /// The settings that a stream may have. The others concern leases, dead letters or lifetimes.
-const STREAM_SETTINGS: [&str; 8] = [
+const STREAM_SETTINGS: [&str; 7] = [
     MAX_AGE,
     "max_bytes",
     "max_ready_bytes",
     "dedup_window_ms",
     "dedup_max_ids",
-    "consumer_timeout_ms",
     "arguments",
     "declared_by",
 ];
@@ -97,7 +96,9 @@ impl Policy {
         match queue_type {
             // A key that one of the other two types lacks belongs to the other one alone, and one that both lack to streams.
             QueueType::Stream => {
-                self.unsupported_by.len() != 1 && self.queue.names().all(|it| STREAM_SETTINGS.contains(&it))
+                // As in RabbitMQ, `consumer-timeout` does not keep a policy from matching a stream.
+                let fits = |name| STREAM_SETTINGS.contains(&name) || name == "consumer_timeout_ms";
+                self.unsupported_by.len() != 1 && self.queue.names().all(fits)
             }
             _ => !self.unsupported_by.contains(&queue_type) && self.queue.max_age.is_none(),
         }

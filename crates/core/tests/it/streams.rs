@@ -1,6 +1,8 @@
 //! Streams and histories: helpers that publish, pack and read as a node does, and the rules that need large logs, recoveries or
 //! policies. The scripts in `scripts/streams` have the other rules.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use quorate_core::command::{Command, NewMessage, Operation, Publish, Selector, SettingsPatch, Verdict};
 use quorate_core::ids::{MessageId, Millis, ShardId, Timestamp};
@@ -317,5 +319,25 @@ fn a_queue_stores_its_type_from_version_5_on() {
             (settings.queue_type, settings.type_of_queue()),
             (stored, QueueType::Quorum)
         );
+    }
+}
+
+#[test]
+fn a_classic_queue_that_is_declared_as_a_quorum_queue_becomes_one_in_every_version() {
+    for version in [MachineVersion::V4, MachineVersion::V5] {
+        let mut log = Log::at(version);
+        let classic = SettingsPatch {
+            dead_letter_history: Some(true),
+            arguments: Some(BTreeMap::new()),
+            ..SettingsPatch::default()
+        };
+        log.declare("jobs", classic.clone());
+        assert_eq!(log.settings("jobs").type_of_queue(), QueueType::Classic);
+        let quorum = SettingsPatch {
+            two_priorities: Some(true),
+            ..classic
+        };
+        log.declare("jobs", quorum);
+        assert_eq!(log.settings("jobs").type_of_queue(), QueueType::Quorum);
     }
 }
