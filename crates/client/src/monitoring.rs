@@ -50,8 +50,9 @@ pub struct Finding {
     /// The schedule's name, if the finding is of one.
     #[cfg_attr(feature = "json", serde(skip_serializing_if = "Option::is_none"))]
     pub schedule: Option<String>,
-    /// Of a queue: `full`, `stuck-consumer`, `paused`, `no-consumer`, `dead-letters` or `dropping`. Of an exchange:
-    /// `unroutable`. Of a schedule: `schedule-refused` or `schedule-unroutable`. Later releases may add kinds.
+    /// Of a queue: `full`, `stuck-consumer`, `paused`, `no-consumer`, `dead-letters`, `dropping`, `unlimited-stream` or
+    /// `history-trimmed`. Of an exchange: `unroutable`. Of a schedule: `schedule-refused` or `schedule-unroutable`. Later
+    /// releases may add kinds.
     pub kind: String,
     /// The number of messages affected.
     pub messages: u64,

@@ -8226,8 +8226,8 @@ pub struct Finding {
     pub exchange: ::prost::alloc::string::String,
     #[prost(string, tag = "8")]
     pub schedule: ::prost::alloc::string::String,
-    /// Of a queue: full, stuck-consumer, paused, no-consumer, dead-letters or dropping. Of an exchange: unroutable. Of a
-    /// schedule: schedule-refused or schedule-unroutable. Later releases may add kinds.
+    /// Of a queue: full, stuck-consumer, paused, no-consumer, dead-letters, dropping, unlimited-stream or history-trimmed.
+    /// Of an exchange: unroutable. Of a schedule: schedule-refused or schedule-unroutable. Later releases may add kinds.
     #[prost(string, tag = "3")]
     pub kind: ::prost::alloc::string::String,
     /// The number of messages affected.
