@@ -392,34 +392,34 @@ mod tests {
             ("readers agree", |it| read(it, SHORT, 7, &[(3, message(77))])),
             ("readers agree", |it| it.publishes[1].queue = UNLIMITED.to_owned()),
             ("readers agree", |it| {
-                it.publishes[1].outcome = Outcome::Refused(None)
+                it.publishes[1].outcome = Outcome::Refused(None);
             }),
             ("readers agree", |it| {
-                it.publishes[1].outcome = Outcome::Done(MessageId::of("9-9"))
+                it.publishes[1].outcome = Outcome::Done(MessageId::of("9-9"));
             }),
             ("readers skip nothing", |it| drop(it.reader_steps.remove(1))),
             ("readers skip nothing", |it| {
-                read(it, SHORT, 7, &[(1, message(2)), (1, message(2))])
+                read(it, SHORT, 7, &[(1, message(2)), (1, message(2))]);
             }),
             ("gaps are true", |it| read(it, SHORT, 5, &[(0, Item::Gap(2))])),
             ("one offset for a publish", |it| {
-                read(it, SHORT, 7, &[(3, message(3))])
+                read(it, SHORT, 7, &[(3, message(3))]);
             }),
             ("one offset for a publish", |it| it.publishes[1].invoked = at(4)),
             ("streams lose nothing", |it| {
-                it.publishes.push(publish(SHORT, 7, 3))
+                it.publishes.push(publish(SHORT, 7, 3));
             }),
             ("streams lose nothing", |it| {
-                it.publishes.push(publish(SHORT, 7, 1))
+                it.publishes.push(publish(SHORT, 7, 1));
             }),
             ("streams lose nothing", |it| {
-                it.publishes.push(publish(UNLIMITED, 7, 9))
+                it.publishes.push(publish(UNLIMITED, 7, 9));
             }),
             ("streams lose nothing", |it| {
-                it.publishes.push(publish(UNLIMITED, 7, 21))
+                it.publishes.push(publish(UNLIMITED, 7, 21));
             }),
             ("no offset is reused", |it| {
-                read(it, UNLIMITED, 23, &[(1, message(6))])
+                read(it, UNLIMITED, 23, &[(1, message(6))]);
             }),
         ];
         for (number, (check, fault)) in faults.into_iter().enumerate() {
