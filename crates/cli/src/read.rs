@@ -3,7 +3,7 @@
 use clap::Args;
 use futures_util::FutureExt as _;
 use quorate_client::{Error, StreamItem, StreamReader, StreamStart};
-use quorate_values::timestamp_ms;
+use quorate_values::{StreamPlace, stream_place};
 use serde_json::json;
 
 use crate::consume::closed;
@@ -12,8 +12,6 @@ use crate::interrupts::Interrupts;
 use crate::options::{Context, Options};
 use crate::output::Output;
 use crate::pipe::Pipe;
-use crate::timestamp::ms_ago;
-use crate::values::duration;
 use crate::{body, json};
 
 /// Arguments of `read`.
@@ -179,37 +177,12 @@ fn json_line(value: &serde_json::Value) -> Vec<u8> {
     (json::text(value) + "\n").into_bytes()
 }
 
-/// A number is always an offset.
 fn start(text: &str) -> Result<StreamStart, String> {
-    let word = text.trim().to_lowercase();
-    Ok(match word.as_str() {
-        "first" => StreamStart::First,
-        "last" => StreamStart::Last,
-        "next" => StreamStart::Next,
-        _ => {
-            let age = || duration(text.trim().trim_end_matches(" ago")).map(ms_ago);
-            let time = || age().or_else(|_| timestamp_ms(text)).map(StreamStart::AtMs);
-            (word.parse().map(StreamStart::Offset).or_else(|_| time())).map_err(|_| {
-                "write first, last, next, an offset, an age such as 90m, or a time such as 2026-12-24T18:00:00Z or @1798135200"
-            })?
-        }
+    Ok(match stream_place(text)? {
+        StreamPlace::First => StreamStart::First,
+        StreamPlace::Last => StreamStart::Last,
+        StreamPlace::Next => StreamStart::Next,
+        StreamPlace::Offset(offset) => StreamStart::Offset(offset),
+        StreamPlace::AtMs(at) => StreamStart::AtMs(at),
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_start_is_a_word_an_offset_an_age_or_a_time() {
-        assert_eq!(start(" Last"), Ok(StreamStart::Last));
-        assert_eq!(start("1798135200"), Ok(StreamStart::Offset(1_798_135_200)));
-        for time in ["@1798135200", "2026-12-24T19:00:00+01:00"] {
-            assert_eq!(start(time), Ok(StreamStart::AtMs(1_798_135_200_000)));
-        }
-        assert_eq!(start("1000years ago"), Ok(StreamStart::AtMs(1)));
-        for bad in ["", "-1", "5M", "2026-12-24T18:00:00"] {
-            assert!(start(bad).is_err(), "{bad}");
-        }
-    }
 }

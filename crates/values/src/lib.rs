@@ -8,6 +8,7 @@ mod address;
 mod duration;
 mod path;
 mod size;
+mod stream_place;
 pub mod text;
 mod timestamp;
 
@@ -15,6 +16,7 @@ pub use self::address::{CLIENT_PORT, PEER_PORT, address, host, host_port, ip_add
 pub use self::duration::{Duration, duration};
 pub use self::path::path;
 pub use self::size::Size;
+pub use self::stream_place::{StreamPlace, stream_place};
 pub use self::timestamp::timestamp_ms;
 
 /// The items of a list whose parts are separated by commas or spaces. Spaces around the `=` of a pair do not separate.

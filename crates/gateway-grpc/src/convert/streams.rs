@@ -4,8 +4,7 @@ use quorate_node::BrokerError;
 use quorate_node::broker::{StreamInfo, StreamMessage};
 use quorate_node::types::{QueueName, Start, Timestamp, WallOffset};
 use quorate_proto::v1;
-use quorate_rabbitmq::message::{outbound_of_stream, to_json};
-use serde_json::Value;
+use quorate_rabbitmq::message::json_of_stream_message;
 
 use super::dead_letter;
 use crate::answer_size;
@@ -42,16 +41,14 @@ pub(crate) fn stream_message(
     message: StreamMessage,
     with_properties: bool,
 ) -> v1::StreamMessage {
-    let has_properties = !message.content.amqp_properties.is_empty() || message.details.letter.is_some();
-    let outbound = (with_properties && has_properties).then(|| outbound_of_stream(queue, message.clone()));
-    let properties = outbound.and_then(|it| to_json(&it.properties).ok());
+    let properties = with_properties.then(|| json_of_stream_message(queue, &message));
     let StreamMessage { details, content, .. } = message;
     v1::StreamMessage {
         offset: message.offset,
         message_id: super::text(message.id),
         published_at_ms: details.published_at.0,
         entered_at_ms: details.entered_at.0,
-        properties_json: properties.map_or_else(String::new, |it| Value::from(it).to_string()),
+        properties_json: properties.unwrap_or_default(),
         body: content.body,
         headers: content.headers,
         exchange: content.exchange,

@@ -3,8 +3,6 @@
 //! An id is the offset before the next message that the reader needs. So it is the offset of the last message, also of one that
 //! was filtered out or missed, and -1 before offset 0.
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use axum::body::to_bytes;
 use axum::extract::{Path, Request};
 use axum::http::{HeaderMap, HeaderValue, Method, header};
@@ -15,9 +13,10 @@ use quorate_json::{Missed, Properties};
 use quorate_node::broker::{ReadOptions, StreamFilter, StreamMessage, StreamReader};
 use quorate_node::connection::{Availability, Connection};
 use quorate_node::memory::{ALLOWANCE_BYTES, Use};
-use quorate_node::types::{Start, Timestamp};
+use quorate_node::types::{QueueName, Start, Timestamp};
 use quorate_node::{Broker, Reason};
-use quorate_rabbitmq::message::to_json;
+use quorate_rabbitmq::message::json_of_stream_message;
+use quorate_values::{StreamPlace, stream_place};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
@@ -117,6 +116,7 @@ async fn read_stream(
         let fields = format!("{RETRY}event: start\n{}", id_before(reader.offset()));
         let output = Output {
             broker,
+            queue,
             events,
             unsent: encode(&fields, &start),
             sent_at: Instant::now(),
@@ -156,24 +156,13 @@ pub(super) async fn keep_retrying(request: Request, next: Next) -> Response {
 
 /// Parses a place in a stream. A plain number is an offset.
 pub(super) fn start(field: &str, text: &str) -> Result<Start> {
-    let at_age = |age| {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        quorate_json::millis(now.saturating_sub(age))
-    };
-    let text = text.trim();
-    let start = match &*text.to_lowercase() {
-        "first" => Some(Start::First),
-        "last" => Some(Start::Last),
-        "next" => Some(Start::Next),
-        digits if digits.bytes().all(|it| it.is_ascii_digit()) => digits.parse().ok().map(Start::Offset),
-        _ => (quorate_values::duration(text).map(at_age))
-            .or_else(|_| quorate_values::timestamp_ms(text))
-            .ok()
-            .map(|at| Start::At(Timestamp(at))),
-    };
-    start.ok_or_else(|| {
-        let forms = "first, last, next, an offset, a time such as 2026-12-24T18:00:00Z, or an age such as 2h";
-        Problem::of_field(field, format_args!("{field}: give {forms}"))
+    let invalid = |problem| Problem::of_field(field, format_args!("{field}: {problem}"));
+    Ok(match stream_place(text).map_err(invalid)? {
+        StreamPlace::First => Start::First,
+        StreamPlace::Last => Start::Last,
+        StreamPlace::Next => Start::Next,
+        StreamPlace::Offset(offset) => Start::Offset(offset),
+        StreamPlace::AtMs(at) => Start::At(Timestamp(at)),
     })
 }
 
@@ -195,6 +184,7 @@ fn id_before(offset: u64) -> String {
 /// The events on their way to a client.
 struct Output {
     broker: Broker,
+    queue: QueueName,
     events: mpsc::Sender<Bytes>,
     unsent: Vec<u8>,
     sent_at: Instant,
@@ -242,7 +232,7 @@ impl Output {
             }
             for message in &page.messages {
                 resumes_at = message.offset + 1;
-                let data = message_json(message);
+                let data = message_json(&self.queue, message);
                 self.unsent.extend(encode(&id_before(resumes_at), &data));
                 if self.unsent.len() >= WRITE_BYTES {
                     self.flush().await?;
@@ -272,15 +262,13 @@ impl Output {
 }
 
 /// The times of a stream's message are wall times already.
-fn message_json(message: &StreamMessage) -> quorate_json::StreamMessage {
+fn message_json(queue: &QueueName, message: &StreamMessage) -> quorate_json::StreamMessage {
     let (details, content) = (&message.details, message.content.clone());
-    let encoded = Some(&content.amqp_properties).filter(|it| !it.is_empty());
-    let properties = encoded.and_then(|it| to_json(it).ok());
     let letter = details.letter.as_ref().map(|it| it.dead_letter.clone());
     quorate_json::StreamMessage {
         offset: message.offset,
         message_id: message.id.to_string(),
-        properties: properties.and_then(|it| Properties::parse(&Value::from(it).to_string())),
+        properties: Properties::parse(&json_of_stream_message(queue, message)),
         published_at_ms: details.published_at.0,
         entered_at_ms: details.entered_at.0,
         dead_letter: letter.map(|it| dead_letter_of(it.at.0, it)),

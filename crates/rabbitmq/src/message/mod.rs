@@ -20,7 +20,9 @@ use quorate_node::BrokerError;
 use quorate_node::config::AMQP_HEADERS_BYTES_MAX;
 
 pub use self::json::{check_headers, from_json, to_json};
-pub use self::native::{has_field, json_of_browsed, json_of_delivery, set_content_type, set_properties};
+pub use self::native::{
+    has_field, json_of_browsed, json_of_delivery, json_of_stream_message, set_content_type, set_properties,
+};
 pub use self::properties::{
     Inbound, Outbound, imported, inbound, outbound, outbound_of_stream, stored_routing,
 };

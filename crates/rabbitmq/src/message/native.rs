@@ -3,14 +3,14 @@
 use std::mem::take;
 
 use quorate_node::Broker;
-use quorate_node::broker::{BrowsedMessage, Publication};
+use quorate_node::broker::{BrowsedMessage, Publication, StreamMessage};
 use quorate_node::config::AMQP_HEADERS_BYTES_MAX;
 use quorate_node::content::Content;
 use quorate_node::types::{DeadLetter, GUEST, LeaseDetails, Leased, QueueName, UserName};
 use serde_json::{Map, Value};
 
 use super::json::NAMES;
-use super::properties::{of_native, outbound_from};
+use super::properties::{of_native, outbound_from, outbound_of_stream};
 use super::property_list::{Property, PropertyList};
 use super::{Error, Inbound, Result, check_headers, from_json, inbound, to_json};
 use crate::arguments::PROPERTY_PREFIX;
@@ -54,6 +54,15 @@ pub fn json_of_browsed(message: &BrowsedMessage) -> String {
     message.content.as_ref().map(of_content).unwrap_or_default()
 }
 
+/// As [`json_of_delivery`], for a message that is read from a stream.
+#[must_use]
+pub fn json_of_stream_message(queue: &QueueName, message: &StreamMessage) -> String {
+    if message.content.amqp_properties.is_empty() && message.details.letter.is_none() {
+        return String::new();
+    }
+    json_text(&outbound_of_stream(queue, message.clone()).properties)
+}
+
 fn json(
     queue: &QueueName,
     dead_letter: Option<&DeadLetter>,
@@ -65,7 +74,11 @@ fn json(
         return String::new();
     }
     let (_, _, properties) = outbound_from(queue, dead_letter, redelivered, content, details);
-    to_json(&properties).map_or_else(
+    json_text(&properties)
+}
+
+fn json_text(properties: &[u8]) -> String {
+    to_json(properties).map_or_else(
         |_| String::new(),
         |properties| Value::from(properties).to_string(),
     )
