@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
-use quorate_client::{Replay, Replayed};
+use quorate_client::{Reason, Replay, Replayed};
 use serde_json::{Value, json};
 
 use crate::exit::{Failure, quoted};
@@ -39,7 +39,7 @@ pub struct ReplayArgs {
     /// Only count the messages
     #[arg(long)]
     dry_run: bool,
-    /// Continue at the cursor that an earlier replay has printed. Give the same filters; the times stay those of its start
+    /// Continue at the cursor that an earlier replay has printed. Give the same target and filters; the times stay those of its start
     #[arg(long = "continue", value_name = "CURSOR", value_parser = NonEmptyStringValueParser::new())]
     cursor: Option<String>,
     #[command(flatten)]
@@ -157,6 +157,10 @@ impl Report<'_> {
                     self.warn(
                         "one more batch may have been published; a continued replay repeats it".to_owned(),
                     );
+                }
+                // The broker refuses the cursor, as after a move.
+                if error.reason() == Some(Reason::InvalidArgument) {
+                    self.done.cursor = None;
                 }
                 return Err(Failure::of_queue(&self.args.queue)(error));
             }

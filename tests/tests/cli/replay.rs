@@ -101,6 +101,25 @@ async fn acked_messages_are_browsed_traced_and_replayed_once() -> Result<()> {
         "{rest}"
     );
 
+    for other in ["--header tenant=acme", "--to staging"] {
+        let refusal = refused(
+            &cluster,
+            &format!("replay jobs {other} --continue {}", text(&last["cursor"])?),
+        )?;
+        ensure!(refusal["reason"] == "INVALID_ARGUMENT", "{refusal}");
+    }
+
+    // Each partition has the whole limit, and the oldest messages above it would be dropped.
+    one(
+        &cluster,
+        "queue declare ring --placement wide --max-ready 70 --overflow drop-head",
+    )?;
+    let words = ["replay", "jobs", "--to", "ring", "--timeout", "1s", "--json"];
+    let full = run(&cluster, &words)?.exits(REFUSED)?;
+    let counts = client.describe_queue("ring").await?.counts;
+    ensure!(full.json_error()?["reason"] == "QUEUE_FULL", "{full:?}");
+    assert_eq!((counts.ready, counts.published), (70, 70));
+
     let cursor = one(&cluster, "replay jobs --dry-run --max 1")?["cursor"].take();
     ensure!(one(&cluster, "queue trim jobs --all")?["trimmed"] == MESSAGES * 3 / 2);
     let late = one(&cluster, &format!("replay jobs --continue {}", text(&cursor)?))?;

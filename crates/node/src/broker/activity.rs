@@ -1,24 +1,16 @@
 //! Adds up the [counts](crate::activity) of all nodes.
 
-use std::time::Duration;
-
-use bytes::Bytes;
-use futures_util::future::{BoxFuture, OptionFuture, join_all};
+use futures_util::future::BoxFuture;
 use quorate_core::Broker as State;
 use quorate_core::access::Role;
 use quorate_core::command::DEFAULT_EXCHANGE;
-use quorate_core::ids::{ExchangeName, NodeId, QueueId, ShardId, VhostName};
-use quorate_proto::internal::ShardMessage;
-use tonic::{Response, Status};
+use quorate_core::ids::{ExchangeName, NodeId, QueueId, VhostName};
 
 use super::Broker;
 use super::services::Services;
 use crate::groups::{Counter, wire};
 use crate::shard::stats::PAGE_SIZE;
 use crate::shard::stats::activity::{Counts, Rows, SAMPLE_EVERY};
-
-/// A node that hangs delays a read by this long, until it is known to be unreachable.
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 
 impl Broker {
     /// Counts on this node.
@@ -36,7 +28,7 @@ impl Broker {
                 self.require_role(Role::Monitor).ok()?;
             }
             let call = async |mut client: wire::Client, message| client.activity(message).await;
-            let answers = self.ask_other_nodes(wire::encode(&rows), call).await;
+            let answers = self.groups().ask_other_nodes(wire::encode(&rows), call).await;
             let mut counts = self.groups().activity().read(&rows);
             for answer in answers.into_iter().flatten() {
                 match answer {
@@ -47,30 +39,6 @@ impl Broker {
             }
             Some(counts)
         })
-    }
-
-    /// Sends a request to the other nodes that serve clients. None stands for one that is unreachable, or does not answer in time.
-    pub(super) async fn ask_other_nodes<F: Future<Output = Result<Response<ShardMessage>, Status>>>(
-        &self,
-        request: Bytes,
-        call: impl Fn(wire::Client, ShardMessage) -> F,
-    ) -> Vec<Option<Result<Bytes, Status>>> {
-        let unreachable = self.unreachable_members().unwrap_or_default();
-        let mut others = self.root().consensus.status().members;
-        others.retain(|it| it.node_id != self.node_id() && !it.standby);
-        let calls = Vec::from_iter(others.iter().map(|member| {
-            let node = Some(member.node_id).filter(|it| !unreachable.contains(it))?;
-            let (client, message) = self
-                .groups()
-                .call_node(node, ShardId::ROOT, request.clone())
-                .ok()?;
-            Some(tokio::time::timeout(ANSWER_WITHIN, call(client, message)))
-        }));
-        let mut answers = Vec::with_capacity(calls.len());
-        for answer in join_all(calls.into_iter().map(OptionFuture::from)).await {
-            answers.push(answer.and_then(Result::ok).map(|it| Ok(it?.into_inner().payload)));
-        }
-        answers
     }
 
     /// The members that did not answer this node in the last second. None in its first second.

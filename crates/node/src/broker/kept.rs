@@ -6,7 +6,7 @@ use quorate_core::Broker as State;
 use quorate_core::browse::{ErrorPattern, Filter, MessageView};
 use quorate_core::command::{CopyId, Selector, Settings};
 use quorate_core::history::LeaseDetails;
-use quorate_core::ids::{QueueName, ShardId};
+use quorate_core::ids::{QueueId, QueueName, ShardId};
 use quorate_core::outcome::{MessageState, Rejection, RemovalReason};
 use quorate_core::stream::Start;
 
@@ -14,8 +14,8 @@ use super::Broker;
 use super::messages::{from_cursor, local_filter, next_cursor};
 use super::streams::check_keeps;
 use crate::error::BrokerError;
-use crate::groups::Partition;
-use crate::requests::{Browse, BrowsedMessage, Page, StreamMessage, StreamRead};
+use crate::groups::{Groups, Partition};
+use crate::requests::{Browse, BrowsedMessage, Page, Requester, StreamMessage, StreamRead};
 
 /// The state of the messages of a history.
 const ACKED: MessageState = MessageState::Gone(RemovalReason::Acked);
@@ -23,16 +23,39 @@ const ACKED: MessageState = MessageState::Gone(RemovalReason::Acked);
 /// One call of a browse or a replay ends when it has read this many bytes, or returned them.
 pub(super) const SCAN_BYTES_MAX: usize = 4 << 20;
 
-impl Broker {
+/// Reads streams and histories for one caller.
+#[derive(Clone, Copy)]
+pub(super) struct Kept<'a> {
+    pub(super) requester: &'a Requester,
+}
+
+impl<'a> Kept<'a> {
+    pub(super) fn of(broker: &'a Broker) -> Self {
+        Self {
+            requester: &broker.requester,
+        }
+    }
+
+    pub(super) fn groups(&self) -> &Groups {
+        self.requester.groups()
+    }
+
+    /// The id and the settings of a queue in this node's state.
+    pub(super) fn queue(&self, name: &QueueName) -> Result<(QueueId, Settings), Rejection> {
+        let found =
+            (self.groups()).look_at_root(|state| state.queue_named(name).zip(state.settings(name).cloned()));
+        found.ok_or_else(|| Rejection::QueueNotFound(name.clone()))
+    }
+
     /// Whether a browse is of a stream or a history.
-    pub(super) fn browses_kept(&self, browse: &Browse) -> bool {
+    pub(super) fn serves(&self, browse: &Browse) -> bool {
         let is_stream = |state: &State| state.settings(&browse.queue).is_some_and(Settings::is_stream);
         browse.filter.states.contains(&ACKED) || self.groups().look_at_root(is_stream)
     }
 
-    /// [`next_page`](Self::next_page) for those. The position of a message of a stream is its offset.
-    pub(super) async fn next_kept_page(&self, browse: &Browse) -> Result<Page, BrokerError> {
-        let (Browse { queue, filter, .. }, (id, settings)) = (browse, self.kept_queue(&browse.queue)?);
+    /// The next page of such a browse. The position of a message of a stream is its offset.
+    pub(super) async fn next_page(&self, browse: &Browse) -> Result<Page, BrokerError> {
+        let (Browse { queue, filter, .. }, (id, settings)) = (browse, self.queue(&browse.queue)?);
         check_keeps(queue, &settings)?;
         let (state, shards) = match settings.is_stream() {
             true => (MessageState::Ready, vec![ShardId::ROOT]),
@@ -50,7 +73,9 @@ impl Broker {
         if !filter.states.is_empty() && !filter.states.contains(&state) {
             return Ok(page);
         }
-        let wall_from = filter.published_from.map(|at| self.wall_offset().to_wall(at));
+        let wall_from = filter
+            .published_from
+            .map(|at| self.groups().wall_offset().to_wall(at));
         for (partition, from) in from_cursor(&shards, browse.from) {
             // A search for an id would otherwise read the other partitions to their ends.
             if local_filter(partition, filter, self.groups().has_moved_messages()).is_none() {
@@ -103,13 +128,13 @@ impl Broker {
     }
 
     /// A message of a stream or a history. Those have no index of ids, so the selector must name its position.
-    pub(super) async fn find_kept(
+    pub(super) async fn find(
         &self,
         queue: &QueueName,
         selector: &Selector,
         with_content: bool,
     ) -> Result<Option<BrowsedMessage>, BrokerError> {
-        let (_, settings) = self.kept_queue(queue)?;
+        let (_, settings) = self.queue(queue)?;
         let copy = match selector {
             Selector::Copy(copy) if check_keeps(queue, &settings).is_ok() => *copy,
             _ if settings.is_stream() => {
@@ -137,7 +162,7 @@ impl Broker {
             local: false,
             skip_unavailable: false,
         };
-        Ok(self.next_kept_page(&browse).await?.messages.pop())
+        Ok(self.next_page(&browse).await?.messages.pop())
     }
 
     /// Whether a message passes a filter, apart from its states, and has these headers.
@@ -155,7 +180,7 @@ impl Broker {
         }: &StreamMessage,
     ) -> bool {
         let (at, letter) = (
-            self.wall_offset().to_cluster(details.entered_at),
+            self.groups().wall_offset().to_cluster(details.entered_at),
             details.letter.as_ref().map(|it| &it.dead_letter),
         );
         let copy = CopyId {
@@ -186,7 +211,7 @@ impl Broker {
         partition: Partition,
         message: StreamMessage,
     ) -> BrowsedMessage {
-        let (StreamMessage { details, content, .. }, offset) = (&message, self.wall_offset());
+        let (StreamMessage { details, content, .. }, offset) = (&message, self.groups().wall_offset());
         let (dead_letter, history) = details
             .letter
             .clone()

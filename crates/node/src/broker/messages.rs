@@ -9,9 +9,10 @@ use quorate_core::ids::{MessageId, QueueName, RequestId, ShardId, VhostName};
 use quorate_core::outcome::{Rejection, Reply};
 
 use super::Broker;
+use super::kept::Kept;
 use crate::config::check_count;
 use crate::error::{BrokerError, unexpected};
-use crate::groups::Partition;
+use crate::groups::{Groups, Partition};
 use crate::position::Answered;
 use crate::requests::{Browse, BrowsedMessage, Page, Redrive, Redriven, Requester, Undone};
 use crate::shard::journal::{Trace, TraceOf};
@@ -27,8 +28,8 @@ impl Broker {
     /// The first page from the cursor on that is not empty, or that ends at the scan limit. The root's state must be current.
     pub(super) async fn next_page(&self, browse: &Browse) -> Result<Page, BrokerError> {
         self.rights()?.read(&browse.queue)?;
-        if self.browses_kept(browse) {
-            return Box::pin(self.next_kept_page(browse)).await;
+        if Kept::of(self).serves(browse) {
+            return Box::pin(Kept::of(self).next_page(browse)).await;
         }
         let (shards, mut skipped) = (self.groups().groups_of(&browse.queue).await, Vec::new());
         for (partition, from) in from_cursor(&shards, browse.from) {
@@ -66,7 +67,7 @@ impl Broker {
             }
             page.messages
                 .iter_mut()
-                .for_each(|message| self.qualify_message(partition, message));
+                .for_each(|message| qualify_message(self.groups(), partition, message));
             page.next = next_cursor(&shards, partition, page.next);
             return Ok(Page { skipped, ..page });
         }
@@ -119,7 +120,7 @@ impl Broker {
         for (partition, found) in join_all(asked).await {
             match found {
                 Ok(mut message) => {
-                    self.qualify_message(partition, &mut message);
+                    qualify_message(self.groups(), partition, &mut message);
                     return Ok((index, message));
                 }
                 Err(BrokerError::Rejected(Rejection::MessageNotFound { .. })) => {}
@@ -127,7 +128,7 @@ impl Broker {
             }
         }
         match error {
-            BrokerError::Rejected(_) => Box::pin(self.find_kept(queue, selector, with_content)).await?,
+            BrokerError::Rejected(_) => Box::pin(Kept::of(self).find(queue, selector, with_content)).await?,
             _ => None,
         }
         .map(|message| (index, message))
@@ -196,22 +197,6 @@ impl Broker {
         Ok(undone)
     }
 
-    fn qualify_message(
-        &self,
-        partition: Partition,
-        BrowsedMessage { view, details, .. }: &mut BrowsedMessage,
-    ) {
-        details.wall_offset = self.wall_offset();
-        (view.id, view.position) = (
-            view.id.in_shard(partition.shard),
-            partition.qualify(view.position),
-        );
-        view.redrive = view.redrive.map(|id| partition.qualify(id));
-        view.lease
-            .iter_mut()
-            .for_each(|lease| self.groups().name_origin(&mut lease.holder));
-    }
-
     /// Applies an operation to each selected message independently. Returns each message's id or rejection,
     /// in order.
     pub async fn operate(
@@ -239,6 +224,22 @@ impl Broker {
     pub async fn trace(&self, vhost: &VhostName, of: TraceOf) -> Result<Trace, BrokerError> {
         trace_all(&self.requester, vhost, of).await
     }
+}
+
+fn qualify_message(
+    groups: &Groups,
+    partition: Partition,
+    BrowsedMessage { view, details, .. }: &mut BrowsedMessage,
+) {
+    details.wall_offset = groups.wall_offset();
+    (view.id, view.position) = (
+        view.id.in_shard(partition.shard),
+        partition.qualify(view.position),
+    );
+    view.redrive = view.redrive.map(|id| partition.qualify(id));
+    view.lease
+        .iter_mut()
+        .for_each(|lease| groups.name_origin(&mut lease.holder));
 }
 
 /// The partitions that a cursor has not passed, each with the position to start at.

@@ -10,7 +10,7 @@ use quorate_core::outcome::{Rejection, Reply};
 use super::Broker;
 use crate::access::Action;
 use crate::error::{BrokerError, unexpected};
-use crate::groups::{Pending, Publisher, Sender};
+use crate::groups::{Groups, Pending, Publisher, Sender};
 use crate::position::{Answered, Position};
 use crate::publication::{Encoder, Publication, Publish, Published};
 use crate::shard::batcher::{Committed, Proposal, Sequence, Submitted};
@@ -23,6 +23,13 @@ impl Broker {
         let routed = self.queues_that_route(std::slice::from_ref(&publish));
         let mut encoder = Encoder::new(&routed, self.limits());
         let command = Command::Publish(encoder.publish(publish)?);
+        if let Command::Publish(publish) = &command
+            && let Target::Import(queue) | Target::Replay(queue) = &publish.target
+            && self.rights().is_ok_and(|rights| rights.command(&command).is_ok())
+        {
+            let summaries = &self.services.summaries;
+            Box::pin(summaries.check_drops_nothing(queue, &encoder.contents)).await?;
+        }
         published(self.propose_with_contents(id, command, encoder.contents).await?)
     }
 
@@ -37,14 +44,18 @@ impl Broker {
         let exchanges = publishes.as_slice().iter().filter_map(|it| it.target.exchange());
         self.declare_for(Action::Write, exchanges).await?;
         // A refused publish ends its stream. Waiting here spares the client's retries that.
-        while let Some(id) = publishes.as_slice().first().and_then(|it| self.move_of(it)) {
+        while let Some(id) = publishes
+            .as_slice()
+            .first()
+            .and_then(|it| move_of(self.groups(), it))
+        {
             self.groups().wait_for_move(id).await?;
         }
         // Each submission goes either to the root or to shards.
         if publishes
             .as_slice()
             .first()
-            .is_some_and(|it| self.goes_to_shard(it))
+            .is_some_and(|it| goes_to_shard(self.groups(), it))
         {
             let pending = Box::pin(self.submit_to_shards(publishes, publisher)).await?;
             if !pending.is_empty() {
@@ -55,7 +66,7 @@ impl Broker {
             .as_slice()
             .iter()
             .skip(1)
-            .take_while(|it| !self.goes_to_shard(it) && self.move_of(it).is_none())
+            .take_while(|it| !goes_to_shard(self.groups(), it) && move_of(self.groups(), it).is_none())
             .count();
         publisher.wait_for_others(self.groups(), ShardId::ROOT).await;
         let alarm = self.requester.member().alarm().await?;
@@ -134,7 +145,11 @@ impl Broker {
     ) -> Result<Vec<Result<Pending, BrokerError>>, BrokerError> {
         self.requester.member().check_serving()?;
         let (routed, mut pending) = (self.queues_that_route(publishes.as_slice()), Vec::new());
-        while let Some(publish) = publishes.as_slice().first().filter(|it| self.goes_to_shard(it)) {
+        while let Some(publish) = publishes
+            .as_slice()
+            .first()
+            .filter(|it| goes_to_shard(self.groups(), it))
+        {
             let (id, mut encoder) = (publish.id, Encoder::new(&routed, self.limits()));
             let command = encoder.publish(publish.clone());
             let found = async {
@@ -166,17 +181,6 @@ impl Broker {
         Ok(pending)
     }
 
-    fn goes_to_shard(&self, publish: &Publish) -> bool {
-        self.groups()
-            .is_target_placed(&publish.target, publish.first_key())
-    }
-
-    /// The running move that includes the target of a publish.
-    fn move_of(&self, publish: &Publish) -> Option<u64> {
-        self.groups()
-            .look_for_placement(|state| state.move_of_target(&publish.target, publish.first_key()))?
-    }
-
     /// The target queues that look at headers, for their dead-letter exchange or to deduplicate. Reads the state only
     /// if a message has headers.
     pub(crate) fn queues_that_route(&self, publishes: &[Publish]) -> BTreeSet<QueueName> {
@@ -201,6 +205,15 @@ impl Broker {
         }
         queues
     }
+}
+
+fn goes_to_shard(groups: &Groups, publish: &Publish) -> bool {
+    groups.is_target_placed(&publish.target, publish.first_key())
+}
+
+/// The running move that includes the target of a publish.
+fn move_of(groups: &Groups, publish: &Publish) -> Option<u64> {
+    groups.look_for_placement(|state| state.move_of_target(&publish.target, publish.first_key()))?
 }
 
 /// Publishes that are in flight.

@@ -102,7 +102,7 @@ impl Broker {
             .requester
             .look(false, |state, rights| inspect(name, rights, state.queue(name)))
             .await?;
-        Ok((index, self.completed(queue).await))
+        Ok((index, self.services.summaries.completed(queue).await))
     }
 
     /// One queue from this node's state, after it has caught up with the leader.
@@ -112,7 +112,7 @@ impl Broker {
             .requester
             .look(true, |state, rights| inspect(name, rights, state.queue(name)))
             .await?;
-        Ok(self.completed(queue).await)
+        Ok(self.services.summaries.completed(queue).await)
     }
 
     /// The rates of a queue that the caller has read.
@@ -121,14 +121,6 @@ impl Broker {
         let mut rates = self.root().observers.meter.rates(queue.id);
         self.services.summaries.add_partition_rates(queue.id, &mut rates);
         rates
-    }
-
-    async fn completed(&self, mut queue: QueueView) -> QueueView {
-        self.services
-            .summaries
-            .complete_queues(std::slice::from_mut(&mut queue))
-            .await;
-        queue
     }
 
     /// Returns the read index and the reasons why a queue does not deliver. Linearizable while there is a
@@ -152,7 +144,7 @@ impl Broker {
         let (obstacles, unavailable) = Box::pin(self.services.summaries.explain_partitions(name)).await;
         let explanation = Explanation {
             no_leader: no_leader && queue.settings.placement.is_none(),
-            queue: self.completed(queue).await,
+            queue: self.services.summaries.completed(queue).await,
             obstacles,
             unavailable,
             now: self.cluster_time(),

@@ -16,12 +16,12 @@ use quorate_core::outcome::Rejection;
 use quorate_core::stream::Start;
 
 use super::Broker;
-use super::kept::SCAN_BYTES_MAX;
+use super::kept::{Kept, SCAN_BYTES_MAX};
 use super::reader::seek;
 use super::streams::check_keeps;
 use crate::config::check_count;
 use crate::error::BrokerError;
-use crate::groups::Partition;
+use crate::groups::{Partition, wire};
 use crate::publication::{Publication, Publish};
 use crate::requests::{StreamMessage, StreamRead};
 
@@ -57,7 +57,7 @@ pub struct Replayed {
     pub messages: u64,
     /// Of their bodies.
     pub bytes: u64,
-    /// Whether messages were removed, or lost in a recovery, before the replay reached them.
+    /// Whether messages were removed before the replay reached them.
     pub has_missed: bool,
     /// About how many kept messages are still to be looked at, matching or not.
     pub remaining: u64,
@@ -68,6 +68,8 @@ pub struct Replayed {
 /// How far a replay has come. Clients treat its text as opaque.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplayCursor {
+    /// See [`Replay::selection`].
+    selection: u64,
     queue: QueueId,
     /// The index of the queue's last move, which gives a history other offsets. 0 for a stream.
     arrival: u64,
@@ -75,6 +77,21 @@ pub struct ReplayCursor {
     times: [u64; 2],
     /// The next offset and the end in each partition.
     partitions: Vec<[u64; 2]>,
+}
+
+impl Replay {
+    /// An FNV-1a hash of its target and its filters, so that a continued replay cannot lack one of them by mistake.
+    fn selection(&self) -> u64 {
+        let filter = Filter {
+            states: Vec::new(),
+            published_from: None,
+            published_before: None,
+            ..self.filter.clone()
+        };
+        let encoded = wire::encode(&(self.to.as_ref().unwrap_or(&self.queue), filter, &self.headers));
+        let add = |hash: u32, byte: &u8| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193);
+        encoded.iter().fold(0x811c_9dc5, add).into()
+    }
 }
 
 impl Broker {
@@ -92,9 +109,10 @@ impl Broker {
             let (_, rights) = self.requester.begin_read(false).await?;
             rights.read(name)?;
             rights.write_to_queue(to.vhost(), to.as_str())?;
-            let (queue, settings) = self.kept_queue(name)?;
+            let kept = Kept::of(self);
+            let (queue, settings) = kept.queue(name)?;
             check_keeps(name, &settings)?;
-            self.kept_queue(to)?;
+            kept.queue(to)?;
             if settings.is_stream() && to == name {
                 let problem =
                     "is a stream, which still has its messages; name a queue to replay them to".to_owned();
@@ -112,9 +130,14 @@ impl Broker {
                     .unwrap_or(0)
             };
             let Some(mut cursor) = replay.cursor.clone() else {
-                let cursor = self.begin_replay(&replay, queue, arrival()).await?;
-                return self.with_cursor(name, cursor, Replayed::default()).await;
+                let cursor = kept.begin_replay(&replay, queue, arrival()).await?;
+                return kept.with_cursor(name, cursor, Replayed::default()).await;
             };
+            if cursor.selection != replay.selection() {
+                return Err(invalid_cursor(
+                    "it is of a replay with another target or other filters; give the same ones",
+                ));
+            }
             let (shards, known) = (
                 self.groups().known_groups_of(name),
                 (cursor.queue, cursor.arrival),
@@ -126,7 +149,7 @@ impl Broker {
                 )),
             };
             check(cursor.partitions.len())?;
-            let (messages, has_missed) = self.next_messages(&replay, &shards, &mut cursor).await?;
+            let (messages, has_missed) = kept.next_messages(&replay, &shards, &mut cursor).await?;
             check(cursor.partitions.len())?;
             let replayed = Replayed {
                 messages: messages.len() as u64,
@@ -135,7 +158,7 @@ impl Broker {
                 ..Replayed::default()
             };
             // Nothing may fail after the publish, or the call would count as refused.
-            let replayed = self.with_cursor(name, cursor, replayed).await?;
+            let replayed = kept.with_cursor(name, cursor, replayed).await?;
             if !replay.is_dry_run && !messages.is_empty() {
                 let (target, messages) = (
                     Target::Replay(to.clone()),
@@ -156,7 +179,9 @@ impl Broker {
             Ok(replayed)
         })
     }
+}
 
+impl Kept<'_> {
     async fn begin_replay(
         &self,
         replay: &Replay,
@@ -164,13 +189,14 @@ impl Broker {
         arrival: u64,
     ) -> Result<ReplayCursor, BrokerError> {
         let times = [replay.filter.published_from, replay.filter.published_before]
-            .map(|at| self.wall_offset().show(at));
+            .map(|at| self.groups().wall_offset().show(at));
         let (start, mut partitions) = (Start::At(Timestamp(times[0])), Vec::new());
         for partition in 0..self.groups().known_groups_of(&replay.queue).len() {
-            let (offset, extent) = seek(&self.requester, (&replay.queue, queue), partition, start).await?;
+            let (offset, extent) = seek(self.requester, (&replay.queue, queue), partition, start).await?;
             partitions.push([offset, extent.next_offset]);
         }
         Ok(ReplayCursor {
+            selection: replay.selection(),
             queue,
             arrival,
             times,
@@ -178,7 +204,8 @@ impl Broker {
         })
     }
 
-    /// Selects the messages of one publish, and moves the cursor behind them. A call that finds a gap only passes it, and says so.
+    /// Selects the messages of one publish, and moves the cursor behind them. A call that finds a gap only passes it, and says if
+    /// messages were removed there.
     async fn next_messages(
         &self,
         replay: &Replay,
@@ -186,7 +213,7 @@ impl Broker {
         cursor: &mut ReplayCursor,
     ) -> Result<(Vec<StreamMessage>, bool), BrokerError> {
         let [published_from, published_before] =
-            (cursor.times).map(|at| (at != 0).then(|| self.wall_offset().to_cluster(Timestamp(at))));
+            (cursor.times).map(|at| (at != 0).then(|| self.groups().wall_offset().to_cluster(Timestamp(at))));
         let filter = Filter {
             published_from,
             published_before,
@@ -208,10 +235,12 @@ impl Broker {
                 .read_kept(&replay.queue, partition.number as usize, read)
                 .await?;
             if page.from > *next || page.messages.is_empty() {
+                // A gap behind the oldest message is one that a recovery has left.
+                let has_missed = scanned == 0 && *next < page.extent.first_offset;
                 if scanned == 0 {
                     *next = if page.messages.is_empty() { *end } else { page.from };
                 }
-                return Ok((selected, scanned == 0));
+                return Ok((selected, has_missed));
             }
             for message in page.messages {
                 if self.selects(&filter, &replay.headers, partition, &message) {
@@ -285,7 +314,7 @@ fn invalid_cursor(problem: &str) -> BrokerError {
 
 impl fmt::Display for ReplayCursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:x}.{:x}", self.queue.0, self.arrival)?;
+        write!(f, "{:x}.{:x}.{:x}", self.selection, self.queue.0, self.arrival)?;
         let pairs = std::iter::once(&self.times).chain(&self.partitions);
         pairs.flatten().try_for_each(|number| write!(f, ".{number:x}"))
     }
@@ -297,8 +326,10 @@ impl FromStr for ReplayCursor {
     fn from_str(text: &str) -> Result<Self, BrokerError> {
         let numbers = text.trim().split('.').map(|it| u64::from_str_radix(it, 16).ok());
         let numbers = numbers.collect::<Option<Vec<_>>>().unwrap_or_default();
-        match numbers.as_chunks() {
+        let (selection, pairs) = numbers.split_first().unwrap_or((&0, &[]));
+        match pairs.as_chunks() {
             ([[queue, arrival], times, partitions @ ..], []) if !partitions.is_empty() => Ok(Self {
+                selection: *selection,
                 queue: QueueId(*queue),
                 arrival: *arrival,
                 times: *times,

@@ -7,10 +7,11 @@ use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::stream::Start;
 
 use super::Broker;
+use super::kept::Kept;
 use super::reader::seek;
 use crate::access::Action;
 use crate::error::{BrokerError, unexpected};
-use crate::groups::wire;
+use crate::groups::{Groups, wire};
 use crate::position::Answered;
 use crate::readers::ReaderInfo;
 use crate::requests::StreamRead;
@@ -47,7 +48,7 @@ impl Broker {
             let requester = self.requester.on_any_node();
             let (index, rights) = requester.begin_read(false).await?;
             rights.check(Action::Inspect, name)?;
-            let (id, settings) = self.kept_queue(name)?;
+            let (id, settings) = Kept::of(self).queue(name)?;
             check_keeps(name, &settings)?;
             let partitions = 0..self.groups().known_groups_of(name).len();
             let first = |it| requester.read_kept(name, it, StreamRead::page(id, Start::First));
@@ -64,7 +65,8 @@ impl Broker {
                 info.newest_at = info.newest_at.max(extent.newest_at);
             }
             if settings.is_stream() {
-                (info.readers, info.lacks_readers) = self.readers_of(id).await;
+                (info.readers, info.lacks_readers) =
+                    readers_of(self.groups(), self.services.readers.of(id, self.node_id()), id).await;
                 let offsets = Vec::from_iter(info.readers.iter().map(|it| it.offset));
                 let lags = requester.stream_lags((name, id), 0, offsets).await?;
                 (info.readers.iter_mut().zip(lags)).for_each(|(reader, lag)| reader.lag = lag);
@@ -81,7 +83,7 @@ impl Broker {
             .await?
             .1
             .check(Action::Configure, &name)?;
-        let (queue, settings) = self.kept_queue(&name)?;
+        let (queue, settings) = Kept::of(self).queue(&name)?;
         check_keeps(&name, &settings)?;
         let before = match before {
             Start::Next => u64::MAX,
@@ -98,27 +100,20 @@ impl Broker {
             (_, other) => Err(unexpected(&other)),
         }
     }
+}
 
-    /// The id and the settings of a queue in this node's state.
-    pub(super) fn kept_queue(&self, name: &QueueName) -> Result<(QueueId, Settings), Rejection> {
-        let found =
-            (self.groups()).look_at_root(|state| state.queue_named(name).zip(state.settings(name).cloned()));
-        found.ok_or_else(|| Rejection::QueueNotFound(name.clone()))
-    }
-
-    /// The readers on all nodes, and whether a node has not answered.
-    async fn readers_of(&self, id: QueueId) -> (Vec<ReaderInfo>, bool) {
-        let call = async |mut client: wire::Client, message| client.stream_readers(message).await;
-        let (mut readers, mut is_partial) = (self.services.readers.of(id, self.node_id()), false);
-        for answer in self.ask_other_nodes(wire::encode(&id), call).await {
-            match answer.and_then(|it| wire::decode::<Vec<ReaderInfo>>(&it.ok()?).ok()) {
-                Some(more) => readers.extend(more),
-                None => is_partial = true,
-            }
+/// Adds the readers on the other nodes, and says whether a node has not answered.
+async fn readers_of(groups: &Groups, mut readers: Vec<ReaderInfo>, id: QueueId) -> (Vec<ReaderInfo>, bool) {
+    let call = async |mut client: wire::Client, message| client.stream_readers(message).await;
+    let mut is_partial = false;
+    for answer in groups.ask_other_nodes(wire::encode(&id), call).await {
+        match answer.and_then(|it| wire::decode::<Vec<ReaderInfo>>(&it.ok()?).ok()) {
+            Some(more) => readers.extend(more),
+            None => is_partial = true,
         }
-        readers.sort_by_key(|it| it.node);
-        (readers, is_partial)
     }
+    readers.sort_by_key(|it| it.node);
+    (readers, is_partial)
 }
 
 /// Refuses a queue that is no stream and has no history.

@@ -44,6 +44,7 @@ mod resend;
 mod retries;
 mod router;
 mod superseded;
+mod survey;
 mod thread;
 pub(crate) mod wire;
 

@@ -1,0 +1,38 @@
+//! Asks all other nodes for what each of them knows only of itself.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::{OptionFuture, join_all};
+use quorate_core::ids::ShardId;
+use quorate_proto::internal::ShardMessage;
+use tonic::{Response, Status};
+
+use super::Groups;
+use super::wire::Client;
+
+/// A node that hangs delays a read by this long, until it is known to be unreachable.
+const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+
+impl Groups {
+    /// Sends a request to the other nodes that serve clients. None stands for one that is unreachable, or does not answer in time.
+    pub(crate) async fn ask_other_nodes<F: Future<Output = Result<Response<ShardMessage>, Status>>>(
+        &self,
+        request: Bytes,
+        call: impl Fn(Client, ShardMessage) -> F,
+    ) -> Vec<Option<Result<Bytes, Status>>> {
+        let unreachable = self.root().consensus.unreachable().unwrap_or_default();
+        let mut others = self.root().consensus.status().members;
+        others.retain(|it| it.node_id != self.root().consensus.node_id() && !it.standby);
+        let calls = Vec::from_iter(others.iter().map(|member| {
+            let node = Some(member.node_id).filter(|it| !unreachable.contains(it))?;
+            let (client, message) = self.call_node(node, ShardId::ROOT, request.clone()).ok()?;
+            Some(tokio::time::timeout(ANSWER_WITHIN, call(client, message)))
+        }));
+        let mut answers = Vec::with_capacity(calls.len());
+        for answer in join_all(calls.into_iter().map(OptionFuture::from)).await {
+            answers.push(answer.and_then(Result::ok).map(|it| Ok(it?.into_inner().payload)));
+        }
+        answers
+    }
+}
