@@ -73,6 +73,11 @@ pub fn has_queue_arguments(table: &FieldTable) -> bool {
         .any(|name| table.contains_key(name))
 }
 
+/// Whether [`fit_to_native`] compares this argument with a setting.
+pub(crate) fn is_limit(name: &str) -> bool {
+    name == MAX_AGE || SHARED.contains(&name)
+}
+
 /// A stream that was declared natively has no arguments. Those of a redeclare fit it if they give the same limits.
 pub(crate) fn fit_to_native(redeclare: &mut SettingsPatch, existing: &Settings) {
     let (is, asked) = (existing.declared(), Settings::default().patched(redeclare));

@@ -21,7 +21,7 @@ use super::topology::Topology;
 use crate::arguments::{self, ExchangeFlags, Invalid, NOT_COMPARED, PLACEMENT, QueueFlags};
 use crate::exchanges::{self, DEFAULT_EXCHANGE, RESERVED_PREFIX};
 use crate::table::field_table;
-use crate::{declared, policy};
+use crate::{declared, policy, streams};
 
 pub(super) enum Change {
     Vhost(VhostName, VhostInfo),
@@ -269,7 +269,7 @@ impl Planner {
                 .is_some_and(|read| read.contains_key(name))
         };
         self.ignore_arguments(&queue.arguments, |name| {
-            is_read(name) || NOT_COMPARED.contains(&name)
+            is_read(name) || NOT_COMPARED.contains(&name) || is_stream && streams::is_limit(name)
         });
         let (mut own, mut own_patch) = (queue.quorate_settings.clone(), SettingsPatch::default());
         let is_paused = own.remove(PAUSED).map_or(Some(false), |paused| paused.as_bool());
