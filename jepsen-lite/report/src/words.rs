@@ -359,10 +359,10 @@ mod tests {
 
     #[test]
     fn every_invariant_of_the_plan_has_a_sentence() {
-        for number in 1..=45 {
+        for number in 1..=49 {
             assert!(promise(&format!("I{number}")).is_some(), "I{number}");
         }
-        assert_eq!(promise("I46"), None);
+        assert_eq!(promise("I50"), None);
     }
 
     #[test]
