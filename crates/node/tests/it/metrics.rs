@@ -7,8 +7,8 @@ use quorate_node::broker::{LeaseOptions, NewSchedule};
 use quorate_node::metrics::{Kind, METRICS, Value};
 use quorate_node::session::{Leases, Subscription};
 use quorate_node::types::{
-    ConsumerId, ExchangeKind, ExchangeName, Millis, Rate, ScheduleName, SessionId, SettingsPatch, Settlement,
-    Target, Timing, Verdict, VhostName,
+    ConsumerId, ExchangeKind, ExchangeName, Millis, QueueType, Rate, ScheduleName, SessionId, SettingsPatch,
+    Settlement, Target, Timing, Verdict, VhostName,
 };
 use quorate_node::{Broker, pubsub};
 
@@ -162,6 +162,16 @@ async fn every_metric_is_there_and_says_what_happened() {
         )
         .is_none()
     );
+
+    let stream = SettingsPatch {
+        queue_type: Some(QueueType::Stream),
+        ..SettingsPatch::default()
+    };
+    broker.declare_queue(None, queue("events"), stream).await.unwrap();
+    let events = Target::Queue(queue("events"));
+    publish(&broker, events, vec![message("x", &[])]).await.unwrap();
+    assert_eq!(number(&broker, "quorate_queue_stream_messages", &[]), 1.0);
+    assert_eq!(number(&broker, "quorate_messages", &[("state", "ready")]), 3.0);
 
     let said: BTreeSet<_> = quorate_node::metrics::collect(&broker)
         .iter()
