@@ -124,7 +124,7 @@ impl Replay {
         self
     }
 
-    /// Continues at the [cursor](Replayed::cursor) of an earlier replay. Give it the same filter; only the times are in the cursor.
+    /// Continues at the [cursor](Replayed::cursor) of an earlier replay. Give it the same target and filter; only the times are in the cursor.
     pub fn resume(mut self, cursor: impl Into<String>) -> Self {
         self.request.cursor = cursor.into();
         self

@@ -7,13 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
 
-use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use quorate_core::browse::{ExchangeView, Obstacle};
-use quorate_core::command::Overflow;
 use quorate_core::ids::{ExchangeName, Millis, NodeId, QueueId, QueueName, SessionId, ShardId, Timestamp};
-use quorate_core::outcome::Rejection;
 use quorate_core::{ConsumerView, LeaseHolders, Partial, QueueCounts, QueueView};
 use tokio::time::Instant;
 
@@ -138,55 +135,6 @@ impl Summaries {
     pub(crate) async fn completed(&self, mut queue: QueueView) -> QueueView {
         self.complete_queues(std::slice::from_mut(&mut queue)).await;
         queue
-    }
-
-    /// Refuses messages that would make a queue with several partitions drop others. Each partition has the whole limit, so it
-    /// cannot tell by itself. The bytes are an upper bound.
-    pub(crate) async fn check_drops_nothing(
-        &self,
-        name: &QueueName,
-        contents: &[Bytes],
-    ) -> Result<(), Rejection> {
-        let drops =
-            |it: &QueueView| it.settings.overflow == Overflow::DropHead && it.settings.limits_length();
-        let queue = self
-            .groups()
-            .look_at_root(|state| state.queue(name))
-            .filter(drops);
-        let Some(queue) = queue.filter(|_| self.groups().shards_of_queue(name).len() > 1) else {
-            return Ok(());
-        };
-        let QueueView {
-            settings,
-            counts,
-            partial,
-            ..
-        } = self.completed(queue).await;
-        let ready = counts.ready + contents.len() as u64;
-        let bytes = counts.bytes + contents.iter().map(|it| it.len() as u64).sum::<u64>();
-        let nonzero = |max| Some(max).filter(|max| *max != 0);
-        let limits = [
-            ("max_ready", settings.ready_max, ready),
-            ("max_ready_bytes", settings.ready_bytes_max, bytes),
-            (
-                "max_length",
-                nonzero(settings.length_max),
-                ready + counts.delayed + counts.leased,
-            ),
-            ("max_bytes", nonzero(settings.bytes_max), bytes),
-        ];
-        let mut passed = limits
-            .iter()
-            .filter_map(|(name, max, then)| Some((name, max.filter(|max| then > max)?)));
-        let limit = match (passed.next(), partial) {
-            (Some((name, max)), _) => format!("{name} is {max}"),
-            (None, Some(_)) => "or may be, because a partition cannot be read".to_owned(),
-            (None, None) => return Ok(()),
-        };
-        Err(Rejection::QueueFull {
-            queue: name.clone(),
-            limit,
-        })
     }
 
     /// Adds what was last read of a queue's partitions to the root's view.

@@ -3,6 +3,8 @@
 use anyhow::{Context as _, Result};
 use lapin::options::BasicRejectOptions;
 use quorate_client::{Binding, Destination, ImportedMessage, Reason};
+use quorate_proto::v1::{self, broker_client::BrokerClient};
+use quorate_tests::raw;
 
 use super::{AmqpCluster, consume, declare, next, table, text};
 
@@ -75,5 +77,30 @@ async fn a_queue_refuses_an_import_instead_of_dropping_its_head() -> Result<()> 
         let counts = client.describe_queue(limit).await?.counts;
         assert_eq!((counts.ready, counts.dropped), (3, 0));
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_retry_of_an_import_that_has_filled_its_queue_succeeds() -> Result<()> {
+    let nodes = AmqpCluster::start(1).await?;
+    let (client, (_connection, channel)) = (nodes.nodes.client().await?, nodes.channel(0).await?);
+    declare(&channel, "jobs", table([("x-max-length", i32::into(1))])).await?;
+    let request = v1::ImportMessagesRequest {
+        request_id: Some(v1::RequestId {
+            client: 7,
+            sequence: 1,
+            oldest_unanswered: 1,
+        }),
+        queue: "jobs".to_owned(),
+        messages: vec![v1::ImportedMessage {
+            amqp_properties: vec![0, 0].into(),
+            ..Default::default()
+        }],
+    };
+    let mut broker = BrokerClient::new(raw::channel(&nodes.nodes.endpoint(0)).await?);
+    for _ in 0..2 {
+        broker.import_messages(request.clone()).await?;
+    }
+    assert_eq!(client.describe_queue("jobs").await?.counts.published, 1);
     Ok(())
 }

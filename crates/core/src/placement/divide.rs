@@ -45,8 +45,7 @@ impl Broker {
 }
 
 fn divide(settings: &Settings, uses: &[PartitionUse]) -> Division {
-    let sum = |of: fn(&PartitionUse) -> Tally| uses.iter().map(of).fold(Tally::default(), Tally::plus);
-    let (live, ready) = (sum(|it| it.live), sum(|it| it.ready));
+    let (live, ready) = live_and_ready(uses);
     let rates = Vec::from_iter(uses.iter().map(|it| {
         let share = it.share.rate.unwrap_or(EQUAL_RATE);
         let wanted = if it.uses_rate && it.ready.count > 0 {
@@ -108,8 +107,13 @@ fn divide(settings: &Settings, uses: &[PartitionUse]) -> Division {
             .map(|(share, it)| (has_raise || share != it.share).then_some(share))
             .collect(),
         raised,
-        excess: Excess::of(settings, live, ready),
+        excess: Excess::of(settings, uses),
     }
+}
+
+fn live_and_ready(uses: &[PartitionUse]) -> (Tally, Tally) {
+    let sum = |of: fn(&PartitionUse) -> Tally| uses.iter().map(of).fold(Tally::default(), Tally::plus);
+    (sum(|it| it.live), sum(|it| it.ready))
 }
 
 /// Moves the shares toward a max-min fair division of `total`, unless every partition has what it wants.
@@ -139,7 +143,10 @@ fn next_shares(total: u32, parts: &[Part]) -> Vec<u32> {
 }
 
 impl Excess {
-    fn of(settings: &Settings, live: Tally, ready: Tally) -> Option<Self> {
+    /// What a queue with these settings drops when its partitions have these uses.
+    #[must_use]
+    pub fn of(settings: &Settings, uses: &[PartitionUse]) -> Option<Self> {
+        let (live, ready) = live_and_ready(uses);
         let above = |held: u64, limit: Option<u64>| limit.map_or(0, |limit| held.saturating_sub(limit));
         let nonzero = |limit| Some(limit).filter(|limit| *limit != 0);
         let excess = Tally::new(

@@ -59,6 +59,29 @@ pub struct Droppable {
     pub(super) bytes: u32,
 }
 
+impl PartitionUse {
+    fn of(queue: &Queue) -> Self {
+        Self {
+            share: queue.head.settings.share.unwrap_or_default(),
+            live: Tally::new(queue.tallies.live().count, queue.tallies.live().bytes),
+            ready: queue.tallies.ready.bodies(),
+            leased: u32::try_from(queue.tallies.leased.count).unwrap_or(u32::MAX),
+            leased_part: queue.head.settings.leased_max,
+            uses_rate: queue.lacks_tokens(),
+        }
+    }
+
+    /// What new messages add: their number, and the bytes of their contents and of their bodies.
+    #[must_use]
+    pub fn of_messages(count: u64, content_bytes: u64, body_bytes: u64) -> Self {
+        Self {
+            live: Tally::new(count, content_bytes),
+            ready: Tally::new(count, body_bytes),
+            ..Self::default()
+        }
+    }
+}
+
 impl Settings {
     /// Whether it has a limit that several partitions share.
     pub(super) fn has_shared_limit(&self) -> bool {
@@ -128,15 +151,17 @@ impl Broker {
             .queues
             .iter()
             .filter(|(_, queue)| queue.head.settings.has_shared_limit());
-        let use_of = |queue: &Queue| PartitionUse {
-            share: queue.head.settings.share.unwrap_or_default(),
-            live: Tally::new(queue.tallies.live().count, queue.tallies.live().bytes),
-            ready: queue.tallies.ready.bodies(),
-            leased: u32::try_from(queue.tallies.leased.count).unwrap_or(u32::MAX),
-            leased_part: queue.head.settings.leased_max,
-            uses_rate: queue.lacks_tokens(),
-        };
-        limited.map(|(id, queue)| (*id, use_of(queue))).collect()
+        limited
+            .map(|(id, queue)| (*id, PartitionUse::of(queue)))
+            .collect()
+    }
+
+    /// In a shard: the use of one queue.
+    #[must_use]
+    pub fn partition_use(&self, queue: QueueId) -> PartitionUse {
+        self.queues
+            .get(&queue)
+            .map_or_else(PartitionUse::default, |it| PartitionUse::of(it))
     }
 
     /// In a shard: whether any queue has a shared limit.

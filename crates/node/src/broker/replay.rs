@@ -2,7 +2,7 @@
 //!
 //! A replay is a loop of its client, and a [`ReplayCursor`] is all of its state. The first call fixes where it ends, so it never
 //! replays what it has published itself. Each later call is at most one publish, whose messages follow from the cursor alone. A
-//! retry under its request id therefore publishes nothing twice.
+//! retry under its request id therefore gets the first result. A call that is repeated without a request id publishes again.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -200,6 +200,12 @@ queries! {
     query_lags Lags(replica, queue: QueueId, offsets: Vec<u64>) -> Option<Vec<u64>> {
         replica.member().read_state(|state| offsets.iter().map(|it| state.stream_lag(queue, *it)).collect()).await?
     }
+
+    /// None if the shard has executed this request.
+    query_use_before UseBefore(replica, queue: QueueId, request: Option<RequestId>) -> Option<PartitionUse> {
+        let is_new = |state: &State| request.is_none_or(|id| !state.knows_request(id));
+        replica.member().read_state(|state| is_new(state).then(|| state.partition_use(queue))).await?
+    }
 }
 
 impl Requester {
