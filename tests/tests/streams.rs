@@ -80,6 +80,11 @@ async fn every_offset_keeps_its_message_and_a_restore_reuses_none() -> Result<()
         publish(&client, "events", first..first + 50).await?;
         expect(&mut follower, first, first..first + 50).await?;
     }
+    // One partition would keep a third of these bytes, which is less than the history has.
+    run(&cluster, "queue update jobs --keep-bytes 1MiB")?.exits(0)?;
+    let refusal = client.move_queues("three").queue("jobs").start().await.err();
+    ensure!(refusal.is_some_and(|it| it.to_string().contains("raise keep_bytes")));
+    run(&cluster, "queue update jobs --keep-bytes 1GiB")?.exits(0)?;
     move_queue(&client, "jobs", "three").await?;
     assert_eq!(
         client.trim_stream("events", StreamStart::Offset(10)).await?.count,
@@ -112,7 +117,8 @@ async fn every_offset_keeps_its_message_and_a_restore_reuses_none() -> Result<()
     assert!(skipped.start == 260 && skipped.end < 1 << 53, "{skipped:?}");
     expect(&mut reader, skipped.end, 260..261).await?;
     expect(&mut open(&client, StreamStart::First).await?, 10, 10..250).await?;
-    assert_eq!(client.replay("jobs").send().await?.replayed, 100);
+    let replay = client.replay("jobs").send().await?;
+    assert_eq!((replay.replayed, replay.has_missed), (100, false));
     let mut replayed = consume(&cluster, "jobs")?;
     replayed.sort();
     assert!(replayed.into_iter().eq((0..100).map(body)));

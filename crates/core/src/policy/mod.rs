@@ -4,6 +4,7 @@
 //! among those the first by name. `precedence` combines them with the declared settings, and the result is stored as the
 //! settings, so that no rule about messages knows of policies. `sweep` applies a change to what exists.
 
+mod histories;
 mod links;
 mod precedence;
 mod sweep;
@@ -194,6 +195,7 @@ impl Broker {
         self.check_pattern_states(&compiled)?;
         self.check_partitioned_queues(&compiled)?;
         self.check_links_after(&policy.id, Some(&compiled))?;
+        self.check_histories_stay(&compiled)?;
         let is_new = self.policies.insert_compiled(compiled);
         self.policies.start_sweep(&policy.id);
         Ok(Reply::Created(is_new))
@@ -351,6 +353,7 @@ impl Policy {
             return Err(invalid(name, "only a declare sets it".to_owned()));
         }
         check_metadata("definition", [&self.definition])?;
+        self.check_history_applies()?;
         Settings::default().patched(&self.queue).check()?;
         ExchangeSettings::default().patched(&self.exchange).check()
     }

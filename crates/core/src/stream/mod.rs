@@ -168,7 +168,7 @@ impl Broker {
     /// Appends a chunk that a move brings. A stream keeps its offsets, and the histories of several partitions become one.
     pub(crate) fn import_chunk(&mut self, id: QueueId, mut chunk: Chunk, key: MessageId) {
         let queue = self.held_mut(id);
-        if !queue.head.settings.is_stream() && !queue.head.settings.keeps_history() {
+        if !queue.head.settings.is_stream_or_keeps_history() {
             return;
         }
         if queue.head.settings.is_stream() && !mutant!("move-renumbers-stream") {

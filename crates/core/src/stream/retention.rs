@@ -20,7 +20,7 @@ impl Broker {
     pub(crate) fn trim_stream(&mut self, name: &QueueName, before: u64) -> Outcome {
         let id = self.queue_id(name)?;
         let queue = self.held_mut(id);
-        if !queue.head.settings.is_stream() && !queue.head.settings.keeps_history() {
+        if !queue.head.settings.is_stream_or_keeps_history() {
             return Err(Rejection::WrongQueueType {
                 queue: name.clone(),
                 problem: "is no stream and has no history, so there is nothing to trim; purge it".to_owned(),
@@ -46,7 +46,7 @@ impl Broker {
 
     fn apply_retention(&mut self, id: QueueId) {
         let queue = self.held(id);
-        if !queue.head.settings.is_stream() && !queue.head.settings.keeps_history() {
+        if !queue.head.settings.is_stream_or_keeps_history() {
             return self.discard_stream(id);
         }
         while self.removed_chunks < CHUNKS_REMOVED_PER_ENTRY_MAX

@@ -21,6 +21,10 @@ const STREAM_SETTINGS: [&str; 7] = [
     "declared_by",
 ];
 
+/// The keys of a policy that have no effect on a stream, and do not keep the policy from matching one. RabbitMQ treats
+/// `consumer-timeout` like this. A stream must not lose its retention when a history is added to a policy that it shares with queues.
+const IGNORED_BY_STREAMS: [&str; 3] = ["consumer_timeout_ms", "keep_acked_ms", "keep_bytes"];
+
 /// Reads RabbitMQ's `max-age`: a positive number with one of the units `Y`, `M`, `D`, `h`, `m` and `s`. More than ten years
 /// count as ten.
 #[must_use]
@@ -52,6 +56,12 @@ impl Settings {
     #[inline]
     pub fn keeps_history(&self) -> bool {
         self.keep_acked != Millis(0)
+    }
+
+    /// Whether the queue has messages that are read by offset.
+    #[must_use]
+    pub fn is_stream_or_keeps_history(&self) -> bool {
+        self.is_stream() || self.keeps_history()
     }
 
     /// The bytes that a stream keeps. Both limits on the bytes of a queue mean that.
@@ -96,8 +106,7 @@ impl Policy {
         match queue_type {
             // A key that one of the other two types lacks belongs to the other one alone, and one that both lack to streams.
             QueueType::Stream => {
-                // As in RabbitMQ, `consumer-timeout` does not keep a policy from matching a stream.
-                let fits = |name| STREAM_SETTINGS.contains(&name) || name == "consumer_timeout_ms";
+                let fits = |name| STREAM_SETTINGS.contains(&name) || IGNORED_BY_STREAMS.contains(&name);
                 self.unsupported_by.len() != 1 && self.queue.names().all(fits)
             }
             _ => !self.unsupported_by.contains(&queue_type) && self.queue.max_age.is_none(),
@@ -110,6 +119,8 @@ impl Policy {
         let max_age = value.and_then(|(_, rest)| parse_max_age(rest.split_once('"')?.0));
         SettingsPatch {
             max_age: self.queue.max_age.or(max_age),
+            keep_acked: None,
+            keep_bytes: None,
             ..self.queue.clone()
         }
     }

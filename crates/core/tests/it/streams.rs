@@ -269,6 +269,56 @@ fn a_policy_applies_to_a_stream_only_if_a_stream_has_all_its_keys() {
 }
 
 #[test]
+fn a_history_in_a_shared_policy_leaves_streams_their_retention() {
+    let mut log = Log::new();
+    log.declare("events", stream(patch!()));
+    log.append("events", 3, 100);
+    let shared = SettingsPatch {
+        bytes_max: Some(200),
+        ..with_history()
+    };
+    log.set(policy("all", "", shared));
+    assert_eq!(offsets(&log, "events"), [1, 2]);
+    assert!(!log.settings("events").keeps_history());
+
+    let only_for_streams = SettingsPatch {
+        max_age: Some(Millis(5_000)),
+        ..with_history()
+    };
+    let refused = log.outcome(Command::SetPolicy(Box::new(policy("all", "", only_for_streams))));
+    assert!(
+        matches!(refused, Err(Rejection::InvalidArgument { .. })),
+        "{refused:?}"
+    );
+}
+
+#[test]
+fn a_policy_removes_a_history_only_if_it_says_so() {
+    let mut log = Log::new();
+    log.declare("jobs", patch!());
+    log.declare("own", with_history());
+    log.set(policy("history", "", with_history()));
+    let mut set = |name, pattern, priority, patch| {
+        let policy = Policy {
+            priority,
+            ..policy(name, pattern, patch)
+        };
+        let is_set = log.outcome(Command::SetPolicy(Box::new(policy))).is_ok();
+        (is_set, log.settings("jobs").keeps_history())
+    };
+    let limit = || patch!(length_max: 5);
+    assert_eq!(set("history", "", 0, limit()), (false, true));
+    assert_eq!(set("limit", "^jobs", 1, limit()), (false, true));
+    assert_eq!(set("earlier-name", "^jobs", 0, limit()), (false, true));
+    assert_eq!(set("limit", "^jobs", 0, limit()), (true, true));
+    assert_eq!(set("limit", "^own", 1, limit()), (true, true));
+    assert_eq!(
+        set("limit", "^jobs", 1, patch!(keep_acked: Millis(0))),
+        (true, false)
+    );
+}
+
+#[test]
 fn a_redrive_is_not_undone_into_a_stream_that_has_taken_the_name_of_its_queue() {
     let mut log = Log::new();
     log.declare("failed", patch!());

@@ -118,7 +118,7 @@ async fn readers_of(groups: &Groups, mut readers: Vec<ReaderInfo>, id: QueueId) 
 
 /// Refuses a queue that is no stream and has no history.
 pub(super) fn check_keeps(name: &QueueName, settings: &Settings) -> Result<(), Rejection> {
-    match settings.is_stream() || settings.keeps_history() {
+    match settings.is_stream_or_keeps_history() {
         true => Ok(()),
         false => Err(Rejection::WrongQueueType {
             queue: name.clone(),

@@ -107,10 +107,16 @@ impl Mover {
         if sum(|it| it.leased) > MOVED_LEASES_MAX as u64 {
             return Err(Rejection::LimitExceeded(too_many_leases()).into());
         }
+        let mut history_bytes = 0;
+        for queue in queues.iter().filter(|it| it.settings.keeps_history()) {
+            let bytes = self.history_bytes(queue).await?;
+            check_history_fits(queue, bytes, targets.len())?;
+            history_bytes += bytes;
+        }
         // A stream or a history is copied in blocks.
         let streams = queues.iter().filter(|it| it.settings.is_stream());
         let messages = sum(|it| it.messages) - streams.map(|it| it.counts.ready).sum::<u64>();
-        let bytes = sum(|it| it.bytes) + self.history_bytes(&queues).await?;
+        let bytes = sum(|it| it.bytes) + history_bytes;
         let copy_ms = messages / MESSAGES_PER_MS + bytes / BYTES_PER_MS;
         Ok(MoveView {
             id: None,
@@ -125,21 +131,30 @@ impl Mover {
     }
 
     /// The counts of a queue leave these out.
-    async fn history_bytes(&self, queues: &[QueueView]) -> Result<u64, BrokerError> {
+    async fn history_bytes(&self, queue: &QueueView) -> Result<u64, BrokerError> {
         let mut bytes = 0;
-        for queue in queues.iter().filter(|it| it.settings.keeps_history()) {
-            for partition in 0..self.groups().known_groups_of(&queue.name).len() {
-                let read = StreamRead::seek(queue.id, Start::First);
-                bytes += self
-                    .node
-                    .read_kept(&queue.name, partition, read)
-                    .await?
-                    .extent
-                    .bytes;
-            }
+        for partition in 0..self.groups().known_groups_of(&queue.name).len() {
+            let read = StreamRead::seek(queue.id, Start::First);
+            let page = self.node.read_kept(&queue.name, partition, read).await?;
+            bytes += page.extent.bytes;
         }
         Ok(bytes)
     }
+}
+
+/// A history is copied into one partition, which keeps only its share of `keep_bytes`.
+fn check_history_fits(queue: &QueueView, bytes: u64, partitions: usize) -> Result<(), BrokerError> {
+    let (name, needed) = (&queue.name, bytes * partitions as u64);
+    if partitions > 1 && needed > queue.settings.keep_bytes {
+        return Err(BrokerError::Invalid {
+            field: "to",
+            problem: format!(
+                "queue {name} would lose a part of its history, because that is copied into one of {partitions} partitions, and each \
+                 keeps only its share of keep_bytes; raise keep_bytes to more than {needed}, or trim the history"
+            ),
+        });
+    }
+    Ok(())
 }
 
 pub(crate) fn target_shards(state: &State, plan: &MovePlan) -> Vec<ShardId> {
@@ -197,8 +212,8 @@ fn changes(
     for QueueView { name, settings, .. } in queues {
         if settings.keeps_history() {
             changes.push(format!(
-                "The history of queue {name} is copied too, into one partition, which keeps its share of keep_bytes. A running \
-                 replay of it must start again. `quorate queue trim {name} --all` shortens the pause."
+                "The history of queue {name} is copied too. A running replay of it must start again. \
+                 `quorate queue trim {name} --all` shortens the pause."
             ));
         }
         if partitions > 1
