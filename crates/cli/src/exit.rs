@@ -32,6 +32,8 @@ pub(crate) enum Failure {
 #[derive(Clone, Debug)]
 pub(crate) enum Subject {
     Queue(String),
+    /// A queue that must be a stream.
+    Stream(String),
     Exchange(String),
     Vhost(String),
     Schedule(String),
@@ -40,7 +42,7 @@ pub(crate) enum Subject {
 impl Subject {
     pub(crate) fn kind(&self) -> &'static str {
         match self {
-            Subject::Queue(_) => "queue",
+            Subject::Queue(_) | Subject::Stream(_) => "queue",
             Subject::Exchange(_) => "exchange",
             Subject::Vhost(_) => "vhost",
             Subject::Schedule(_) => "schedule",
@@ -50,6 +52,7 @@ impl Subject {
     pub(crate) fn name(&self) -> &str {
         match self {
             Subject::Queue(name)
+            | Subject::Stream(name)
             | Subject::Exchange(name)
             | Subject::Vhost(name)
             | Subject::Schedule(name) => name,
@@ -247,6 +250,11 @@ fn refused_advice(refusal: &Refusal, subject: Option<&Subject>) -> Option<String
     let named = |key: &str| refusal.context.get(key).map(String::as_str);
     let limit = named("limit").unwrap_or_default();
     let advice = match refusal.reason.class() {
+        ReasonClass::NotFound
+            if refusal.reason == Reason::QueueNotFound && matches!(subject, Some(Subject::Stream(_))) =>
+        {
+            "Create it with `quorate queue declare {queue} --type stream`, or list the queues with `quorate queue list`."
+        }
         ReasonClass::Conflict if refusal.message.contains("placement: is ") => {
             "Only the first declare sets the placement. `quorate placement move` changes it."
         }

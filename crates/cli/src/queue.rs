@@ -444,6 +444,18 @@ fn show_text(
 async fn explain(queue: &str, context: &Context) -> Result<(), Failure> {
     let call = context.client.explain_queue(queue);
     let explanation = call.await.map_err(Failure::of_queue(queue))?;
+    let details = context.client.queue_details(queue);
+    if !context.output.is_json()
+        && explanation.obstacles.is_empty()
+        && details.await.is_ok_and(|it| it.settings.is_stream())
+    {
+        let text = format!(
+            "queue {queue} is a stream with {}; `quorate queue show {}` lists its readers and their lag\n",
+            messages(explanation.queue.counts.ready),
+            quoted(queue)
+        );
+        return context.output.text(&context.hint(&text));
+    }
     context
         .output
         .show(|| json::explanation(&explanation), || explain_text(&explanation))
@@ -476,7 +488,13 @@ async fn update(queue: &str, settings: SettingValues, context: &Context) -> Resu
         .setting_values(settings.clone());
     let commit = call.send().await.map_err(Failure::of_queue(queue))?;
     // The update is done, so a failure of this read must not fail the command.
-    let details = context.client.queue_details(queue).await.unwrap_or_default();
+    let details = context.client.queue_details(queue).await;
+    let lacks_history = details.as_ref().is_ok_and(|it| !it.settings.keeps_history());
+    let history = match lacks_history && settings.sets_history() {
+        true => "it has no history of acked messages now; --keep-acked starts one\n",
+        false => "",
+    };
+    let details = details.unwrap_or_default();
     let overridden = details.overridden(&settings);
     let about = json!({ "queue": queue, "overridden": json::overridden(&overridden) });
     let notes = overridden.iter().filter_map(|(setting, source)| {
@@ -489,7 +507,7 @@ async fn update(queue: &str, settings: SettingValues, context: &Context) -> Resu
     });
     context.output.show(
         || json::with_commit(about, &commit),
-        || format!("queue {queue} updated\n{}", notes.collect::<String>()),
+        || format!("queue {queue} updated\n{}{history}", notes.collect::<String>()),
     )
 }
 

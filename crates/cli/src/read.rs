@@ -7,7 +7,7 @@ use quorate_values::{StreamPlace, stream_place};
 use serde_json::json;
 
 use crate::consume::closed;
-use crate::exit::Failure;
+use crate::exit::{Failure, Subject};
 use crate::interrupts::Interrupts;
 use crate::options::{Context, Options};
 use crate::output::Output;
@@ -74,7 +74,8 @@ pub(crate) async fn run(args: ReadArgs, context: &Context) -> Result<(), Failure
     if !follows {
         read = read.until_end();
     }
-    let reader = read.open().await.map_err(Failure::of_queue(&args.queue))?;
+    let of_stream = Failure::of(Subject::Stream(args.queue.clone()));
+    let reader = read.open().await.map_err(of_stream)?;
     let (mut interrupts, pipe) = (Interrupts::listen()?, Pipe::of(output));
     let mut printer = Printer {
         queue: &args.queue,

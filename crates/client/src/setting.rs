@@ -121,6 +121,12 @@ impl SettingValues {
         self.0.keep_acked_ms > Some(0)
     }
 
+    /// Returns whether a limit of the history is set, also to zero.
+    #[must_use]
+    pub fn sets_history(&self) -> bool {
+        self.0.keep_acked_ms.is_some() || self.0.keep_bytes.is_some()
+    }
+
     /// Returns the value of a setting, if it is set.
     #[must_use]
     pub fn get(&self, setting: &Setting) -> Option<SettingValue> {

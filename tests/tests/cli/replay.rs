@@ -23,6 +23,7 @@ async fn acked_messages_are_browsed_traced_and_replayed_once() -> Result<()> {
     one(&cluster, "queue declare spread --placement wide")?;
     let refusal = refused(&cluster, "replay jobs")?;
     ensure!(text(&refusal["advice"])?.contains("--keep-acked"), "{refusal}");
+    ensure!(shown(&cluster, "queue update jobs --keep-bytes 1GiB")?.contains("no history"));
     one(&cluster, "queue update jobs --keep-acked 24h --keep-bytes 10GiB")?;
     one(
         &cluster,
@@ -126,6 +127,11 @@ async fn acked_messages_are_browsed_traced_and_replayed_once() -> Result<()> {
     ensure!(late["has_missed"] == true && late["replayed"] == 0, "{late}");
     ensure!(shown(&cluster, "queue purge spread")?.contains("history"));
     ensure!(many(&cluster, "browse spread --state acked")?.is_empty());
+
+    let replace = "policy set history ^spread max-length=5";
+    ensure!(text(&refused(&cluster, replace)?["message"])?.contains("keep-acked=0"));
+    one(&cluster, &format!("{replace} keep-acked=0"))?;
+    ensure!(client.stream_info("spread").await.is_err());
     Ok(())
 }
 

@@ -44,6 +44,7 @@ async fn a_follower_serves_offsets_filters_and_gaps() -> Result<()> {
     );
     ensure!(many(&cluster, "browse events --body")?[1]["body"] == "b");
     for (line, advice) in [
+        ("read missing", "`quorate queue declare missing --type stream`"),
         ("consume events", "`quorate read events`"),
         ("queue purge events", "`quorate queue trim events --all`"),
         ("queue declare events --type quorum", "sets the type"),
@@ -100,6 +101,20 @@ async fn a_follower_serves_offsets_filters_and_gaps() -> Result<()> {
             .await?
             .created
     );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_of_a_placed_stream_is_found_by_its_id() -> Result<()> {
+    let cluster = Cluster::start(1).await?;
+    one(&cluster, "placement create side --partitions 1")?;
+    one(&cluster, "queue declare events --type stream --placement side")?;
+    publish(&cluster, "events --body a")?;
+    let id = publish(&cluster, "events --body b")?;
+    let traced = shown(&cluster, &format!("trace {id}"))?;
+    ensure!(traced.contains("kept in stream events at offset 1\n"), "{traced}");
+    let explained = shown(&cluster, "queue explain events")?;
+    ensure!(explained.contains("a stream with 2 messages"), "{explained}");
     Ok(())
 }
 

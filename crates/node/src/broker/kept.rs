@@ -78,7 +78,9 @@ impl<'a> Kept<'a> {
             .map(|at| self.groups().wall_offset().to_wall(at));
         for (partition, from) in from_cursor(&shards, browse.from) {
             // A search for an id would otherwise read the other partitions to their ends.
-            if local_filter(partition, filter, self.groups().has_moved_messages()).is_none() {
+            if shards.len() > 1
+                && local_filter(partition, filter, self.groups().has_moved_messages()).is_none()
+            {
                 continue;
             }
             let copies = filter.copies.iter().filter(|_| filter.messages.is_empty());
