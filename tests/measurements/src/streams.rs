@@ -15,6 +15,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_client::{Client, Message, StreamItem, StreamStart};
 use quorate_load::{Shape, Workload};
 use quorate_test_cluster::Cluster;
+use tokio::sync::oneshot::{self, error::TryRecvError};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Measure {
@@ -129,24 +130,37 @@ async fn neighbour(cluster: &Cluster, client: &Client) -> Result<()> {
     client.declare_queue("jobs").send().await?;
     fill(client, 0..2_000).await?;
     // The leader serves the queue too.
-    let leader = Client::connect([cluster.endpoint(cluster.leader().await?)]).await?;
+    let leader = cluster.endpoint(cluster.leader().await?);
     for _ in 0..ROUNDS {
         let (_, usual) = load(cluster, "jobs", shape(1, Some(500.0))).await?;
-        let reader = tokio::spawn(read_again_and_again(leader.clone()));
+        let (stop, stopped) = oneshot::channel();
+        let leader = leader.clone();
+        let reader = tokio::task::spawn_blocking(|| read_until(stopped, leader));
         let (_, beside) = load(cluster, "jobs", shape(1, Some(500.0))).await?;
-        ensure!(!reader.is_finished(), "the reader has failed: {:?}", reader.await);
-        reader.abort();
+        drop(stop);
+        let rate = reader.await??;
         let ratio = beside.as_secs_f64() / usual.as_secs_f64();
-        println!("p99 from publish to delivery: {usual:.1?} alone, {beside:.1?} beside a reader: {ratio:.2}");
+        println!(
+            "p99 from publish to delivery: {usual:.1?} alone, {beside:.1?} beside a reader of {rate:.0}/s: {ratio:.2}"
+        );
     }
     Ok(())
 }
 
-async fn read_again_and_again(client: Client) -> Result<()> {
+/// Reads the stream again and again, and returns the messages per second. It has a runtime of its own, as another application would.
+#[tokio::main(flavor = "current_thread")]
+async fn read_until(mut stopped: oneshot::Receiver<()>, node: String) -> Result<f64> {
+    let client = Client::connect([node]).await?;
+    let (began, mut messages) = (Instant::now(), 0_u32);
     loop {
         let read = client.read_stream("events").from(StreamStart::First).until_end();
         let mut reader = read.open().await?;
-        while reader.next().await.transpose()?.is_some() {}
+        while reader.next().await.transpose()?.is_some() {
+            messages += 1;
+            if stopped.try_recv() != Err(TryRecvError::Empty) {
+                return Ok(f64::from(messages) / began.elapsed().as_secs_f64());
+            }
+        }
     }
 }
 

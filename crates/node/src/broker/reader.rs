@@ -1,21 +1,25 @@
 //! The reader of a stream, for all protocols. Any node serves one, and it writes nothing to the log.
 
 use std::collections::BTreeSet;
+use std::mem::replace;
 use std::ops::Range;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use quorate_core::Broker as State;
 use quorate_core::ids::{Millis, QueueId, QueueName};
-use quorate_core::limits::{CONSUMER_NAME_BYTES_MAX, LABEL_BYTES_MAX};
+use quorate_core::limits::{BLOCK_MESSAGES_MAX, CONSUMER_NAME_BYTES_MAX, LABEL_BYTES_MAX};
 use quorate_core::outcome::Rejection;
 use quorate_core::stream::{Extent, Start};
 use quorate_mutants::mutant;
+use tokio::time::Instant;
 
 use super::Broker;
 use super::kept::Kept;
 use crate::caller::Route;
 use crate::content::Content;
 use crate::error::{BrokerError, Class};
+use crate::groups::Groups;
 use crate::net::memory::Charge;
 use crate::readers::{ListedReader, ReaderProgress};
 use crate::requests::{Requester, StreamMessage, StreamRead};
@@ -31,6 +35,10 @@ const CHECK_EVERY: Millis = Millis(1_000);
 
 /// The pause before a connection's reader tries again.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// While its node applies entries, a reader that is behind gets at most one message in this time. The node needs about a third of
+/// it. Without this limit, each step of another client's request would wait for a page.
+const TIME_PER_MESSAGE: Duration = Duration::from_micros(8);
 
 /// What to read.
 #[derive(Clone, Debug)]
@@ -64,6 +72,10 @@ pub struct StreamReader {
     /// The stream when the reader was opened.
     extent: Extent,
     listed: ListedReader,
+    /// While it is behind: when its next page is due by [`TIME_PER_MESSAGE`].
+    due: Option<Instant>,
+    /// The [`applied_entries`] before the last page.
+    applied: u64,
 }
 
 /// The next part of a stream. Its memory counts for the caller until it is dropped.
@@ -109,6 +121,8 @@ impl Broker {
                 filter: options.filter,
                 offset,
                 extent,
+                due: None,
+                applied: applied_entries(self.groups()),
             })
         })
     }
@@ -173,15 +187,30 @@ impl StreamReader {
     pub fn next_page(&mut self) -> BoxFuture<'_, Result<StreamPage, BrokerError>> {
         Box::pin(async move {
             self.listed.progress.reach(self.offset);
-            // Pages in memory come without a wait, and would keep the thread from other clients.
-            tokio::task::yield_now().await;
-            loop {
+            self.give_way().await;
+            let page = loop {
                 match self.read().await {
                     Err(error) if self.waits_out(&error) => tokio::time::sleep(RETRY_PAUSE).await,
-                    result => return result.inspect(|page| self.offset = page.next_offset),
+                    result => break result?,
                 }
-            }
+            };
+            let read = page.next_offset - page.missed.as_ref().map_or(self.offset, |it| it.end);
+            self.due = (page.next_offset < page.extent.next_offset)
+                .then(|| Instant::now() + TIME_PER_MESSAGE * read.min(BLOCK_MESSAGES_MAX as u64) as u32);
+            self.offset = page.next_offset;
+            Ok(page)
         })
+    }
+
+    /// Pages in memory come without a wait, and would keep the thread from other clients.
+    async fn give_way(&mut self) {
+        tokio::task::yield_now().await;
+        if let Some(due) = self.due.take() {
+            let applied = applied_entries(self.requester.groups());
+            if replace(&mut self.applied, applied) != applied {
+                tokio::time::sleep_until(due).await;
+            }
+        }
     }
 
     async fn read(&self) -> Result<StreamPage, BrokerError> {
@@ -213,6 +242,13 @@ impl StreamReader {
         let is_passing = matches!(error.reason().class(), Class::Unavailable | Class::Exhausted);
         self.requester.route() == Route::Pipeline && (is_passing || self.requester.login().has_expired())
     }
+}
+
+/// Changes with each entry that this node applies, in any Raft group.
+fn applied_entries(groups: &Groups) -> u64 {
+    let members = groups.replicas().into_iter().chain([groups.root_member()]);
+    let indexes = members.map(|it| it.consensus().with_state(State::index));
+    indexes.fold(0, u64::wrapping_add)
 }
 
 impl ReadOptions {
