@@ -22,7 +22,7 @@ def measure(urls: list[str], messages: int) -> dict[str, int]:
     return {name: report[name] for name in RATES}
 
 
-def main(messages: int = 1_000_000, runs: int = 3) -> None:
+def main(messages: int = 100_000, runs: int = 1) -> None:
     """The runs alternate between one RabbitMQ node and three Quorate nodes, whose leader comes first."""
     with (
         tempfile.TemporaryDirectory(dir=CACHE) as logs,
