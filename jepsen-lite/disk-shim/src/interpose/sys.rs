@@ -74,8 +74,11 @@ pub(super) fn borrow<'a>(path: *const c_char) -> Option<&'a CStr> {
     (!path.is_null()).then(|| unsafe { CStr::from_ptr(path) })
 }
 
+/// Allocates only if the variable is set. mimalloc reads the clock while it starts, and an allocation then corrupts its heap.
 pub(super) fn environment(name: &str) -> Option<CString> {
-    let name = c_string(name);
+    let mut buffer = [0; 64];
+    buffer[..name.len()].copy_from_slice(name.as_bytes());
+    let name = CStr::from_bytes_until_nul(&buffer).ok()?;
     // SAFETY: the name ends with zero, and the value is copied before anything else can run here.
     borrow(unsafe { libc::getenv(name.as_ptr()) }).map(CStr::to_owned)
 }
