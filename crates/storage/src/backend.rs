@@ -50,8 +50,8 @@ pub(crate) enum VolumeState {
     Open,
     /// Sealed: fully durable and read-only.
     Ended,
-    /// A read-only [hard link](Engine::link_source) to a log segment, with the locations of its values.
-    LinkedSegment { space: Space, values: Vec<ValuePlace> },
+    /// Sealed, and the locations of its values are known. It may be a [hard link](Engine::link_source) to a log segment.
+    Indexed(Vec<(Space, ValuePlace)>),
 }
 
 /// Directories of the file system.
@@ -76,7 +76,7 @@ impl Backend for Files {
         Ok(Arc::new(match volume_state {
             VolumeState::Open => open(RecoveryMode::Disk)?,
             VolumeState::Ended => open(RecoveryMode::Cache)?,
-            VolumeState::LinkedSegment { space, values } => Segments::open_linked(path, space, values)?,
+            VolumeState::Indexed(values) => Segments::open_indexed(path, spaces, values)?,
         }))
     }
 

@@ -31,6 +31,7 @@
 //! Taking a snapshot needs no transaction, because its steps have this order: `put_all`, `flush`,
 //! [`SnapshotWriter::finish`](crate::SnapshotWriter::finish), then purge the log and `retain`.
 
+mod index;
 mod linked_segments;
 mod list;
 mod progress;

@@ -63,8 +63,8 @@ async fn memory(cluster: &Cluster, client: &Client, thousands: u64) -> Result<()
         // The log and its pages in memory vary with the time since the last snapshot.
         client.cluster().snapshot(&cluster.endpoint(0)).await?;
         tokio::time::sleep(ROUND).await;
-        let bytes = cluster.usage().await?[0].resident_bytes;
         let [by_offset, by_time] = seek_times(client, messages).await?;
+        let bytes = cluster.usage().await?[0].resident_bytes;
         println!(
             "{messages} messages: {} MiB; a seek takes {by_offset:.1?} by offset and {by_time:.1?} by time",
             bytes >> 20

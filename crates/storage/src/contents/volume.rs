@@ -9,6 +9,7 @@
 //!   space parts        runs and parts                               (see `run`)
 //! end                u64 LE node id, u64 LE count, u64 LE bytes, u64 LE index and u32 LE number of the lowest and of the
 //!                    highest id, wrapped as in `meta`; exists once the volume is sealed
+//! index              where its values are; written before `end`      (see `index`)
 //! ```
 //!
 //! A volume may also be a hard link to a log segment (see `linked_segments`). Its `end` then continues with an index of
@@ -24,6 +25,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
 
+use super::index::{self, INDEX};
 use super::linked_segments::LinkedSegment;
 use super::run::{self, Kind, Packed, Run};
 use super::volume_cache::{Slot, VolumeCache};
@@ -275,6 +277,11 @@ impl Volume {
             let engine = self.engine()?;
             put_number(&*engine, LAST, summary.count)?;
             engine.flush()?;
+            if let Some(index) = index::encode(&*engine, SPACES) {
+                self.volume_cache
+                    .backend
+                    .replace(&self.path.join(INDEX), &index)?;
+            }
         }
         let end = encode_end(self.volume_cache.node, &summary, &[]);
         self.volume_cache.backend.replace(&self.end(), &end)?;
@@ -522,23 +529,29 @@ fn read_end(
 pub(super) fn reopen(volume_cache: &VolumeCache, path: &Path) -> Result<Arc<dyn Engine>, OpenError> {
     let (summary, chunks) =
         read_end(volume_cache, path)?.ok_or_else(|| OpenError::damaged(path.join(END), "it is missing"))?;
+    let backend = &volume_cache.backend;
     if !chunks.is_empty() {
-        let (space, values) = (LOG, chunks);
-        return volume_cache
-            .backend
-            .open_volume(path, SPACES, VolumeState::LinkedSegment { space, values });
+        let values = chunks.into_iter().map(|chunk| (LOG, chunk)).collect();
+        return backend.open_volume(path, SPACES, VolumeState::Indexed(values));
     }
-    let engine = volume_cache
-        .backend
-        .open_volume(path, SPACES, VolumeState::Ended)?;
-    check_owner(&*engine, path, volume_cache.node)?;
-    if read_number(&*engine, LAST)? != Some(summary.count) {
-        return Err(OpenError::damaged(
-            path,
-            "the volume's final record is missing or does not match its `end` file",
-        ));
+    let open = |volume_state| {
+        let engine = backend.open_volume(path, SPACES, volume_state)?;
+        check_owner(&*engine, path, volume_cache.node)?;
+        if read_number(&*engine, LAST)? != Some(summary.count) {
+            return Err(OpenError::damaged(
+                path,
+                "the volume's final record is missing or does not match its `end` file",
+            ));
+        }
+        Ok(engine)
+    };
+    // An outdated index fails the check of the final record.
+    let values = backend.read(&path.join(INDEX))?;
+    let values = values.and_then(|bytes| index::decode(&bytes, SPACES));
+    match values.map(|values| open(VolumeState::Indexed(values))) {
+        Some(Ok(engine)) => Ok(engine),
+        _ => open(VolumeState::Ended),
     }
-    Ok(engine)
 }
 
 /// Refuses a volume of another node.

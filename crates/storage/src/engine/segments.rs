@@ -158,12 +158,15 @@ impl Segments {
         })
     }
 
-    /// Opens a [linked](Engine::link_source) segment for reading, as a log with one segment and the given values of one
-    /// space.
-    pub(crate) fn open_linked(dir: &Path, space: Space, values: Vec<ValuePlace>) -> Result<Self, OpenError> {
+    /// Opens a log with one segment and the given values for reading, and reads none of it.
+    pub(crate) fn open_indexed(
+        dir: &Path,
+        spaces: usize,
+        values: Vec<(Space, ValuePlace)>,
+    ) -> Result<Self, OpenError> {
         let number = 1;
         let (file, file_bytes) = open_file(&path_of(dir, number), false)?;
-        let mut state = State::new(space.0 + 1);
+        let mut state = State::new(spaces);
         state.segments.push_back(Segment {
             number,
             file: Arc::new(file),
@@ -171,7 +174,7 @@ impl Segments {
             ended: Some(file_bytes),
         });
         (state.end, state.file_bytes) = (file_bytes, file_bytes);
-        for ValuePlace { key, at, len } in values {
+        for (space, ValuePlace { key, at, len }) in values {
             let place = Place {
                 segment: number,
                 at,
@@ -600,7 +603,7 @@ impl State {
     }
 }
 
-/// The path to [link](Engine::link_source) a segment to, so that [`Segments::open_linked`] finds it in `dir`.
+/// The path to [link](Engine::link_source) a segment to, so that [`Segments::open_indexed`] finds it in `dir`.
 pub(crate) fn linked_path(dir: &Path) -> PathBuf {
     path_of(dir, 1)
 }

@@ -408,6 +408,39 @@ fn an_end_that_an_earlier_process_wrote_is_written_again() {
     assert_eq!(all(&store).len(), 2);
 }
 
+#[test]
+fn a_sealed_volume_opens_by_its_index_and_without_it() {
+    let (dir, store) = open();
+    let written = [of_len(1, 0, 10_000), of_len(2, 0, 10_000)];
+    put(&store, &written);
+    store.contents.begin_volume().unwrap();
+    put(&store, &[of_len(3, 0, 10)]);
+    store.contents.begin_volume().unwrap();
+    drop(store);
+    let volume = |number: u64| dir.path().join(format!("data/contents/{number:016x}"));
+    let (index, segment) = (volume(1).join("index"), volume(1).join("0000000000000001"));
+    let get = |index| {
+        let store = Store::open(dir.path(), options()).unwrap();
+        store.contents.get(index, 0, 10_000)
+    };
+    let intact = std::fs::read(&index).unwrap();
+    let another = std::fs::read(volume(2).join("index")).unwrap();
+    for wrong in [&intact[..intact.len() - 1], &another] {
+        std::fs::write(&index, wrong).unwrap();
+        assert_eq!(get(2).unwrap().unwrap(), written[1].bytes);
+    }
+    std::fs::remove_file(&index).unwrap();
+    assert_eq!(get(2).unwrap().unwrap(), written[1].bytes);
+
+    // A read of the whole segment would stop at the damaged value.
+    std::fs::write(&index, intact).unwrap();
+    let mut bytes = std::fs::read(&segment).unwrap();
+    bytes[5_000] ^= 1;
+    std::fs::write(&segment, bytes).unwrap();
+    assert_eq!(get(2).unwrap().unwrap(), written[1].bytes);
+    assert!(matches!(get(1), Err(StorageError::Corrupt { .. })));
+}
+
 /// SplitMix64.
 struct Rng(u64);
 
