@@ -6,9 +6,12 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use quorate_core::Broker as State;
 use quorate_core::command::Command;
 use quorate_core::stream::{Chunk, Run, encode_block};
+use quorate_raft::Payload;
+use tokio::time::Instant;
 
 use crate::groups::Member;
 
@@ -27,6 +30,31 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The pause between two trims, in which the disk is measured again.
 const TRIM_EVERY: Duration = Duration::from_millis(500);
 
+/// After a trim, no history is packed for this long, because the member that is short of space may not be the leader.
+const PACK_PAUSE: Duration = Duration::from_secs(5);
+
+/// When this member has last applied the trim of a history, whoever proposed it.
+#[derive(Default)]
+pub(crate) struct LastTrim(Mutex<Option<Instant>>);
+
+impl LastTrim {
+    pub(crate) fn applied(&self, payload: Payload<'_>, state: &State) {
+        let trims_history = |command: &Command| match command {
+            Command::TrimStream { name, .. } => state.settings(name).is_some_and(|it| it.keeps_history()),
+            _ => false,
+        };
+        if let Payload::Batch { requests, .. } = payload
+            && requests.iter().any(|it| trims_history(&it.command))
+        {
+            *self.0.lock() = Some(Instant::now());
+        }
+    }
+
+    fn is_within(&self, time: Duration) -> bool {
+        self.0.lock().is_some_and(|at| at.elapsed() < time)
+    }
+}
+
 /// Runs until the member stops.
 pub(crate) async fn keep_streams(member: Member) {
     tokio::select! {
@@ -42,9 +70,11 @@ async fn pack(member: &Member) {
     while has_runs.wait_for(|has| *has).await.is_ok() && leadership.wait_for(|now| now.leading).await.is_ok()
     {
         // A block takes disk space before its messages give theirs back.
-        let is_disk_full = *shard.is_disk_short.borrow() && consensus.alarm().is_some();
+        let is_disk_short = *shard.is_disk_short.borrow();
+        let is_disk_full = is_disk_short && consensus.alarm().is_some();
+        let with_histories = !is_disk_short && !shard.observers.last_trim.is_within(PACK_PAUSE);
         let count_max = if is_disk_full { 0 } else { BLOCKS_AT_ONCE };
-        let runs = consensus.with_state(|state| state.runs(after, count_max));
+        let runs = consensus.with_state(|state| state.runs(after, count_max, with_histories));
         after = runs.last().map(|run| run.pack.queue);
         let mut proposals = Vec::with_capacity(runs.len());
         for run in &runs {
@@ -71,14 +101,31 @@ async fn read_block(member: &Member, run: &Run) -> Option<bytes::Bytes> {
 }
 
 async fn shed_histories(member: &Member) {
-    let (shard, consensus) = (member.shard(), member.consensus());
-    let (mut is_disk_short, mut has_warned) = (shard.is_disk_short.subscribe(), false);
+    let mut is_disk_short = member.shard().is_disk_short.subscribe();
     while is_disk_short.wait_for(|is| *is).await.is_ok() {
-        let (bytes, trims) = consensus.with_state(|state| {
-            // The alarm of a standby refuses no publish.
-            let middles = state.history_middles().filter(|_| !member.groups().is_standby());
+        shed_while_short(member).await;
+    }
+}
+
+async fn shed_while_short(member: &Member) {
+    let (shard, consensus) = (member.shard(), member.consensus());
+    let last_trim = &shard.observers.last_trim;
+    // The most bytes of contents since this loop's last snapshot. What an earlier trim has freed is unknown.
+    let mut stored = if last_trim.is_within(TRIM_EVERY) {
+        u64::MAX
+    } else {
+        0
+    };
+    let mut has_warned = false;
+    while *shard.is_disk_short.borrow() {
+        let (is_trimmed, trims) = consensus.with_state(|state| {
+            stored = stored.max(state.content_bytes());
+            // The trim of another member may be enough. The alarm of a standby refuses no publish.
+            let is_trimmed = last_trim.is_within(TRIM_EVERY);
+            let middles =
+                (state.history_middles()).take_while(|_| !is_trimmed && !member.groups().is_standby());
             let trims = middles.map(|(name, before)| (name.clone(), before));
-            (state.content_bytes(), Vec::from_iter(trims))
+            (is_trimmed, Vec::from_iter(trims))
         });
         if !trims.is_empty() && !std::mem::replace(&mut has_warned, true) {
             let (shard, queues) = (consensus.shard(), trims.len());
@@ -90,11 +137,12 @@ async fn shed_histories(member: &Member) {
             let last = indexes.into_iter().flatten().max().unwrap_or(0);
             shard.dispatch().wait_applied(last).await;
         }
-        if !trims.is_empty() && consensus.with_state(State::content_bytes) + SNAPSHOT_FREED_BYTES <= bytes {
+        let bytes = consensus.with_state(State::content_bytes);
+        if (is_trimmed || !trims.is_empty()) && bytes + SNAPSHOT_FREED_BYTES <= stored {
+            stored = bytes;
             // A snapshot that fails stops the node.
             let _ = consensus.snapshot().await;
         }
         tokio::time::sleep(TRIM_EVERY).await;
-        has_warned &= *is_disk_short.borrow();
     }
 }

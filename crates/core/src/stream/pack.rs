@@ -46,11 +46,12 @@ impl Broker {
 
     /// Up to `count_max` runs, in the order in which they must be packed. The streams take turns, from the one behind `after`.
     #[must_use]
-    pub fn runs(&self, after: Option<QueueId>, count_max: usize) -> Vec<Run> {
+    pub fn runs(&self, after: Option<QueueId>, count_max: usize, with_histories: bool) -> Vec<Run> {
         let later =
             (self.packable).range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
         let earlier = self.packable.iter().take_while(|id| Some(**id) <= after);
         let queues = later.chain(earlier).map(|id| self.held(*id));
+        let queues = queues.filter(|it| with_histories || it.head.settings.is_stream());
         let streams =
             queues.filter_map(|it| Some((it.head.id, it.stream.as_ref().filter(|_| !it.is_sealed())?)));
         Vec::from_iter(streams.flat_map(|(id, stream)| stream.runs(id)).take(count_max))

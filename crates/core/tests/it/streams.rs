@@ -156,7 +156,7 @@ fn the_leader_packs_full_runs_of_small_messages_and_passes_over_large_ones() {
     }
     let (before, runs) = (
         log.read_from(ROOT, "events", Start::First),
-        log.broker.runs(None, 9),
+        log.broker.runs(None, 9, true),
     );
     let packs = Vec::from_iter(runs.iter().map(|run| (run.pack.offset, run.pack.count)));
     // The third large message shares a run with eight small ones.
@@ -165,6 +165,19 @@ fn the_leader_packs_full_runs_of_small_messages_and_passes_over_large_ones() {
     assert!(!log.broker.has_runs());
     assert_eq!(log.read_from(ROOT, "events", Start::First), before);
     assert_eq!(log.contents.len(), before.len() - 2_047);
+}
+
+#[test]
+fn histories_can_be_left_out_of_the_packing() {
+    let mut log = Log::new();
+    log.declare("events", stream(patch!()));
+    log.declare("jobs", with_history());
+    for name in ["events", "jobs"] {
+        log.append(name, 40, 7_000);
+    }
+    log.ack("jobs", 40);
+    let runs = |with_histories| log.broker.runs(None, 9, with_histories).len();
+    assert_eq!((runs(true), runs(false)), (2, 1));
 }
 
 #[test]

@@ -17,6 +17,7 @@ use crate::shard::journal::Journal;
 use crate::shard::stats::activity::{Activity, Count};
 use crate::shard::stats::{Flow, History, Meter, Progress, Unroutable};
 use crate::shard::tails::Tails;
+use crate::streams::LastTrim;
 
 /// Sees each entry before it is answered.
 pub(crate) type OnPayload = Box<dyn Fn(Payload<'_>) + Send + Sync>;
@@ -41,6 +42,7 @@ pub(crate) struct Observers {
     /// Signals a change of [`State::has_runs`].
     pub(crate) has_runs: watch::Sender<bool>,
     pub(crate) tails: Tails,
+    pub(crate) last_trim: LastTrim,
     /// Signals a change of the placements. 0 while there has never been one.
     pub(crate) placements_changed_at: watch::Sender<u64>,
     /// There has been a placement.
@@ -77,6 +79,7 @@ impl Observers {
             next_advance: watch::Sender::new(None),
             has_runs: watch::Sender::new(false),
             tails: Tails::default(),
+            last_trim: LastTrim::default(),
             placements_changed_at: watch::Sender::new(0),
             has_placements: AtomicBool::new(false),
             is_standby: AtomicBool::new(false),
@@ -169,6 +172,7 @@ impl Observer for Observers {
         self.audit.before_reply(entry, state);
         self.follow_placements(state);
         self.count(entry, state);
+        self.last_trim.applied(entry.payload, state);
         (self.on_payload)(entry.payload);
     }
 

@@ -123,7 +123,7 @@ fn a_sealed_stream_holds_still_and_only_its_source_is_read() {
         .root()
         .declare("events", stream(patch!(max_age: Millis(1_000))));
     cluster.root().append("events", 40, 7_000);
-    let run = cluster.root().broker.runs(None, 1).remove(0);
+    let run = cluster.root().broker.runs(None, 1, true).remove(0);
     let (block, before) = (cluster.root().block_of(ROOT, &run), cluster.kept("events"));
     let id = cluster.begin("events", "one");
     let switch = cluster.copy(id);

@@ -285,7 +285,7 @@ impl<'a> RandomLog<'a> {
 
     /// As the leader does.
     fn pack_full_blocks(&mut self) {
-        let runs = self.log.broker.runs(None, 1);
+        let runs = self.log.broker.runs(None, 1, true);
         assert_eq!(self.log.broker.has_runs(), !runs.is_empty());
         for run in runs {
             let applied = self.apply(Command::Pack(run.pack), &[self.log.block_of(ROOT, &run)]);
