@@ -104,3 +104,15 @@ async fn the_retry_of_an_import_that_has_filled_its_queue_succeeds() -> Result<(
     assert_eq!(client.describe_queue("jobs").await?.counts.published, 1);
     Ok(())
 }
+
+/// With several partitions, each of the imports would see room for itself.
+#[tokio::test(flavor = "multi_thread")]
+async fn imports_at_the_same_time_share_the_room_of_a_queue() -> Result<()> {
+    let nodes = AmqpCluster::start(1).await?;
+    let (client, (_connection, channel)) = (nodes.nodes.client().await?, nodes.channel(0).await?);
+    declare(&channel, "jobs", table([("x-max-length", i32::into(3))])).await?;
+    let imports = (0..8).map(|_| client.import_messages("jobs", vec![message("", ""); 2]));
+    let results = futures_util::future::join_all(imports).await;
+    assert_eq!(results.iter().flatten().count(), 1);
+    Ok(())
+}

@@ -8,8 +8,10 @@ use quorate_core::ids::{QueueName, RequestId, ShardId};
 use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::placement::{Excess, PartitionUse};
 use quorate_core::{MachineVersion, QueueView};
+use tokio::sync::MutexGuard;
 
 use super::Broker;
+use super::services::Services;
 use crate::access::Action;
 use crate::error::{BrokerError, unexpected};
 use crate::groups::{Groups, Pending, Publisher, Sender};
@@ -31,13 +33,14 @@ impl Broker {
             .map(|it| it.content.body.len() as u64)
             .sum();
         let command = Command::Publish(encoder.publish(publish)?);
+        let mut _importing = None;
         if let Command::Publish(publish) = &command
             && let Target::Import(queue) | Target::Replay(queue) = &publish.target
             && self.rights().is_ok_and(|rights| rights.command(&command).is_ok())
         {
             let content_bytes = encoder.contents.iter().map(|it| it.len() as u64).sum();
             let more = PartitionUse::of_messages(encoder.contents.len() as u64, content_bytes, body_bytes);
-            Box::pin(check_drops_nothing(self.groups(), id, queue, more)).await?;
+            _importing = Box::pin(check_drops_nothing(&self.services, id, queue, more)).await?;
         }
         published(self.propose_with_contents(id, command, encoder.contents).await?)
     }
@@ -217,21 +220,24 @@ impl Broker {
 }
 
 /// Refuses messages that would make a queue with several partitions drop others. Each partition has the whole limit, so it cannot
-/// tell by itself. A retry of an executed request passes, and gets its first result.
-async fn check_drops_nothing(
-    groups: &Groups,
+/// tell by itself. A retry of an executed request passes, and gets its first result. The caller holds the returned lock
+/// until its publish has ended, so that two publishes do not take the same room.
+async fn check_drops_nothing<'a>(
+    services: &'a Services,
     request: Option<RequestId>,
     name: &QueueName,
     more: PartitionUse,
-) -> Result<(), BrokerError> {
+) -> Result<Option<MutexGuard<'a, ()>>, BrokerError> {
+    let groups = &services.groups;
     let (shards, queue) = (
         groups.shards_of_queue(name),
         groups.look_at_root(|state| state.queue(name)),
     );
     let drops = |it: &QueueView| it.settings.overflow == Overflow::DropHead && it.settings.limits_length();
     let Some(queue) = queue.filter(|it| shards.len() > 1 && drops(it)) else {
-        return Ok(());
+        return Ok(None);
     };
+    let importing = services.importing.lock().await;
     let node = Requester::of_node(groups);
     let uses = shards
         .iter()
@@ -241,7 +247,7 @@ async fn check_drops_nothing(
         .collect::<Option<Vec<_>>>()
         .and_then(|uses| Excess::of(&queue.settings, &uses))
     {
-        None => Ok(()),
+        None => Ok(Some(importing)),
         Some(_) => Err(Rejection::QueueFull {
             queue: queue.name,
             limit: "its partitions together have reached its limit on messages or bytes".to_owned(),

@@ -44,6 +44,8 @@ pub(crate) struct Services {
     pub(super) has_caught_up: AtomicBool,
     /// Held during a salvage. It has the target that has refused the last one.
     pub(super) salvaging: tokio::sync::Mutex<Option<Target>>,
+    /// Held from the check that an import or a replay drops nothing until it is applied.
+    pub(super) importing: tokio::sync::Mutex<()>,
 }
 
 impl Services {
@@ -70,6 +72,7 @@ impl Services {
             head_timestamps: HeadTimestamps::default(),
             has_caught_up: AtomicBool::new(false),
             salvaging: tokio::sync::Mutex::default(),
+            importing: tokio::sync::Mutex::default(),
         }
     }
 }
