@@ -117,6 +117,8 @@ impl Live {
 /// and copying from the others.
 fn save_contents(store: &Store, live: &Live, covered: u64, duty: &mut DutyCycle<'_>) -> io::Result<()> {
     const READ_BYTES: usize = 4 << 20;
+    /// Larger entries are read one by one. Those between the blocks of a stream are dead, and as large as the blocks together.
+    const READ_AHEAD_ENTRY_BYTES_MAX: usize = 64 << 10;
     let later = &live.ids[live.ids.partition_point(|(index, _)| *index <= covered)..];
     let ids = store
         .contents
@@ -131,9 +133,15 @@ fn save_contents(store: &Store, live: &Live, covered: u64, duty: &mut DutyCycle<
                 let record = match records.next() {
                     Some(record) => record,
                     None => {
+                        let is_large = |(_, bytes): &(u64, Bytes)| bytes.len() > READ_AHEAD_ENTRY_BYTES_MAX;
+                        let end = if entry.as_ref().is_some_and(is_large) {
+                            index + 1
+                        } else {
+                            u64::MAX
+                        };
                         records = store
                             .log
-                            .read(index, u64::MAX, READ_BYTES)
+                            .read(index, end, READ_BYTES)
                             .map_err(io::Error::other)?
                             .into_iter();
                         records.next().ok_or_else(|| missing(index))?
