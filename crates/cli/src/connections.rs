@@ -229,7 +229,7 @@ fn consumers_text(all: &Consumers, now_ms: u64) -> String {
     table(columns, &consumers.chain(others).collect::<Vec<_>>())
 }
 
-fn node_text(node_id: u64, name: &str) -> String {
+pub(crate) fn node_text(node_id: u64, name: &str) -> String {
     match name {
         "" => node_id.to_string(),
         name => name.to_owned(),

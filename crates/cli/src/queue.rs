@@ -304,6 +304,10 @@ async fn show(queue: &str, context: &Context) -> Result<(), Failure> {
         true => context.client.stream_info(queue).await.ok(),
         false => None,
     };
+    let members = match kept.as_ref().is_some_and(|it| !it.readers.is_empty()) {
+        true => (context.client.cluster().status().await).map_or(Vec::new(), |it| it.members),
+        false => Vec::new(),
+    };
     let json = || {
         let mut value = json!(Extended {
             base: json::queue_details(&details),
@@ -317,7 +321,7 @@ async fn show(queue: &str, context: &Context) -> Result<(), Failure> {
     let text = || {
         let mut text = show_text(&details, activity.as_ref(), context.vhost.as_deref(), now_ms());
         if has_kept {
-            text += &stream::kept_text(is_stream, kept.as_ref(), now_ms());
+            text += &stream::kept_text(is_stream, kept.as_ref(), &members, now_ms());
         }
         text
     };

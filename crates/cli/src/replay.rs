@@ -150,7 +150,10 @@ impl Report<'_> {
         while let Some(done) = interrupts.next_batch(&mut progress, &mut is_interrupted).await {
             let before = std::mem::replace(&mut self.done, done);
             if self.done.has_missed && !before.has_missed {
-                self.warn("retention has removed messages before the replay reached them".to_owned());
+                self.warn(
+                    "retention, a trim or a purge has removed messages before the replay reached them"
+                        .to_owned(),
+                );
             }
             if let Some(error) = self.done.stopped.take() {
                 if error.may_have_applied() && before.cursor.is_some() && !self.args.dry_run {

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
-use quorate_client::{StreamInfo, StreamStart};
+use quorate_client::{Member, StreamInfo, StreamStart};
 use serde_json::json;
 
+use crate::connections::node_text;
 use crate::exit::Failure;
 use crate::json;
 use crate::options::Context;
@@ -50,7 +51,12 @@ pub(crate) async fn trim(args: TrimArgs, context: &Context) -> Result<(), Failur
 }
 
 /// The sections of `queue show` for a stream or a history. `info` is None if it could not be read.
-pub(crate) fn kept_text(is_stream: bool, info: Option<&StreamInfo>, now_ms: u64) -> String {
+pub(crate) fn kept_text(
+    is_stream: bool,
+    info: Option<&StreamInfo>,
+    members: &[Member],
+    now_ms: u64,
+) -> String {
     let (title, oldest, newest) = match is_stream {
         true => ("stream", "oldest", "newest"),
         false => ("history of acked messages", "reaches back to", "latest ack"),
@@ -70,12 +76,12 @@ pub(crate) fn kept_text(is_stream: bool, info: Option<&StreamInfo>, now_ms: u64)
     add(newest, info.newest_at_ms.map(|ms| at(ms, now_ms)));
     let text = format!("\n{title}\n{}", indented(&pairs(&lines)));
     match is_stream {
-        true => format!("{text}\nreaders\n{}", indented(&readers_text(info))),
+        true => format!("{text}\nreaders\n{}", indented(&readers_text(info, members))),
         false => text,
     }
 }
 
-fn readers_text(info: &StreamInfo) -> String {
+fn readers_text(info: &StreamInfo, members: &[Member]) -> String {
     let columns = [
         ("NAME", Align::Left),
         ("NODE", Align::Left),
@@ -84,9 +90,10 @@ fn readers_text(info: &StreamInfo) -> String {
     ];
     let rows = Vec::from_iter(info.readers.iter().map(|reader| {
         let name = if reader.name.is_empty() { "-" } else { &reader.name };
+        let node = members.iter().find(|it| it.node_id == reader.node_id);
         [
             name.to_owned(),
-            reader.node_id.to_string(),
+            node_text(reader.node_id, node.map_or("", |it| &it.name)),
             reader.offset.to_string(),
             reader.lag.to_string(),
         ]

@@ -129,8 +129,8 @@ async fn acked_messages_are_browsed_traced_and_replayed_once() -> Result<()> {
     ensure!(many(&cluster, "browse spread --state acked")?.is_empty());
 
     let replace = "policy set history ^spread max-length=5";
-    ensure!(text(&refused(&cluster, replace)?["message"])?.contains("keep-acked=0"));
-    one(&cluster, &format!("{replace} keep-acked=0"))?;
+    ensure!(text(&refused(&cluster, replace)?["message"])?.contains("keep_acked_ms=0"));
+    one(&cluster, &format!("{replace} keep_acked_ms=0"))?;
     ensure!(client.stream_info("spread").await.is_err());
     Ok(())
 }

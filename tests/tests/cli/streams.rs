@@ -90,6 +90,7 @@ async fn a_follower_serves_offsets_filters_and_gaps() -> Result<()> {
     );
     let queue = shown(&cluster, "queue show events")?;
     ensure!(queue.contains("indexer") && !queue.contains("lease"), "{queue}");
+    ensure!(!queue.contains(&node.to_string()), "{queue}");
     ensure!(!shown(&cluster, "queue list")?.contains("never"));
 
     let settings = client.queue_details("events").await?.settings;

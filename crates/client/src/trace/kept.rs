@@ -21,7 +21,7 @@ const BYTES_MAX: u64 = 4 << 20;
 
 impl Client {
     /// Returns the traced messages that a history or a stream still has, with their contents. It stops after about 100 messages or
-    /// 4 MiB, and leaves out the queues that are deleted or that the user may not read.
+    /// 4 MiB, and leaves out the queues that are deleted or exclusive, or that the user may not read.
     ///
     /// # Errors
     ///
@@ -85,7 +85,7 @@ fn if_visible<T>(result: Result<T>) -> Result<Option<T>> {
     let hides = |reason| {
         matches!(
             reason,
-            Reason::QueueNotFound | Reason::AccessRefused | Reason::WrongQueueType
+            Reason::QueueNotFound | Reason::QueueLocked | Reason::AccessRefused | Reason::WrongQueueType
         )
     };
     match result {

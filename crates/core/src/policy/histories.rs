@@ -34,8 +34,8 @@ impl Broker {
                 || wins && (new.matches(name.as_str(), settings, &mut steps) || steps.are_used_up())
             {
                 let problem = format!(
-                    "queue {name} would lose its history, which comes from the {}; give keep-acked and keep-bytes too, or \
-                     keep-acked=0 to remove the history",
+                    "queue {name} would lose its history, which comes from the {}; give keep_acked_ms and keep_bytes too, or \
+                     keep_acked_ms=0 to remove the history",
                     old.id
                 );
                 return Err(invalid(KEEP_ACKED, problem));
