@@ -8,7 +8,7 @@
 //! - *build*: flush the log past the index; copy and flush the live contents that no earlier snapshot has
 //!   copied; write the image; let the observer persist its derived data; set the pointer. Only then reclaim
 //!   the space of contents that the image does not refer to.
-//! - *receive*: write the image, and the contents that are not [here already](held), checking lengths and
+//! - *receive*: write the image, and the contents that are not here already (see `held`), checking lengths and
 //!   hashes; let the observer persist its derived data; set the pointer; replace the state. Only then reclaim
 //!   the space of contents that the image does not refer to, or that were sent again.
 //!

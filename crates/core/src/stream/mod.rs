@@ -3,8 +3,8 @@
 //! A queue of the type stream appends every message that enters it. Any other queue with `keep_acked` appends its acked
 //! messages, which are its *history*. Readers are not part of the state.
 //!
-//! A stream is a list of [chunks](Chunk). A new message is a chunk of its own, and the leader later [packs](pack) runs of
-//! those into [blocks](block), so that memory grows with the bytes of a stream and not with its messages.
+//! A stream is a list of [chunks](Chunk). A new message is a chunk of its own, and the leader later packs runs of
+//! those into blocks, so that memory grows with the bytes of a stream and not with its messages.
 //!
 //! | file | purpose |
 //! | --- | --- |

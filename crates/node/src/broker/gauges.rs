@@ -26,9 +26,9 @@ pub struct QueueGauges {
     pub ready_bytes: u64,
     /// The same for its leased messages.
     pub leased_bytes: u64,
-    /// See [`QueueProbe::memory_bytes`].
+    /// See [`quorate_core::QueueProbe::memory_bytes`].
     pub memory_bytes: u64,
-    /// The earliest timestamp property of its [heads](QueueProbe::heads). None if they have none, or one was not read.
+    /// The earliest timestamp property of its [heads](quorate_core::QueueProbe::heads). None if they have none, or one was not read.
     pub head_timestamp: Option<u64>,
 }
 

@@ -28,7 +28,7 @@ const NAMED_SOURCES_MAX: usize = 20;
 /// What a move includes.
 #[derive(Clone, Debug, Default)]
 pub struct MoveView {
-    /// The [id](Move::id) of the move that was begun. None for a dry run, and if nothing is left to move.
+    /// The [id](quorate_core::placement::Move::id) of the move that was begun. None for a dry run, and if nothing is left to move.
     pub id: Option<u64>,
     /// Its queues and exchanges.
     pub members: Vec<MoveMember>,

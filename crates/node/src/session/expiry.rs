@@ -16,7 +16,7 @@ pub(crate) const HOLDS_LEASES_EVERY: Duration = Duration::from_millis(500);
 
 impl Session {
     /// Ends the session of a stream. If only the stream's token has ended, its client can resume the session with another
-    /// one. After an expiry the session also stays for [`SETTLE_WITHIN`] while it holds leases, which single calls can settle.
+    /// one. After an expiry the session also stays for `SETTLE_WITHIN` while it holds leases, which single calls can settle.
     pub fn end_unless_token_ended(mut self) {
         if self.login.has_expired() {
             self.keep_for_resume();
