@@ -6,12 +6,9 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use parking_lot::Mutex;
 use quorate_core::Broker as State;
 use quorate_core::command::Command;
 use quorate_core::stream::{Chunk, Run, encode_block};
-use quorate_raft::Payload;
-use tokio::time::Instant;
 
 use crate::groups::Member;
 
@@ -33,28 +30,6 @@ const TRIM_EVERY: Duration = Duration::from_millis(500);
 /// After a trim, no history is packed for this long, because the member that is short of space may not be the leader.
 const PACK_PAUSE: Duration = Duration::from_secs(5);
 
-/// When this member has last applied the trim of a history, whoever proposed it.
-#[derive(Default)]
-pub(crate) struct LastTrim(Mutex<Option<Instant>>);
-
-impl LastTrim {
-    pub(crate) fn applied(&self, payload: Payload<'_>, state: &State) {
-        let trims_history = |command: &Command| match command {
-            Command::TrimStream { name, .. } => state.settings(name).is_some_and(|it| it.keeps_history()),
-            _ => false,
-        };
-        if let Payload::Batch { requests, .. } = payload
-            && requests.iter().any(|it| trims_history(&it.command))
-        {
-            *self.0.lock() = Some(Instant::now());
-        }
-    }
-
-    fn is_within(&self, time: Duration) -> bool {
-        self.0.lock().is_some_and(|at| at.elapsed() < time)
-    }
-}
-
 /// Runs until the member stops.
 pub(crate) async fn keep_streams(member: Member) {
     tokio::select! {
@@ -69,7 +44,7 @@ async fn pack(member: &Member) {
     let (mut leadership, mut has_runs) = (consensus.leadership(), shard.observers.has_runs.subscribe());
     while has_runs.wait_for(|has| *has).await.is_ok() && leadership.wait_for(|now| now.leading).await.is_ok()
     {
-        // A block takes disk space before its messages give theirs back.
+        // A block takes disk space before its messages give theirs back, and a history must not raise the alarm.
         let is_disk_short = *shard.is_disk_short.borrow();
         let is_disk_full = is_disk_short && consensus.alarm().is_some();
         let with_histories = !is_disk_short && !shard.observers.last_trim.is_within(PACK_PAUSE);

@@ -18,6 +18,7 @@
 //! | `observers` | passes applied entries to the modules below, and to the audit log |
 //! | `dispatch`, `outbox` | deliver the effects that are addressed to this node |
 //! | `tails` | wakes the readers that wait at the end of a stream |
+//! | `last_trim` | notes the trims of histories |
 //! | [`journal`] | recent message events, for tracing |
 //! | `stats` | the rates, history and findings of the group's queues |
 
@@ -31,6 +32,7 @@ mod currency;
 pub(crate) mod dispatch;
 pub(crate) mod forward;
 pub mod journal;
+mod last_trim;
 pub(crate) mod leadership;
 pub(crate) mod liveness;
 pub(crate) mod mutant_replies;

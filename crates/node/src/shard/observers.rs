@@ -14,10 +14,10 @@ use crate::audit::Audit;
 use crate::position::Position;
 use crate::shard::dispatch::Dispatch;
 use crate::shard::journal::Journal;
+use crate::shard::last_trim::LastTrim;
 use crate::shard::stats::activity::{Activity, Count};
 use crate::shard::stats::{Flow, History, Meter, Progress, Unroutable};
 use crate::shard::tails::Tails;
-use crate::streams::LastTrim;
 
 /// Sees each entry before it is answered.
 pub(crate) type OnPayload = Box<dyn Fn(Payload<'_>) + Send + Sync>;
