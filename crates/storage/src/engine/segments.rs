@@ -175,6 +175,9 @@ impl Segments {
         });
         (state.end, state.file_bytes) = (file_bytes, file_bytes);
         for (space, ValuePlace { key, at, len }) in values {
+            if at.saturating_add(len.into()) > file_bytes {
+                return Err(OpenError::damaged(path_of(dir, number), "it is truncated"));
+            }
             let place = Place {
                 segment: number,
                 at,
