@@ -161,7 +161,7 @@ impl Broker {
     pub fn partition_use(&self, queue: QueueId) -> PartitionUse {
         self.queues
             .get(&queue)
-            .map_or_else(PartitionUse::default, |it| PartitionUse::of(it))
+            .map_or_else(PartitionUse::default, PartitionUse::of)
     }
 
     /// In a shard: whether any queue has a shared limit.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_core::Broker as State;
-use quorate_core::command::Command;
+use quorate_core::command::{Command, Settings};
 use quorate_raft::Payload;
 use tokio::time::Instant;
 
@@ -14,7 +14,7 @@ pub(crate) struct LastTrim(Mutex<Option<Instant>>);
 impl LastTrim {
     pub(crate) fn applied(&self, payload: Payload<'_>, state: &State) {
         let trims_history = |command: &Command| match command {
-            Command::TrimStream { name, .. } => state.settings(name).is_some_and(|it| it.keeps_history()),
+            Command::TrimStream { name, .. } => state.settings(name).is_some_and(Settings::keeps_history),
             _ => false,
         };
         if let Payload::Batch { requests, .. } = payload
