@@ -40,7 +40,8 @@ impl Broker {
         {
             let content_bytes = encoder.contents.iter().map(|it| it.len() as u64).sum();
             let more = PartitionUse::of_messages(encoder.contents.len() as u64, content_bytes, body_bytes);
-            _importing = Box::pin(check_drops_nothing(&self.services, id, queue, more)).await?;
+            let scoped = id.map(|id| self.requester.login().scoped_request(id));
+            _importing = Box::pin(check_drops_nothing(&self.services, scoped, queue, more)).await?;
         }
         published(self.propose_with_contents(id, command, encoder.contents).await?)
     }
@@ -220,8 +221,8 @@ impl Broker {
 }
 
 /// Refuses messages that would make a queue with several partitions drop others. Each partition has the whole limit, so it cannot
-/// tell by itself. A retry of an executed request passes, and gets its first result. The caller holds the returned lock
-/// until its publish has ended, so that two publishes do not take the same room.
+/// tell by itself. A retry of an executed request passes, and gets its first result; `request` is its id as the log has it.
+/// The caller holds the returned lock until its publish has ended, so that two publishes do not take the same room.
 async fn check_drops_nothing<'a>(
     services: &'a Services,
     request: Option<RequestId>,
