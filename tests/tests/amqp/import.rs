@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result};
 use lapin::options::BasicRejectOptions;
 use quorate_client::{Binding, Destination, ImportedMessage, Reason};
-use quorate_proto::v1::{self, broker_client::BrokerClient};
+use quorate_proto::v1;
 use quorate_tests::raw;
 
 use super::{AmqpCluster, consume, declare, next, table, text};
@@ -97,7 +97,7 @@ async fn the_retry_of_an_import_that_has_filled_its_queue_succeeds() -> Result<(
             ..Default::default()
         }],
     };
-    let mut broker = BrokerClient::new(raw::channel(&nodes.nodes.endpoint(0)).await?);
+    let mut broker = raw::broker(&nodes.nodes.endpoint(0)).await?;
     for _ in 0..2 {
         broker.import_messages(request.clone()).await?;
     }
