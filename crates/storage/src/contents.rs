@@ -38,12 +38,12 @@ mod progress;
 mod run;
 mod volume;
 mod volume_cache;
+mod volume_set;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -54,6 +54,7 @@ use self::run::Packer;
 pub(crate) use self::volume::PARTS;
 use self::volume::{Cursor, Found, Volume, VolumeSummary};
 use self::volume_cache::VolumeCache;
+use self::volume_set::VolumeSet;
 use crate::backend::Backend;
 use crate::data_dir::DirLock;
 use crate::error::{OpenError, StorageError};
@@ -107,11 +108,7 @@ pub(crate) struct OpenVolumes {
 
 struct Inner {
     dir: PathBuf,
-    /// In ascending order of their numbers, and never empty: the last one is the newest.
-    volumes: Mutex<Vec<Arc<Volume>>>,
-    /// Index of the volume where the last cached lookup hit, and where the next one starts. A deep queue has hundreds
-    /// of volumes and is read in order.
-    found_last: AtomicUsize,
+    volumes: Mutex<VolumeSet>,
     volume_cache: Arc<VolumeCache>,
     /// Held while adding contents, or starting or dropping a volume. Taken before the other locks.
     writing: Mutex<()>,
@@ -171,6 +168,7 @@ impl OpenVolumes {
             let volume = Volume::open(&volume_cache, &path, number)?;
             let damaged = |what: String| OpenError::damaged(&path, what);
             if is_newest {
+                volume.continue_flushes();
                 sequence = volume.sequence().map_err(|error| damaged(error.to_string()))?;
                 if sequence < reached {
                     return Err(damaged(format!(
@@ -225,8 +223,7 @@ impl Contents {
         Contents {
             inner: Arc::new(Inner {
                 dir,
-                volumes: Mutex::new(volumes),
-                found_last: AtomicUsize::new(0),
+                volumes: Mutex::new(VolumeSet::new(volumes)),
                 volume_cache,
                 writing: Mutex::new(()),
                 flushes: Mutex::new(Flushes {
@@ -387,17 +384,17 @@ impl Contents {
     fn list(&self, volumes: Vec<Arc<Volume>>) -> Result<(), StorageError> {
         let numbers: Vec<u64> = volumes.iter().map(|volume| volume.number).collect();
         list::write(&*self.inner.volume_cache.backend, &self.inner.dir, &numbers)?;
+        let volumes = VolumeSet::new(volumes);
         *self.inner.volumes.lock() = volumes;
         Ok(())
     }
 
     fn volumes(&self) -> Vec<Arc<Volume>> {
-        self.inner.volumes.lock().clone()
+        self.inner.volumes.lock().all.clone()
     }
 
     fn newest(&self) -> Arc<Volume> {
-        let volumes = self.inner.volumes.lock();
-        Arc::clone(volumes.last().expect("there is always a volume"))
+        Arc::clone(self.inner.volumes.lock().newest())
     }
 
     fn write<T>(&self, step: impl FnOnce() -> Result<T, StorageError>) -> Result<T, StorageError> {
@@ -542,14 +539,7 @@ impl Contents {
     /// Reads a content of `len` bytes; `None` if it is not here.
     pub fn get(&self, index: u64, number: u32, len: usize) -> Result<Option<Bytes>, StorageError> {
         let id = (index, number);
-        let mut spanning: Vec<_> = {
-            let volumes = self.inner.volumes.lock();
-            volumes
-                .iter()
-                .filter(|volume| volume.spans(id))
-                .cloned()
-                .collect()
-        };
+        let mut spanning = Vec::from_iter(self.inner.volumes.lock().spanning(id).cloned());
         // Try narrow ranges first: a volume that spans many entries holds few contents of each, and may have to be
         // opened.
         spanning.sort_by_key(|volume| volume.width());
@@ -575,12 +565,7 @@ impl Contents {
     pub fn get_cached(&self, index: u64, number: u32) -> Option<Bytes> {
         let id = (index, number);
         let volumes = self.inner.volumes.lock();
-        let last = self.inner.found_last.load(Ordering::Relaxed).min(volumes.len());
-        (last..volumes.len()).chain((0..last).rev()).find_map(|place| {
-            let content = volumes[place].find_cached(id)?;
-            self.inner.found_last.store(place, Ordering::Relaxed);
-            Some(content)
-        })
+        volumes.spanning(id).find_map(|volume| volume.find_cached(id))
     }
 
     /// Iterates over the contents in id order, starting at `from`. Skips a content whose write a crash interrupted. A

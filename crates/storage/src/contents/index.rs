@@ -13,6 +13,18 @@ use crate::meta;
 
 pub(super) const INDEX: &str = "index";
 
+/// What this process knows of the index of a volume.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum IndexState {
+    /// It may be missing or outdated.
+    #[default]
+    Unchecked,
+    /// This process has written it, or has checked it against the volume.
+    Current,
+    /// The volume still takes flushes, which its index does not have.
+    Ignored,
+}
+
 /// `None` if the engine has no files.
 pub(super) fn encode(engine: &dyn Engine, spaces: usize) -> Option<Bytes> {
     let mut payload = BytesMut::new();

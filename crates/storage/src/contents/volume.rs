@@ -25,7 +25,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
 
-use super::index::{self, INDEX};
+use super::index::{self, INDEX, IndexState};
 use super::linked_segments::LinkedSegment;
 use super::run::{self, Kind, Packed, Run};
 use super::volume_cache::{Slot, VolumeCache};
@@ -179,6 +179,11 @@ impl Volume {
         }
     }
 
+    /// Prepares the newest volume for flushes. A crash may have left it sealed.
+    pub(super) fn continue_flushes(&self) {
+        *self.slot.index.lock() = IndexState::Ignored;
+    }
+
     /// The sequence number of its last flush.
     pub(super) fn sequence(&self) -> Result<u64, StorageError> {
         Ok(read_number(&*self.engine()?, SEQUENCE)?.unwrap_or(0))
@@ -281,6 +286,7 @@ impl Volume {
                 self.volume_cache
                     .backend
                     .replace(&self.path.join(INDEX), &index)?;
+                *self.slot.index.lock() = IndexState::Current;
             }
         }
         let end = encode_end(self.volume_cache.node, &summary, &[]);
@@ -525,17 +531,32 @@ fn read_end(
     Ok(Some((summary, chunks)))
 }
 
-/// Opens the files of a sealed volume, and checks that they are complete and belong to this node.
-pub(super) fn reopen(volume_cache: &VolumeCache, path: &Path) -> Result<Arc<dyn Engine>, OpenError> {
+/// Opens the files of a sealed volume, and checks that they are complete and belong to this node. A current index makes
+/// the checks unnecessary, which saves three reads from the disk.
+pub(super) fn reopen(
+    volume_cache: &VolumeCache,
+    path: &Path,
+    index_state: &mut IndexState,
+) -> Result<Arc<dyn Engine>, OpenError> {
+    let backend = &volume_cache.backend;
+    let open_by_index = || {
+        let values = index::decode(&backend.read(&path.join(INDEX)).ok()??, SPACES)?;
+        backend
+            .open_volume(path, SPACES, VolumeState::Indexed(values))
+            .ok()
+    };
+    if *index_state == IndexState::Current
+        && let Some(engine) = open_by_index()
+    {
+        return Ok(engine);
+    }
     let (summary, chunks) =
         read_end(volume_cache, path)?.ok_or_else(|| OpenError::damaged(path.join(END), "it is missing"))?;
-    let backend = &volume_cache.backend;
     if !chunks.is_empty() {
         let values = chunks.into_iter().map(|chunk| (LOG, chunk)).collect();
         return backend.open_volume(path, SPACES, VolumeState::Indexed(values));
     }
-    let open = |volume_state| {
-        let engine = backend.open_volume(path, SPACES, volume_state)?;
+    let checked = |engine: Arc<dyn Engine>| {
         check_owner(&*engine, path, volume_cache.node)?;
         if read_number(&*engine, LAST)? != Some(summary.count) {
             return Err(OpenError::damaged(
@@ -546,12 +567,13 @@ pub(super) fn reopen(volume_cache: &VolumeCache, path: &Path) -> Result<Arc<dyn 
         Ok(engine)
     };
     // An outdated index fails the check of the final record.
-    let values = backend.read(&path.join(INDEX))?;
-    let values = values.and_then(|bytes| index::decode(&bytes, SPACES));
-    match values.map(|values| open(VolumeState::Indexed(values))) {
-        Some(Ok(engine)) => Ok(engine),
-        _ => open(VolumeState::Ended),
+    if *index_state == IndexState::Unchecked
+        && let Some(Ok(engine)) = open_by_index().map(checked)
+    {
+        *index_state = IndexState::Current;
+        return Ok(engine);
     }
+    checked(backend.open_volume(path, SPACES, VolumeState::Ended)?)
 }
 
 /// Refuses a volume of another node.

@@ -10,6 +10,7 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 
 use super::Id;
+use super::index::IndexState;
 use super::run::Run;
 use super::volume;
 use crate::Options;
@@ -42,6 +43,7 @@ pub(super) struct VolumeCache {
 pub(super) struct Slot {
     path: PathBuf,
     engine: Mutex<Open>,
+    pub(super) index: Mutex<IndexState>,
     /// Recently read runs, the newest at the back, so that concurrent sequential readers each read a run only once.
     runs: Mutex<VecDeque<Arc<Run>>>,
 }
@@ -69,6 +71,7 @@ impl Slot {
         Arc::new(Slot {
             path,
             engine: Mutex::new(engine.map(Open::new).unwrap_or_default()),
+            index: Mutex::default(),
             runs: Mutex::default(),
         })
     }
@@ -81,10 +84,14 @@ impl Slot {
         }
         let engine = match open.used.as_ref().and_then(Weak::upgrade) {
             Some(engine) => engine,
-            None => volume::reopen(volume_cache, &self.path).map_err(|error| match error {
-                OpenError::Storage(error) => error,
-                other => StorageError::corrupt(other.to_string()),
-            })?,
+            None => {
+                volume::reopen(volume_cache, &self.path, &mut self.index.lock()).map_err(
+                    |error| match error {
+                        OpenError::Storage(error) => error,
+                        other => StorageError::corrupt(other.to_string()),
+                    },
+                )?
+            }
         };
         *open = Open::new(Arc::clone(&engine));
         Ok(engine)

@@ -166,25 +166,25 @@ impl Segments {
     ) -> Result<Self, OpenError> {
         let number = 1;
         let (file, file_bytes) = open_file(&path_of(dir, number), false)?;
-        let mut state = State::new(spaces);
-        state.segments.push_back(Segment {
-            number,
-            file: Arc::new(file),
-            live: 0,
-            ended: Some(file_bytes),
-        });
-        (state.end, state.file_bytes) = (file_bytes, file_bytes);
+        let (mut places, mut live) = (vec![Vec::new(); spaces], 0);
         for (space, ValuePlace { key, at, len }) in values {
             if at.saturating_add(len.into()) > file_bytes {
                 return Err(OpenError::damaged(path_of(dir, number), "it is truncated"));
             }
-            let place = Place {
-                segment: number,
-                at,
-                len,
-            };
-            state.index(space, key, Some(place));
+            live += key.len() as u64 + u64::from(len);
+            let segment = number;
+            places[space.0].push((key, Place { segment, at, len }));
         }
+        let mut state = State::new(spaces);
+        // Building a map from sorted keys is several times as fast as inserting them.
+        state.spaces = places.into_iter().map(BTreeMap::from_iter).collect();
+        state.segments.push_back(Segment {
+            number,
+            file: Arc::new(file),
+            live,
+            ended: Some(file_bytes),
+        });
+        (state.end, state.file_bytes) = (file_bytes, file_bytes);
         Ok(Segments {
             dir: dir.to_owned(),
             segment_bytes: u64::MAX,
