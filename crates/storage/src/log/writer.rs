@@ -28,7 +28,7 @@ use crate::{Record, Split};
 const PURGE_SLICE: usize = 16;
 /// Chunks removed in one go by a truncation.
 const TRUNCATE_SLICE: usize = 256;
-/// The bodies of an entry are large if they have more bytes than this on average.
+/// A body with more bytes than this is large.
 const LARGE_BODY_BYTES: usize = 4 << 10;
 /// A smaller entry is not worth the flush of a second file.
 const LARGE_ENTRY_BYTES: usize = 64 << 10;
@@ -313,13 +313,17 @@ impl Writer {
     }
 }
 
-/// The offset of the contents at the end of an entry, if they are large.
+/// The offset of the contents at the end of an entry, if most of their bytes are in large bodies.
 fn large_bodies_at(record: &Record, split: Option<Split>) -> Option<usize> {
     let split = split.filter(|_| record.entry_len() >= LARGE_ENTRY_BYTES)?;
     let contents = split(record).ok()?;
     let bytes: usize = contents.iter().map(Bytes::len).sum();
     let at = record.entry_len().checked_sub(bytes).filter(|at| *at > 0);
-    at.filter(|_| bytes > contents.len() * LARGE_BODY_BYTES)
+    let large = contents
+        .iter()
+        .map(Bytes::len)
+        .filter(|len| *len > LARGE_BODY_BYTES);
+    at.filter(|_| 2 * large.sum::<usize>() > bytes)
 }
 
 /// Removes every entry from `index` on, from the end backwards, so that a crash on the way leaves no hole.

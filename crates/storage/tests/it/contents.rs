@@ -96,6 +96,28 @@ fn cover(store: &Store, live: &[Content]) -> usize {
 }
 
 #[test]
+fn a_large_body_among_small_ones_lies_beside_sled() {
+    let dir = tempdir().unwrap();
+    let in_sled = Options {
+        log_engine: Some(LogEngine::Sled),
+        split: Some(split),
+        ..options()
+    };
+    let store = Store::open(dir.path(), in_sled).unwrap();
+    store.raise_format().unwrap();
+    let bodies = dir.path().join("data/bodies/0000000000000001");
+    for (index, last_len, is_beside) in [(1, 100_000, false), (2, 250_000, true)] {
+        let lens = [1_000; 200].into_iter().chain([last_len]);
+        let contents = Vec::from_iter((0..).zip(lens).map(|(number, len)| of_len(index, number, len)));
+        store
+            .log
+            .append(vec![entry(index, &contents)], Box::new(Result::unwrap));
+        store.log.flush().unwrap();
+        assert_eq!(std::fs::metadata(&bodies).unwrap().len() >= 250_000, is_beside);
+    }
+}
+
+#[test]
 fn a_segment_of_the_log_is_kept_for_what_is_alive_in_it() {
     let dir = tempdir().unwrap();
     let store = Store::open(dir.path(), keeping(100_000)).unwrap();
@@ -439,6 +461,25 @@ fn a_sealed_volume_opens_by_its_index_and_without_it() {
     std::fs::write(&segment, bytes).unwrap();
     assert_eq!(get(2).unwrap().unwrap(), written[1].bytes);
     assert!(matches!(get(1), Err(StorageError::Corrupt { .. })));
+}
+
+#[test]
+fn a_newest_volume_that_a_crash_has_left_sealed_takes_flushes() {
+    let (dir, store) = open();
+    let (volumes, written) = (dir.path().join("data/contents"), [of_len(1, 0, 10)]);
+    put(&store, &written);
+    let list = std::fs::read(volumes.join("VOLUMES")).unwrap();
+    store.contents.begin_volume().unwrap();
+    drop(store);
+    std::fs::write(volumes.join("VOLUMES"), list).unwrap();
+    for begins_volume in [false, false, true, false] {
+        let store = Store::open(dir.path(), options()).unwrap();
+        store.contents.flush().unwrap();
+        if begins_volume {
+            store.contents.begin_volume().unwrap();
+        }
+        assert_eq!(all(&store), written);
+    }
 }
 
 /// SplitMix64.
