@@ -64,7 +64,7 @@ impl AmqpCluster {
         Ok((connection, channel))
     }
 
-    async fn follower(&self) -> Result<usize> {
+    pub(crate) async fn follower(&self) -> Result<usize> {
         Ok((self.nodes.leader().await? + 1) % self.ports.len())
     }
 }

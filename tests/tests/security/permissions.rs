@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use futures_util::TryStreamExt as _;
-use quorate_client::{Message, Policy, Reason, Role, TraceQuery, Verdict};
+use quorate_client::{Message, Overflow, Policy, Reason, Role, TraceQuery, Verdict};
 use quorate_proto::v1;
 use quorate_test_cluster::Cluster;
 use quorate_tests::raw;
@@ -254,5 +254,42 @@ async fn a_dead_letter_routing_key_needs_permission_for_the_exchange_of_a_policy
     ann.declare_queue("ann.plain").send().await?;
     let routed = ann.declare_queue("ann.routed").dead_letter_routing_key("payroll");
     assert_eq!(reason(routed.send().await)?, Reason::AccessRefused);
+    Ok(())
+}
+
+/// The leader adds up the partitions, and the log has the request id with its user.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_leader_answers_a_users_retry_of_an_import_that_has_filled_its_partitions() -> Result<()> {
+    let (cluster, root) = secured(Cluster::builder(3), 3).await?;
+    root.cluster().create_placement("wide", 2).await?;
+    let queue = root.declare_queue("jobs").placement("wide");
+    queue.max_length(1).overflow(Overflow::DropHead).send().await?;
+    let import = |sequence| v1::ImportMessagesRequest {
+        request_id: Some(v1::RequestId {
+            client: 7,
+            sequence,
+            oldest_unanswered: 1,
+        }),
+        queue: "jobs".to_owned(),
+        messages: vec![v1::ImportedMessage {
+            amqp_properties: vec![0, 0].into(),
+            ..Default::default()
+        }],
+    };
+    let refusal = async |node, sequence| -> Result<_> {
+        let mut broker = raw::broker(&cluster.nodes.endpoint(node)).await?;
+        let answer = broker.import_messages(of("root", import(sequence))).await;
+        Ok(answer.err().map(|status| raw::detail(&status).reason()))
+    };
+    let (leader, follower) = (cluster.nodes.leader().await?, cluster.follower().await?);
+    assert_eq!(refusal(follower, 1).await?, Some(v1::Reason::NotLeader));
+    let is_imported = async || refusal(leader, 1).await.ok()?.is_none().then_some(());
+    cluster
+        .nodes
+        .wait_until("the shards to serve", is_imported)
+        .await?;
+    assert_eq!(refusal(leader, 1).await?, None);
+    assert_eq!(refusal(leader, 2).await?, Some(v1::Reason::QueueFull));
+    assert_eq!(root.describe_queue("jobs").await?.counts.published, 1);
     Ok(())
 }

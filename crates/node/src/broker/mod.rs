@@ -14,6 +14,7 @@
 //! | `explain` | explains why a queue does not deliver |
 //! | `exchanges` | declare, update, delete and describe exchanges; bindings |
 //! | `publish` | publishes to queues and exchanges |
+//! | `imports` | keeps imports and replays within the limit of a queue with several partitions |
 //! | `leasing` | pull leases and settlements |
 //! | `transact` | transactions of settlements and publishes |
 //! | `messages` | browse, trace, redrive and operator actions on individual messages |
@@ -41,6 +42,7 @@ mod dead_letters;
 mod exchanges;
 mod explain;
 mod gauges;
+mod imports;
 mod issuers;
 mod kept;
 mod leasing;

@@ -2,47 +2,30 @@
 
 use std::collections::BTreeSet;
 
-use futures_util::future::try_join_all;
-use quorate_core::command::{Command, Overflow, Target};
-use quorate_core::ids::{QueueName, RequestId, ShardId};
+use quorate_core::MachineVersion;
+use quorate_core::command::{Command, Target};
+use quorate_core::ids::{QueueName, ShardId};
 use quorate_core::outcome::{Rejection, Reply};
-use quorate_core::placement::{Excess, PartitionUse};
-use quorate_core::{MachineVersion, QueueView};
-use tokio::sync::MutexGuard;
 
-use super::Broker;
-use super::services::Services;
+use super::{Broker, imports};
 use crate::access::Action;
 use crate::error::{BrokerError, unexpected};
 use crate::groups::{Groups, Pending, Publisher, Sender};
 use crate::position::{Answered, Position};
 use crate::publication::{Encoder, Publication, Publish, Published};
-use crate::requests::Requester;
 use crate::shard::batcher::{Committed, Proposal, Sequence, Submitted};
 use crate::shard::work;
 
 impl Broker {
     /// Publishes messages and waits until they are applied.
     pub async fn publish(&self, publish: Publish) -> Answered<Published> {
+        if let Some(queue) = imports::queue_that_drops(self.groups(), &publish.target) {
+            return published(imports::publish_within_limit(self.clone(), queue, publish).await?);
+        }
         let id = publish.id;
         let routed = self.queues_that_route(std::slice::from_ref(&publish));
         let mut encoder = Encoder::new(&routed, self.limits());
-        let body_bytes = publish
-            .messages
-            .iter()
-            .map(|it| it.content.body.len() as u64)
-            .sum();
         let command = Command::Publish(encoder.publish(publish)?);
-        let mut _importing = None;
-        if let Command::Publish(publish) = &command
-            && let Target::Import(queue) | Target::Replay(queue) = &publish.target
-            && self.rights().is_ok_and(|rights| rights.command(&command).is_ok())
-        {
-            let content_bytes = encoder.contents.iter().map(|it| it.len() as u64).sum();
-            let more = PartitionUse::of_messages(encoder.contents.len() as u64, content_bytes, body_bytes);
-            let scoped = id.map(|id| self.requester.login().scoped_request(id));
-            _importing = Box::pin(check_drops_nothing(&self.services, scoped, queue, more)).await?;
-        }
         published(self.propose_with_contents(id, command, encoder.contents).await?)
     }
 
@@ -217,43 +200,6 @@ impl Broker {
             });
         }
         queues
-    }
-}
-
-/// Refuses messages that would make a queue with several partitions drop others. Each partition has the whole limit, so it cannot
-/// tell by itself. A retry of an executed request passes, and gets its first result; `request` is its id as the log has it.
-/// The caller holds the returned lock until its publish has ended, so that two publishes do not take the same room.
-async fn check_drops_nothing<'a>(
-    services: &'a Services,
-    request: Option<RequestId>,
-    name: &QueueName,
-    more: PartitionUse,
-) -> Result<Option<MutexGuard<'a, ()>>, BrokerError> {
-    let groups = &services.groups;
-    let (shards, queue) = (
-        groups.shards_of_queue(name),
-        groups.look_at_root(|state| state.queue(name)),
-    );
-    let drops = |it: &QueueView| it.settings.overflow == Overflow::DropHead && it.settings.limits_length();
-    let Some(queue) = queue.filter(|it| shards.len() > 1 && drops(it)) else {
-        return Ok(None);
-    };
-    let importing = services.importing.lock().await;
-    let node = Requester::of_node(groups);
-    let uses = shards
-        .iter()
-        .map(|shard| node.query_use_before(*shard, queue.id, request));
-    let uses = try_join_all(uses).await?.into_iter().chain([Some(more)]);
-    match uses
-        .collect::<Option<Vec<_>>>()
-        .and_then(|uses| Excess::of(&queue.settings, &uses))
-    {
-        None => Ok(Some(importing)),
-        Some(_) => Err(Rejection::QueueFull {
-            queue: queue.name,
-            limit: "its partitions together have reached its limit on messages or bytes".to_owned(),
-        }
-        .into()),
     }
 }
 

@@ -8,6 +8,7 @@ use quorate_core::command::Target;
 use quorate_core::ids::ZoneName;
 
 use super::gauges::HeadTimestamps;
+use super::imports::ImportLocks;
 use super::pacing::Pauses;
 use crate::admin::Turns;
 use crate::channels::{Peers, Subscriptions};
@@ -44,8 +45,7 @@ pub(crate) struct Services {
     pub(super) has_caught_up: AtomicBool,
     /// Held during a salvage. It has the target that has refused the last one.
     pub(super) salvaging: tokio::sync::Mutex<Option<Target>>,
-    /// Held from the check that an import or a replay drops nothing until it is applied.
-    pub(super) importing: tokio::sync::Mutex<()>,
+    pub(super) import_locks: ImportLocks,
 }
 
 impl Services {
@@ -72,7 +72,7 @@ impl Services {
             head_timestamps: HeadTimestamps::default(),
             has_caught_up: AtomicBool::new(false),
             salvaging: tokio::sync::Mutex::default(),
-            importing: tokio::sync::Mutex::default(),
+            import_locks: ImportLocks::default(),
         }
     }
 }
