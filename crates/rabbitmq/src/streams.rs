@@ -83,7 +83,11 @@ pub(crate) fn fit_to_native(redeclare: &mut SettingsPatch, existing: &Settings) 
     let (is, asked) = (existing.declared(), Settings::default().patched(redeclare));
     let limits = |it: &Settings| (it.max_age, it.stream_bytes_max());
     let has_same_window = redeclare.dedup_window.is_none_or(|it| it == is.dedup_window);
-    if is.arguments.is_empty() && limits(&is) == limits(&asked) && has_same_window {
+    // A stream that was declared with a table of arguments cannot get further ones.
+    let table = declared::parsed(is.declared_arguments.as_deref());
+    let mut names = asked.arguments.keys().filter(|name| !is_limit(name));
+    let adds_none = table.is_none_or(|table| names.all(|name| table.contains_key(name)));
+    if is.arguments.is_empty() && limits(&is) == limits(&asked) && has_same_window && adds_none {
         redeclare.arguments = Some(is.arguments.clone());
     }
 }

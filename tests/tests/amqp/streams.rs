@@ -5,10 +5,10 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use futures_util::StreamExt as _;
 use lapin::message::Delivery;
-use lapin::options::{BasicAckOptions, BasicConsumeOptions, BasicRejectOptions};
+use lapin::options::{BasicAckOptions, BasicConsumeOptions, BasicRejectOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Channel, Consumer};
-use quorate_client::Client;
+use quorate_client::{Client, StreamItem, StreamStart, TraceQuery};
 
 use super::{AmqpCluster, PATIENCE, declare, next, publish, send, table, text};
 
@@ -53,6 +53,7 @@ async fn streams_are_read_as_on_rabbitmq() -> Result<()> {
     refusals_have_the_codes_of_rabbitmq(&cluster, follower).await?;
     one_ack_settles_leases_and_offsets(&cluster, follower, &client).await?;
     a_replayed_message_names_its_original(&cluster, follower, &client).await?;
+    a_trace_has_the_body_beside_an_exclusive_queue(&cluster, follower, &client).await?;
     definitions_keep_streams_and_histories(&cluster, follower, &client).await?;
     a_reader_goes_on_through_a_leader_kill(&mut cluster).await
 }
@@ -135,6 +136,9 @@ async fn refusals_have_the_codes_of_rabbitmq(cluster: &AmqpCluster, node: usize)
         let error = error.with_context(|| format!("case {case} was not refused"))?;
         assert!(error.to_string().contains(code), "case {case}: {error}");
     }
+    let with_segments = with("x-stream-max-segment-size-bytes", AMQPValue::LongInt(100_000_000));
+    let error = declare(&channel, "log", with_segments).await.unwrap_err();
+    assert!(error.to_string().contains("PRECONDITION_FAILED"), "{error}");
     Ok(())
 }
 
@@ -195,6 +199,32 @@ async fn a_replayed_message_names_its_original(
     Ok(())
 }
 
+/// The exclusive queue hides only its own copy.
+async fn a_trace_has_the_body_beside_an_exclusive_queue(
+    cluster: &AmqpCluster,
+    node: usize,
+    client: &Client,
+) -> Result<()> {
+    let (_connection, channel) = cluster.channel(node).await?;
+    (channel.queue_declare("own".into(), QueueDeclareOptions::exclusive(), table([]))).await?;
+    let to_own = AMQPValue::FieldArray(vec![text("own")].into());
+    let headers = table([("CC", to_own)]);
+    declare(&channel, "traced", stream("root")).await?;
+    publish(&channel, "traced", "both", headers).await?;
+    let mut reader = client
+        .read_stream("traced")
+        .from(StreamStart::First)
+        .open()
+        .await?;
+    let StreamItem::Message(message) = reader.next().await.context("the reader has ended")?? else {
+        anyhow::bail!("the message is missing");
+    };
+    let trace = client.trace(TraceQuery::message_id(&message.message_id)).await?;
+    assert!(trace.events.iter().any(|it| it.queue == "own"), "{trace:?}");
+    assert_eq!(client.kept_messages(&trace).await?.len(), 1);
+    Ok(())
+}
+
 async fn definitions_keep_streams_and_histories(
     cluster: &AmqpCluster,
     node: usize,
@@ -210,11 +240,24 @@ async fn definitions_keep_streams_and_histories(
     }"#;
     client.import_definitions(file, false).await?;
     let (_connection, channel) = cluster.channel(node).await?;
+    client
+        .declare_queue("by-client")
+        .queue_type("stream")
+        .send()
+        .await?;
+    let with_size = [
+        ("x-queue-type", text("stream")),
+        ("x-initial-cluster-size", AMQPValue::LongInt(3)),
+    ];
+    for _ in 0..2 {
+        declare(&channel, "by-client", table(with_size.clone())).await?;
+    }
     let with_age = |age| table([("x-queue-type", text("stream")), ("x-max-age", text(age))]);
     declare(&channel, "native", with_age("1h")).await?;
     assert!(declare(&channel, "native", with_age("2h")).await.is_err());
     let logs = cluster.connect(node, "guest:guest", "logs").await?;
     declare(&logs.create_channel().await?, "by-default", with_age("7D")).await?;
+    client.delete_queue("by-client").send().await?;
 
     let exported = client.export_definitions().await?.json;
     assert!(exported.contains(r#""keep_acked_ms":3600000"#), "{exported}");
