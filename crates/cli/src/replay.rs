@@ -7,7 +7,7 @@ use clap::builder::NonEmptyStringValueParser;
 use quorate_client::{Reason, Replay, Replayed};
 use serde_json::{Value, json};
 
-use crate::exit::{Failure, quoted};
+use crate::exit::{Class, Failure, quoted};
 use crate::filter::FilterArgs;
 use crate::interrupts::Interrupts;
 use crate::json;
@@ -67,7 +67,7 @@ pub(crate) async fn run(args: ReplayArgs, context: &Context) -> Result<(), Failu
     };
     report.done.cursor.clone_from(&args.cursor);
     report.check_reach().await?;
-    let result = report.follow().await;
+    let result = report.follow().await.and_then(|()| report.check_complete());
     // An error before the broker's first answer is the whole result.
     if report.done.remaining.is_none() {
         return result;
@@ -187,6 +187,18 @@ impl Report<'_> {
             true => Err(Failure::Interrupted),
             false => Ok(()),
         }
+    }
+
+    /// Fails if the replay has skipped removed messages, so that a script does not take it for complete.
+    fn check_complete(&self) -> Result<(), Failure> {
+        if !self.done.has_missed || self.args.dry_run {
+            return Ok(());
+        }
+        Err(Failure::Partly {
+            class: Class::Refused,
+            message: "the replay lacks the messages that were removed; a second replay would only repeat the others"
+                .to_owned(),
+        })
     }
 
     fn warn(&mut self, warning: String) {

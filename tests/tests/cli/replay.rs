@@ -123,7 +123,12 @@ async fn acked_messages_are_browsed_traced_and_replayed_once() -> Result<()> {
 
     let cursor = one(&cluster, "replay jobs --dry-run --max 1")?["cursor"].take();
     ensure!(one(&cluster, "queue trim jobs --all")?["trimmed"] == MESSAGES * 3 / 2);
-    let late = one(&cluster, &format!("replay jobs --continue {}", text(&cursor)?))?;
+    let late = run(
+        &cluster,
+        &["replay", "jobs", "--json", "--continue", text(&cursor)?],
+    )?
+    .exits(REFUSED)?;
+    let late = late.json()?.pop().context("it has printed nothing")?;
     ensure!(late["has_missed"] == true && late["replayed"] == 0, "{late}");
     ensure!(shown(&cluster, "queue purge spread")?.contains("history"));
     ensure!(many(&cluster, "browse spread --state acked")?.is_empty());
