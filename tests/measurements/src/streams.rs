@@ -6,20 +6,21 @@
 //! just measure streams neighbour
 //! ```
 
-use std::ops::Range;
+use std::fs;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::Subcommand;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use quorate_client::{Client, Message, StreamItem, StreamStart};
+use quorate_client::{Client, Message, StreamItem, StreamMessage, StreamStart};
 use quorate_load::{Shape, Workload};
 use quorate_test_cluster::Cluster;
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Measure {
-    /// The memory of a node and the time of a seek, with a tenth of the messages and with all
+    /// The memory and the seek times of two nodes, of which one has a tenth of the messages
     Memory {
         /// How many messages, in thousands
         #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(10..))]
@@ -34,73 +35,138 @@ pub(crate) enum Measure {
 const BODY_BYTES: usize = 256;
 /// Messages in one request.
 const BATCH: u64 = 1_000;
+const SEEKS: u64 = 101;
 /// Each comparison alternates this often between its two cases, because the speed of a machine drifts.
 const ROUNDS: usize = 3;
 const ROUND: Duration = Duration::from_secs(10);
 
 #[tokio::main]
 pub(crate) async fn run(measure: Measure) -> Result<()> {
-    let nodes = if matches!(measure, Measure::Memory { .. }) {
-        1
-    } else {
-        3
-    };
-    let cluster = Cluster::builder(nodes).default_threads().start().await?;
-    let client = cluster.client().await?;
-    client.declare_queue("events").queue_type("stream").send().await?;
     match measure {
-        Measure::Memory { thousands } => memory(&cluster, &client, thousands).await,
-        Measure::History => history(&cluster, &client).await,
-        Measure::Neighbour => neighbour(&cluster, &client).await,
+        Measure::Memory { thousands } => memory(thousands).await,
+        Measure::History => history().await,
+        Measure::Neighbour => neighbour().await,
     }
 }
 
-async fn memory(cluster: &Cluster, client: &Client, thousands: u64) -> Result<()> {
-    let mut resident = Vec::new();
-    for batches in [0..thousands / 10, thousands / 10..thousands] {
-        let messages = batches.end * BATCH;
-        fill(client, batches).await?;
-        // The log and its pages in memory vary with the time since the last snapshot.
-        client.cluster().snapshot(&cluster.endpoint(0)).await?;
-        tokio::time::sleep(ROUND).await;
-        let [by_offset, by_time] = seek_times(client, messages).await?;
-        let bytes = cluster.usage().await?[0].resident_bytes;
-        println!(
-            "{messages} messages: {} MiB; a seek takes {by_offset:.1?} by offset and {by_time:.1?} by time",
-            bytes >> 20
-        );
-        resident.push((messages as f64, bytes as f64));
+/// A cluster whose stream `events` has this many batches.
+async fn start(nodes: usize, batches: u64) -> Result<(Cluster, Client)> {
+    let cluster = Cluster::builder(nodes).default_threads().start().await?;
+    let client = cluster.client().await?;
+    client.declare_queue("events").queue_type("stream").send().await?;
+    let batch = || (0..BATCH).map(|_| Message::new(vec![b'x'; BODY_BYTES]));
+    let published = stream::iter(0..batches).map(|_| client.publish_all("events", batch()));
+    (published.buffer_unordered(2).try_for_each(async |_| Ok(()))).await?;
+    Ok((cluster, client))
+}
+
+/// A single node, and the places all over its stream at which the seeks start.
+struct Seeker {
+    cluster: Cluster,
+    client: Client,
+    messages: u64,
+    /// For each seek, by offset and by time.
+    starts: Vec<[StreamStart; 2]>,
+}
+
+async fn memory(thousands: u64) -> Result<()> {
+    let seekers = [
+        Seeker::start(thousands / 10).await?,
+        Seeker::start(thousands).await?,
+    ];
+    let [few, many] = [0, 1].map(|it| seekers[it].messages);
+    for (is_cached, cache) in [(true, "page cache"), (false, "disk")] {
+        for (kind, name) in ["offset", "time"].into_iter().enumerate() {
+            let [short, long] = seek_times(&seekers, kind, is_cached).await?;
+            let ratio = long.as_secs_f64() / short.as_secs_f64();
+            println!(
+                "a seek by {name}, from the {cache}: {short:.1?} at {few}, {long:.1?} at {many}: {ratio:.2}"
+            );
+        }
     }
-    let growth = (resident[1].1 - resident[0].1) / (resident[1].0 - resident[0].0);
+    let mut resident = Vec::new();
+    for Seeker {
+        cluster, messages, ..
+    } in &seekers
+    {
+        let bytes = cluster.usage().await?[0].resident_bytes;
+        println!("{messages} messages: {} MiB", bytes >> 20);
+        resident.push(bytes as f64);
+    }
+    let growth = (resident[1] - resident[0]) / (many - few) as f64;
     println!("each further message: {growth:.1} bytes");
     Ok(())
 }
 
-/// The medians of the times until the first message, for starts all over the stream.
-async fn seek_times(client: &Client, messages: u64) -> Result<[Duration; 2]> {
-    const SEEKS: u64 = 101;
-    let first_message = async |start| {
-        let began = Instant::now();
-        let mut reader = client.read_stream("events").from(start).open().await?;
-        match reader.next().await.context("the reader has ended")?? {
-            StreamItem::Message(message) => Ok((began.elapsed(), message.entered_at_ms)),
-            StreamItem::Missed(range) => anyhow::bail!("{range:?} is missing"),
+/// The median for each node. Their seeks alternate, because the speed of a machine drifts.
+async fn seek_times(seekers: &[Seeker; 2], kind: usize, is_cached: bool) -> Result<[Duration; 2]> {
+    let mut times = [Vec::new(), Vec::new()];
+    // The first of two passes fills the page cache.
+    for _ in 0..=usize::from(is_cached) {
+        times.iter_mut().for_each(Vec::clear);
+        for number in 0..SEEKS as usize {
+            for (seeker, times) in seekers.iter().zip(&mut times) {
+                // The node of the last seek may still read ahead.
+                tokio::time::sleep(Duration::from_millis(20)).await;
+                if !is_cached {
+                    drop_from_page_cache(&seeker.cluster.node_dir(0))?;
+                }
+                let began = Instant::now();
+                first_message(&seeker.client, seeker.starts[number][kind]).await?;
+                times.push(began.elapsed());
+            }
         }
-    };
-    let (mut by_offset, mut by_time) = (Vec::new(), Vec::new());
-    for number in 0..SEEKS {
-        by_offset.push(first_message(StreamStart::Offset(number * 37 % SEEKS * (messages / SEEKS))).await?);
     }
-    for (_, at) in &by_offset {
-        by_time.push(first_message(StreamStart::AtMs(*at)).await?);
-    }
-    Ok([by_offset, by_time].map(|mut seeks| {
-        seeks.sort();
-        seeks[seeks.len() / 2].0
+    Ok(times.map(|mut times| {
+        times.sort();
+        times[times.len() / 2]
     }))
 }
 
-async fn history(cluster: &Cluster, client: &Client) -> Result<()> {
+impl Seeker {
+    async fn start(batches: u64) -> Result<Self> {
+        let (cluster, client) = start(1, batches).await?;
+        // The log and its pages in memory vary with the time since the last snapshot.
+        client.cluster().snapshot(&cluster.endpoint(0)).await?;
+        tokio::time::sleep(ROUND).await;
+        let (messages, mut starts) = (batches * BATCH, Vec::new());
+        for number in 0..SEEKS {
+            let by_offset = StreamStart::Offset(number * 37 % SEEKS * (messages / SEEKS));
+            let at = first_message(&client, by_offset).await?.entered_at_ms;
+            starts.push([by_offset, StreamStart::AtMs(at)]);
+        }
+        Ok(Self {
+            cluster,
+            client,
+            messages,
+            starts,
+        })
+    }
+}
+
+async fn first_message(client: &Client, start: StreamStart) -> Result<StreamMessage> {
+    let mut reader = client.read_stream("events").from(start).open().await?;
+    match reader.next().await.context("the reader has ended")?? {
+        StreamItem::Message(message) => Ok(message),
+        StreamItem::Missed(range) => anyhow::bail!("{range:?} is missing"),
+    }
+}
+
+fn drop_from_page_cache(path: &Path) -> Result<()> {
+    if path.is_dir() {
+        return fs::read_dir(path)?.try_for_each(|entry| drop_from_page_cache(&entry?.path()));
+    }
+    ensure!(cfg!(target_os = "linux"), "this measurement needs Linux");
+    // The node may have removed the file.
+    #[cfg(target_os = "linux")]
+    if let Ok(file) = fs::File::open(path) {
+        nix::fcntl::posix_fadvise(file, 0, 0, nix::fcntl::PosixFadviseAdvice::POSIX_FADV_DONTNEED)?;
+    }
+    Ok(())
+}
+
+async fn history() -> Result<()> {
+    let (cluster, client) = &start(3, 0).await?;
     client.declare_queue("plain").send().await?;
     let kept = client
         .declare_queue("kept")
@@ -126,9 +192,9 @@ async fn history(cluster: &Cluster, client: &Client) -> Result<()> {
     Ok(())
 }
 
-async fn neighbour(cluster: &Cluster, client: &Client) -> Result<()> {
+async fn neighbour() -> Result<()> {
+    let (cluster, client) = &start(3, 2_000).await?;
     client.declare_queue("jobs").send().await?;
-    fill(client, 0..2_000).await?;
     // The leader serves the queue too.
     let leader = cluster.endpoint(cluster.leader().await?);
     for _ in 0..ROUNDS {
@@ -162,15 +228,6 @@ async fn read_until(mut stopped: oneshot::Receiver<()>, node: String) -> Result<
             }
         }
     }
-}
-
-async fn fill(client: &Client, batches: Range<u64>) -> Result<()> {
-    let batch = || (0..BATCH).map(|_| Message::new(vec![b'x'; BODY_BYTES]));
-    let published = stream::iter(batches).map(|_| client.publish_all("events", batch()));
-    Ok(published
-        .buffer_unordered(2)
-        .try_for_each(async |_| Ok(()))
-        .await?)
 }
 
 fn shape(clients: usize, rate: Option<f64>) -> Shape {
