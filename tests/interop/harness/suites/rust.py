@@ -3,6 +3,7 @@
 import json
 import re
 import shutil
+import zlib
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
@@ -17,8 +18,8 @@ from ..results import Outcome, Result
 from .suite import Context, Suite
 
 BUILD_TIMEOUT_S = 3600
-# The crates themselves ignore their TLS tests. The other modules need a plugin or streams.
-MODULES_LEFT_OUT = "tls|shovel|federation|stream"
+# The crates themselves ignore their TLS tests. The other modules need a plugin.
+MODULES_LEFT_OUT = "tls|shovel|federation|stream_consumer|stream_publisher"
 # In one workspace the crates share their dependencies, and their own profiles, which optimize, do not apply.
 WORKSPACE = """
 [workspace]
@@ -39,7 +40,7 @@ class Crate:
     name: str
     version: str
     sha256: str
-    # Parts of the names of further tests that need a plugin or a stream.
+    # Parts of the names of further tests that need a plugin.
     left_out: tuple[str, ...]
 
 
@@ -47,15 +48,15 @@ _CLIENT = Crate(
     "rabbitmq_http_client",
     "0.93.0",
     "d4fab622e711cbde87f6651294f8ba61c3c67c337b495981e2eafda489147c7d",
-    # The second expects a listener of the stream protocol.
-    ("_stream", "health_check_protocol_listener_succeeds"),
+    # Both need the stream protocol.
+    ("_stream_connections", "health_check_protocol_listener_succeeds"),
 )
 _ADMIN = Crate(
     "rabbitmqadmin",
     "2.35.0",
     "77e045d958ff1794375498073dd2f70ad34690d47c034d9436e41dfc302fdc6a",
-    # The first two set federation upstreams, and the last imports a stream.
-    ("test_runtime_parameters_", "test_parameters_clear_idempotently", "test_import_vhost_definitions"),
+    # They set federation upstreams.
+    ("test_runtime_parameters_", "test_parameters_clear_idempotently"),
 )
 
 
@@ -112,7 +113,8 @@ def _environment(home: Path) -> dict[str, str]:
 
 
 def _suite(name: str, crate: Crate, test_count: int) -> Suite:
-    workspace = f"{_CLIENT.name}-{_CLIENT.version}-{_ADMIN.name}-{_ADMIN.version}"
+    modules = zlib.crc32(MODULES_LEFT_OUT.encode())
+    workspace = f"{_CLIENT.name}-{_CLIENT.version}-{_ADMIN.name}-{_ADMIN.version}-{modules:x}"
     return Suite(
         name,
         f"{crate.name} {crate.version}",
@@ -124,5 +126,5 @@ def _suite(name: str, crate: Crate, test_count: int) -> Suite:
     )
 
 
-HTTP_CLIENT = _suite("rabbitmq-http-client", _CLIENT, 236)
-RABBITMQADMIN = _suite("rabbitmqadmin", _ADMIN, 225)
+HTTP_CLIENT = _suite("rabbitmq-http-client", _CLIENT, 245)
+RABBITMQADMIN = _suite("rabbitmqadmin", _ADMIN, 231)
