@@ -141,7 +141,15 @@ impl Signaller {
     fn send(&self, signal: Signal) -> Result<()> {
         let alive = self.alive.lock().unwrap_or_else(PoisonError::into_inner);
         ensure!(*alive, "the node has ended");
-        killpg(self.pid, signal).with_context(|| format!("send {signal}"))
+        killpg(self.pid, signal).with_context(|| format!("send {signal}"))?;
+        // The other threads go on until the one that got the signal is scheduled. The lock holds back a SIGCONT meanwhile.
+        #[cfg(target_os = "linux")]
+        if signal == Signal::SIGSTOP {
+            use nix::sys::wait::{Id, WaitPidFlag, waitid};
+            let flags = WaitPidFlag::WSTOPPED | WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT;
+            waitid(Id::Pid(self.pid), flags).context("wait until it has stopped")?;
+        }
+        Ok(())
     }
 }
 
