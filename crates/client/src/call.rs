@@ -35,6 +35,8 @@ pub(crate) struct Limits {
     pub(crate) deadline: Instant,
     /// Whether the deadline is that of a [base timeout](crate::Builder::base_timeout).
     pub(crate) is_extended: bool,
+    /// How much longer an attempt with an extended deadline may take, for bytes that only the nodes transfer.
+    pub(crate) unseen_transfer: Duration,
     /// When the response is late. If the attempt timeout is fixed, the first attempt then ends.
     pub(crate) attempt: Duration,
     /// Whether the call is a long poll.
@@ -154,7 +156,8 @@ impl Caller {
                     .await
             } else {
                 watchdog.expect_within(limits.attempt);
-                watchdog.guard(send, limits.deadline, limits.is_extended).await
+                let deadline = limits.deadline + limits.unseen_transfer;
+                watchdog.guard(send, deadline, limits.is_extended).await
             };
             let failure = match answer {
                 Ok(Ok(answer)) => return Ok(answer),
@@ -278,6 +281,7 @@ impl Caller {
         Limits {
             deadline: Instant::now() + timeout,
             is_extended: false,
+            unseen_transfer: Duration::ZERO,
             attempt: self.config.attempt_timeout(),
             waits: false,
         }

@@ -11,12 +11,13 @@ use crate::backoff::Backoff;
 use crate::call::{Caller, Limits};
 use crate::config::{Builder, Config};
 use crate::error::{Error, Result};
-use crate::message::{Message, Published};
+use crate::message::{Message, PUBLISH_BYTES_MAX, Published};
 use crate::method::Call;
 use crate::random::Random;
 use crate::request_id::RequestId;
 use crate::settle::{QueuedSettlement, SettleBatcher};
 use crate::target::Target;
+use crate::traffic::transfer_time;
 
 /// A client for one cluster. Cloning is cheap: clones share connections and request ids, and can be used
 /// concurrently.
@@ -154,6 +155,15 @@ impl Client {
         limits.deadline += wait;
         limits.attempt += wait;
         limits.waits = !wait.is_zero();
+        self.caller.call(call, limits).await
+    }
+
+    /// Makes a call for which the nodes copy messages. The client cannot know their size, so a base timeout allows for the largest.
+    pub(crate) async fn call_copying<C: Call>(&self, call: C) -> Result<C::Answer> {
+        let mut limits = self.limits();
+        if limits.is_extended {
+            limits.unseen_transfer = transfer_time(PUBLISH_BYTES_MAX as u64);
+        }
         self.caller.call(call, limits).await
     }
 

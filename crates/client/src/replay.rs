@@ -68,7 +68,8 @@ impl Client {
     /// messages that are kept when it begins.
     ///
     /// Each batch is retried under its request id, so a failover publishes no message twice. While the target is full or a node
-    /// is short of space, the replay waits for up to the client's timeout.
+    /// is short of space, the replay waits for up to the client's timeout. A [base timeout](crate::Builder::base_timeout) is
+    /// extended for a batch that the leader is working on, because it may have a large message.
     ///
     /// ```no_run
     /// use quorate_client::MessageFilter;
@@ -199,7 +200,7 @@ impl Run {
         if self.is_over || size == 0 {
             return false;
         }
-        let call = client.call(v1::ReplayRequest {
+        let call = client.call_copying(v1::ReplayRequest {
             cursor: self.done.cursor.clone().unwrap_or_default(),
             max_messages: u32::try_from(size).unwrap_or(u32::MAX),
             ..request.clone()

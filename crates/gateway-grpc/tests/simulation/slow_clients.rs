@@ -146,6 +146,27 @@ async fn large_requests_and_responses_cross_a_slow_link_once() {
     );
 }
 
+/// The client sees none of the bytes that a replay copies, so its own traffic does not extend the timeout.
+#[tokio::test(start_paused = true)]
+async fn a_replay_outlasts_a_base_timeout_while_the_leader_works_on_it() {
+    let flush = Duration::from_millis(300);
+    let cluster = Cluster::start(3, flush, Limits::default()).await;
+    let patient = cluster.client(1).await;
+    patient.declare_queue("jobs").send().await.unwrap();
+    let stream = patient.declare_queue("events").queue_type("stream");
+    stream.send().await.unwrap();
+    patient.publish("events", "event").await.unwrap();
+
+    let builder = Arc::new(Link::default()).builder(&cluster);
+    let client = builder.base_timeout(flush / 3).connect().await.unwrap();
+    let done = client.replay("events").to("jobs").send().await.unwrap();
+    assert!(done.replayed == 1 && done.stopped.is_none(), "{done:?}");
+
+    let hasty = client.with_timeout(flush / 3);
+    let done = hasty.replay("events").to("jobs").send().await.unwrap();
+    assert!(done.stopped.is_some_and(|it| it.may_have_applied()));
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_consumer_on_a_slow_link_keeps_its_session() {
     let ((cluster, fast), link) = (start().await, Link::of_one_megabit());
