@@ -284,6 +284,9 @@ fn refused_advice(refusal: &Refusal, subject: Option<&Subject>) -> Option<String
         ReasonClass::Exhausted if limit.starts_with("max_ready") => {
             "Consume from it, or raise its limit with `quorate queue update {queue} --max-ready N` or --max-ready-bytes."
         }
+        ReasonClass::Exhausted if limit.starts_with("max_bytes") => {
+            "Consume from it, or raise its limit with `quorate queue update {queue} --max-bytes SIZE`."
+        }
         ReasonClass::Exhausted if refusal.retryable => {
             refusal.reason.advice().unwrap_or("Try again in a moment.")
         }

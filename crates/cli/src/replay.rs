@@ -196,8 +196,9 @@ impl Report<'_> {
         }
         Err(Failure::Partly {
             class: Class::Refused,
-            message: "the replay lacks the messages that were removed; a second replay would only repeat the others"
-                .to_owned(),
+            message:
+                "the replay lacks the messages that were removed; starting it again does not bring them back"
+                    .to_owned(),
         })
     }
 

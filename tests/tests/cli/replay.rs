@@ -102,13 +102,24 @@ async fn acked_messages_are_browsed_traced_and_replayed_once() -> Result<()> {
         "{rest}"
     );
 
-    for other in ["--header tenant=acme", "--to staging"] {
+    for other in [
+        "--header tenant=acme",
+        "--to staging",
+        "--header tenant=acme --to staging --newer-than 1h",
+    ] {
         let refusal = refused(
             &cluster,
             &format!("replay jobs {other} --continue {}", text(&last["cursor"])?),
         )?;
         ensure!(refusal["reason"] == "INVALID_ARGUMENT", "{refusal}");
     }
+
+    one(&cluster, "queue update staging --max-bytes 1")?;
+    let full = run(&cluster, &["publish", "staging", "body", "--json"])?.exits(REFUSED)?;
+    ensure!(
+        text(&full.json_error()?["advice"])?.contains("--max-bytes"),
+        "{full:?}"
+    );
 
     // Each partition has the whole limit, and the oldest messages above it would be dropped.
     one(

@@ -133,7 +133,9 @@ impl Broker {
                 let cursor = kept.begin_replay(&replay, queue, arrival()).await?;
                 return kept.with_cursor(name, cursor, Replayed::default()).await;
             };
-            if cursor.selection != replay.selection() {
+            let mut times = kept.wall_times(&replay.filter).into_iter().zip(cursor.times);
+            let adds_time = times.any(|(given, first)| given != 0 && first == 0);
+            if cursor.selection != replay.selection() || adds_time {
                 return Err(invalid_cursor(
                     "it is of a replay with another target or other filters; give the same ones",
                 ));
@@ -182,14 +184,18 @@ impl Broker {
 }
 
 impl Kept<'_> {
+    /// The times of a filter, as a cursor has them.
+    fn wall_times(&self, filter: &Filter) -> [u64; 2] {
+        [filter.published_from, filter.published_before].map(|at| self.groups().wall_offset().show(at))
+    }
+
     async fn begin_replay(
         &self,
         replay: &Replay,
         queue: QueueId,
         arrival: u64,
     ) -> Result<ReplayCursor, BrokerError> {
-        let times = [replay.filter.published_from, replay.filter.published_before]
-            .map(|at| self.groups().wall_offset().show(at));
+        let times = self.wall_times(&replay.filter);
         let (start, mut partitions) = (Start::At(Timestamp(times[0])), Vec::new());
         for partition in 0..self.groups().known_groups_of(&replay.queue).len() {
             let (offset, extent) = seek(self.requester, (&replay.queue, queue), partition, start).await?;
