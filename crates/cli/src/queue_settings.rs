@@ -164,15 +164,6 @@ pub(crate) fn settings_pairs(values: &SettingValues) -> Vec<(String, String)> {
         .filter(|it| it.applies(is_stream))
         .filter_map(|setting| {
             let (name, text) = match setting.flag {
-                "max-bytes" if is_stream => {
-                    let limits = [
-                        values.max_bytes().filter(|max| *max != 0),
-                        values.max_ready_bytes()?,
-                    ];
-                    let least = SettingValue::Limit(limits.into_iter().flatten().min());
-                    (setting.flag, value_text(setting.kind, Some(least)))
-                }
-                "max-ready-bytes" if is_stream => return None,
                 "keep-acked" => (
                     setting.flag,
                     match values.keep_acked()? {

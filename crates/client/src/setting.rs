@@ -99,9 +99,7 @@ impl Setting {
     #[must_use]
     pub fn applies(&self, is_stream: bool) -> bool {
         match self.name {
-            "type" | "max_bytes" | "max_ready_bytes" | "dedup_window_ms" | "dedup_max_ids" | "placement" => {
-                true
-            }
+            "type" | "max_bytes" | "dedup_window_ms" | "dedup_max_ids" | "placement" => true,
             "max_age_ms" => is_stream,
             _ => !is_stream,
         }

@@ -97,7 +97,7 @@ pub fn declare(
         false => queue_settings(vhost, table)?,
     };
     match existing {
-        Some(existing) if is_stream => streams::fit_to_native(&mut patch, existing),
+        Some(existing) if is_stream => streams::fit_to_native(&mut patch, existing)?,
         Some(existing) => keep_consumer_timeout(&mut patch, existing),
         None => {}
     }

@@ -6,7 +6,7 @@ use quorate_node::types::{
     Millis, QueueType, Settings, SettingsPatch, Start, Timestamp, VhostName, parse_max_age,
 };
 
-use crate::arguments::{DEAD_LETTER_STRATEGY, MAX_AGE, Reader, Result, invalid};
+use crate::arguments::{DEAD_LETTER_STRATEGY, Invalid, MAX_AGE, Reader, Result, invalid};
 use crate::declared;
 use crate::table::{as_integer, as_str, field, text};
 
@@ -16,9 +16,11 @@ const FILTER: &str = "x-stream-filter";
 const MATCH_UNFILTERED: &str = "x-stream-match-unfiltered";
 const SEGMENT_SIZE: &str = "x-stream-max-segment-size-bytes";
 const CLUSTER_SIZE: &str = "x-initial-cluster-size";
+const MAX_BYTES: &str = "x-max-length-bytes";
+const DEDUP_WINDOW: &str = "x-dedup-window";
 
 /// The arguments that a stream shares with other queues.
-const SHARED: [&str; 2] = ["x-max-length-bytes", "x-dedup-window"];
+const SHARED: [&str; 2] = [MAX_BYTES, DEDUP_WINDOW];
 /// Those that only other queues have, besides the ones that [`Reader::shared_settings`] reads.
 const OF_OTHER_QUEUES: [&str; 8] = [
     DEAD_LETTER_STRATEGY,
@@ -56,7 +58,7 @@ pub(crate) fn settings(vhost: &VhostName, table: &FieldTable, is_new: bool) -> R
     Ok(SettingsPatch {
         queue_type: Some(QueueType::Stream),
         max_age: arguments.max_age()?,
-        ready_bytes_max: given.ready_bytes_max,
+        bytes_max: given.stream_bytes_max(),
         dedup_window: given.dedup_window,
         placement,
         declared_arguments: Some(declared::stored(table)),
@@ -78,18 +80,37 @@ pub(crate) fn is_limit(name: &str) -> bool {
     name == MAX_AGE || SHARED.contains(&name)
 }
 
-/// A stream that was declared natively has no arguments. Those of a redeclare fit it if they give the same limits.
-pub(crate) fn fit_to_native(redeclare: &mut SettingsPatch, existing: &Settings) {
-    let (is, asked) = (existing.declared(), Settings::default().patched(redeclare));
-    let limits = |it: &Settings| (it.max_age, it.stream_bytes_max());
-    let has_same_window = redeclare.dedup_window.is_none_or(|it| it == is.dedup_window);
+/// A stream that was declared natively has no arguments, so the limits of a redeclare are compared with its settings. This leaves
+/// the redeclare only those arguments that conflict.
+pub(crate) fn fit_to_native(redeclare: &mut SettingsPatch, existing: &Settings) -> Result<()> {
+    let (is, mut asked) = (existing.declared(), Settings::default().patched(redeclare));
+    if !is.is_stream() || !is.arguments.is_empty() || asked.arguments.is_empty() {
+        return Ok(());
+    }
+    let window = redeclare.dedup_window.unwrap_or(is.dedup_window);
+    for (name, values, unit) in [
+        (MAX_AGE, [is.max_age.0, asked.max_age.0], "ms"),
+        (MAX_BYTES, [is.bytes_max, asked.bytes_max], "bytes"),
+        (DEDUP_WINDOW, [is.dedup_window.0, window.0], "ms"),
+    ] {
+        let [is, asked] = values.map(|value| match value {
+            0 => "none".to_owned(),
+            _ => format!("{value} {unit}"),
+        });
+        if is != asked {
+            return Err(Invalid(format!(
+                "inequivalent arg '{name}' for the stream: is {is}, asked {asked}"
+            )));
+        }
+    }
     // A stream that was declared with a table of arguments cannot get further ones.
     let table = declared::parsed(is.declared_arguments.as_deref());
-    let mut names = asked.arguments.keys().filter(|name| !is_limit(name));
-    let adds_none = table.is_none_or(|table| names.all(|name| table.contains_key(name)));
-    if is.arguments.is_empty() && limits(&is) == limits(&asked) && has_same_window && adds_none {
-        redeclare.arguments = Some(is.arguments.clone());
-    }
+    let is_added = |name: &str| table.as_ref().is_some_and(|table| !table.contains_key(name));
+    asked
+        .arguments
+        .retain(|name, _| !is_limit(name) && is_added(name));
+    redeclare.arguments = Some(asked.arguments);
+    Ok(())
 }
 
 /// One of a consumer's arguments that only a stream takes.

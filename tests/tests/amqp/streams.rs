@@ -55,6 +55,8 @@ async fn streams_are_read_as_on_rabbitmq() -> Result<()> {
     a_replayed_message_names_its_original(&cluster, follower, &client).await?;
     a_trace_has_the_body_beside_an_exclusive_queue(&cluster, follower, &client).await?;
     definitions_keep_streams_and_histories(&cluster, follower, &client).await?;
+    a_stream_has_one_limit_on_its_bytes(&cluster, follower, &client).await?;
+    a_conflict_with_a_native_stream_names_what_differs(&cluster, follower, &client).await?;
     a_reader_goes_on_through_a_leader_kill(&mut cluster).await
 }
 
@@ -266,6 +268,62 @@ async fn definitions_keep_streams_and_histories(
     let report = client.import_definitions(exported.clone(), false).await?;
     assert!(report.counts.iter().all(|it| it.skipped == 0), "{report:?}");
     assert_eq!(client.export_definitions().await?.json, exported);
+    Ok(())
+}
+
+async fn a_stream_has_one_limit_on_its_bytes(
+    cluster: &AmqpCluster,
+    node: usize,
+    client: &Client,
+) -> Result<()> {
+    let (_connection, channel) = cluster.channel(node).await?;
+    let limit = ("x-max-length-bytes", AMQPValue::LongInt(0));
+    let arguments = table([("x-queue-type", text("stream")), limit]);
+    declare(&channel, "sized", arguments.clone()).await?;
+    let kept_after_two = async || {
+        for _ in 0..2 {
+            client.publish("sized", "body").await?;
+        }
+        anyhow::Ok(client.stream_info("sized").await?.messages)
+    };
+    assert_eq!(kept_after_two().await?, 1);
+    client.update_queue("sized").max_bytes(1 << 20).send().await?;
+    declare(&channel, "sized", arguments).await?;
+    assert_eq!(kept_after_two().await?, 3);
+    Ok(())
+}
+
+async fn a_conflict_with_a_native_stream_names_what_differs(
+    cluster: &AmqpCluster,
+    node: usize,
+    client: &Client,
+) -> Result<()> {
+    let native = client.declare_queue("limited").queue_type("stream");
+    let hour = Duration::from_secs(3_600);
+    native.max_age(hour).max_bytes(100).send().await?;
+    let redeclare = async |age, bytes, more: Option<&str>| {
+        let mut arguments = table([
+            ("x-queue-type", text("stream")),
+            ("x-max-age", text(age)),
+            ("x-max-length-bytes", AMQPValue::LongInt(bytes)),
+        ]);
+        if let Some(name) = more {
+            arguments.insert(name.into(), AMQPValue::LongInt(3));
+        }
+        let (_connection, channel) = cluster.channel(node).await?;
+        let refusal = declare(&channel, "limited", arguments).await.err();
+        anyhow::Ok(refusal.map(|it| format!("{it:#}")))
+    };
+    assert_eq!(redeclare("60m", 100, None).await?, None);
+    let size = "x-initial-cluster-size";
+    for (age, bytes, more, name, is) in [
+        ("2h", 100, None, "x-max-age", "is 3600000 ms"),
+        ("1h", 200, None, "x-max-length-bytes", "is 100 bytes"),
+        ("1h", 100, Some(size), size, "is none"),
+    ] {
+        let refusal = redeclare(age, bytes, more).await?.context(name)?;
+        assert!(refusal.contains(name) && refusal.contains(is), "{refusal}");
+    }
     Ok(())
 }
 

@@ -9,12 +9,12 @@ use crate::policy::{Policy, QueueType};
 use crate::queue::invalid;
 
 const MAX_AGE: &str = "max_age_ms";
+const MAX_READY_BYTES: &str = "max_ready_bytes";
 
 /// The settings that a stream may have. The others concern leases, dead letters or lifetimes.
-const STREAM_SETTINGS: [&str; 7] = [
+const STREAM_SETTINGS: [&str; 6] = [
     MAX_AGE,
     "max_bytes",
-    "max_ready_bytes",
     "dedup_window_ms",
     "dedup_max_ids",
     "arguments",
@@ -64,13 +64,6 @@ impl Settings {
         self.is_stream() || self.keeps_history()
     }
 
-    /// The bytes that a stream keeps. Both limits on the bytes of a queue mean that.
-    #[must_use]
-    pub fn stream_bytes_max(&self) -> Option<u64> {
-        let limits = [Some(self.bytes_max).filter(|max| *max != 0), self.ready_bytes_max];
-        limits.into_iter().flatten().min()
-    }
-
     /// Refuses the declared settings that its type does not have.
     pub fn check_type(&self) -> Result<(), Rejection> {
         let mut names = self.declared_names().into_iter();
@@ -98,6 +91,15 @@ impl SettingsPatch {
     pub fn sets_history(&self) -> bool {
         self.keep_acked.is_some() || self.keep_bytes.is_some()
     }
+
+    /// The `max_bytes` that it gives a stream. RabbitMQ's `max-length-bytes` is read as `max_ready_bytes`, which a stream does not
+    /// have. Its zero keeps only the newest message, as one byte does.
+    #[must_use]
+    pub fn stream_bytes_max(&self) -> Option<u64> {
+        let of_ready = self.ready_bytes_max.flatten().map(|max| max.max(1));
+        let limits = [self.bytes_max.filter(|max| *max != 0), of_ready];
+        limits.into_iter().flatten().min()
+    }
 }
 
 impl Policy {
@@ -106,7 +108,11 @@ impl Policy {
         match queue_type {
             // A key that one of the other two types lacks belongs to the other one alone, and one that both lack to streams.
             QueueType::Stream => {
-                let fits = |name| STREAM_SETTINGS.contains(&name) || IGNORED_BY_STREAMS.contains(&name);
+                let fits = |name| {
+                    name == MAX_READY_BYTES
+                        || STREAM_SETTINGS.contains(&name)
+                        || IGNORED_BY_STREAMS.contains(&name)
+                };
                 self.unsupported_by.len() != 1 && self.queue.names().all(fits)
             }
             _ => !self.unsupported_by.contains(&queue_type) && self.queue.max_age.is_none(),
@@ -119,6 +125,8 @@ impl Policy {
         let max_age = value.and_then(|(_, rest)| parse_max_age(rest.split_once('"')?.0));
         SettingsPatch {
             max_age: self.queue.max_age.or(max_age),
+            bytes_max: self.queue.stream_bytes_max(),
+            ready_bytes_max: None,
             keep_acked: None,
             keep_bytes: None,
             ..self.queue.clone()

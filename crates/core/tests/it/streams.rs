@@ -282,6 +282,24 @@ fn a_policy_applies_to_a_stream_only_if_a_stream_has_all_its_keys() {
 }
 
 #[test]
+fn either_byte_limit_of_a_policy_becomes_the_one_limit_of_a_stream() {
+    let mut log = Log::new();
+    log.declare("events", stream(patch!(bytes_max: 500)));
+    for (bytes_max, ready_bytes_max, expected) in [(0, 200, 200), (100, 200, 100), (0, 0, 1), (0, 900, 500)] {
+        let limits = patch!(bytes_max: bytes_max, ready_bytes_max: Some(ready_bytes_max));
+        log.set(policy("all", "", limits));
+        let settings = log.settings("events");
+        assert_eq!((settings.bytes_max, settings.ready_bytes_max), (expected, None));
+    }
+    let (name, settings) = (queue("events"), patch!(ready_bytes_max: Some(200)));
+    let refused = log.outcome(Command::UpdateQueue { name, settings });
+    assert!(
+        matches!(refused, Err(Rejection::InvalidArgument { .. })),
+        "{refused:?}"
+    );
+}
+
+#[test]
 fn a_history_in_a_shared_policy_leaves_streams_their_retention() {
     let mut log = Log::new();
     log.declare("events", stream(patch!()));

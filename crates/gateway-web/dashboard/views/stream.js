@@ -40,7 +40,6 @@ export async function streamTab(view, queue) {
     charts(view, ["queues", name, "history"], null),
     bindingsSection(view, name),
   ]);
-  const limits = [settings.max_bytes || null, settings.max_ready_bytes].filter((limit) => typeof limit === "number");
   return [
     h(
       "div",
@@ -49,7 +48,7 @@ export async function streamTab(view, queue) {
     ),
     tiles([
       ["Messages", link(view, number(info.messages), ["queues", name, "messages"])],
-      ["Size", bytes(info.bytes), limits.length ? `of ${bytes(Math.min(...limits))}` : "no size limit"],
+      ["Size", bytes(info.bytes), settings.max_bytes ? `of ${bytes(settings.max_bytes)}` : "no size limit"],
       [
         "Oldest",
         age(info.oldest_at_ms),

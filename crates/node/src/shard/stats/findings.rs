@@ -227,7 +227,7 @@ impl<'a> Survey<'a> {
         }
         // The messages of a stream are no backlog.
         if settings.is_stream() {
-            let is_limited = settings.max_age != Millis(0) || settings.stream_bytes_max().is_some();
+            let is_limited = settings.max_age != Millis(0) || settings.bytes_max != 0;
             if !is_limited && counts.bytes >= UNLIMITED_STREAM_BYTES {
                 self.report(name, FindingKind::UnlimitedStream, counts.ready);
             }
