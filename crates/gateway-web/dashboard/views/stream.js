@@ -48,7 +48,7 @@ export async function streamTab(view, queue) {
     ),
     tiles([
       ["Messages", link(view, number(info.messages), ["queues", name, "messages"])],
-      ["Size", bytes(info.bytes), settings.max_bytes ? `of ${bytes(settings.max_bytes)}` : "no size limit"],
+      ["Size", bytes(info.bytes), settings.max_bytes ? `of ${bytes(Number(settings.max_bytes))}` : "no size limit"],
       [
         "Oldest",
         age(info.oldest_at_ms),
