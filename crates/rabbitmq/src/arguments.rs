@@ -28,7 +28,9 @@ pub const HASHED_PROPERTIES: [&str; 3] = ["correlation_id", "message_id", "times
 pub(crate) const PLACEMENT: &str = "x-placement";
 pub(crate) const DELIVERY_LIMIT: &str = "x-delivery-limit";
 pub(crate) const DEAD_LETTER_STRATEGY: &str = "x-dead-letter-strategy";
+pub(crate) const DEDUP_WINDOW: &str = "x-dedup-window";
 pub(crate) const MAX_AGE: &str = "x-max-age";
+pub(crate) const MAX_BYTES: &str = "x-max-length-bytes";
 pub(crate) const QUEUE_TYPE: &str = "x-queue-type";
 const SPANS: RangeInclusive<i64> = 0..=SPAN_MAX.0.cast_signed();
 const COUNTS: RangeInclusive<i64> = 0..=i64::MAX;
@@ -343,13 +345,13 @@ impl<'a> Reader<'a> {
             dead_letter_overflow,
             deliveries_max: self.integer(DELIVERY_LIMIT, i64::MIN..=i64::MAX)?.map(deliveries),
             ready_max: self.integer("x-max-length", COUNTS)?.map(Some),
-            ready_bytes_max: self.integer("x-max-length-bytes", COUNTS)?.map(Some),
+            ready_bytes_max: self.integer(MAX_BYTES, COUNTS)?.map(Some),
             message_ttl: self.span("x-message-ttl")?.map(ttl),
             idle_ttl: self.integer("x-expires", 1..=*SPANS.end())?.map(Millis),
             single_active_consumer: self.boolean("x-single-active-consumer")?,
             backoff_initial: self.span("x-retry-backoff")?,
             backoff_max: self.span("x-retry-backoff-max")?,
-            dedup_window: self.span("x-dedup-window")?,
+            dedup_window: self.span(DEDUP_WINDOW)?,
             group_concurrency: self.integer("x-group-concurrency", 1..=u32::MAX.into())?,
             rate_limit: self.rate("x-rate-limit")?,
             rate_burst: self.integer("x-rate-burst", BURSTS)?,

@@ -6,7 +6,9 @@ use quorate_node::types::{
     Millis, QueueType, Settings, SettingsPatch, Start, Timestamp, VhostName, parse_max_age,
 };
 
-use crate::arguments::{DEAD_LETTER_STRATEGY, Invalid, MAX_AGE, Reader, Result, invalid};
+use crate::arguments::{
+    DEAD_LETTER_STRATEGY, DEDUP_WINDOW, Invalid, MAX_AGE, MAX_BYTES, Reader, Result, invalid,
+};
 use crate::declared;
 use crate::table::{as_integer, as_str, field, text};
 
@@ -16,8 +18,6 @@ const FILTER: &str = "x-stream-filter";
 const MATCH_UNFILTERED: &str = "x-stream-match-unfiltered";
 const SEGMENT_SIZE: &str = "x-stream-max-segment-size-bytes";
 const CLUSTER_SIZE: &str = "x-initial-cluster-size";
-const MAX_BYTES: &str = "x-max-length-bytes";
-const DEDUP_WINDOW: &str = "x-dedup-window";
 
 /// The arguments that a stream shares with other queues.
 const SHARED: [&str; 2] = [MAX_BYTES, DEDUP_WINDOW];
@@ -80,24 +80,24 @@ pub(crate) fn is_limit(name: &str) -> bool {
     name == MAX_AGE || SHARED.contains(&name)
 }
 
-/// A stream that was declared natively has no arguments, so the limits of a redeclare are compared with its settings. This leaves
-/// the redeclare only those arguments that conflict.
+/// Refuses a redeclare whose limits differ from the settings of a natively declared stream, which has no arguments to compare.
+/// Then removes from the redeclare each argument that does not conflict; the state machine refuses any that remain.
 pub(crate) fn fit_to_native(redeclare: &mut SettingsPatch, existing: &Settings) -> Result<()> {
     let (is, mut asked) = (existing.declared(), Settings::default().patched(redeclare));
     if !is.is_stream() || !is.arguments.is_empty() || asked.arguments.is_empty() {
         return Ok(());
     }
     let window = redeclare.dedup_window.unwrap_or(is.dedup_window);
-    for (name, values, unit) in [
-        (MAX_AGE, [is.max_age.0, asked.max_age.0], "ms"),
-        (MAX_BYTES, [is.bytes_max, asked.bytes_max], "bytes"),
-        (DEDUP_WINDOW, [is.dedup_window.0, window.0], "ms"),
+    for (name, is, asked, unit) in [
+        (MAX_AGE, is.max_age.0, asked.max_age.0, "ms"),
+        (MAX_BYTES, is.bytes_max, asked.bytes_max, "bytes"),
+        (DEDUP_WINDOW, is.dedup_window.0, window.0, "ms"),
     ] {
-        let [is, asked] = values.map(|value| match value {
-            0 => "none".to_owned(),
-            _ => format!("{value} {unit}"),
-        });
         if is != asked {
+            let [is, asked] = [is, asked].map(|value| match value {
+                0 => "none".to_owned(),
+                _ => format!("{value} {unit}"),
+            });
             return Err(Invalid(format!(
                 "inequivalent arg '{name}' for the stream: is {is}, asked {asked}"
             )));
