@@ -35,7 +35,8 @@ pub(crate) struct Limits {
     pub(crate) deadline: Instant,
     /// Whether the deadline is that of a [base timeout](crate::Builder::base_timeout).
     pub(crate) is_extended: bool,
-    /// How much longer an attempt with an extended deadline may take, for bytes that only the nodes transfer.
+    /// How long an attempt may run past the deadline, for bytes that only the nodes transfer. It is not part of the deadline,
+    /// so that a call that finds no leader still fails in time.
     pub(crate) unseen_transfer: Duration,
     /// When the response is late. If the attempt timeout is fixed, the first attempt then ends.
     pub(crate) attempt: Duration,

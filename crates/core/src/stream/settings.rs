@@ -92,8 +92,8 @@ impl SettingsPatch {
         self.keep_acked.is_some() || self.keep_bytes.is_some()
     }
 
-    /// The `max_bytes` that it gives a stream. RabbitMQ's `max-length-bytes` is read as `max_ready_bytes`, which a stream does not
-    /// have. Its zero keeps only the newest message, as one byte does.
+    /// The `max_bytes` for a stream: the lower of the patch's `max_bytes` and `max_ready_bytes`, which holds RabbitMQ's
+    /// `max-length-bytes`. A `max_ready_bytes` of 0 becomes 1 and keeps only the newest message, because a `max_bytes` of 0 is no limit.
     #[must_use]
     pub fn stream_bytes_max(&self) -> Option<u64> {
         let of_ready = self.ready_bytes_max.flatten().map(|max| max.max(1));
