@@ -49,7 +49,7 @@
 //! | 5 | a shard that is being recovered gets no other replicas | `placement::change` |
 //! | 5 | a new queue stores its type, which may be stream | `queues`, `stream` |
 //!
-//! Each branch compares with [`MachineVersion::V1`] or a later constant and has a row here. Versions 1 to 4 are
+//! Each branch compares with [`MachineVersion::V1`] or a later constant and has a row here. Versions 1 to 5 are
 //! released and frozen, so a new command, rule or shape needs a later one.
 
 use std::fmt;
