@@ -3,6 +3,7 @@
 //! The samples have delays, TTLs and schedules. So the nodes' clocks start one day after a sample was written, whatever the date.
 
 mod version_4;
+mod version_5;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -182,7 +183,11 @@ impl Sample {
     }
 
     fn unpack(&self, archive: &str, node: usize) -> Result<()> {
-        let data = self.folder.path().join(format!("node-{node}"));
+        self.unpack_as(archive, &format!("node-{node}")).map(drop)
+    }
+
+    fn unpack_as(&self, archive: &str, name: &str) -> Result<PathBuf> {
+        let data = self.folder.path().join(name);
         fs::create_dir(&data)?;
         let mut tar = Command::new("tar");
         tar.arg("-xzf")
@@ -190,7 +195,16 @@ impl Sample {
             .arg("-C")
             .arg(&data);
         ensure!(tar.status()?.success(), "{tar:?} failed");
-        Ok(())
+        Ok(data)
+    }
+
+    /// A backup with large bodies is compressed.
+    fn backup(&self) -> Result<PathBuf> {
+        let folder = match self.source.join("backup").exists() {
+            true => self.source.clone(),
+            false => self.unpack_as("backup.tar.gz", "backup")?,
+        };
+        Ok(folder.join("backup"))
     }
 }
 
@@ -209,7 +223,7 @@ async fn restores_whole(name: &str) -> Result<(AmqpCluster, Sample)> {
     let nodes = &mut cluster.nodes;
     nodes.kill(0).await?;
     nodes.wipe(0)?;
-    let backup = sample.source.join("backup").display().to_string();
+    let backup = sample.backup()?.display().to_string();
     nodes.start_with(0, &["--restore", &backup]).await?;
     holds_the_sample(nodes, &sample).await?;
     Ok((cluster, sample))
@@ -386,12 +400,18 @@ fn answers_as_recorded(cluster: &Cluster, answers: &str) -> Result<()> {
         let mut value: Value = serde_json::from_str(json)?;
         let fields = value.as_object_mut().context("not an object")?;
         fields.retain(|name, _| !NOT_STORED.contains(&name.as_str()));
+        // A restore skips offsets.
+        if let Some(stream) = fields.get_mut("stream").and_then(Value::as_object_mut) {
+            stream.remove("next_offset");
+        }
         recorded.entry(command).or_default().push(value);
     }
     ensure!(recorded.len() > 10, "the sample is incomplete");
     for (command, expected) in recorded {
         let arguments: Vec<_> = command.split(' ').chain(["--json"]).collect();
-        let printed = program::run(cluster, &arguments)?.exits(0)?.json()?;
+        let mut printed = program::run(cluster, &arguments)?.exits(0)?.json()?;
+        // A reader is told the offsets that a restore has skipped.
+        printed.retain(|line| line.get("missed").is_none());
         assert_eq!(printed.len(), expected.len(), "{command}");
         for (printed, expected) in printed.iter().zip(&expected) {
             assert!(
