@@ -48,6 +48,8 @@ request() { # METHOD PATH [BODY]
     printf '%s %s HTTP/1.0\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%s' "$1" "$2" "${#body}" "$body" >&3
 }
 
+next_event() { while read -r -t 60 name output <&3 && [ "$name" != data: ]; do :; done; }
+
 http() { # METHOD PATH [BODY]
     request "$@"
     output=$(sed '1,/^\r$/d' <&3)
@@ -196,6 +198,9 @@ q queue declare kept --keep-acked 1h --keep-bytes 1MiB >/dev/null
 q publish feed --count 3 >/dev/null
 sample 'queue trim' feed --before 1
 sample read feed --from 0
+request GET '/api/v1/queues/feed/read?from=0'
+for event in start gap message; do next_event && show "stream event $event"; done
+http GET /api/queues/%2F/feed
 sample replay feed --to kept --newer-than 1h --max 1
 q consume kept --count 1 >/dev/null
 sample browse kept --state acked --body
@@ -235,7 +240,6 @@ http POST /api/queues/%2F/jobs/get '{"count":1,"ackmode":"ack_requeue_true","enc
 
 # Server-sent events: a delivery, and the problem that ends the stream
 request GET /api/v1/queues/jobs/events
-next_event() { while read -r -t 60 name output <&3 && [ "$name" != data: ]; do :; done; }
 next_event
 show 'event delivery'
 sample 'queue delete' jobs
