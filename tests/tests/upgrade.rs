@@ -2,6 +2,8 @@
 //!
 //! The ignored tests need a released binary. `just upgrade` builds each release with `.ci/released` and runs them.
 
+mod streams;
+
 use std::fs;
 use std::path::PathBuf;
 
@@ -10,6 +12,7 @@ use quorate_test_cluster::Cluster;
 use quorate_tests::trial::{Trial, no_bugs_in_logs, small_snapshots};
 use quorate_tests::{alive, harm, program, seed};
 
+use self::streams::Streams;
 use crate::placements::{self, load::Load};
 
 pub(crate) const NEWEST: u32 = 5;
@@ -87,6 +90,7 @@ async fn the_released_binary_is_upgraded_under_load_and_can_come_back_until_the_
         .details(trial.cluster.leader().await?)
         .await?
         .machine_version;
+    let mut streams = Streams::declare(&trial.cluster).await?;
     for (node, binary) in [
         (0, &new),
         (1, &new),
@@ -103,10 +107,12 @@ async fn the_released_binary_is_upgraded_under_load_and_can_come_back_until_the_
         trial.restart_together(&[node]).await?;
         // Each release writes entries and snapshots that the other one reads.
         harm::lead(&trial.cluster, &trial.cluster.client().await?, node).await?;
+        streams.append_and_read(&trial.cluster)?;
     }
     wait_for_version(&trial.cluster, NEWEST).await?;
     trial.progress().await?;
     let (_, mut cluster) = trial.finish().await?;
+    streams.finish(&cluster)?;
     let client = placements::place(&cluster, "placed", 2).await?;
     placements::spread(&client, "placed", 8).await?;
 
@@ -143,6 +149,7 @@ async fn a_cluster_with_the_released_binary_serves_placed_queues_through_kills_a
     }
     let client = placements::place(&cluster, "orders", 3).await?;
     let mut load = Load::native(&client, "orders").await?;
+    let mut streams = Streams::declare(&cluster).await?;
 
     // Each release is the minority once, and leads the root and a shard beside the other.
     for (node, binary) in [(0, &new), (1, &new), (0, &old), (2, &new)] {
@@ -154,6 +161,7 @@ async fn a_cluster_with_the_released_binary_serves_placed_queues_through_kills_a
         client.cluster().rebalance().await?;
         placements::settled(&cluster).await?;
         load.progress(&cluster).await?;
+        streams.append_and_read(&cluster)?;
     }
 
     // A node of the released binary gets its replicas from leaders of both.
@@ -164,6 +172,7 @@ async fn a_cluster_with_the_released_binary_serves_placed_queues_through_kills_a
     placements::settled(&cluster).await?;
     load.progress(&cluster).await?;
     load.finish(&cluster).await?;
+    streams.finish(&cluster)?;
     no_bugs_in_logs(&cluster, &[])
 }
 
@@ -266,6 +275,14 @@ async fn run_released_commands(cluster: &Cluster) -> Result<()> {
     run("cluster transfer-leader", 0, "lead")?;
     run("consume jobs --count 100", 0, "")?;
     run("queue show jobs --json", 0, r#""acked":101"#)?;
+    if program::of(&old, "", &["read", "--help"])?.code == 0 {
+        run("queue declare feed --type stream --placement root", 0, "feed")?;
+        run("publish feed --count 3", 0, "3")?;
+        run("queue trim feed --before 1", 0, "feed")?;
+        run("read feed --count 1 --json", 0, r#""offset":1"#)?;
+        run("replay feed --to jobs", 0, "2")?;
+        run("issuer list", 0, "")?;
+    }
     run("queue delete jobs", 0, "jobs").map(drop)
 }
 
