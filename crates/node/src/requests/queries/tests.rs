@@ -3,17 +3,25 @@ use quorate_core::HeldLeases;
 use super::*;
 use crate::groups::NodeReport;
 use crate::groups::wire::Frame;
+use crate::readers::ReaderInfo;
 
 /// Nodes of two releases exchange these payloads during an upgrade, so a line is never changed. Each line has a type,
 /// a list of its values in JSON, and that list on the wire.
 #[test]
-fn the_payloads_of_release_0_3_0_are_read_and_written() {
-    for line in include_str!("../samples/payloads_v3.tsv").lines() {
+fn the_payloads_of_each_release_are_read_and_written() {
+    let samples = [
+        include_str!("../samples/payloads_v3.tsv"),
+        include_str!("../samples/payloads_v5.tsv"),
+    ];
+    for line in samples.into_iter().flat_map(str::lines) {
         let [name, json, hex] = Vec::from_iter(line.split('\t'))[..] else {
             panic!("not three columns: {line}");
         };
         let check = match name {
             "Request" => check_requests,
+            "RequestWithGrant" => check::<Request>,
+            "Chunks" => check::<Option<StoredSlice>>,
+            "Readers" => check::<ReaderInfo>,
             "Response" => check::<Result<Bytes, Refusal>>,
             "NodeReport" => check::<NodeReport>,
             "Frame" => check::<Frame>,
