@@ -42,8 +42,9 @@ const V1: MachineVersion = MachineVersion::V1;
 const V2: MachineVersion = MachineVersion::V2;
 const V3: MachineVersion = MachineVersion::V3;
 const V4: MachineVersion = MachineVersion::V4;
+const V5: MachineVersion = MachineVersion::V5;
 /// The newest version that a release has.
-const RELEASED: MachineVersion = V4;
+const RELEASED: MachineVersion = V5;
 
 fn exchange(name: &str) -> ExchangeName {
     ExchangeName::new(name).unwrap()
@@ -1354,7 +1355,7 @@ fn the_records_of_recoveries_are_written_as_they_were() {
     ];
     let requests = check_kept_batch("batch-v5-recovery.bin", commands, version);
 
-    let mut root = crate::log::Log::root();
+    let mut root = crate::log::Log::root_at(version);
     root.declare("jobs", patch!());
     for request in requests {
         root.run(request.command);
@@ -1414,13 +1415,92 @@ fn issuers_of_version_5_keep_their_encoding() {
         changes.map(|change| Command::ChangeAccess(AccessChange::ChangeIssuer(name.clone(), change).into()));
     let requests = check_kept_batch("batch-v5-issuers.bin", commands, version);
 
-    let mut root = crate::log::Log::root();
+    let mut root = crate::log::Log::root_at(version);
     for request in requests {
         root.run(request.command);
     }
     let issuer = &root.broker.issuers()[&name];
     assert_eq!((&issuer.fetched, issuer.mappings.len()), (&fetched("current"), 1));
     check_kept_snapshot("snapshot-v5-issuers.bin", &root.broker, version);
+}
+
+/// The commands, values and outcomes that the other samples lack.
+#[test]
+fn the_remaining_commands_of_version_5_stay_readable() {
+    use quorate_core::access::LoginRule;
+    use quorate_core::issuer::{Claim, Fetched, IssuerChange, IssuerSettings, KeyKind, SigningKey};
+    let (queue, text) = (QueueName::new("events").unwrap(), str::to_owned);
+    let key = |kind| SigningKey {
+        id: text("kid"),
+        kind,
+        algorithm: None,
+        bytes: vec![3, 4],
+    };
+    let settings = IssuerSettings {
+        url: text("url"),
+        jwks_url: text("jwks"),
+        ca_file: text("ca"),
+        bearer_file: text("bearer"),
+        keys: [KeyKind::Rsa, KeyKind::P256].map(key).into(),
+        default_key: text("default"),
+        algorithms: vec![text("RS256")],
+        audience: text("mq"),
+        ignores_audience: true,
+        scope_prefix: Some(text("prefix")),
+        scope_claims: vec![text("roles")],
+        scope_aliases: [(text("ops"), vec![text("scope")])].into(),
+        name_claims: vec![text("login")],
+        checks_at_login_only: false,
+        excludes_stored_logins: true,
+        dashboard_client_id: text("client"),
+        dashboard_parameters: [(text("name"), text("value"))].into(),
+    };
+    let fetched = Fetched {
+        keys: vec![key(KeyKind::P384)],
+        authorization_endpoint: text("authorize"),
+        token_endpoint: text("token"),
+    };
+    let claim = Claim {
+        name: text("sub"),
+        value: text("pod"),
+    };
+    let issuer = |change| {
+        let name = quorate_core::ids::IssuerName::new("corp").unwrap();
+        Command::ChangeAccess(AccessChange::ChangeIssuer(name, change).into())
+    };
+    let login_rule = |rule| Command::ChangeAccess(AccessChange::SetLoginRule(rule).into());
+    let commands = [
+        issuer(IssuerChange::Set {
+            id: 7,
+            secret: Secret([9; 32]),
+            settings: settings.clone().into(),
+            replace: true,
+        }),
+        issuer(IssuerChange::SetFetched {
+            source: settings.source(),
+            fetched: fetched.into(),
+        }),
+        issuer(IssuerChange::Map(claim, None)),
+        issuer(IssuerChange::Remove),
+        login_rule(LoginRule::Optional),
+        login_rule(LoginRule::RequiredOnceGuestChanges),
+        Command::UpdateQueue {
+            name: queue.clone(),
+            settings: stream(patch!(offset_min: 1 << 40)),
+        },
+        Command::Publish(Publish {
+            target: Target::Import(queue.clone()),
+            messages: Vec::new(),
+        }),
+    ];
+    check_kept_batch("batch-v5-more.bin", commands, V5);
+
+    let problem = text("is a stream");
+    let outcomes = [Err(Rejection::WrongQueueType { queue, problem })];
+    let written = batch::encode_outcomes(&outcomes);
+    let kept = kept("outcomes-v5.bin", &written);
+    assert_eq!(batch::decode_outcomes(&kept).unwrap(), outcomes);
+    assert_eq!(kept, written, "outcomes are written otherwise than they were");
 }
 
 #[test]
@@ -1463,7 +1543,7 @@ fn the_commands_of_streams_are_written_as_they_were() {
 /// A block with a dead letter, a trim within it, loose messages, a gap, a history, the pending delete of a deep stream, and a move.
 #[test]
 fn the_blocks_frames_and_pieces_of_streams_are_written_as_they_were() {
-    let (version, mut root) = (MachineVersion::V5, crate::log::Log::root());
+    let (version, mut root) = (V5, crate::log::Log::root_at(V5));
     let events = QueueName::new("events").unwrap();
     root.declare("events", stream(patch!()));
     let letters = patch!(dead_letter_queue: Some(events.clone()), dead_letter_history: true);

@@ -31,7 +31,7 @@ impl Log {
         Self::root_at(MachineVersion::NEWEST)
     }
 
-    fn root_at(version: MachineVersion) -> Self {
+    pub(crate) fn root_at(version: MachineVersion) -> Self {
         let mut root = Self::at(version);
         root.run(create("one", 1));
         root.run(create("three", 3));

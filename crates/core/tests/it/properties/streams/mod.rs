@@ -19,7 +19,7 @@ use quorate_core::event::Change;
 use quorate_core::ids::{MessageId, Millis, NodeId, ShardId, Timestamp};
 use quorate_core::outcome::{RemovalReason, Reply};
 use quorate_core::stream::{Extent, Pack, Start};
-use quorate_core::{Applied, Broker, Meta};
+use quorate_core::{Applied, Broker, MachineVersion, Meta};
 
 use self::model::{Message, Model};
 use crate::log::{Log, binding, declare_exchange, exchange, message, patch, queue};
@@ -29,6 +29,8 @@ use crate::support;
 
 const SEEDS: u8 = 12;
 const STEPS: usize = 300;
+/// The state hashes of the first 3 seeds, combined, as release 0.5.0 computes them.
+const HASHES_OF_VERSION_5: u128 = 160_083_495_560_404_367_937_196_016_336_109_012_029;
 /// The routing key of all messages and bindings.
 const KEY: &str = "key";
 const ROOT: ShardId = ShardId::ROOT;
@@ -41,7 +43,7 @@ fn streams_and_histories_hold_what_the_model_holds() {
     let mut seen = BTreeMap::new();
     for seed in 0..SEEDS {
         eprintln!("seed {seed}");
-        let mut run = RandomLog::new(seed, &mut seen);
+        let mut run = RandomLog::new(seed, MachineVersion::NEWEST, &mut seen);
         (0..STEPS).for_each(|_| run.step());
         run.delete_all();
     }
@@ -60,6 +62,17 @@ fn streams_and_histories_hold_what_the_model_holds() {
     }
 }
 
+#[test]
+fn streams_and_histories_of_machine_version_5_give_the_released_state_hashes() {
+    let (mut seen, mut hashes) = (BTreeMap::new(), 0);
+    for seed in 0..3 {
+        let mut run = RandomLog::new(seed, MachineVersion::V5, &mut seen);
+        (0..STEPS).for_each(|_| run.step());
+        hashes ^= run.log.broker.state_hash();
+    }
+    assert_eq!(hashes, HASHES_OF_VERSION_5);
+}
+
 struct RandomLog<'a> {
     random: TestRng,
     log: Log,
@@ -75,11 +88,11 @@ struct RandomLog<'a> {
 }
 
 impl<'a> RandomLog<'a> {
-    fn new(seed: u8, seen: &'a mut BTreeMap<String, u64>) -> Self {
+    fn new(seed: u8, version: MachineVersion, seen: &'a mut BTreeMap<String, u64>) -> Self {
         let mut run = Self {
             random: TestRng::from_seed(RngAlgorithm::ChaCha, &[seed; 32]),
-            log: Log::new(),
-            never_restored: Log::new().broker,
+            log: Log::at(version),
+            never_restored: Log::at(version).broker,
             model: Model::default(),
             held: Vec::new(),
             blocks: Vec::new(),
