@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-use quorate_storage::{Content, LogEngine, Options, Record, StorageError, Store};
+use quorate_storage::{Content, LogEngine, Options, Record, StorageError, Store, TransferProgress};
 use tempfile::{TempDir, tempdir};
 
 use crate::common::wait_until;
@@ -461,6 +461,35 @@ fn a_sealed_volume_opens_by_its_index_and_without_it() {
     std::fs::write(&segment, bytes).unwrap();
     assert_eq!(get(2).unwrap().unwrap(), written[1].bytes);
     assert!(matches!(get(1), Err(StorageError::Corrupt { .. })));
+}
+
+/// Later releases read these files, so their bytes never change.
+#[test]
+fn the_index_and_the_transfer_progress_have_the_bytes_of_release_0_5_0() {
+    let (dir, store) = open();
+    put(&store, &[of_len(1, 0, 10)]);
+    store.contents.begin_volume().unwrap();
+    let progress = TransferProgress {
+        cluster: [7; 16],
+        base: 1,
+        index: 2,
+        next: (3, 4),
+    };
+    store.contents.note_progress(progress).unwrap();
+    assert_eq!(store.contents.progress(), Some(progress));
+    let hex = |name| {
+        let bytes = std::fs::read(dir.path().join("data/contents").join(name)).unwrap();
+        format!("{:x}", Bytes::from(bytes))
+    };
+    assert_eq!(
+        hex("0000000000000001/index"),
+        "015993e6c9000468656c64b7000000000000001500000000046c617374eb000000000000000d00000000046e6f64651f00000000000000\
+         0d000000000873657175656e63659f000000000000000d000000010e000000000000000100000000000071000000000000001f000000"
+    );
+    assert_eq!(
+        hex("RECEIVED"),
+        "017b3da26b0707070707070707070707070707070701000000000000000200000000000000030000000000000004000000"
+    );
 }
 
 #[test]
