@@ -4,7 +4,7 @@ use futures_util::StreamExt as _;
 use quorate_client::{Client, Error, Message, Reason};
 use quorate_proto::v1;
 
-use crate::fake::{Node, Proxy, Replicated, Step, builder, client, detail, nobody, not_leader};
+use crate::fake::{Node, Proxy, Replicated, Step, builder, client, detail, impatient, nobody, not_leader};
 
 #[tokio::test]
 async fn a_redirect_is_followed() {
@@ -104,7 +104,7 @@ async fn a_lost_answer_is_asked_for_again_under_the_same_id() {
     let shared = Replicated::default();
     let node = Node::start(&shared).await.node;
     node.script([Step::LoseAnswer, Step::Hang, Step::LoseAnswer]);
-    let client = client(&[&node.address]);
+    let client = impatient(&[&node.address]).connect_lazy().unwrap();
     let published = client.publish("jobs", "x").await.unwrap();
     assert_eq!(published.message_id(), "0-0");
     assert_eq!(shared.log(), ["x"]);
@@ -124,7 +124,7 @@ async fn a_timeout_is_unknown_if_it_was_sent_and_unreachable_if_not() {
     let node = Node::start(&Replicated::default()).await.node;
     node.script((0..100).map(|_| Step::Hang));
     let short = Duration::from_millis(500);
-    let sent = builder(&[&node.address]).timeout(short).connect_lazy().unwrap();
+    let sent = impatient(&[&node.address]).timeout(short).connect_lazy().unwrap();
     let error = sent.publish("jobs", "x").await.unwrap_err();
     assert!(
         matches!(
@@ -156,20 +156,22 @@ async fn a_timeout_is_unknown_if_it_was_sent_and_unreachable_if_not() {
 #[tokio::test]
 async fn an_overload_that_lasts_is_a_refusal() {
     let node = Node::start(&Replicated::default()).await.node;
-    node.script((0..1_000).map(|_| {
+    // The last wait would pass the deadline, so no attempt is in flight when the call gives up.
+    node.script([50, 50, 50, 60_000].map(|retry_after_ms| {
         Step::Fail(v1::ErrorDetail {
             retryable: true,
-            retry_after_ms: 50,
+            retry_after_ms,
             ..detail(v1::Reason::Overloaded)
         })
     }));
-    let client = builder(&[&node.address])
-        .timeout(Duration::from_millis(500))
-        .connect_lazy()
-        .unwrap();
-    let error = client.publish("jobs", "x").await.unwrap_err();
+    let start = Instant::now();
+    let error = client(&[&node.address]).publish("jobs", "x").await.unwrap_err();
     assert_eq!(error.reason(), Some(Reason::Overloaded));
-    assert!(node.seen().len() <= 11, "the advice to wait is heeded");
+    assert_eq!(node.seen().len(), 4);
+    assert!(
+        start.elapsed() >= Duration::from_millis(150),
+        "the advice to wait is heeded"
+    );
 }
 
 #[tokio::test]
@@ -199,7 +201,7 @@ async fn a_frozen_leader_is_left_within_a_second() {
     let (a, b) = (Node::start(&shared).await.node, Node::start(&shared).await.node);
     let proxy = Proxy::start(&a.address).await;
     b.follow(None);
-    let client = client(&[&proxy.address, &b.address]);
+    let client = impatient(&[&proxy.address, &b.address]).connect_lazy().unwrap();
     client.publish("jobs", "x").await.unwrap();
     proxy.freeze();
     b.lead(2);
@@ -238,7 +240,7 @@ async fn a_frozen_leader_is_left_also_under_a_long_call() {
     let (a, b) = (Node::start(&shared).await.node, Node::start(&shared).await.node);
     let proxy = Proxy::start(&a.address).await;
     b.follow(None);
-    let client = client(&[&proxy.address, &b.address]);
+    let client = impatient(&[&proxy.address, &b.address]).connect_lazy().unwrap();
     client.publish("jobs", "x").await.unwrap();
     proxy.freeze();
     b.lead(2);

@@ -284,11 +284,20 @@ pub(crate) fn status(detail: v1::ErrorDetail) -> Status {
     detail.to_status(Code::FailedPrecondition)
 }
 
-/// A client builder for these nodes, with short timeouts to keep tests fast.
+/// A client builder for these nodes. It repeats no attempt when the test stalls, so a test can count requests.
 pub(crate) fn builder(addresses: &[&str]) -> Builder {
+    const TIMEOUT: Duration = Duration::from_secs(10);
     Client::builder()
         .endpoints(addresses.iter().copied())
-        .timeout(Duration::from_secs(10))
+        .timeout(TIMEOUT)
+        .attempt_timeout(TIMEOUT)
+        .probe_timeout(TIMEOUT)
+        .keepalive(TIMEOUT, TIMEOUT)
+}
+
+/// A client builder that soon gives up on a node that does not answer.
+pub(crate) fn impatient(addresses: &[&str]) -> Builder {
+    builder(addresses)
         .attempt_timeout(Duration::from_millis(300))
         .probe_timeout(Duration::from_millis(300))
         .keepalive(Duration::from_millis(150), Duration::from_millis(250))

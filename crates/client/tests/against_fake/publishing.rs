@@ -5,7 +5,7 @@ use quorate_proto::v1;
 use quorate_proto::v1::confirm::Outcome;
 use tonic::Status;
 
-use crate::fake::{Node, Proxy, PublishStream, Replicated, builder, client, detail, not_leader};
+use crate::fake::{Node, Proxy, PublishStream, Replicated, builder, client, detail, impatient, not_leader};
 
 impl PublishStream {
     /// The next `count` publishes, however they are framed.
@@ -228,7 +228,9 @@ async fn a_frozen_leader_is_left_by_a_publisher() {
     let (mut a, mut b) = (Node::start(&shared).await, Node::start(&shared).await);
     let proxy = Proxy::start(&a.node.address).await;
     b.node.follow(None);
-    let client = client(&[&proxy.address, &b.node.address]);
+    let client = impatient(&[&proxy.address, &b.node.address])
+        .connect_lazy()
+        .unwrap();
     let publisher = client.publisher("jobs").start();
     let first = publisher.send("0").await;
     tokio::spawn(a.publish_streams.recv().await.unwrap().serve(shared.clone()));
