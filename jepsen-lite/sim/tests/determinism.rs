@@ -17,6 +17,7 @@ use jepsen_lite_sim::net::rule::{Rule, What};
 use jepsen_lite_sim::net::{Host, Network, Plane};
 use jepsen_lite_sim::rng::Rng;
 use jepsen_lite_sim::trace::Trace;
+use libtest_mimic::{Arguments, Trial};
 use parking_lot::Mutex;
 use quorate_disk_shim::simulation;
 use quorate_proto::internal::forward_client::ForwardClient;
@@ -37,10 +38,14 @@ fn main() {
         println!("{}", toy_world(seed.expect("the parent passes a seed")));
         return;
     }
-    // libtest's arguments are of no use here; a filter that is not ours means that we are not meant.
-    if std::env::args().skip(1).any(|argument| argument == "--list") {
-        return;
-    }
+    let test = Trial::test("a_seed_gives_the_same_events_in_any_process", || {
+        check_seeds();
+        Ok(())
+    });
+    libtest_mimic::run(&Arguments::from_args(), vec![test]).exit();
+}
+
+fn check_seeds() {
     let forth: Vec<String> = (0..SEEDS).map(in_a_process_of_its_own).collect();
     let back: Vec<String> = (0..SEEDS).rev().map(in_a_process_of_its_own).collect();
     for (seed, (first, second)) in forth.iter().zip(back.iter().rev()).enumerate() {

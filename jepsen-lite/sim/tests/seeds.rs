@@ -10,17 +10,23 @@ use jepsen_lite_core::verdict::Verdict;
 use jepsen_lite_sim::fleet::{self, Fleet};
 use jepsen_lite_sim::run::{RunSpec, Summary};
 use jepsen_lite_workload::generate::{self, Layer};
+use libtest_mimic::{Arguments, Trial};
 
-/// `JEPSEN_LITE_SEED_COUNT` replaces it, as in `just release-check`.
-const SEEDS: u64 = 5;
+/// `JEPSEN_LITE_SEED_COUNT` replaces it, as in the long tier.
+const SEEDS: u64 = 2;
 /// Virtual.
 const LOAD_MS: u64 = 6_000;
 
 fn main() {
     fleet::serve();
-    if std::env::args().skip(1).any(|argument| argument == "--list") {
-        return;
-    }
+    let test = Trial::test("each_seed_runs_alike_twice_and_is_valid", || {
+        check_seeds();
+        Ok(())
+    });
+    libtest_mimic::run(&Arguments::from_args(), vec![test]).exit();
+}
+
+fn check_seeds() {
     let count = std::env::var("JEPSEN_LITE_SEED_COUNT").map_or(SEEDS, |text| text.parse().expect("a number"));
     let forth = run((0..count).collect());
     let back = run((0..count).rev().collect());
