@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use quorate_test_cluster::Cluster;
 use quorate_tests::converge::Hashes;
 use quorate_tests::{alive, program};
@@ -14,28 +14,21 @@ async fn without_a_majority_no_node_is_ready_and_the_status_says_why() -> Result
         let survivor = (cluster.leader().await? + usize::from(!survivor_leads)) % 3;
         let lost = [(survivor + 1) % 3, (survivor + 2) % 3];
         cluster.kill_together(&lost).await?;
-        let not_ready = async || {
-            cluster
-                .http(survivor, "/readyz")
-                .await
-                .ok()
-                .filter(|(code, _)| *code == 503)
+        let says_why = async || {
+            let (code, page) = cluster.http(survivor, "/readyz").await?;
+            ensure!(code == 503, "{code}: {page}");
+            let status = program::run(&cluster, &["cluster", "status"])?.exits(4)?;
+            ensure!(status.output.contains("is not ready"), "{status:?}");
+            ensure!(status.error.contains("majority"), "{status:?}");
+            let advice = format!("quorate cluster remove node-{}", lost[0]);
+            ensure!(status.output.contains(&advice), "{status:?}");
+            let status = program::run(&cluster, &["cluster", "status", "--json"])?.exits(4)?;
+            ensure!(status.json()?[0]["leader"].is_null(), "{status:?}");
+            Ok(())
         };
         cluster
-            .wait_until("the survivor not to be ready", not_ready)
+            .wait_until_ok("the survivor not to be ready", says_why)
             .await?;
-
-        let status = program::run(&cluster, &["cluster", "status"])?.exits(4)?;
-        assert!(status.output.contains("is not ready"), "{status:?}");
-        assert!(status.error.contains("majority"), "{status:?}");
-        assert!(
-            status
-                .output
-                .contains(&format!("quorate cluster remove node-{}", lost[0])),
-            "{status:?}"
-        );
-        let status = program::run(&cluster, &["cluster", "status", "--json"])?.exits(4)?;
-        assert!(status.json()?[0]["leader"].is_null(), "{status:?}");
 
         cluster.restart(lost[0]).await?;
         cluster.ready().await?;

@@ -130,10 +130,13 @@ async fn a_follower_needs_one_snapshot_although_the_leader_keeps_writing_new_one
     cluster
         .wait_until("the follower to catch up under load", caught_up)
         .await?;
-    let installed = std::fs::read_to_string(cluster.log_file(node))?
-        .matches("older contents dropped")
-        .count();
-    assert!((1..=2).contains(&installed), "{installed} snapshots");
+    // The log is written in the background.
+    let installs = async || {
+        let log = std::fs::read_to_string(cluster.log_file(node)).ok()?;
+        Some(log.matches("older contents dropped").count()).filter(|count| *count > 0)
+    };
+    let installed = cluster.wait_until("an installed snapshot", installs).await?;
+    assert!(installed <= 2, "{installed} snapshots");
     Ok(())
 }
 

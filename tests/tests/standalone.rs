@@ -4,7 +4,7 @@ use std::fs::File;
 use std::path::Path;
 use std::process::Stdio;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use quorate_client::Client;
 use quorate_test_cluster::{Cluster, Ports, THREADS_VARIABLE, threads_of};
 use quorate_tests::program;
@@ -86,15 +86,17 @@ async fn a_standalone_node_that_starts_before_its_old_cluster_reports_the_second
     client.publish("jobs", "to be saved").await?;
 
     assert!(cluster.start_together(&[1, 2]).await?.is_empty());
-    let problem = async || {
-        cluster
-            .http(0, "/readyz")
-            .await
-            .ok()
-            .filter(|(status, _)| *status == 503)
+    let reports_it = async || {
+        let (status, problem) = cluster.http(0, "/readyz").await?;
+        ensure!(
+            status == 503 && problem.contains("formed a second cluster"),
+            "{status}: {problem}"
+        );
+        Ok(())
     };
-    let (_, problem) = cluster.wait_until("the node to be not ready", problem).await?;
-    assert!(problem.contains("formed a second cluster"), "{problem}");
+    cluster
+        .wait_until_ok("the node to be not ready", reports_it)
+        .await?;
     let refused = client.publish("jobs", "more").await.unwrap_err().to_string();
     assert!(refused.contains("quorate cluster add"), "{refused}");
     assert_eq!(client.lease("jobs").send().await?.len(), 1);

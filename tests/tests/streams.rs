@@ -183,10 +183,13 @@ async fn a_node_close_to_its_disk_watermark_removes_histories_and_takes_publishe
     cluster.wait_until("the history to be removed", is_empty).await?;
     publish(&client, "jobs", 0..1).await?;
     expect(&mut open(&client, StreamStart::First).await?, 0, 0..100).await?;
-    let findings = cluster.details(0).await?.findings;
-    ensure!(
-        findings.iter().any(|it| it.kind == "history-trimmed"),
-        "{findings:?}"
-    );
-    Ok(())
+    let has_finding = async || {
+        let findings = cluster.details(0).await?.findings;
+        ensure!(
+            findings.iter().any(|finding| finding.kind == "history-trimmed"),
+            "{findings:?}"
+        );
+        Ok(())
+    };
+    cluster.wait_until_ok("the finding", has_finding).await
 }

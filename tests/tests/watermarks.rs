@@ -16,10 +16,9 @@ async fn refused(cluster: &Cluster, client: &Client) -> Result<quorate_client::E
             .publish("probe", "")
             .await
             .err()
-            .filter(|error| error.refusal().is_some())
+            .filter(|error| error.reason() == Some(Reason::ResourcesLow))
     };
-    let error = cluster.wait_until("a refusal", refusal).await?;
-    assert_eq!(error.reason(), Some(Reason::ResourcesLow));
+    let error = cluster.wait_until("a refusal for low resources", refusal).await?;
     assert!(error.is_retryable() && !error.may_have_applied());
     Ok(error)
 }

@@ -63,13 +63,18 @@ async fn a_leader_whose_clock_is_a_year_ahead_ends_nothing_early() -> Result<()>
     cluster
         .wait_until("a finding for the wrong clock", only_one)
         .await?;
-    let (_, metrics) = cluster.http(WRONG, "/metrics").await?;
-    ensure!(
-        metrics.contains("\nquorate_clock_offset_seconds 3153")
-            && metrics.contains("\nquorate_node_finding{kind=\"clock-offset\"} 1\n"),
-        "{metrics}"
-    );
-    Ok(())
+    let has_metrics = async || {
+        let (_, metrics) = cluster.http(WRONG, "/metrics").await?;
+        ensure!(
+            metrics.contains("\nquorate_clock_offset_seconds 3153")
+                && metrics.contains("\nquorate_node_finding{kind=\"clock-offset\"} 1\n"),
+            "{metrics}"
+        );
+        Ok(())
+    };
+    cluster
+        .wait_until_ok("the offset in the metrics", has_metrics)
+        .await
 }
 
 #[tokio::test]

@@ -175,8 +175,28 @@ impl Builder {
             cluster.listening(node).await?;
         }
         cluster.ready().await?;
+        if cluster.builder.data_dir.is_none() {
+            wait_for_machine_version(&cluster).await?;
+        }
         Ok(cluster)
     }
+}
+
+/// Waits until a new cluster has the newest machine version that all its nodes support. If one of them answers its first
+/// leader late, the cluster is ready with version 1, and raises the version step by step.
+async fn wait_for_machine_version(cluster: &Cluster) -> Result<()> {
+    let is_raised = async || {
+        let (mut in_force, mut supported) = (u32::MAX, u32::MAX);
+        for node in 0..cluster.node_count() {
+            // The client may lack the login or the certificate that the cluster's settings require.
+            if let Ok(details) = cluster.details(node).await {
+                in_force = in_force.min(details.machine_version);
+                supported = supported.min(details.machine_version_max);
+            }
+        }
+        (in_force >= supported).then_some(())
+    };
+    cluster.wait_until("the machine version", is_raised).await
 }
 
 /// A node ended because a port that had been free was taken: with given ports,

@@ -291,6 +291,24 @@ impl Cluster {
             .with_context(|| format!("wait for {what}{}", self.logs()))
     }
 
+    /// Repeats `check` until it passes. Use it for assertions about a state that a node reaches in several steps, or
+    /// derives in the background: a wait for one sign of that state does not imply the others.
+    ///
+    /// # Errors
+    ///
+    /// As [`wait_until`](Self::wait_until), with the last error of `check`.
+    pub async fn wait_until_ok<T>(&self, what: &str, mut check: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+        let mut last_error = String::new();
+        let passes = async || {
+            check()
+                .await
+                .map_err(|error| last_error = format!("{error:#}"))
+                .ok()
+        };
+        let outcome = self.wait_until(what, passes).await;
+        outcome.with_context(|| format!("the last check failed: {last_error}"))
+    }
+
     /// Asks one node's HTTP listener: status code and body.
     ///
     /// # Errors

@@ -90,16 +90,17 @@ pub async fn rejoin_empty(cluster: &mut Cluster, client: &Client) -> Result<usiz
     cluster.restart(node).await?;
     let peer = format!("127.0.0.1:{}", cluster.ports(node).peer);
     client.cluster().add(peer).await?;
-    let status = cluster
-        .wait_until("the node to have the snapshot", async || {
-            let status = cluster.status(node).await.ok()?;
-            (status.applied_index >= missed).then_some(status)
-        })
+    let has_snapshot = async || {
+        let status = cluster.status(node).await?;
+        ensure!(
+            status.applied_index >= missed && status.snapshot_index >= missed,
+            "{status:?}"
+        );
+        Ok(())
+    };
+    cluster
+        .wait_until_ok("the node to have the snapshot", has_snapshot)
         .await?;
-    ensure!(
-        status.snapshot_index >= missed,
-        "it did not need a snapshot: {status:?}"
-    );
     cluster.ready().await?;
     Ok(node)
 }

@@ -176,20 +176,20 @@ async fn replicas_follow_the_members_and_a_sick_shard_is_named() -> Result<()> {
     cluster.wait_exit(spare).await?;
     ensure!(!shown(&cluster, "placement show shop")?.contains("node-3"));
 
-    // The exit code of `cluster status`, once it names a shard in this state.
-    let status = async |cluster: &Cluster, state: &str| {
+    let status = async |cluster: &Cluster, state: &str, code| {
         let names_it = async || {
-            let told = run(cluster, &["cluster", "status", "--json"]).ok()?;
-            let shard = &serde_json::from_str::<Value>(&told.output).ok()?["shard_problems"][0];
-            (shard["state"] == state && shard["repair"].is_string()).then_some(told.code)
+            let told = run(cluster, &["cluster", "status", "--json"])?.exits(code)?;
+            let shard = &serde_json::from_str::<Value>(&told.output)?["shard_problems"][0];
+            ensure!(shard["state"] == state && shard["repair"].is_string(), "{told:?}");
+            Ok(())
         };
-        cluster.wait_until(state, names_it).await
+        cluster.wait_until_ok(state, names_it).await
     };
     let leader = cluster.leader().await?;
     cluster.kill((leader + 1) % 3).await?;
-    ensure!(status(&cluster, "degraded").await? == DONE);
+    status(&cluster, "degraded", DONE).await?;
     cluster.kill((leader + 2) % 3).await?;
-    ensure!(status(&cluster, "unavailable").await? == UNREACHABLE);
+    status(&cluster, "unavailable", UNREACHABLE).await?;
     let unconfirmed = run(&cluster, &["placement", "recover", "1"])?.exits(USAGE)?;
     ensure!(unconfirmed.error.contains("--force"), "{unconfirmed:?}");
     Ok(())

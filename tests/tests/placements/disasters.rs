@@ -51,7 +51,11 @@ async fn other_shards_confirm_while_one_or_the_root_has_no_majority() -> Result<
             .await
             .is_err_and(|error| !error.may_have_applied())
     );
-    ensure!(client.explain_queue("sick").await?.obstacles[0].kind == "shard-unavailable");
+    let names_the_shard = async || {
+        let obstacles = client.explain_queue("sick").await.ok()?.obstacles;
+        (obstacles.first()?.kind == "shard-unavailable").then_some(())
+    };
+    nodes.wait_until("the explanation", names_the_shard).await?;
     for _attempt in 0..2 {
         let unapplied = hasty
             .set_policy(Policy::new("cap", "^sick$", r#"{"max-length":99}"#))

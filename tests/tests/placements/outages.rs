@@ -58,7 +58,8 @@ async fn an_outage_is_reported_and_deletes_nothing() -> Result<()> {
             .then_some(())
     };
     nodes.wait_until("the event", has_event).await?;
-    ensure!(client.queue_details("jobs").await?.partial.is_some());
+    let is_partial = async || client.queue_details("jobs").await.ok()?.partial;
+    nodes.wait_until("the counts to be partial", is_partial).await?;
 
     nodes.restart(last).await?;
     let is_unknown = async || {
@@ -164,11 +165,15 @@ async fn an_outage_freezes_no_rate_and_is_an_event_each_time() -> Result<()> {
             .wait_until("the outage", async || reported("no leader", outage).await)
             .await?;
 
-        let during = activity().await.context("no activity")?;
-        ensure!(
-            during.partial.is_some() && during.in_per_second == 0.0,
-            "{during:?}"
-        );
+        let has_no_rate = async || {
+            let during = activity().await.context("no activity")?;
+            ensure!(
+                during.partial.is_some() && during.in_per_second == 0.0,
+                "{during:?}"
+            );
+            Ok(())
+        };
+        nodes.wait_until_ok("the rate to end", has_no_rate).await?;
         let impatient = client.with_timeout(Duration::from_secs(1));
         ensure!(impatient.browse("jobs").page().await.is_err());
         let available = client.browse("jobs").skip_unavailable();

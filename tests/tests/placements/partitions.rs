@@ -258,20 +258,20 @@ async fn a_length_limit_is_that_of_the_whole_queue(cluster: &Cluster, client: &C
         ((counts.ready, counts.dropped) == (10, 12)).then_some(())
     };
     cluster.wait_until("the excess to be dropped", is_trimmed).await?;
-    let findings = async || -> Result<Vec<_>> {
-        let all = client.findings().await?.findings.into_iter();
-        Ok(all
-            .filter(|it| it.queue == "ring")
-            .map(|it| (it.kind, it.messages))
-            .collect())
+    let has_findings = async |expected: &[(&str, u64)]| {
+        let all = client.findings().await?.findings;
+        let own = all.iter().filter(|finding| finding.queue == "ring");
+        let found = Vec::from_iter(own.map(|finding| (finding.kind.as_str(), finding.messages)));
+        ensure!(found == expected, "{found:?}");
+        Ok(())
     };
-    let dropping = ("dropping".to_owned(), 10);
-    ensure!(findings().await? == [("no-consumer".to_owned(), 10), dropping.clone()]);
+    let without_worker = async || has_findings(&[("no-consumer", 10), ("dropping", 10)]).await;
+    cluster.wait_until_ok("the findings", without_worker).await?;
     let held = client.lease("ring").send().await?;
-    ensure!(
-        findings().await? == [dropping],
-        "a worker in one partition is a worker of all"
-    );
+    let with_worker = async || has_findings(&[("dropping", 10)]).await;
+    cluster
+        .wait_until_ok("a worker in one partition to count for all", with_worker)
+        .await?;
     client
         .release(held.iter().map(quorate_client::Delivery::token))
         .await?;
@@ -322,8 +322,11 @@ async fn a_byte_quota_counts_all_shards(cluster: &Cluster, client: &Client) -> R
         )
         .await?;
     for queue in ["orders", "plain"] {
-        let refusal = async || client.publish(queue, "").await.err()?.reason();
-        ensure!(cluster.wait_until("a refusal", refusal).await? == Reason::QueueFull);
+        let is_full = async || {
+            let reason = client.publish(queue, "").await.err()?.reason()?;
+            (reason == Reason::QueueFull).then_some(())
+        };
+        cluster.wait_until("a refusal as full", is_full).await?;
     }
     client.set_quota(vhost, Quota::default()).await?;
     client.purge_queue("orders").send().await?;

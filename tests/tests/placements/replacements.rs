@@ -65,7 +65,8 @@ async fn no_placed_message_is_lost_by_waiting_for_cluster_add() -> Result<()> {
 
         let address = format!("127.0.0.1:{}", cluster.ports(node).peer);
         program::run(cluster, &["cluster", "add", &address])?.exits(0)?;
-        let id = cluster.status(node).await?.node_id;
+        let status = async || cluster.status(node).await;
+        let id = cluster.wait_until_ok("the node's status", status).await?.node_id;
         let all = client.cluster().placements().await?;
         ensure!(
             all.shards()

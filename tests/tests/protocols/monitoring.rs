@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use lapin::options::BasicRejectOptions;
 use quorate_client::monitoring::Range;
 use quorate_client::{Client, Permissions, Role};
@@ -99,12 +99,16 @@ async fn a_stuck_consumer_is_found_and_closed_and_a_slow_one_is_not_flagged() ->
     let worker = nodes.cluster().client().await?;
     let _grpc = worker.consume("grpc").open().await?;
     let are_stuck = async || {
-        next(&mut slow).await.ok()?.ack(Default::default()).await.ok()?;
+        next(&mut slow).await?.ack(Default::default()).await?;
         tokio::time::sleep(Duration::from_millis(200)).await;
-        findings(&client).await.ok().filter(|found| found.len() >= 2)
+        let found = findings(&client).await?;
+        ensure!(
+            found == ["stuck-consumer grpc", "stuck-consumer amqp"],
+            "{found:?}"
+        );
+        Ok(())
     };
-    let found = nodes.cluster().wait_until("two findings", are_stuck).await?;
-    assert_eq!(found, ["stuck-consumer grpc", "stuck-consumer amqp"]);
+    nodes.cluster().wait_until_ok("two findings", are_stuck).await?;
     assert!(cli(&nodes, "queue show slow")?["drain_ms"].is_u64());
 
     for (protocol, lease) in [("amqp", None), ("grpc", Some(Duration::from_secs(5)))] {
@@ -175,20 +179,23 @@ async fn a_backlog_behind_a_rate_limit_is_no_finding_and_the_metrics_name_the_li
     // It starts last, so the other queues have been quiet for as long when it is reported.
     let _hung = client.consume("hung").open().await?;
 
-    let has_both = async || {
-        let found = findings(&client).await.ok()?;
-        let has = |queue| found.iter().any(|it| it.ends_with(queue));
-        (has("hung") && has("abandoned")).then_some(found)
+    let has_findings = async || {
+        let found = findings(&client).await?;
+        ensure!(
+            found
+                == [
+                    "stuck-consumer hung",
+                    "no-consumer unread",
+                    "no-consumer abandoned"
+                ],
+            "{found:?}"
+        );
+        Ok(())
     };
-    let found = nodes.cluster().wait_until("the findings", has_both).await?;
-    assert_eq!(
-        found,
-        [
-            "stuck-consumer hung",
-            "no-consumer unread",
-            "no-consumer abandoned"
-        ]
-    );
+    nodes
+        .cluster()
+        .wait_until_ok("the findings", has_findings)
+        .await?;
 
     let (_, metrics) = nodes.cluster().http(0, "/metrics").await?;
     for line in [
@@ -298,14 +305,23 @@ async fn a_user_sees_the_history_findings_and_events_of_its_own_only() -> Result
     assert_eq!(depth(&shop, None, Range::TenMinutes).await, Some(2));
     assert_eq!(depth(&shop, Some("own"), Range::Day).await, Some(2));
     assert_eq!(depth(&shop, Some("other"), Range::Day).await, None);
-    assert_eq!(
-        findings(&root).await?[..2],
-        ["schedule-unroutable ", "unroutable "]
-    );
-    assert_eq!(findings(&shop).await?, ["no-consumer own"]);
+    let have_findings = async || {
+        let (of_root, of_shop) = (findings(&root).await?, findings(&shop).await?);
+        ensure!(
+            of_root.iter().take(2).eq(["schedule-unroutable ", "unroutable "]),
+            "{of_root:?}"
+        );
+        ensure!(of_shop == ["no-consumer own"], "{of_shop:?}");
+        Ok(())
+    };
+    nodes
+        .cluster()
+        .wait_until_ok("the findings", have_findings)
+        .await?;
     assert!(shop.queue_activity(None).await?.into_keys().eq(["own"]));
     let ended = ["connection-ended".to_owned()];
-    assert!(!root.events(&ended, 1).await?.events.is_empty());
+    let has_event = async || root.events(&ended, 1).await.ok()?.events.pop();
+    nodes.cluster().wait_until("the event", has_event).await?;
     assert!(shop.events(&ended, 1).await?.events.is_empty());
     Ok(())
 }

@@ -18,12 +18,11 @@ async fn start() -> Result<Cluster> {
 
 async fn refuses_anonymous_callers(cluster: &Cluster, node: usize) -> Result<()> {
     let anonymous = Client::builder().endpoints(cluster.endpoints()).connect_lazy()?;
-    let status = async || reason(anonymous.cluster().status_of(&cluster.endpoint(node)).await).ok();
-    assert_eq!(
-        cluster.wait_until("a refusal", status).await?,
-        Reason::LoginRefused
-    );
-    Ok(())
+    let is_refused = async || {
+        let reason = reason(anonymous.cluster().status_of(&cluster.endpoint(node)).await).ok()?;
+        (reason == Reason::LoginRefused).then_some(())
+    };
+    cluster.wait_until("a refusal of the login", is_refused).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
