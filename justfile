@@ -40,9 +40,17 @@ demo *ARGS:
 test *ARGS:
     cargo test {{ARGS}}
 
-# All tests: also the unit tests of the other crates, the simulator and jepsen-lite
+# The tests of all packages: also those of the node, the simulator and jepsen-lite
 test-all *ARGS:
     cargo test --workspace {{ARGS}}
+
+# The long tier, or some of its PARTS: tests, simulation, processes, clients, package (needs root)
+test-long *PARTS:
+    .ci/long {{PARTS}}
+
+# The CPU time of the slowest tests; ARGS go to `cargo test`
+test-times *ARGS:
+    .ci/test_times.py {{ARGS}}
 
 # The state machine's property tests with CASES random logs, in release mode
 layer-0 CASES="20000":
@@ -52,7 +60,7 @@ layer-0 CASES="20000":
 mutants *ARGS:
     cargo run --release -p jepsen-lite -- mutants {{ARGS}}
 
-# Generated fault schedules in the simulator; CI runs the first few
+# Generated fault schedules in the simulator; CI and the long tier run the first few
 simulate SEEDS="0..200":
     cargo run --release -p jepsen-lite -- sim --seeds {{SEEDS}} --load 8s
 
@@ -142,7 +150,7 @@ storage-long:
 
 # The end-to-end tests with ROUNDS rounds of each fault
 faults ROUNDS="20":
-    QUORATE_ROUNDS={{ROUNDS}} cargo test faults::
+    QUORATE_ROUNDS={{ROUNDS}} cargo test faults:: -- --include-ignored
 
 # Runs generated AMQP programs on RabbitMQ and on three nodes, and compares the results
 differential SEEDS="0..2000":
@@ -216,6 +224,6 @@ deny:
 ci:
     bash .ci/run
 
-# What CI leaves out: the release build in every suite, older releases, rustdoc, instruction counts, Helm (needs root)
+# The long tier on the release build, further suites, older releases, rustdoc, instruction counts, Helm (needs root)
 release-check:
     .ci/release-check

@@ -1,12 +1,12 @@
 # shellcheck shell=bash
-# Sourced by `run`, `release-check` and `upgrade`: steps, background jobs, and the summary of their times.
+# Sourced by the other scripts here: steps, background jobs, and the summary of their times.
 
 export CARGO_TERM_COLOR=never CARGO_INCREMENTAL=0 DEBIAN_FRONTEND=noninteractive
 # Property tests draw the same cases in every run. Without it they draw new ones, and print the seed of a failure.
 export PROPTEST_RNG_SEED=1
 
-# shellcheck disable=SC2034 # for the scripts that source this one
 target=${CARGO_TARGET_DIR:-$PWD/target}
+jepsen_lite=$target/debug/jepsen-lite
 scratch=$(mktemp -d)
 declare -A running=()
 job_status=0
@@ -19,15 +19,26 @@ releases() {
     sed -n 's/^## .*(commit \([0-9a-f]*\))$/\1/p' CHANGELOG.md
 }
 
-# Runs a command and records its time. A failure ends the script, or the job that the step is part of.
+# Runs a command in a subshell, and records its time and its CPU time. A failure ends the script, or the job that the step
+# is part of.
 step() { # title, command
     local title=$1 began=$SECONDS
     shift
     printf '\n=== %s\n' "$title"
     echo "$title" >"$scratch/$BASHPID.step"
-    "$@"
+    (
+        "$@"
+        summarise "$began" "$BASHPID" "$title"
+    )
     rm "$scratch/$BASHPID.step"
-    printf '%5d s to %5d s  %s\n' "$began" "$SECONDS" "$title" >>"$scratch/summary"
+}
+
+# Adds a line to the summary, with the CPU time of the children that a shell has waited for.
+summarise() { # second of the start, process id of the shell, title
+    local fields
+    read -r -a fields <"/proc/$2/stat"
+    printf '%5d s to %5d s  %5d CPU-s  %s\n' "$1" "$SECONDS" $(((fields[15] + fields[16]) / $(getconf CLK_TCK))) "$3" \
+        >>"$scratch/summary"
 }
 
 warn() { # text, which the summary repeats
@@ -65,8 +76,9 @@ finish() {
     done
     wait
     check_unknown_runs || [ "$status" -ne 0 ] || status=1
-    printf '\n=== %d s in all\n' "$SECONDS"
-    cat "$scratch/summary" 2>/dev/null || true
+    summarise 0 $$ "in all"
+    printf '\n=== summary\n'
+    cat "$scratch/summary"
     [ "$status" -eq 0 ] || printf '\n*** FAILED.%s\n' "${steps:+ These steps did not end:$'\n'$steps}"
     rm -rf "$scratch"
     exit "$status"
@@ -104,11 +116,11 @@ test_other_packages() { # arguments for cargo
     cargo test --workspace "${excluded[@]}" "$@"
 }
 
-# Runs jepsen-lite as the tests built it, and counts its runs. An unknown verdict (2) does not fail the step: on a busy
-# machine a fault may have no visible effect. `check_unknown_runs` limits their share.
+# Runs $jepsen_lite, by default as the tests built it, and counts its runs. An unknown verdict (2) does not fail the step: on a
+# busy machine a fault may have no visible effect. `check_unknown_runs` limits their share.
 jepsen() {
     local status=0 output=$scratch/$BASHPID.jepsen valid unknown
-    "$target/debug/jepsen-lite" "$@" | tee "$output" || status=$?
+    "$jepsen_lite" "$@" | tee "$output" || status=$?
     [ "$status" -eq 0 ] || [ "$status" -eq 2 ] || return "$status"
     valid=$(runs_with_verdict valid "$output") unknown=$(runs_with_verdict unknown "$output")
     if [ $((valid + unknown)) -eq 0 ]; then # a single run has no totals
@@ -132,9 +144,10 @@ check_unknown_runs() {
     [ $((unknown * 5)) -le "$runs" ]
 }
 
-# The scenarios on real processes that every change and every release must pass.
-jepsen_on_processes() {
-    jepsen run --scenario none,kill-leader-loop,power-loss-majority,leader-in-minority-peer-only
+# Builds jepsen-lite with optimisation, for long series of seeds. Other flags would compile the release build's libraries again.
+use_optimised_jepsen() {
+    step "build jepsen-lite with --release" env -u RUSTFLAGS -u RUSTC_WRAPPER cargo build --release --locked --quiet --package jepsen-lite
+    jepsen_lite=$target/release/jepsen-lite
 }
 
 # Runs a command that needs a container engine, or reports that there is none.

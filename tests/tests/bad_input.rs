@@ -442,6 +442,7 @@ async fn refuses_consume(
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_consumer_that_does_not_read() -> Result<()> {
     const MESSAGES: u32 = 400;
     const BODY: usize = 256 << 10;

@@ -34,6 +34,7 @@ struct Hop {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn the_end_of_the_chain_holds_each_item_exactly_once() -> Result<()> {
     let seed = seed("the_end_of_the_chain_holds_each_item_exactly_once");
     let mut rng = StdRng::seed_from_u64(seed);

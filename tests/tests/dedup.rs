@@ -32,6 +32,7 @@ struct Told {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn one_id_is_one_message_through_everything() -> Result<()> {
     let mut cluster = small_snapshots(3).start().await?;
     let client = cluster.client().await?;

@@ -31,6 +31,7 @@ struct Program {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn the_last_queue_of_a_pipeline_holds_each_item_once() -> Result<()> {
     let seed = seed("the_last_queue_of_a_pipeline_holds_each_item_once");
     let mut rng = StdRng::seed_from_u64(seed);

@@ -24,6 +24,7 @@ async fn the_leader_is_killed() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn all_nodes_are_killed_at_once() -> Result<()> {
     let mut trial = Trial::start("all_nodes_are_killed_at_once").await?;
     for _ in 0..rounds(2) {
@@ -42,6 +43,7 @@ async fn all_nodes_are_killed_at_once() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn the_leader_and_a_follower_are_told_to_stop() -> Result<()> {
     let mut trial = Trial::start("the_leader_and_a_follower_are_told_to_stop").await?;
     for round in 0..rounds(4) {
@@ -70,6 +72,7 @@ async fn the_leader_and_a_follower_are_told_to_stop() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn the_leader_freezes_for_three_seconds() -> Result<()> {
     let trial = Trial::start("the_leader_freezes_for_three_seconds").await?;
     for _ in 0..rounds(2) {

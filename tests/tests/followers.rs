@@ -94,6 +94,7 @@ async fn the_intact_node_keeps_its_data_when_two_start_from_older_copies() -> Re
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_follower_needs_one_snapshot_although_the_leader_keeps_writing_new_ones() -> Result<()> {
     let mut cluster = Cluster::builder(3)
         .setting("snapshot-log-bytes", "256KiB")

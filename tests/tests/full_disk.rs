@@ -11,6 +11,7 @@ use quorate_tests::trial::{Trial, small_snapshots};
 const EXIT_STORAGE: i32 = 10;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn the_disk_of_a_follower_and_then_of_the_leader_is_full() -> Result<()> {
     let seed = quorate_tests::seed("the_disk_of_a_follower_and_then_of_the_leader_is_full");
     let disks = Disks::create(3)?;

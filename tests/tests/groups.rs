@@ -33,6 +33,7 @@ fn mix() -> Mix {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn groups_keep_their_order_while_workers_and_leaders_die() -> Result<()> {
     let seed = seed("groups_keep_their_order_while_workers_and_leaders_die");
     let mut rng = StdRng::seed_from_u64(seed);

@@ -60,6 +60,7 @@ async fn fifty_publishers_fill_a_queue_to_its_limit_and_not_beyond() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_full_queue_takes_what_its_consumers_make_room_for() -> Result<()> {
     const EACH: u64 = 30;
     let mut cluster = Cluster::start(3).await?;

@@ -141,6 +141,7 @@ async fn a_lost_site_continues_from_the_best_standby_and_its_later_messages_are_
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_recovery_cancels_the_pending_removal_of_a_survivor() -> Result<()> {
     let mut cluster = Cluster::start(4).await?;
     place(&cluster, "jobs", 4).await?;
@@ -159,6 +160,7 @@ async fn a_recovery_cancels_the_pending_removal_of_a_survivor() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_superseded_replica_is_kept_and_named_until_it_is_deleted() -> Result<()> {
     let mut cluster = Cluster::start(5).await?;
     let client = place(&cluster, "jobs", 1).await?;

@@ -37,6 +37,7 @@ const QUEUES: [(&str, Way, Duration); 3] = [
 ];
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn what_a_lost_worker_held_comes_back_although_the_leader_is_lost_too() -> Result<()> {
     let mut cluster = Cluster::start(3).await?;
     let client = cluster.client().await?;

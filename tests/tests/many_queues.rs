@@ -11,6 +11,7 @@ use quorate_tests::{harm, many_queues};
 const QUEUES: usize = 10_000;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn ten_thousand_queues_are_kept_and_cost_no_log_when_idle() -> Result<()> {
     let mut cluster = Cluster::start(3).await?;
     let client = cluster.client().await?;

@@ -11,11 +11,13 @@ use quorate_tests::rounds;
 use quorate_tests::trial::{Trial, small_snapshots};
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn one_node_loses_power() -> Result<()> {
     Box::pin(nodes_lose_power("one_node_loses_power", 1)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn two_nodes_lose_power() -> Result<()> {
     Box::pin(nodes_lose_power("two_nodes_lose_power", 2)).await
 }

@@ -99,6 +99,7 @@ async fn the_survivor_of_two_lost_disks_becomes_a_new_cluster_and_grows() -> Res
 
 /// `QUORATE_ROUNDS` is the number of messages in thousands.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_backup_taken_under_load_restores_and_a_damaged_one_is_refused() -> Result<()> {
     let messages = 1_000 * quorate_tests::rounds(20);
     let mut cluster = Cluster::start(3).await?;

@@ -101,11 +101,13 @@ async fn a_sled_directory_of_version_3_opens_with_its_shards_and_large_bodies() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_segments_directory_of_version_3_opens_with_its_shards_and_large_bodies() -> Result<()> {
     opens_with_version_3("format-7/segments").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_backup_of_version_3_restores_with_its_shards() -> Result<()> {
     let (cluster, _sample) = restores_whole("format-7/sled").await?;
     serves_the_sample_of_version_3(&cluster).await

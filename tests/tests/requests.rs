@@ -250,6 +250,7 @@ async fn answers_outlive_leaders_and_restarts() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn answers_travel_with_snapshots() -> Result<()> {
     let mut cluster = small_snapshots(3).start().await?;
     let leader = cluster.leader().await?;

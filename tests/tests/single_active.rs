@@ -78,6 +78,7 @@ async fn delivery_goes_on_although_each_consumer_gets_stuck_once() -> Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn there_is_one_active_consumer_while_consumers_and_leaders_die() -> Result<()> {
     let seed = seed("there_is_one_active_consumer_while_consumers_and_leaders_die");
     let mut rng = StdRng::seed_from_u64(seed);

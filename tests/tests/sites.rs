@@ -34,6 +34,7 @@ pub(crate) async fn status_with(cluster: &Cluster, text: &str) -> Result<String>
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_rebalance_spreads_replicas_over_zones_and_then_one_zone_can_be_lost() -> Result<()> {
     let mut cluster = Cluster::start(6).await?;
     let client = place(&cluster, "jobs", 2).await?;

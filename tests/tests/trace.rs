@@ -75,6 +75,7 @@ async fn the_whole_life_of_a_message_is_known_after_it_is_over() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn an_acked_message_is_traced_after_restarts_and_snapshots() -> Result<()> {
     let mut cluster = small_snapshots(3).start().await?;
     let client = cluster.client().await?;

@@ -30,6 +30,7 @@ async fn a_new_cluster_starts_at_the_newest_version() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn the_version_waits_for_a_member_that_is_held_back_or_silent() -> Result<()> {
     let builder = small_snapshots(3)
         .setting_of(1, HOLD, "1")
@@ -58,6 +59,7 @@ async fn the_version_waits_for_a_member_that_is_held_back_or_silent() -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_shard_keeps_the_version_of_the_root_that_another_node_holds_back() -> Result<()> {
     let mut cluster = Cluster::builder(4).setting_of(3, HOLD, "3").start().await?;
     wait_for_version(&cluster, 3).await?;

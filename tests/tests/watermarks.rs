@@ -109,6 +109,7 @@ async fn the_alarm_of_one_follower_does_not_block_its_publishers() -> Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_node_with_little_memory_serves_a_consumer_that_keeps_up() -> Result<()> {
     let cluster = Cluster::builder(1)
         .setting("memory-max", "150MiB")

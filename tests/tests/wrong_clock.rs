@@ -106,6 +106,7 @@ async fn found_shards_with_a_wrong_clock(builder: Builder) -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_correction_of_all_clocks_changes_no_duration_and_moves_delivery_times() -> Result<()> {
     const HOUR_MS: u64 = 3_600_000;
     let (library, folder) = (WrongClock::build()?, tempfile::tempdir()?);
@@ -254,6 +255,7 @@ async fn is_recovered(cluster: &Cluster) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn the_recovery_of_a_shard_waits_until_the_clock_is_set() -> Result<()> {
     let (library, folder) = (WrongClock::build()?, tempfile::tempdir()?);
     let clock = Clock::create(&folder.path().join("clock"))?;
@@ -275,6 +277,7 @@ async fn the_recovery_of_a_shard_waits_until_the_clock_is_set() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_recovery_whose_node_fails_is_repeated_from_a_replica_that_it_has_dropped() -> Result<()> {
     let (library, folder) = (WrongClock::build()?, tempfile::tempdir()?);
     let clock = Clock::create(&folder.path().join("clock"))?;

@@ -135,6 +135,7 @@ async fn a_method_that_waits_for_a_shard_holds_up_only_its_channel() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_get_from_a_shard_without_a_leader_strands_no_message() -> Result<()> {
     let cluster = AmqpCluster::start(5).await?;
     let client = place(&cluster.nodes, "placed", 1).await?;

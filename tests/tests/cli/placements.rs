@@ -162,6 +162,7 @@ async fn a_move_is_described_refused_for_its_pause_and_carried_out() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn replicas_follow_the_members_and_a_sick_shard_is_named() -> Result<()> {
     let mut cluster = Cluster::start(3).await?;
     one(&cluster, "placement create shop --partitions 2")?;

@@ -112,6 +112,7 @@ async fn other_shards_confirm_while_one_or_the_root_has_no_majority() -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn the_last_replica_of_a_shard_serves_redeclares_and_survives_a_forced_new_cluster() -> Result<()> {
     let mut cluster = Cluster::start(5).await?;
     let client = place(&cluster, "orders", 1).await?;
@@ -154,6 +155,7 @@ async fn the_last_replica_of_a_shard_serves_redeclares_and_survives_a_forced_new
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_node_that_was_frozen_delivers_nothing_that_another_consumer_has_acked() -> Result<()> {
     let cluster = AmqpCluster::of(Cluster::builder(4).setting("node-down-after", "5s"), 4).await?;
     let client = place(&cluster.nodes, "jobs", 1).await?;
@@ -181,6 +183,7 @@ async fn a_node_that_was_frozen_delivers_nothing_that_another_consumer_has_acked
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn full_disks_stop_only_the_shards_whose_majority_they_hold() -> Result<()> {
     let mut cluster = Cluster::start(6).await?;
     let client = place(&cluster, "full", 1).await?;
@@ -205,6 +208,7 @@ async fn full_disks_stop_only_the_shards_whose_majority_they_hold() -> Result<()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_backup_and_a_single_surviving_node_both_bring_back_every_partition() -> Result<()> {
     let mut cluster = Cluster::start(3).await?;
     let client = place(&cluster, "orders", 3).await?;
@@ -272,6 +276,7 @@ async fn a_backup_and_a_single_surviving_node_both_bring_back_every_partition() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_recovery_right_after_a_failure_uses_no_failed_node() -> Result<()> {
     let mut cluster = Cluster::start(5).await?;
     let client = place(&cluster, "orders", 1).await?;

@@ -10,6 +10,7 @@ use super::{nodes_of, place, settled};
 use crate::amqp::AmqpCluster;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_rebalance_and_a_removal_move_replicas_without_a_client_error() -> Result<()> {
     let mut cluster = AmqpCluster::of(quorate_tests::trial::small_snapshots(3), 3).await?;
     let client = place(&cluster.nodes, "orders", 4).await?;

@@ -114,6 +114,7 @@ async fn a_declare_counts_the_message_of_a_nack() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_nack_after_the_move_does_not_overtake_those_of_the_pause() -> Result<()> {
     let (cluster, client) = start().await?;
     fill(&client).await?;

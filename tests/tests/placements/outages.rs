@@ -29,6 +29,7 @@ async fn group_in(client: &Client, queue: &str, shard: u32) -> Result<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn an_outage_is_reported_and_deletes_nothing() -> Result<()> {
     let mut cluster = AmqpCluster::start(5).await?;
     let client = place(&cluster.nodes, "jobs", 1).await?;
@@ -143,6 +144,7 @@ async fn an_outage_is_reported_and_deletes_nothing() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn an_outage_freezes_no_rate_and_is_an_event_each_time() -> Result<()> {
     let mut nodes = Cluster::start(5).await?;
     let client = place(&nodes, "jobs", 1).await?;
@@ -285,6 +287,7 @@ async fn no_publish_of_a_line_connection_overtakes_a_failed_one() -> Result<()> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_worker_goes_on_without_a_partition_and_is_closed_by_its_recovery() -> Result<()> {
     let mut cluster = AmqpCluster::start(5).await?;
     let client = place(&cluster.nodes, "jobs", 2).await?;

@@ -49,6 +49,7 @@ async fn work_until_the_crash(port: u16) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn only_the_poison_becomes_a_dead_letter() -> Result<()> {
     let cluster = AmqpCluster::start(3).await?;
     let client = place(&cluster.nodes, "orders", 3).await?;

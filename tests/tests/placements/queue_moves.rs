@@ -103,6 +103,7 @@ impl Stored {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn messages_keep_their_state_and_their_ids_through_moves_restarts_and_a_backup() -> Result<()> {
     let mut cluster = AmqpCluster::of(trial::small_snapshots(3), 3).await?;
     let client = &create_targets(&cluster.nodes).await?;
@@ -232,6 +233,7 @@ async fn messages_keep_their_state_and_their_ids_through_moves_restarts_and_a_ba
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn schedules_active_consumers_and_new_bindings_follow_a_move() -> Result<()> {
     let cluster = AmqpCluster::start(3).await?;
     let client = create_targets(&cluster.nodes).await?;
@@ -392,6 +394,7 @@ async fn a_new_exclusive_queue_follows_its_exchange(cluster: &AmqpCluster, clien
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_move_that_is_stuck_stops_no_other_queue_and_is_undone() -> Result<()> {
     let cluster = AmqpCluster::start(5).await?;
     let nodes = &cluster.nodes;

@@ -45,6 +45,7 @@ async fn joining_by_themselves() -> Result<Cluster> {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn no_placed_message_is_lost_by_waiting_for_cluster_add() -> Result<()> {
     replace_in_turn(Cluster::start(3).await?, async |cluster, node| {
         let client = cluster.client().await?;
@@ -79,6 +80,7 @@ async fn no_placed_message_is_lost_by_waiting_for_cluster_add() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn no_placed_message_is_lost_by_waiting_for_readiness() -> Result<()> {
     replace_in_turn(joining_by_themselves().await?, async |cluster, node| {
         is_ready(cluster, node).await?;
@@ -91,6 +93,7 @@ async fn no_placed_message_is_lost_by_waiting_for_readiness() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn no_placed_message_is_lost_by_waiting_until_the_next_node_is_safe_to_stop() -> Result<()> {
     replace_in_turn(joining_by_themselves().await?, async |cluster, node| {
         let next = format!("node-{}", (node + 1) % 3);
@@ -101,6 +104,7 @@ async fn no_placed_message_is_lost_by_waiting_until_the_next_node_is_safe_to_sto
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_forced_cluster_recovers_its_shards_before_waiting_nodes_join() -> Result<()> {
     let mut cluster = joining_by_themselves().await?;
     spread(&place(&cluster, "jobs", 6).await?, "jobs", MESSAGES).await?;
@@ -132,6 +136,7 @@ async fn a_forced_cluster_recovers_its_shards_before_waiting_nodes_join() -> Res
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_shard_decides_which_nodes_are_safe_to_stop_and_a_dead_one_leaves_the_others_ready() -> Result<()> {
     let mut cluster = Cluster::start(5).await?;
     place(&cluster, "jobs", 1).await?;

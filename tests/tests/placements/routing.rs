@@ -11,6 +11,7 @@ const BURST: usize = 2_000;
 
 /// The paused node has the publishes in its socket before it has the new declare in its root.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn publishes_follow_a_queue_that_was_declared_again_elsewhere_in_order() -> Result<()> {
     let cluster = AmqpCluster::start(3).await?;
     let (nodes, client) = (&cluster.nodes, place(&cluster.nodes, "one", 1).await?);
@@ -74,6 +75,7 @@ async fn the_transactions_of_a_channel_go_to_the_partition_of_its_other_publishe
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn the_delete_of_a_vhost_counts_its_placed_messages() -> Result<()> {
     let nodes = quorate_test_cluster::Cluster::start(3).await?;
     let client = place(&nodes, "jobs", 3).await?;

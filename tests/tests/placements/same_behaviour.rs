@@ -32,7 +32,7 @@ fn run_placed(filter: &str, partitions: u32) -> Result<()> {
     let skipped = DIFFERENCES.iter().filter(|(_, fewest, _)| partitions >= *fewest);
     let run = Command::new(env::current_exe()?)
         .env(VARIABLE, partitions.to_string())
-        .args([filter, "--test-threads", "1"])
+        .args([filter, "--include-ignored", "--test-threads", "1"])
         .args(skipped.flat_map(|(.., test)| ["--skip", test]))
         .output()?;
     let output = String::from_utf8_lossy(&run.stdout);
@@ -44,18 +44,19 @@ fn run_placed(filter: &str, partitions: u32) -> Result<()> {
 }
 
 #[test]
+#[ignore = "long"]
 fn amqp_with_three_partitions() -> Result<()> {
     run_placed("amqp::", 3)
 }
 
 #[test]
-#[ignore = "takes minutes: just placed"]
+#[ignore = "long"]
 fn amqp_with_one_partition() -> Result<()> {
     run_placed("amqp::", 1)
 }
 
 #[test]
-#[ignore = "takes minutes: just placed"]
+#[ignore = "long"]
 fn the_rules_of_all_protocols() -> Result<()> {
     run_placed("protocols::rules::", 1).and(run_placed("protocols::rules::", 3))
 }

@@ -89,6 +89,7 @@ async fn the_groups_of_dead_letters_come_in_parts() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn an_export_that_exceeds_one_request_is_imported_in_parts() -> Result<()> {
     const COUNT: usize = 300;
     let (nodes, other) = (Nodes::start(1).await?, Nodes::start(1).await?);

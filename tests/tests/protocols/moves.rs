@@ -35,6 +35,7 @@ struct Flow {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn connected_clients_get_every_message_once_and_no_error() -> Result<()> {
     // Each shard leaves out one node.
     let nodes = &Nodes::start(4).await?;

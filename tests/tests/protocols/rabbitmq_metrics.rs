@@ -81,6 +81,7 @@ async fn each_value_is_on_one_node_also_after_a_leader_change() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_placed_queue_has_one_series_with_all_its_partitions() -> Result<()> {
     let scraped = Scraped::start().await?;
     place_all(scraped.nodes.cluster(), 3).await?;

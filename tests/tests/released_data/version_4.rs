@@ -19,11 +19,13 @@ const SEGMENTS: &str = "format-7-version-4/segments";
 const VHOST: &str = "version-4";
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_sled_directory_opens_with_its_moved_queues_dead_letters_and_delays() -> Result<()> {
     opens_with_version_4(SLED).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_segments_directory_opens_with_its_moved_queues_dead_letters_and_delays() -> Result<()> {
     opens_with_version_4(SEGMENTS).await
 }
@@ -36,11 +38,13 @@ async fn a_backup_restores_with_its_moved_queues_dead_letters_and_delays() -> Re
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_sled_standby_catches_up_and_takes_over() -> Result<()> {
     standby_takes_over(SLED).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_segments_standby_catches_up_and_takes_over() -> Result<()> {
     standby_takes_over(SEGMENTS).await
 }

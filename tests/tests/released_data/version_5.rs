@@ -19,6 +19,7 @@ async fn a_sled_directory_opens_with_its_streams_histories_and_issuers() -> Resu
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_segments_directory_opens_with_its_streams_histories_and_issuers() -> Result<()> {
     let (cluster, sample) = opens_whole(SEGMENTS).await?;
     serves_the_sample_of_version_5(&cluster.nodes, &sample, false).await

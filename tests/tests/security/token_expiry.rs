@@ -128,6 +128,7 @@ async fn a_renewal_needs_the_same_subject_and_rights() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_renewed_connection_outlives_its_first_token_through_a_move() -> Result<()> {
     let (cluster, root, provider) = start().await?;
     let token = |valid_for| provider.token("ann", ALL_SCOPES, valid_for);
@@ -238,6 +239,7 @@ async fn without_a_new_token_the_rust_client_extends_its_job_and_releases_the_ot
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn an_issuer_may_be_checked_at_the_login_only() -> Result<()> {
     let (cluster, root) = secured(Cluster::builder(1), 1).await?;
     let provider = Provider::start().await?;

@@ -104,6 +104,7 @@ async fn the_end_of_one_token_leaves_the_streams_of_another_on_its_connection() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_rotation_keeps_the_leases_and_the_order_of_publishes() -> Result<()> {
     let (cluster, root) = secured(Cluster::builder(3), 3).await?;
     root.cluster().create_placement("own", 1).await?;

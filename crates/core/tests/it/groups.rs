@@ -1,6 +1,6 @@
 //! Property tests of message groups: order within a group, and a fair share for every group.
 //!
-//! `PROPTEST_CASES` sets the number of runs (default 256). A failure prints the shrunk run and saves its seed beside
+//! `PROPTEST_CASES` sets the number of runs (default 32). A failure prints the shrunk run and saves its seed beside
 //! this file.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,6 +43,8 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
+    #![proptest_config(crate::support::few_cases())]
+
     /// Workers fail, time out and settle stale leases. Each group is still processed in order, one message at a time,
     /// and no message is lost.
     #[test]

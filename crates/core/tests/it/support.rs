@@ -1,9 +1,15 @@
-//! Applies one command at a time, through snapshots.
+//! Applies one command at a time, through snapshots, and sizes the property tests.
 
+use proptest::test_runner::{Config, contextualize_config};
 use quorate_core::command::{Command, Request};
 use quorate_core::effect::{Effect, Leased};
 use quorate_core::ids::Timestamp;
 use quorate_core::{Applied, Broker, Meta};
+
+/// Runs few cases, unless `PROPTEST_CASES` asks for more, as the long tier does.
+pub(crate) fn few_cases() -> Config {
+    contextualize_config(Config::with_cases(32))
+}
 
 pub(crate) fn apply(broker: &mut Broker, now: u64, command: Command) -> Applied {
     let meta = Meta {

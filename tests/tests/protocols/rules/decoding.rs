@@ -22,6 +22,7 @@ struct Node {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn refused_json_stays_below_memory_max() -> Result<()> {
     let node = Node::start().await?;
     let headers = Vec::from_iter((0..80_000).map(|number| format!(r#""{number:x}":1"#))).join(",");

@@ -23,6 +23,7 @@ const DELIVERY_BYTES: usize = 8 << 20;
 const GROWTH_BYTES_MAX: u64 = 24 << 20;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn greedy_connections() -> Result<()> {
     // Limits the nodes that run at a time.
     let nodes = &Semaphore::new(3);

@@ -13,7 +13,7 @@
 //!
 //! A failure message starts with the jepsen-lite invariant that was violated.
 //!
-//! `PROPTEST_CASES` sets the number of logs (default 256); `just layer-0` runs many in a release build. A failure
+//! `PROPTEST_CASES` sets the number of logs (default 32); `just layer-0` runs many in a release build. A failure
 //! prints the shrunk log and saves its seed beside this file.
 
 mod grants;

@@ -20,6 +20,8 @@ use super::occurrences::Occurrences;
 use super::random_log::{Entry, log_of, one_by_one, plan};
 
 proptest! {
+    #![proptest_config(crate::support::few_cases())]
+
     /// The invariants hold after every entry and after every command.
     #[test]
     fn the_invariants_hold(plan in plan()) {

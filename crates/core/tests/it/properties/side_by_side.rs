@@ -15,6 +15,8 @@ use super::model::{self, Model};
 use super::random_log::{log_of, plan};
 
 proptest! {
+    #![proptest_config(crate::support::few_cases())]
+
     /// The broker does what a naive one does, and shows what that shows.
     #[test]
     fn the_broker_does_what_the_model_does(plan in plan()) {

@@ -15,6 +15,8 @@ use quorate_core::{Applied, Broker, MachineVersion};
 use super::random_log::{Entry, log_of, plan};
 
 proptest! {
+    #![proptest_config(crate::support::few_cases())]
+
     /// Equal logs, equal brokers.
     #[test]
     fn the_same_log_gives_the_same_state_answers_and_effects(plan in plan()) {

@@ -168,6 +168,7 @@ impl Worker {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_poison_message_dies_alone_after_few_crashes_whatever_the_worker_holds() {
     let workers = [
         (&[][..], 0, 1, 0),

@@ -18,7 +18,6 @@ use super::policies::policy;
 use crate::log::{Log, SESSION, attach, binding, declare_exchange, exchange, get, message, queue, subscribe};
 use crate::support;
 
-const SEEDS: u8 = 200;
 const ENTRIES: usize = 250;
 /// The state hashes of the first 40 seeds, combined, as release 0.4.0 computes them.
 const HASHES_OF_VERSION_4: u128 = 318_986_415_085_769_745_496_797_263_644_143_573_106;
@@ -27,10 +26,11 @@ const HASHES_OF_VERSION_5: u128 = 26_149_992_304_866_688_628_491_231_030_294_514
 
 #[test]
 fn random_logs_keep_the_invariants_through_snapshots() {
-    let brokers = (0..SEEDS).map(|seed| after_random_log(seed, MachineVersion::NEWEST));
+    let seeds = u8::try_from(support::few_cases().cases).unwrap_or(u8::MAX);
+    let brokers = (0..seeds).map(|seed| after_random_log(seed, MachineVersion::NEWEST));
     let dead_lettered: u64 = brokers.map(|broker| broker.totals().counts.dead_lettered).sum();
     assert!(
-        dead_lettered > u64::from(SEEDS),
+        dead_lettered > u64::from(seeds),
         "only {dead_lettered} dead letters"
     );
 }

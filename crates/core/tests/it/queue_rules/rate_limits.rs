@@ -178,6 +178,7 @@ fn idle_groups_leave_no_state() {
 }
 
 #[test]
+#[ignore = "long"]
 fn too_many_idle_groups_refuse_publishes_until_their_buckets_are_full() {
     let mut log = Log::new();
     log.declare("jobs", patch!(group_rate_limit: rate("1/min")));
