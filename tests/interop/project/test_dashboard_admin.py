@@ -98,6 +98,43 @@ def test_passwords_roles_and_tokens_are_managed(cluster: Cluster, page: Dashboar
     assert status("robot", token) == 401
 
 
+def test_a_grant_replaces_no_permissions_and_edit_changes_them(cluster: Cluster, page: Dashboard) -> None:
+    def patterns(listing: str) -> tuple[str, str]:
+        rows = map(json.loads, cluster.cli("permission", listing, "--json").splitlines())
+        return next((row["write"], row["read"]) for row in rows if row["user"] == "robot")
+
+    cluster.cli("user", "add", "robot", "--no-password")
+    page.open("/users")
+    page.click("Grant", "//tr[td='robot']")
+    cluster.cli("permission", "set", "robot", f"--read={HTML}")
+    page.click("Grant", "//dialog")
+    page.wait_for("Change them with Edit", "dialog")
+    page.click("Cancel")
+    assert patterns("list") == ("", HTML)
+
+    page.click("Edit", "//tr[td='robot']")
+    page.type("write", "^results$")
+    page.confirm("Permissions of robot in /", "Save", "The permissions are saved.")
+    assert patterns("list") == ("^results$", HTML)
+
+    page.click("Revoke", "//tr[td='robot']")
+    page.confirm("access of robot", "Revoke", "The permissions are revoked.")
+    page.click("Grant", "//tr[td='robot']")
+    page.confirm("Grant robot access", "Grant", "The permissions are saved.")
+    assert patterns("list") == (".*", ".*")
+    page.click("Dismiss")
+
+    cluster.cli("permission", "set-topic", "robot", "orders", "--write=^eu", "--read=^us")
+    page.click("Restrict topics", "//tr[td='robot']")
+    page.type("exchange", "orders", Keys.ENTER)
+    page.wait_for("Change them with Edit", "dialog")
+    page.click("Cancel")
+    page.click("Edit", "//tr[td='orders']")
+    page.type("read", "^asia")
+    page.confirm("robot on orders", "Save", "The topic permissions are saved.")
+    assert patterns("list-topics") == ("^eu", "^asia")
+
+
 def test_quotas_and_disabled_authentication_are_shown(cluster: Cluster, page: Dashboard) -> None:
     cluster.cli("vhost", "add", "shop")
     cluster.cli("user", "add", "root", "--role=admin", "--password=secret")

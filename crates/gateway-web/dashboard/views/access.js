@@ -17,6 +17,10 @@ import { tokensSection } from "./tokens.js";
  */
 
 const ROLES = ["user", "monitor", "admin"];
+const PATTERNS =
+  "Each is a regular expression over the names of queues and exchanges. An empty one allows nothing, and .* everything.";
+const TOPIC_PATTERNS =
+  "Regular expressions over the routing keys that the user may publish with (write) and bind with (read).";
 
 /**
  * @param {View} view
@@ -82,7 +86,14 @@ export async function usersView(view) {
           ["Configure", ({ configure }) => pattern(configure), "text"],
           ["Write", ({ write }) => pattern(write), "text"],
           ["Read", ({ read }) => pattern(read), "text"],
-          ["", (it) => button("Revoke", () => revoke(view, it), "danger"), "actions"],
+          [
+            "",
+            (permission) => [
+              button("Edit", () => editPermissions(view, permission)),
+              button("Revoke", () => revoke(view, permission), "danger"),
+            ],
+            "actions",
+          ],
         ],
       ),
     ),
@@ -103,7 +114,14 @@ export async function usersView(view) {
           ["Exchange", ({ exchange }) => exchange, "text"],
           ["Write", ({ write }) => pattern(write), "text"],
           ["Read", ({ read }) => pattern(read), "text"],
-          ["", (it) => button("Clear", () => clearTopics(view, it), "danger"), "actions"],
+          [
+            "",
+            (permission) => [
+              button("Edit", () => editTopics(view, permission)),
+              button("Clear", () => clearTopics(view, permission), "danger"),
+            ],
+            "actions",
+          ],
         ],
       ),
     ),
@@ -244,18 +262,60 @@ function deleteUser(view, name) {
  */
 function grant(view, user) {
   ask(view, {
-    title: `Permissions of ${user}`,
-    text: "Each is a regular expression over the names of queues and exchanges. They replace the user's permissions in that vhost.",
+    title: `Grant ${user} access to a vhost`,
+    text: PATTERNS,
     fields: [
       { name: "vhost", label: "Vhost", value: view.vhost, required: true },
-      ...["Configure", "Write", "Read"].map((label) => ({ name: label.toLowerCase(), label, value: ".*" })),
+      ...patternFields({ configure: ".*", write: ".*", read: ".*" }),
     ],
     submit: "Grant",
-    run: ({ vhost: name, ...patterns }) =>
-      request(view, "PUT", ["vhosts", name.trim(), "permissions", user], {}, patterns).then(() => [
-        "The permissions are saved.",
-      ]),
+    run: async ({ vhost: typed, ...patterns }) => {
+      const vhost = typed.trim();
+      /** @type {{ permissions: Permission[] }} The page may be older. */
+      const { permissions } = await request(view, "GET", ["permissions"], { vhost });
+      if (permissions.some((other) => other.user === user && other.vhost === vhost))
+        throw new Error(`There are permissions for ${user} in ${vhost} already. Change them with Edit`);
+      return savePermissions(view, user, vhost, patterns);
+    },
   });
+}
+
+/**
+ * @param {View} view
+ * @param {Permission} permission
+ */
+function editPermissions(view, { user, vhost, configure, write, read }) {
+  ask(view, {
+    title: `Permissions of ${user} in ${vhost}`,
+    text: PATTERNS,
+    fields: patternFields({ configure, write, read }),
+    submit: "Save",
+    run: (patterns) => savePermissions(view, user, vhost, patterns),
+  });
+}
+
+/**
+ * @param {View} view
+ * @param {string} user
+ * @param {string} vhost
+ * @param {Record<string, string>} patterns
+ * @returns {Promise<Child[]>}
+ */
+async function savePermissions(view, user, vhost, patterns) {
+  await request(view, "PUT", ["vhosts", vhost, "permissions", user], {}, patterns);
+  return ["The permissions are saved."];
+}
+
+/**
+ * @param {Record<string, string>} patterns
+ * @returns {import("../widgets.js").Field[]}
+ */
+function patternFields(patterns) {
+  return Object.entries(patterns).map(([name, value]) => ({
+    name,
+    label: name[0].toUpperCase() + name.slice(1),
+    value,
+  }));
 }
 
 /**
@@ -280,18 +340,48 @@ function revoke(view, { user, vhost: name }) {
 function restrictTopics(view, user) {
   ask(view, {
     title: `Topic permissions of ${user}`,
-    text: "Regular expressions over the routing keys that the user may publish with (write) and bind with (read).",
+    text: TOPIC_PATTERNS,
     fields: [
       { name: "vhost", label: "Vhost", value: view.vhost, required: true },
       { name: "exchange", label: "Topic exchange", required: true },
-      ...["Write", "Read"].map((label) => ({ name: label.toLowerCase(), label, value: ".*" })),
+      ...patternFields({ write: ".*", read: ".*" }),
     ],
     submit: "Save",
-    run: async ({ vhost: name, exchange, ...patterns }) => {
-      await request(view, "PUT", ["vhosts", name.trim(), "topic-permissions", user, exchange.trim()], {}, patterns);
-      return ["The topic permissions are saved."];
+    run: async (values) => {
+      const [vhost, exchange] = [values.vhost.trim(), values.exchange.trim()];
+      /** @type {{ topic_permissions: TopicPermission[] }} The page may be older. */
+      const { topic_permissions } = await request(view, "GET", ["topic-permissions"], { vhost });
+      if (
+        topic_permissions.some((other) => other.user === user && other.vhost === vhost && other.exchange === exchange)
+      )
+        throw new Error(`There are topic permissions for ${user} on ${exchange} already. Change them with Edit`);
+      return saveTopics(view, { user, vhost, exchange, write: values.write, read: values.read });
     },
   });
+}
+
+/**
+ * @param {View} view
+ * @param {TopicPermission} permission
+ */
+function editTopics(view, permission) {
+  ask(view, {
+    title: `Topic permissions of ${permission.user} on ${permission.exchange} in ${permission.vhost}`,
+    text: TOPIC_PATTERNS,
+    fields: patternFields({ write: permission.write, read: permission.read }),
+    submit: "Save",
+    run: ({ write, read }) => saveTopics(view, { ...permission, write, read }),
+  });
+}
+
+/**
+ * @param {View} view
+ * @param {TopicPermission} permission
+ * @returns {Promise<Child[]>}
+ */
+async function saveTopics(view, { user, vhost, exchange, write, read }) {
+  await request(view, "PUT", ["vhosts", vhost, "topic-permissions", user, exchange], {}, { write, read });
+  return ["The topic permissions are saved."];
 }
 
 /**
