@@ -12,6 +12,7 @@ use tokio::sync::watch;
 
 use super::jwt::{Check, Jwt};
 use super::login::Login;
+use super::provider_token::ProviderToken;
 use super::throttle::Source;
 use super::{Access, audit_refused_login};
 use crate::caller::{Caller, Principal};
@@ -19,7 +20,7 @@ use crate::error::BrokerError;
 use crate::grant::{Basis, Grant};
 
 /// Lets people and secret scanners recognize an API token.
-const TOKEN_PREFIX: &str = "qrt_";
+pub(super) const TOKEN_PREFIX: &str = "qrt_";
 
 const WRONG_PASSWORD: &str = "the user name or the password is wrong";
 
@@ -204,6 +205,7 @@ impl Login {
             return Ok(None);
         }
         self.root().refresh().await;
+        let kept = ProviderToken::new(&self.access, token);
         let accepted = match self.access.verify(token, self.expiry.grace).await {
             Ok(Ok(accepted)) => accepted,
             _ if is_password && lacks_issuers() => return Ok(None),
@@ -218,6 +220,7 @@ impl Login {
         if !accepted.is_checked_at_login_only {
             login.expiry.at = Some(Arc::new(watch::Sender::new(accepted.expires_at)));
         }
+        login.provider_token = Some(Arc::new(kept.of(&login).into()));
         login.rights()?;
         Ok(Some(login))
     }

@@ -11,6 +11,7 @@ use tokio::sync::watch;
 
 use super::jwt::Jwt;
 use super::login::Login;
+use super::provider_token::ProviderToken;
 use super::rights::Checked;
 use super::{Credentials, audit_refused_login};
 use crate::error::BrokerError;
@@ -95,19 +96,22 @@ impl Login {
             return Ok(());
         };
         let verified = match Jwt::parse(secret) {
-            Some(token) => self
-                .access
-                .verify(&token, Millis(0))
-                .await?
-                .map_err(|refusal| refusal.why),
+            Some(token) => {
+                let kept = ProviderToken::new(&self.access, &token);
+                let verified = self.access.verify(&token, Millis(0)).await?;
+                verified.map(|new| (new, kept)).map_err(|refusal| refusal.why)
+            }
             None => Err("it is not a JSON Web Token".to_owned()),
         };
         let why = match verified {
-            Ok(new) if new.principal.name != own.name => "the token is of another subject".to_owned(),
-            Ok(new) if new.principal != *own => {
+            Ok((new, _)) if new.principal.name != own.name => "the token is of another subject".to_owned(),
+            Ok((new, _)) if new.principal != *own => {
                 "the token has other rights; connect again with it".to_owned()
             }
-            Ok(new) => {
+            Ok((new, kept)) => {
+                if let Some(token) = &self.provider_token {
+                    *token.lock() = kept.of(self);
+                }
                 if let Some(at) = &self.expiry.at {
                     at.send_replace(new.expires_at);
                 }

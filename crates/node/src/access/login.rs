@@ -10,6 +10,7 @@ use ring::hmac;
 
 use super::Access;
 use super::expiry::Expiry;
+use super::provider_token::SharedToken;
 use crate::caller::{Caller, Principal};
 use crate::error::BrokerError;
 use crate::net::memory::Account;
@@ -29,6 +30,8 @@ pub(crate) struct Login {
     /// Signs the user's lease tokens and ids. None if anonymous or `guest`.
     pub(super) mac_key: Option<hmac::Key>,
     pub(super) expiry: Expiry,
+    /// Some if it has logged in on this node with the token of an identity provider.
+    pub(super) provider_token: Option<SharedToken>,
 }
 
 impl Login {
@@ -41,6 +44,7 @@ impl Login {
             account,
             mac_key: None,
             expiry: Expiry::default(),
+            provider_token: None,
         }
     }
 
@@ -88,6 +92,7 @@ impl Login {
             socket: Some(socket),
             mac_key: None,
             expiry: Expiry::default(),
+            provider_token: None,
         }
     }
 
@@ -104,6 +109,7 @@ impl Login {
             self.account().add_login();
         }
         let signer = caller.user.as_ref().filter(|user| user.name.as_str() != GUEST);
+        let has_grant = caller.user.as_ref().is_some_and(|user| user.grant.is_some());
         Self {
             access: self.access.clone(),
             mac_key: signer.map(|user| hmac::Key::new(hmac::HMAC_SHA256, &user.key.0)),
@@ -111,6 +117,7 @@ impl Login {
             socket: self.socket().cloned(),
             account: self.account().clone(),
             expiry: self.expiry.clone(),
+            provider_token: self.provider_token.clone().filter(|_| has_grant),
         }
     }
 

@@ -11,6 +11,7 @@
 //! | `credentials` | checks credentials, and that a login is still valid |
 //! | `jwt` | verifies the tokens of identity providers |
 //! | `expiry` | the expiry and the renewal of such a token |
+//! | `provider_token` | verifies such a token again when an issuer changes |
 //! | `identity` | the name and the tags of a caller |
 //! | `operator` | the caller with all rights, and the setting that requires logins |
 //! | `passwords` | argon2id hashing on the blocking pool, with a cache |
@@ -35,6 +36,7 @@ mod login;
 mod operator;
 mod passwords;
 mod patterns;
+mod provider_token;
 mod replies;
 mod reserved;
 mod rights;

@@ -123,11 +123,13 @@ impl Login {
         .await
     }
 
-    /// Whether the login is refused only because of its API token.
+    /// Whether the login is refused only because of its token, so that its user may go on with another one.
     pub(crate) fn has_lost_token(&self) -> bool {
         let mut without_token = Caller::clone(&self.caller);
-        let token = without_token.user.as_mut().and_then(|user| user.token.take());
-        token.is_some() && self.rights().is_err() && self.access.rights_of(&without_token).is_ok()
+        if let Some(user) = &mut without_token.user {
+            user.token = None;
+        }
+        self.rights().is_err() && self.access.rights_of(&without_token).is_ok()
     }
 
     pub(crate) async fn until_refused(&self, check: impl Fn(&Rights<'_>) -> Checked) -> BrokerError {
@@ -163,7 +165,9 @@ impl Login {
 
     pub(crate) fn rights(&self) -> Result<Rights<'_>, BrokerError> {
         self.check_expiry()?;
-        self.access.rights_of(&self.caller)
+        let rights = self.access.rights_of(&self.caller)?;
+        self.check_provider_token()?;
+        Ok(rights)
     }
 }
 

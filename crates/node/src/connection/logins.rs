@@ -54,11 +54,11 @@ impl Logins {
         &self.anonymous
     }
 
-    /// The login for this header, if it is cached and still valid.
+    /// The login for this header, if it is cached and a new one would have the same rights.
     #[must_use]
     pub fn cached(&self, authorization: Option<&[u8]>) -> Option<Arc<LoggedIn>> {
         let login = self.known.lock().get(authorization.unwrap_or_default()).cloned();
-        login.filter(|login| login.with_password.rights().is_ok())
+        login.filter(|login| login.with_password.requester().login().is_current())
     }
 
     /// The login for this header, or without one for the client's certificate.

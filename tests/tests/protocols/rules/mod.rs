@@ -48,7 +48,7 @@ const EXEMPT: &[(&[&str], &[&str], &str)] = &[
         &["Redis", "ZeroMq"], "pub/sub has no queues and holds no messages"),
     (&["private_queues_cannot_be_managed", "default_exchange_is_fixed", "listings_omit_hidden_destinations"],
         &["GrpcStream", "Events", "WebSocket", "Line", "Redis", "ZeroMq"], "it only carries messages"),
-    (&["token_has_its_scopes_until_it_expires"],
+    (&["token_has_its_scopes_until_it_expires", "token_follows_its_issuer"],
         &["ZeroMq"], "its password has at most 255 bytes"),
     (&["listings_omit_hidden_destinations"],
         &["Amqp"], "AMQP has no listings"),

@@ -45,7 +45,7 @@ const QUOTED_CHARS_MAX: usize = 100;
 
 /// A token that has the form of a JWT. Nothing of it is verified.
 pub(crate) struct Jwt<'a> {
-    text: &'a [u8],
+    pub(super) text: &'a [u8],
     header: Value,
     /// Null if the token is too large or malformed.
     claims: Value,
@@ -208,7 +208,7 @@ impl Access {
     }
 
     /// Tries each issuer of this node's state. Lists those that might have the token's key after a fetch.
-    fn verify_locally(
+    pub(super) fn verify_locally(
         &self,
         token: &Jwt<'_>,
         grace: Millis,
