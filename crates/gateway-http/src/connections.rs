@@ -22,7 +22,7 @@ use tower::ServiceExt as _;
 
 /// How long a client may take for the head of a request, including the idle time before it.
 const HEAD_WITHIN: Duration = Duration::from_secs(30);
-/// Maximum bytes of a request's head after the login: a URL has up to 64 KiB.
+/// Maximum bytes of a request's head without authentication: a URL has up to 64 KiB.
 const HEAD_BYTES_MAX: usize = 2 * ALLOWANCE_BYTES;
 /// A socket without a login takes no further request this long before the node closes it, so that none is cut off.
 const LAST_REQUEST_BEFORE: Duration = Duration::from_secs(3);
@@ -113,12 +113,17 @@ async fn serve_socket(broker: Broker, socket: Socket, router: Router, shutdown: 
     });
     let revoked = client.clone();
     let service = hyper::service::service_fn(move |request| respond(client.clone(), router.clone(), request));
+    // A socket without a login is not read beyond its allowance, so a longer head would get no response.
+    let head_bytes_max = match control.account().needs_login() {
+        true => ALLOWANCE_BYTES,
+        false => HEAD_BYTES_MAX,
+    };
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder
         .http1()
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD_WITHIN)
-        .max_buf_size(HEAD_BYTES_MAX);
+        .max_buf_size(head_bytes_max);
     builder
         .http2()
         .timer(TokioTimer::new())

@@ -18,7 +18,7 @@ use quorate_node::{Broker, BrokerError, Reason};
 use tokio::time::Instant;
 
 use crate::Web;
-use crate::input::vhost_of;
+use crate::input::{bearer, vhost_of};
 use crate::problem::{Problem, Result};
 
 /// How long a call waits for a leader.
@@ -136,7 +136,7 @@ impl Visitor {
     /// Logs in with a token of the query, if there is one. A browser may add a password of its own accord, which then does not count.
     pub(crate) fn with_token(mut self, token: Option<String>) -> Self {
         if let Some(token) = token {
-            self.authorization = Some(format!("Bearer {}", token.trim()).into_bytes());
+            self.authorization = Some(bearer(&token));
         }
         self
     }

@@ -11,7 +11,7 @@ use axum::http::{Extensions, Uri};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use percent_encoding::percent_decode_str;
-use quorate_gateway_http::{Client as Peer, RequestMemory};
+use quorate_gateway_http::{Client as Peer, RequestMemory, authorization};
 use quorate_node::admin::{JSON_DEPTH_MAX, Kind, check_nesting};
 use quorate_node::config::BODY_BYTES_MAX;
 use quorate_node::memory::{Decoding, Use};
@@ -117,8 +117,17 @@ impl VhostFilter {
 
 /// The vhost that the query names.
 pub(crate) fn vhost_of(uri: &Uri) -> Result<Option<String>> {
-    let found = query_pairs(uri).find(|pair| !pair.as_ref().is_ok_and(|(name, _)| name != "vhost"));
+    parameter(uri, "vhost")
+}
+
+fn parameter(uri: &Uri, wanted: &str) -> Result<Option<String>> {
+    let found = query_pairs(uri).find(|pair| !pair.as_ref().is_ok_and(|(name, _)| name != wanted));
     Ok(found.transpose()?.map(|(_, value)| value))
+}
+
+/// The `Authorization` header that a token of the query stands for.
+pub(crate) fn bearer(token: &str) -> Vec<u8> {
+    format!("Bearer {}", token.trim()).into_bytes()
 }
 
 /// The names and values of the query, decoded one at a time.
@@ -134,6 +143,14 @@ pub(crate) async fn reserve_query(head: &Parts) -> Result<()> {
     let bytes = QUERY_EXPANSION * head.uri.query().map_or(0, str::len);
     if !Decoding::bytes(bytes).is_small() {
         let (peer, memory) = memory_of(&head.extensions)?;
+        // A socket without a login gets no memory of the budget, so it would wait in vain.
+        if peer.socket.account().needs_login() {
+            let token = parameter(&head.uri, "access_token")?.filter(|token| !token.is_empty());
+            let of_query = token.as_deref().map(bearer);
+            peer.logins
+                .login(of_query.as_deref().or(authorization(&head.headers)))
+                .await?;
+        }
         memory.hold(unless_overloaded(peer.socket.account().reserve(Use::Work, bytes)).await?);
     }
     Ok(())

@@ -7,6 +7,7 @@ use axum::Json;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use quorate_client::Error;
+use quorate_node::access::without_tokens;
 use quorate_node::{BrokerError, Class, Reason};
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -71,10 +72,7 @@ impl Problem {
 
     /// An invalid query parameter or body field, whose name is in the context.
     pub(crate) fn of_field(field: &str, detail: impl Display) -> Self {
-        Self {
-            context: BTreeMap::from([("field".to_owned(), field.to_owned())]),
-            ..Self::invalid(detail)
-        }
+        Self::invalid(detail).with_context([("field".to_owned(), field.to_owned())].into())
     }
 
     /// Names the item of a list that is at fault.
@@ -97,12 +95,21 @@ impl Problem {
         self.context.contains_key(DONE)
     }
 
+    fn with_context(mut self, context: BTreeMap<String, String>) -> Self {
+        let redacted = context
+            .into_iter()
+            .map(|(name, value)| (name, without_tokens(&value)));
+        self.context = redacted.collect();
+        self
+    }
+
+    /// `detail` may quote a query, in which a mistake can put a token anywhere.
     pub(crate) fn with_status(status: StatusCode, reason: Reason, detail: String) -> Self {
         Self {
             title: status.canonical_reason().unwrap_or_default(),
             status: status.as_u16(),
             reason: reason.name(),
-            detail,
+            detail: without_tokens(&detail),
             retryable: matches!(status.as_u16(), 429 | 503 | 504),
             may_have_applied: reason == Reason::UnknownOutcome,
             context: BTreeMap::new(),
@@ -115,12 +122,12 @@ impl From<Error> for Problem {
     fn from(error: Error) -> Self {
         match error {
             Error::Refused(refusal) => Self {
-                context: refusal.context,
                 is_relayed: true,
                 ..Self::new(
                     Reason::named(refusal.reason.as_str()).unwrap_or(Reason::Internal),
                     refusal.message,
                 )
+                .with_context(refusal.context)
             },
             Error::Invalid(problem) => Self::invalid(problem),
             Error::Unknown { .. } => Self::new(Reason::UnknownOutcome, error.to_string()),
@@ -139,9 +146,8 @@ impl From<BrokerError> for Problem {
             _ => (error.reason(), error.to_string()),
         };
         Self {
-            context: error.context(),
             may_have_applied: error.may_have_applied(),
-            ..Self::new(reason, detail)
+            ..Self::new(reason, detail).with_context(error.context())
         }
     }
 }

@@ -7,6 +7,7 @@ use quorate_client::Role;
 use serde_json::{Value, json};
 
 use super::{Nodes, Socket};
+use crate::provider::{ALL_SCOPES, HOUR, Provider};
 
 const LOG: &str = "/api/v1/queues/log";
 
@@ -202,10 +203,9 @@ async fn a_stream_is_only_read_and_a_reader_is_refused_as_an_event_source_needs_
             401
         );
     }
-    let query = format!(
-        "from=first&access_token={}",
-        token["token"].as_str().context("no token")?
-    );
+    let token = token["token"].as_str().context("no token")?;
+    long_queries_are_answered_and_no_token_is_quoted(&nodes, &root, token).await?;
+    let query = format!("from=first&access_token={token}");
     let mut reader = nodes.read_log(0, &query, "").await?;
     reader.expect_event("start", "-1").await?;
     reader.expect_event("", "0").await?;
@@ -213,6 +213,64 @@ async fn a_stream_is_only_read_and_a_reader_is_refused_as_an_event_source_needs_
     assert_eq!(
         reader.expect_event("problem", "").await?["reason"],
         "LOGIN_REFUSED"
+    );
+    Ok(())
+}
+
+/// Each request is the first of its connection, which therefore has no login yet.
+async fn long_queries_are_answered_and_no_token_is_quoted(
+    nodes: &Nodes,
+    root: &quorate_client::Client,
+    api_token: &str,
+) -> Result<()> {
+    let provider = Provider::of(root).await?;
+    let mut claims = provider.claims("ann", ALL_SCOPES, HOUR);
+    claims["groups"] = "g".repeat(7_000).into();
+    let long_token = provider.key.sign(&claims);
+    let filters = String::from_iter((0..100).map(|number| format!("&filter={number:0200}")));
+    let mut reader = nodes
+        .read_log(0, &format!("from=first&access_token={long_token}{filters}"), "")
+        .await?;
+    reader.expect_event("start", "-1").await?;
+
+    let login = format!("\nAuthorization: Bearer {api_token}");
+    for (request, status) in [
+        (format!("HEAD {LOG}/read?from=first{filters}{login}"), 200),
+        (format!("GET {LOG}/read?from=first{filters}"), 401),
+        (
+            format!("GET {LOG}/read?access_token={long_token}{long_token}"),
+            401,
+        ),
+    ] {
+        assert_eq!(nodes.http(0, &request, "").await?.status, status);
+    }
+    let mut endless = nodes.connect(0, "web").await?;
+    endless.send(format!("{:x<65535}x", "GET /?")).await?;
+    assert!(endless.line().await?.starts_with("HTTP/1.1 431"));
+
+    for token in [api_token, &long_token] {
+        for request in [
+            format!("GET {LOG}/read?access_token%3D{token}"),
+            format!("GET {LOG}/read?from=first?access_token={token}"),
+            format!("GET /api/v1/ws?{token}"),
+            format!("DELETE /api/v1/policies/none?vhost=/?access_token={token}"),
+        ] {
+            let response = nodes.http(0, &(request + &login), "").await?;
+            let problem = response.json.to_string();
+            assert!(
+                response.status >= 400 && !problem.contains(&token[..40]),
+                "{problem}"
+            );
+        }
+    }
+    let audited = async || {
+        let log = std::fs::read_to_string(nodes.cluster().log_file(0)).ok()?;
+        (log.matches("DELETE /api/v1/policies/none").count() == 2).then_some(log)
+    };
+    let log = nodes.cluster().wait_until("the audit lines", audited).await?;
+    assert!(
+        !log.contains(api_token) && !log.contains(&long_token[..40]),
+        "{log}"
     );
     Ok(())
 }

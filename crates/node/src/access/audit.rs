@@ -7,8 +7,8 @@ use quorate_core::access::Role;
 use quorate_core::ids::UserName;
 use quorate_raft::{AUDIT_TARGET, MembershipError};
 
-use super::LOGIN_BYTES_MAX;
 use super::login::Login;
+use super::{LOGIN_BYTES_MAX, without_tokens};
 use crate::error::BrokerError;
 use crate::net::socket::Origin;
 
@@ -36,8 +36,8 @@ impl Login {
             user = self.user().map(UserName::as_str),
             protocol = origin.map(|origin| origin.protocol),
             from = origin.map(|origin| tracing::field::display(origin.address)),
-            change = shortened(change),
-            outcome = shortened(&outcome),
+            change = shortened(&without_tokens(change)),
+            outcome = shortened(&without_tokens(&outcome)),
             "administrative change"
         );
     }

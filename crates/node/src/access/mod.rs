@@ -25,6 +25,7 @@
 //! | `schedules` | who may see and change a schedule, and the permissions of its owner |
 //! | `scope` | binds lease tokens, request ids and sessions to their user |
 //! | `audit` | the audit lines of administrative changes |
+//! | `redaction` | keeps tokens out of errors and audit lines |
 
 mod audit;
 mod credentials;
@@ -37,6 +38,7 @@ mod operator;
 mod passwords;
 mod patterns;
 mod provider_token;
+mod redaction;
 mod replies;
 mod reserved;
 mod rights;
@@ -60,6 +62,7 @@ pub use self::foreign_hash::{exported_password_hash, imported_password_hash, rab
 pub use self::identity::Identity;
 pub use self::jwt::signing_key_from_pem;
 pub(crate) use self::login::Login;
+pub use self::redaction::without_tokens;
 pub(crate) use self::replies::{is_secret, without_secrets};
 pub(crate) use self::rights::{Action, Rights};
 pub use self::rights::{DEFAULT_EXCHANGE, REPLY_TO};
