@@ -99,7 +99,7 @@ enum QueueCommand {
         /// Name of the queue
         queue: String,
     },
-    /// Remove the messages of a queue, except leased ones; a purge of ready messages also empties its history
+    /// Remove the messages of a queue, except leased ones; a purge of ready messages also empties its history, if you may trim that
     #[command(after_help = "Example:\n  quorate queue purge jobs --state delayed,dead")]
     Purge {
         /// Name of the queue
@@ -534,11 +534,18 @@ async fn purge(queue: &str, states: Vec<MessageState>, context: &Context) -> Res
     let has_ready = states.contains(&MessageState::Ready);
     let call = context.client.purge_queue(queue).states(states);
     let purged = call.send().await.map_err(Failure::of_queue(queue))?;
-    // The purge is done, so a failure of this read must not fail the command.
-    let details = context.client.queue_details(queue);
     let mut about = json!({ "queue": queue, "purged": purged.count });
     let mut text = format!("{} removed from queue {queue}\n", messages(purged.count));
-    if has_ready && details.await.is_ok_and(|it| it.settings.keeps_history()) {
+    // The purge of a user who may not trim the history leaves it. A failure of this read must not fail the command.
+    let is_emptied = async || {
+        let history = context.client.stream_info(queue).await;
+        history.is_ok_and(|history| {
+            history
+                .oldest_at_ms
+                .is_none_or(|at| at > purged.commit.cluster_time_ms)
+        })
+    };
+    if has_ready && is_emptied().await {
         about["history_emptied"] = true.into();
         text.push_str("its history of acked messages was emptied too\n");
     }

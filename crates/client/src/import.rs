@@ -24,7 +24,8 @@ pub struct ImportedMessage {
 }
 
 impl Client {
-    /// Appends 1 to 4,096 messages to a queue, all or none. They are not routed, delayed or deduplicated. Needs the role `admin`.
+    /// Appends 1 to 4,096 messages to a queue, all or none. They are not routed, delayed or deduplicated. Needs the role `admin`, and
+    /// the permission to publish to the queue.
     ///
     /// # Errors
     ///

@@ -4,14 +4,18 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use futures_util::TryStreamExt as _;
-use quorate_client::{Message, Overflow, Policy, Reason, Role, TraceQuery, Verdict};
+use quorate_client::{
+    ImportedMessage, Message, Overflow, Policy, PolicyKind, Reason, Role, TraceQuery, Verdict,
+};
 use quorate_proto::v1;
 use quorate_test_cluster::Cluster;
 use quorate_tests::raw;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
+use super::issuers::with_token;
 use super::{PASSWORD, permissions, reason, secured, user};
 use crate::amqp::{consume, next};
+use crate::provider::{ALL_SCOPES, HOUR, Provider};
 
 fn basic(user: &str) -> String {
     use base64::Engine as _;
@@ -52,6 +56,60 @@ async fn only_an_administrator_gives_a_history_and_a_replay_needs_read_and_write
     }
     maker.replay("other").to("own").send().await?;
     assert_eq!(reason(maker.replay("other").send().await)?, Reason::AccessRefused);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_tag_alone_neither_publishes_nor_reads_nor_removes_kept_messages() -> Result<()> {
+    let (cluster, root) = secured(Cluster::builder(1), 1).await?;
+    let provider = Provider::of(&root).await?;
+    let with_scopes = async |scopes: &str| {
+        let token = provider.token("boss", &format!("mq.tag:administrator {scopes}"), HOUR);
+        with_token(&cluster, &token).await
+    };
+    let (tagged, scoped) = (with_scopes("").await?, with_scopes(ALL_SCOPES).await?);
+    let definitions = r#"{"vhosts": [{"name": "shop"}], "queues": [{"name": "jobs", "vhost": "/", "durable": true},
+        {"name": "log", "vhost": "/", "durable": true, "arguments": {"x-queue-type": "stream"}},
+        {"name": "log", "vhost": "shop", "durable": true, "arguments": {"x-queue-type": "stream"}}]}"#;
+    root.import_definitions(definitions, false).await?;
+    let history = |keys: &str| Policy::new("history", "^jobs$", format!("{{{keys}}}"));
+    root.set_policy(history(r#""keep_acked_ms":60000,"keep_bytes":1000"#))
+        .await?;
+
+    for policy in [
+        history(r#""keep_acked_ms":0"#),
+        history(r#""keep_acked_ms":1000,"keep_bytes":1000"#),
+        history(r#""keep_acked_ms":60000,"keep_bytes":10"#),
+        history(r#""keep_acked_ms":60000,"keep_bytes":1000,"expires":1000"#),
+        Policy::new(
+            "history",
+            "^other$",
+            r#"{"keep_acked_ms":60000,"keep_bytes":1000}"#,
+        ),
+        Policy::new("first", "^jobs$", r#"{"keep_acked_ms":0}"#).priority(1),
+        Policy::new("age", "^log$", r#"{"max-age":"1s"}"#),
+        Policy::new("size", "^log$", r#"{"max-length-bytes":1}"#),
+    ] {
+        let refused = reason(tagged.set_policy(policy.clone()).await);
+        assert_eq!(refused.context(format!("{policy:?}"))?, Reason::AccessRefused);
+    }
+    tagged
+        .set_policy(history(
+            r#""keep_acked_ms":90000,"keep_bytes":1000,"max-length":5"#,
+        ))
+        .await?;
+
+    let mut message = ImportedMessage::default();
+    message.amqp_properties = vec![0, 0].into();
+    for (client, expected) in [(tagged, Some(Reason::AccessRefused)), (scoped, None)] {
+        let refusals = [
+            reason(client.import_messages("jobs", vec![message.clone()]).await),
+            reason(client.cluster().backup().await),
+            reason(client.clear_policy("history", PolicyKind::Regular).await),
+            reason(client.delete_vhost("shop").force().send().await),
+        ];
+        assert_eq!(refusals.map(Result::ok), [expected; 4]);
+    }
     Ok(())
 }
 

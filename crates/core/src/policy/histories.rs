@@ -1,15 +1,61 @@
 //! Refuses a policy that would remove the history of a queue without saying so, or whose history no queue can get.
+//! Also tells a node which streams and histories a change of the policies would shorten.
 
 use std::cmp::Reverse;
 
-use super::{ApplyTo, Compiled, Policies, Policy, QueueType, Steps, Subject as _};
+use super::{ApplyTo, Compiled, Policies, Policy, PolicyId, PolicyTable, QueueType, Steps, Subject as _};
 use crate::broker::Broker;
+use crate::command::Settings;
+use crate::ids::{QueueName, VhostName};
+use crate::limits::PATTERN_STEPS_MAX;
 use crate::outcome::Rejection;
 use crate::queue::invalid;
 
 const KEEP_ACKED: &str = "keep_acked_ms";
 
 impl Broker {
+    /// The streams of a vhost, and its queues with a history.
+    pub fn queues_that_keep<'a>(
+        &'a self,
+        vhost: &'a VhostName,
+    ) -> impl Iterator<Item = (&'a QueueName, &'a Settings)> {
+        self.queue_names_in(vhost, None)
+            .filter_map(|name| Some((name, self.settings(name)?)))
+            .filter(|(_, settings)| settings.is_stream_or_keeps_history())
+    }
+
+    /// The first protected queue whose stream or history would keep less if a policy were set, or cleared with None. Once the
+    /// matches have taken too many steps, every protected queue counts as such.
+    pub fn first_shortened_by<'a>(
+        &'a self,
+        id: &'a PolicyId,
+        new: Option<&Policy>,
+        is_protected: impl Fn(&QueueName) -> bool,
+    ) -> Option<&'a QueueName> {
+        let queues = self.queues_that_keep(&id.vhost);
+        let mut protected = queues.filter(|(name, _)| is_protected(name)).peekable();
+        protected.peek()?;
+        let (vhost, mut table, mut steps) = (id.vhost.as_str(), PolicyTable::default(), 0);
+        for other in self
+            .policies
+            .in_vhost(vhost)
+            .filter(|other| other.policy.id != *id)
+        {
+            table.insert_compiled(other.clone());
+        }
+        if let Some(policy) = new {
+            // A pattern that does not compile is rejected, and changes nothing.
+            table.insert(policy.clone()).ok()?;
+        }
+        let shortened = protected.find(|(name, settings)| {
+            let declared = settings.declared();
+            let (policies, used) = self.matching_in(&table, vhost, name.as_str(), &*declared);
+            steps += used;
+            steps >= PATTERN_STEPS_MAX || declared.under(policies).keeps_less_than(settings)
+        });
+        shortened.map(|(name, _)| name)
+    }
+
     /// Only one policy of a kind applies to a queue. So a policy without `keep_acked` must not replace one that a history depends on.
     pub(super) fn check_histories_stay(&self, new: &Compiled) -> Result<(), Rejection> {
         let Policy { id, priority, .. } = &*new.policy;

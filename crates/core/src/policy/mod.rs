@@ -151,10 +151,20 @@ impl Broker {
         name: &str,
         settings: &impl Subject,
     ) -> ([Option<&Policy>; 2], u64) {
+        self.matching_in(&self.policies, vhost, name, settings)
+    }
+
+    fn matching_in<'a>(
+        &self,
+        table: &'a PolicyTable,
+        vhost: &str,
+        name: &str,
+        settings: &impl Subject,
+    ) -> ([Option<&'a Policy>; 2], u64) {
         let mut used = 0;
         let best = [PolicyKind::Regular, PolicyKind::Operator].map(|kind| {
             let mut steps = Steps::under(self.version);
-            let best = (self.policies.in_vhost(vhost))
+            let best = (table.in_vhost(vhost))
                 .filter(|it| it.policy.id.kind == kind && it.matches(name, settings, &mut steps))
                 .map(|it| &*it.policy)
                 .min_by_key(|policy| Reverse(policy.priority));

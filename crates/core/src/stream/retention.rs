@@ -157,6 +157,17 @@ impl Stream {
 }
 
 impl Settings {
+    /// Whether a stream or a history could lose messages by a change from `before` to these. An idle queue is deleted with its history.
+    pub(crate) fn keeps_less_than(&self, before: &Self) -> bool {
+        let limits = |settings: &Self| {
+            let (age, bytes) = settings.retention();
+            let idle = Some(settings.idle_ttl.0).filter(|millis| *millis != 0);
+            [age.map(|age| age.0), bytes, idle].map(|limit| limit.unwrap_or(u64::MAX))
+        };
+        let mut pairs = limits(self).into_iter().zip(limits(before));
+        !self.is_stream_or_keeps_history() || pairs.any(|(after, before)| after < before)
+    }
+
     /// The limits on the age and on the bytes of its stream or history.
     fn retention(&self) -> (Option<Millis>, Option<u64>) {
         let (age, bytes) = match self.is_stream() {

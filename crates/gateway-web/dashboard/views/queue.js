@@ -186,7 +186,9 @@ function purge(view, { name, counts, partial, settings }) {
     [`Dead: ${messages(counts.dead, partial)}`, ["dead"]],
     [`All of these: ${messages(counts.ready + counts.delayed + counts.dead, partial)}`, ["ready", "delayed", "dead"]],
   ]);
-  const history = settings.keep_acked_ms ? " A purge of the ready messages also drops the history of acked ones." : "";
+  const history = settings.keep_acked_ms
+    ? " A purge of the ready messages also drops the history of acked ones, if you may configure the queue."
+    : "";
   ask(view, {
     title: `Purge ${name}?`,
     text: `This cannot be undone. Messages that arrive before you confirm are deleted too. Leased messages stay.${history}`,

@@ -18,6 +18,7 @@
 //! | `foreign_hash` | password hashes in RabbitMQ's definitions files |
 //! | `throttle` | rate limit for password guesses |
 //! | `rights` | the permissions that each command and each read requires |
+//! | `kept` | who may remove the messages of a stream or a history |
 //! | `topics` | the routing keys that a user may use on a topic exchange |
 //! | `patterns` | a cache of compiled patterns |
 //! | `replies` | keeps the names of direct-reply queues secret |
@@ -33,6 +34,7 @@ mod expiry;
 mod foreign_hash;
 mod identity;
 pub(crate) mod jwt;
+mod kept;
 mod login;
 mod operator;
 mod passwords;

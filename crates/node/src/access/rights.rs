@@ -253,6 +253,18 @@ impl Rights<'_> {
         self.owner(queue)
     }
 
+    /// Checks that the caller may take a backup, which has the messages of every queue. Locks the state.
+    pub(crate) fn backup(&self) -> Checked {
+        self.role(Role::Admin)?;
+        if !self.is_limited() {
+            return Ok(());
+        }
+        self.look(|state| {
+            let mut queues = state.vhosts().flat_map(|vhost| state.queue_names_in(vhost, None));
+            queues.try_for_each(|queue| self.subscriber(queue))
+        })
+    }
+
     /// Checks a connection's consumer. A direct-reply queue needs no permission, because only its owner can consume it.
     pub(crate) fn subscriber(&self, queue: &QueueName) -> Checked {
         if is_for_replies(queue.as_str()) {
@@ -265,6 +277,7 @@ impl Rights<'_> {
     /// Checks a command. Locks the state.
     pub(crate) fn command(&self, command: &Command) -> Checked {
         self.permissions(command)?;
+        self.kept_messages(command)?;
         self.routing_keys(command)?;
         self.reservations(command)
     }
@@ -290,8 +303,7 @@ impl Rights<'_> {
                 self.history(settings)?;
                 self.dead_letter_targets(name, settings)
             }
-            // Every reader of a stream has the permission to read.
-            Command::TrimStream { name, .. } => self.check(Configure, name),
+            Command::TrimStream { name, .. } => self.trim(name),
             Command::DeclareExchange { name, settings, .. } | Command::UpdateExchange { name, settings } => {
                 self.check(Configure, name)?;
                 settings.alternate.iter().flatten().try_for_each(|alternate| {
@@ -385,7 +397,10 @@ impl Rights<'_> {
                 self.write_to_queue(queue.vhost(), queue.as_str())
             }
             // It may claim any exchange and any `user_id`.
-            Target::Import(_) => self.role(Role::Admin),
+            Target::Import(queue) => {
+                self.role(Role::Admin)?;
+                self.write_to_queue(queue.vhost(), queue.as_str())
+            }
             Target::Exchange { name, .. } | Target::ExchangeWithKeys { name, .. } => {
                 self.write_to_exchange(name, publish.routing_keys())
             }

@@ -71,7 +71,14 @@ impl Rights<'_> {
         }
         let publish = &schedule.definition.publish;
         let checked = match &publish.target {
-            Target::Queue(queue) if is_secret(queue.as_str()) => self.role(Role::Admin),
+            Target::Queue(queue) if is_secret(queue.as_str()) => {
+                // The error must not reveal the name.
+                self.role(Role::Admin).and_then(|()| {
+                    self.check(action, queue).map_err(|_| {
+                        self.refused(format_args!("has no permission for the schedule's reply queue"))
+                    })
+                })
+            }
             Target::Queue(queue) | Target::Import(queue) | Target::Replay(queue) => self.check(action, queue),
             Target::Exchange { name, .. } | Target::ExchangeWithKeys { name, .. } => {
                 let may = |action| self.topic(action, name, publish.routing_keys()).is_ok();

@@ -181,7 +181,7 @@ impl Broker {
         skip_unavailable: bool,
         from_standby: bool,
     ) -> Result<(Backup, Vec<ShardId>), BrokerError> {
-        self.require_role(Role::Admin)?;
+        self.rights()?.backup()?;
         let turn = self.root().backup.clone().try_lock_owned();
         let turn = turn.map_err(|_| Rejection::LimitExceeded("1 backup at a time".to_owned()))?;
         if from_standby && !self.groups().is_standby() {

@@ -14,6 +14,7 @@ use quorate_core::sites::SiteChange;
 use quorate_core::{Broker as State, MachineVersion};
 
 use super::Broker;
+use crate::access::Action;
 use crate::content::Content;
 use crate::error::BrokerError;
 use crate::groups::{Groups, is_unlimited};
@@ -64,7 +65,7 @@ impl Broker {
         Ok((forks, current))
     }
 
-    /// Refuses unless all these queues and exchanges exist.
+    /// Refuses unless all these queues and exchanges exist, and the caller may write to them.
     pub async fn check_salvage(&self, messages: &[SalvagedMessage]) -> Result<(), BrokerError> {
         let (_, missing) = self
             .requester
@@ -72,6 +73,12 @@ impl Broker {
                 rights.role(Role::Admin)?;
                 check_version(state)?;
                 let destinations = BTreeSet::from_iter(messages.iter().map(|it| &it.destination));
+                for destination in &destinations {
+                    match destination {
+                        Destination::Queue(name) => rights.write_to_queue(name.vhost(), name.as_str())?,
+                        Destination::Exchange(name) => rights.check(Action::Write, name)?,
+                    }
+                }
                 let missing = destinations.into_iter().filter_map(|it| match it {
                     Destination::Queue(name) => state.settings(name).is_none().then_some((it, name.vhost())),
                     Destination::Exchange(name) => state

@@ -78,11 +78,7 @@ impl Broker {
     /// Removes the messages of a stream that a reader from `before` would not get, and returns their number. A history can only be
     /// emptied, with [`Start::Next`].
     pub async fn trim_stream(&self, id: Option<RequestId>, name: QueueName, before: Start) -> Answered<u64> {
-        self.requester
-            .begin_read(false)
-            .await?
-            .1
-            .check(Action::Configure, &name)?;
+        self.requester.begin_read(false).await?.1.trim(&name)?;
         let (queue, settings) = Kept::of(self).queue(&name)?;
         check_keeps(&name, &settings)?;
         let before = match before {

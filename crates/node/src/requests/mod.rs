@@ -13,6 +13,7 @@
 //! | `browse` | reads messages and their contents |
 //! | `streams` | reads a page of a stream or a history |
 //! | `operate` | redrives and their undo |
+//! | `purge` | a purge that leaves the history |
 //! | `summary`, `gauges` | reads the counts of one partition |
 //! | `export` | reads the state that a move copies |
 
@@ -24,6 +25,7 @@ mod operate;
 mod partitions;
 mod polling;
 mod propose;
+mod purge;
 mod queries;
 mod streams;
 mod summary;

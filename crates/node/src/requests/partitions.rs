@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::{BoxFuture, FutureExt as _, join_all};
 use quorate_core::command::{Command, Destination, Operation, Selector, Settlement, Subject};
 use quorate_core::ids::{MessageId, QueueName, RequestId, ShardId};
 use quorate_core::outcome::{Rejection, Reply};
@@ -55,13 +55,23 @@ impl Requester {
                 self.publish_in_its_group(id, command, contents).await
             }
             Command::PurgeQueue { ref name, .. } | Command::TrimStream { ref name, .. } => {
-                let commands = self
-                    .groups()
-                    .groups_of(name)
-                    .await
-                    .into_iter()
-                    .map(|it| (it, command.clone()));
-                let (position, replies) = self.propose_in_each(id, commands.collect()).await?;
+                let shards = self.groups().groups_of(name).await.into_iter();
+                let must_keep_history = || {
+                    self.login
+                        .rights()
+                        .is_ok_and(|rights| rights.must_keep_history(name))
+                };
+                let (position, replies) = match command {
+                    Command::PurgeQueue { states, .. } if states.ready && must_keep_history() => {
+                        let purges =
+                            shards.map(|shard| self.purge_keeping_history(shard, id, name, states).boxed());
+                        joined(join_all(purges).await)?
+                    }
+                    _ => {
+                        let commands = shards.map(|shard| (shard, command.clone()));
+                        self.propose_in_each(id, commands.collect()).await?
+                    }
+                };
                 let counts = replies.iter().map(|reply| match reply {
                     Reply::Purged { count } => Ok(*count),
                     other => Err(unexpected(other)),
@@ -188,12 +198,7 @@ impl Requester {
         id: Option<RequestId>,
         commands: Vec<(ShardId, Command)>,
     ) -> Result<(Position, Vec<Reply>), BrokerError> {
-        let answers = self.answers_of_each(id, commands).await?;
-        // The partitions are not sealed at the same moment. A purge or an operation can be repeated as a whole.
-        match answers.iter().find_map(|it| it.as_ref().err()?.refusing_move()) {
-            Some(refusing) => Err(Rejection::Moving(refusing).into()),
-            None => all_or_unknown(answers),
-        }
+        joined(self.answers_of_each(id, commands).await?)
     }
 
     async fn answers_of_each(
@@ -468,6 +473,17 @@ fn all_or_unknown(answers: Vec<Answered<Reply>>) -> Result<(Position, Vec<Reply>
         })?;
     let position = answers.last().expect("a request has at least one part").0;
     Ok((position, answers.into_iter().map(|(_, reply)| reply).collect()))
+}
+
+/// The partitions are not sealed at the same moment. A purge or an operation can be repeated as a whole.
+fn joined(answers: Vec<Answered<Reply>>) -> Result<(Position, Vec<Reply>), BrokerError> {
+    match answers
+        .iter()
+        .find_map(|answer| answer.as_ref().err()?.refusing_move())
+    {
+        Some(refusing) => Err(Rejection::Moving(refusing).into()),
+        None => all_or_unknown(answers),
+    }
 }
 
 /// Joins the results of the parts of one request, given the places in the request that each part had.

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use futures_util::future::{join_all, try_join_all};
 use lapin::BasicProperties;
 use lapin::options::{BasicConsumeOptions, QueueDeclareOptions};
-use quorate_client::{Binding, Destination, ExchangeKind, Quota, QuotaOwner, Role, TraceQuery};
+use quorate_client::{Binding, Destination, ExchangeKind, Permissions, Quota, QuotaOwner, Role, TraceQuery};
 use quorate_test_cluster::wait_until;
 use tokio::time::{sleep, timeout};
 
@@ -44,6 +44,7 @@ async fn on_a_current_node() -> Result<()> {
         check!(private_queues_cannot_be_managed(cluster)).await,
         check!(listings_omit_hidden_destinations(cluster)).await,
         check!(default_exchange_is_fixed(cluster)).await,
+        check!(purge_of_a_reader_leaves_the_history(cluster)).await,
     ];
     all("\n", outcomes)
 }
@@ -274,6 +275,41 @@ async fn default_exchange_is_fixed<D: Driver>(cluster: &Secured) -> Result<()> {
         refused(D::manage(&caller, operation).await, "ACCESS_REFUSED")
     })
     .await
+}
+
+async fn purge_of_a_reader_leaves_the_history<D: Driver>(cluster: &Secured) -> Result<()> {
+    let (caller, root) = (cluster.user().await?, &cluster.root);
+    let queue = caller.queue.as_str();
+    let history = root.update_queue(queue).keep_acked(Duration::from_secs(3_600));
+    history.keep_bytes(1 << 20).send().await?;
+    root.publish(queue, "acked").await?;
+    root.lease(queue)
+        .wait(PATIENCE)
+        .send()
+        .await?
+        .remove(0)
+        .ack()
+        .await?;
+    for (configure, kept) in [("", 1), (".*", 0)] {
+        let permissions = Permissions {
+            configure: configure.to_owned(),
+            write: String::new(),
+            read: ".*".to_owned(),
+        };
+        root.set_permissions(&caller.user, "/", Some(permissions)).await?;
+        root.publish(queue, "waiting").await?;
+        D::manage(&caller, Operation::Purge).await?;
+        ensure!(
+            root.browse(queue).page().await?.messages.is_empty(),
+            "a message still waits"
+        );
+        let left = root.stream_info(queue).await?.messages;
+        ensure!(
+            left == kept,
+            "with configure {configure:?}, the history has {left} messages"
+        );
+    }
+    Ok(())
 }
 
 async fn listings_omit_hidden_destinations<D: Driver>(cluster: &Secured) -> Result<()> {
