@@ -32,7 +32,7 @@ pub(super) fn mapping<'a>(
     issuer: &'a Issuer,
 ) -> Result<Option<(&'a Claim, &'a UserName)>, String> {
     let has = |claim: &Claim| {
-        let mut found = values(claims, &claim.name).into_iter();
+        let mut found = at_path(claims, &claim.name).into_iter().flat_map(items);
         found.any(|value| has_text(value, &claim.value))
     };
     let matching = Vec::from_iter(issuer.mappings.iter().filter(|(claim, _)| has(claim)));
@@ -69,22 +69,18 @@ pub(super) fn scopes(claims: &Value, settings: &IssuerSettings) -> Result<(Scope
         .map(String::as_str)
         .chain(SCOPE_CLAIMS)
     {
-        for value in values(claims, name) {
+        for value in at_path(claims, name) {
             // An object has the scopes of each audience, without their prefix.
-            let (lists, prefix) = match value.is_object() {
-                true => (values(value, &settings.audience), default_prefix.as_str()),
-                false => (vec![value], ""),
+            let (value, prefix) = match value.is_object() {
+                true => (&value[&settings.audience], default_prefix.as_str()),
+                false => (value, ""),
             };
-            let words = lists
-                .into_iter()
-                .filter_map(Value::as_str)
-                .flat_map(str::split_whitespace);
-            given.extend(words.map(|word| format!("{prefix}{word}")));
+            given.extend(names(value).into_iter().map(|name| format!("{prefix}{name}")));
         }
     }
     let aliased = given
         .iter()
-        .filter_map(|word| settings.scope_aliases.get(word))
+        .filter_map(|name| settings.scope_aliases.get(name))
         .flatten();
     let (mut scopes, mut ignored, mut bytes) = (Scopes::default(), Vec::new(), 0);
     for scope in BTreeSet::from_iter(given.iter().chain(aliased)) {
@@ -118,17 +114,34 @@ pub(super) fn scopes(claims: &Value, settings: &IssuerSettings) -> Result<(Scope
     Ok((scopes, ignored))
 }
 
-/// The values at a path of names and dots, with the items of lists in their place. A name may have dots of its own.
-pub(super) fn values<'a>(value: &'a Value, path: &str) -> Vec<&'a Value> {
+/// Whether the claim `aud` has this audience.
+pub(super) fn has_audience(claims: &Value, audience: &str) -> bool {
+    claims["aud"] == audience || names(&claims["aud"]).contains(&audience)
+}
+
+/// The names in a claim. Only a plain space separates those of a text. An item of a list is one name, whatever it contains.
+fn names(claim: &Value) -> Vec<&str> {
+    match claim {
+        Value::String(text) => text.split(' ').filter(|name| !name.is_empty()).collect(),
+        _ => items(claim).iter().filter_map(Value::as_str).collect(),
+    }
+}
+
+/// The items of a list, or else the value itself.
+fn items(value: &Value) -> &[Value] {
+    value
+        .as_array()
+        .map_or(std::slice::from_ref(value), Vec::as_slice)
+}
+
+/// The values at a path of names and dots, which also leads through lists of objects. A name may have dots of its own.
+fn at_path<'a>(value: &'a Value, path: &str) -> Vec<&'a Value> {
     let mut found = Vec::new();
     for (name, inner) in value.as_object().into_iter().flatten() {
-        let items = inner
-            .as_array()
-            .map_or(std::slice::from_ref(inner), Vec::as_slice);
         match path.strip_prefix(name.as_str()) {
-            Some("") => found.extend(items),
+            Some("") => found.push(inner),
             Some(rest) if let Some(rest) = rest.strip_prefix('.') => {
-                found.extend(items.iter().flat_map(|item| values(item, rest)));
+                found.extend(items(inner).iter().flat_map(|item| at_path(item, rest)));
             }
             _ => {}
         }
@@ -241,6 +254,49 @@ mod tests {
         let (scopes, ignored) = scopes(&claims, &settings).unwrap();
         assert_eq!(scopes.tags, ["a", "b", "c", "d"]);
         assert_eq!(ignored, ["openid"]);
+    }
+
+    #[test]
+    fn an_item_of_a_list_is_one_name() {
+        let alias = |name: &str, tag: &str| (name.to_owned(), vec![format!("mq.tag:{tag}")]);
+        let settings = IssuerSettings {
+            scope_claims: ["groups", "teams.groups"].map(str::to_owned).into(),
+            scope_aliases: [alias("admins", "admin"), alias("Queue Users", "user")].into(),
+            ..settings()
+        };
+        for (claims, tags) in [
+            (json!({ "groups": ["Former admins", "admins "] }), ""),
+            (json!({ "groups": ["Queue Users"] }), "user"),
+            (json!({ "groups": "staff  admins" }), "admin"),
+            (json!({ "groups": "Former\u{a0}admins Former\tadmins" }), ""),
+            (json!({ "groups": { "mq": ["no tag:admin", "tag:a"] } }), "a"),
+            (json!({ "groups": { "mq": "tag:a tag:b" } }), "a b"),
+            (json!({ "groups": [{ "mq": "tag:admin" }] }), ""),
+            (json!({ "scope": ["no mq.tag:admin"] }), ""),
+            (json!({ "teams": [{ "groups": ["Former admins"] }] }), ""),
+        ] {
+            assert_eq!(
+                scopes(&claims, &settings).unwrap().0.tags.join(" "),
+                tags,
+                "{claims}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_text_may_have_several_audiences() {
+        for (audiences, has_mq) in [
+            (json!("account mq"), true),
+            (json!(["account", "mq"]), true),
+            (json!(["account mq"]), false),
+            (json!("mq2"), false),
+        ] {
+            assert_eq!(
+                has_audience(&json!({ "aud": audiences }), "mq"),
+                has_mq,
+                "{audiences}"
+            );
+        }
     }
 
     #[test]

@@ -126,9 +126,7 @@ impl<'a> Jwt<'a> {
                 "no issuer has the token's claim iss, {}",
                 quoted(&self.claims["iss"])
             )
-        } else if !settings.ignores_audience
-            && !claims::values(&self.claims, "aud").contains(&&settings.audience.as_str().into())
-        {
+        } else if !settings.ignores_audience && !claims::has_audience(&self.claims, &settings.audience) {
             let (has, wanted) = (quoted(&self.claims["aud"]), &settings.audience);
             return Err(
                 Check::Audience.failed(format!("the token's claim aud is {has}, and lacks {wanted:?}"))
