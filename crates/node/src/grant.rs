@@ -57,6 +57,29 @@ pub(crate) enum Permission {
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Glob(pub(crate) Vec<String>);
 
+impl Grant {
+    /// Whether it allows everything that `other` allows, by the same issuer.
+    pub(crate) fn covers(&self, other: &Self) -> bool {
+        let (Basis::Scopes(own), Basis::Scopes(scopes)) = (&self.basis, &other.basis) else {
+            return self == other;
+        };
+        let has_rule = |rule| own.rules.iter().any(|own| own.covers(rule));
+        self.issuer_id == other.issuer_id
+            && scopes.tags.iter().all(|tag| own.tags.contains(tag))
+            && scopes.rules.iter().all(has_rule)
+    }
+}
+
+impl Rule {
+    fn covers(&self, other: &Self) -> bool {
+        let has_key = |key| self.key.as_ref().is_some_and(|own| own.covers(key));
+        self.permission == other.permission
+            && self.vhost.covers(&other.vhost)
+            && self.name.covers(&other.name)
+            && other.key.as_ref().is_none_or(has_key)
+    }
+}
+
 impl Scopes {
     pub(crate) fn role(&self) -> Role {
         Role::of_tags(&self.tags)
@@ -105,6 +128,11 @@ impl Permission {
 impl Glob {
     pub(crate) fn matches_all(&self) -> bool {
         self.0.len() > 1 && self.0.iter().all(String::is_empty)
+    }
+
+    /// No literal text has a NUL, so only a star of this pattern matches a star of the other.
+    fn covers(&self, other: &Self) -> bool {
+        matches(&self.0, &other.0.join("\0"))
     }
 
     pub(crate) fn matches(&self, text: &str, vhost: &str) -> bool {

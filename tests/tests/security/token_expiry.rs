@@ -111,19 +111,32 @@ async fn an_expired_connection_gets_nothing_more_settles_and_then_closes() -> Re
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_renewal_needs_the_same_subject_and_rights() -> Result<()> {
+async fn a_renewal_needs_the_same_subject_and_at_least_its_rights() -> Result<()> {
     let (cluster, root) = secured(Cluster::builder(1), 1).await?;
     let provider = Provider::of(&root).await?;
     let login = format!(":{}", provider.token("ann", ALL_SCOPES, HOUR));
     for (secret, why) in [
         (provider.token("bob", ALL_SCOPES, HOUR), "another subject"),
-        (provider.token("ann", "mq.read:*/*", HOUR), "other rights"),
+        (provider.token("ann ", ALL_SCOPES, HOUR), "another subject"),
+        (provider.token("ann", "mq.read:*/*", HOUR), "lacks rights"),
+        (
+            provider.token("ann", &ALL_SCOPES.replace("*/*/*", "*/*"), HOUR),
+            "lacks rights",
+        ),
+        (
+            provider.token("ann", &ALL_SCOPES.replace(":*/", ":*a*/"), HOUR),
+            "lacks rights",
+        ),
         ("a password".to_owned(), "not a JSON Web Token"),
     ] {
         let connection = cluster.connect(0, &login, "%2f").await?;
         let refused = connection.update_secret(secret.as_str().into(), "".into()).await;
         assert!(refused.unwrap_err().to_string().contains(why), "{why}");
     }
+    let login = format!(":{}", provider.token("Night Shift ", "mq.read:%2F/jobs-*", HOUR));
+    let connection = cluster.connect(0, &login, "%2f").await?;
+    let wider = provider.token("Night Shift ", &format!("{ALL_SCOPES} mq.tag:monitoring"), HOUR);
+    connection.update_secret(wider.as_str().into(), "".into()).await?;
     Ok(())
 }
 

@@ -14,6 +14,7 @@ use super::login::Login;
 use super::provider_token::ProviderToken;
 use super::rights::Checked;
 use super::{Credentials, audit_refused_login};
+use crate::caller::Principal;
 use crate::error::BrokerError;
 
 /// For this long after its token has expired, a client may settle the messages that it holds.
@@ -90,7 +91,8 @@ impl Login {
         expires_at.is_some_and(|at| at <= self.access.wall_time())
     }
 
-    /// Continues with another token of the same subject and the same rights. Other logins have nothing to renew.
+    /// Continues with another token of the same subject and at least the same rights. The login keeps its own rights.
+    /// Other logins have nothing to renew.
     pub(crate) async fn renew(&self, secret: &[u8]) -> Checked {
         let Some(own) = self.caller.user.as_ref().filter(|user| user.grant.is_some()) else {
             return Ok(());
@@ -103,10 +105,14 @@ impl Login {
             }
             None => Err("it is not a JSON Web Token".to_owned()),
         };
+        let keeps_rights = |new: &Principal| {
+            let grants = new.grant.as_ref().zip(own.grant.as_ref());
+            new.key == own.key && grants.is_some_and(|(new, own)| new.covers(own))
+        };
         let why = match verified {
             Ok((new, _)) if new.principal.name != own.name => "the token is of another subject".to_owned(),
-            Ok((new, _)) if new.principal != *own => {
-                "the token has other rights; connect again with it".to_owned()
+            Ok((new, _)) if !keeps_rights(&new.principal) => {
+                "the token lacks rights that the connection has; connect again with it".to_owned()
             }
             Ok((new, kept)) => {
                 if let Some(token) = &self.provider_token {

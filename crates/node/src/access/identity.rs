@@ -2,6 +2,7 @@
 
 use quorate_core::ids::UserName;
 
+use super::jwt::unquoted_subject;
 use super::login::Login;
 
 /// A user with this tag may publish with any `user_id`, as a shovel does.
@@ -46,7 +47,7 @@ impl Login {
                 is_name_taken: false,
             });
         };
-        let (_issuer, name) = user.as_str().split_once(':')?;
+        let name = unquoted_subject(user.as_str().split_once(':')?.1);
         Some(Identity {
             name: name.to_owned(),
             tags: scopes.tags.clone(),

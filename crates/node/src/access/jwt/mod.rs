@@ -288,11 +288,21 @@ fn subject(token: &Jwt<'_>, name: &IssuerName, issuer: &Issuer) -> Result<Princi
         &hmac::Key::new(hmac::HMAC_SHA256, &issuer.secret.0),
         subject.as_bytes(),
     );
-    let name = UserName::new(&format!("{name}:{subject}"));
+    // No user name ends in white space, and without it the name would be another subject's.
+    let name = match subject.ends_with(char::is_whitespace) || unquoted_subject(subject) != subject {
+        true => UserName::new(&format!("{name}:\"{subject}\"")),
+        false => UserName::new(&format!("{name}:{subject}")),
+    };
     Ok(Principal::new(
         name.map_err(|error| format!("the token's subject is not usable: {error}"))?,
         Secret(key.as_ref().try_into().expect("SHA-256 has 32 bytes")),
     ))
+}
+
+/// The name in the token, from the part of a [`subject`]'s name after the colon.
+pub(super) fn unquoted_subject(name: &str) -> &str {
+    let inner = name.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
+    inner.unwrap_or(name)
 }
 
 /// People add and drop the last slash of a URL.
