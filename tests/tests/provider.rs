@@ -34,6 +34,10 @@ pub(crate) enum Behaviour {
     Serve(Arc<Key>),
     /// It answers everything with this body.
     Garble(&'static str),
+    /// It serves the key, and takes this long for each request.
+    Slow(Arc<Key>, Duration),
+    /// It answers the discovery, and has this body as its key set.
+    KeySet(&'static str),
     Hang,
 }
 
@@ -156,13 +160,17 @@ async fn answer(
     let mut socket = BufReader::new(acceptor.accept(socket).await?);
     let mut head = String::new();
     while socket.read_line(&mut head).await? > 2 {}
+    if let Behaviour::Slow(_, delay) = behaviour {
+        tokio::time::sleep(delay).await;
+    }
     let body = match behaviour {
         Behaviour::Hang => std::future::pending().await,
         Behaviour::Garble(body) => body.to_owned(),
-        Behaviour::Serve(_) if head.starts_with("GET /realm/.well-known/openid-configuration ") => {
+        _ if head.starts_with("GET /realm/.well-known/openid-configuration ") => {
             json!({ "issuer": url, "jwks_uri": format!("{url}/keys") }).to_string()
         }
-        Behaviour::Serve(key) => {
+        Behaviour::KeySet(body) => body.to_owned(),
+        Behaviour::Serve(key) | Behaviour::Slow(key, _) => {
             let x = URL_SAFE_NO_PAD.encode(key.pair.public_key());
             json!({ "keys": [{ "kty": "oct", "k": "c2VjcmV0" }, { "kty": "OKP", "crv": "Ed25519", "kid": key.id, "x": x }] }).to_string()
         }

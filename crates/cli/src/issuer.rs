@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use quorate_client::{IssuerInfo, IssuerSettings, TokenRights};
@@ -15,6 +16,9 @@ use crate::{input, json};
 
 /// Of a key or a token. It is far above the broker's limits.
 const FILE_BYTES_MAX: usize = 512 << 10;
+
+/// For a call that may wait for a fetch of the keys, which a node does for up to 25 s.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 const ADD_EXAMPLES: &str = "Examples:
   quorate issuer add corp --url https://id.example.com --audience rabbitmq
@@ -168,7 +172,9 @@ pub(crate) async fn run(args: IssuerArgs, context: &Context) -> Result<(), Failu
     )
 }
 
-async fn add(args: AddArgs, Context { client, output, .. }: &Context) -> Result<(), Failure> {
+async fn add(args: AddArgs, context: &Context) -> Result<(), Failure> {
+    let (client, output) = (context.patient_client(FETCH_TIMEOUT), &context.output);
+    let needs_fetch = args.keys.is_empty();
     let mut settings = IssuerSettings::default();
     for (id, file) in args.keys {
         let pem = input::read_text(Path::new(&file), FILE_BYTES_MAX)?;
@@ -196,7 +202,7 @@ async fn add(args: AddArgs, Context { client, output, .. }: &Context) -> Result<
     settings.dashboard_parameters = args.dashboard_parameters.into_iter().collect();
     let name = args.name;
     let commit = client.set_issuer(&name, settings, args.replace).await?;
-    // The issuer is stored, so a failure of these reads is not one of the command.
+    // The issuer is stored, which the error of a failed read would deny.
     let issuers = client.list_issuers().await.unwrap_or_default();
     let issuer = issuers.into_iter().find(|issuer| issuer.name == name);
     if client
@@ -224,15 +230,26 @@ async fn add(args: AddArgs, Context { client, output, .. }: &Context) -> Result<
             )
         },
     )?;
-    match issuer.filter(|it| it.key_ids.is_empty() && it.fetch_error.is_some()) {
-        Some(_) => Err(Failure::Partly {
-            class: Class::Refused,
-            message: format!(
-                "issuer {name} is stored, but none of its tokens logs in until its keys can be fetched"
-            ),
-        }),
-        None => Ok(()),
-    }
+    let (class, problem) = match issuer {
+        _ if !needs_fetch => return Ok(()),
+        None => (
+            Class::Unknown,
+            "its keys are unknown; see `quorate issuer list`".to_owned(),
+        ),
+        Some(issuer) => match (issuer.fetch_error, issuer.key_ids.is_empty()) {
+            (None, false) => return Ok(()),
+            (Some(why), false) => (Class::Refused, format!("it has only its earlier keys: {why}")),
+            (why, true) => {
+                let why = why.as_deref().unwrap_or("the provider has not answered yet");
+                (
+                    Class::Refused,
+                    format!("none of its tokens logs in until its keys can be fetched: {why}"),
+                )
+            }
+        },
+    };
+    let message = format!("issuer {name} is stored, but {problem}");
+    Err(Failure::Partly { class, message })
 }
 
 async fn list(Context { client, output, .. }: &Context) -> Result<(), Failure> {
@@ -286,7 +303,8 @@ fn keys_text(issuer: &IssuerInfo) -> String {
     }
 }
 
-async fn explain(file: &Path, Context { client, output, .. }: &Context) -> Result<(), Failure> {
+async fn explain(file: &Path, context: &Context) -> Result<(), Failure> {
+    let (client, output) = (context.patient_client(FETCH_TIMEOUT), &context.output);
     // The error of a missing file would quote the token.
     if file.to_string_lossy().starts_with("eyJ") && !file.exists() {
         return Err(Failure::Usage(

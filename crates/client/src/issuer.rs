@@ -37,7 +37,7 @@ pub struct IssuerSettings {
     pub scope_prefix: Option<String>,
     /// Claims with scopes, in addition to `scope`. Dots lead into nested claims.
     pub scope_claims: Vec<String>,
-    /// The scopes, separated by spaces, that a word in those claims stands for.
+    /// The scopes, separated by spaces, that a name in those claims stands for.
     pub scope_aliases: BTreeMap<String, String>,
     /// Claims with the subject's name, which come before `sub` and `client_id`.
     pub name_claims: Vec<String>,
@@ -120,12 +120,13 @@ pub struct TokenRule {
 }
 
 impl Client {
-    /// Adds an issuer, and waits up to 4 s for its keys. With `replace`, an issuer of this name gets these settings, and keeps
+    /// Adds an issuer, and waits for a fetch of its keys, which may take 25 s. With `replace`, an issuer of this name gets these settings, and keeps
     /// its mappings and logins. [`list_issuers`](Self::list_issuers) shows whether the keys could be fetched.
     ///
     /// # Errors
     ///
-    /// `INVALID_ARGUMENT` if the settings cannot work, or the issuer exists with other settings.
+    /// `INVALID_ARGUMENT` if the settings cannot work, or the issuer exists with other settings. Also if it has keys,
+    /// and a fetch with the new addresses or files gets none; it then stays as it is.
     pub async fn set_issuer(&self, name: &str, settings: IssuerSettings, replace: bool) -> Result<Commit> {
         let request = v1::SetIssuerRequest {
             request_id: None,

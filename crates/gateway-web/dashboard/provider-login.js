@@ -7,6 +7,7 @@ import { logInWithToken } from "./api.js";
 /**
  * @typedef {object} Provider
  * @property {string} issuer
+ * @property {string} url
  * @property {string} client_id
  * @property {Record<string, string>} parameters
  * @property {string} authorization_endpoint
@@ -50,7 +51,7 @@ export async function signIn(provider) {
   const [state, verifier] = [randomText(), randomText()];
   const challenge = await crypto.subtle.digest("SHA-256", new TextEncoder().encode(verifier));
   sessionStorage.setItem(PENDING, JSON.stringify({ issuer: provider.issuer, state, verifier, hash: location.hash }));
-  const url = new URL(provider.authorization_endpoint);
+  const url = new URL(await endpoint(provider, "authorization_endpoint"));
   const values = {
     scope: "openid",
     nonce: randomText(),
@@ -84,13 +85,35 @@ async function exchangeCode(provider, answer, verifier) {
     code,
     code_verifier: verifier,
   });
-  const options = { method: "POST", body, signal: AbortSignal.timeout(TIMEOUT_MS) };
-  const response = await fetch(provider.token_endpoint, options).catch(() => {
-    throw new Error(`the provider did not answer. It must allow requests from ${location.origin} (CORS).`);
-  });
+  const response = await ask(await endpoint(provider, "token_endpoint"), { method: "POST", body });
   const issued = await response.json().catch(() => ({}));
   if (!issued.access_token) throw new Error(issued.error_description ?? issued.error ?? `status ${response.status}`);
   await logInWithToken(issued.access_token);
+}
+
+/**
+ * Discovers an endpoint that the nodes do not know, because only browsers reach the provider's URL.
+ * @param {Provider} provider
+ * @param {"authorization_endpoint" | "token_endpoint"} name
+ * @returns {Promise<string>}
+ */
+async function endpoint(provider, name) {
+  if (provider[name]) return provider[name];
+  const response = await ask(`${provider.url.replace(/\/+$/, "")}/.well-known/openid-configuration`);
+  const address = String((await response.json().catch(() => ({})))[name]);
+  if (!address.startsWith("https://")) throw new Error(`the provider names no ${name} with https.`);
+  return address;
+}
+
+/**
+ * @param {string} url
+ * @param {RequestInit} [options]
+ * @returns {Promise<Response>}
+ */
+function ask(url, options) {
+  return fetch(url, { ...options, signal: AbortSignal.timeout(TIMEOUT_MS) }).catch(() => {
+    throw new Error(`the provider did not answer. It must allow requests from ${location.origin} (CORS).`);
+  });
 }
 
 /** @returns {string} What the provider must have as the client's redirect URI. */

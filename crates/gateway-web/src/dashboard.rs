@@ -93,11 +93,13 @@ pub(crate) fn router() -> Router<Arc<Web>> {
 /// The page may also call the other nodes, and the providers that it signs in through.
 fn policy(web: &Web) -> String {
     let logins = web.broker.provider_logins().into_iter();
-    let providers = logins.filter_map(|it| {
-        Some(format!(
-            "https://{}",
-            it.token_endpoint.parse::<Uri>().ok()?.authority()?
-        ))
+    let providers = logins.filter_map(|login| {
+        let called = if login.token_endpoint.is_empty() {
+            login.url
+        } else {
+            login.token_endpoint
+        };
+        Some(format!("https://{}", called.parse::<Uri>().ok()?.authority()?))
     });
     let origins = Vec::from_iter(web.sites.nodes.iter().cloned().chain(providers));
     format!("{POLICY} {}", origins.join(" "))

@@ -10,7 +10,7 @@ use quorate_proto::v1::{self, cluster_client::ClusterClient};
 use quorate_test_cluster::Cluster;
 use quorate_tests::{harm, program};
 use serde_json::{Value, json};
-use tokio::net::TcpStream;
+use tokio::net::{TcpListener, TcpStream};
 
 use super::tls::answer;
 use super::{PASSWORD, log, logged, reason, secured, user};
@@ -343,6 +343,59 @@ async fn keys_follow_a_rotation_and_outlive_their_provider() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_key_set_without_a_usable_key_withdraws_the_stored_keys() -> Result<()> {
+    let (_cluster, root) = secured(Cluster::builder(1), 1).await?;
+    let provider = Provider::start().await?;
+    let token = provider.token("ann", ALL_SCOPES, HOUR);
+    for (key_set, is_withdrawn) in [
+        (r#"{"error":"busy"}"#, false),
+        (r#"{"keys":[]}"#, true),
+        (r#"{"keys":null}"#, true),
+        (r#"{"keys":[{"kty":"oct","k":"c2VjcmV0"}]}"#, true),
+    ] {
+        provider.behave(Behaviour::Serve(provider.key.clone()));
+        root.set_issuer("corp", provider.settings(), false).await?;
+        assert!(root.explain_token(&token).await?.is_ok());
+        provider.behave(Behaviour::KeySet(key_set));
+        root.set_issuer("corp", provider.settings(), false).await?;
+        assert_eq!(
+            root.explain_token(&token).await?.is_err(),
+            is_withdrawn,
+            "{key_set}"
+        );
+        assert!(finding(&root).await.is_some(), "{key_set}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slow_provider_and_a_url_that_only_browsers_reach_give_their_keys() -> Result<()> {
+    let (cluster, root) = secured(Cluster::builder(1), 1).await?;
+    let (provider, delay) = (Provider::start().await?, Duration::from_millis(2_500));
+    provider.behave(Behaviour::Slow(provider.key.clone(), delay));
+    root.set_issuer("corp", provider.settings(), false).await?;
+    assert_eq!(root.list_issuers().await?[0].key_ids, ["first"]);
+    let second = Key::new("second")?;
+    let token = second.sign(&provider.claims("ann", ALL_SCOPES, HOUR));
+    provider.behave(Behaviour::Slow(second, delay));
+    cluster.connect(0, &format!(":{token}"), "%2f").await?;
+
+    provider.behave(Behaviour::Serve(provider.key.clone()));
+    let silent = TcpListener::bind("127.0.0.1:0").await?;
+    let mut settings = provider.settings();
+    settings.url = format!("https://{}", silent.local_addr()?);
+    settings.jwks_url = format!("{}/keys", provider.url);
+    settings.dashboard_client_id = "dashboard".to_owned();
+    root.set_issuer("corp", settings, true).await?;
+    let issuer = root.list_issuers().await?.remove(0);
+    assert_eq!(
+        (issuer.key_ids, issuer.fetch_error),
+        (vec!["first".to_owned()], None)
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_open_cluster_ignores_the_token_of_a_proxy() -> Result<()> {
     let cluster = AmqpCluster::start(1).await?;
     let of_proxy = Key::new("proxy")?.sign(&json!({ "iss": "https://proxy.example", "exp": 1 }));
@@ -385,13 +438,9 @@ async fn settings_that_cannot_work_are_refused_and_no_other_file_is_sent() -> Re
         reason(root.set_issuer("corp", settings.clone(), false).await)?,
         Reason::InvalidArgument
     );
-    root.set_issuer("corp", settings, true).await?;
-    let error = root
-        .list_issuers()
-        .await?
-        .remove(0)
-        .fetch_error
-        .context("it was sent")?;
+    let replaced = root.set_issuer("corp", settings, true).await;
+    let error = replaced.err().context("it was sent")?.to_string();
+    assert_eq!(root.list_issuers().await?[0].settings, provider.settings());
     ensure!(
         error.contains("does not have a token whose claim iss is"),
         "{error}"
@@ -431,5 +480,21 @@ async fn the_command_line_adds_maps_and_explains() -> Result<()> {
     run(0, "issuer unmap ci --claim sub=ann")?;
     run(0, "issuer remove ci")?;
     assert!(run(0, "issuer list --json")?.json()?.is_empty());
+
+    let provider = Provider::start().await?;
+    let add = format!(
+        "issuer add corp --replace --audience mq --ca-file {} --url {}",
+        provider.settings().ca_file,
+        provider.url
+    );
+    run(0, &add)?;
+    provider.behave(Behaviour::Garble("<html>"));
+    for (line, outcome) in [
+        (format!("{add}/other"), "not replaced"),
+        (add, "only its earlier keys"),
+    ] {
+        let error = run(1, &line)?.error;
+        assert!(error.contains(outcome) && error.contains("not JSON"), "{error}");
+    }
     Ok(())
 }

@@ -13,16 +13,19 @@ use crate::access::jwt::{Accepted, Jwt};
 use crate::caller::Caller;
 use crate::error::BrokerError;
 use crate::grant::Basis;
-use crate::issuers::check_issuer_settings;
+use crate::issuers::{check_issuer_settings, record_fetch, try_replacement};
 use crate::position::Answered;
 
-/// How long a new or changed issuer waits for its first fetch, so that a listing shows the result.
-const FIRST_FETCH_WITHIN: Duration = Duration::from_secs(4);
+/// How long a change waits for a fetch of the keys. That has two requests, and may have to wait for an earlier fetch.
+const FETCH_WITHIN: Duration = Duration::from_secs(25);
+/// The same for a configured issuer, which delays a node's start.
+const FETCH_AT_START_WITHIN: Duration = Duration::from_secs(4);
 
 /// What an administrator may do with an issuer.
 #[derive(Clone, Debug)]
 pub enum IssuerRequest {
     /// Adds it. With `replace`, an issuer of this name gets these settings, and keeps its mappings and logins.
+    /// It returns after a fetch of the keys, so a listing shows the result. A replacement that would lose its keys is refused.
     Set {
         /// All its settings except `excludes_stored_logins`, with which an administrator could lock everyone out.
         settings: Box<IssuerSettings>,
@@ -74,6 +77,8 @@ pub struct TokenExplanation {
 pub struct ProviderLogin {
     /// The issuer's name.
     pub issuer: String,
+    /// The issuer's URL. If the nodes have not discovered the endpoints, they are empty, and the browser discovers them here.
+    pub url: String,
     /// The public client.
     pub client_id: String,
     /// Further parameters of both requests.
@@ -92,42 +97,54 @@ impl Broker {
         name: IssuerName,
         request: IssuerRequest,
     ) -> Answered<()> {
-        let set = |settings: Box<IssuerSettings>, replace| {
-            check_issuer_settings(&settings).map(|()| IssuerChange::Set {
-                id: rand::random(),
-                secret: Secret(rand::random()),
-                settings,
-                replace,
-            })
+        let set = |settings, replace| IssuerChange::Set {
+            id: rand::random(),
+            secret: Secret(rand::random()),
+            settings,
+            replace,
         };
+        let (mut tried, mut within) = (None, FETCH_WITHIN);
         let change = match request {
             IssuerRequest::Set {
                 mut settings,
                 replace,
             } => {
+                check_issuer_settings(&settings)?;
                 self.root().catch_up_if_possible().await;
+                self.require_role(Role::Admin)?;
                 let present = self
                     .groups()
                     .look_at_root(|state| state.issuers().get(&name).cloned());
-                settings.excludes_stored_logins =
-                    present.is_some_and(|it| it.settings.excludes_stored_logins);
-                set(settings, replace)?
+                settings.excludes_stored_logins = present
+                    .as_ref()
+                    .is_some_and(|issuer| issuer.settings.excludes_stored_logins);
+                if let Some(present) = present.filter(|_| replace) {
+                    let fetched = try_replacement(&present, &settings).await?;
+                    tried = fetched.map(|fetched| (settings.clone(), fetched));
+                }
+                set(settings, replace)
             }
-            IssuerRequest::Configure(settings) => set(settings, true)?,
+            IssuerRequest::Configure(settings) => {
+                check_issuer_settings(&settings)?;
+                within = FETCH_AT_START_WITHIN;
+                set(settings, true)
+            }
             IssuerRequest::Remove => IssuerChange::Remove,
             IssuerRequest::Map(claim, user) => IssuerChange::Map(claim, user),
         };
-        let fetches = matches!(&change, IssuerChange::Set { settings, .. } if settings.has_source());
+        let fetches = matches!(&change, IssuerChange::Set { .. });
         let (position, ()) = self
             .change_access(id, AccessChange::ChangeIssuer(name.clone(), change))
             .await?;
         let fetched = async {
             self.root().dispatch().wait_applied(position.index).await;
-            if fetches {
+            if let Some((settings, fetched)) = tried {
+                Box::pin(record_fetch(self.groups(), &name, &settings, Ok(fetched))).await;
+            } else if fetches {
                 self.groups().access().fetches.request(&name).await;
             }
         };
-        drop(tokio::time::timeout(FIRST_FETCH_WITHIN, fetched).await);
+        drop(tokio::time::timeout(within, fetched).await);
         Ok((position, ()))
     }
 
@@ -167,17 +184,13 @@ impl Broker {
         let issuers = self.groups().look_at_root(|state| state.issuers().clone());
         let logins = issuers.iter().map(|(name, issuer)| ProviderLogin {
             issuer: name.to_string(),
+            url: issuer.settings.url.clone(),
             client_id: issuer.settings.dashboard_client_id.clone(),
             parameters: issuer.settings.dashboard_parameters.clone(),
             authorization_endpoint: issuer.fetched.authorization_endpoint.clone(),
             token_endpoint: issuer.fetched.token_endpoint.clone(),
         });
-        let is_complete = |it: &ProviderLogin| {
-            [&it.client_id, &it.authorization_endpoint, &it.token_endpoint]
-                .iter()
-                .all(|text| !text.is_empty())
-        };
-        logins.filter(is_complete).collect()
+        logins.filter(|login| !login.client_id.is_empty()).collect()
     }
 }
 

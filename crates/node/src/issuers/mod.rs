@@ -1,7 +1,8 @@
 //! Keeps the keys of identity providers current in the root's state.
 //!
 //! The leader fetches them when it is elected, and then periodically. Any node fetches them for a login whose key is unknown,
-//! and repeats a fetch that has failed. A failure keeps the stored keys. Fetches run side by side, so a slow provider delays no other.
+//! and repeats a fetch that has failed. Any key set replaces the stored keys, also an empty one. Without an answer they stay, for
+//! however long. Fetches run side by side, so a slow provider delays no other.
 //!
 //! | file | purpose |
 //! | --- | --- |
@@ -20,14 +21,16 @@ use futures_util::stream::FuturesUnordered;
 use quorate_core::access::AccessChange;
 use quorate_core::command::Command;
 use quorate_core::ids::IssuerName;
-use quorate_core::issuer::{Issuer, IssuerChange};
+use quorate_core::issuer::{Fetched, Issuer, IssuerChange, IssuerSettings};
 use quorate_raft::AUDIT_TARGET;
 use tokio::time::Instant;
 
 pub use self::settings::check_issuer_settings;
+use crate::access::jwt::USABLE_KEYS;
+use crate::error::BrokerError;
 use crate::groups::Groups;
 
-/// A key that its provider has withdrawn is accepted for at most this long.
+/// While its provider answers, a withdrawn key is accepted for this long.
 const REFRESH_EVERY: Duration = Duration::from_secs(5 * 60);
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 /// The least time between the starts of two fetches from one provider, whatever tokens clients send.
@@ -101,30 +104,102 @@ pub(crate) async fn keep_keys_current(groups: Groups) {
     }
 }
 
-/// Fetches an issuer's keys, and stores them if they have changed. Returns its name.
+/// Returns the issuer's name.
 async fn refresh(groups: &Groups, name: IssuerName, issuer: Arc<Issuer>) -> IssuerName {
-    let fetches = &groups.access().fetches;
-    let _request = fetches.requests.lock().remove(&name);
-    match fetch_and_store(groups, &name, &issuer).await {
-        Ok(()) => drop(fetches.failures.lock().remove(&name)),
-        Err(why) => {
-            if fetches.failures.lock().insert(name.clone(), why.clone()).as_ref() != Some(&why) {
-                tracing::warn!(issuer = %name, why, "cannot fetch the keys of an issuer; its stored keys stay valid");
-            }
-        }
-    }
+    let _request = groups.access().fetches.requests.lock().remove(&name);
+    let fetched = provider::fetch(&issuer.settings).await;
+    record_fetch(groups, &name, &issuer.settings, fetched).await;
     name
 }
 
-async fn fetch_and_store(groups: &Groups, name: &IssuerName, issuer: &Issuer) -> Result<(), String> {
-    let fetched = provider::fetch(&issuer.settings).await?;
-    let is_stored =
-        || groups.look_at_root(|state| state.issuers().get(name).is_none_or(|it| it.fetched == fetched));
+/// Fetches the keys before new settings are stored, if a failure would cost a working issuer its keys or their renewal.
+pub(crate) async fn try_replacement(
+    present: &Issuer,
+    new: &IssuerSettings,
+) -> Result<Option<Fetched>, BrokerError> {
+    let keeps_keys =
+        !new.keys.is_empty() || !present.fetched.keys.is_empty() && is_fetched_alike(&present.settings, new);
+    if keeps_keys || present.keys().next().is_none() {
+        return Ok(None);
+    }
+    let why = match Box::pin(provider::fetch(new)).await {
+        Ok(fetched) if fetched.keys.is_empty() => no_usable_key(),
+        Ok(fetched) => return Ok(Some(fetched)),
+        Err(why) => why,
+    };
+    Err(BrokerError::Invalid {
+        field: "issuer",
+        problem: format!("it is not replaced, because the new settings get no keys: {why}"),
+    })
+}
+
+/// Stores the keys of a fetch with these settings, or notes its failure.
+pub(crate) async fn record_fetch(
+    groups: &Groups,
+    name: &IssuerName,
+    settings: &IssuerSettings,
+    fetched: Result<Fetched, String>,
+) {
+    let present = groups.look_at_root(|state| state.issuers().get(name).cloned());
+    let Some(present) = present.filter(|present| is_fetched_alike(&present.settings, settings)) else {
+        return;
+    };
+    let result = async {
+        let mut fetched = fetched?;
+        if fetched.token_endpoint.is_empty() {
+            // An optional discovery has failed, or was not needed.
+            fetched = Fetched {
+                keys: fetched.keys,
+                ..present.fetched.clone()
+            };
+        }
+        store(groups, name, settings, &fetched).await?;
+        match fetched.keys.is_empty() {
+            true => Err(no_usable_key()),
+            false => Ok(()),
+        }
+    };
+    let (result, fetches) = (result.await, &groups.access().fetches);
+    match result {
+        Ok(()) => {
+            fetches.failures.lock().remove(name);
+            fetches.stored.send_replace(());
+        }
+        Err(why) => {
+            if fetches.failures.lock().insert(name.clone(), why.clone()).as_ref() != Some(&why) {
+                tracing::warn!(issuer = %name, why, "cannot fetch the keys of an issuer");
+            }
+        }
+    }
+}
+
+fn is_fetched_alike(one: &IssuerSettings, other: &IssuerSettings) -> bool {
+    one.source() == other.source() && one.ca_file == other.ca_file && one.bearer_file == other.bearer_file
+}
+
+fn no_usable_key() -> String {
+    format!("the provider's key set has no key for signatures that is {USABLE_KEYS}")
+}
+
+async fn store(
+    groups: &Groups,
+    name: &IssuerName,
+    settings: &IssuerSettings,
+    fetched: &Fetched,
+) -> Result<(), String> {
+    let is_stored = || {
+        groups.look_at_root(|state| {
+            state
+                .issuers()
+                .get(name)
+                .is_none_or(|issuer| issuer.fetched == *fetched)
+        })
+    };
     if is_stored() {
         return Ok(());
     }
     let change = IssuerChange::SetFetched {
-        source: issuer.settings.source(),
+        source: settings.source(),
         fetched: Box::new(fetched.clone()),
     };
     let change = AccessChange::ChangeIssuer(name.clone(), change);

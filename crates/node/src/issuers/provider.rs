@@ -7,57 +7,91 @@ use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::header::{ACCEPT, AUTHORIZATION, HOST, USER_AGENT};
 use hyper::{Request, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
-use quorate_core::issuer::{Fetched, IssuerSettings};
+use quorate_core::issuer::{Fetched, IssuerSettings, SigningKey};
 use quorate_tls::Connector;
 use serde_json::Value;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
+use tokio::time::timeout;
 
 use crate::access::jwt::{Jwt, from_key_set, is_same_issuer};
 use crate::task::Task;
 
-const FETCH_WITHIN: Duration = Duration::from_secs(10);
+/// For each request. A fetch has at most two in a row.
+const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+/// For a discovery that only the dashboard needs, and that delays the keys.
+const OPTIONAL_DISCOVERY_WITHIN: Duration = Duration::from_secs(2);
+/// For the CA file and the bearer file.
+const FILES_WITHIN: Duration = Duration::from_secs(5);
 const RESPONSE_BYTES_MAX: usize = 256 << 10;
 /// Of a CA bundle or a token.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 const URL_BYTES_MAX: usize = 1 << 10;
 
-/// The error is for an administrator, and quotes no secret.
+/// The keys may be none. The error is for an administrator, and quotes no secret.
 pub(super) async fn fetch(settings: &IssuerSettings) -> Result<Fetched, String> {
-    let fetched = tokio::time::timeout(FETCH_WITHIN, discover_and_fetch(settings)).await;
-    fetched.map_err(|_| format!("the provider has not answered within {FETCH_WITHIN:?}"))?
+    let files = async { Ok::<_, String>((connector(settings).await?, bearer(settings).await?)) };
+    let files = timeout(FILES_WITHIN, files).await;
+    let (tls, bearer) =
+        files.map_err(|_| format!("the issuer's files were not read within {FILES_WITHIN:?}"))??;
+    let (tls, bearer) = (&tls, bearer.as_deref());
+    let (keys, discovered) = if settings.jwks_url.is_empty() {
+        let discovered = discover(tls, &settings.url, bearer).await?;
+        let jwks_url =
+            address(&discovered, "jwks_uri").ok_or("the discovery document has no jwks_uri with https")?;
+        (key_set(tls, jwks_url, bearer).await, discovered)
+    } else if settings.dashboard_client_id.is_empty() {
+        (key_set(tls, &settings.jwks_url, bearer).await, Value::Null)
+    } else {
+        // Perhaps only browsers reach the issuer's URL. The dashboard then discovers its endpoints itself.
+        let discovery = timeout(OPTIONAL_DISCOVERY_WITHIN, discover(tls, &settings.url, bearer));
+        let (keys, discovered) = tokio::join!(key_set(tls, &settings.jwks_url, bearer), discovery);
+        (keys, discovered.ok().and_then(Result::ok).unwrap_or_default())
+    };
+    let endpoint = |name| address(&discovered, name).unwrap_or_default().to_owned();
+    Ok(Fetched {
+        keys: keys?,
+        authorization_endpoint: endpoint("authorization_endpoint"),
+        token_endpoint: endpoint("token_endpoint"),
+    })
 }
 
-async fn discover_and_fetch(settings: &IssuerSettings) -> Result<Fetched, String> {
-    let (tls, bearer) = (connector(settings).await?, bearer(settings).await?);
-    let get = async |url: &str| {
-        let document = get_json(&tls, url, bearer.as_deref()).await;
-        document.map_err(|why| format!("{url}: {why}"))
-    };
-    let mut discovered = Value::Null;
-    if settings.jwks_url.is_empty() || !settings.dashboard_client_id.is_empty() {
-        let url = format!(
-            "{}/.well-known/openid-configuration",
-            settings.url.trim_end_matches('/')
-        );
-        discovered = get(&url).await?;
-        let named = discovered["issuer"].as_str().unwrap_or_default();
-        if !is_same_issuer(named, &settings.url) {
-            let named = &named[..named.floor_char_boundary(URL_BYTES_MAX)];
-            return Err(format!(
-                "{url} is of the issuer {named:?}; use that as the issuer's URL"
-            ));
-        }
+async fn discover(tls: &Connector, issuer: &str, bearer: Option<&str>) -> Result<Value, String> {
+    let url = format!(
+        "{}/.well-known/openid-configuration",
+        issuer.trim_end_matches('/')
+    );
+    let discovered = get(tls, &url, bearer).await?;
+    let named = discovered["issuer"].as_str().unwrap_or_default();
+    if !is_same_issuer(named, issuer) {
+        let named = &named[..named.floor_char_boundary(URL_BYTES_MAX)];
+        let url = without_query(&url);
+        return Err(format!(
+            "{url} is of the issuer {named:?}; use that as the issuer's URL"
+        ));
     }
-    let address = |name: &str| discovered[name].as_str().filter(|url| https(url).is_ok());
-    let jwks_url = Some(settings.jwks_url.as_str()).filter(|url| !url.is_empty());
-    let jwks_url = jwks_url.or(address("jwks_uri"));
-    let jwks_url = jwks_url.ok_or("the discovery document has no jwks_uri with https")?;
-    Ok(Fetched {
-        keys: from_key_set(&get(jwks_url).await?).map_err(|why| format!("{jwks_url}: {why}"))?,
-        authorization_endpoint: address("authorization_endpoint").unwrap_or_default().to_owned(),
-        token_endpoint: address("token_endpoint").unwrap_or_default().to_owned(),
-    })
+    Ok(discovered)
+}
+
+fn address<'a>(discovered: &'a Value, name: &str) -> Option<&'a str> {
+    discovered[name].as_str().filter(|url| https(url).is_ok())
+}
+
+async fn key_set(tls: &Connector, url: &str, bearer: Option<&str>) -> Result<Vec<SigningKey>, String> {
+    let keys = from_key_set(&get(tls, url, bearer).await?);
+    keys.ok_or_else(|| format!("{}: the answer is not a key set", without_query(url)))
+}
+
+async fn get(tls: &Connector, url: &str, bearer: Option<&str>) -> Result<Value, String> {
+    let document = timeout(ANSWER_WITHIN, Box::pin(get_json(tls, url, bearer))).await;
+    let document =
+        document.unwrap_or_else(|_| Err(format!("the provider has not answered within {ANSWER_WITHIN:?}")));
+    document.map_err(|why| format!("{}: {why}", without_query(url)))
+}
+
+/// A query may have a secret.
+fn without_query(url: &str) -> &str {
+    url.split_once('?').map_or(url, |(before, _)| before)
 }
 
 /// Parses an address, and also returns its `host:port`.

@@ -105,7 +105,7 @@ impl NodeFindingKind {
                 "run `quorate salvage DIRECTORY` on its machine, which publishes those messages, and then delete the directory"
             }
             Self::IssuerUnavailable => {
-                "repair the provider or the issuer's settings before it changes its key; tokens of the stored keys still log in"
+                "repair the provider or the issuer's settings soon: until then, no new key logs in, and no stored key is withdrawn"
             }
             Self::HistoryTrimmed => "add disk space, or lower keep_bytes or disk-free-min",
             Self::DroppedLogLines => {

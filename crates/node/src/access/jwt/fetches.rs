@@ -12,6 +12,8 @@ pub(crate) struct Fetches {
     /// The controller takes an entry when it starts a fetch, and drops it when the result is in this node's state.
     pub(crate) requests: Mutex<BTreeMap<IssuerName, watch::Sender<()>>>,
     pub(crate) requested: Notify,
+    /// Signals that this node has stored the result of a fetch.
+    pub(crate) stored: watch::Sender<()>,
     /// Why this node's last fetch failed.
     pub(crate) failures: Mutex<BTreeMap<IssuerName, String>>,
 }

@@ -37,7 +37,7 @@ const ALGORITHMS: [(&str, Algorithm, KeyKind, &dyn VerificationAlgorithm); 9] = 
 /// The bytes of an RSA key in PKCS #1, for the 2,048 to 8,192 bits that ring verifies with.
 const RSA_BYTES: std::ops::RangeInclusive<usize> = 264..=1048;
 
-const USABLE_KEYS: &str = "RSA of 2,048 to 8,192 bits, P-256, P-384 or Ed25519";
+pub(crate) const USABLE_KEYS: &str = "RSA of 2,048 to 8,192 bits, P-256, P-384 or Ed25519";
 
 /// Refuses the name of an algorithm that is never accepted.
 pub(crate) fn check_algorithm(name: &str) -> Result<(), String> {
@@ -113,15 +113,14 @@ impl JwtVerifier for RingVerifier {
     }
 }
 
-/// The keys for signatures in a JSON Web Key Set, in order. Others are left out.
-pub(crate) fn from_key_set(set: &Value) -> Result<Vec<SigningKey>, String> {
+/// The keys for signatures in a JSON Web Key Set, in order. Others are left out. None if the document is no key set.
+pub(crate) fn from_key_set(set: &Value) -> Option<Vec<SigningKey>> {
+    // Some encoders write an empty list as null, or leave it out.
+    let fields = set.as_object()?;
     let listed = set["keys"].as_array().into_iter().flatten();
     let mut keys = Vec::from_iter(listed.filter_map(from_jwk));
     keys.sort();
-    match keys.is_empty() {
-        true => Err(format!("it has no key for signatures that is {USABLE_KEYS}")),
-        false => Ok(keys),
-    }
+    (fields.is_empty() || fields.contains_key("keys")).then_some(keys)
 }
 
 fn from_jwk(jwk: &Value) -> Option<SigningKey> {

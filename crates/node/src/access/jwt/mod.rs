@@ -10,6 +10,7 @@ mod claims;
 mod fetches;
 mod keys;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,7 +25,7 @@ use serde_json::Value;
 
 pub(crate) use self::fetches::Fetches;
 pub use self::keys::signing_key_from_pem;
-pub(crate) use self::keys::{check_algorithm, from_key_set};
+pub(crate) use self::keys::{USABLE_KEYS, check_algorithm, from_key_set};
 use super::Access;
 use super::credentials::by_name;
 use crate::caller::Principal;
@@ -37,8 +38,10 @@ const TOKEN_BYTES_MAX: usize = 10 << 10;
 /// A token is accepted this long before its `nbf`, because the provider's clock may be ahead.
 const EARLY_MAX: Millis = Millis(60_000);
 
-/// How long a login waits for the fetch of a key that is not known yet.
-const KEY_WITHIN: Duration = Duration::from_secs(2);
+/// How long a login waits for the fetch of a key that is not known yet. Clients give up a handshake after about 15 s.
+const KEY_WITHIN: Duration = Duration::from_secs(13);
+/// The same, if the last fetch from that provider has failed.
+const KEY_AFTER_FAILURE_WITHIN: Duration = Duration::from_secs(2);
 
 /// Most characters of a claim that a refusal quotes.
 const QUOTED_CHARS_MAX: usize = 100;
@@ -195,14 +198,31 @@ impl Access {
             return Ok(Ok(accepted));
         }
         self.root.confirm_refusal().await?;
+        let mut stored = self.fetches.stored.subscribe();
         let mut lacking_key = Vec::new();
         let result = self.verify_locally(token, grace, &mut lacking_key);
         if result.is_ok() || lacking_key.is_empty() {
             return Ok(result);
         }
         let fetched = join_all(lacking_key.iter().map(|name| self.fetches.request(name)));
-        drop(tokio::time::timeout(KEY_WITHIN, fetched).await);
-        Ok(self.verify_locally(token, grace, &mut Vec::new()))
+        let has_failed = |name| self.fetches.failures.lock().contains_key(name);
+        let within = match lacking_key.iter().all(has_failed) {
+            true => KEY_AFTER_FAILURE_WITHIN,
+            false => KEY_WITHIN,
+        };
+        let mut fetched = pin!(tokio::time::timeout(within, fetched));
+        loop {
+            // A fetch that was already running may bring the key sooner.
+            let is_final = tokio::select! {
+                biased;
+                _ = &mut fetched => true,
+                _ = stored.changed() => false,
+            };
+            let result = self.verify_locally(token, grace, &mut Vec::new());
+            if is_final || result.is_ok() {
+                return Ok(result);
+            }
+        }
     }
 
     /// Tries each issuer of this node's state. Lists those that might have the token's key after a fetch.
