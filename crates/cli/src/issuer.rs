@@ -121,9 +121,9 @@ struct AddArgs {
     /// Also read scopes from this claim, such as realm_access.roles. Can be repeated
     #[arg(long = "scope-claim", value_name = "CLAIM")]
     scope_claims: Vec<String>,
-    /// A word in the token that stands for these scopes, separated by spaces. Can be repeated
-    #[arg(long = "scope-alias", value_name = "WORD=SCOPES", value_parser = pair)]
-    scope_aliases: Vec<(String, String)>,
+    /// A role or a group in the token that stands for these scopes, separated by spaces. Can be repeated
+    #[arg(long = "scope-alias", value_name = "NAME=SCOPES")]
+    scope_aliases: Vec<String>,
     /// Take the subject's name from this claim before sub and client_id. Can be repeated
     #[arg(long = "name-claim", value_name = "CLAIM")]
     name_claims: Vec<String>,
@@ -195,7 +195,13 @@ async fn add(args: AddArgs, context: &Context) -> Result<(), Failure> {
     settings.ignore_audience = args.ignore_audience;
     settings.scope_prefix = args.scope_prefix;
     settings.scope_claims = args.scope_claims;
-    settings.scope_aliases = args.scope_aliases.into_iter().collect();
+    let default_prefix = format!("{}.", settings.audience);
+    let prefix = settings.scope_prefix.as_ref().unwrap_or(&default_prefix);
+    for text in &args.scope_aliases {
+        let (name, scopes) = alias(text, prefix)
+            .ok_or_else(|| Failure::Usage(format!("--scope-alias {text}: expected NAME=SCOPES")))?;
+        settings.scope_aliases.insert(name.to_owned(), scopes.to_owned());
+    }
     settings.name_claims = args.name_claims;
     settings.check_at_login_only = args.check_at_login_only;
     settings.dashboard_client_id = args.dashboard_client_id.unwrap_or_default();
@@ -373,9 +379,42 @@ fn summary(token: &TokenRights) -> String {
     text
 }
 
+/// Both the name and the scopes may have `=`, so the last one before the first scope separates them.
+fn alias<'a>(text: &'a str, prefix: &str) -> Option<(&'a str, &'a str)> {
+    let name_bytes_min = text.find('=')?;
+    let starts = ["configure", "write", "read", "tag"]
+        .map(|kind| text[name_bytes_min..].find(&format!("{prefix}{kind}:")));
+    let first_scope = starts
+        .into_iter()
+        .flatten()
+        .min()
+        .map_or(text.len(), |start| name_bytes_min + start);
+    let separator = text[..first_scope].rfind('=')?;
+    Some((text[..separator].trim(), text[separator + 1..].trim()))
+}
+
 fn pair(text: &str) -> Result<(String, String), String> {
     let (name, value) = text
         .split_once('=')
         .ok_or("expected two parts with = between them")?;
     Ok((name.trim().to_owned(), value.trim().to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_name_and_the_scopes_of_an_alias_may_have_equals_signs() {
+        for (name, scopes) in [
+            ("ops", "mq.read:*/a=b mq.tag:c"),
+            ("CN=Queue Users,OU=x", "mq.read:*/a=b"),
+            ("CN=read:all,OU=x", "openid mq.write:*/*"),
+            ("mq.tag:old", "mq.tag:new"),
+            ("YQ==", ""),
+        ] {
+            assert_eq!(
+                super::alias(&format!("{name}={scopes}"), "mq."),
+                Some((name, scopes))
+            );
+        }
+    }
 }

@@ -44,7 +44,7 @@ pub(super) fn add_file(
         }
         let is_name =
             |name: &str| !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'#');
-        let Some((name, rest)) = line.split_once('=').filter(|(name, _)| is_name(name.trim_end())) else {
+        let Some((name, rest)) = split_at_equals(line).filter(|(name, _)| is_name(name.trim_end())) else {
             return Err(invalid(
                 &lookalike(line).unwrap_or_else(|| "expected key = value".to_owned()),
             ));
@@ -64,6 +64,18 @@ pub(super) fn add_file(
         );
     }
     Ok(())
+}
+
+/// The key of an alias may have `=`, as in `auth_oauth2.scope_aliases.CN=ops,OU=x = SCOPES`.
+fn split_at_equals(line: &str) -> Option<(&str, &str)> {
+    let (name, rest) = line.split_once('=')?;
+    let is_alias = name
+        .strip_prefix("auth_oauth2.scope_aliases.")
+        .is_some_and(|alias| !alias.contains(['.', ' ']));
+    let spaced = line
+        .split_once(" = ")
+        .filter(|(name, _)| is_alias && !name.contains('#'));
+    spaced.or(Some((name, rest)))
 }
 
 /// The text after `=` without its comment and its single quotes. Double quotes are part of a value.

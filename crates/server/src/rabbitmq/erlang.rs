@@ -11,7 +11,7 @@ use crate::text_file;
 const DEPTH_MAX: usize = 32;
 
 /// The first part of a key, and its name in `rabbitmq.conf`. A key of the application `rabbit` has no prefix there.
-const RENAMED: [(&str, &str); 15] = [
+const RENAMED: [(&str, &str); 22] = [
     ("tcp_listeners", "listeners.tcp"),
     ("ssl_listeners", "listeners.ssl"),
     ("definitions.local_path", "definitions.local.path"),
@@ -27,6 +27,25 @@ const RENAMED: [(&str, &str); 15] = [
     ("prometheus.tcp_config", "prometheus.tcp"),
     ("prometheus.ssl_config", "prometheus.ssl"),
     ("cluster_nodes", "cluster_formation.classic_config.nodes"),
+    (
+        "auth_backend_oauth2.extra_scopes_source",
+        "auth_oauth2.additional_scopes_key",
+    ),
+    (
+        "auth_backend_oauth2.key_config.algorithms",
+        "auth_oauth2.algorithms",
+    ),
+    (
+        "auth_backend_oauth2.key_config.default_key",
+        "auth_oauth2.default_key",
+    ),
+    ("auth_backend_oauth2.key_config.jwks_url", "auth_oauth2.jwks_url"),
+    (
+        "auth_backend_oauth2.key_config.signing_keys",
+        "auth_oauth2.signing_keys",
+    ),
+    ("auth_backend_oauth2.key_config", "auth_oauth2.https"),
+    ("auth_backend_oauth2", "auth_oauth2"),
 ];
 
 enum Term {
@@ -105,6 +124,14 @@ pub(super) fn add_arguments(
     Ok(())
 }
 
+/// An integer such as `1_000` or `16#ff`, in decimal digits.
+pub(super) fn decimal(text: &str) -> Option<String> {
+    let text = text.replace('_', "");
+    let (radix, digits) = text.split_once('#').unwrap_or(("10", &text));
+    let radix = radix.parse().ok().filter(|radix| (2..=36).contains(radix))?;
+    Some(u128::from_str_radix(digits, radix).ok()?.to_string())
+}
+
 fn read_list(path: &Path) -> Result<Vec<Term>, String> {
     let text = text_file::read(path)?;
     let mut parser = Parser(&text);
@@ -128,6 +155,12 @@ fn add(keys: &mut Keys, application: &str, name: &str, value: &Term, source: &st
         _ => format!("{}.{name}", application.trim_start_matches("rabbitmq_")),
     };
     keys.take_all(&renamed(&name));
+    for (_, new) in RENAMED
+        .iter()
+        .filter(|(old, _)| old.starts_with(&format!("{name}.")))
+    {
+        keys.take_all(new);
+    }
     let mut flat = Vec::new();
     match (name.as_str(), value) {
         ("vm_memory_high_watermark", Term::Word(_)) => value.flatten(format!("{name}.relative"), &mut flat),
@@ -137,6 +170,14 @@ fn add(keys: &mut Keys, application: &str, name: &str, value: &Term, source: &st
         ("loopback_users" | "default_user_tags", Term::List(items)) if !items.is_empty() => {
             let members = items.iter().filter_map(Term::as_text);
             flat.extend(members.map(|member| (format!("{name}.{member}"), "true".to_owned())));
+        }
+        ("auth_backend_oauth2.scope_aliases", Term::List(items))
+            if let Some(aliases) = items.iter().map(Term::as_alias).collect::<Option<Vec<_>>>() =>
+        {
+            for ((alias, scopes), number) in aliases.into_iter().zip(1..) {
+                flat.push((format!("{name}.{number}.alias"), alias));
+                flat.push((format!("{name}.{number}.scope"), scopes));
+            }
         }
         _ => value.flatten(name, &mut flat),
     }
@@ -157,8 +198,26 @@ impl Term {
     fn as_pair(&self) -> Option<(&str, &Self)> {
         match self {
             Self::Tuple(items) if let [Self::Word(name), value] = &items[..] => Some((name, value)),
+            // The entry of a map, such as a signing key.
+            Self::Tuple(items) if let [Self::Text(name), value @ Self::Tuple(_)] = &items[..] => {
+                Some((name, value))
+            }
             _ => None,
         }
+    }
+
+    /// An alias, and its scopes with spaces between them. A space within a scope is encoded.
+    fn as_alias(&self) -> Option<(String, String)> {
+        let Self::Tuple(items) = self else { return None };
+        let (alias, scopes) = match &items[..] {
+            [alias, Self::List(scopes)] => (alias, &scopes[..]),
+            [alias, scope] => (alias, std::slice::from_ref(scope)),
+            _ => return None,
+        };
+        let scopes = scopes
+            .iter()
+            .map(|scope| Some(scope.as_text()?.replace(' ', "%20")));
+        Some((alias.as_text()?, scopes.collect::<Option<Vec<_>>>()?.join(" ")))
     }
 
     /// Also an address and its port.
@@ -227,7 +286,7 @@ impl Parser<'_> {
             // A shell may have removed the quotes of a path.
             let rest = self
                 .0
-                .trim_start_matches(|it: char| it.is_alphanumeric() || "_@.-/".contains(it));
+                .trim_start_matches(|it: char| it.is_alphanumeric() || "_@.-/#+".contains(it));
             let word = &self.0[..self.0.len() - rest.len()];
             self.0 = rest;
             Term::Word(
@@ -259,7 +318,11 @@ impl Parser<'_> {
         let (mut characters, mut text) = (self.0.chars(), String::new());
         while let Some(character) = characters.next() {
             match character {
-                '\\' => text.extend(characters.next()),
+                '\\' => text.extend(
+                    characters
+                        .next()
+                        .map(|escaped| if escaped == 'n' { '\n' } else { escaped }),
+                ),
                 _ if character == quote => {
                     self.0 = characters.as_str();
                     return Ok(text);

@@ -34,8 +34,11 @@ impl fmt::Display for Key {
 }
 
 impl Key {
+    /// An integer may have any of Erlang's forms.
     pub(super) fn parse<T: FromStr>(&self, expected: &str) -> Result<T, String> {
-        self.value.parse().map_err(|_| self.invalid(expected))
+        let as_integer = || erlang::decimal(&self.value)?.parse().ok();
+        let parsed = self.value.parse().ok().or_else(as_integer);
+        parsed.ok_or_else(|| self.invalid(expected))
     }
 
     pub(super) fn invalid(&self, expected: &str) -> String {

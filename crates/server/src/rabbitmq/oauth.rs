@@ -56,13 +56,10 @@ impl Translation<'_> {
                     .iter()
                     .any(|name| key.is_under(&format!("{PREFIX}.{name}")))
             };
-            // The second name is the plugin's in Erlang's format.
-            let is_of_plugin = |key: &&Key| key.is_under(PREFIX) || key.is_under("auth_backend_oauth2");
             if let Some(key) = self
                 .keys
                 .iter()
-                .filter(is_of_plugin)
-                .find(|key| !is_harmless(key))
+                .find(|key| key.is_under(PREFIX) && !is_harmless(key))
             {
                 return Err(format!(
                     "{key}: it changes which tokens log in, and is not supported"
@@ -121,8 +118,18 @@ fn settings(keys: &mut Keys) -> Result<IssuerSettings, String> {
         .map(|(_, key)| key.value)
         .collect();
     for (id, key) in below("signing_keys") {
-        let pem = text_file::read(Path::new(&key.value))?;
-        let parsed = signing_key_from_pem(&id, pem.as_bytes());
+        // In Erlang's format, the kind of the value follows the id.
+        let (id, pem) = match id.strip_suffix(".pem") {
+            Some(id) if key.value.contains("-----BEGIN") => (id, key.value.clone()),
+            _ if id.contains(".map.") || id.ends_with(".json") => {
+                return Err(format!("{key}: only a key in PEM is read"));
+            }
+            _ => (
+                id.trim_end_matches(".pem_file"),
+                text_file::read(Path::new(&key.value))?,
+            ),
+        };
+        let parsed = signing_key_from_pem(id, pem.as_bytes());
         settings
             .keys
             .push(parsed.map_err(|problem| format!("{key}: {problem}"))?);
@@ -135,14 +142,12 @@ fn settings(keys: &mut Keys) -> Result<IssuerSettings, String> {
                 let found = aliases
                     .iter()
                     .find(|(other, _)| *other == format!("{place}.alias"));
-                &found
-                    .ok_or_else(|| format!("{key}: its alias is missing"))?
-                    .1
-                    .value
+                let (_, alias) = found.ok_or_else(|| format!("{key}: its alias is missing"))?;
+                alias.value.clone()
             }
-            None => rest,
+            None => rest.replace("\\.", "."),
         };
-        settings.scope_aliases.insert(alias.clone(), words(&key.value));
+        settings.scope_aliases.insert(alias, words(&key.value));
     }
     if keys.get("management.oauth_enabled").and_then(Key::as_bool) == Some(true)
         && !settings.url.is_empty()

@@ -3,6 +3,7 @@
 use quorate_values::{Duration, Size};
 
 use super::Translation;
+use super::erlang::decimal;
 use super::keys::Key;
 
 /// A node does not start with a lower watermark.
@@ -20,8 +21,18 @@ impl Translation<'_> {
             && self.may_set("amqp-consumer-timeout", &key)
         {
             let is_off = key.value == "undefined" || key.value == "infinity" || key.as_bool() == Some(false);
-            let millis = if is_off { 0 } else { key.parse("milliseconds")? };
-            self.settings.amqp_consumer_timeout = Some(Duration(std::time::Duration::from_millis(millis)));
+            match if is_off {
+                Ok(0)
+            } else {
+                key.parse::<u128>("a number of milliseconds")
+            } {
+                Ok(millis) => {
+                    let timeout = std::time::Duration::from_millis(millis.try_into().unwrap_or(u64::MAX));
+                    self.settings.amqp_consumer_timeout = Some(Duration(timeout));
+                }
+                // RabbitMQ starts with any term here.
+                Err(problem) => self.result.warnings.push(format!("{problem}, and is ignored")),
+            }
         }
         let memory = self.keys.take("total_memory_available_override_value");
         let memory = memory.as_ref().map(bytes).transpose()?;
@@ -70,7 +81,8 @@ impl Translation<'_> {
 
 /// Unlike in Quorate's settings, a bare `M` is 1,000,000.
 fn bytes(key: &Key) -> Result<u64, String> {
-    let size: Result<Size, _> = format!("{}B", key.value.trim_end_matches(['b', 'B'])).parse();
+    let text = decimal(&key.value).unwrap_or_else(|| key.value.clone());
+    let size: Result<Size, _> = format!("{}B", text.trim_end_matches(['b', 'B'])).parse();
     size.map(|size| size.0)
         .map_err(|_| key.invalid("a size such as 2GB"))
 }

@@ -356,7 +356,9 @@ fn data_in_the_default_directory_stays_in_use_with_a_warning() {
 fn the_keys_of_the_oauth_plugin_become_an_issuer() {
     let keys = "resource_server_id = mq\nissuer = https://id\nverify_aud = false\nscope_prefix = ''\nalgorithms.1 = RS256\n\
                 additional_scopes_key = roles realm.roles\npreferred_username_claims.10 = b\npreferred_username_claims.2 = a\n\
-                scope_aliases.ops = tag:a tag:b\nscope_aliases.1.alias = api://dev\nscope_aliases.1.scope = tag:c";
+                scope_aliases.ops = tag:a tag:b\nscope_aliases.1.alias = api://dev\nscope_aliases.1.scope = tag:c\n\
+                scope_aliases.2.alias=CN = a b,OU=x\nscope_aliases.2.scope = tag:d\nscope_aliases.CN=ops,OU=x = tag:e\n\
+                scope_aliases.a\\.b=read:*/a=b";
     let lines = Vec::from_iter(keys.lines().map(|line| format!("auth_oauth2.{line}")));
     let (settings, translated) = conf(&format!(
         "auth_backends.1 = rabbit_auth_backend_oauth2\n{}",
@@ -377,6 +379,50 @@ fn the_keys_of_the_oauth_plugin_become_an_issuer() {
     assert_eq!(issuer.name_claims, ["a", "b"]);
     assert_eq!(issuer.scope_aliases["ops"], ["tag:a", "tag:b"]);
     assert_eq!(issuer.scope_aliases["api://dev"], ["tag:c"]);
+    assert_eq!(issuer.scope_aliases["CN = a b,OU=x"], ["tag:d"]);
+    assert_eq!(issuer.scope_aliases["CN=ops,OU=x"], ["tag:e"]);
+    assert_eq!(issuer.scope_aliases["a.b"], ["read:*/a=b"]);
+}
+
+#[test]
+fn the_oauth_plugin_is_also_configured_in_erlangs_format() {
+    let conf = "auth_backends.1 = oauth2\nauth_oauth2.scope_aliases.replaced = tag:a\nauth_oauth2.signing_keys.replaced = missing";
+    let advanced = r#"[{rabbitmq_auth_backend_oauth2, [
+        {resource_server_id, <<"mq">>}, {extra_scopes_source, <<"roles">>}, {preferred_username_claims, [<<"name">>]},
+        {scope_aliases, #{<<"CN=Queue Users,OU=x.alias">> => [<<"read:*/a b">>, "tag:b"], <<"one">> => <<"tag:c">>}},
+        {key_config, [{jwks_url, "https://id/keys"}, {cacertfile, "/ca.pem"}, {peer_verification, verify_peer},
+            {default_key, <<"main">>}, {signing_keys, #{<<"main">> => {pem, <<"-----BEGIN PUBLIC KEY-----
+MCowBQYDK2VwAyEAGb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE=\n-----END PUBLIC KEY-----">>}}}]}]}]."#;
+    let translate =
+        |advanced| Setup::new(&[("rabbitmq.conf", conf), ("advanced.config", advanced)]).translate(&[], &[]);
+    let ConfiguredIssuer::Present(issuer) = translate(advanced).unwrap().1.issuer else {
+        panic!("there is no issuer");
+    };
+    assert_eq!(
+        [
+            &issuer.audience,
+            &issuer.jwks_url,
+            &issuer.ca_file,
+            &issuer.default_key,
+            &issuer.keys[0].id
+        ],
+        ["mq", "https://id/keys", "/ca.pem", "main", "main"]
+    );
+    assert_eq!([issuer.scope_claims, issuer.name_claims], [["roles"], ["name"]]);
+    assert_eq!(issuer.scope_aliases.len(), 2);
+    assert_eq!(
+        issuer.scope_aliases["CN=Queue Users,OU=x.alias"],
+        ["read:*/a%20b", "tag:b"]
+    );
+    assert_eq!(issuer.scope_aliases["one"], ["tag:c"]);
+
+    let shared = r#"[{rabbitmq_auth_backend_oauth2, [{resource_server_id, <<"mq">>},
+        {key_config, [{signing_keys, #{<<"main">> => {map, #{<<"value">> => <<"s3cret">>}}}}]}]}]."#;
+    let problem = translate(shared).unwrap_err();
+    assert!(
+        problem.contains("only a key in PEM") && !problem.contains("s3cret"),
+        "{problem}"
+    );
 }
 
 #[test]
@@ -448,11 +494,48 @@ fn booleans_are_read_in_any_case() {
 }
 
 #[test]
-fn the_consumer_timeout_is_honoured_or_refused() {
-    let seconds = |text| conf(text).map(|(settings, _)| settings.amqp_consumer_timeout.unwrap().0.as_secs());
-    assert_eq!(seconds("consumer_timeout = 1800000"), Ok(1_800));
-    assert_eq!(seconds("[{rabbit, [{consumer_timeout, undefined}]}]."), Ok(0));
-    assert!(seconds("consumer_timeout = soon").is_err());
+fn no_consumer_timeout_stops_the_start() {
+    for (value, expected) in [
+        ("1800000", Some(1_800_000)),
+        ("1_800_000", Some(1_800_000)),
+        ("+1800000", Some(1_800_000)),
+        ("99999999999999999999999", Some(u64::MAX.into())),
+        ("0", Some(0)),
+        ("undefined", Some(0)),
+        ("infinity", Some(0)),
+        ("false", Some(0)),
+        ("-1", None),
+        ("1.8e+6", None),
+        ("soon", None),
+        ("[]", None),
+        ("{minutes, 30}", None),
+    ] {
+        let argument = format!("-rabbit consumer_timeout {value}");
+        for started in [
+            conf(&format!("consumer_timeout = {value}")),
+            conf(&format!("[{{rabbit, [{{consumer_timeout, {value}}}]}}].")),
+            Setup::new(&[]).translate(&[("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", &argument)], &[]),
+        ] {
+            let (settings, translated) = started.unwrap();
+            let millis = settings
+                .amqp_consumer_timeout
+                .map(|timeout| timeout.0.as_millis());
+            assert_eq!(
+                (millis, translated.warnings.is_empty()),
+                (expected, expected.is_some()),
+                "{value}"
+            );
+        }
+    }
+}
+
+#[test]
+fn an_integer_may_have_any_of_erlangs_forms() {
+    let (settings, _) = conf("[{rabbit, [{heartbeat, 16#1_e}, {disk_free_limit, 50_000_000}]}].").unwrap();
+    assert_eq!(
+        (heartbeat(&settings), settings.disk_free_min),
+        (30, Some(Size(50_000_000)))
+    );
 }
 
 #[test]
