@@ -234,6 +234,8 @@ function showHeader() {
  * @returns {HTMLElement}
  */
 function loginForm(failure) {
+  /** @param {unknown} error */
+  const showFailure = (error) => show(currentView(), [loginForm(`The sign-in failed: ${errorText(error)}`)]);
   /** @param {Event} event */
   const onsubmit = (event) => {
     event.preventDefault();
@@ -268,7 +270,7 @@ function loginForm(failure) {
         ? h(
             "p",
             {},
-            button(`Sign in with ${provider.issuer}`, () => signIn(provider)),
+            button(`Sign in with ${provider.issuer}`, () => signIn(provider).catch(showFailure)),
           )
         : note(`To sign in with ${provider.issuer}, open the dashboard over HTTPS.`),
     ),

@@ -31,13 +31,15 @@ auth_oauth2.default_key = main
 auth_oauth2.signing_keys.main = {keys}/main.pem
 auth_oauth2.signing_keys.curve = {keys}/curve.pem
 auth_oauth2.signing_keys.certified = {keys}/main.crt
-auth_oauth2.additional_scopes_key = roles realm_access.roles
+auth_oauth2.additional_scopes_key = roles realm_access.roles teams.roles
 auth_oauth2.preferred_username_claims.1 = user_name
 auth_oauth2.preferred_username_claims.2 = sub
 auth_oauth2.preferred_username_claims.3 = client_id
 auth_oauth2.scope_aliases.reader = mq.read:*/* mq.tag:management
 auth_oauth2.scope_aliases.1.alias = api://writer
 auth_oauth2.scope_aliases.1.scope = mq.write:*/*
+auth_oauth2.scope_aliases.2.alias = CN=Queue Users,OU=x
+auth_oauth2.scope_aliases.2.scope = mq.configure:*/*
 """
 # What a token has besides the usual claims and header. None removes a claim.
 ALIKE: dict[str, dict[str, Any]] = {
@@ -69,6 +71,29 @@ ALIKE: dict[str, dict[str, Any]] = {
     "nested": {"realm_access": {"roles": ["mq.read:*/*", "offline_access"]}},
     "in_a_list_of_objects": {"authorization": {"permissions": [{"scopes": ["mq.write:*/*"]}]}},
     "by_audience": {"roles": {"mq": ["read:*/*"], "other": ["write:*/*"]}},
+    "a_word_of_a_group": {"roles": ["Former reader", "reader "]},
+    "a_word_of_a_nested_group": {"realm_access": {"roles": ["Former reader"]}},
+    "a_word_of_a_listed_scope": {"scope": ["no mq.read:*/*", "no reader"]},
+    "a_word_of_an_item_by_audience": {"roles": {"mq": ["no read:*/*"]}},
+    "words_by_audience": {"roles": {"mq": "read:*/* write:*/*"}},
+    "words_of_a_text": {"roles": "staff  reader"},
+    "words_in_a_list_of_objects": {"teams": [{"roles": "staff reader"}]},
+    "other_white_space": {"scope": "no\treader no\u00a0reader no\nreader"},
+    "a_group_with_a_space": {"roles": ["CN=Queue Users,OU=x"]},
+    "a_text_with_that_group": {"roles": "CN=Queue Users,OU=x"},
+    "an_alias_in_another_case": {"roles": ["Reader"]},
+    "a_scope_with_a_space": {"scope": ["mq.configure:*/a b"]},
+    "a_tag_with_a_space": {"scope": [*ALL.split(), "mq.tag:impersonator no"]},
+    "a_variable_with_a_space": {"scope": "mq.configure:*/{team}", "team": "a b"},
+    "a_variable_that_is_a_list": {"scope": "mq.configure:*/{team}*", "team": ["ann"]},
+    "rich_authorization_without_a_type": {
+        "authorization_details": [{"type": "mq", "locations": ["cluster:mq"], "actions": ["read"]}]
+    },
+    "audiences_in_a_text": {"scope": ALL, "aud": "account mq"},
+    "audiences_in_an_item": {"scope": ALL, "aud": ["account mq"]},
+    "a_name_that_ends_in_a_space": {"scope": ALL, "user_name": "bob "},
+    "a_name_in_quotes": {"scope": ALL, "user_name": '"bob"'},
+    "a_name_that_is_a_list": {"scope": ALL, "user_name": ["bob"]},
     "a_preferred_name": {"scope": ALL, "user_name": "bob"},
     "a_client_id": {"scope": ALL, "sub": None, "client_id": "ann"},
     "another_audience": {"scope": ALL, "aud": "other"},
@@ -103,6 +128,7 @@ ACTIONS: dict[str, Callable[[BlockingChannel], object]] = {
     "publish": publish("", "ann-jobs"),
     "publish as ann": publish("", "ann-jobs", user_id="ann"),
     "publish as bob": publish("", "ann-jobs", user_id="bob"),
+    "publish as bob with a space": publish("", "ann-jobs", user_id="bob "),
     "publish to a topic": publish("amq.topic", "eu.1"),
     "publish to another topic": publish("amq.topic", "us.1"),
     "publish directly": publish("amq.direct", "us.1"),
@@ -205,6 +231,11 @@ def test_quorate_refuses_more(keys: Path, case: str) -> None:
     assert outcomes(QUORATE_PORT, password) == 403 != outcomes(PORT, password)
 
 
+def test_only_rabbitmq_splits_an_item_within_a_list_of_objects(keys: Path) -> None:
+    password = token(keys, teams=[{"roles": ["Former reader"]}])
+    assert outcomes(QUORATE_PORT, password) == 530 != outcomes(PORT, password)
+
+
 @pytest.mark.parametrize("port", [PORT, QUORATE_PORT], ids=["on_rabbitmq", "on_quorate"])
 def test_a_secret_is_updated_and_a_password_is_refused(keys: Path, port: int) -> None:
     with pytest.raises(AMQPConnectionError, match="403"):
@@ -212,7 +243,7 @@ def test_a_secret_is_updated_and_a_password_is_refused(keys: Path, port: int) ->
     expires_at = int(time.time()) + 10
     first = token(keys, scope=ALL, exp=expires_at)
     with suppress(ConnectionClosedByBroker), connect(port, first) as connection:
-        connection.update_secret(token(keys, scope=ALL), "renewed")
+        connection.update_secret(token(keys, scope=f"{ALL} mq.tag:monitoring"), "renewed")
         wait_for("the first token's expiry", lambda: time.time() > expires_at + 1)
         channel = connection.channel()
         channel.confirm_delivery()

@@ -50,7 +50,7 @@ GRPC = _suite("grpc", 2)
 HAPROXY = _suite("haproxy", 2, {"haproxy": "haproxy"})
 ISSUERS = _suite(
     "issuers",
-    50,
+    72,
     {"chromedriver": "chromium-driver"},
     lambda: (rabbitmq.install(), providers.install_glewlwyd(), providers.install_kubernetes()),
 )
