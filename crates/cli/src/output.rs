@@ -108,6 +108,7 @@ macro_rules! note {
 }
 
 pub(crate) fn write_error(text: &str) {
+    let text = quorate_client::without_tokens(text);
     let _ = io::stderr().write_all(escaped(text.as_bytes()).as_bytes());
 }
 

@@ -4,6 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use quorate_proto::redact::without_tokens;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 
@@ -377,11 +378,12 @@ fn with_port(endpoint: &str) -> String {
 }
 
 fn check(endpoint: &str) -> Result<()> {
-    let malformed = || Error::Invalid(format!("endpoint {endpoint:?} is not of the form host:port"));
+    let shown = without_tokens(endpoint);
+    let malformed = || Error::Invalid(format!("endpoint {shown:?} is not of the form host:port"));
     let (host, port) = endpoint.rsplit_once(':').ok_or_else(malformed)?;
     let port: u16 = port.parse().map_err(|_| malformed())?;
     let uri: Result<tonic::codegen::http::Uri, _> = format!("http://{endpoint}").parse();
-    if host.is_empty() || host.contains('/') || port == 0 || uri.is_err() {
+    if host.is_empty() || host.contains('/') || port == 0 || uri.is_err() || shown != endpoint {
         return Err(malformed());
     }
     Ok(())

@@ -205,6 +205,8 @@ pub use queue::{
     QueueInfo, Removed, UpdateQueue,
 };
 pub use queue_settings::{Overflow, QUEUE_SETTINGS, QueueSettings};
+#[doc(hidden)]
+pub use quorate_proto::redact::without_tokens;
 pub use reader::{ReadStream, StreamItem, StreamReader};
 pub use reason::{Reason, ReasonClass};
 pub use redrive::{Redrive, RedriveBatch, Redriven, UndoReport, Undone};

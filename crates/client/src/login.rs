@@ -11,6 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, Shared};
 use percent_encoding::{CONTROLS, utf8_percent_encode};
+use quorate_proto::redact::without_tokens;
 use tokio::io::AsyncReadExt as _;
 use tonic::metadata::AsciiMetadataValue;
 
@@ -99,7 +100,7 @@ async fn checked(token: BoxFuture<'static, io::Result<String>>) -> Result<Arc<Cr
                 ..Credentials::bearer(&token)
             }));
         }
-        Ok(Err(error)) => error.to_string(),
+        Ok(Err(error)) => without_tokens(&error.to_string()),
         Err(_) => format!("no answer within {ANSWER_MAX:?}"),
     };
     Err(format!("cannot get the token for the login: {why}"))

@@ -3,6 +3,7 @@
 use std::fmt::Display;
 
 use amq_protocol::types::ShortString;
+use quorate_node::access::without_tokens;
 use quorate_node::types::Rejection;
 use quorate_node::{BrokerError, Class, Reason};
 use quorate_rabbitmq::arguments::Invalid;
@@ -91,7 +92,7 @@ impl Code {
     pub(crate) fn because(self, text: impl Display) -> Fault {
         Fault::Refused(Refusal {
             code: self,
-            text: text.to_string(),
+            text: without_tokens(&text.to_string()),
             is_fatal: !(400..500).contains(&(self as u16)),
             method: (0, 0),
         })

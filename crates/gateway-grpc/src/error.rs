@@ -1,5 +1,6 @@
 //! Maps errors to gRPC status codes and `ErrorDetail`.
 
+use quorate_node::access::without_tokens;
 use quorate_node::types::{LeaderInfo, MembershipError, Rejection};
 use quorate_node::{BrokerError, Class};
 use quorate_proto::v1::{ErrorDetail, NodeAddress, Reason};
@@ -18,7 +19,7 @@ pub(crate) fn detail(error: &BrokerError, addresses: &Addresses) -> ErrorDetail 
             leader.client_address.clone_from(&address.client_address);
             (Some(address), BrokerError::NotLeader(leader).to_string())
         }
-        _ => (None, error.to_string()),
+        _ => (None, without_tokens(&error.to_string())),
     };
     ErrorDetail {
         reason: reason.into(),
@@ -67,7 +68,7 @@ pub(crate) fn membership(error: &MembershipError, addresses: &Addresses) -> Stat
     };
     let detail = ErrorDetail {
         reason: reason.into(),
-        message: error.to_string(),
+        message: without_tokens(&error.to_string()),
         retryable: may_have_applied,
         may_have_applied,
         ..ErrorDetail::default()

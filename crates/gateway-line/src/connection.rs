@@ -6,7 +6,7 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_node::access::{LOGIN_BYTES_MAX, audit_oversized_login};
+use quorate_node::access::{LOGIN_BYTES_MAX, audit_oversized_login, without_tokens};
 use quorate_node::broker::{Publication, Publish, Published};
 use quorate_node::config::BODY_BYTES_MAX;
 use quorate_node::connection::{Availability, Connection as Handle, Pending};
@@ -335,7 +335,7 @@ impl Connection {
             self.socket.output,
             "ERR {} {}",
             reason.name(),
-            text.replace(char::is_control, " ")
+            without_tokens(text).replace(char::is_control, " ")
         );
     }
 

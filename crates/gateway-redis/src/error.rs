@@ -2,6 +2,7 @@
 
 use std::fmt::Display;
 
+use quorate_node::access::without_tokens;
 use quorate_node::{BrokerError, Reason};
 
 /// The text of an error reply.
@@ -12,7 +13,7 @@ pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 
 impl Error {
     pub(crate) fn new(text: impl Display) -> Self {
-        Self(format!("ERR {text}"))
+        Self(without_tokens(&format!("ERR {text}")))
     }
 
     pub(crate) fn arguments(command: &[u8]) -> Self {
@@ -35,7 +36,7 @@ impl From<BrokerError> for Error {
     fn from(error: BrokerError) -> Self {
         match error.reason() {
             Reason::LoginRefused => Self(format!("WRONGPASS {error}")),
-            Reason::AccessRefused => Self(format!("NOPERM {error}")),
+            Reason::AccessRefused => Self(without_tokens(&format!("NOPERM {error}"))),
             reason => Self::new(format_args!("{} {error}", reason.name())),
         }
     }
@@ -43,5 +44,5 @@ impl From<BrokerError> for Error {
 
 /// A command's name within an error.
 pub(crate) fn shown(word: &[u8]) -> String {
-    String::from_utf8_lossy(&word[..word.len().min(64)]).to_lowercase()
+    without_tokens(&String::from_utf8_lossy(&word[..word.len().min(64)])).to_lowercase()
 }

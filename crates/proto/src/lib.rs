@@ -8,6 +8,7 @@
 #![allow(missing_docs, clippy::all, clippy::pedantic, unreachable_pub)]
 
 mod reasons;
+pub mod redact;
 pub mod status;
 
 /// The public API, `quorate.v1`.

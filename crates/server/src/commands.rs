@@ -71,10 +71,23 @@ impl Cli {
     pub(crate) fn from_command_line() -> Self {
         let program = Self::program();
         let arguments = arguments::with_options_last(&program, std::env::args_os().collect());
-        let arguments = hyphens::mark_values(&program, arguments).unwrap_or_else(|error| error.exit());
-        let matches = grouped(program).get_matches_from(arguments);
-        Self::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
+        let arguments = hyphens::mark_values(&program, arguments).unwrap_or_else(|error| exit_with(&error));
+        let matches = grouped(program)
+            .try_get_matches_from(arguments)
+            .unwrap_or_else(|error| exit_with(&error));
+        Self::from_arg_matches(&matches).unwrap_or_else(|error| exit_with(&error))
     }
+}
+
+/// Clap quotes an argument that it does not expect, which may be a token.
+fn exit_with(error: &clap::Error) -> ! {
+    let text = error.to_string();
+    let shown = quorate_client::without_tokens(&text);
+    if shown == text {
+        error.exit();
+    }
+    eprintln!("{}", shown.trim_end());
+    std::process::exit(error.exit_code())
 }
 
 /// The help group of this crate's commands.

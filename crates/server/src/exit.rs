@@ -27,6 +27,7 @@ use std::thread;
 use std::time::Duration;
 
 use anstream::eprintln;
+use quorate_node::access::without_tokens;
 use quorate_node::{Failure, StartError};
 
 use crate::output;
@@ -61,9 +62,10 @@ pub(crate) struct Fatal {
 
 impl Fatal {
     pub(crate) fn new(exit: Exit, message: impl Into<String>) -> Self {
+        let message: String = message.into();
         Self {
             exit,
-            message: message.into(),
+            message: without_tokens(&message),
         }
     }
 

@@ -5,7 +5,7 @@ use std::{io, panic};
 
 use clap::ValueEnum;
 use quorate_node::ENGINE_LOG_FILTER;
-use quorate_node::access::AUDIT_TARGET;
+use quorate_node::access::{AUDIT_TARGET, without_tokens};
 use serde::Serialize;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
@@ -98,7 +98,7 @@ impl io::Write for LineWriter {
         // A thread that is ending may log after its locals are gone.
         let captured = CAPTURED.try_with(|it| it.borrow_mut().as_mut().map(|it| it.extend(line)));
         if captured != Ok(Some(())) {
-            output::log(line.to_vec());
+            output::log(without_tokens(&String::from_utf8_lossy(line)).into_bytes());
         }
         Ok(line.len())
     }
@@ -150,6 +150,28 @@ fn stop_on_panic() {
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn a_line_keeps_everything_but_its_tokens() {
+        let api_token = format!("qrt_{}", "a-_".repeat(15));
+        for token in [
+            "eyJhbGciOiJFZERTQSJ9.eyJzdWIiOiJhIn0.c2ln-_",
+            "eyJhbGciOiJFZERTQSJ9.eyJzd",
+            &api_token,
+        ] {
+            for line in [
+                "TOKEN",
+                "é\"TOKEN\", TOKEN: é",
+                "/?a=Bearer%20TOKEN&b",
+                "{\"a\":\"\\nTOKEN\"}",
+            ] {
+                let shown = super::without_tokens(&line.replace("TOKEN", token));
+                assert_eq!(shown, line.replace("TOKEN", "(a token)"));
+            }
+        }
+        let names = "qrt_reports surveyJobs.dead 1.2.3.4:5 a.eyJ";
+        assert_eq!(super::without_tokens(names), names);
+    }
+
     #[test]
     fn a_filter_that_names_an_engine_covers_all_its_modules() {
         let defaults = |directive: &str| super::engine_defaults(&[directive.to_owned()]).join(",");

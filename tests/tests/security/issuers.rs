@@ -7,7 +7,7 @@ use lapin::BasicProperties;
 use quorate_client::schedule::Schedule;
 use quorate_client::{Binding, Client, Destination, IssuerSettings, Message, Reason, Role, Target};
 use quorate_proto::v1::{self, cluster_client::ClusterClient};
-use quorate_test_cluster::Cluster;
+use quorate_test_cluster::{Cluster, free_port};
 use quorate_tests::{harm, program};
 use serde_json::{Value, json};
 use tokio::net::{TcpListener, TcpStream};
@@ -115,6 +115,51 @@ async fn a_wrong_token_is_refused_with_its_reason_and_is_not_logged() -> Result<
         assert!(!log.contains(&token[token.find('.').unwrap()..][..40]));
     }
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_error_quotes_a_token_in_the_wrong_place() -> Result<()> {
+    let ports @ [web, line, redis] = [free_port()?, free_port()?, free_port()?];
+    let builder = ["web-port", "line-port", "redis-port"]
+        .into_iter()
+        .zip(ports)
+        .fold(
+            Cluster::builder(1).setting("log", "debug"),
+            |builder, (name, port)| builder.setting(name, port.to_string()),
+        );
+    let cluster = AmqpCluster::of(builder, 1).await?;
+    let client = cluster.nodes.client().await?;
+    client.add_user("ann", None, Role::User).await?;
+    let api_token = client.create_token("ann", "own", None).await?;
+    for token in [api_token, Key::new("main")?.sign(&json!({ "sub": "ann" }))] {
+        let mut errors = vec![
+            format!("{:?}", client.describe_queue(&token).await.err()),
+            format!("{:?}", Client::builder().endpoint(&token).connect_lazy().err()),
+            format!("{:?}", cluster.connect(0, "guest:guest", &token).await.err()),
+        ];
+        for (port, request) in [
+            (web, format!("GET /api/queues/{token}?{token} HTTP/1.0\r\n\r\n")),
+            (web, format!("GET /api/v1/queues?{token}={token} HTTP/1.0\r\n\r\n")),
+            (line, format!("{token}\n")),
+            (redis, format!("AUTH {token}:ann wrong\r\n")),
+            (redis, format!("{token}\r\n")),
+        ] {
+            let socket = TcpStream::connect(("127.0.0.1", port)).await?;
+            errors.push(answer(socket, request.as_bytes()).await);
+        }
+        for (code, arguments) in [
+            (2, ["queue", "list", "--json", &token]),
+            (2, ["queue", "list", "--token-file", &token]),
+            (1, ["issuer", "remove", "--json", &token]),
+        ] {
+            errors.push(program::run(&cluster.nodes, &arguments)?.exits(code)?.error);
+        }
+        errors.push(log(&cluster.nodes, 0));
+        for error in errors {
+            assert!(!error.contains(&token[token.len() - 20..]), "{error}");
+        }
+    }
+    logged(&cluster.nodes, 0, "remove issuer (a token)").await
 }
 
 #[tokio::test(flavor = "multi_thread")]

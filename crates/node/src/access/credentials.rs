@@ -7,6 +7,7 @@ use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use quorate_core::Broker as State;
 use quorate_core::access::{GUEST, Secret, User};
 use quorate_core::ids::UserName;
+use quorate_proto::redact::API_TOKEN_PREFIX as TOKEN_PREFIX;
 use ring::digest;
 use tokio::sync::watch;
 
@@ -18,9 +19,6 @@ use super::{Access, audit_refused_login};
 use crate::caller::{Caller, Principal};
 use crate::error::BrokerError;
 use crate::grant::{Basis, Grant};
-
-/// Lets people and secret scanners recognize an API token.
-pub(super) const TOKEN_PREFIX: &str = "qrt_";
 
 const WRONG_PASSWORD: &str = "the user name or the password is wrong";
 

@@ -26,7 +26,6 @@
 //! | `schedules` | who may see and change a schedule, and the permissions of its owner |
 //! | `scope` | binds lease tokens, request ids and sessions to their user |
 //! | `audit` | the audit lines of administrative changes |
-//! | `redaction` | keeps tokens out of errors and audit lines |
 
 mod audit;
 mod credentials;
@@ -40,7 +39,6 @@ mod operator;
 mod passwords;
 mod patterns;
 mod provider_token;
-mod redaction;
 mod replies;
 mod reserved;
 mod rights;
@@ -53,6 +51,7 @@ use std::sync::Arc;
 
 use quorate_core::access::Permissions;
 use quorate_core::ids::UserName;
+pub use quorate_proto::redact::without_tokens;
 pub use quorate_raft::AUDIT_TARGET;
 
 pub use self::audit::{MembershipChange, audit_oversized_login};
@@ -64,7 +63,6 @@ pub use self::foreign_hash::{exported_password_hash, imported_password_hash, rab
 pub use self::identity::Identity;
 pub use self::jwt::signing_key_from_pem;
 pub(crate) use self::login::Login;
-pub use self::redaction::without_tokens;
 pub(crate) use self::replies::{is_secret, without_secrets};
 pub(crate) use self::rights::{Action, Rights};
 pub use self::rights::{DEFAULT_EXCHANGE, REPLY_TO};

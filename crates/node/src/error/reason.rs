@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use quorate_core::command::Selector;
 use quorate_core::outcome::Rejection;
+use quorate_proto::redact::without_tokens;
 
 use super::BrokerError;
 
@@ -241,5 +242,5 @@ fn refusal_context(part: &str, cause: &Rejection) -> BTreeMap<String, String> {
 }
 
 fn pair(name: &str, value: &dyn ToString) -> (String, String) {
-    (name.to_owned(), value.to_string())
+    (name.to_owned(), without_tokens(&value.to_string()))
 }

@@ -68,7 +68,7 @@ fn report(name: &str, failure: Failure) -> ExitCode {
     };
     eprintln!(
         "{name}: {}",
-        message.replace(|it: char| it.is_control() && it != '\n', " ")
+        quorate_client::without_tokens(&message).replace(|it: char| it.is_control() && it != '\n', " ")
     );
     code.into()
 }
