@@ -139,7 +139,10 @@ async fn no_error_quotes_a_token_in_the_wrong_place() -> Result<()> {
         ];
         for (port, request) in [
             (web, format!("GET /api/queues/{token}?{token} HTTP/1.0\r\n\r\n")),
-            (web, format!("GET /api/v1/queues?{token}={token} HTTP/1.0\r\n\r\n")),
+            (
+                web,
+                format!("GET /api/v1/queues?{token}={token} HTTP/1.0\r\n\r\n"),
+            ),
             (line, format!("{token}\n")),
             (redis, format!("AUTH {token}:ann wrong\r\n")),
             (redis, format!("{token}\r\n")),

@@ -27,6 +27,7 @@ use tokio::time::Instant;
 
 pub use self::settings::check_issuer_settings;
 use crate::access::jwt::USABLE_KEYS;
+use crate::access::without_tokens;
 use crate::error::BrokerError;
 use crate::groups::Groups;
 
@@ -166,6 +167,8 @@ pub(crate) async fn record_fetch(
             fetches.stored.send_replace(());
         }
         Err(why) => {
+            // Listings and findings show it, and a token may have been given as the name of a file.
+            let why = without_tokens(&why);
             if fetches.failures.lock().insert(name.clone(), why.clone()).as_ref() != Some(&why) {
                 tracing::warn!(issuer = %name, why, "cannot fetch the keys of an issuer");
             }
