@@ -105,3 +105,21 @@ impl Drop for ListedReader {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::groups::wire;
+
+    /// Nodes of two releases exchange these bytes during an upgrade.
+    #[test]
+    fn a_reader_has_the_bytes_of_release_0_5_0() {
+        let reader = ReaderInfo {
+            name: "reader".to_owned(),
+            node: NodeId(1),
+            offset: 2,
+            lag: 3,
+        };
+        assert_eq!(wire::encode(&reader), &b"\x06reader\x01\x02\x03"[..]);
+    }
+}

@@ -3,7 +3,6 @@ use quorate_core::HeldLeases;
 use super::*;
 use crate::groups::NodeReport;
 use crate::groups::wire::Frame;
-use crate::readers::ReaderInfo;
 
 /// Nodes of two releases exchange these payloads during an upgrade, so a line is never changed. Each line has a type,
 /// a list of its values in JSON, and that list on the wire.
@@ -21,7 +20,6 @@ fn the_payloads_of_each_release_are_read_and_written() {
             "Request" => check_requests,
             "RequestWithGrant" => check::<Request>,
             "Chunks" => check::<Option<StoredSlice>>,
-            "Readers" => check::<ReaderInfo>,
             "Response" => check::<Result<Bytes, Refusal>>,
             "NodeReport" => check::<NodeReport>,
             "Frame" => check::<Frame>,
