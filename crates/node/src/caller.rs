@@ -85,6 +85,12 @@ impl Principal {
         )
     }
 
+    /// Whether both are the same user of an identity provider, and this one has every right of `other`.
+    pub(crate) fn covers(&self, other: &Self) -> bool {
+        let grants = self.grant.as_ref().zip(other.grant.as_ref());
+        self.key == other.key && grants.is_some_and(|(own, other)| own.covers(other))
+    }
+
     /// Some for a subject that is not stored.
     pub(crate) fn scopes(&self) -> Option<&Scopes> {
         match &self.grant.as_ref()?.basis {

@@ -7,7 +7,7 @@ use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use quorate_core::Broker as State;
 use quorate_core::access::{GUEST, Secret, User};
 use quorate_core::ids::UserName;
-use quorate_proto::redact::API_TOKEN_PREFIX as TOKEN_PREFIX;
+use quorate_proto::redact::API_TOKEN_PREFIX;
 use ring::digest;
 use tokio::sync::watch;
 
@@ -76,13 +76,13 @@ impl Credentials {
 
 /// Whether a secret has the form of an API token, or of an identity provider's token.
 fn is_token(secret: &[u8]) -> bool {
-    secret.starts_with(TOKEN_PREFIX.as_bytes()) || Jwt::parse(secret).is_some()
+    secret.starts_with(API_TOKEN_PREFIX.as_bytes()) || Jwt::parse(secret).is_some()
 }
 
 /// Generates a token for the user, and its digest for the state.
 pub(crate) fn new_api_token() -> (Secret<String>, Secret<[u8; 32]>) {
     let token = format!(
-        "{TOKEN_PREFIX}{}",
+        "{API_TOKEN_PREFIX}{}",
         URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>())
     );
     let digest = digest_of(token.as_bytes());
@@ -293,7 +293,7 @@ impl Access {
         password: &[u8],
         source: &Source,
     ) -> Result<Principal, BrokerError> {
-        if password.starts_with(TOKEN_PREFIX.as_bytes())
+        if password.starts_with(API_TOKEN_PREFIX.as_bytes())
             && let Some(identity) = self.find(|state| by_token(state, password)).await?
             && (name.is_empty() || name == identity.name.as_str())
         {

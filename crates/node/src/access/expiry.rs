@@ -14,7 +14,6 @@ use super::login::Login;
 use super::provider_token::ProviderToken;
 use super::rights::Checked;
 use super::{Credentials, audit_refused_login};
-use crate::caller::Principal;
 use crate::error::BrokerError;
 
 /// For this long after its token has expired, a client may settle the messages that it holds.
@@ -105,13 +104,9 @@ impl Login {
             }
             None => Err("it is not a JSON Web Token".to_owned()),
         };
-        let keeps_rights = |new: &Principal| {
-            let grants = new.grant.as_ref().zip(own.grant.as_ref());
-            new.key == own.key && grants.is_some_and(|(new, own)| new.covers(own))
-        };
         let why = match verified {
             Ok((new, _)) if new.principal.name != own.name => "the token is of another subject".to_owned(),
-            Ok((new, _)) if !keeps_rights(&new.principal) => {
+            Ok((new, _)) if !new.principal.covers(own) => {
                 "the token lacks rights that the connection has; connect again with it".to_owned()
             }
             Ok((new, kept)) => {

@@ -100,7 +100,7 @@ impl Login {
         let keeps_expiry = kept.expires || accepted.is_checked_at_login_only;
         if keeps_expiry && accepted.principal == *principal {
             Standing::Same
-        } else if keeps_expiry && has_all_scopes_of(&accepted.principal, principal) {
+        } else if keeps_expiry && accepted.principal.covers(principal) {
             Standing::Wider
         } else {
             Standing::Withdrawn("the token's issuer now gives it other rights; connect again".to_owned())
@@ -112,14 +112,4 @@ impl Access {
     fn issuers(&self) -> Vec<Arc<Issuer>> {
         (self.root.consensus).with_state(|state| state.issuers().values().cloned().collect())
     }
-}
-
-/// Whether both are the same subject, and `new` lacks no scope of `old`.
-fn has_all_scopes_of(new: &Principal, old: &Principal) -> bool {
-    let scopes = new.scopes().zip(old.scopes());
-    new.key == old.key
-        && scopes.is_some_and(|(new, old)| {
-            old.tags.iter().all(|tag| new.tags.contains(tag))
-                && old.rules.iter().all(|rule| new.rules.binary_search(rule).is_ok())
-        })
 }

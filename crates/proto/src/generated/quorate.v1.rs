@@ -2359,7 +2359,8 @@ pub mod broker_client {
                 .insert(GrpcMethod::new("quorate.v1.Broker", "ListQueues"));
             self.inner.unary(req, path, codec).await
         }
-        /// Removes a queue's messages, except leased ones. A purge of ready messages also empties its history.
+        /// Removes a queue's messages, except leased ones. A purge of ready messages also empties its history,
+        /// if the caller may trim that.
         pub async fn purge_queue(
             &mut self,
             request: impl tonic::IntoRequest<super::PurgeQueueRequest>,
@@ -2654,7 +2655,7 @@ pub mod broker_client {
         }
         /// Appends messages from a queue of an AMQP broker to a queue, atomically. They keep their exchange, routing key and
         /// properties, and are not routed, delayed or deduplicated. A queue that would drop a message to make room refuses them
-        /// with QUEUE_FULL. Needs the role admin.
+        /// with QUEUE_FULL. Needs the role admin, and the permission to publish to the queue.
         pub async fn import_messages(
             &mut self,
             request: impl tonic::IntoRequest<super::ImportMessagesRequest>,
@@ -3045,7 +3046,8 @@ pub mod broker_server {
             tonic::Response<super::ListQueuesResponse>,
             tonic::Status,
         >;
-        /// Removes a queue's messages, except leased ones. A purge of ready messages also empties its history.
+        /// Removes a queue's messages, except leased ones. A purge of ready messages also empties its history,
+        /// if the caller may trim that.
         async fn purge_queue(
             &self,
             request: tonic::Request<super::PurgeQueueRequest>,
@@ -3144,7 +3146,7 @@ pub mod broker_server {
         >;
         /// Appends messages from a queue of an AMQP broker to a queue, atomically. They keep their exchange, routing key and
         /// properties, and are not routed, delayed or deduplicated. A queue that would drop a message to make room refuses them
-        /// with QUEUE_FULL. Needs the role admin.
+        /// with QUEUE_FULL. Needs the role admin, and the permission to publish to the queue.
         async fn import_messages(
             &self,
             request: tonic::Request<super::ImportMessagesRequest>,
@@ -9279,7 +9281,7 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("quorate.v1.Admin", "DescribeAccess"));
             self.inner.unary(req, path, codec).await
         }
-        /// Adds or changes an identity provider whose tokens log in, and waits up to 4 s for its keys. These five calls need the
+        /// Adds or changes an identity provider whose tokens log in, and waits up to 25 s for its keys. These five calls need the
         /// role `admin`, and the changes need machine version 5. docs/identity-providers.md has the rules.
         pub async fn set_issuer(
             &mut self,
@@ -9842,7 +9844,7 @@ pub mod admin_server {
             tonic::Response<super::DescribeAccessResponse>,
             tonic::Status,
         >;
-        /// Adds or changes an identity provider whose tokens log in, and waits up to 4 s for its keys. These five calls need the
+        /// Adds or changes an identity provider whose tokens log in, and waits up to 25 s for its keys. These five calls need the
         /// role `admin`, and the changes need machine version 5. docs/identity-providers.md has the rules.
         async fn set_issuer(
             &self,

@@ -21,11 +21,11 @@ impl Translation<'_> {
             && self.may_set("amqp-consumer-timeout", &key)
         {
             let is_off = key.value == "undefined" || key.value == "infinity" || key.as_bool() == Some(false);
-            match if is_off {
-                Ok(0)
-            } else {
-                key.parse::<u128>("a number of milliseconds")
-            } {
+            let millis = match is_off {
+                true => Ok(0),
+                false => key.parse::<u128>("a number of milliseconds"),
+            };
+            match millis {
                 Ok(millis) => {
                     let timeout = std::time::Duration::from_millis(millis.try_into().unwrap_or(u64::MAX));
                     self.settings.amqp_consumer_timeout = Some(Duration(timeout));
