@@ -137,6 +137,7 @@ impl Trial {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn processes_are_killed_stopped_frozen_and_exchanged() -> Result<()> {
     let mut trial = Trial::start().await?;
     let leader = trial.leader().await?;
@@ -192,6 +193,7 @@ async fn power_is_lost_by_one_and_by_all() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn networks_are_cut_slowed_and_broken() -> Result<()> {
     let mut trial = Trial::start().await?;
     let leader = trial.leader().await?;
@@ -221,6 +223,7 @@ async fn networks_are_cut_slowed_and_broken() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn clocks_jump_drift_and_strobe() -> Result<()> {
     let mut trial = Trial::start().await?;
     for ms in [3_600_000, -3_600_000] {
@@ -256,6 +259,7 @@ async fn disks_fill_up_fail_and_dawdle() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn data_is_harmed_and_replaced() -> Result<()> {
     let mut trial = Trial::start().await?;
     trial.load(Duration::from_secs(2)).await;
@@ -283,6 +287,7 @@ async fn data_is_harmed_and_replaced() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn members_come_and_go() -> Result<()> {
     let mut trial = Trial::start().await?;
     let (done, counted) = trial.machines.inflict(&Fault::Grow, &[0, 1], 1).await?;

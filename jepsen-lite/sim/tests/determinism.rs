@@ -42,7 +42,8 @@ fn main() {
         check_seeds();
         Ok(())
     });
-    libtest_mimic::run(&Arguments::from_args(), vec![test]).exit();
+    // It is in the long tier. `seeds.rs` checks the same of whole clusters.
+    libtest_mimic::run(&Arguments::from_args(), vec![test.with_ignored_flag(true)]).exit();
 }
 
 fn check_seeds() {

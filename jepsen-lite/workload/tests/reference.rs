@@ -140,6 +140,7 @@ macro_rules! workloads {
     ($($name:ident: $workload:literal),* $(,)?) => {
         $(
             #[tokio::test(flavor = "multi_thread")]
+            #[ignore = "long"]
             async fn $name() -> Result<()> {
                 let run = Box::pin(run(&schedule($workload, Vec::new()))).await?;
                 let progress = run.history.progress();
