@@ -444,6 +444,34 @@ async fn a_slow_provider_and_a_url_that_only_browsers_reach_give_their_keys() ->
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_new_address_of_the_same_keys_closes_no_connection() -> Result<()> {
+    let (cluster, root) = secured(Cluster::builder(1), 1).await?;
+    let provider = Provider::of(&root).await?;
+    root.declare_queue("jobs").send().await?;
+    let login = format!(":{}", provider.token("ann", ALL_SCOPES, HOUR));
+    let connection = cluster.connect(0, &login, "%2f").await?;
+    let channel = connection.create_channel().await?;
+    let replace = async {
+        for number in 0..10 {
+            let mut settings = provider.settings();
+            settings.jwks_url = format!("{}/keys-{number}", provider.url);
+            root.set_issuer("corp", settings, true).await?;
+        }
+        anyhow::Ok(())
+    };
+    // Each get checks the token, and some do so between the new address and its keys.
+    let get = async {
+        loop {
+            channel.basic_get("jobs".into(), Default::default()).await?;
+        }
+    };
+    tokio::select! {
+        replaced = replace => replaced,
+        failed = get => failed,
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_open_cluster_ignores_the_token_of_a_proxy() -> Result<()> {
     let cluster = AmqpCluster::start(1).await?;
     let of_proxy = Key::new("proxy")?.sign(&json!({ "iss": "https://proxy.example", "exp": 1 }));
@@ -539,6 +567,7 @@ async fn the_command_line_adds_maps_and_explains() -> Result<()> {
     provider.behave(Behaviour::Garble("<html>"));
     for (line, outcome) in [
         (format!("{add}/other"), "not replaced"),
+        (format!("{add}/other --key main=DIR/key.pem"), "not replaced"),
         (add, "only its earlier keys"),
     ] {
         let error = run(1, &line)?.error;

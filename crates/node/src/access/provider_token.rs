@@ -8,10 +8,9 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use quorate_core::access::Secret;
 use quorate_core::ids::Millis;
-use quorate_core::issuer::Issuer;
 
 use super::Access;
-use super::jwt::Jwt;
+use super::jwt::{Issuers, Jwt};
 use super::login::Login;
 use super::rights::Checked;
 use crate::caller::Principal;
@@ -23,7 +22,7 @@ pub(super) type SharedToken = Arc<Mutex<ProviderToken>>;
 pub(super) struct ProviderToken {
     text: Secret<Vec<u8>>,
     /// What `standing` was decided under. While these are held, the state replaces an issuer to change it.
-    issuers: Vec<Arc<Issuer>>,
+    issuers: Issuers,
     standing: Standing,
     /// Its login ends when it expires. A login that derives from that one may have no expiry of its own.
     expires: bool,
@@ -77,23 +76,34 @@ impl Login {
         };
         let mut token = token.lock();
         let is_unchanged = self.root().consensus.with_state(|state| {
-            let known = token.issuers.iter().map(Arc::as_ptr);
+            let known = token.issuers.values().map(Arc::as_ptr);
             known.eq(state.issuers().values().map(Arc::as_ptr))
         });
         if !is_unchanged {
-            token.issuers = self.access.issuers();
-            token.standing = self.verify_again(&token, principal);
+            let issuers = self.access.issuers();
+            token.standing = self.verify_again(&token, issuers.clone(), principal);
+            token.issuers = issuers;
         }
         token.standing.clone()
     }
 
-    fn verify_again(&self, kept: &ProviderToken, principal: &Principal) -> Standing {
+    fn verify_again(&self, kept: &ProviderToken, mut issuers: Issuers, principal: &Principal) -> Standing {
+        // A new address drops an issuer's keys until a later entry stores those of that address. That withdraws none.
+        for (name, issuer) in &mut issuers {
+            if let Some(earlier) = kept.issuers.get(name)
+                && earlier.settings.source() != issuer.settings.source()
+                && issuer.settings.has_source()
+                && issuer.fetched.keys.is_empty()
+            {
+                Arc::make_mut(issuer).fetched = earlier.fetched.clone();
+            }
+        }
         let token = Jwt::parse(&kept.text.0).expect("it was parsed for the login");
         // The expiry has its own check.
-        let accepted = match self
+        let verified = self
             .access
-            .verify_locally(&token, Millis(u64::MAX), &mut Vec::new())
-        {
+            .verify_under(issuers, &token, Millis(u64::MAX), &mut Vec::new());
+        let accepted = match verified {
             Ok(accepted) => accepted,
             Err(refusal) => return Standing::Withdrawn(refusal.why),
         };
@@ -105,11 +115,5 @@ impl Login {
         } else {
             Standing::Withdrawn("the token's issuer now gives it other rights; connect again".to_owned())
         }
-    }
-}
-
-impl Access {
-    fn issuers(&self) -> Vec<Arc<Issuer>> {
-        (self.root.consensus).with_state(|state| state.issuers().values().cloned().collect())
     }
 }

@@ -118,9 +118,11 @@ pub(crate) async fn try_replacement(
     present: &Issuer,
     new: &IssuerSettings,
 ) -> Result<Option<Fetched>, BrokerError> {
-    let keeps_keys =
-        !new.keys.is_empty() || !present.fetched.keys.is_empty() && is_fetched_alike(&present.settings, new);
-    if keeps_keys || present.keys().next().is_none() {
+    let keeps_keys = match present.fetched.keys.is_empty() {
+        true => present.settings.keys.is_empty() || !new.keys.is_empty(),
+        false => is_fetched_alike(&present.settings, new),
+    };
+    if keeps_keys || !new.has_source() {
         return Ok(None);
     }
     let why = match Box::pin(provider::fetch(new)).await {

@@ -10,6 +10,7 @@ mod claims;
 mod fetches;
 mod keys;
 
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,6 +46,8 @@ const KEY_AFTER_FAILURE_WITHIN: Duration = Duration::from_secs(2);
 
 /// Most characters of a claim that a refusal quotes.
 const QUOTED_CHARS_MAX: usize = 100;
+
+pub(super) type Issuers = BTreeMap<IssuerName, Arc<Issuer>>;
 
 /// A token that has the form of a JWT. Nothing of it is verified.
 pub(crate) struct Jwt<'a> {
@@ -226,14 +229,29 @@ impl Access {
     }
 
     /// Tries each issuer of this node's state. Lists those that might have the token's key after a fetch.
-    pub(super) fn verify_locally(
+    fn verify_locally(
         &self,
         token: &Jwt<'_>,
         grace: Millis,
         lacking_key: &mut Vec<IssuerName>,
     ) -> Result<Accepted, Refusal> {
+        self.verify_under(self.issuers(), token, grace, lacking_key)
+    }
+
+    pub(super) fn issuers(&self) -> Issuers {
+        self.root.consensus.with_state(|state| state.issuers().clone())
+    }
+
+    /// As [`verify_locally`](Self::verify_locally), with these issuers.
+    pub(super) fn verify_under(
+        &self,
+        issuers: Issuers,
+        token: &Jwt<'_>,
+        grace: Millis,
+        lacking_key: &mut Vec<IssuerName>,
+    ) -> Result<Accepted, Refusal> {
         let mut furthest: Option<Refusal> = None;
-        for (name, issuer) in self.root.consensus.with_state(|state| state.issuers().clone()) {
+        for (name, issuer) in issuers {
             let checked = token
                 .check_issuer(&issuer)
                 .and_then(|()| token.check_signature(&issuer));
