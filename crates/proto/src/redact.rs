@@ -28,8 +28,8 @@ pub fn without_tokens(text: &str) -> String {
 
 /// A token may follow other characters, such as those of `%20` or `\n`.
 fn token_start(word: &str) -> Option<usize> {
-    let api_token = word.find(API_TOKEN_PREFIX);
-    let api_token = api_token.filter(|start| word.len() - start >= API_TOKEN_PREFIX.len() + API_TOKEN_CHARS);
+    let mut prefixes = word.match_indices(API_TOKEN_PREFIX).map(|(start, _)| start);
+    let api_token = prefixes.find(|start| is_random_part(&word[start + API_TOKEN_PREFIX.len()..]));
     let starts_claims = |dot: &usize| JSON_STARTS.iter().any(|start| word[dot + 1..].starts_with(start));
     let claims = word.rmatch_indices('.').map(|(dot, _)| dot).find(starts_claims);
     let header = claims.and_then(|dot| {
@@ -39,4 +39,10 @@ fn token_start(word: &str) -> Option<usize> {
             .min()
     });
     api_token.into_iter().chain(header).min()
+}
+
+/// Whether a text begins as an API token does after its prefix. A name such as `sqrt_of_…` has dots or no capitals.
+fn is_random_part(text: &str) -> bool {
+    text.get(..API_TOKEN_CHARS)
+        .is_some_and(|part| !part.contains('.') && part.bytes().any(|byte| byte.is_ascii_uppercase()))
 }

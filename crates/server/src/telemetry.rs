@@ -152,7 +152,7 @@ fn stop_on_panic() {
 mod tests {
     #[test]
     fn a_line_keeps_everything_but_its_tokens() {
-        let api_token = format!("qrt_{}", "a-_".repeat(15));
+        let api_token = format!("qrt_{}", "A-_".repeat(15));
         for token in [
             "eyJhbGciOiJFZERTQSJ9.eyJzdWIiOiJhIn0.c2ln-_",
             "eyJhbGciOiJFZERTQSJ9.eyJzd",
@@ -168,7 +168,8 @@ mod tests {
                 assert_eq!(shown, line.replace("TOKEN", "(a token)"));
             }
         }
-        let names = "qrt_reports surveyJobs.dead 1.2.3.4:5 a.eyJ";
+        let names = "qrt_reports surveyJobs.dead 1.2.3.4:5 a.eyJ \
+                     Tasks.sqrt_of_large_matrices.Production.eu-west-1.retry qrt_orders_payments_production_eu_west_1_dead_letters";
         assert_eq!(super::without_tokens(names), names);
     }
 

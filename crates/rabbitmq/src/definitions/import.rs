@@ -2,6 +2,7 @@
 
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, stream};
+use quorate_node::access::without_tokens;
 use quorate_node::memory::Decoding;
 use quorate_node::types::{Command, QueueType, Role, SettingsPatch, UserName, VhostName};
 use quorate_node::{Broker, BrokerError};
@@ -340,7 +341,7 @@ impl Import<'_> {
             let ignored = self.planner.ignored.drain(..).filter(|_| planned.is_ok());
             self.report
                 .notes
-                .extend(ignored.map(|part| format!("{}: {part}", label(index))));
+                .extend(ignored.map(|part| without_tokens(&format!("{}: {part}", label(index)))));
             skipped.extend(
                 self.planner
                     .left_out
@@ -374,7 +375,7 @@ impl Import<'_> {
         self.report.notes.extend(
             skipped
                 .iter()
-                .map(|(index, note)| format!("{}: {note}", label(*index))),
+                .map(|(index, note)| without_tokens(&format!("{}: {note}", label(*index)))),
         );
         self.report.counts.push(counts);
         Ok(skipped.into_iter().map(|(index, _)| index).collect())
