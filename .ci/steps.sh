@@ -144,10 +144,11 @@ check_unknown_runs() {
     [ $((unknown * 5)) -le "$runs" ]
 }
 
-# Builds jepsen-lite with optimisation, for long series of seeds. Other flags would compile the release build's libraries again.
+# Builds jepsen-lite with full optimisation, for series of seeds.
 use_optimised_jepsen() {
-    step "build jepsen-lite with --release" env -u RUSTFLAGS -u RUSTC_WRAPPER cargo build --release --locked --quiet --package jepsen-lite
-    jepsen_lite=$target/release/jepsen-lite
+    step "build the optimised jepsen-lite" \
+        env -u RUSTFLAGS -u RUSTC_WRAPPER cargo build --profile simulation --locked --quiet --package jepsen-lite
+    jepsen_lite=$target/simulation/jepsen-lite
 }
 
 # Runs a command that needs a container engine, or reports that there is none.
