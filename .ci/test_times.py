@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Prints the CPU time of the slowest tests, and of each module: test_times.py [--top COUNT] [ARGUMENTS FOR CARGO]
+"""Prints the CPU time of the slowest tests and modules: test_times.py [--top COUNT] [ARGUMENTS FOR CARGO]
 
-Each test runs in a process of its own, so its time includes the nodes that it starts. Use it to decide which tests belong
-in the long tier. Documentation tests and ignored tests do not run.
+Each test runs in a process of its own, so its time includes the nodes that it starts. Use it to decide
+which tests belong in the long tier. Documentation tests and ignored tests do not run.
 """
 
 import argparse
@@ -43,7 +43,8 @@ def main() -> int:
 
     print("  CPU s  wall s  test")
     for timing in sorted(timings, key=lambda timing: -timing.cpu_seconds)[: options.top]:
-        print(f"{timing.cpu_seconds:7.1f} {timing.wall_seconds:7.1f}  {timing.test.target} {timing.test.name}")
+        test = timing.test
+        print(f"{timing.cpu_seconds:7.1f} {timing.wall_seconds:7.1f}  {test.target} {test.name}")
 
     modules: dict[str, float] = defaultdict(float)
     for timing in timings:
@@ -79,7 +80,9 @@ def run(test: Test) -> Timing:
     began = time.monotonic()
     with tempfile.TemporaryFile("w+", errors="replace") as output:
         command = [test.program, "--exact", test.name]
-        child = subprocess.Popen(command, cwd=test.directory, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
+        child = subprocess.Popen(
+            command, cwd=test.directory, stdin=subprocess.DEVNULL, stdout=output, stderr=output
+        )
         _, child.returncode, usage = os.wait4(child.pid, 0)
         if child.returncode != 0:
             output.seek(0)
