@@ -1,5 +1,6 @@
 //! The login and TLS options of commands that connect to a cluster.
 
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::{fmt, io};
@@ -57,7 +58,20 @@ impl LoginOptions {
         if let Some(tls) = self.tls()? {
             client = client.tls(tls);
         }
-        if let Some(user) = self.user.as_deref().filter(|user| !user.is_empty()) {
+        // A login from the flags takes the place of one from the environment.
+        let is_file_a_flag = is_flag(self.api_token_file.as_ref(), "QUORATE_API_TOKEN_FILE");
+        let is_token_a_flag = is_flag(self.api_token.as_ref(), "QUORATE_API_TOKEN");
+        let is_user_a_flag = is_flag(self.user.as_ref(), "QUORATE_USER") || self.password.is_some();
+        let user = self
+            .user
+            .as_deref()
+            .filter(|_| is_user_a_flag || !(is_file_a_flag || is_token_a_flag));
+        let api_token = self
+            .api_token
+            .clone()
+            .filter(|_| is_token_a_flag || !is_file_a_flag);
+
+        if let Some(user) = user.filter(|user| !user.is_empty()) {
             // Clap does not read this variable, so that `user add` can tell a flag from it.
             let password = self
                 .password
@@ -71,12 +85,12 @@ impl LoginOptions {
         if self.password.is_some() {
             return Err("--password needs --user".to_owned());
         }
-        let Some(token) = secret(self.api_token.clone(), self.api_token_file.as_deref())? else {
+        let Some(token) = secret(api_token.clone(), self.api_token_file.as_deref())? else {
             return Ok(client);
         };
         Ok(match &self.api_token_file {
             // A pipe can be read only once.
-            Some(file) if file.is_file() && self.api_token.as_ref().is_none_or(String::is_empty) => {
+            Some(file) if file.is_file() && api_token.is_none_or(|token| token.is_empty()) => {
                 with_token_file(client, token, file.clone())
             }
             _ => client.api_token(&token),
@@ -98,6 +112,15 @@ impl LoginOptions {
             _ => Err("--tls-cert and --tls-key must be given together".to_owned()),
         }
     }
+}
+
+/// Whether an option has a value that is not its variable's.
+fn is_flag(value: Option<impl AsRef<OsStr>>, variable: &str) -> bool {
+    let value = value
+        .as_ref()
+        .map(AsRef::as_ref)
+        .filter(|value| !value.is_empty());
+    value.is_some() && value != std::env::var_os(variable).as_deref()
 }
 
 /// Logs in with `first`, which is the file's present token, and later with what the file has then.

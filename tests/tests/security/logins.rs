@@ -130,6 +130,38 @@ async fn a_revoked_token_an_expired_one_and_a_deleted_user_lose_their_connection
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_token_in_a_flag_takes_the_place_of_a_login_in_the_environment() -> Result<()> {
+    let (cluster, root) = secured(Cluster::builder(1), 1).await?;
+    root.add_user("ann", None, Role::User).await?;
+    let of_root = root.create_token("root", "token", None).await?;
+    let of_ann = root.create_token("ann", "token", None).await?;
+    let file = tempfile::NamedTempFile::new()?;
+    std::fs::write(&file, &of_ann)?;
+    let by_file = format!("--token-file={}", file.path().display());
+    for variables in [
+        &[("QUORATE_USER", "root"), ("QUORATE_PASSWORD", PASSWORD)][..],
+        &[("QUORATE_API_TOKEN", of_root.as_str())],
+    ] {
+        for (flag, code) in [
+            ("--json", 0),
+            (&by_file, 1),
+            (&format!("--api-token={of_ann}"), 1),
+        ] {
+            let output = std::process::Command::new(program::path()?)
+                .args(["user", "list", "--endpoint", &cluster.nodes.endpoint(0), flag])
+                .envs(variables.iter().copied())
+                .output()?;
+            assert_eq!(
+                output.status.code(),
+                Some(code),
+                "{variables:?} {flag}: {output:?}"
+            );
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn users_survive_failover_restart_a_snapshot_install_and_a_restore() -> Result<()> {
     let (
         AmqpCluster {
