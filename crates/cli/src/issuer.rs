@@ -369,7 +369,11 @@ fn summary(token: &TokenRights) -> String {
         ("expires", timestamp_text(token.expires_at_ms)),
         ("role", token.role.as_str().to_owned()),
         ("tags", token.tags.join(" ")),
-        ("ignored scopes", token.ignored_scopes.join(" ")),
+        // A name may have spaces and commas.
+        (
+            "ignored scopes",
+            token.ignored_scopes.join(&format!("\n{:16}", "")),
+        ),
         ("permissions", if lacks_rules { "none" } else { "" }.to_owned()),
     ];
     let mut text = String::new();
