@@ -4,6 +4,8 @@
 export CARGO_TERM_COLOR=never CARGO_INCREMENTAL=0 DEBIAN_FRONTEND=noninteractive
 # Property tests draw the same cases in every run. Without it they draw new ones, and print the seed of a failure.
 export PROPTEST_RNG_SEED=1
+# Most end-to-end tests mainly wait, so one for each core leaves the CPU idle.
+export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$((2 * $(nproc)))}
 
 target=${CARGO_TARGET_DIR:-$PWD/target}
 jepsen_lite=$target/debug/jepsen-lite

@@ -2,7 +2,7 @@
 //!
 //! A delete and an update of the queue need the same permission as a trim, so they have no check here.
 
-use quorate_core::command::Command;
+use quorate_core::command::{Command, Settings};
 use quorate_core::ids::QueueName;
 use quorate_core::policy::{Policy, PolicyId};
 
@@ -18,11 +18,7 @@ impl Rights<'_> {
     /// Whether the queue has a history that the caller may not trim. Locks the state.
     pub(crate) fn must_keep_history(&self, queue: &QueueName) -> bool {
         self.trim(queue).is_err()
-            && self.look(|state| {
-                state
-                    .settings(queue)
-                    .is_some_and(|settings| settings.keeps_history())
-            })
+            && self.look(|state| state.settings(queue).is_some_and(Settings::keeps_history))
     }
 
     /// Refuses a command that would remove messages which the caller may not trim. Locks the state.
