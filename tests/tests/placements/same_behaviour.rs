@@ -19,7 +19,8 @@ const DIFFERENCES: &[(u32, u32, &str)] = &[
         2,
         "a_rate_limit_holds_over_all_nodes_and_a_wrong_one_is_refused",
     ),
-    (11, 2, "streams_are_read_as_on_rabbitmq"),
+    // It puts its streams into placements of its own choice.
+    (2, 1, "streams_are_read_as_on_rabbitmq"),
 ];
 
 /// The partitions of the placement that holds every queue of this run, if there is one.
