@@ -97,7 +97,11 @@ fn is_fresh(binary: &Path) -> Option<bool> {
     let sources = list.split_once(':').map_or("", |(_, sources)| sources);
     // Spaces within a path are escaped.
     let sources = sources.replace("\\ ", "\0");
-    Some(sources.split_whitespace().all(|source| {
+    // The build script reads the commit, but a commit changes no code.
+    let mut sources = sources
+        .split_whitespace()
+        .filter(|source| !source.contains(".git/"));
+    Some(sources.all(|source| {
         let changed = modified(Path::new(&source.replace('\0', " ")));
         // A source that is gone was dropped from the build after the list was written.
         changed.is_none_or(|changed| changed <= built)
@@ -151,8 +155,11 @@ mod tests {
         written(&binary, 20);
         assert_eq!(is_fresh(&binary), None, "without a list nothing is known");
         let escaped = source.display().to_string().replace(' ', "\\ ");
-        fs::write(file("quorate.d"), format!("{}: {escaped}\n", binary.display()))
-            .expect("a writable directory");
+        let commits = file(".git/HEAD");
+        fs::create_dir(file(".git")).expect("a writable directory");
+        written(&commits, 30);
+        let list = format!("{}: {escaped} {}\n", binary.display(), commits.display());
+        fs::write(file("quorate.d"), list).expect("a writable directory");
         assert_eq!(is_fresh(&binary), Some(true));
         written(&source, 30);
         assert_eq!(is_fresh(&binary), Some(false));
