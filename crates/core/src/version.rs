@@ -79,8 +79,10 @@ impl MachineVersion {
     pub const V4: Self = Self(4);
     /// Release 0.5.0.
     pub const V5: Self = Self(5);
+    /// Release 0.6.0.
+    pub const V6: Self = Self(6);
     /// This program applies every version from 1 to this one.
-    pub const NEWEST: Self = Self::V5;
+    pub const NEWEST: Self = Self::V6;
 
     /// The highest credit of [`Command::Subscribe`] and [`Command::SetCredit`].
     #[must_use]
