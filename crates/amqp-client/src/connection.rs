@@ -57,6 +57,8 @@ pub struct Connection {
     socket: Box<dyn Stream>,
     /// Of the frames that it sends.
     channel: u16,
+    /// The channel of the last frame that was taken.
+    received_on: u16,
     input: BytesMut,
     output: Vec<u8>,
     /// Bytes of `output` that were written.
@@ -86,6 +88,11 @@ pub struct Closed {
     pub text: String,
 }
 
+/// The broker has cancelled a consumer.
+#[derive(Debug, thiserror::Error)]
+#[error("the broker cancelled the consumer")]
+pub struct Cancelled;
+
 /// A socket, with or without TLS.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
 
@@ -109,15 +116,19 @@ impl Connection {
 
     /// Connects, logs in and opens the channel.
     pub async fn open_with(url: &Url, options: &Options) -> Result<Self> {
-        let opened = timeout(REPLY_WITHIN, Box::pin(Self::log_in(url, options))).await;
+        let open =
+            async { Self::open_on(dial(&url.address(), options.tls.as_ref()).await?, url, options).await };
+        let opened = timeout(REPLY_WITHIN, Box::pin(open)).await;
         let opened = opened.unwrap_or_else(|_| Err(anyhow!("it does not answer")));
         opened.with_context(|| format!("open an AMQP connection to {}", url.address()))
     }
 
-    async fn log_in(url: &Url, options: &Options) -> Result<Self> {
+    /// Logs in on a connected socket, and opens the channel.
+    pub async fn open_on(socket: Box<dyn Stream>, url: &Url, options: &Options) -> Result<Self> {
         let mut this = Self {
-            socket: dial(&url.address(), options.tls.as_ref()).await?,
+            socket,
             channel: 1,
+            received_on: 0,
             input: BytesMut::new(),
             output: Vec::new(),
             written: 0,
@@ -307,9 +318,15 @@ impl Connection {
         Ok(None)
     }
 
+    /// The channel of what [`take`](Self::take) has just returned, or 0 for the connection.
+    #[must_use]
+    pub fn received_on(&self) -> u16 {
+        self.received_on
+    }
+
     /// The type and the payload of the next frame.
     fn take_frame(&mut self) -> Result<Option<(u8, Bytes)>> {
-        let Some(&[kind, _, _, ref size @ ..]) = self.input.first_chunk::<HEAD_BYTES>() else {
+        let Some(&[kind, high, low, ref size @ ..]) = self.input.first_chunk::<HEAD_BYTES>() else {
             return Ok(None);
         };
         let size = u32::from_be_bytes(*size) as usize;
@@ -319,6 +336,7 @@ impl Connection {
             return Ok(None);
         };
         ensure!(end == FRAME_END, NOT_AMQP);
+        self.received_on = u16::from_be_bytes([high, low]);
         let frame = self.input.split_to(HEAD_BYTES + size + 1).freeze();
         Ok(Some((kind, frame.slice(HEAD_BYTES..HEAD_BYTES + size))))
     }
@@ -339,7 +357,7 @@ fn parse_method(payload: &[u8]) -> Result<AMQPClass> {
             code: reply_code,
             text: reply_text.to_string(),
         })),
-        AMQPClass::Basic(Basic::Cancel(_)) => bail!("the broker cancelled the consumer"),
+        AMQPClass::Basic(Basic::Cancel(_)) => Err(anyhow!(Cancelled)),
         method => Ok(method),
     }
 }

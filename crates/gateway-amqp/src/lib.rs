@@ -70,7 +70,8 @@ pub fn serve(listener: Listener, config: Config, broker: Broker, shutdown: Task)
     broker.serve(listener.with_opening(OPENING), "amqp", shutdown, Box::new(serve))
 }
 
-async fn serve_connection(broker: Broker, socket: Socket, config: Config) {
+/// Serves one client. [`serve`] calls it for each, and so does a simulator with its own sockets.
+pub async fn serve_connection(broker: Broker, socket: Socket, config: Config) {
     let mut wire = Wire::new(socket);
     match Box::pin(handshake::run(&mut wire, &broker, config.heartbeat_seconds)).await {
         Ok(opened) => Box::pin(Connection::new(wire, opened, config.consumer_timeout).run()).await,

@@ -19,6 +19,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use quorate_storage::simulation::{Disk, DiskStats, Region, Step, Unflushed};
+
+/// Waits for the disk's [delay of apply](Disk::set_apply_delay), which may end meanwhile.
+pub(crate) async fn delay_apply(disk: &Disk) {
+    let began = tokio::time::Instant::now();
+    while began.elapsed() < disk.apply_delay() {
+        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+    }
+}
 use tokio::sync::Notify;
 
 use crate::codec;

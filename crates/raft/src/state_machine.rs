@@ -146,6 +146,8 @@ pub(crate) struct Shared {
     /// Set when a leader's log has turned out to lack entries that are applied here, or a new cluster has superseded this one.
     pub(crate) forked: watch::Sender<Option<Failure>>,
     pub(crate) applying: Applying,
+    #[cfg(feature = "simulation")]
+    pub(crate) simulated_disk: OnceLock<crate::simulation::Disk>,
     /// What was committed when this process first heard from a leader.
     pub(crate) committed_at_start: OnceLock<u64>,
     /// Set while this node is past a watermark.
@@ -194,6 +196,8 @@ impl StateMachine {
             history: Mutex::default(),
             forked: watch::Sender::new(None),
             applying: Applying::default(),
+            #[cfg(feature = "simulation")]
+            simulated_disk: OnceLock::new(),
             committed_at_start: OnceLock::new(),
             alarm: Mutex::default(),
             condition: Mutex::default(),
@@ -374,6 +378,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         Strm: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
+        #[cfg(feature = "simulation")]
+        if let Some(disk) = self.shared.simulated_disk.get() {
+            crate::simulation::delay_apply(disk).await;
+        }
         let mut in_turn = 0;
         while let Some((entry, responder)) = entries.try_next().await? {
             if in_turn >= BYTES_PER_TURN {

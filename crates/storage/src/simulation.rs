@@ -29,6 +29,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -77,6 +78,7 @@ struct State {
     flush_marker: BTreeMap<PathBuf, MarkerState>,
     faults: Faults,
     stats: DiskStats,
+    apply_delay: Duration,
     steps: Weak<Steps>,
     waker: Option<Arc<dyn Fn() + Send + Sync>>,
 }
@@ -174,11 +176,11 @@ impl Disk {
 
     /// Takes the next step of the log's writer; its callbacks are called in here. `Idle` if no store is open.
     pub fn step(&self) -> Step {
-        self.step_after(std::time::Duration::ZERO)
+        self.step_after(Duration::ZERO)
     }
 
     /// As [`step`](Self::step), after a latency that the log's statistics count as the duration of the flush.
-    pub fn step_after(&self, latency: std::time::Duration) -> Step {
+    pub fn step_after(&self, latency: Duration) -> Step {
         let steps = self.state.lock().steps.upgrade();
         steps.map_or(Step::Idle, |steps| steps.step(latency))
     }
@@ -264,6 +266,17 @@ impl Disk {
     /// Limits the disk to `bytes` of keys and values. Writes beyond that fail until space is freed.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.state.lock().faults.capacity = bytes;
+    }
+
+    /// Makes the replica on this disk apply committed entries this much later. Its log is not delayed.
+    pub fn set_apply_delay(&self, delay: Duration) {
+        self.state.lock().apply_delay = delay;
+    }
+
+    /// See [`set_apply_delay`](Self::set_apply_delay).
+    #[must_use]
+    pub fn apply_delay(&self) -> Duration {
+        self.state.lock().apply_delay
     }
 
     /// Bytes that its keys and values take.

@@ -40,6 +40,9 @@ pub(crate) struct Options {
     /// Runs the workload `queue` through AMQP instead of the native API.
     #[arg(long)]
     amqp: bool,
+    /// Generates a schedule that uses a random subset of all features together, mostly through AMQP.
+    #[arg(long, conflicts_with_all = ["scenario", "time", "amqp"])]
+    mixed: bool,
     /// The directory for runs that are kept.
     #[arg(long, value_name = "DIR", default_value = folder::RUNS)]
     folder: PathBuf,
@@ -120,6 +123,7 @@ impl Options {
     fn schedule(&self, scenario: Option<&Schedule>, seed: u64) -> Result<Schedule> {
         let layer = self.layer.into();
         let mut schedule = match (scenario, self.time) {
+            (None, _) if self.mixed => generate::mixed(seed, layer),
             (None, time) => generate::schedule(seed, layer, millis(time.unwrap_or(LOAD))),
             (Some(scenario), None) => scenario.clone(),
             (Some(scenario), Some(time)) => schedules::with_load(scenario.clone(), millis(time))?,

@@ -8,7 +8,7 @@ use jepsen_lite_core::run::SCHEDULE;
 use jepsen_lite_core::schedule::Schedule;
 use jepsen_lite_processes::services;
 use jepsen_lite_workload::generate::Layer;
-use jepsen_lite_workload::{gateway, scenarios};
+use jepsen_lite_workload::{gateway, mixed, scenarios};
 
 /// The schedule of a file, or of the folder of a run.
 ///
@@ -76,8 +76,12 @@ pub(crate) fn fits(schedule: &Schedule, layer: Layer) -> Result<()> {
     ensure!((1..=9).contains(&schedule.nodes), "{name}: 1 to 9 nodes can be");
     let workload = &schedule.workload;
     ensure!(
-        !jepsen_lite_workload::uses_amqp(workload) || layer == Layer::Processes,
-        "{name}: AMQP runs on the layer processes only"
+        !jepsen_lite_workload::uses_amqp(workload)
+            || layer == Layer::Processes
+            || layer == Layer::Simulation && workload.name == mixed::NAME,
+        "{name}: the layer {} has no AMQP for the workload {}",
+        layer.name(),
+        workload.name
     );
     ensure!(
         !gateway::is_used(workload) || layer == Layer::Simulation,

@@ -49,6 +49,9 @@ pub(crate) struct Options {
     /// Generates schedules for moves of queues between placements.
     #[arg(long, conflicts_with_all = ["scenario", "load", "placements"])]
     moves: bool,
+    /// Generates schedules that use a random subset of all features together, mostly through AMQP.
+    #[arg(long, conflicts_with_all = ["scenario", "load", "placements", "moves"])]
+    mixed: bool,
     /// The duration of the load, in simulated time. Default: the scenario's, or 20s for generated schedules.
     #[arg(long, value_parser = duration)]
     load: Option<Duration>,
@@ -162,6 +165,7 @@ fn orders(options: &Options) -> Result<Box<dyn Iterator<Item = Result<RunSpec>> 
                 ..schedule.clone()
             },
             None if options.placements => generate::with_placements(seed),
+            None if options.mixed => generate::mixed(seed, Layer::Simulation),
             None if options.moves => generate::with_moves(seed),
             None => generate::schedule(seed, Layer::Simulation, load_ms),
         };

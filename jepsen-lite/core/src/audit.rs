@@ -52,7 +52,22 @@ pub struct Entry {
     pub requests: Vec<Request>,
     /// What happened to messages, in order.
     pub events: Vec<Change>,
+    /// The digest of each body, by the number of its message.
+    pub bodies: Uncompared<Vec<String>>,
 }
+
+/// A field that the logs of released binaries lack. It takes no part when the copies of an entry are compared.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(transparent)]
+pub struct Uncompared<T>(pub T);
+
+impl<T> PartialEq for Uncompared<T> {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl<T> Eq for Uncompared<T> {}
 
 /// One request of a client, or of a node. What its kind does not have is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -227,6 +242,8 @@ pub struct Rate {
 pub struct Change {
     /// The message.
     pub message: MessageId,
+    /// Its id as clients see it, if a move has brought it into this Raft group.
+    pub client_id: Uncompared<Option<MessageId>>,
     /// Name of the queue where it happened.
     pub queue: String,
     /// Id of that queue.
@@ -403,6 +420,13 @@ impl Audit {
     /// The log of the root, and those of the shards.
     pub fn groups(&self) -> impl Iterator<Item = &Self> + Clone {
         std::iter::once(self).chain(self.shards.values())
+    }
+
+    /// The same, each with the id of its shard. The root's id is 0.
+    pub fn groups_by_id(&self) -> impl Iterator<Item = (u16, &Self)> {
+        std::iter::once(0)
+            .chain(self.shards.keys().copied())
+            .zip(self.groups())
     }
 
     fn add_lines(&mut self, node: &str, from: impl BufRead) -> Result<()> {

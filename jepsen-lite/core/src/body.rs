@@ -52,6 +52,12 @@ pub fn of(key: u64) -> Vec<u8> {
     body
 }
 
+/// The digest of a key's body, as the audit log has it.
+#[must_use]
+pub fn digest(key: u64) -> String {
+    format!("{:016x}", xxhash_rust::xxh3::xxh3_64(&of(key)))
+}
+
 /// The key of a body; None if it is not the body of any key.
 #[must_use]
 pub fn key(body: &[u8]) -> Option<u64> {

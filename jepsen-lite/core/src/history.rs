@@ -20,6 +20,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
 
+use crate::definition::{Definition, Permit};
 pub use crate::ids::{MessageId, RequestId};
 use crate::view::{Counts, Obstacle, Seen, Settings};
 
@@ -92,6 +93,9 @@ pub struct Publish {
     /// `queue` names an exchange.
     #[serde(skip_serializing_if = "is_false")]
     pub exchange: bool,
+    /// Its routing key, followed by its `CC` keys.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub routing_keys: Vec<String>,
     /// The group of the message.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub group: Option<String>,
@@ -395,6 +399,22 @@ pub enum Act {
         /// The key in the body of all its messages.
         key: u64,
     },
+    /// Adds a definition.
+    Define(Definition),
+    /// Removes a definition, or lets the broker remove it at any time.
+    Undefine(Definition),
+    /// From here on the broker may do this with the queue's messages. Nothing is sent.
+    Permit(Permit),
+    /// An AMQP connection, from its opening to its end. It is done if the client closed it in order, refused if the broker
+    /// closed it, and unknown if it broke.
+    Connect {
+        /// As in [`Delivery::stream`].
+        number: u32,
+        /// The node, counted from 0.
+        node: usize,
+    },
+    /// The connection with this number consumes the queue with automatic acks.
+    ConsumeWithoutAcks(u32),
 }
 
 /// A lock holder's write to a register outside the broker.

@@ -57,6 +57,13 @@ impl MessageId {
         ((self.index >> Self::INDEX_BITS) as u16, Self { index, ..self })
     }
 
+    /// The inverse of [`split`](Self::split).
+    #[must_use]
+    pub fn in_shard(self, shard: u16) -> Self {
+        let index = u64::from(shard) << Self::INDEX_BITS | self.index;
+        Self { index, ..self }
+    }
+
     /// Reads the text form.
     ///
     /// # Errors

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::audit::Audit;
-use crate::check::{self, Ends, Violation, degraded, moves, placed, streams};
+use crate::check::{self, Ends, Violation, degraded, mixed, moves, placed, streams};
 use crate::cluster::Done;
 use crate::history::{Act, History, Mark, MessageId, Outcome, STALE_LEASE};
 use crate::resolve::resolve;
@@ -29,7 +29,15 @@ const FAILOVER_MS: u64 = 1_000;
 pub fn judge(run: &Run) -> Results {
     let mut findings = of_the_layer(run);
     let mut seen = seen(run);
-    if !run.history.reader_steps.is_empty() {
+    let mut notes = Vec::new();
+    if mixed::applies(&run.history) {
+        findings.extend(of_all_logs(run));
+        match mixed::why_undecidable(run) {
+            Some(why) => notes.push(why.to_owned()),
+            None => findings.extend(of_mixed_features(run)),
+        }
+        seen.extend(moves::evidence(&run.audit).map(|(name, count)| (name.to_owned(), count)));
+    } else if !run.history.reader_steps.is_empty() {
         findings.extend(of_streams(run));
         let evidence = streams::evidence(run)
             .into_iter()
@@ -70,7 +78,7 @@ pub fn judge(run: &Run) -> Results {
             .filter(|&checked| checked > 0);
         seen.extend(checked.map(|checked| (name.to_owned(), checked)));
     }
-    let mut notes = thin(run, &seen);
+    notes.extend(thin(run, &seen));
     notes.extend(idle(run));
     notes.extend(run.facts.failures.iter().cloned());
     let violated = findings
@@ -120,7 +128,8 @@ fn of_the_layer(run: &Run) -> Vec<Finding> {
         ));
     }
     // It must know which groups hold the queues.
-    if !moves::has_moves(&run.history) && run.history.reader_steps.is_empty() {
+    if !moves::has_moves(&run.history) && run.history.reader_steps.is_empty() && !mixed::applies(&run.history)
+    {
         let confirmed = check::publishes_are_confirmed(&run.history, &run.effects, run.schedule.nodes);
         findings.extend(if_checked("I36", "progress under routine faults", confirmed));
     }
@@ -366,6 +375,45 @@ fn of_all_logs(run: &Run) -> [Finding; 2] {
         finding("I10", "convergence", compared, of_logs(check::replicas_agree)),
         finding("I14", "cluster time", entries, of_logs(check::time_goes_forward)),
     ]
+}
+
+/// I50 to I52.
+fn of_mixed_features(run: &Run) -> Vec<Finding> {
+    let mixed = mixed::Mixed::of(run);
+    let checks = [
+        (
+            "I50",
+            "publishes follow their routes",
+            mixed.publishes_follow_routes(),
+        ),
+        (
+            "I50",
+            "dead letters follow their routes",
+            mixed.dead_letters_follow_routes(),
+        ),
+        (
+            "I50",
+            "a publish is enqueued once",
+            mixed.publishes_are_enqueued_once(),
+        ),
+        (
+            "I50",
+            "a channel's publishes are in order",
+            mixed.channels_keep_their_order(),
+        ),
+        ("I50", "every message leaves once", mixed.messages_leave_once()),
+        ("I50", "every removal has a reason", mixed.removals_have_reasons()),
+        (
+            "I50",
+            "deliveries were enqueued",
+            mixed.deliveries_were_enqueued(),
+        ),
+        ("I51", "acks take effect", mixed.acks_take_effect()),
+        ("I51", "transactions are whole", mixed.transactions_are_whole()),
+        ("I52", "connections stay open", mixed.connections_stay_open()),
+    ];
+    let findings = checks.map(|(invariant, name, checked)| if_checked(invariant, name, checked));
+    findings.into_iter().flatten().collect()
 }
 
 /// I46 to I49. The replay of a log knows no retention, which has no events.

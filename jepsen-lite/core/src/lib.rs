@@ -35,6 +35,7 @@ pub mod body;
 pub mod check;
 pub mod cluster;
 pub mod control;
+pub mod definition;
 pub mod edn;
 pub mod fuzz;
 pub mod history;

@@ -118,6 +118,11 @@ pub enum Fault {
     SlowCpu { percent: u8 },
     /// The process is suspended again and again, for between half of `ms` and `ms`, and runs briefly in between. Undo: it runs.
     Starve { ms: u64 },
+    /// The targets apply the root's committed entries this much later, so their copies of the definitions are old. Their logs and
+    /// their shards keep up. Undo: they catch up.
+    LagRoot { ms: u64 },
+    /// The same for the targets' replicas of one shard, which the seed chooses.
+    LagShard { ms: u64 },
     /// The targets are partitioned from the other nodes on the peer port. Clients reach all nodes. Undo: connected.
     Isolate,
     /// A one-way partition that blocks traffic from the other nodes to the targets. Undo: connected.
@@ -286,6 +291,8 @@ impl Fault {
             Self::Pause,
             Self::SlowCpu { percent: 10 },
             Self::Starve { ms: 400 },
+            Self::LagRoot { ms: 1_000 },
+            Self::LagShard { ms: 1_000 },
             Self::Isolate,
             Self::Deaf,
             Self::Mute,

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail};
 use jepsen_lite_core::schedule::Schedule;
 use jepsen_lite_core::verdict::{Results, Verdict};
-use jepsen_lite_workload::{generate, scenarios};
+use jepsen_lite_workload::{generate, mixed, scenarios};
 use serde_json::{Value, json};
 
 use crate::table::{Hunt, Layer, POWER_CUTS};
@@ -131,6 +131,7 @@ impl Programs {
         let program = self.program.as_ref().context("no simulator was built")?;
         let schedule = match hunt.scenario {
             "" => generate::schedule(seed, generate::Layer::Simulation, LOAD_MS),
+            mixed::NAME => generate::mixed(seed, generate::Layer::Simulation),
             name => Schedule {
                 seed,
                 ..scenarios::by_name(name)?

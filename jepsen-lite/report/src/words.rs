@@ -58,6 +58,13 @@ pub(crate) fn promise(invariant: &str) -> Option<&'static str> {
         "I47" => "A reader gets every offset in turn, or is told that the stream does not have it.",
         "I48" => "A confirmed publish to a stream has one offset, and stays until retention removes it.",
         "I49" => "No recovery reuses an offset.",
+        "I50" => {
+            "A confirmed message enters each queue that its routing names, and leaves it once, for a stated reason."
+        }
+        "I51" => "An ack that the broker has received takes effect, and a transaction is whole.",
+        "I52" => {
+            "No message stays leased to nobody, consumers are served, and a shard's outage closes no connection."
+        }
         _ => return None,
     })
 }
@@ -135,6 +142,8 @@ pub(crate) fn fault(fault: &Fault, nodes: &[usize]) -> String {
         Fault::SyncError { count } => format!("the next {count} syncs of the disk of {who} failed"),
         Fault::SlowSync { ms } => format!("every sync of the disk of {who} took {ms} ms longer"),
         Fault::SlowRead { ms } => format!("every read of the disk of {who} took {ms} ms longer"),
+        Fault::LagRoot { ms } => format!("{who} applied the root's entries {ms} ms late"),
+        Fault::LagShard { ms } => format!("{who} applied the entries of one shard {ms} ms late"),
         Fault::SlowNames { ms } => format!("every name look-up of {who} took {ms} ms"),
         Fault::SlowLogReader { ms } => format!("the log of {who} was read every {ms} ms"),
         Fault::Starve { ms } => format!("{who} stood still again and again, for up to {ms} ms"),
@@ -191,6 +200,8 @@ pub(crate) fn kind(fault: &Fault) -> String {
         Fault::WriteError => "failing disk",
         Fault::SyncError { .. } => "failing sync",
         Fault::SlowSync { .. } | Fault::SlowRead { .. } => "slow disk",
+        Fault::LagRoot { .. } => "lagging root",
+        Fault::LagShard { .. } => "lagging shard",
         Fault::SlowNames { .. } => "slow name server",
         Fault::SlowLogReader { .. } => "slow log reader",
         Fault::Filter { .. } => "half-broken link",

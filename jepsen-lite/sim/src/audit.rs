@@ -33,4 +33,6 @@ pub(crate) struct Members {
 #[derive(Deserialize)]
 pub(crate) struct Request {
     pub(crate) kind: String,
+    /// All shards after a change of placements.
+    pub(crate) shards: Option<Vec<u16>>,
 }

@@ -15,7 +15,7 @@ use jepsen_lite_core::cluster::{Cluster, Done};
 use jepsen_lite_core::control::NodeControl as _;
 use jepsen_lite_core::schedule::{Fault, Traffic};
 use quorate_client::Client;
-use quorate_raft::simulation::{Region, Unflushed};
+use quorate_raft::simulation::{Disk, Region, Unflushed};
 use quorate_raft::{Role, Status};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -69,6 +69,8 @@ struct Open {
     before: BTreeMap<usize, u64>,
     missed: BTreeMap<usize, u64>,
     slow_syncs: BTreeMap<usize, u64>,
+    /// The disks of the replicas that apply late.
+    lagging: Vec<Disk>,
 }
 
 type Counted = BTreeMap<String, u64>;
@@ -514,6 +516,7 @@ impl SimCluster {
                     before: BTreeMap::new(),
                     missed: BTreeMap::new(),
                     slow_syncs: BTreeMap::new(),
+                    lagging: Vec::new(),
                 };
                 for node in nodes {
                     let place = world.place(node);
@@ -562,6 +565,11 @@ impl SimCluster {
                     world.place(node).starved = None;
                 })
                 .await;
+            }
+            Fault::LagRoot { .. } | Fault::LagShard { .. } => {
+                open.lagging
+                    .iter()
+                    .for_each(|disk| disk.set_apply_delay(Duration::ZERO));
             }
             Fault::ClockJump { ms } => {
                 self.each(&nodes, move |world, node| {
@@ -790,6 +798,19 @@ impl Cluster for SimCluster {
                 })
                 .await;
             }
+            &Fault::LagRoot { ms } | &Fault::LagShard { ms } => {
+                open.lagging = match fault {
+                    Fault::LagRoot { .. } => self.root_disks(nodes).await,
+                    _ => self.disks_of_one_shard(nodes, seed).await,
+                };
+                if open.lagging.is_empty() {
+                    return Ok((Done::Skipped("no target has a replica".to_owned()), counted));
+                }
+                open.lagging
+                    .iter()
+                    .for_each(|disk| disk.set_apply_delay(Duration::from_millis(ms)));
+                count(&mut counted, "replicas", open.lagging.len() as u64);
+            }
             Fault::ClockJump { ms } => {
                 let ms = *ms;
                 self.each(nodes, move |world, node| {
@@ -973,6 +994,26 @@ impl Cluster for SimCluster {
 }
 
 impl SimCluster {
+    async fn root_disks(&self, nodes: &[usize]) -> Vec<Disk> {
+        let nodes = nodes.to_vec();
+        let disks =
+            move |world: &mut World| nodes.iter().map(|&node| world.place(node).disk.clone()).collect();
+        self.orders.order(disks).await
+    }
+
+    /// The disks that these nodes have for one shard, which the seed chooses.
+    async fn disks_of_one_shard(&self, nodes: &[usize], seed: u64) -> Vec<Disk> {
+        let nodes = nodes.to_vec();
+        let list = move |world: &mut World| {
+            Vec::from_iter(nodes.iter().flat_map(|&node| world.place(node).replicas.disks()))
+        };
+        let mut disks = self.orders.order(list).await;
+        Rng::stream(seed, "lag").shuffle(&mut disks);
+        let chosen = disks.first().map(|(shard, _)| *shard);
+        disks.retain(|(shard, _)| Some(*shard) == chosen);
+        disks.into_iter().map(|(_, disk)| disk).collect()
+    }
+
     async fn flip(&self, nodes: &[usize], bits: u64, seed: u64) -> u64 {
         let nodes = nodes.to_vec();
         self.orders

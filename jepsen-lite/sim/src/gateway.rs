@@ -28,20 +28,27 @@ use crate::net::Plane;
 use crate::net::connection::Listener;
 use crate::world::PEOPLE;
 
+/// The server's defaults.
+const AMQP: quorate_gateway_amqp::Config = quorate_gateway_amqp::Config {
+    heartbeat_seconds: 60,
+    consumer_timeout: Millis(0),
+};
+
 /// The result of a call that is in flight.
 type Response = BoxFuture<'static, Result<Reply, BrokerError>>;
 
-/// Serves each connection in a task of its own.
-pub(crate) async fn serve(mut listener: Listener, broker: Broker) {
+/// Serves each connection of a plane in a task of its own: with the real AMQP gateway, or else with this one.
+pub(crate) async fn serve(mut listener: Listener, plane: Plane, broker: Broker) {
     loop {
-        let socket = broker.sockets().admit(
-            listener.accept().await,
-            "simulated",
-            PEOPLE.address(Plane::Gateway),
-        );
+        let protocol = if plane == Plane::Amqp { "amqp" } else { "simulated" };
+        let socket = broker
+            .sockets()
+            .admit(listener.accept().await, protocol, PEOPLE.address(plane));
         let broker = broker.for_socket(&socket);
         tokio::spawn(async move {
-            if let Err(error) = serve_connection(broker, socket).await {
+            if plane == Plane::Amqp {
+                quorate_gateway_amqp::serve_connection(broker, socket, AMQP).await;
+            } else if let Err(error) = serve_connection(broker, socket).await {
                 tracing::debug!(%error, "a gateway connection ends");
             }
         });

@@ -87,9 +87,9 @@ impl Program {
         config: quorate_node::Config,
         network: Network,
         host: Host,
-        has_gateway: bool,
+        gateway: Option<Plane>,
     ) {
-        let end = match self.live(config, &network, host, has_gateway).await {
+        let end = match self.live(config, &network, host, gateway).await {
             Ok(end) => end,
             Err(error) => End {
                 why: format!("{error:#}"),
@@ -106,7 +106,7 @@ impl Program {
         config: quorate_node::Config,
         network: &Network,
         host: Host,
-        has_gateway: bool,
+        gateway: Option<Plane>,
     ) -> Result<End> {
         let node = Node::start(config).await?;
         let listener = network.listen(host, Plane::Clients)?;
@@ -117,9 +117,9 @@ impl Program {
                 refused.notified().await;
             });
         let mut clients = tokio::spawn(clients);
-        if has_gateway {
-            let listener = network.listen(host, Plane::Gateway)?;
-            tokio::spawn(gateway::serve(listener, node.broker()));
+        if let Some(plane) = gateway {
+            let listener = network.listen(host, plane)?;
+            tokio::spawn(gateway::serve(listener, plane, node.broker()));
         }
         *self.state.lock() = State::Running(node.broker());
         tokio::select! {

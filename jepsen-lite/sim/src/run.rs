@@ -14,7 +14,7 @@ use jepsen_lite_core::schedule::Schedule;
 use jepsen_lite_core::verdict::{Finding, Results};
 use jepsen_lite_workload::access::Access;
 use jepsen_lite_workload::generate::Layer;
-use jepsen_lite_workload::{gateway, placed, repeat, trial};
+use jepsen_lite_workload::{gateway, mixed, placed, repeat, trial};
 use parking_lot::Mutex;
 use quorate_disk_shim::simulation;
 use serde::{Deserialize, Serialize};
@@ -103,7 +103,7 @@ pub fn run(order: &RunSpec) -> Result<Summary> {
         seed: schedule.seed,
         nodes: schedule.nodes,
         node: settings::node(&schedule.settings)?,
-        has_gateway: gateway::is_used(&schedule.workload),
+        gateway: gateway_plane(schedule),
         clock_spread_ms: CLOCK_SPREAD_MS,
     };
     let mut world = World::new(settings, trace.clone());
@@ -209,14 +209,24 @@ fn complete(run: &mut Run, world: &mut World, order: &RunSpec) -> Result<()> {
 fn access(network: &Network, schedule: &Schedule) -> Access {
     let nodes = u32::try_from(schedule.nodes).expect("few nodes");
     let endpoints = |plane| (1..=nodes).map(move |node| Host(node).address(plane).to_string());
-    let gateways = endpoints(Plane::Gateway).filter(|_| gateway::is_used(&schedule.workload));
+    let if_served =
+        |plane| Vec::from_iter(endpoints(plane).filter(|_| gateway_plane(schedule) == Some(plane)));
     let network = network.clone();
     Access::by(endpoints(Plane::Clients), move |address| {
         let network = network.clone();
         async move { network.dial(PEOPLE, &address).await }
     })
-    .with_gateways(gateways.collect())
+    .with_gateways(if_served(Plane::Gateway))
+    .with_amqp(if_served(Plane::Amqp))
     .seeded(schedule.seed)
+}
+
+/// The gateway that a schedule's workload needs beside gRPC.
+fn gateway_plane(schedule: &Schedule) -> Option<Plane> {
+    match schedule.workload.name == mixed::NAME {
+        true => Some(Plane::Amqp),
+        false => gateway::is_used(&schedule.workload).then_some(Plane::Gateway),
+    }
 }
 
 /// When disks are copied, so that a later rollback has something to go back to.

@@ -38,8 +38,8 @@ pub(crate) struct ShardLog {
     /// Of a joint membership, the old set.
     outgoing: BTreeSet<u64>,
     former: BTreeSet<u64>,
-    /// Workloads delete only placements that never held a message.
-    has_held_messages: bool,
+    /// Set when the root has deleted its placement.
+    pub(crate) is_deleted: bool,
 }
 
 impl Replicas {
@@ -114,7 +114,6 @@ impl ShardLog {
     /// Follows the first application of an entry. Returns a violation.
     pub(crate) fn apply(&mut self, entry: &Entry) -> Option<String> {
         self.committed = entry.index;
-        self.has_held_messages |= !entry.events.is_empty();
         // The new membership is in a snapshot.
         if entry.requests.iter().any(|it| it.kind == "recover") {
             (self.voters, self.outgoing) = Default::default();
@@ -141,10 +140,10 @@ impl ShardLog {
 
     /// Whether the shard still needs this replica.
     pub(crate) fn counts_on(&self, id: u64) -> bool {
-        self.has_held_messages && (self.voters.contains(&id) || self.outgoing.contains(&id))
+        !self.is_deleted && (self.voters.contains(&id) || self.outgoing.contains(&id))
     }
 
-    /// Checks the shard's disks. The replicas in `lost` are excused. None if the shard may have been deleted.
+    /// Checks the shard's disks. The replicas in `lost` are excused. None if the shard is deleted.
     ///
     /// Every majority of the voters must include a holder, so half of an even number is enough. A leader commits by the
     /// last membership in its log: by two of three, while the removal of a fourth voter is not applied yet.
@@ -160,15 +159,14 @@ impl ShardLog {
             .iter()
             .filter(|id| holders.contains(id) || lost.contains(id))
             .count();
-        self.has_held_messages
-            .then(|| match 2 * count >= self.voters.len() {
-                true => Ok(()),
-                false => Err(format!(
-                    "entry {} is committed, and on {count} of {} disks",
-                    self.committed,
-                    self.voters.len()
-                )),
-            })
+        (!self.is_deleted).then(|| match 2 * count >= self.voters.len() {
+            true => Ok(()),
+            false => Err(format!(
+                "entry {} is committed, and on {count} of {} disks",
+                self.committed,
+                self.voters.len()
+            )),
+        })
     }
 }
 

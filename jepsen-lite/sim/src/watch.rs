@@ -525,6 +525,15 @@ impl AuditSink for Sink {
                         shared.steps.push(self.place);
                         shared.changed_shards.insert(self.shard);
                     }
+                    for existing in entry
+                        .requests
+                        .iter()
+                        .filter_map(|request| request.shards.as_ref())
+                    {
+                        for (shard, log) in &mut shared.shards {
+                            log.is_deleted |= !existing.contains(shard);
+                        }
+                    }
                     if self.shard != 0
                         && let Some(why) = shared.shards.entry(self.shard).or_default().apply(&entry)
                     {

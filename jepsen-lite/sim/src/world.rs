@@ -53,8 +53,8 @@ pub struct Settings {
     pub nodes: usize,
     /// Of each node; addresses, names, disks and clocks are filled in.
     pub node: quorate_node::Config,
-    /// Whether nodes run the simulator's gateway. Its task changes the trace, even if it has no clients.
-    pub has_gateway: bool,
+    /// The gateway that nodes run beside gRPC. Its task changes the trace, even if it has no clients.
+    pub gateway: Option<Plane>,
     /// How far wall clocks are apart at the start, at most, in milliseconds.
     pub clock_spread_ms: u64,
 }
@@ -304,11 +304,11 @@ impl World {
         let machine = Machine::start(place.clock);
         let runtime = machine.runtime();
         runtime.spawn(flushes.run(place.disk.clone()));
-        let has_gateway = self.settings.has_gateway;
+        let gateway = self.settings.gateway;
         runtime.spawn(
             program
                 .clone()
-                .run(config, self.network.clone(), place.host, has_gateway),
+                .run(config, self.network.clone(), place.host, gateway),
         );
         place.life = Some((machine, program));
         self.note("start", number, self.places[number].lives);

@@ -21,8 +21,8 @@ use tokio::net::TcpStream;
 use crate::signal::Switch;
 
 /// Bytes to a node and back.
-trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
+trait Duplex: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> Duplex for T {}
 
 type Connection = Box<dyn Duplex>;
 type Dial = Arc<dyn Fn(String) -> BoxFuture<'static, io::Result<Connection>> + Send + Sync>;
@@ -51,7 +51,7 @@ pub(crate) struct KillSwitch(Arc<Switch>);
 pub(crate) struct KillableStream {
     /// `None` = it is broken.
     connection: Option<Connection>,
-    cut: BoxFuture<'static, ()>,
+    cut: Pin<Box<dyn Future<Output = ()> + Send + Sync>>,
 }
 
 impl Access {
@@ -76,7 +76,7 @@ impl Access {
         I::Item: Into<String>,
         F: Fn(String) -> C + Send + Sync + 'static,
         C: Future<Output = io::Result<IO>> + Send + 'static,
-        IO: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+        IO: AsyncRead + AsyncWrite + Send + Sync + Unpin + 'static,
     {
         Self {
             endpoints: endpoints.into_iter().map(Into::into).collect(),
@@ -102,7 +102,7 @@ impl Access {
         self
     }
 
-    /// With the AMQP ports of the nodes, as `host:port`. They are dialled over TCP.
+    /// With the AMQP ports of the nodes, as `host:port`.
     #[must_use]
     pub fn with_amqp(mut self, endpoints: Vec<String>) -> Self {
         self.amqp_endpoints = endpoints;

@@ -16,7 +16,7 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{RngExt as _, SeedableRng as _};
 
-use crate::{gateway, moves, placed};
+use crate::{gateway, mixed, moves, placed};
 
 /// Nothing is wrong before, so that there is something to lose.
 const QUIET_MS: u64 = 1_000;
@@ -60,6 +60,7 @@ enum Family {
     Membership,
     Log,
     Workers,
+    Lag,
 }
 
 impl Layer {
@@ -98,6 +99,8 @@ impl Layer {
             Self::Processes => !matches!(
                 fault,
                 Fault::CrashAtSteps { .. }
+                    | Fault::LagRoot { .. }
+                    | Fault::LagShard { .. }
                     | Fault::Filter { .. }
                     | Fault::Starve { .. }
                     | Fault::Runbook(
@@ -319,6 +322,96 @@ pub fn with_moves(seed: u64) -> Schedule {
     }
 }
 
+/// The schedule of this seed for the workload [`mixed`]. At most one node loses its data, unless a recovery follows.
+#[must_use]
+pub fn mixed(seed: u64, layer: Layer) -> Schedule {
+    use Family::{Clock, Crash, Disk, Lag, Link, Log, Membership, Partition, Pause, Power, Workers};
+    let (mut rng, load_ms) = (StdRng::seed_from_u64(seed), 8_000);
+    let workload = mixed::workload(seed);
+    let has_shards = mixed::has_shards(&workload);
+    let lasting = |at_ms, fault, target, until_ms| Step {
+        at_ms,
+        fault,
+        target,
+        undo_at_ms: Some(until_ms),
+    };
+    let (mut nodes, mut steps) = (3, Vec::new());
+    match rng.random_range(0..20) {
+        // Two of five nodes fail. The root goes on, and some shards do not.
+        0..4 if has_shards => {
+            nodes = 5;
+            let at_ms = rng.random_range(QUIET_MS..3_000);
+            steps.push(lasting(
+                at_ms,
+                Fault::Kill,
+                Target::Minority,
+                at_ms + rng.random_range(3_000..6_000),
+            ));
+        }
+        4 | 5 if has_shards => {
+            let at_ms = rng.random_range(4_000..6_000);
+            steps.push(step(&mut rng, Lag, QUIET_MS, at_ms - QUIET_MS));
+            steps.push(Step {
+                at_ms,
+                fault: Fault::Runbook(Runbook::LostMajority),
+                target: Target::All,
+                undo_at_ms: None,
+            });
+        }
+        kind => {
+            let mut families = vec![
+                Lag, Lag, Lag, Crash, Power, Pause, Pause, Partition, Link, Clock, Disk, Log, Workers,
+            ];
+            if kind < 8 {
+                nodes = 4;
+                steps.push(step(&mut rng, Membership, QUIET_MS, load_ms));
+            } else if kind < 11 && has_shards {
+                let percent = rng.random_range(4..16);
+                steps.push(lasting(
+                    QUIET_MS,
+                    Fault::CrashAtSteps { percent },
+                    Target::All,
+                    load_ms,
+                ));
+            }
+            families.shuffle(&mut rng);
+            for family in families.into_iter().take(rng.random_range(1..=3)) {
+                steps.push(step(&mut rng, family, QUIET_MS, load_ms));
+            }
+            if rng.random_bool(0.5) {
+                let ms = rng.random_range(100..1_500);
+                steps.push(lasting(
+                    QUIET_MS,
+                    Fault::LagRoot { ms },
+                    Target::Follower,
+                    load_ms,
+                ));
+            }
+        }
+    }
+    steps.retain(|step| {
+        layer.knows(&step.fault) && (has_shards || !matches!(step.fault, Fault::LagShard { .. }))
+    });
+    steps.sort_by_key(|step| step.at_ms);
+    Schedule {
+        name: format!("mixed-{seed}"),
+        about: String::new(),
+        seed,
+        nodes,
+        load_ms,
+        heal_ms: 2 * HEAL_MS,
+        backlog: None,
+        workload,
+        settings: settings(&mut rng),
+        steps,
+        evidence: Evidence {
+            confirmed: CONFIRMED_MIN,
+            unknown_percent_max: UNKNOWN_PERCENT_MAX,
+            ..Evidence::default()
+        },
+    }
+}
+
 /// Least confirmed publishes: the mutex has one message at all, and large ones are few.
 fn confirmed_min(workload: &str) -> u64 {
     match workload {
@@ -522,6 +615,7 @@ fn fault(rng: &mut StdRng, family: Family) -> (Fault, Target) {
             vec![Fault::Grow, Fault::Shrink, Fault::Transfer, Fault::Transfer],
             &[Follower, Newest],
         ),
+        Family::Lag => return lag(rng),
         Family::Log => (vec![Fault::Snapshot], &[Leader, Follower, All]),
         Family::Workers => (
             vec![Fault::KillWorkers, Fault::PauseWorkers, Fault::NackStorm],
@@ -544,6 +638,21 @@ fn partition(rng: &mut StdRng) -> (Fault, Target) {
         9 => (Fault::Shatter, All),
         10 => (Fault::Ring, All),
         _ => (Fault::CutClients, Leader),
+    }
+}
+
+/// Mostly of one node's root.
+fn lag(rng: &mut StdRng) -> (Fault, Target) {
+    let ms = rng.random_range(100..3_000);
+    match rng.random_range(0..4) {
+        0 => (
+            Fault::LagShard { ms },
+            [Target::Minority, Target::All]
+                .choose(rng)
+                .expect("there are two")
+                .clone(),
+        ),
+        _ => (Fault::LagRoot { ms }, Target::Follower),
     }
 }
 

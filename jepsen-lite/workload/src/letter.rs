@@ -116,6 +116,7 @@ impl Letter {
             process,
             key: self.key,
             queue: queue.to_owned(),
+            routing_keys: Vec::from_iter(self.routing_key.clone()),
             group: self.group.clone(),
             priority: self.priority,
             dedup_id: self.dedup_id.clone(),

@@ -13,6 +13,7 @@
 //! | [`load`] | runs a workload, from declaring its queues to draining them |
 //! | [`workload`] | the workload interface; [`by_name`] creates one |
 //! | [`queue`] | one queue with many concurrent clients and some misuse |
+//! | [`mixed`] | a random subset of all features, used together |
 //! | [`crew`] | the participants, which can be killed, paused or made to nack |
 //! | [`protocol`] | the queue workload's interface to the broker |
 //! | [`native`] | the native API, and conversion of its types to history records |
@@ -55,6 +56,7 @@ pub mod groups;
 pub mod letter;
 pub mod load;
 pub mod mix;
+pub mod mixed;
 pub mod moves;
 pub mod mutex;
 pub mod native;
@@ -102,7 +104,8 @@ pub const NAMES: [&str; 13] = [
 /// Whether the nodes must serve AMQP for this workload.
 #[must_use]
 pub fn uses_amqp(workload: &schedule::Workload) -> bool {
-    workload.name == QUEUE_THROUGH_AMQP || workload.name == degraded::WORKLOAD && !gateway::is_used(workload)
+    [QUEUE_THROUGH_AMQP, mixed::NAME].contains(&workload.name.as_str())
+        || workload.name == degraded::WORKLOAD && !gateway::is_used(workload)
 }
 
 /// The workload of this name, with the parameters of a schedule.
@@ -126,6 +129,7 @@ pub fn by_name(name: &str, parameters: &BTreeMap<String, u64>) -> Result<Arc<dyn
         "fan-out" => Arc::new(fan_out::FanOut::with_parameters(parameters)?),
         "schedules" => Arc::new(schedules::Schedules::with_parameters(parameters)?),
         "rate-limits" => Arc::new(rate_limits::RateLimits::with_parameters(parameters)?),
+        mixed::NAME => Arc::new(mixed::Mixed::with_parameters(parameters)?),
         moves::NAME => Arc::new(moves::Moves::with_parameters(parameters)?),
         streams::NAME => Arc::new(streams::Streams::with_parameters(parameters)?),
         placed::NAME => Arc::new(placed::Placed::with_parameters(parameters)?),

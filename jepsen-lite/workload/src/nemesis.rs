@@ -533,6 +533,8 @@ fn undo_rank(fault: &Fault) -> u8 {
         Fault::Pause
         | Fault::SlowCpu { .. }
         | Fault::Starve { .. }
+        | Fault::LagRoot { .. }
+        | Fault::LagShard { .. }
         | Fault::SlowLogReader { .. }
         | Fault::PauseWorkers
         | Fault::NackStorm => 0,

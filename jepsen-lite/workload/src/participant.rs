@@ -44,7 +44,7 @@ pub struct Held<L> {
 
 /// Counts as one message in hand.
 #[derive(Debug)]
-struct InFlightGuard(Arc<AtomicU64>);
+pub(crate) struct InFlightGuard(Arc<AtomicU64>);
 
 /// Keeps the beat of a publisher.
 #[derive(Debug)]
@@ -114,6 +114,10 @@ impl Participant {
 
     pub(crate) fn in_flight_count(&self) -> Arc<AtomicU64> {
         Arc::clone(&self.in_flight_count)
+    }
+
+    pub(crate) fn access(&self) -> &Access {
+        &self.access
     }
 
     /// A way to talk to the broker, on connections of its own.
@@ -276,12 +280,17 @@ impl Participant {
         let delivery = lease.delivery();
         let token = delivery.token.clone();
         self.recorder.received(self.process, delivery);
-        self.in_flight_count.fetch_add(1, Ordering::Relaxed);
         Held {
             lease,
             token,
-            _in_flight: InFlightGuard(Arc::clone(&self.in_flight_count)),
+            _in_flight: self.holding(),
         }
+    }
+
+    /// Counts one more message in hand, until the guard is dropped.
+    pub(crate) fn holding(&self) -> InFlightGuard {
+        self.in_flight_count.fetch_add(1, Ordering::Relaxed);
+        InFlightGuard(Arc::clone(&self.in_flight_count))
     }
 
     /// Settles a message in hand, and writes it down.
@@ -310,7 +319,12 @@ impl Participant {
             .ask([self.settle_record(token, settlement, transaction)])
     }
 
-    fn settle_record(&self, token: &str, settlement: Settlement, transaction: Option<u64>) -> Record {
+    pub(crate) fn settle_record(
+        &self,
+        token: &str,
+        settlement: Settlement,
+        transaction: Option<u64>,
+    ) -> Record {
         let Settlement { wish, span } = settlement;
         Record::Settle(Settle {
             process: self.process,

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use jepsen_lite_core::history::{
-    Delivery, History, Kill, Mark, Progress, Read, ReaderStep, Record, View, Write,
+    Delivery, History, Kill, Mark, MessageId, Outcome, Progress, Read, ReaderStep, Record, View, Write,
 };
 use tokio::time::Instant;
 
@@ -156,6 +156,16 @@ impl Pending {
             fill(place, record);
         }
     }
+
+    /// Writes down an outcome that has no details, as AMQP's have none.
+    pub fn end(self, outcome: &Outcome<()>) {
+        self.answer(|_, record| match record {
+            Record::Publish(publish) => publish.outcome = outcome.clone().map(|()| MessageId::UNTOLD),
+            Record::Settle(settle) => settle.outcome = outcome.clone(),
+            Record::Operation(operation) => operation.outcome = outcome.clone().map(|()| 0),
+            _ => {}
+        });
+    }
 }
 
 impl Drop for Pending {
@@ -183,7 +193,7 @@ fn times(record: &mut Record) -> Option<(&mut Duration, &mut Duration)> {
 
 #[cfg(test)]
 mod tests {
-    use jepsen_lite_core::history::{Outcome, Settle, SettleKind};
+    use jepsen_lite_core::history::{Settle, SettleKind};
 
     use super::*;
 

@@ -27,6 +27,9 @@ pub fn command(schedule: &Schedule, layer: Layer, folder: Option<&Path>) -> Stri
     if generate::with_placements(seed) == *schedule {
         return format!("{PROGRAM} {how} --placements --seed {seed}");
     }
+    if generate::mixed(seed, layer) == *schedule {
+        return format!("{PROGRAM} {how} --mixed --seed {seed}");
+    }
     if generate::with_moves(seed) == *schedule {
         return format!("{PROGRAM} {how} --moves --seed {seed}");
     }

@@ -71,6 +71,7 @@ scenarios! {
     "placements-move",
     "queue-moves",
     "queue-moves-at-steps",
+    "mixed-everything",
     "streams",
     "streams-at-steps",
     "bulk-power-loss",

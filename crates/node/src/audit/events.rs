@@ -2,15 +2,20 @@
 
 use quorate_core::effect::DeadReason;
 use quorate_core::event::{Change, Event, LeasedBy, Returned};
-use quorate_core::ids::Timestamp;
+use quorate_core::ids::{ShardId, Timestamp};
 use quorate_core::outcome::RemovalReason;
 
 use super::json::{Object, list, object, text, unless_empty};
 
-pub(super) fn event(event: &Event) -> Object {
+pub(super) fn event(event: &Event, shard: ShardId) -> Object {
     let (change, details) = change(&event.change);
     let (message, queue) = (text(event.message), text(&event.queue_name));
-    object! { message: message, queue: queue, queue_id: event.queue.0, change: change }.and(details)
+    let client_id = event
+        .message
+        .is_moved()
+        .then(|| text(event.message.in_shard(shard)));
+    object! { message: message, client_id: client_id, queue: queue, queue_id: event.queue.0, change: change }
+        .and(details)
 }
 
 fn change(change: &Change) -> (&'static str, Object) {

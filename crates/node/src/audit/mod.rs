@@ -20,12 +20,15 @@ mod tests;
 use std::fmt;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use quorate_core::Broker as State;
 use quorate_core::ids::{NodeId, ShardId};
 use quorate_raft::{BeforeReply, Payload};
+use xxhash_rust::xxh3::xxh3_64;
 
 pub use self::file::AuditFile;
-use self::json::{Object, list, object, text, unless_empty};
+use self::json::{Json, Object, list, object, text, unless_empty};
+use crate::content::Content;
 
 /// It changes only when a reader of the previous format would misread a record. New fields and kinds do not change it.
 const FORMAT: u32 = 1;
@@ -44,20 +47,25 @@ pub trait AuditSink: Send + Sync + 'static {
 
 /// Where a node's audit log goes; nowhere by default.
 #[derive(Clone, Default)]
-pub struct Audit(Option<Arc<dyn AuditSink>>);
+pub struct Audit {
+    sink: Option<Arc<dyn AuditSink>>,
+    /// The Raft group whose entries it gets.
+    shard: u16,
+}
 
 impl Audit {
     /// Sends the audit log to a sink.
     #[must_use]
     pub fn to(sink: Arc<dyn AuditSink>) -> Self {
-        Self(Some(sink))
+        Self {
+            sink: Some(sink),
+            shard: 0,
+        }
     }
 
     pub(crate) fn of_shard(&self, shard: ShardId) -> Self {
-        self.0
-            .as_ref()
-            .map(|sink| sink.of_shard(shard.0))
-            .unwrap_or_default()
+        let sink = self.sink.as_ref().and_then(|sink| sink.of_shard(shard.0).sink);
+        Self { sink, shard: shard.0 }
     }
 
     pub(crate) fn opened(&self, node: NodeId) {
@@ -65,9 +73,10 @@ impl Audit {
     }
 
     pub(crate) fn before_reply(&self, entry: BeforeReply<'_>, state: &State) {
-        self.record(
-            || object! { entry: position(entry.index, entry.term, state).and(payload(entry.payload, state)) },
-        );
+        self.record(|| {
+            let payload = payload(entry.payload, state, ShardId(self.shard));
+            object! { entry: position(entry.index, entry.term, state).and(payload) }
+        });
     }
 
     pub(crate) fn restored(&self, index: u64, term: u64, state: &State) {
@@ -75,7 +84,7 @@ impl Audit {
     }
 
     fn record(&self, record: impl FnOnce() -> Object) {
-        if let Some(sink) = &self.0 {
+        if let Some(sink) = &self.sink {
             sink.record(&record().to_string());
         }
     }
@@ -86,7 +95,7 @@ fn position(index: u64, term: u64, state: &State) -> Object {
     object! { index: index, term: term, at_ms: state.now().0, hash: hash }
 }
 
-fn payload(payload: Payload<'_>, state: &State) -> Object {
+fn payload(payload: Payload<'_>, state: &State, shard: ShardId) -> Object {
     match payload {
         Payload::Blank => object! {},
         Payload::Members { voters, learners } => {
@@ -95,22 +104,36 @@ fn payload(payload: Payload<'_>, state: &State) -> Object {
             object! { members: object! { voters: voters, learners: learners } }
         }
         Payload::Batch {
-            requests, applied, ..
+            requests,
+            contents,
+            applied,
         } => {
             let requests = (0..).zip(requests).zip(&applied.outcomes);
             let requests = requests.map(|((ordinal, request), outcome)| {
                 let repeated = applied.repeated.iter().find(|it| it.ordinal == ordinal);
                 requests::request(request, outcome, repeated.map(|it| it.index), state)
             });
-            let events = applied.events.iter().map(events::event);
-            object! { requests: unless_empty(list(requests)), events: unless_empty(list(events)) }
+            let events = applied.events.iter().map(|event| events::event(event, shard));
+            object! {
+                requests: unless_empty(list(requests)),
+                events: unless_empty(list(events)),
+                bodies: unless_empty(list(contents.iter().map(body_digest))),
+            }
         }
+    }
+}
+
+/// Lets a checker find the id of a message whose protocol returns none. Empty for a content that is no message.
+fn body_digest(content: &Bytes) -> Json {
+    match Content::decode(content) {
+        Ok(content) => text(format_args!("{:016x}", xxh3_64(&content.body))),
+        Err(_) => text(""),
     }
 }
 
 impl fmt::Debug for Audit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if self.0.is_some() {
+        f.write_str(if self.sink.is_some() {
             "Audit(on)"
         } else {
             "Audit(off)"

@@ -1,5 +1,7 @@
 //! The requests of an entry, each with its reply. A reply of the wrong kind is ignored.
 
+use std::fmt;
+
 use quorate_core::Broker as State;
 use quorate_core::command::{
     Binding, Command, Destination, NewMessage, Operation, Publish, Request, Selector, Settings, Settlement,
@@ -21,7 +23,24 @@ pub(super) fn request(request: &Request, outcome: &Outcome, repeats: Option<u64>
         .map(|id| text(format_args!("{}-{}", id.client.0, id.sequence)));
     let (kind, fields) = command(&request.command, outcome.as_ref().ok(), state);
     let result = object! { refused: refused(outcome), repeats: repeats };
-    object! { id: id, kind: kind }.and(fields).and(result)
+    object! { id: id, kind: kind, command: variant(&request.command) }
+        .and(fields)
+        .and(result)
+}
+
+/// The name of the command's variant. Several variants can share a kind.
+fn variant(command: &Command) -> Json {
+    /// A derived `Debug` writes that name first. The error stops it there.
+    struct FirstWrite(String);
+    impl fmt::Write for FirstWrite {
+        fn write_str(&mut self, part: &str) -> fmt::Result {
+            self.0.push_str(part);
+            Err(fmt::Error)
+        }
+    }
+    let mut name = FirstWrite(String::new());
+    fmt::write(&mut name, format_args!("{command:?}")).expect_err("the first write fails");
+    text(name.0)
 }
 
 fn refused<T>(outcome: &Result<T, Rejection>) -> Option<&'static str> {
@@ -256,7 +275,11 @@ fn command(command: &Command, reply: Option<&Reply>, state: &State) -> (&'static
         Command::ClearPolicy(id) => access(text(format_args!("clear {id}"))),
         Command::ChangePlacement(change) => match &**change {
             PlacementChange::Move(step) => move_step(step),
-            _ => access(text(change)),
+            _ => {
+                let (kind, fields) = access(text(change));
+                let shards = state.placements().shards.keys().map(|shard| u32::from(shard.0));
+                (kind, fields.and(object! { shards: list(shards) }))
+            }
         },
         Command::ChangeShard(ShardChange::Import(import)) => {
             let messages = import.items.iter().filter(|it| it.content().is_some());
@@ -452,6 +475,7 @@ fn binding(asked: &Binding) -> Object {
 
 /// The settings that checkers decide from.
 fn settings(settings: &Settings) -> Object {
+    let changed = settings.changes_from(&Settings::default());
     let rate = |rate: Rate| object! { count: rate.count, per_ms: rate.per.0 };
     object! {
         lease_ms: settings.lease.0,
@@ -478,5 +502,6 @@ fn settings(settings: &Settings) -> Object {
         max_age_ms: unless_empty(settings.max_age.0),
         keep_acked_ms: unless_empty(settings.keep_acked.0),
         keep_bytes: unless_empty(settings.keep_bytes),
+        changed: unless_empty(list(changed.into_iter().map(|(name, _)| name))),
     }
 }

@@ -171,6 +171,10 @@ impl Consensus {
         let (dir, options) = (config.data_dir.clone(), config.storage.clone());
         let store = Arc::new(open(dir, options).await?);
         let machine = StateMachine::new(store.identity().node_id, Arc::clone(&store), observer);
+        #[cfg(feature = "simulation")]
+        if let Some(disk) = &config.storage.disk {
+            machine.shared().simulated_disk.get_or_init(|| disk.clone());
+        }
         if is_root {
             groups.revisions = Arc::clone(&machine.shared().revisions);
         }

@@ -27,6 +27,7 @@ mod late;
 mod life;
 mod limit;
 mod log;
+pub mod mixed;
 pub mod moves;
 mod occurrences;
 mod once;

@@ -43,6 +43,7 @@ impl Host {
             Plane::Clients => 7400,
             Plane::Peers => 7401,
             Plane::Gateway => 7402,
+            Plane::Amqp => 5672,
         };
         SocketAddr::from(([10, 0, high, low], port))
     }
@@ -56,7 +57,7 @@ impl Host {
             return None;
         };
         let host = Self(u32::from_be_bytes([0, 0, high, low]));
-        let mut planes = [Plane::Clients, Plane::Gateway].into_iter();
+        let mut planes = [Plane::Clients, Plane::Gateway, Plane::Amqp].into_iter();
         let plane = planes.find(|plane| host.address(*plane) == address);
         Some((host, plane.unwrap_or(Plane::Peers)))
     }
@@ -71,6 +72,8 @@ pub enum Plane {
     Clients,
     /// From clients to the simulator's gateway.
     Gateway,
+    /// From clients to the AMQP gateway.
+    Amqp,
 }
 
 /// Most bytes of one direction that were written and not read. A writer waits beyond.

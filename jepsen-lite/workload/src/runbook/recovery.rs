@@ -11,7 +11,7 @@ use quorate_client::recovery::RecoveryPlan;
 use super::Steps;
 use crate::{backlog, placed};
 
-/// A placed queue for the messages that show that a shard commits.
+/// The prefix of the placed queues for the messages that show that a shard commits.
 const MARKERS: &str = "markers";
 /// So many groups that each partition has one.
 const MARKER_GROUPS: u32 = 32;
@@ -157,32 +157,38 @@ impl<C: NodeControl> Steps<'_, C> {
     /// Commits an entry in the root, and in each shard that has at most one replica on these members.
     async fn commit_without(&self, down: &[u64]) -> Result<()> {
         self.retry("commit in every Raft group", async |cluster| {
-            let client = &self.client;
-            client
-                .declare_queue(MARKERS)
-                .placement(placed::NAME)
-                .send()
-                .await?;
-            let listed = cluster.placements().await?;
-            let shards = &listed.get(placed::NAME).context("there is no placement")?.shards;
-            let serving = shards.iter().filter(|shard| replicas_on(shard, down) < 2);
-            let mut left = Vec::from_iter(serving.map(|shard| format!("s{}:", shard.id)));
-            let marker = |group: u32| client.publish(MARKERS, Message::new("").group(group.to_string()));
-            let mut publishes = FuturesUnordered::from_iter((0..MARKER_GROUPS).map(marker));
-            while !left.is_empty() {
-                let published = publishes
-                    .next()
-                    .await
-                    .with_context(|| format!("no message went to {left:?}"))?;
-                left.retain(|prefix| {
-                    !published
-                        .as_ref()
-                        .is_ok_and(|it| it.message_id().starts_with(prefix))
-                });
+            for placement in cluster.placements().await?.placements {
+                let serving = placement
+                    .shards
+                    .iter()
+                    .filter(|shard| replicas_on(shard, down) < 2);
+                self.commit_in(&placement.name, serving).await?;
             }
             Ok(())
         })
         .await
+    }
+
+    /// Commits an entry in the root, and in these shards of a placement.
+    async fn commit_in(&self, placement: &str, shards: impl Iterator<Item = &Shard>) -> Result<()> {
+        let mut left = Vec::from_iter(shards.map(|shard| format!("s{}:", shard.id)));
+        // A workload may have moved the queue of an earlier attempt.
+        let (client, queue) = (&self.client, format!("{MARKERS}-{:x}", rand::random::<u64>()));
+        client.declare_queue(&queue).placement(placement).send().await?;
+        let marker = |group: u32| client.publish(queue.as_str(), Message::new("").group(group.to_string()));
+        let mut publishes = FuturesUnordered::from_iter((0..MARKER_GROUPS).map(marker));
+        while !left.is_empty() {
+            let published = publishes
+                .next()
+                .await
+                .with_context(|| format!("no message went to {left:?}"))?;
+            left.retain(|prefix| {
+                !published
+                    .as_ref()
+                    .is_ok_and(|published| published.message_id().starts_with(prefix))
+            });
+        }
+        Ok(())
     }
 
     /// The id of each node, and the id and the nodes of each shard. `nodes` are all nodes, in order.

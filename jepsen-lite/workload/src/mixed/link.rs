@@ -1,0 +1,358 @@
+//! An AMQP connection whose channels are used concurrently. It records its own life and every delivery that reaches it.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::{AtomicU16, Ordering};
+
+use amq_protocol::frame::WriteContext;
+use amq_protocol::protocol::basic::{self, AMQPMethod as Basic, AMQPProperties, gen_properties};
+use amq_protocol::protocol::{AMQPClass, channel, connection};
+use amq_protocol::types::{AMQPValue, FieldTable};
+use jepsen_lite_core::body;
+use jepsen_lite_core::history::{Act, Delivery, MessageId, Outcome, Publish, SettleKind};
+use quorate_amqp_client::{Cancelled, Closed, Connection, Options, Received, Url};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+
+use super::{CALL_LIMIT, PAUSE, operation};
+use crate::participant::Participant;
+use crate::protocol::Settlement;
+
+/// The header that repeats a message's routing key, for headers exchanges.
+pub(super) const KEY_HEADER: &str = "key";
+
+/// Long enough for a connection to outlast a pause of its node. A heartbeat also finds a node that has lost power.
+const HEARTBEAT_SECONDS: u16 = 10;
+
+/// A connection. Dropping it breaks the connection, once its channels are dropped too.
+pub(super) struct Link {
+    pub(super) number: u32,
+    requests: UnboundedSender<Request>,
+    last_channel: AtomicU16,
+    task: JoinHandle<()>,
+}
+
+/// An open channel.
+pub(super) struct Channel {
+    number: u16,
+    requests: UnboundedSender<Request>,
+    events: UnboundedReceiver<Result<Event, Failure>>,
+    /// What has arrived while a call waited for its reply.
+    early: VecDeque<Event>,
+}
+
+/// What arrives on a channel.
+#[derive(Debug)]
+pub(super) enum Event {
+    Method(AMQPClass),
+    /// A message, with its delivery tag and the token that it has in the history.
+    Delivery(u64, String),
+    /// The broker has cancelled the channel's consumer.
+    Cancelled,
+}
+
+/// Why a channel cannot go on.
+#[derive(Debug)]
+pub(super) enum Failure {
+    /// The broker has closed it.
+    Closed(Closed),
+    /// Its connection has ended, or a reply has not come in time.
+    Disconnected,
+}
+
+/// The queue from which a channel gets its messages, and how.
+#[derive(Clone, Debug)]
+pub(super) struct Source {
+    pub(super) queue: String,
+    pub(super) is_acked_automatically: bool,
+    pub(super) has_timeout: bool,
+}
+
+enum Request {
+    Open(u16, UnboundedSender<Result<Event, Failure>>),
+    SetSource(u16, Source),
+    Send(u16, AMQPClass),
+    Publish(u16, Box<Publish>),
+    Break,
+}
+
+/// The task that owns the socket.
+struct Driver {
+    me: Participant,
+    number: u32,
+    connection: Connection,
+    events: BTreeMap<u16, UnboundedSender<Result<Event, Failure>>>,
+    sources: BTreeMap<u16, Source>,
+}
+
+impl Link {
+    /// Connects to a node, counted around. After a failure it pauses, and returns None.
+    pub(super) async fn open(me: &Participant, node: usize) -> Option<Self> {
+        let endpoints = me.access().amqp_endpoints();
+        let node = node % endpoints.len();
+        let open = async {
+            let options = Options {
+                heartbeat_seconds: HEARTBEAT_SECONDS,
+                understands_blocked: true,
+                ..Options::default()
+            };
+            let url: Url = endpoints[node].parse().expect("an endpoint is a host and a port");
+            let socket = Box::new(me.access().dial(&endpoints[node]).await?);
+            Connection::open_on(socket, &url, &options).await
+        };
+        let Ok(Ok(connection)) = timeout(CALL_LIMIT, Box::pin(open)).await else {
+            sleep(PAUSE).await;
+            return None;
+        };
+        let number = u32::try_from(me.recorder().number()).expect("a run is short");
+        let life = operation(me, "", Act::Connect { number, node });
+        let (requests, received) = unbounded_channel();
+        let driver = Driver {
+            me: me.clone(),
+            number,
+            connection,
+            events: BTreeMap::new(),
+            sources: BTreeMap::new(),
+        };
+        Some(Self {
+            number,
+            requests,
+            // The client has opened the first one.
+            last_channel: AtomicU16::new(1),
+            task: tokio::spawn(async move { life.end(&driver.run(received).await) }),
+        })
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        !self.requests.is_closed()
+    }
+
+    pub(super) async fn channel(&self) -> Result<Channel, Failure> {
+        let number = self.last_channel.fetch_add(1, Ordering::Relaxed) + 1;
+        let (sender, events) = unbounded_channel();
+        let mut channel = Channel {
+            number,
+            requests: self.requests.clone(),
+            events,
+            early: VecDeque::new(),
+        };
+        channel.request(Request::Open(number, sender));
+        channel
+            .call(AMQPClass::Channel(channel::AMQPMethod::Open(channel::Open {})))
+            .await?;
+        Ok(channel)
+    }
+
+    /// Closes the connection in order, with whatever its channels hold.
+    pub(super) async fn close(mut self) {
+        let close = connection::AMQPMethod::Close(connection::Close::default());
+        let is_sent = self
+            .requests
+            .send(Request::Send(0, AMQPClass::Connection(close)))
+            .is_ok();
+        if is_sent && timeout(CALL_LIMIT, &mut self.task).await.is_err() {
+            self.task.abort();
+        }
+    }
+}
+
+impl Channel {
+    pub(super) fn send(&self, method: AMQPClass) {
+        self.request(Request::Send(self.number, method));
+    }
+
+    pub(super) fn publish(&self, message: &Publish) {
+        self.request(Request::Publish(self.number, Box::new(message.clone())));
+    }
+
+    pub(super) fn set_source(&self, source: Source) {
+        self.request(Request::SetSource(self.number, source));
+    }
+
+    /// If the connection has ended, the next wait for an event says so.
+    fn request(&self, request: Request) {
+        drop(self.requests.send(request));
+    }
+
+    /// Cancel safe.
+    pub(super) async fn next(&mut self) -> Result<Event, Failure> {
+        match self.early.pop_front() {
+            Some(event) => Ok(event),
+            None => self.events.recv().await.unwrap_or(Err(Failure::Disconnected)),
+        }
+    }
+
+    /// Sends a method, and waits for its reply. The message of a `basic.get` is also left for [`next`](Self::next).
+    pub(super) async fn call(&mut self, method: AMQPClass) -> Result<(), Failure> {
+        let is_get = matches!(method, AMQPClass::Basic(Basic::Get(_)));
+        self.send(method);
+        let reply = async {
+            loop {
+                let event = self.events.recv().await.unwrap_or(Err(Failure::Disconnected))?;
+                let is_message = matches!(event, Event::Delivery(..));
+                match event {
+                    Event::Method(AMQPClass::Basic(Basic::Ack(_) | Basic::Nack(_) | Basic::Return(_)))
+                    | Event::Delivery(..)
+                    | Event::Cancelled => self.early.push_back(event),
+                    Event::Method(_) => return Ok(()),
+                }
+                if is_get && is_message {
+                    return Ok(());
+                }
+            }
+        };
+        timeout(CALL_LIMIT, reply)
+            .await
+            .unwrap_or_else(|_| Err(self.give_up()))
+    }
+
+    /// Breaks the connection, as a client does whose request has timed out.
+    pub(super) fn give_up(&self) -> Failure {
+        self.request(Request::Break);
+        Failure::Disconnected
+    }
+
+    pub(super) async fn close(mut self) -> Result<(), Failure> {
+        self.call(AMQPClass::Channel(channel::AMQPMethod::Close(
+            channel::Close::default(),
+        )))
+        .await
+    }
+}
+
+impl Failure {
+    /// The outcome of the `tx.commit` that has failed like this.
+    pub(super) fn of_commit(&self) -> Outcome<()> {
+        match self {
+            Self::Closed(closed) if !closed.text.contains("unknown") => {
+                Outcome::Refused(Some(closed.text.clone()))
+            }
+            _ => Outcome::Unknown,
+        }
+    }
+}
+
+impl Driver {
+    /// Returns how the connection has ended, as [`Act::Connect`] has it.
+    async fn run(mut self, mut requests: UnboundedReceiver<Request>) -> Outcome<()> {
+        loop {
+            tokio::select! {
+                biased;
+                request = requests.recv() => match request {
+                    None | Some(Request::Break) => return Outcome::Unknown,
+                    Some(Request::Open(number, events)) => drop(self.events.insert(number, events)),
+                    Some(Request::SetSource(number, source)) => drop(self.sources.insert(number, source)),
+                    Some(Request::Send(number, method)) => self.connection.on_channel(number).send(method),
+                    Some(Request::Publish(number, message)) => self.publish(number, &message),
+                },
+                exchanged = self.connection.exchange() => if exchanged.is_err() {
+                    return Outcome::Unknown;
+                },
+            }
+            while let Some(taken) = self.connection.take().transpose() {
+                if let Some(end) = self.pass_on(taken) {
+                    return end;
+                }
+            }
+        }
+    }
+
+    /// Gives what has arrived to its channel. Returns the outcome of the connection if that has ended.
+    fn pass_on(&mut self, taken: anyhow::Result<Received>) -> Option<Outcome<()>> {
+        let number = self.connection.received_on();
+        let event =
+            match taken {
+                Ok(Received::Method(AMQPClass::Connection(connection::AMQPMethod::CloseOk(_)))) => {
+                    return Some(Outcome::Done(()));
+                }
+                Ok(Received::Method(method)) => Ok(Event::Method(method)),
+                Ok(Received::Delivery(delivery)) => Ok(self.record(number, &delivery)),
+                Err(error) if error.is::<Cancelled>() => Ok(Event::Cancelled),
+                Err(error) => {
+                    let closed: Closed = error.downcast().expect("the broker sends valid frames");
+                    if number == 0 {
+                        return Some(Outcome::Refused(Some(closed.text)));
+                    }
+                    self.connection.on_channel(number).send(AMQPClass::Channel(
+                        channel::AMQPMethod::CloseOk(channel::CloseOk {}),
+                    ));
+                    let events = self.events.remove(&number)?;
+                    drop(events.send(Err(Failure::Closed(closed))));
+                    return None;
+                }
+            };
+        // Its client may have stopped listening.
+        drop(self.events.get(&number)?.send(event));
+        None
+    }
+
+    fn record(&self, channel: u16, delivery: &quorate_amqp_client::Delivery) -> Event {
+        let source = &self.sources[&channel];
+        let token = format!("c{}.{channel}.{}", self.number, delivery.delivery_tag);
+        let record = Delivery {
+            queue: source.queue.clone(),
+            message: MessageId::UNTOLD,
+            key: body::key(&delivery.body),
+            token: token.clone(),
+            redelivered: delivery.redelivered,
+            ends_by_time: source.has_timeout,
+            stream: self.number,
+            ..Delivery::default()
+        };
+        let recorder = self.me.recorder();
+        recorder.received(self.me.process(), record);
+        if source.is_acked_automatically {
+            drop(
+                recorder.ask([self
+                    .me
+                    .settle_record(&token, Settlement::of(SettleKind::Ack), None)]),
+            );
+        }
+        Event::Delivery(delivery.delivery_tag, token)
+    }
+
+    fn publish(&mut self, channel: u16, message: &Publish) {
+        let (routing_key, further_keys) = message.routing_keys.split_first().expect("a route has a key");
+        let text = |text: &String| AMQPValue::LongString(text.as_str().into());
+        let further_keys = Vec::from_iter(further_keys.iter().map(text));
+        let fields = [
+            (KEY_HEADER, Some(text(routing_key))),
+            (
+                "CC",
+                (!further_keys.is_empty()).then(|| AMQPValue::FieldArray(further_keys.into())),
+            ),
+            ("x-group", message.group.as_ref().map(text)),
+            ("x-dedup-id", message.dedup_id.as_ref().map(text)),
+            (
+                "x-delay",
+                message
+                    .delay_ms
+                    .map(|ms| AMQPValue::LongLongInt(ms.cast_signed())),
+            ),
+        ];
+        let mut headers = FieldTable::default();
+        for (name, value) in fields {
+            if let Some(value) = value {
+                headers.insert(name.into(), value);
+            }
+        }
+        let mut properties = AMQPProperties::default()
+            .with_headers(headers)
+            .with_priority(message.priority.try_into().expect("a priority is below 10"));
+        if let Some(ms) = message.ttl_ms {
+            properties = properties.with_expiration(ms.to_string().into());
+        }
+        let properties = gen_properties(&properties)(WriteContext::from(Vec::new()))
+            .expect("memory takes all that is written")
+            .write;
+        let method = basic::Publish {
+            exchange: message.queue.as_str().into(),
+            routing_key: routing_key.as_str().into(),
+            mandatory: message.key.is_multiple_of(2),
+            immediate: false,
+        };
+        self.connection
+            .on_channel(channel)
+            .publish_with(method, &properties, &body::of(message.key));
+    }
+}
