@@ -90,10 +90,8 @@ async fn a_shard_that_is_founded_during_an_upgrade_ignores_a_wrong_clock_too() -
 async fn found_shards_with_a_wrong_clock(builder: Builder) -> Result<()> {
     let clock = WrongClock::build()?;
     let cluster = clock.ahead(builder, 2, YEAR)?.start().await?;
-    let client = cluster.client().await?;
     // Each node founds one shard.
-    client.cluster().create_placement("jobs", 3).await?;
-    client.declare_queue("jobs").placement("jobs").send().await?;
+    let client = place(&cluster, "jobs", 3).await?;
     let tomorrow_ms = wall_ms()? + 24 * 3_600_000;
     for group in 0..30 {
         let message = Message::new("").group(group.to_string());

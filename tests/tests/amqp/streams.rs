@@ -46,6 +46,7 @@ async fn streams_are_read_as_on_rabbitmq() -> Result<()> {
     let mut cluster = AmqpCluster::start(3).await?;
     let (client, follower) = (cluster.nodes.client().await?, cluster.follower().await?);
     client.cluster().create_placement("one", 1).await?;
+    crate::placements::settled(&cluster.nodes).await?;
     for placement in ["root", "one"] {
         let (_connection, channel) = cluster.channel(follower).await?;
         offsets_and_filters_select_messages(&channel, placement).await?;

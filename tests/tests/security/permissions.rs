@@ -320,6 +320,7 @@ async fn a_dead_letter_routing_key_needs_permission_for_the_exchange_of_a_policy
 async fn the_leader_answers_a_users_retry_of_an_import_that_has_filled_its_partitions() -> Result<()> {
     let (cluster, root) = secured(Cluster::builder(3), 3).await?;
     root.cluster().create_placement("wide", 2).await?;
+    crate::placements::settled(&cluster.nodes).await?;
     let queue = root.declare_queue("jobs").placement("wide");
     queue.max_length(1).overflow(Overflow::DropHead).send().await?;
     let import = |sequence| v1::ImportMessagesRequest {
