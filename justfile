@@ -72,6 +72,10 @@ simulate-placements SEEDS="0..200":
 simulate-moves SEEDS="0..200":
     cargo run --release -p jepsen-lite -- sim --moves --seeds {{SEEDS}}
 
+# A random subset of all features for each seed, in the simulator; CI and the long tier run the first few
+simulate-mixed SEEDS="0..2000":
+    cargo run --release -p jepsen-lite -- sim --mixed --seeds {{SEEDS}}
+
 # The runbooks of the operator's manual under load, and slow disks, corrected clocks and swapped addresses
 runbooks *ARGS:
     .ci/runbooks {{ARGS}}

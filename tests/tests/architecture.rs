@@ -97,7 +97,10 @@ const ARROWS: &[(&str, &[&str])] = &[
             "quorate-test-cluster",
         ],
     ),
-    ("jepsen-lite-workload", &["jepsen-lite-core", "quorate-client"]),
+    (
+        "jepsen-lite-workload",
+        &["jepsen-lite-core", "quorate-amqp-client", "quorate-client"],
+    ),
     (
         "jepsen-lite-sim",
         &[
@@ -105,6 +108,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "jepsen-lite-workload",
             "quorate-client",
             "quorate-disk-shim",
+            "quorate-gateway-amqp",
             "quorate-gateway-grpc",
             "quorate-node",
             "quorate-raft",

@@ -87,8 +87,8 @@ pub(crate) struct Access {
 impl Access {
     pub(crate) fn new(root: Arc<Shard>) -> Self {
         Self {
+            passwords: passwords::Passwords::new(root.consensus.is_simulated()),
             root,
-            passwords: passwords::Passwords::default(),
             fetches: jwt::Fetches::default(),
             local: operator::Local::default(),
             throttle: throttle::Throttle::default(),

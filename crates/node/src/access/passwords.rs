@@ -28,19 +28,20 @@ pub(crate) struct Passwords {
     /// The last correct guess of each user.
     verified: Arc<Mutex<BTreeMap<String, Guess>>>,
     hashing: Arc<tokio::sync::Mutex<()>>,
+    /// A simulation has no blocking pool.
+    is_simulated: bool,
 }
 
-impl Default for Passwords {
-    fn default() -> Self {
+impl Passwords {
+    pub(super) fn new(is_simulated: bool) -> Self {
         Self {
             key: hmac::Key::new(hmac::HMAC_SHA256, &rand::random::<[u8; 32]>()),
             verified: Arc::default(),
             hashing: Arc::default(),
+            is_simulated,
         }
     }
-}
 
-impl Passwords {
     /// A PHC string with a new salt.
     #[inline(never)]
     pub(crate) fn hash<'a>(
@@ -49,7 +50,9 @@ impl Passwords {
     ) -> BoxFuture<'a, Result<Secret<String>, BrokerError>> {
         Box::pin(async move {
             let (turn, password) = (self.hashing.clone().lock_owned().await, password.to_vec());
-            let (_turn, hash) = blocking(move || (turn, Argon2::default().hash_password(&password))).await?;
+            let (_turn, hash) = self
+                .blocking(move || (turn, Argon2::default().hash_password(&password)))
+                .await?;
             hash.map(|hash| Secret(hash.to_string()))
                 .map_err(|error| BrokerError::Internal(format!("hash a password: {error}")))
         })
@@ -90,7 +93,7 @@ impl Passwords {
             );
             let verified = self.verified.clone();
             // The result is kept even if the caller has given up: its next attempt finds it.
-            blocking(move || {
+            self.blocking(move || {
                 let (_turn, argon2) = (turn, Argon2::default());
                 let is_right = match PasswordHash::new(&hash) {
                     Ok(own) if hash.starts_with("$argon2") => argon2.verify_password(&password, &own).is_ok(),
@@ -111,9 +114,15 @@ impl Passwords {
             .await
         })
     }
-}
 
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, BrokerError> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|_| BrokerError::ShuttingDown)
+    async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, BrokerError> {
+        if self.is_simulated {
+            return Ok(work());
+        }
+        let done = tokio::task::spawn_blocking(work).await;
+        done.map_err(|_| BrokerError::ShuttingDown)
+    }
 }

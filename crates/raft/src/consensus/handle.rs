@@ -286,6 +286,12 @@ impl Consensus {
         &self.inner.shared.runtime
     }
 
+    /// Whether it runs on a simulated disk. A simulation has one thread, so blocking work must run inline.
+    #[must_use]
+    pub fn is_simulated(&self) -> bool {
+        !self.inner.shared.store.log.blocks()
+    }
+
     /// Reads the state under its lock, which blocks apply. Keep `look` short, and do not nest calls.
     pub fn with_state<T>(&self, look: impl FnOnce(&Broker) -> T) -> T {
         look(&self.inner.shared.broker.read())

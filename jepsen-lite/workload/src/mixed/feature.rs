@@ -1,6 +1,6 @@
 //! The features that a seed chooses from, and the queue settings that belong to each.
 //!
-//! A new command or queue setting must be used here or by a participant: `sim/tests/coverage.rs` fails until it is.
+//! A new command or queue setting must be used here or by a participant: `sim/tests/seeds/coverage.rs` fails until it is.
 
 use std::time::Duration;
 

@@ -3,6 +3,8 @@
 
 #![allow(clippy::print_stdout)]
 
+mod coverage;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -16,6 +18,11 @@ use libtest_mimic::{Arguments, Trial};
 const SEEDS: u64 = 2;
 /// Virtual.
 const LOAD_MS: u64 = 6_000;
+const FLEET: Fleet = Fleet {
+    processes: 2,
+    limit: Duration::from_secs(600),
+    time_box: None,
+};
 
 fn main() {
     fleet::serve();
@@ -23,7 +30,11 @@ fn main() {
         check_seeds();
         Ok(())
     });
-    libtest_mimic::run(&Arguments::from_args(), vec![test]).exit();
+    let coverage = Trial::test("the_mixed_workload_uses_every_command_and_queue_setting", || {
+        coverage::check();
+        Ok(())
+    });
+    libtest_mimic::run(&Arguments::from_args(), vec![test, coverage]).exit();
 }
 
 fn check_seeds() {
@@ -53,16 +64,11 @@ fn check_seeds() {
 }
 
 fn run(seeds: Vec<u64>) -> BTreeMap<u64, Summary> {
-    let fleet = Fleet {
-        processes: 2,
-        limit: Duration::from_secs(300),
-        time_box: None,
-    };
     let orders = seeds
         .into_iter()
         .map(|seed| RunSpec::new(generate::schedule(seed, Layer::Simulation, LOAD_MS)));
     let mut summaries = BTreeMap::new();
-    let ran = fleet.run(orders, |done| {
+    let ran = FLEET.run(orders, |done| {
         let seed = done.order.schedule.seed;
         let summary = done
             .summary
