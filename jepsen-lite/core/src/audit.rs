@@ -21,6 +21,9 @@ use crate::view::Event;
 /// Differences between replicas that are told of; more tell nothing new.
 const DIFFERENCES_MAX: usize = 100;
 
+/// Only a recovery takes the indexes of a log this far.
+const RECOVERED_INDEX_MIN: u64 = 1 << 40;
+
 /// The entries that the replicas applied.
 #[derive(Clone, Debug, Default)]
 pub struct Audit {
@@ -493,7 +496,12 @@ impl Audit {
     /// recovery has skipped.
     #[must_use]
     pub fn is_whole(&self) -> bool {
-        let before = std::iter::once(&0).chain(self.entries.keys());
+        // A shard that is created after a recovery begins with an empty snapshot.
+        let start =
+            self.restored.keys().next().filter(|index| {
+                **index >= RECOVERED_INDEX_MIN && self.entries.range(..=*index).next().is_none()
+            });
+        let before = std::iter::once(start.unwrap_or(&0)).chain(self.entries.keys());
         let mut pairs = before.zip(self.entries.keys());
         !self.entries.is_empty()
             && pairs.all(|(before, index)| *index <= before + 1 || self.recoveries.get(index) == Some(before))

@@ -46,7 +46,9 @@ pub fn applies(history: &History) -> bool {
 #[must_use]
 pub fn why_undecidable(run: &Run) -> Option<&'static str> {
     let mut entries = run.audit.groups().flat_map(Audit::entries);
-    if !run.audit.groups().all(Audit::is_whole) {
+    // A shard may be deleted before its first entry.
+    let mut logs = run.audit.groups().filter(|log| log.entries().next().is_some());
+    if !logs.all(Audit::is_whole) {
         Some("the audit logs lack entries, so the messages cannot be accounted for")
     } else if entries.all(|entry| entry.bodies.0.is_empty()) {
         Some("the audit logs have no digests of bodies, so the messages cannot be accounted for")
@@ -222,12 +224,22 @@ impl<'a> Mixed<'a> {
                 .iter()
                 .filter(|publish| !publish.outcome.is_refused())
                 .count();
-            let allowed = if attempts[0].dedup_id.is_some() {
-                count.min(1)
-            } else {
-                count
-            };
+            let unconfirmed = attempts
+                .iter()
+                .filter(|publish| publish.outcome.is_unknown())
+                .count();
             for (queue, account) in self.ledger.of_key(*key) {
+                // A full queue may dead-letter a message that it refuses, and then does not remember its id.
+                let refused = if self.permits(queue, Permit::Drop) {
+                    unconfirmed
+                } else {
+                    0
+                };
+                let allowed = if attempts[0].dedup_id.is_some() {
+                    count.min(1 + refused)
+                } else {
+                    count
+                };
                 let is_exempt = count > 0
                     && (self.permits(queue, Permit::Repeat) || queue.starts_with(DELAY_QUEUE_PREFIX));
                 if account.published.len() > allowed && !is_exempt {
@@ -242,7 +254,8 @@ impl<'a> Mixed<'a> {
         (self.attempts.len() as u64, finding.0)
     }
 
-    /// Within one Raft group, a queue takes the messages of a channel in the order in which they were sent.
+    /// Within one Raft group, a queue takes the messages of a channel in the order in which they were sent. Messages that may go to
+    /// different partitions have no order.
     #[must_use]
     pub fn channels_keep_their_order(&self) -> Checked {
         let (mut finding, mut checked) = (Finding::new("a channel's publishes are in order"), 0);
@@ -250,18 +263,19 @@ impl<'a> Mixed<'a> {
         // Keys grow in the order of sending.
         for (key, attempts) in &self.attempts {
             let [
-                Publish {
+                publish @ Publish {
                     batch: Some(channel), ..
                 },
             ] = attempts[..]
             else {
                 continue;
             };
+            let partition_key = publish.group.as_ref().or(publish.dedup_id.as_ref());
             for (queue, account) in self.ledger.of_key(*key) {
                 let [id] = account.published[..] else { continue };
                 checked += 1;
                 if let Some((earlier_key, earlier_id)) =
-                    latest.insert((channel, queue, id.split().0), (key, id))
+                    latest.insert((channel, queue, partition_key, id.split().0), (key, id))
                     && earlier_id > id
                 {
                     finding.add(format!(
