@@ -1,11 +1,11 @@
 //! The login and TLS options of commands that connect to a cluster.
 
-use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::{fmt, io};
 
-use clap::Args;
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Args, Command, FromArgMatches};
 use quorate_client::{Builder, Tls};
 
 use crate::input::read_secret;
@@ -15,6 +15,9 @@ const HEADING: &str = "Login and TLS";
 /// Options of every command that calls a cluster.
 #[derive(Clone, Args)]
 pub struct LoginOptions {
+    // It comes first, because clap takes each value out of the matches when it fills a field.
+    #[command(flatten)]
+    flags: GivenFlags,
     /// Log in as this user
     #[arg(long, env = "QUORATE_USER", value_name = "NAME", global = true, help_heading = HEADING)]
     pub(crate) user: Option<String>,
@@ -41,6 +44,14 @@ pub struct LoginOptions {
     tls_key: Option<PathBuf>,
 }
 
+/// Which logins are on the command line, and not only in the environment.
+#[derive(Clone)]
+struct GivenFlags {
+    user: bool,
+    api_token: bool,
+    api_token_file: bool,
+}
+
 impl LoginOptions {
     /// Whether any of them names a login or a certificate.
     #[must_use]
@@ -59,9 +70,9 @@ impl LoginOptions {
             client = client.tls(tls);
         }
         // A login from the flags takes the place of one from the environment.
-        let is_file_a_flag = is_flag(self.api_token_file.as_ref(), "QUORATE_API_TOKEN_FILE");
-        let is_token_a_flag = is_flag(self.api_token.as_ref(), "QUORATE_API_TOKEN");
-        let is_user_a_flag = is_flag(self.user.as_ref(), "QUORATE_USER") || self.password.is_some();
+        let is_file_a_flag = self.flags.api_token_file;
+        let is_token_a_flag = self.flags.api_token;
+        let is_user_a_flag = self.flags.user || self.password.is_some();
         let user = self
             .user
             .as_deref()
@@ -114,13 +125,38 @@ impl LoginOptions {
     }
 }
 
-/// Whether an option has a value that is not its variable's.
-fn is_flag(value: Option<impl AsRef<OsStr>>, variable: &str) -> bool {
-    let value = value
-        .as_ref()
-        .map(AsRef::as_ref)
-        .filter(|value| !value.is_empty());
-    value.is_some() && value != std::env::var_os(variable).as_deref()
+impl FromArgMatches for GivenFlags {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let is_flag = |id| {
+            let has_value = matches
+                .get_raw(id)
+                .into_iter()
+                .flatten()
+                .any(|value| !value.is_empty());
+            has_value && matches.value_source(id) == Some(ValueSource::CommandLine)
+        };
+        Ok(Self {
+            user: is_flag("user"),
+            api_token: is_flag("api_token"),
+            api_token_file: is_flag("api_token_file"),
+        })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+/// It adds no option of its own.
+impl Args for GivenFlags {
+    fn augment_args(command: Command) -> Command {
+        command
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        command
+    }
 }
 
 /// Logs in with `first`, which is the file's present token, and later with what the file has then.

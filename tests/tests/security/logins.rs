@@ -158,6 +158,18 @@ async fn a_token_in_a_flag_takes_the_place_of_a_login_in_the_environment() -> Re
             );
         }
     }
+    let output = std::process::Command::new(program::path()?)
+        .args([
+            "user",
+            "list",
+            "--endpoint",
+            &cluster.nodes.endpoint(0),
+            "--user=root",
+            &by_file,
+        ])
+        .envs([("QUORATE_USER", "root"), ("QUORATE_PASSWORD", PASSWORD)])
+        .output()?;
+    assert!(output.status.success(), "--user goes before a token: {output:?}");
     Ok(())
 }
 
