@@ -27,7 +27,7 @@ use crate::limits::{
 };
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::pending_deletes::PendingDeletes;
-use crate::placement::{Moves, Placements, ShardRole};
+use crate::placement::{FormerOwners, Moves, Placements, ShardRole};
 use crate::policy::PolicyTable;
 use crate::queue::{Garbage, Queue, State, check_lease};
 use crate::requests::{Admission, Executed, Requests};
@@ -111,6 +111,8 @@ pub struct Broker {
     /// Index: for each placed queue and exchange, a revision of its placement that includes its last change and that of the
     /// bindings to it. No rule of apply reads it, so a restore may set a later one.
     pub(crate) revisions: BTreeMap<crate::exchange::Node, u64>,
+    /// Index.
+    pub(crate) former_owners: FormerOwners,
     /// Set if this broker is a shard.
     pub(crate) shard_role: Option<ShardRole>,
     /// The latest ones, oldest first.

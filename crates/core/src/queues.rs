@@ -301,6 +301,7 @@ impl Broker {
         self.drop_buckets(id);
         let placement = self.held(id).head.settings.placement.clone();
         self.revise(placement.as_ref(), Node::Queue(id));
+        self.note_former_owner(placement.as_ref(), self.name_of_node(Node::Queue(id)));
         self.revisions.remove(&Node::Queue(id));
         self.count_queue(id, -1);
         self.queues.remove(&id);

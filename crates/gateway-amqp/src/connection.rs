@@ -19,7 +19,7 @@ use crate::consume::{Consumer, Decision};
 use crate::error::{Code, Fault, Refusal, Result};
 use crate::frame::{self, Frame, Payload};
 use crate::handshake::{Opened, Peer};
-use crate::publish::InFlight;
+use crate::publish::{InFlight, wait_for_answer};
 use crate::running::Running;
 use crate::stream::Streams;
 use crate::wire::Wire;
@@ -44,7 +44,7 @@ pub(crate) struct Connection {
     pub(crate) last_consumer_number: u16,
     /// Limits the bytes of the messages that running methods have read. The first such method creates it.
     pub(crate) content_bytes: Option<Arc<Semaphore>>,
-    /// Oldest first, which is the order of their answers.
+    /// In the order in which they are confirmed. Those of one channel are oldest first.
     pub(crate) in_flight: VecDeque<InFlight>,
     /// Those of the frames that were read together go in one command, before any other.
     pub(crate) settlements: Vec<Settlement>,
@@ -142,8 +142,9 @@ impl Connection {
                 && self.running.may_read()
                 && (is_idle || !has_input_ended);
             let can_deliver = self.wire.can_deliver();
+            let are_channels_apart = self.channels.len() > 1 && self.handle.may_answer_out_of_order();
             tokio::select! {
-                () = async { self.in_flight[0].wait().await }, if has_in_flight => {}
+                () = wait_for_answer(&mut self.in_flight, are_channels_apart), if has_in_flight => {}
                 () = self.running.wait(), if !is_idle => {}
                 () = self.streams.wait() => {}
                 () = self.handle.wait_for_event_before(can_deliver, &self.starting) => {}

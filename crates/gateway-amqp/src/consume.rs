@@ -402,8 +402,12 @@ impl Connection {
             let read = async move |_| (reader.read(&leased).await, leased);
             self.wait_for(id, read, move |connection, (read, leased)| {
                 match read {
-                    Some((content, _counted)) => connection.deliver_to(consumer, &leased, content)?,
-                    None => connection.settlements.push(release(leased)),
+                    Ok(Some((content, _counted))) => connection.deliver_to(consumer, &leased, content)?,
+                    // The read has released it.
+                    Ok(None) => {}
+                    Err(_) => connection
+                        .settlements
+                        .extend(unsent.by_ref().map(|(_, leased)| release(leased))),
                 }
                 connection.finish_cancel(id, consumer, unsent, cancel)
             });
@@ -454,7 +458,7 @@ impl Connection {
                 .queue_counts(&leased.queue)
                 .await
                 .map_or(0, |counts| counts.ready);
-            Ok(reader.read(&leased).await.map(|read| (leased, read, ready)))
+            Ok(reader.read(&leased).await?.map(|read| (leased, read, ready)))
         };
         self.wait_for(id, get, move |connection, got| {
             let Some((leased, (content, _counted), ready)) = got? else {
@@ -626,12 +630,16 @@ struct ContentReader {
 
 impl ContentReader {
     /// None if the message is gone. It counts against [`READ_BYTES_MAX`] until the permit is dropped.
-    async fn read(self, leased: &Leased) -> Option<(Content, OwnedSemaphorePermit)> {
+    async fn read(self, leased: &Leased) -> Result<Option<(Content, OwnedSemaphorePermit)>> {
         let counted = self
             .bytes
             .acquire_many_owned(leased.content_bytes.min(READ_BYTES_MAX));
         let counted = counted.await.expect("it is never closed");
-        Some((self.handle.content(leased).await?, counted))
+        Ok(self
+            .handle
+            .content(leased)
+            .await?
+            .map(|content| (content, counted)))
     }
 }
 

@@ -150,7 +150,11 @@ impl From<Invalid> for Fault {
 
 impl From<BrokerError> for Fault {
     fn from(error: BrokerError) -> Self {
-        let code = Code::of(error.reason());
+        // It closes only the channel. Clients retry after this code, and take 404 to mean that the queue is gone.
+        let code = match error.is_limited_to_shard() {
+            true => Code::ResourceLocked,
+            false => Code::of(error.reason()),
+        };
         // Client libraries look for RabbitMQ's words in these.
         match &error {
             BrokerError::Rejected(Rejection::QueueNotFound(name)) => {
@@ -167,7 +171,9 @@ impl From<BrokerError> for Fault {
             }
             // A revoked login ends the connection, not one channel.
             BrokerError::LoginRefused(_) => Code::ConnectionForced.because(error),
-            BrokerError::Unknown(why) => code.because(format_args!("the outcome is unknown: {why}")),
+            BrokerError::Unknown(why) | BrokerError::UnknownInShard(why) => {
+                code.because(format_args!("the outcome is unknown: {why}"))
+            }
             _ => code.because(error),
         }
     }

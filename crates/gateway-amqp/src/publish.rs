@@ -1,5 +1,10 @@
 //! Publishes, with their confirms and returns.
 
+use std::collections::{BTreeSet, VecDeque};
+use std::future::poll_fn;
+use std::pin::pin;
+use std::task::Poll;
+
 use amq_protocol::protocol::{basic, confirm};
 use amq_protocol::types::ShortString;
 use bytes::Bytes;
@@ -66,6 +71,42 @@ impl InFlight {
     fn take_answer(&mut self) -> Option<Result<Reply, BrokerError>> {
         self.answer.take().or_else(|| self.pending.try_take())
     }
+}
+
+/// Waits until the first publish has its answer. With `are_channels_apart`, the answered publishes of a channel move ahead of those
+/// that other channels wait for, so that one shard does not delay the confirms of all. Cancel-safe.
+pub(crate) async fn wait_for_answer(in_flight: &mut VecDeque<InFlight>, are_channels_apart: bool) {
+    if !are_channels_apart {
+        return in_flight[0].wait().await;
+    }
+    poll_fn(|context| {
+        let (mut waiting_channels, mut has_answer) = (BTreeSet::new(), false);
+        let mut last_waiting = None;
+        for publish in in_flight.iter_mut() {
+            if last_waiting == Some(publish.channel) || waiting_channels.contains(&publish.channel) {
+                last_waiting = Some(publish.channel);
+            } else if pin!(publish.wait()).poll(context).is_ready() {
+                has_answer = true;
+            } else {
+                waiting_channels.insert(publish.channel);
+            }
+        }
+        if !has_answer {
+            return Poll::Pending;
+        }
+        if in_flight[0].answer.is_none() {
+            waiting_channels.clear();
+            let (answered, waiting): (VecDeque<_>, VecDeque<_>) = in_flight.drain(..).partition(|publish| {
+                if publish.answer.is_none() {
+                    waiting_channels.insert(publish.channel);
+                }
+                !waiting_channels.contains(&publish.channel)
+            });
+            in_flight.extend(answered.into_iter().chain(waiting));
+        }
+        Poll::Ready(())
+    })
+    .await;
 }
 
 impl Connection {

@@ -35,6 +35,7 @@ struct Connection {
     handle: Option<Handle>,
     answers: VecDeque<Answer>,
     subscriptions: u32,
+    last_consumer: u32,
     /// By the id that was shown and the number of the delivery: messages of different queues may have the same id.
     held: BTreeMap<(String, u64), Token>,
     deliveries: u64,
@@ -72,6 +73,7 @@ pub(crate) async fn serve(broker: Broker, socket: Socket) {
         handle: None,
         answers: VecDeque::new(),
         subscriptions: 0,
+        last_consumer: 0,
         held: BTreeMap::new(),
         deliveries: 0,
         is_verbose: false,
@@ -225,7 +227,9 @@ impl Connection {
         }
         // Its OK is written before its first message.
         self.wait_for_answers().await;
-        let consumer = ConsumerId(self.subscriptions + 1);
+        // The id of a failed subscription is not used again, because its leases may still be released.
+        self.last_consumer = self.last_consumer.checked_add(1).unwrap_or(1);
+        let consumer = ConsumerId(self.last_consumer);
         let (handle, socket) = self.logged_in().await?;
         let queue = handle.queue_name(queue)?;
         let subscribe = async {

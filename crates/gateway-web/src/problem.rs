@@ -141,7 +141,9 @@ impl From<BrokerError> for Problem {
     fn from(error: BrokerError) -> Self {
         let (reason, detail) = match &error {
             // An HTTP client has no request id to repeat, and cannot follow the native API's redirect.
-            BrokerError::Unknown(why) => (Reason::UnknownOutcome, format!("the outcome is unknown: {why}")),
+            BrokerError::Unknown(why) | BrokerError::UnknownInShard(why) => {
+                (Reason::UnknownOutcome, format!("the outcome is unknown: {why}"))
+            }
             BrokerError::NotLeader(_) => (Reason::NoLeader, error.to_string()),
             _ => (error.reason(), error.to_string()),
         };

@@ -64,6 +64,7 @@ const STORE: Hunt = tests(POWER_CUTS);
 const PLACEMENTS: Hunt = simulation("placements", 20, 240);
 const MOVES: Hunt = simulation("queue-moves-at-steps", 20, 240);
 const STREAMS: Hunt = simulation("streams", 10, 240);
+const MIXED: Hunt = simulation("mixed", 200, 600);
 const DEGRADED: Hunt = simulation("degraded-quick", 3, 240);
 
 const fn tests(scenario: &'static str) -> Hunt {
@@ -474,6 +475,36 @@ pub const MUTANTS: &[Mutant] = &[
         does: "gives up a transfer after a fixed time, although its bytes move",
         breaks: &["I43"],
         hunts: &[simulation("degraded-large-messages", 3, 240)],
+    },
+    Mutant {
+        name: "former-owner-not-awaited",
+        does: "answers a bind while the exchange's former shard still routes by its old bindings",
+        breaks: &["I50"],
+        hunts: &[MIXED],
+    },
+    Mutant {
+        name: "requests-not-fenced",
+        does: "lets a Raft group answer for queues and leases that have left it",
+        breaks: &["I50"],
+        hunts: &[MIXED],
+    },
+    Mutant {
+        name: "deleted-shard-drops-acks",
+        does: "drops the acks that wait for a shard when its placement is deleted",
+        breaks: &["I50"],
+        hunts: &[MIXED],
+    },
+    Mutant {
+        name: "cancel-strands-leases",
+        does: "takes a shard that does not answer to have no leases of a cancelled consumer",
+        breaks: &["I50"],
+        hunts: &[MIXED],
+    },
+    Mutant {
+        name: "shard-outage-closes-connection",
+        does: "closes an AMQP connection when one of its methods needs a shard without a leader",
+        breaks: &["I50"],
+        hunts: &[MIXED],
     },
     Mutant {
         name: "stalled-node-is-ready",

@@ -128,7 +128,7 @@ async fn start(connection: &mut Connection, broker: &Broker, call: Call) -> Resu
         }
         Call::Get { queue } => {
             if let Some(leased) = connection.get(queue_name(&queue)).await?
-                && let Some(content) = connection.content(&leased).await
+                && let Some(content) = connection.content(&leased).await?
             {
                 reply
                     .leased

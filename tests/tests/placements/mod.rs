@@ -5,6 +5,7 @@ pub(crate) mod load;
 mod moves;
 mod order_in_moves;
 mod outages;
+mod ownership;
 mod partitions;
 mod poison;
 pub(crate) mod queue_moves;

@@ -87,6 +87,7 @@ impl Broker {
         });
         self.unlink_queue(id);
         self.revise(settings.placement.as_ref(), Node::Queue(id));
+        self.note_former_owner(settings.placement.as_ref(), self.name_of_node(Node::Queue(id)));
         self.names.insert(name.clone(), id);
         let head = &mut self.held_mut(id).head;
         (head.name, head.settings) = (name, settings.into());

@@ -336,6 +336,8 @@ impl Broker {
             .count_header_names(&removed.head.settings.hash_header, -1);
         self.exchanges.names.remove(&name);
         self.revise_for_exchange(id, &name, removed.head.settings.placement.as_ref());
+        let placement = removed.head.settings.placement.as_ref();
+        self.note_former_owner(placement, Destination::Exchange(name.clone()));
         self.revisions.remove(&Node::Exchange(id));
         if let Some(queue) = removed
             .head

@@ -146,7 +146,7 @@ impl Broker {
         }
     }
 
-    pub(super) fn name_of_node(&self, node: Node) -> Destination {
+    pub(crate) fn name_of_node(&self, node: Node) -> Destination {
         match node {
             Node::Queue(id) => Destination::Queue(self.held(id).head.name.clone()),
             Node::Exchange(id) => Destination::Exchange(self.exchanges.held(id).head.name.clone()),

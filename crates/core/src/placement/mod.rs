@@ -10,6 +10,7 @@
 //! | `rules` | which placement a declare gets, and what cannot cross placements or partitions |
 //! | `links` | what must stay in one placement |
 //! | `define` | derives a shard's definitions from the root's, and applies them |
+//! | `former_owners` | which shards must drop a name before a change of it returns |
 //! | `delete_check` | lets the root delete a placed queue only if it is empty |
 //! | `plan`, `moves` | what a move to another placement includes, and its steps in the root |
 //! | `seal`, `transfer` | holds the queues of a move still, and copies their state |
@@ -18,6 +19,7 @@ mod change;
 mod define;
 mod delete_check;
 mod divide;
+mod former_owners;
 mod links;
 mod moves;
 mod plan;
@@ -37,6 +39,7 @@ pub(crate) use self::define::ShardRole;
 pub use self::define::{Define, Definitions};
 pub use self::delete_check::{DeleteCheck, DeleteCheckStep};
 pub use self::divide::{Division, Excess};
+pub(crate) use self::former_owners::FormerOwners;
 pub use self::moves::{
     Arrival, CopiedLease, EndedMove, Move, MoveRequest, MoveStep, MovedLease, Moves, PlacedBy,
 };
@@ -321,6 +324,7 @@ impl Broker {
             placed.filter_map(|placed| Some((self.node(&placed).ok()?, placement.revision)))
         });
         self.revisions = revisions.collect();
+        self.forget_former_names();
     }
 
     /// The queues and exchanges of a placement. Walks through all of them.

@@ -389,6 +389,10 @@ impl Broker {
         let is_requested = ended.request.is_some();
         for node in ended.members(self) {
             self.revise(self.placement_of_node(node).cloned().as_ref(), node);
+            self.note_former_owner(
+                self.placement_of_node(node).cloned().as_ref(),
+                self.name_of_node(node),
+            );
             let was_here = self.placement_of_node(node).is_none();
             let placed_by = match self.placed_by(node) {
                 by @ Some(PlacedBy::Move(_)) => by,

@@ -168,7 +168,7 @@ impl Get {
             && memory.bytes() < GET_BYTES_MAX
             && start.elapsed() < GET_WITHIN
             && let Some(leased) = connection.get(self.queue.clone()).await?
-            && let Some(content) = connection.content(&leased).await
+            && let Some(content) = connection.content(&leased).await?
         {
             let details = connection
                 .lease_details(leased.token, &content)

@@ -174,6 +174,20 @@ impl Broker {
     #[inline(never)]
     pub fn content<'a>(&'a self, leased: &'a Leased) -> BoxFuture<'a, Option<Content>> {
         Box::pin(async move {
+            self.read_content(leased).await.unwrap_or_else(|error| {
+                warn_unreadable(leased, &error);
+                None
+            })
+        })
+    }
+
+    /// [`content`](Self::content) for a caller that reports a failure. None if the message is gone.
+    #[inline(never)]
+    pub(crate) fn read_content<'a>(
+        &'a self,
+        leased: &'a Leased,
+    ) -> BoxFuture<'a, Result<Option<Content>, BrokerError>> {
+        Box::pin(async move {
             let charge = self
                 .account()
                 .reserve(Use::Output, leased.content_bytes as usize)
@@ -188,13 +202,16 @@ impl Broker {
             };
             let read = match read {
                 Ok(None) if self.groups().has_placements() => Box::pin(self.read_moved(leased)).await,
+                // The placement in which it was published may be gone.
+                Err(_) if self.groups().group_of_token(leased.token) != leased.message.split().0 => {
+                    Box::pin(self.read_moved(leased)).await
+                }
                 read => read,
             };
-            let content = read.inspect_err(|error| warn_unreadable(leased, error)).ok()??;
-            Some(Content {
+            Ok(read?.map(|content| Content {
                 body: charge.attached_to(content.body),
                 ..content
-            })
+            }))
         })
     }
 

@@ -67,6 +67,7 @@ impl Broker {
 
     /// Deletes a placement that nothing uses.
     pub async fn delete_placement(&self, id: Option<RequestId>, name: PlacementName) -> Answered<()> {
+        Box::pin(self.requester.wait_until_vacated(&name)).await?;
         Ok((
             self.requester
                 .change_placement(id, PlacementChange::Delete(name))

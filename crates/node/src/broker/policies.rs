@@ -12,6 +12,7 @@ use quorate_core::policy::{Policy, PolicyId};
 use super::Broker;
 use crate::error::{BrokerError, unexpected};
 use crate::position::Answered;
+use crate::requests::InOutage;
 
 /// How long the response to a committed change waits until it applies to every queue. Shorter than a client's timeout.
 const APPLY_WITHIN: Duration = Duration::from_secs(4);
@@ -66,7 +67,7 @@ impl Broker {
             return Err(BrokerError::Unknown(problem.to_owned()));
         }
         let needed = self.groups().look_at_root(|state| state.revisions_in(&vhost));
-        Box::pin(self.requester.wait_for_revisions(needed)).await?;
+        Box::pin(self.requester.wait_for_revisions(needed, InOutage::Fail)).await?;
         match reply {
             Reply::Created(created) => Ok((position, created)),
             Reply::Deleted { count } => Ok((position, count > 0)),

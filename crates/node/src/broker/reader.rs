@@ -239,7 +239,8 @@ impl StreamReader {
     }
 
     fn waits_out(&self, error: &BrokerError) -> bool {
-        let is_passing = matches!(error.reason().class(), Class::Unavailable | Class::Exhausted);
+        let is_passing = matches!(error.reason().class(), Class::Unavailable | Class::Exhausted)
+            || error.is_limited_to_shard();
         self.requester.route() == Route::Pipeline && (is_passing || self.requester.login().has_expired())
     }
 }

@@ -1,19 +1,17 @@
 //! The consumers of a connection, over its [`Session`].
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 
-use futures_util::future::join_all;
 use parking_lot::Mutex;
 use quorate_core::command::{Command, SettingsPatch, Settlement, Verdict};
 use quorate_core::effect::Leased;
-use quorate_core::ids::{ConsumerId, QueueName, ShardId};
+use quorate_core::ids::{ConsumerId, QueueName};
 use quorate_core::outcome::Reply;
 
 use super::Connection;
 use crate::broker::{ReadOptions, StreamReader};
 use crate::error::{BrokerError, unexpected};
-use crate::session::{Event, Session, Subscription, locate};
+use crate::session::{Event, Session, Subscription, Wanted};
 use crate::shard::stats::activity::Count;
 
 impl Connection {
@@ -69,80 +67,45 @@ impl Connection {
         self.broker.read_stream(options).await
     }
 
-    /// Removes consumers. Returns their leases that were not passed on yet, for the caller to deliver or release.
+    /// Removes consumers. Returns their leases that were not passed on yet, for the caller to deliver or release. Those in a shard that
+    /// does not answer are released when it does.
     pub async fn cancel(&self, consumers: &[ConsumerId]) -> Result<Vec<(ConsumerId, Leased)>, BrokerError> {
-        let leases = self.remove_consumers(consumers).await?.into_iter();
-        let unpassed = leases.filter(|(.., was_passed)| !was_passed);
-        Ok(unpassed.map(|(consumer, leased, _)| (consumer, leased)).collect())
+        self.remove_consumers(consumers, Wanted::Unpassed).await
     }
 
     /// Removes a consumer and releases all its leases.
     pub async fn unsubscribe(&self, consumer: ConsumerId) -> Result<(), BrokerError> {
-        let leases = self.remove_consumers(&[consumer]).await?.into_iter();
-        let released = leases.map(|(_, leased, _)| Settlement {
-            token: leased.token,
-            verdict: Verdict::Release,
-        });
-        self.settle(&released.collect::<Vec<_>>());
+        let leases = self.remove_consumers(&[consumer], Wanted::All).await?;
+        self.release(leases.iter().map(|(_, leased)| leased));
         self.catch_up().await
     }
 
-    /// Returns the leases that the consumers still hold, each with whether it was passed on.
+    pub(super) fn release<'a>(&self, leases: impl IntoIterator<Item = &'a Leased>) {
+        let releases = leases.into_iter().map(|leased| Settlement {
+            token: leased.token,
+            verdict: Verdict::Release,
+        });
+        self.settle(&Vec::from_iter(releases));
+    }
+
     async fn remove_consumers(
         &self,
         consumers: &[ConsumerId],
-    ) -> Result<Vec<(ConsumerId, Leased, bool)>, BrokerError> {
-        let (Some(attached), false) = (self.session.get(), consumers.is_empty()) else {
+        wanted: Wanted,
+    ) -> Result<Vec<(ConsumerId, Leased)>, BrokerError> {
+        let (Some(session), false) = (self.session.get(), consumers.is_empty()) else {
             return Ok(Vec::new());
         };
-        let (session, broker) = (attached.lock().id(), &self.broker);
-        let mut removed = BTreeMap::from_iter(
-            consumers
-                .iter()
-                .filter_map(|id| Some((*id, attached.lock().cancel(*id)?))),
-        );
-        let queues = Vec::from_iter(removed.values().map(|it| it.asked.queue.clone()));
-        self.catch_up().await?;
-        self.finish_auto_deletes(&queues).await?;
-        let read = async || {
-            let located = broker
-                .groups()
-                .look_at_root(|state| Vec::from_iter(queues.iter().map(|it| locate(state, it))));
-            let shards = located.iter().flat_map(|(shards, _)| shards).copied();
-            // The leases in a shard that does not answer stay with the session.
-            let read = async |shard| {
-                (
-                    shard,
-                    broker
-                        .requester()
-                        .query_outstanding(shard, session)
-                        .await
-                        .unwrap_or_default(),
-                )
-            };
-            let found = join_all(
-                BTreeSet::from_iter(shards.chain([ShardId::ROOT]))
-                    .into_iter()
-                    .map(read),
-            )
-            .await;
-            (located, found)
+        let mut cancelled = session.lock().cancel(consumers, wanted);
+        let queues = Vec::from_iter(cancelled.consumers().map(|consumer| consumer.asked.queue.clone()));
+        let leases = async {
+            self.catch_up().await?;
+            self.finish_auto_deletes(&queues).await?;
+            Ok(cancelled.take_leases().await)
         };
-        let (located, found) = broker.groups().between_moves(read).await;
-        for (consumer, (_, arrival)) in removed.values_mut().zip(located) {
-            consumer.passed.follow(arrival);
-        }
-        let mut leases = Vec::new();
-        for (shard, outstanding) in found {
-            for (id, leased) in outstanding.into_iter().filter(|(id, _)| consumers.contains(id)) {
-                // The leases of a consumer that has ended before may have been passed on.
-                let was_passed = removed
-                    .get(&id)
-                    .is_none_or(|it| it.passed.contains(shard, leased.token.grant));
-                leases.push((id, leased, was_passed));
-            }
-        }
-        Ok(leases)
+        let leases = leases.await;
+        session.lock().release_rest(cancelled);
+        leases
     }
 
     /// An auto-delete queue ends with the entry after the one in which its last consumer left. This writes that entry.
@@ -207,13 +170,17 @@ impl Connection {
         // First, so that the registry notices a client that leaves while this waits for a shard without a leader.
         self.entry.0.note_use(shard);
         Session::attach_in(attached, shard).await?;
-        match self
+        let answer = self
             .broker
             .requester()
             .propose_in(shard, None, get, Vec::new())
-            .await?
-            .1
-        {
+            .await;
+        // The pipeline has given up after minutes. Only the end of the session releases a lease that the shard may have granted.
+        let answer = answer.map_err(|error| match error {
+            BrokerError::UnknownInShard(why) => BrokerError::Unknown(why),
+            other => other,
+        });
+        match answer?.1 {
             Reply::Leased(mut leased) => {
                 if leased.is_empty()
                     && let Some(id) = self.look(|state| state.queue_named(&queue))

@@ -3,7 +3,7 @@
 //! Its commands take effect exactly once and in call order, across any number of leader changes. Its
 //! deliveries come from the entries that this node applies. A gateway that uses a [`Connection`] does not
 //! handle leaders, request ids or retries. Once a publish has failed after its submission, later ones are refused, so that
-//! none overtakes it, and the connection is [closed](Availability::Closed). Calls may run concurrently. Their commands then take
+//! none overtakes it. The gateway must then close its channel; a connection without channels is [closed](Availability::Closed). Calls may run concurrently. Their commands then take
 //! effect in the order in which they are submitted.
 //!
 //! | file | purpose |
@@ -38,7 +38,6 @@ use tokio::sync::{OnceCell, watch};
 pub use self::logins::{LoggedIn, Logins};
 use crate::access::{Action, Identity};
 use crate::broker::Broker;
-use crate::config::MESSAGES_PER_REQUEST_MAX;
 use crate::content::Content;
 use crate::error::BrokerError;
 pub use crate::groups::Pending;
@@ -49,6 +48,7 @@ pub use crate::registry::{
     Availability, ChannelConsumer, ChannelInfo, ChannelMode, ChannelSetup, ChannelStatus, Client,
     ConnectionInfo, Handshake,
 };
+use crate::requests::InOutage;
 use crate::session::Session;
 use crate::shard::stats::activity::Count;
 use crate::shard::{forward, liveness};
@@ -159,6 +159,7 @@ impl Connection {
 
     /// Removes a closed channel.
     pub fn close_channel(&self, number: u16) {
+        self.entry.0.publisher.close_channel(number);
         let closed = self.entry.0.channels.lock().remove(&number);
         self.counter().add(Count::ChannelsClosed, closed.is_some().into());
     }
@@ -257,7 +258,9 @@ impl Connection {
                     self.broker.groups().shards_of_queue(&name),
                     [Destination::Queue(name)],
                 );
-                let _ = self.broker.requester().wait_until_defined(&shards, &queue).await;
+                (self.broker.requester())
+                    .wait_until_defined(&shards, &queue, InOutage::Skip)
+                    .await?;
                 return Ok(Reply::Declared { created: false });
             }
         }
@@ -382,7 +385,7 @@ impl Connection {
         self.entry.0.note_use(shard);
         let sender = Sender {
             id: None,
-            sequence: Some(publisher.sequence.clone()),
+            sequence: Some(publisher.sequence_of(self.broker.groups(), channel)),
             routed: Some(routed),
         };
         self.broker
@@ -399,12 +402,8 @@ impl Connection {
 
     /// Settles leases without waiting for the result. Stale leases are ignored.
     pub fn settle(&self, settlements: &[Settlement]) {
-        for part in settlements.chunks(MESSAGES_PER_REQUEST_MAX) {
-            let as_of = Some(self.broker.groups().regrouped_at());
-            for (group, _, settlements) in self.broker.groups().split_settlements(part.to_vec()) {
-                drop(self.submit_settle(Routing { group, as_of }, settlements));
-            }
-        }
+        let submitter = self.broker.requester().submitter();
+        submitter.settle_own(settlements, |group| self.note_settlement_in(group));
     }
 
     /// Settles one lease. The reply is [`Reply::Settled`], with its result first.
@@ -412,18 +411,16 @@ impl Connection {
     pub fn settle_one(&self, settlement: Settlement) -> Pending {
         let as_of = Some(self.broker.groups().regrouped_at());
         let group = self.broker.groups().group_of_token(settlement.token);
-        self.submit_settle(Routing { group, as_of }, vec![settlement])
+        self.note_settlement_in(group);
+        let submitter = self.broker.requester().submitter();
+        submitter.submit_own_settlements(Routing { group, as_of }, vec![settlement])
     }
 
-    fn submit_settle(&self, routing: Routing, settlements: Vec<Settlement>) -> Pending {
-        // A move may have taken the leases there.
-        if routing.group != ShardId::ROOT {
-            self.entry.0.note_use(routing.group);
+    /// A move may have taken leases to a shard that the connection has not used.
+    fn note_settlement_in(&self, group: ShardId) {
+        if group != ShardId::ROOT {
+            self.entry.0.note_use(group);
         }
-        self.broker
-            .requester()
-            .submitter()
-            .submit_own_settlements(routing, settlements)
     }
 
     /// Reads a queue's settings from this node's state.
@@ -474,9 +471,12 @@ impl Connection {
     pub async fn known_queue_counts(&self, name: &QueueName) -> Result<QueueCounts, BrokerError> {
         match self.broker.services().summaries.counts(name).await {
             None => Err(Rejection::QueueNotFound(name.clone()).into()),
-            Some((QueueCounts { ready: 0, .. }, Some(_))) => Err(BrokerError::Busy(
-                "the queue's messages cannot be counted, because a partition does not answer; try again, and see `quorate cluster status`",
-            )),
+            Some((QueueCounts { ready: 0, .. }, Some(_))) => {
+                let groups = self.broker.groups();
+                let shards = groups.known_groups_of(name);
+                let leaderless = shards.iter().find(|shard| !groups.has_leader(**shard));
+                Err(BrokerError::ShardUnavailable(*leaderless.unwrap_or(&shards[0])))
+            }
             Some((counts, _)) => Ok(counts),
         }
     }
@@ -497,9 +497,19 @@ impl Connection {
         self.broker.lease_details(token, content)
     }
 
-    /// None if the message is gone.
-    pub async fn content(&self, leased: &Leased) -> Option<Content> {
-        self.broker.content(leased).await
+    /// None if the message is gone. If it cannot be read, its lease is released.
+    pub async fn content(&self, leased: &Leased) -> Result<Option<Content>, BrokerError> {
+        let content = self.broker.read_content(leased).await;
+        if !matches!(content, Ok(Some(_))) {
+            self.release([leased]);
+        }
+        content
+    }
+
+    /// Whether publishes can be answered in another order than they were submitted in, because they go to several Raft groups.
+    #[must_use]
+    pub fn may_answer_out_of_order(&self) -> bool {
+        self.broker.groups().has_placements()
     }
 
     /// Closes the connection gracefully. On return its leases are released, and its exclusive and auto-delete

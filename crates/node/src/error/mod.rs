@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use quorate_core::ids::{QueueName, ShardId};
 use quorate_core::outcome::{Rejection, Reply};
+use quorate_mutants::mutant;
 use quorate_raft::{Divergence, LeaderInfo};
 
 pub use self::reason::{Class, Reason};
@@ -99,6 +100,9 @@ pub enum BrokerError {
     /// The command was handed to consensus and its outcome is unknown.
     #[error("the outcome is unknown: {0}; repeat the request with the same request id")]
     Unknown(String),
+    /// [`Unknown`](Self::Unknown) because of one shard. This node and the other Raft groups are not affected.
+    #[error("the outcome is unknown: {0}; repeat the request with the same request id")]
+    UnknownInShard(String),
     /// This node failed.
     #[error("the node failed: {0}")]
     Internal(String),
@@ -118,7 +122,25 @@ impl BrokerError {
     /// False: the command certainly had no effect and never will.
     #[must_use]
     pub fn may_have_applied(&self) -> bool {
-        matches!(self, Self::Unknown(_) | Self::Internal(_))
+        matches!(
+            self,
+            Self::Unknown(_) | Self::UnknownInShard(_) | Self::Internal(_)
+        )
+    }
+
+    /// Whether it concerns only the queues of one shard. A gateway then fails the request, and keeps its connection open.
+    #[must_use]
+    pub fn is_limited_to_shard(&self) -> bool {
+        matches!(self, Self::ShardUnavailable(_) | Self::UnknownInShard(_))
+            && !mutant!("shard-outage-closes-connection")
+    }
+
+    /// The unknown outcome of a request that this failure has ended after a part of it.
+    pub(crate) fn after_a_part(&self, why: String) -> Self {
+        match self.is_limited_to_shard() {
+            true => Self::UnknownInShard(why),
+            false => Self::Unknown(why),
+        }
     }
 
     /// The id of the move that has refused the request.

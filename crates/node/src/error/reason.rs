@@ -147,7 +147,7 @@ impl BrokerError {
             Self::UpgradePending(_) => Reason::UpgradePending,
             Self::SessionLost | Self::ClientGone => Reason::SessionLost,
             Self::ConsumerCancelled(_) => Reason::ConsumerCancelled,
-            Self::Unknown(_) => Reason::UnknownOutcome,
+            Self::Unknown(_) | Self::UnknownInShard(_) => Reason::UnknownOutcome,
             Self::Internal(_) => Reason::Internal,
             Self::LoginRefused(_) => Reason::LoginRefused,
             Self::AccessRefused(_) => Reason::AccessRefused,

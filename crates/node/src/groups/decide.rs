@@ -21,12 +21,17 @@ impl Member {
         }
     }
 
-    /// On the leader: proposes those requests of a node that their callers may make, and refuses the others.
+    /// On the leader: proposes those requests of a node that its group owns and their callers may make, and refuses the others.
     pub(crate) async fn decide(
         &self,
         submission: Submission,
         deadline: Instant,
     ) -> Result<Decided, BrokerError> {
+        let mut fenced = Vec::new();
+        if self.groups.has_placements() {
+            self.check_leading()?;
+            fenced = Box::pin(self.fence(&submission)).await?;
+        }
         let Submission { proposal, callers } = submission;
         let is_call = callers.iter().flatten().any(|caller| caller.is_call());
         let publishes = || {
@@ -52,6 +57,12 @@ impl Member {
         if self.is_replica() && refused.iter().any(is_denied) {
             self.groups.root().catch_up_if_possible().await;
             refused = self.refusals(&proposal, &callers, alarm.as_deref());
+        }
+        if !fenced.is_empty() {
+            // The sort is stable, so a request with both refusals keeps the final one.
+            refused.append(&mut fenced);
+            refused.sort_by_key(|(ordinal, _)| *ordinal);
+            refused.dedup_by_key(|(ordinal, _)| *ordinal);
         }
         let proposal = proposal.without(refused.iter().map(|(ordinal, _)| *ordinal));
         let committed = if proposal.requests.is_empty() {

@@ -49,6 +49,12 @@ impl Link {
             .map(|leader| leader.node_id)
     }
 
+    /// Whether no command is in its pipeline, or on the way there. The caller must hold the lock of the links.
+    pub(super) fn is_idle(&self) -> bool {
+        // The link and its task have one reference each.
+        Arc::strong_count(&self.pipeline) <= 2 && self.pipeline.is_empty()
+    }
+
     /// Sends requests to the leader once.
     pub(crate) async fn attempt(
         &self,
@@ -88,7 +94,7 @@ impl Link {
 }
 
 impl Groups {
-    /// The link to a shard. It is dropped when the shard is deleted.
+    /// The link to a shard. That of a deleted shard is dropped when its commands have gone to their new groups.
     pub(crate) fn link(&self, shard: ShardId) -> Arc<Link> {
         if let Some(connected) = self.shards().links.read().get(&shard) {
             return connected.link.clone();
@@ -117,9 +123,23 @@ impl Groups {
 
     /// The pipeline to a group's leader.
     pub(super) fn pipeline(&self, shard: ShardId) -> Arc<Pipeline> {
-        match shard {
-            ShardId::ROOT => self.0.pipeline.clone(),
-            _ => self.link(shard).pipeline.clone(),
+        if shard == ShardId::ROOT {
+            return self.0.pipeline.clone();
+        }
+        loop {
+            // Under the lock, so that the link is not dropped as idle.
+            if let Some(connected) = self.shards().links.read().get(&shard) {
+                return connected.link.pipeline.clone();
+            }
+            self.link(shard);
+        }
+    }
+
+    /// Whether this node knows a leader of a group.
+    pub(crate) fn has_leader(&self, group: ShardId) -> bool {
+        match group {
+            ShardId::ROOT => self.root().consensus.hears_leader(),
+            shard => self.link(shard).leader().is_some(),
         }
     }
 
@@ -184,9 +204,12 @@ impl Groups {
 impl Member {
     /// Waits until this replica has the definitions of a revision, and those that this node's root has.
     pub(crate) async fn wait_for_definitions(&self, revision: u64) -> Result<(), BrokerError> {
-        let wanted = revision
-            .max(self.groups.revision_of(self.consensus().shard()))
-            .max(1);
+        let own = self.groups.revision_of(self.consensus().shard());
+        self.wait_for_revision(revision.max(own).max(1)).await
+    }
+
+    /// Waits until this replica has the definitions of a revision. This node's root then has them too.
+    pub(super) async fn wait_for_revision(&self, wanted: u64) -> Result<(), BrokerError> {
         let wanted = if mutant!("bind-not-awaited") { 1 } else { wanted };
         let defined = self
             .shard()

@@ -18,6 +18,7 @@
 //! | `resend` | repeats requests across changes of the leader |
 //! | `moving` | repeats requests across moves of queues |
 //! | `decide` | on a leader, authorizes and proposes the requests of other nodes |
+//! | `fence` | lets a group answer only for what it owns |
 //! | `retries` | the check that a repeated request id has the same request |
 //! | `reports`, `dirs` | tells every node the leaders, the health and the directories of all shards |
 //! | `quotas` | the byte quotas, which count the messages of all groups |
@@ -31,6 +32,7 @@ mod backup;
 mod counter;
 mod decide;
 mod dirs;
+mod fence;
 mod health;
 mod ids;
 mod link;
@@ -62,6 +64,7 @@ use tokio::sync::watch;
 pub use self::counter::Counter;
 pub(crate) use self::decide::is_refused_by_alarm;
 pub(crate) use self::dirs::{Dir, Dirs, Log};
+pub(crate) use self::fence::{NOT_HERE, follow_outages};
 pub(crate) use self::ids::Partition;
 pub(crate) use self::link::{Link, PATIENCE};
 pub(crate) use self::member::Member;

@@ -1,4 +1,5 @@
-//! Makes a move of queues a pause for their clients: a request that it refuses waits for its end, and is routed again.
+//! Makes a move of queues a pause for their clients: a request that it refuses waits for its end, and is routed again. So is a request
+//! that the [fence](super::fence) refuses, once this node has caught up with the root.
 //!
 //! The commands that a connection does not wait for are [held by its pipeline](super::pipeline) instead, and its
 //! [`Order`](super::Order) keeps later ones behind them.

@@ -1,6 +1,6 @@
 //! Keeps the publishes of one connection or stream in order when their target is declared again in another placement.
 //!
-//! A publish that was routed by an outdated root [goes on](Broker::rerouted) to the current group, where a later one could be
+//! A publish that was routed by an outdated root [goes on](super::fence) to the current group, where a later one could be
 //! ahead of it. So after a change of placed definitions, a publish waits for its publisher's earlier ones in other placements.
 //! If their group does not answer, it waits only until the pipeline has failed those whose target has moved.
 
@@ -20,6 +20,7 @@ use crate::shard::batcher::Sequence;
 #[derive(Debug, Default)]
 pub struct Publisher {
     pub(crate) sequence: Sequence,
+    channels: Mutex<BTreeMap<u16, Sequence>>,
     unanswered: Mutex<BTreeMap<ShardId, Unanswered>>,
 }
 
@@ -96,6 +97,20 @@ impl Publisher {
             }
         }
         placement
+    }
+
+    /// The sequence of a channel's publishes, which a failure in one shard ends for that channel alone. Channel 0, and every channel of
+    /// a cluster without placements, has that of the whole publisher.
+    pub(crate) fn sequence_of(&self, groups: &Groups, channel: u16) -> Sequence {
+        match channel != 0 && groups.has_placements() {
+            true => self.channels.lock().entry(channel).or_default().clone(),
+            false => self.sequence.clone(),
+        }
+    }
+
+    /// The next channel with this number starts a new sequence.
+    pub(crate) fn close_channel(&self, channel: u16) {
+        self.channels.lock().remove(&channel);
     }
 
     /// The groups that have not answered a publish.

@@ -10,6 +10,7 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use quorate_core::ids::{NodeId, ShardId};
 use quorate_core::placement::Replica;
 use quorate_core::quota::QuotaOwner;
+use quorate_mutants::mutant;
 use quorate_raft::{Lag, LeaderInfo, Leadership, Status};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
@@ -341,7 +342,9 @@ impl Groups {
 
         let mut shards = self.look_at_placements(|all| Vec::from_iter(all.shards.keys().copied()));
         let mut links = self.shards().links.write();
-        self.look_at_placements(|all| links.retain(|shard, _| all.shards.contains_key(shard)));
+        links.retain(|shard, connected| {
+            !(self.is_deleted(*shard) && (connected.link.is_idle() || mutant!("deleted-shard-drops-acks")))
+        });
         for (shard, connected) in links.iter() {
             let now = self.leadership_of(*shard);
             connected

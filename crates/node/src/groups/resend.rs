@@ -10,6 +10,7 @@ use quorate_raft::Leadership;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::fence::NOT_HERE;
 use super::link::{Link, PATIENCE};
 use super::member::Member;
 use crate::error::BrokerError;
@@ -36,12 +37,21 @@ pub(crate) fn until_applied<'a>(
             || member.consensus().leadership(),
             |link| link.leadership.subscribe(),
         );
+        let unknown = link.map_or(BrokerError::Unknown as fn(_) -> _, |_| {
+            BrokerError::UnknownInShard
+        });
         let (mut may_have_applied, mut refusal) = (false, BrokerError::NoLeader);
         let mut awaited = 0;
         let wait = link
             .map_or(member.consensus().commands(), |link| &link.commands)
             .begin();
         while Instant::now() < give_up_at {
+            if let Some(Link { shard, .. }) = link
+                && member.groups().is_deleted(*shard)
+                && !mutant!("deleted-shard-drops-acks")
+            {
+                return Ok((member.groups()).decide_for_deleted(*shard, submission, may_have_applied));
+            }
             if mutant!("forward-lost")
                 && may_have_applied
                 && let Some(decided) = mutant_replies::decided(member.consensus(), submission)
@@ -80,8 +90,12 @@ pub(crate) fn until_applied<'a>(
                     drop(tokio::time::timeout_at(give_up_at, member.groups().wait_for_move(id)).await);
                 }
                 Ok(mut decided) => {
-                    for (_, error) in decided.refused.iter_mut().filter(|_| may_have_applied) {
-                        *error = BrokerError::Unknown(format!(
+                    let is_in_doubt = |error: &BrokerError| {
+                        may_have_applied
+                            && !matches!(error, BrokerError::Rejected(rejection) if *rejection == NOT_HERE)
+                    };
+                    for (_, error) in decided.refused.iter_mut().filter(|(_, error)| is_in_doubt(error)) {
+                        *error = unknown(format!(
                             "an attempt got no answer, and the next was refused: {error}"
                         ));
                     }
@@ -103,10 +117,10 @@ pub(crate) fn until_applied<'a>(
                 }
             }
         }
-        Err(if may_have_applied {
-            BrokerError::Unknown("no leader has answered".to_owned())
-        } else {
-            refusal
+        Err(match link {
+            _ if may_have_applied => unknown("no leader has answered".to_owned()),
+            Some(link) => BrokerError::ShardUnavailable(link.shard),
+            None => refusal,
         })
     })
 }

@@ -8,15 +8,14 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use quorate_core::Broker as State;
-use quorate_core::command::{Command, DEFAULT_EXCHANGE, NewMessage, Settlement, Target};
+use quorate_core::command::{Command, DEFAULT_EXCHANGE, NewMessage, Settlement, Subject, Target};
 use quorate_core::ids::{ExchangeName, QueueName, ShardId, Token, VhostName};
-use quorate_core::outcome::{Published, Rejection, Reply};
+use quorate_core::outcome::Rejection;
 use quorate_core::placement::{Placement, ROOT};
 use quorate_mutants::mutant;
 
 use super::Groups;
 use crate::error::BrokerError;
-use crate::position::Answered;
 
 impl Groups {
     /// Publishers take the partitions in turn. Each node starts at another one.
@@ -47,69 +46,21 @@ impl Groups {
         placed.flatten().unwrap_or_default()
     }
 
-    /// The group of a command that publishes. If this node does not know its target, it catches up first.
+    /// The group of a command that publishes. If this node does not know its target, or would refuse it, it catches up first.
     pub(crate) async fn group_of(&self, command: &Command, publisher: u64) -> Result<ShardId, BrokerError> {
-        let find = || {
-            self.look_for_placement(|state| route(state, command, publisher))
-                .unwrap_or(Ok((ShardId::ROOT, false)))
+        match self.look_for_placement(|state| route(state, command, publisher)) {
+            None => return Ok(ShardId::ROOT),
+            Some(Ok((shard, false))) => return Ok(shard),
+            // The fence checks the result in any case.
+            Some(_) => self.root().catch_up_if_possible().await,
         };
-        let (shard, has_unknown) = find()?;
-        match has_unknown && self.root().catch_up_if_possible().await {
-            true => Ok(find()?.0),
-            false => Ok(shard),
-        }
+        Ok(self.known_group_of(command, publisher)?)
     }
 
     /// [`group_of`](Self::group_of) in this node's state as it is.
     pub(crate) fn known_group_of(&self, command: &Command, publisher: u64) -> Result<ShardId, Rejection> {
         let found = self.look_for_placement(|state| route(state, command, publisher));
         found.map_or(Ok(ShardId::ROOT), |found| Ok(found?.0))
-    }
-
-    /// The group in which to repeat a publish that `shard` has not taken. This node's root can lack a delete and a new
-    /// declare of the target, so it catches up first, unless it has since the answer. None if the answer stands.
-    /// A refusal is replaced if the publish no longer fits into one group, and a success if it has missed a queue of another group.
-    pub(crate) async fn rerouted(
-        &self,
-        shard: ShardId,
-        command: &Command,
-        publisher: u64,
-        answer: &mut Answered<Reply>,
-        has_caught_up: &mut bool,
-    ) -> Option<ShardId> {
-        let (may_repeat, missed) = (
-            may_be_misrouted(shard, command, answer),
-            missed_queues(shard, command, answer),
-        );
-        if !may_repeat && missed.is_empty() {
-            return None;
-        }
-        if !std::mem::replace(has_caught_up, true) {
-            Box::pin(self.root().catch_up_if_possible()).await;
-        }
-        if !may_repeat {
-            let exists = |queue: &&QueueName| self.look_at_root(|state| state.queue_named(queue).is_some());
-            if let Some(queue) = missed
-                .iter()
-                .filter(exists)
-                .find(|it| !self.known_groups_of(it).contains(&shard))
-            {
-                let why = format!(
-                    "queue {queue} has left the placement, and the rest of the request was applied without it"
-                );
-                *answer = Err(BrokerError::Unknown(why));
-            }
-            return None;
-        }
-        match self.look_at_root(|state| route(state, command, publisher)) {
-            Ok((current, has_unknown)) => (current != shard && !has_unknown).then_some(current),
-            Err(rejection) => {
-                if let Err(refusal) = answer {
-                    *refusal = rejection.into();
-                }
-                None
-            }
-        }
     }
 
     /// Whether a publish that was routed to `shard` no longer belongs there, because its target was deleted.
@@ -231,54 +182,59 @@ struct Route<'a> {
     has_unknown: bool,
 }
 
-/// Whether a group has taken nothing of a publish, because it does not hold the target.
-fn may_be_misrouted(shard: ShardId, command: &Command, answer: &Answered<Reply>) -> bool {
-    let names_queues = || {
-        let mut exchanges = command.publishes().iter().filter_map(|it| it.target.exchange());
-        exchanges.all(|name| name.as_str() == DEFAULT_EXCHANGE)
-    };
-    let has_no_route = |it: &Published| it.unroutable.len() == it.count as usize;
-    let rejection = match answer {
-        Err(BrokerError::Rejected(Rejection::TransactionRefused { cause, .. })) => Some(&**cause),
-        Err(BrokerError::Rejected(rejection)) => Some(rejection),
-        _ => None,
-    };
-    match (rejection, answer) {
-        (Some(Rejection::CrossPlacement(_)), _) => true,
-        // The root knows every target.
-        _ if shard == ShardId::ROOT => false,
-        (Some(Rejection::QueueNotFound(_) | Rejection::ExchangeNotFound(_)), _) => true,
-        (Some(Rejection::Unroutable { .. }), _) => names_queues(),
-        (_, Ok((_, Reply::Published(it)))) => has_no_route(it) && names_queues(),
-        (_, Ok((_, Reply::Transacted { settled, published }))) => {
-            settled.is_empty() && published.iter().all(has_no_route) && names_queues()
-        }
-        _ => false,
-    }
+/// How a copy of the root relates a request to a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Ownership {
+    Here,
+    /// It belongs to another group, or to none.
+    Elsewhere,
+    /// It publishes to this shard, and to a queue that this copy does not know. A newer copy may have that queue elsewhere.
+    NamesUnknownQueue,
 }
 
-/// The queues that a command names through the default exchange, and that a shard has not found.
-fn missed_queues(shard: ShardId, command: &Command, answer: &Answered<Reply>) -> Vec<QueueName> {
-    let published = match answer {
-        _ if shard == ShardId::ROOT => &[],
-        Ok((_, Reply::Published(one))) => std::slice::from_ref(one),
-        Ok((_, Reply::Transacted { published, .. })) => &published[..],
-        _ => &[],
+/// Whether a group owns the messages and leases that a command acts on. None for a command about definitions or sessions.
+pub(super) fn ownership(root: &State, group: ShardId, command: &Command) -> Option<Ownership> {
+    let includes_group = |placement: Option<&Placement>| {
+        placement.map_or(group == ShardId::ROOT, |placement| {
+            placement.shards.contains(&group)
+        })
     };
-    let mut missed = Vec::new();
-    for (publish, Published { unroutable, .. }) in command.publishes().iter().zip(published) {
-        if let Some(exchange) = publish
-            .target
-            .exchange()
-            .filter(|it| it.as_str() == DEFAULT_EXCHANGE)
-        {
-            let fields = unroutable
-                .iter()
-                .filter_map(|place| publish.messages.get(*place as usize)?.routing_fields.as_deref());
-            missed.extend(fields.filter_map(|it| queue_of_key(exchange, &it.routing_key)));
+    // Ids are never reused, so every group knows that the lease of a deleted queue is stale.
+    let has_lease = |Settlement { token, .. }: &Settlement| {
+        root.group_of_token(*token) == group || root.name_of_queue(token.queue).is_none()
+    };
+    let is_here = match (command, command.subject()) {
+        (Command::Settle { settlements }, _) => settlements.iter().all(has_lease),
+        (
+            Command::Transact {
+                settlements,
+                publishes,
+            },
+            _,
+        ) if publishes.is_empty() => settlements.iter().all(has_lease),
+        (Command::Publish(_) | Command::Offer(_) | Command::Transact { .. }, _) => {
+            let Ok(route) = Route::of(root, command) else {
+                return Some(Ownership::Elsewhere);
+            };
+            let is_here =
+                includes_group(route.placement.flatten()) && route.shard.is_none_or(|shard| shard == group);
+            if is_here && route.has_unknown && group != ShardId::ROOT {
+                return Some(Ownership::NamesUnknownQueue);
+            }
+            is_here
         }
-    }
-    missed
+        // A consumer is in the root and in the shards of its queue, and follows a move by itself.
+        (Command::Consume { .. } | Command::Subscribe { .. }, _) => return None,
+        (_, Subject::Deliveries(queue) | Subject::Messages(queue)) => {
+            includes_group(root.placement_of_queue(queue))
+        }
+        _ => return None,
+    };
+    Some(if is_here {
+        Ownership::Here
+    } else {
+        Ownership::Elsewhere
+    })
 }
 
 /// The queue that a routing key names for the default exchange.
@@ -289,24 +245,7 @@ fn queue_of_key(exchange: &ExchangeName, key: &str) -> Option<QueueName> {
 
 /// Also returns whether the command names something unknown.
 fn route(state: &State, command: &Command, publisher: u64) -> Result<(ShardId, bool), Rejection> {
-    let mut route = Route::default();
-    if let Command::Transact { settlements, .. } = command {
-        for Settlement { token, .. } in settlements {
-            if state.name_of_queue(token.queue).is_none() {
-                route.has_unknown = true;
-                continue;
-            }
-            route.require_placement(state.placement_of_queue_id(token.queue))?;
-            route.require_shard(state.group_of_token(*token))?;
-        }
-    }
-    for publish in command.publishes() {
-        route.add_target(state, &publish.target, publish.routing_keys())?;
-        if let Some(Some(placement)) = route.placement {
-            let mut keys = publish.messages.iter().filter_map(key_of);
-            keys.try_for_each(|key| route.require_shard(placement.shard_of_key(key.as_bytes())))?;
-        }
-    }
+    let route = Route::of(state, command)?;
     let by_publisher = || Some(route.placement??.shard_of_number(publisher));
     Ok((
         route.shard.or_else(by_publisher).unwrap_or(ShardId::ROOT),
@@ -325,6 +264,28 @@ fn key_of(message: &NewMessage) -> Option<&str> {
 }
 
 impl<'a> Route<'a> {
+    fn of(state: &'a State, command: &Command) -> Result<Self, Rejection> {
+        let mut route = Self::default();
+        if let Command::Transact { settlements, .. } = command {
+            for Settlement { token, .. } in settlements {
+                if state.name_of_queue(token.queue).is_none() {
+                    route.has_unknown = true;
+                    continue;
+                }
+                route.require_placement(state.placement_of_queue_id(token.queue))?;
+                route.require_shard(state.group_of_token(*token))?;
+            }
+        }
+        for publish in command.publishes() {
+            route.add_target(state, &publish.target, publish.routing_keys())?;
+            if let Some(Some(placement)) = route.placement {
+                let mut keys = publish.messages.iter().filter_map(key_of);
+                keys.try_for_each(|key| route.require_shard(placement.shard_of_key(key.as_bytes())))?;
+            }
+        }
+        Ok(route)
+    }
+
     fn add_target<'k>(
         &mut self,
         state: &'a State,
@@ -383,61 +344,6 @@ impl<'a> Route<'a> {
                  its messages, also those that it acks, the same group, or send them separately"
             ))),
             _ => Ok(()),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use quorate_core::command::{Publish, RoutingFields};
-    use quorate_core::ids::{MessageId, Timestamp};
-    use quorate_core::outcome::Settled;
-
-    use super::*;
-    use crate::position::Position;
-
-    #[test]
-    fn a_transaction_is_routed_again_only_if_its_shard_has_done_nothing() {
-        let publish = Publish {
-            target: Target::Exchange {
-                name: ExchangeName::new(DEFAULT_EXCHANGE).unwrap(),
-                mandatory: false,
-            },
-            messages: vec![NewMessage {
-                routing_fields: Some(
-                    RoutingFields {
-                        routing_key: "jobs".to_owned(),
-                        ..RoutingFields::default()
-                    }
-                    .into(),
-                ),
-                ..NewMessage::default()
-            }],
-        };
-        let command = Command::Transact {
-            settlements: Vec::new(),
-            publishes: vec![publish; 2],
-        };
-        for (settlements, routed, expected) in [
-            (0, [false; 2], true),
-            (0, [false, true], false),
-            (1, [false; 2], false),
-        ] {
-            let published = routed.map(|is_routed| Published {
-                first: MessageId { index: 1, number: 0 },
-                count: 1,
-                unroutable: Vec::from_iter((!is_routed).then_some(0)),
-                duplicates: Vec::new(),
-            });
-            let reply = Reply::Transacted {
-                settled: vec![Settled { leased_until: None }; settlements],
-                published: published.into(),
-            };
-            let (index, term, at) = (1, 1, Timestamp(1));
-            let answer = Ok((Position { index, term, at }, reply));
-            assert_eq!(may_be_misrouted(ShardId(1), &command, &answer), expected);
-            let missed = missed_queues(ShardId(1), &command, &answer);
-            assert_eq!(missed.len(), routed.iter().filter(|it| !**it).count());
         }
     }
 }

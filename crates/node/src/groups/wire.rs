@@ -65,7 +65,9 @@ impl From<BrokerError> for Refusal {
             }),
             BrokerError::LoginRefused(why) => Self::Login(why.into_owned()),
             BrokerError::AccessRefused(why) => Self::Access(why),
-            BrokerError::Unknown(why) | BrokerError::Internal(why) => Self::Unknown(why),
+            BrokerError::Unknown(why) | BrokerError::UnknownInShard(why) | BrokerError::Internal(why) => {
+                Self::Unknown(why)
+            }
             BrokerError::Overloaded => Self::Overloaded,
             _ => Self::Unavailable,
         }
@@ -78,7 +80,7 @@ impl Refusal {
             Self::Rejected(rejection) => rejection.into(),
             Self::Login(why) => BrokerError::LoginRefused(why.into()),
             Self::Access(why) => BrokerError::AccessRefused(why),
-            Self::Unknown(why) => BrokerError::Unknown(why),
+            Self::Unknown(why) => BrokerError::UnknownInShard(why),
             Self::Overloaded => BrokerError::Overloaded,
             Self::Unavailable => BrokerError::ShardUnavailable(shard),
         }

@@ -344,15 +344,22 @@ impl Entry {
         self.groups().leaderless_since(shard).elapsed() > BLOCK_WITHOUT_LEADER_AFTER
     }
 
-    /// Some if a publish of it waits for a shard that is stalled, or has had no leader for longer than an election.
+    /// Some if a publish of it waits for a shard that is stalled, or has had no leader for longer than an election. A connection that
+    /// also uses an available group outside that placement is not blocked, because that would stop its other channels.
     fn shard_outage(&self) -> Option<String> {
-        let awaited = self.publisher.awaited_groups();
-        let mut shards = self.used_shards().filter(|it| awaited.contains(it));
-        shards.find_map(|shard| match self.is_down(shard) {
+        let (groups, awaited) = (self.groups(), self.publisher.awaited_groups());
+        let outage_of = |shard| match self.is_down(shard) {
             true => Some(format!("shard {shard} has no leader")),
-            false => (self.groups().link(shard).is_stalled())
-                .then(|| format!("this node {}", self.groups().stall_in(shard))),
-        })
+            false => {
+                (groups.link(shard).is_stalled()).then(|| format!("this node {}", groups.stall_in(shard)))
+            }
+        };
+        let mut shards = self.used_shards().filter(|shard| awaited.contains(shard));
+        let (shard, outage) = shards.find_map(|shard| Some((shard, outage_of(shard)?)))?;
+        let partitions = groups.look_at_placements(|all| Some(all.of_shard(shard)?.shards.clone()))?;
+        let used = self.used_groups.lock().clone();
+        let mut others = used.into_iter().filter(|group| !partitions.contains(group));
+        (!others.any(|group| groups.has_leader(group))).then_some(outage)
     }
 
     pub(super) fn shard_alarm(&self) -> Option<String> {

@@ -17,6 +17,9 @@ const CHECK_EVERY: Duration = Duration::from_millis(500);
 
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
+/// How long the other nodes take to learn of a new leader, and to send it the commands that have waited.
+const SETTLEMENTS_ARRIVE_WITHIN: Duration = Duration::from_secs(2);
+
 /// A replica that lacks no more entries than this keeps up.
 const CAUGHT_UP_ENTRIES: u64 = 1_000;
 
@@ -277,8 +280,11 @@ impl Members<'_> {
 }
 
 /// Every session is in the root for as long as it lives. One that is detached here and gone there need not wait for the
-/// end of its grace period.
+/// end of its grace period. After an outage, the settlements that have waited at its origin go first.
 async fn end_orphans(replica: &Member) {
+    if replica.shard().last_outage_end().elapsed() < SETTLEMENTS_ARRIVE_WITHIN {
+        return;
+    }
     let detached = (replica.consensus()).with_state(|state| Vec::from_iter(state.detached_sessions()));
     let is_gone = |(session, _): &(SessionId, u64)| replica.groups().node_of_session(*session).is_none();
     if detached.iter().any(is_gone) && replica.groups().root().catch_up_if_possible().await {

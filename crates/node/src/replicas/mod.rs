@@ -38,6 +38,7 @@ use crate::content::{AmqpRouting, Content};
 use crate::dead_letters::DeadLetterRouter;
 use crate::groups::{
     Dir, Dirs, Groups, Log, Member, SUPERSEDED_PREFIX, Thread, UNUSED_PREFIX, describe_replica,
+    follow_outages,
 };
 use crate::shard::dispatch::Dispatch;
 use crate::shard::observers::Observers;
@@ -478,6 +479,7 @@ impl Replicas {
             Task::spawn(shares::run(bound.clone())),
             Task::spawn(measure_lags(bound.clone())),
             Task::spawn(watch(bound.clone())),
+            Task::spawn(follow_outages(bound.clone())),
             Task::spawn(describe_replica(bound, dir)),
         ]);
         if self.has_resources {

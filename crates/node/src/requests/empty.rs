@@ -10,8 +10,8 @@ use quorate_core::outcome::Rejection;
 use quorate_core::placement::{DeleteCheckStep, PlacementChange};
 use quorate_core::{Broker as State, MachineVersion, QueueCounts, QueueView};
 
-use super::Requester;
 use super::summary::{Scope, stored};
+use super::{InOutage, Requester};
 use crate::error::BrokerError;
 use crate::groups::PATIENCE;
 
@@ -128,7 +128,7 @@ impl Requester {
     async fn wait_for_partitions(&self, name: &QueueName) -> Result<(), BrokerError> {
         let shards = self.groups().shards_of_queue(name);
         let defined = self
-            .wait_until_defined(&shards, &[Destination::Queue(name.clone())])
+            .wait_until_defined(&shards, &[Destination::Queue(name.clone())], InOutage::Fail)
             .await;
         defined.map_err(|_| BrokerError::ShardUnavailable(shards[0]))
     }

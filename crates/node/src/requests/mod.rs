@@ -7,6 +7,7 @@
 //! | --- | --- |
 //! | `propose` | how a command reaches one group's leader, which authorizes it |
 //! | `partitions` | splits a command among its groups, and joins their replies |
+//! | `definitions` | waits until a change of definitions has reached the shards |
 //! | `polling` | pull leases that choose a partition |
 //! | `empty` | shows that a placed queue is empty |
 //! | `queries` | the reads that a replica serves for any node |
@@ -18,6 +19,7 @@
 //! | `export` | reads the state that a move copies |
 
 mod browse;
+mod definitions;
 mod empty;
 mod export;
 mod gauges;
@@ -39,6 +41,7 @@ use quorate_raft::Consensus;
 
 pub(crate) use self::browse::warn_unreadable;
 pub use self::browse::{Browse, BrowsedMessage, ContentFilter, Page};
+pub(crate) use self::definitions::InOutage;
 pub(crate) use self::empty::{DeleteIfEmpty, delete_check_command};
 pub(crate) use self::gauges::Head;
 pub use self::operate::{Redrive, Redriven, Undone};

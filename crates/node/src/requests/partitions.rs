@@ -3,7 +3,7 @@
 //! A request with parts in several groups is atomic in each. A change of definitions commits in the root, and is answered once
 //! the partitions concerned have applied it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt as _, join_all};
@@ -11,9 +11,9 @@ use quorate_core::command::{Command, Destination, Operation, Selector, Settlemen
 use quorate_core::ids::{MessageId, QueueName, RequestId, ShardId};
 use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::placement::PlacementChange;
-use quorate_mutants::mutant;
 
-use super::Requester;
+use super::{InOutage, Requester};
+use crate::caller::Route;
 use crate::error::{BrokerError, unexpected};
 use crate::groups::{Order, Partition, Parts, Place, Routing};
 use crate::position::{Answered, Position};
@@ -22,7 +22,7 @@ use crate::position::{Answered, Position};
 const NO_MESSAGE: Selector = Selector::Message(MessageId { index: 0, number: 0 });
 
 impl Requester {
-    /// A command that a move refuses waits for its end. That of a schedule does not, because it depends on its target's group.
+    /// A command that a move or the fence refuses is routed again. That of a schedule is not, because it depends on its target's group.
     #[inline(never)]
     pub(crate) fn propose_in_its_groups(
         &self,
@@ -31,7 +31,9 @@ impl Requester {
         contents: Vec<Bytes>,
     ) -> BoxFuture<'_, Answered<Reply>> {
         Box::pin(async move {
-            if !self.groups().has_placements() || matches!(command, Command::ChangeSchedule { .. }) {
+            // A node other than the leader may not know of the first placement yet.
+            let is_unplaced = !self.groups().has_placements() && self.route == Route::Redirect;
+            if is_unplaced || matches!(command, Command::ChangeSchedule { .. }) {
                 return self.propose_once(id, command, contents).await;
             }
             let call = || Box::pin(self.propose_once(id, command.clone(), contents.clone()));
@@ -223,17 +225,11 @@ impl Requester {
     ) -> Answered<Reply> {
         let publisher = self.publisher_of(id);
         let shard = self.groups().group_of(&command, publisher).await?;
-        let mut first = self
-            .propose_in(shard, id, command.clone(), contents.clone())
+        let mut answer = self.propose_in(shard, id, command.clone(), contents).await;
+        (self.groups())
+            .check_answer(shard, &command, &mut answer, &mut false)
             .await;
-        match self
-            .groups()
-            .rerouted(shard, &command, publisher, &mut first, &mut false)
-            .await
-        {
-            Some(current) => self.propose_in(current, id, command, contents).await,
-            None => first,
-        }
+        answer
     }
 
     async fn operate_in_each(
@@ -309,10 +305,7 @@ impl Requester {
         command: Command,
         contents: Vec<Bytes>,
     ) -> Answered<Reply> {
-        let subjects = match self.groups().has_placements() {
-            true => subjects(&command),
-            false => Vec::new(),
-        };
+        let subjects = subjects(&command);
         let Some(subject) = subjects.first() else {
             return self.propose_in(ShardId::ROOT, id, command, contents).await;
         };
@@ -326,65 +319,31 @@ impl Requester {
         let before = self.shards_of(subject);
         let (position, reply) = self.propose_in(ShardId::ROOT, id, command, contents).await?;
         self.login.root().dispatch().wait_applied(position.index).await;
-        let shards = self.shards_of(subject).or(before).unwrap_or_default();
-        let defined = self.wait_until_defined(&shards, &subjects).await;
+        if !self.groups().has_placements() {
+            return Ok((position, reply));
+        }
+        let shards = self.shards_of(subject).unwrap_or_default();
         // A delete succeeds despite a shard without a leader, because its retry would find nothing to wait for.
-        match defined {
-            Ok(()) if is_delete && !shards.is_empty() && matches!(subject, Destination::Queue(_)) => {
-                Box::pin(self.delete_empty_backlog_queues()).await;
-            }
-            Err(_)
-                if is_delete
-                    && shards
-                        .iter()
-                        .any(|shard| self.groups().link(*shard).leader().is_none()) => {}
-            defined => defined?,
+        let outage = if is_delete { InOutage::Skip } else { InOutage::Fail };
+        self.wait_until_defined(&shards, &subjects, outage).await?;
+        let is_led = |shard: &ShardId| self.groups().has_leader(*shard);
+        if is_delete
+            && matches!(subject, Destination::Queue(_))
+            && before.is_some_and(|shards| shards.iter().all(is_led))
+        {
+            Box::pin(self.delete_empty_backlog_queues()).await;
         }
         Ok((position, reply))
     }
 
     fn shards_of(&self, subject: &Destination) -> Option<Vec<ShardId>> {
-        self.groups().look_at_root(|state| {
+        self.groups().look_for_placement(|state| {
             let placement = match subject {
                 Destination::Queue(name) => state.placement_of_queue(name),
                 Destination::Exchange(name) => state.placement_of_exchange(name),
             };
             placement.map(|placement| placement.shards.clone())
-        })
-    }
-
-    /// Waits until shards have these queues and exchanges, and the bindings to them, as this node's root has them. After that,
-    /// a request follows them even if its origin does not know them yet. A shard that has them already needs no leader.
-    pub(crate) async fn wait_until_defined(
-        &self,
-        shards: &[ShardId],
-        subjects: &[Destination],
-    ) -> Result<(), BrokerError> {
-        if mutant!("bind-not-awaited") {
-            return Ok(());
-        }
-        let needed = self.groups().look_at_root(|state| {
-            subjects
-                .iter()
-                .map(|it| state.revision_of(it).unwrap_or(u64::MAX))
-                .max()
-        });
-        let needed = shards.iter().filter_map(|shard| Some((*shard, needed?)));
-        self.wait_for_revisions(needed.collect()).await
-    }
-
-    /// Waits until these shards have at least these revisions of their definitions.
-    pub(crate) async fn wait_for_revisions(
-        &self,
-        mut needed: BTreeMap<ShardId, u64>,
-    ) -> Result<(), BrokerError> {
-        needed.retain(|shard, revision| !self.groups().has_reported_revision(*shard, *revision));
-        let results = join_all(needed.into_keys().map(|shard| self.query_defined(shard))).await;
-        results.into_iter().collect::<Result<(), _>>().map_err(|error| {
-            BrokerError::Unknown(format!(
-                "the change is committed, and has not reached every partition: {error}"
-            ))
-        })
+        })?
     }
 
     /// Proposes an operator's change, with an audit line.
@@ -466,7 +425,7 @@ fn all_or_unknown(answers: Vec<Answered<Reply>>) -> Result<(Position, Vec<Reply>
         .into_iter()
         .collect::<Result<Vec<_>, _>>()
         .map_err(|error| match is_partial && !error.may_have_applied() {
-            true => BrokerError::Unknown(format!(
+            true => error.after_a_part(format!(
                 "one partition has applied the request, and another has not: {error}"
             )),
             false => error,

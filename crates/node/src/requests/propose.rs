@@ -303,15 +303,19 @@ impl Requester {
         self.login.rights()
     }
 
+    /// Waits until this node has applied the earlier commands of the caller's connection in the root, and all before them.
+    pub(crate) async fn catch_up_with_own(&self) -> Result<(), BrokerError> {
+        let (position, _) = self.submit_own(ShardId::ROOT, None).with_position().await?;
+        self.shard().dispatch().wait_applied(position.index).await;
+        Ok(())
+    }
+
     /// Waits until the dead letters that these queues have now, after the caller's earlier commands, are read and routed.
     pub(crate) async fn wait_for_letters(&self, of: &LettersOf) -> Result<(), BrokerError> {
         match self.route() {
             Route::Redirect => {}
             Route::Forward => drop(self.groups().root().catch_up_if_possible().await),
-            Route::Pipeline => {
-                let (position, _) = self.submit_own(ShardId::ROOT, None).with_position().await?;
-                self.shard().dispatch().wait_applied(position.index).await;
-            }
+            Route::Pipeline => self.catch_up_with_own().await?,
         }
         self.member.wait_for_letters(of).await
     }

@@ -43,7 +43,7 @@ impl Requester {
                 },
             )),
             Err(error) if error.refusing_move().is_some() => Err(error),
-            Err(error) => Err(BrokerError::Unknown(format!(
+            Err(error) => Err(error.after_a_part(format!(
                 "the purge may have removed some messages, and then: {error}"
             ))),
         }

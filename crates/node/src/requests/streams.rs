@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use super::Requester;
 use crate::content::Content;
 use crate::error::BrokerError;
-use crate::groups::PATIENCE;
+use crate::groups::{NOT_HERE, PATIENCE};
 use crate::net::memory::{Charge, Use};
 
 /// A page ends with the chunk that brings it to this many bytes, so it has one block.
@@ -163,7 +163,7 @@ impl Requester {
                 return Err(Rejection::QueueNotFound(name.clone()).into());
             }
             let shards = self.groups().known_groups_of(name);
-            let shard = *shards.get(partition).ok_or(Rejection::Moving(0))?;
+            let shard = *shards.get(partition).ok_or(NOT_HERE)?;
             match query(shard).await {
                 Ok(Some(answer)) => return Ok((shard, answer)),
                 // The placement that the queue has left may be gone.

@@ -115,20 +115,12 @@ pub(crate) async fn publish_placed_occurrence(
             Ok(None) | Err(_) => {}
         }
     }
-    let (mut answer, publisher) = (
-        requester
-            .propose_in(shard, id, command.clone(), vec![content])
-            .await,
-        occurrence_id(requester.groups(), schedule).client.0,
-    );
-    if (requester
-        .groups()
-        .rerouted(shard, &command, publisher, &mut answer, &mut false)
-        .await)
-        .is_some()
-    {
-        return Err(Rejection::Moving(0).into());
-    }
+    let mut answer = requester
+        .propose_in(shard, id, command.clone(), vec![content])
+        .await;
+    (requester.groups())
+        .check_answer(shard, &command, &mut answer, &mut false)
+        .await;
     match answer? {
         (_, Reply::Published(published)) => Ok(OccurrenceResult::of(&published)),
         (_, other) => Err(unexpected(&other)),

@@ -18,7 +18,7 @@ const STANDBY_DELAY: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// The Raft groups of a queue, and its last move.
-pub(crate) fn locate(state: &State, queue: &QueueName) -> (Vec<ShardId>, Option<Arc<Arrival>>) {
+pub(super) fn locate(state: &State, queue: &QueueName) -> (Vec<ShardId>, Option<Arc<Arrival>>) {
     let shards = state.placement_of_queue(queue).map(|it| it.shards.clone());
     let arrival = state.queue_named(queue).and_then(|id| state.moves().arrival(id));
     (shards.unwrap_or_else(|| vec![ShardId::ROOT]), arrival.cloned())

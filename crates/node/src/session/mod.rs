@@ -12,9 +12,11 @@
 //! | `host` | serves those from a replica, for any node |
 //! | `credit` | divides a prefetch among partitions |
 //! | `follow` | takes consumers to the new groups of a moved queue |
+//! | `cancelled` | finds and releases the leases of cancelled consumers |
 //! | `passed` | recognizes a lease that arrives again |
 
 mod attachment;
+mod cancelled;
 mod credit;
 mod expiry;
 mod follow;
@@ -38,9 +40,9 @@ use quorate_mutants::mutant;
 use tokio::sync::{oneshot, watch};
 
 use self::attachment::{Attachment, Feed};
+pub(crate) use self::cancelled::Wanted;
 pub(crate) use self::expiry::HOLDS_LEASES_EVERY;
-pub(crate) use self::follow::locate;
-
+use self::follow::locate;
 pub(crate) use self::host::host_session;
 use self::hosted::{Hosted, Shared};
 use self::local::Local;
@@ -116,6 +118,8 @@ pub struct Session {
     regrouped_at: u64,
     /// While it is [paused](Self::pause): the credits that its consumers get afterwards.
     paused_credits: Option<BTreeMap<ConsumerId, u32>>,
+    /// Each releases the leases of cancelled consumers, once their shards answer.
+    waiting_cancels: Vec<Task>,
 }
 
 /// Changes the prefetch of one consumer.
@@ -202,6 +206,7 @@ impl Session {
             shared_credits: BTreeMap::new(),
             regrouped_at: 0,
             paused_credits: None,
+            waiting_cancels: Vec::new(),
         };
         Ok((position, session))
     }
@@ -238,6 +243,7 @@ impl Session {
             true => it.check_shared_credit(id.group(), &groups),
             false => Ok(()),
         })?;
+        with(session, |session| session.check_waiting_cancels(&groups))?;
         let led = requester
             .groups()
             .wait_for_any_leader(&requester.groups().shards_of_queue(&queue))
@@ -261,7 +267,10 @@ impl Session {
             if let Err(error) = subscribed.unwrap_or(Err(BrokerError::ShardUnavailable(first)))
                 && !(requester.groups().root().catch_up_if_possible().await && arrival_index() > after)
             {
-                with(session, |it| it.cancel(id));
+                with(session, |session| {
+                    let cancelled = session.cancel(&[id], Wanted::Unpassed);
+                    session.release_rest(cancelled);
+                });
                 return Err(error);
             }
         }
@@ -452,12 +461,6 @@ impl Session {
         self.ending = self.ending.and(Some(Ending::Interrupt));
     }
 
-    /// Removes a consumer without waiting, and passes on no more of its events.
-    pub(crate) fn cancel(&mut self, consumer: ConsumerId) -> Option<Consumer> {
-        self.submit_cancel(ShardId::ROOT, consumer);
-        self.remove_consumer(consumer)
-    }
-
     /// Forgets a consumer that has left the root, and cancels it in its shards.
     fn remove_consumer(&mut self, id: ConsumerId) -> Option<Consumer> {
         let mut consumer = self.consumers.remove(&id)?;
@@ -495,6 +498,7 @@ impl Session {
         // The other stream's attach may be applied after this ending, which must leave it the leases.
         let is_replaced = self.attachments.iter().any(Attachment::is_replaced);
         self.consumers.clear();
+        self.waiting_cancels.clear();
         let mut epochs = std::mem::take(&mut self.attachments)
             .into_iter()
             .filter_map(Attachment::close);
@@ -531,7 +535,9 @@ impl Session {
                     .with_state(|state| state.owns_queues(session))
             };
             let is_moving = || requester.groups().current_move().is_some();
-            let shards_first = runtime.filter(|_| !in_shards.is_empty() && (owns_queues() || is_moving()));
+            let is_settling = || requester.order().is_some_and(|order| order.has_unanswered());
+            let shards_first =
+                runtime.filter(|_| !in_shards.is_empty() && (owns_queues() || is_moving() || is_settling()));
             let in_shards = async { drop(tokio::time::timeout(SHARD_WITHIN, join_all(in_shards)).await) };
             let Some(runtime) = shards_first else {
                 let in_root = requester.submit_own(ShardId::ROOT, Some(command));

@@ -60,6 +60,12 @@ impl Shard {
         self.is_leading() || self.catch_up_within(Duration::ZERO).await
     }
 
+    /// [`catch_up_if_possible`](Self::catch_up_if_possible), unless that was done since this time.
+    pub(crate) async fn catch_up_since(&self, time: Instant) -> bool {
+        let is_current = self.currency.current_at.lock().is_some_and(|at| at >= time);
+        is_current || self.catch_up_if_possible().await
+    }
+
     /// Returns whether the state includes everything that was committed `age` before this call.
     #[inline(never)]
     fn catch_up_within(&self, age: Duration) -> BoxFuture<'_, bool> {

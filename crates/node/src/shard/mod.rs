@@ -11,6 +11,7 @@
 //! | `ticker` | proposes a `Tick` when a deadline is due |
 //! | `liveness` | reports node liveness to the state machine |
 //! | `currency` | catches up with the leader before this node decides on access |
+//! | `outages` | notes when the group last came back from an outage |
 //! | `alarm` | lets publishes wait for the end of a short alarm |
 //! | `upgrade` | raises the machine version |
 //! | `forward` | sends requests and their callers to the leader |
@@ -37,6 +38,7 @@ pub(crate) mod leadership;
 pub(crate) mod liveness;
 pub(crate) mod mutant_replies;
 pub(crate) mod observers;
+pub(crate) mod outages;
 pub(crate) mod outbox;
 pub(crate) mod request_ids;
 pub(crate) mod stats;
@@ -64,6 +66,7 @@ use self::currency::Currency;
 use self::dispatch::Dispatch;
 use self::forward::{IdleStreams, Submission};
 use self::observers::Observers;
+use self::outages::Outages;
 use self::request_ids::RequestIds;
 use crate::config::Limits;
 use crate::error::BrokerError;
@@ -85,6 +88,7 @@ pub(crate) struct Shard {
     /// Held while a backup is read.
     pub(crate) backup: Arc<tokio::sync::Mutex<()>>,
     currency: Currency,
+    outages: Outages,
     request_timeout: Duration,
 }
 
@@ -108,6 +112,7 @@ impl Shard {
             is_disk_short: watch::Sender::new(false),
             backup: Arc::default(),
             currency: Currency::default(),
+            outages: Outages::default(),
             request_timeout: limits.request_timeout,
         })
     }

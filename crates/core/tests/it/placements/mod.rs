@@ -2,6 +2,7 @@
 //!
 //! A [`Log`] goes on from a snapshot after each command, so every test also covers the snapshots of a root and a shard.
 
+mod former_owners;
 mod moves;
 mod random;
 mod replicas;

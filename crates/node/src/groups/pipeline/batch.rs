@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_core::command::{Command, NewMessage, Publish, Target, Verdict};
+use quorate_core::command::{Command, NewMessage, Publish, Settlement, Target, Verdict};
 use quorate_core::ids::{MessageId, QueueName};
 use quorate_core::limits::{PUBLISH_MESSAGES_MAX, ROUTING_KEY_BYTES_MAX};
 use quorate_core::outcome::{Published, Reply};
@@ -79,6 +79,8 @@ impl Batch {
             && let (Some(Command::Offer(earlier)), Some(Command::Offer(offer))) =
                 (&mut last.command, &mut item.command)
             && last.caller.as_ref().map(Arc::as_ptr) == item.caller.as_ref().map(Arc::as_ptr)
+            && (last.sender.sequence.as_ref().zip(item.sender.sequence.as_ref()))
+                .is_none_or(|(one, other)| one.is_same(other))
             && let Target::Queue(queue) = &offer.target
             && earlier.target == offer.target
             && earlier.messages.len() < PUBLISH_MESSAGES_MAX
@@ -141,6 +143,14 @@ impl Item {
 
     pub(super) fn is_own_and_unawaited(&self) -> bool {
         self.caller.is_none() && self.waiter.reply.is_closed()
+    }
+
+    /// The settlements of the node itself that no caller waits for. They are idempotent, and are sent until their owner answers.
+    pub(super) fn unawaited_settlements<'a>(&self, command: Option<&'a Command>) -> Option<&'a [Settlement]> {
+        match command? {
+            Command::Settle { settlements } if self.is_own_and_unawaited() => Some(settlements),
+            _ => None,
+        }
     }
 
     /// Also refuses the later commands of its stream.

@@ -1,5 +1,5 @@
-//! Holds the commands of a source that a move has refused, and its later ones, until the move has ended. They then go on in order,
-//! each to its current group. Other sources are not delayed.
+//! Holds the commands of a source that a move or the [fence](crate::groups::fence) has refused, and its later ones, until the move has
+//! ended and this node has caught up. They then go on in order, each to its current group. Other sources are not delayed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +27,8 @@ pub(super) type Holds = BTreeMap<Source, Hold>;
 impl Item {
     /// Whether later commands of its source may be waiting behind it. Any other has a caller that waits for the move itself.
     pub(super) fn can_be_held(&self) -> bool {
-        self.sender.routed.is_some() || self.caller.is_none() && matches!(self.source, Source::Connection(_))
+        let has_own_source = matches!(self.source, Source::Connection(_) | Source::Settlements);
+        self.sender.routed.is_some() || self.caller.is_none() && has_own_source
     }
 
     /// Its parts, by the groups that they belong to now. A publish that no longer fits into one is refused.
@@ -60,7 +61,7 @@ impl Item {
 
 impl Pipeline {
     /// Passes a publish or a settlement on to another group.
-    pub(super) fn pass_on(groups: &Groups, group: ShardId, item: Item) {
+    fn pass_on(groups: &Groups, group: ShardId, item: Item) {
         item.place.iter().for_each(|place| place.set_group(group));
         // Only the root's leader takes a native client's request id, so that client repeats the publish there.
         match group == ShardId::ROOT && item.sender.id.is_some() {

@@ -16,11 +16,11 @@
 //! When a pipeline gives up on a batch, it keeps those of the node's own commands that nobody waits for. They are idempotent,
 //! and a consumer whose ack was dropped would never get another message.
 //!
-//! A publish that was routed by an outdated copy of the root is passed on to the pipeline of its target's current group.
-//! While a group does not answer, those that wait for it fail once their target has left it.
+//! The commands that a move of queues or the [fence](super::fence) refuses are [held](hold), and passed on to the pipeline of their
+//! current group. No later command of their connection [overtakes](order) them there.
 //!
-//! The commands that a move of queues refuses are [held](hold) until its end, and no later one of their connection
-//! [overtakes](order) them in another group's pipeline.
+//! While a group does not answer, the publishes that wait for it fail once their target has left it, and settlements also go to the
+//! group that has their leases now.
 //!
 //! Backpressure: a publisher waits for buffer space. Other commands do not wait and are bounded by their
 //! senders: a connection has a limited number in flight, plus the settlements of its deliveries.
@@ -61,7 +61,7 @@ use super::decide::is_refused_by_alarm;
 use super::link::Link;
 use super::publisher::Routed;
 use crate::caller::Caller;
-use crate::config::BATCHES_MAX;
+use crate::config::{BATCHES_MAX, MESSAGES_PER_REQUEST_MAX};
 use crate::error::BrokerError;
 use crate::net::memory::ALLOWANCE_BYTES;
 use crate::position::Answered;
@@ -149,6 +149,11 @@ impl Pipeline {
             route_checks: watch::Sender::default(),
         });
         (pipeline.clone(), Commands(pipeline))
+    }
+
+    /// Whether it has no command.
+    pub(super) fn is_empty(&self) -> bool {
+        self.turns.lock().as_ref().is_none_or(Turns::is_empty)
     }
 
     /// Waits until the publishes whose target has left the group have failed. That happens only while it does not answer.
@@ -317,6 +322,17 @@ impl Submitter<'_> {
         pending
     }
 
+    /// Submits settlements of a connection to the groups of their leases, without waiting. Calls `on_group` with each of those.
+    pub(crate) fn settle_own(&self, settlements: &[Settlement], on_group: impl Fn(ShardId)) {
+        for part in settlements.chunks(MESSAGES_PER_REQUEST_MAX) {
+            let as_of = Some(self.groups.regrouped_at());
+            for (group, _, settlements) in self.groups.split_settlements(part.to_vec()) {
+                on_group(group);
+                drop(self.submit_own_settlements(Routing { group, as_of }, settlements));
+            }
+        }
+    }
+
     fn push_in_order(&self, pipeline: Arc<Pipeline>, item: Item, routing: Option<Routing>) {
         match self.order.filter(|_| self.groups.has_placements()) {
             Some(order) => order.push(self.groups, pipeline, item, routing),
@@ -333,7 +349,11 @@ fn own_item(session: Option<SessionId>, command: Option<Command>, contents: Vec<
         }
         _ => 0,
     };
-    let source = session.map_or(Source::Other, Source::Connection);
+    let source = match (session, &command) {
+        (Some(session), _) => Source::Connection(session),
+        (None, Some(Command::Settle { .. })) => Source::Settlements,
+        (None, _) => Source::Other,
+    };
     let (mut item, pending) = Item::new(source, COMMAND_BYTES + bytes);
     (item.command, item.contents) = (command, contents);
     (item, pending)
@@ -364,7 +384,7 @@ impl Future for Pending {
 }
 
 fn stopped() -> BrokerError {
-    BrokerError::Unknown("the node stopped, or the placement was deleted, while it was in flight".to_owned())
+    BrokerError::Unknown("the node stopped while it was in flight".to_owned())
 }
 
 impl Commands {

@@ -69,14 +69,19 @@ impl Order {
     /// Waits until the commands so far are answered, except those of groups without a leader.
     pub(crate) async fn wait_for_answers(&self, groups: &Groups) {
         let next = self.unanswered.borrow().next;
-        self.wait_while_led(next, |_| true, |group| has_leader(groups, group))
+        self.wait_while_led(next, |_| true, |group| groups.has_leader(group))
             .await;
+    }
+
+    /// Whether a publish or a settlement is not answered yet.
+    pub(crate) fn has_unanswered(&self) -> bool {
+        !self.unanswered.borrow().by_number.is_empty()
     }
 
     /// Records a command that its caller submits itself, and waits until it may do so.
     pub(crate) async fn enter(&self, groups: &Groups, routing: Routing) -> Option<Place> {
         let (turn, place) = self.add(groups, Some(routing));
-        self.wait_for_turn(turn, |group| has_leader(groups, group)).await;
+        self.wait_for_turn(turn, |group| groups.has_leader(group)).await;
         place
     }
 
@@ -125,7 +130,7 @@ impl Order {
 
     async fn pass_on_deferred(self: Arc<Self>, groups: Groups, mut turn: Turn) {
         loop {
-            self.wait_for_turn(turn, |group| has_leader(&groups, group)).await;
+            self.wait_for_turn(turn, |group| groups.has_leader(group)).await;
             let mut deferred = self.deferred.lock();
             let Deferred { pipeline, item, .. } = deferred.pop_front().expect("only this task removes one");
             pipeline.push(item);
@@ -212,13 +217,6 @@ impl Drop for Place {
             // A waiter that subscribes later sees the removal.
             self.unanswered.receiver_count() > 0
         });
-    }
-}
-
-fn has_leader(groups: &Groups, group: ShardId) -> bool {
-    match group {
-        ShardId::ROOT => groups.root().consensus.hears_leader(),
-        shard => groups.link(shard).leader().is_some(),
     }
 }
 

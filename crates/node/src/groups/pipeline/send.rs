@@ -1,11 +1,11 @@
-//! Commits one batch, and answers, reroutes or keeps each of its commands.
+//! Commits one batch, and answers, holds or keeps each of its commands.
 
 use std::time::Duration;
 
 use quorate_core::command::{Command, Request};
 use quorate_core::ids::{ClientId, RequestId, ShardId};
 use quorate_core::limits::CLIENT_TTL;
-use quorate_core::outcome::Reply;
+use quorate_core::outcome::{Rejection, Reply};
 use quorate_mutants::mutant;
 use tokio::time::Instant;
 
@@ -82,6 +82,7 @@ impl<'a> Slot<'a> {
         let mut batch = Vec::from_iter(items.drain(..).map(add));
         let (groups, shard, began) = (self.groups, self.shard, Instant::now());
         let (mut check_at, give_up_at) = (began + PATIENCE, began + GIVE_UP_AFTER);
+        let mut copied_as_of = 0;
         let mut on_failure = |requests: &[Request]| {
             if mutant!("batch-overtakes") {
                 pipeline.with_turns(|turns| turns.release(sources));
@@ -90,7 +91,12 @@ impl<'a> Slot<'a> {
             let now = Instant::now();
             if now >= check_at {
                 let sent = batch.iter_mut().filter(|(added, _)| matches!(added, Ok(true)));
-                fail_misrouted(groups, shard, sent.map(|(_, item)| item).zip(requests), pipeline);
+                let mut sent = Vec::from_iter(sent.map(|(_, item)| item).zip(requests));
+                let regrouped_at = groups.regrouped_at();
+                if std::mem::replace(&mut copied_as_of, regrouped_at) != regrouped_at {
+                    copy_moved_settlements(groups, shard, &sent, pipeline);
+                }
+                fail_misrouted(groups, shard, sent.drain(..), pipeline);
                 record(RouteCheck::At(now));
                 check_at = Instant::now() + CHECK_ROUTES_EVERY;
             }
@@ -133,12 +139,11 @@ impl<'a> Slot<'a> {
                     let is_call =
                         item.sender.id.is_some() || item.caller.as_ref().is_some_and(|it| it.is_call());
                     let answer = answer.map(|(own, reply)| (if is_call { own } else { *position }, reply));
-                    self.respond_or_reroute(item, answer, &mut has_caught_up, &mut holds)
+                    self.respond_or_hold(item, answer, &mut has_caught_up, &mut holds)
                         .await;
                 }
-                // Before the time is up, the node has stopped.
-                (Ok(true), Err(_)) if item.is_own_and_unawaited() && Instant::now() >= give_up_at => {
-                    items.push(item);
+                (Ok(true), Err(_)) if item.is_own_and_unawaited() && !self.has_node_stopped() => {
+                    items.push(item)
                 }
                 (Ok(_), Err(error)) => item.fail(error.clone()),
             }
@@ -153,7 +158,9 @@ impl<'a> Slot<'a> {
             return Ok(false);
         };
         if item.sender.sequence.as_ref().is_some_and(Sequence::is_broken) {
-            return Err(BrokerError::NoLeader);
+            return Err((self.link).map_or(BrokerError::NoLeader, |link| {
+                BrokerError::ShardUnavailable(link.shard)
+            }));
         }
         // A leader of an older release could not decode the batch, which would then hold up all that follow.
         let command = upgrade::fitted(command, self.groups.root().machine_version())?;
@@ -184,38 +191,72 @@ impl<'a> Slot<'a> {
         decided.inspect_err(|_| self.client = None)
     }
 
+    fn has_node_stopped(&self) -> bool {
+        self.groups.root().consensus.leadership().has_changed().is_err()
+    }
+
     /// Catching up holds the next commands of the batch's sources, whose publishes must not get ahead.
-    async fn respond_or_reroute(
+    async fn respond_or_hold(
         &self,
         item: Item,
         mut answer: Answer,
         has_caught_up: &mut bool,
         holds: &mut Holds,
     ) {
-        let source = item.source;
-        if let Some(id) = answer.as_ref().err().and_then(BrokerError::refusing_move)
-            && item.can_be_held()
-        {
-            let items = Vec::new();
-            return holds
-                .entry(source)
-                .or_insert(Hold { source, id, items })
-                .items
-                .push(item);
+        if let Some(command) = item.command.as_ref().filter(|_| item.sender.routed.is_some()) {
+            (self.groups)
+                .check_answer(self.shard, command, &mut answer, has_caught_up)
+                .await;
         }
-        let current = match item.command.as_ref().zip(item.sender.routed.as_ref()) {
-            Some((command, routed)) => {
-                let current =
-                    self.groups
-                        .rerouted(self.shard, command, routed.number, &mut answer, has_caught_up);
-                current.await
-            }
-            None => None,
+        let Err(error) = answer else {
+            return item.respond(answer);
         };
-        match (current, holds.get_mut(&source)) {
-            (Some(_), Some(hold)) => hold.items.push(item),
-            (Some(current), None) => Pipeline::pass_on(self.groups, current, item),
-            (None, _) => item.respond(answer),
+        let is_unknown =
+            error.may_have_applied() || matches!(error, BrokerError::Rejected(Rejection::RequestForgotten));
+        let is_repeatable = item.unawaited_settlements(item.command.as_ref()).is_some();
+        let awaited_move = error
+            .refusing_move()
+            .or((is_unknown && is_repeatable).then_some(0));
+        match awaited_move.filter(|_| item.can_be_held()) {
+            Some(id) => {
+                let (source, items) = (item.source, Vec::new());
+                let hold = holds.entry(source).or_insert(Hold { source, id, items });
+                hold.items.push(item);
+            }
+            None if error.may_have_applied() => item.fail(error),
+            None => item.respond(Err(error)),
+        }
+    }
+}
+
+/// Sends the settlements whose leases have left a group that does not answer to their current groups too.
+fn copy_moved_settlements(
+    groups: &Groups,
+    shard: ShardId,
+    sent: &[(&mut Option<Item>, &Request)],
+    pipeline: &Pipeline,
+) {
+    let copy = |item: &Item, command: Option<&Command>| {
+        let settlements = item.unawaited_settlements(command)?;
+        Some((item.source, item.weight, settlements.to_vec()))
+    };
+    let sent = sent
+        .iter()
+        .filter_map(|(item, request)| copy(item.as_ref()?, Some(&request.command)));
+    let waiting = pipeline.with_turns(|turns| {
+        Vec::from_iter(
+            turns
+                .waiting()
+                .filter_map(|item| copy(item, item.command.as_ref())),
+        )
+    });
+    for (source, weight, settlements) in sent.chain(waiting) {
+        for (group, _, settlements) in groups.split_settlements(settlements) {
+            if group != shard {
+                let (mut item, _) = Item::new(source, weight);
+                item.command = Some(Command::Settle { settlements });
+                groups.pipeline(group).push(item);
+            }
         }
     }
 }
@@ -234,7 +275,7 @@ fn fail_misrouted<'a>(
     };
     for item in sent.filter_map(|(item, request)| item.take_if(|it| has_left(it, Some(&request.command)))) {
         let why = format!("shard {shard} does not answer, and the target of the publish was deleted there");
-        item.fail(BrokerError::Unknown(why));
+        item.fail(BrokerError::UnknownInShard(why));
     }
     for item in pipeline.with_turns(|turns| turns.extract(|it| has_left(it, it.command.as_ref()))) {
         item.fail(BrokerError::ShardUnavailable(shard));

@@ -24,7 +24,9 @@ pub(super) enum Source {
     Connection(SessionId),
     /// The publishes of a native client or stream. They are apart from its other calls, so that a backlog does not delay consumers.
     Publisher(ClientId),
-    /// Other calls, and the node's own commands for no connection.
+    /// The node's own settlements for no connection. A move can hold them without delaying other calls.
+    Settlements,
+    /// Other calls, and the node's other commands for no connection.
     Other,
 }
 
@@ -77,6 +79,16 @@ impl Turns {
 
     pub(super) fn has_ready(&self) -> bool {
         !self.ready.is_empty()
+    }
+
+    /// Whether no source has a command that waits, is in a batch or is held.
+    pub(super) fn is_empty(&self) -> bool {
+        self.queues.is_empty()
+    }
+
+    /// The commands that are in no batch.
+    pub(super) fn waiting(&self) -> impl Iterator<Item = &Item> {
+        self.queues.values().flat_map(|queue| &queue.items)
     }
 
     /// The weight of a source's commands that are in no batch.
