@@ -21,8 +21,8 @@ use crate::shard::batcher::Committed;
 use crate::shard::forward::{self, Decided, IdleStreams, Submission};
 use crate::task::Task;
 
-/// How long a call waits for a shard to have a leader, and a leader for its definitions. Longer than an election.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(2);
+/// Longer than an election, while the leaders' leases have their least length.
+const ELECTION_TIME_MIN: Duration = Duration::from_secs(2);
 
 pub(crate) struct Link {
     pub(crate) shard: ShardId,
@@ -143,12 +143,25 @@ impl Groups {
         }
     }
 
+    /// How long to wait for a group to replace its leader. It grows with the leases, as far as this node knows them.
+    pub(crate) fn election_time(&self, group: ShardId) -> Duration {
+        let of_replica = self
+            .replica(group)
+            .map(|replica| replica.consensus().recent_delay());
+        ELECTION_TIME_MIN
+            + self
+                .root()
+                .consensus
+                .recent_delay()
+                .max(of_replica.unwrap_or(Duration::ZERO))
+    }
+
     /// Waits out an election. A shard that has had no leader for longer delays no caller.
     pub(crate) async fn wait_for_leader(&self, shard: ShardId) -> Result<NodeId, BrokerError> {
         let link = self.link(shard);
         let mut leadership = link.leadership.subscribe();
         let known = leadership.wait_for(|now| now.leader.is_some());
-        let until = self.leaderless_since(shard) + PATIENCE + self.root().consensus.recent_delay();
+        let until = self.leaderless_since(shard) + self.election_time(shard);
         drop(tokio::time::timeout_at(until, known).await);
         link.leader().ok_or(BrokerError::ShardUnavailable(shard))
     }
@@ -211,9 +224,11 @@ impl Member {
     /// Waits until this replica has the definitions of a revision. This node's root then has them too.
     pub(super) async fn wait_for_revision(&self, wanted: u64) -> Result<(), BrokerError> {
         let wanted = if mutant!("bind-not-awaited") { 1 } else { wanted };
+        // This node's root may have to elect a leader first.
+        let within = self.groups.election_time(self.consensus().shard());
         let defined = self
             .shard()
-            .wait_for(PATIENCE, |state: &State| state.defined_revision() >= wanted);
+            .wait_for(within, |state: &State| state.defined_revision() >= wanted);
         defined.await.then_some(()).ok_or(BrokerError::NoLeader)
     }
 }

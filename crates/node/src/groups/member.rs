@@ -10,9 +10,9 @@ use quorate_core::ids::{ShardId, Token};
 use quorate_raft::{Consensus, Role, Status};
 
 use super::Groups;
-use super::link::PATIENCE;
 use crate::content::Content;
 use crate::error::BrokerError;
+use crate::shard::COMMIT_WITHIN;
 use crate::shard::Shard;
 
 /// A change waits this long for dead letters, and is then refused.
@@ -124,7 +124,7 @@ impl Member {
     /// the queue, was one already.
     pub(crate) async fn read_state<T>(&self, look: impl FnOnce(&State) -> T) -> Result<T, BrokerError> {
         if self.is_replica() {
-            self.shard().read_barrier(PATIENCE).await?;
+            self.shard().read_barrier(COMMIT_WITHIN).await?;
         }
         Ok(self.consensus().with_state(look))
     }

@@ -66,7 +66,7 @@ pub(crate) use self::decide::is_refused_by_alarm;
 pub(crate) use self::dirs::{Dir, Dirs, Log};
 pub(crate) use self::fence::{NOT_HERE, follow_outages};
 pub(crate) use self::ids::Partition;
-pub(crate) use self::link::{Link, PATIENCE};
+pub(crate) use self::link::Link;
 pub(crate) use self::member::Member;
 pub use self::pipeline::{Order, Pending};
 pub(crate) use self::pipeline::{Pipeline, Place, Routing, SHARD_WITHIN, Sender, Submitter, is_unlimited};

@@ -10,8 +10,9 @@ use quorate_raft::Leadership;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::Groups;
 use super::fence::NOT_HERE;
-use super::link::{Link, PATIENCE};
+use super::link::Link;
 use super::member::Member;
 use crate::error::BrokerError;
 use crate::shard::forward::{Decided, Submission, may_try_again, propose};
@@ -65,7 +66,7 @@ pub(crate) fn until_applied<'a>(
                 biased;
                 result = attempt(member, link, submission, give_up_at) => result,
                 // A leader that hangs would hold the requests until their deadline.
-                () = leader_replaced(&mut leadership, link.is_some()) => {
+                () = leader_replaced(&mut leadership, member.groups(), link) => {
                     may_have_applied = true;
                     continue;
                 }
@@ -127,7 +128,11 @@ pub(crate) fn until_applied<'a>(
 
 /// Returns when the group's leader is another than now. A leader whose lease has lapsed for a moment still has the requests, so they
 /// are not sent again. The leadership of a link does not show such a leader.
-fn leader_replaced(leadership: &mut watch::Receiver<Leadership>, is_link: bool) -> impl Future<Output = ()> {
+fn leader_replaced(
+    leadership: &mut watch::Receiver<Leadership>,
+    groups: &Groups,
+    link: Option<&Link>,
+) -> impl Future<Output = ()> {
     let of = |now: &Leadership| Some((now.term, now.leader.as_ref()?.node_id));
     let first = of(&leadership.borrow_and_update());
     async move {
@@ -135,9 +140,9 @@ fn leader_replaced(leadership: &mut watch::Receiver<Leadership>, is_link: bool) 
             if leadership.wait_for(|now| of(now) != first).await.is_err() {
                 return std::future::pending().await;
             }
-            if is_link {
+            if let Some(link) = link {
                 let known = leadership.wait_for(|now| now.leader.is_some());
-                drop(tokio::time::timeout(PATIENCE, known).await);
+                drop(tokio::time::timeout(groups.election_time(link.shard), known).await);
             }
             if of(&leadership.borrow()) != first {
                 return;

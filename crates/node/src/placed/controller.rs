@@ -14,7 +14,7 @@ use quorate_raft::MembershipError;
 
 use super::PlacementController;
 use super::planner::Planner;
-use crate::groups::PATIENCE;
+use crate::shard::COMMIT_WITHIN;
 
 const CHECK_EVERY: Duration = Duration::from_millis(500);
 
@@ -38,7 +38,7 @@ impl PlacementController {
                 tracing::info!("{change}");
                 self.groups
                     .root()
-                    .propose_own_as_leader(Command::ChangePlacement(Box::new(change)), PATIENCE)
+                    .propose_own_as_leader(Command::ChangePlacement(Box::new(change)), COMMIT_WITHIN)
                     .await;
             }
             drop(deciding);
@@ -50,7 +50,7 @@ impl PlacementController {
     /// Removes a node that has replicas, after they have moved. None if it has none.
     pub(crate) async fn drain_node(&self, node: NodeId) -> Option<Result<(), MembershipError>> {
         // A node that is just becoming the leader must not fall through to the plain removal.
-        if self.groups.has_placements() && self.groups.root().read_barrier(PATIENCE).await.is_err() {
+        if self.groups.has_placements() && self.groups.root().read_barrier(COMMIT_WITHIN).await.is_err() {
             let leader = self.groups.root().consensus.leadership().borrow().leader.clone();
             let leader = leader.filter(|leader| leader.node_id != self.groups.node_id());
             return Some(Err(MembershipError::NotLeader { leader }));
@@ -68,7 +68,12 @@ impl PlacementController {
             return Some(Err(refusal));
         }
         let drain = Command::ChangePlacement(Box::new(PlacementChange::Drain(node, true)));
-        if !self.groups.root().propose_own_as_leader(drain, PATIENCE).await {
+        if !self
+            .groups
+            .root()
+            .propose_own_as_leader(drain, COMMIT_WITHIN)
+            .await
+        {
             return Some(Err(MembershipError::Unknown(
                 "the leadership has changed".to_owned(),
             )));
@@ -109,7 +114,9 @@ impl PlacementController {
     fn planner_among(&self, placements: &Placements, active: &[NodeId]) -> Planner {
         let is_up = |member: &quorate_raft::MemberStatus| {
             member.leader
-                || member.ack_age.is_some_and(|age| age < PATIENCE)
+                || member
+                    .ack_age
+                    .is_some_and(|age| age < self.groups.election_time(ShardId::ROOT))
                 || self.groups.report_of(member.node_id).is_some()
         };
         let members = self.groups.root().consensus.status().members;

@@ -10,8 +10,9 @@ use quorate_core::command::Command;
 use quorate_core::ids::Millis;
 use quorate_core::placement::{DeleteCheckStep, PlacementChange};
 
-use crate::groups::{Groups, PATIENCE};
+use crate::groups::Groups;
 use crate::requests::{Requester, delete_check_command};
+use crate::shard::COMMIT_WITHIN;
 
 /// An older check was abandoned, by a node that failed or a caller that went away.
 const CHECK_AGE_MAX: Millis = Millis(10_000);
@@ -43,7 +44,7 @@ impl Lifetimes {
                 abandoned.map(|(name, it)| delete_check_command(name, DeleteCheckStep::End(it.id))),
             )
         });
-        let end = |command| self.groups().root().propose_own_as_leader(command, PATIENCE);
+        let end = |command| self.groups().root().propose_own_as_leader(command, COMMIT_WITHIN);
         join_all(ends.into_iter().map(end)).await;
     }
 
@@ -90,7 +91,7 @@ impl Lifetimes {
             let change = Box::new(PlacementChange::SetUnavailable(unavailable));
             self.groups()
                 .root()
-                .propose_own_as_leader(Command::ChangePlacement(change), PATIENCE)
+                .propose_own_as_leader(Command::ChangePlacement(change), COMMIT_WITHIN)
                 .await;
         }
     }

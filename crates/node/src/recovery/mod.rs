@@ -23,9 +23,10 @@ use quorate_raft::{Failure, MemberStatus, Survivors};
 
 use self::plan::{Plan, ShardPlan};
 use crate::error::BrokerError;
-use crate::groups::{Groups, PATIENCE};
+use crate::groups::Groups;
 use crate::placed::PlacementController;
 use crate::requests::Requester;
+use crate::shard::COMMIT_WITHIN;
 use crate::sites::site_command;
 use crate::words::count;
 
@@ -146,7 +147,7 @@ impl ClusterRecovery<'_> {
                 .audit::<(), String>(&format!("{switch}, in a recovery"), &Ok(()));
             self.groups()
                 .root()
-                .propose_own_as_leader(site_command(switch), PATIENCE)
+                .propose_own_as_leader(site_command(switch), COMMIT_WITHIN)
                 .await;
             return waiting("the survivors to become the voters");
         }

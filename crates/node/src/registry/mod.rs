@@ -341,7 +341,7 @@ impl Entry {
 
     /// Whether a shard has had no leader for longer than an election.
     fn is_down(&self, shard: ShardId) -> bool {
-        self.groups().leaderless_since(shard).elapsed() > BLOCK_WITHOUT_LEADER_AFTER
+        self.groups().leaderless_since(shard).elapsed() > self.groups().election_time(shard)
     }
 
     /// Some if a publish of it waits for a shard that is stalled, or has had no leader for longer than an election. A connection that

@@ -11,7 +11,8 @@ use quorate_mutants::mutant;
 use quorate_raft::{MembershipError, Status};
 use tokio::time::Instant;
 
-use crate::groups::{Member, PATIENCE};
+use crate::groups::Member;
+use crate::shard::COMMIT_WITHIN;
 
 const CHECK_EVERY: Duration = Duration::from_millis(500);
 
@@ -46,7 +47,10 @@ pub(super) async fn define(replica: Member) {
                 if try_join_all(letters.iter().map(|of| replica.wait_for_letters(of)))
                     .await
                     .is_err()
-                    || !replica.shard().propose_own_as_leader(command, PATIENCE).await
+                    || !replica
+                        .shard()
+                        .propose_own_as_leader(command, COMMIT_WITHIN)
+                        .await
                 {
                     tokio::time::sleep(RETRY_PAUSE).await;
                     break;
@@ -181,7 +185,7 @@ impl Members<'_> {
         self.replica
             .groups()
             .root()
-            .propose_own(Command::ChangePlacement(Box::new(settle)), PATIENCE)
+            .propose_own(Command::ChangePlacement(Box::new(settle)), COMMIT_WITHIN)
             .await;
         Ok(false)
     }
@@ -291,7 +295,7 @@ async fn end_orphans(replica: &Member) {
         for (session, epoch) in detached.into_iter().filter(is_gone) {
             replica
                 .shard()
-                .propose_own_as_leader(Command::InterruptSession { session, epoch }, PATIENCE)
+                .propose_own_as_leader(Command::InterruptSession { session, epoch }, COMMIT_WITHIN)
                 .await;
         }
     }

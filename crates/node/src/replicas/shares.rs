@@ -14,12 +14,15 @@ use quorate_core::placement::{Division, Excess, ShardChange, Share};
 use quorate_core::{Broker as State, MachineVersion};
 use tokio::time::Instant;
 
-use crate::groups::{Member, PATIENCE};
+use crate::groups::Member;
 use crate::requests::Requester;
+use crate::shard::COMMIT_WITHIN;
 use crate::shard::forward::Submission;
 
 /// The least pause between two rounds. After a longer round the pause is as long as that.
 const PAUSE: Duration = Duration::from_millis(100);
+
+const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// Runs on a replica's thread.
 pub(super) async fn run(replica: Member) {
@@ -59,7 +62,7 @@ pub(super) async fn run(replica: Member) {
                 drop(node.on_own_thread(round).await);
             }
         }
-        tokio::time::sleep(began.elapsed().clamp(PAUSE, PATIENCE)).await;
+        tokio::time::sleep(began.elapsed().clamp(PAUSE, PAUSE_MAX)).await;
     }
 }
 
@@ -147,7 +150,7 @@ impl Round {
             Submission::of(Request { id: None, command }, Vec::new(), None),
         );
         let decided = tokio::time::timeout(
-            PATIENCE,
+            COMMIT_WITHIN + self.node.consensus().recent_delay(),
             link.attempt(self.node.groups(), &own, self.node.groups().root().deadline()),
         )
         .await;

@@ -13,7 +13,7 @@ use quorate_core::{Broker as State, MachineVersion, QueueCounts, QueueView};
 use super::summary::{Scope, stored};
 use super::{InOutage, Requester};
 use crate::error::BrokerError;
-use crate::groups::PATIENCE;
+use crate::shard::COMMIT_WITHIN;
 
 const STEP_WITHIN: Duration = Duration::from_secs(5);
 
@@ -188,7 +188,7 @@ impl Requester {
                 if_empty: false,
                 if_unused: false,
             };
-            self.login.root().propose_own(command, PATIENCE)
+            self.login.root().propose_own(command, COMMIT_WITHIN)
         };
         join_all(self.empty_queues(names).await.into_iter().map(delete)).await;
     }

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use quorate_core::placement::{Cursor, Export, Item};
 
 use super::Requester;
+use super::queries::QUERY_WAIT_MAX;
 use crate::error::BrokerError;
-use crate::groups::PATIENCE;
 
 impl Requester {
     /// In a source: a page of a copy, with the contents of its messages.
@@ -28,7 +28,7 @@ impl Requester {
         self.member.read_state(|_| ()).await?;
         Ok(self
             .shard()
-            .wait_for(PATIENCE / 2, quorate_core::Broker::can_import)
+            .wait_for(QUERY_WAIT_MAX, quorate_core::Broker::can_import)
             .await)
     }
 }

@@ -18,7 +18,7 @@ use super::Requester;
 use crate::access::Rights;
 use crate::caller::Route;
 use crate::error::BrokerError;
-use crate::groups::{Link, PATIENCE, Pending, Sender, Submitter, is_refused_by_alarm, until_applied};
+use crate::groups::{Link, Pending, Sender, Submitter, is_refused_by_alarm, until_applied};
 use crate::position::{Answered, Position};
 use crate::shard::batcher::{Proposal, Sequence};
 use crate::shard::forward::{Submission, transfer};
@@ -26,6 +26,9 @@ use crate::shard::work;
 
 /// How long a call that is served on any node waits for a leader. The time for its contents is added.
 const CALL_WITHIN: Duration = Duration::from_secs(15);
+
+/// How long a call waits for buffer space in the pipeline to a shard.
+const ENQUEUE_WITHIN: Duration = Duration::from_secs(2);
 
 /// The log position of a command, whether it repeated an earlier request, and its reply.
 pub(crate) type Proposed = Result<(Position, bool, Reply), BrokerError>;
@@ -53,7 +56,7 @@ impl Requester {
             self.check_in(shard, &command, !self.uses_callers_ids()).await?;
             let extension = transfer::time_for(&contents);
             let enqueued = self.enqueue(shard, Sender::call(id), command, contents);
-            let enqueued = tokio::time::timeout(PATIENCE, enqueued).await;
+            let enqueued = tokio::time::timeout(ENQUEUE_WITHIN, enqueued).await;
             let pending = enqueued.map_err(|_| BrokerError::Overloaded)??;
             answer_in_time(
                 self.groups().link(shard),
@@ -216,8 +219,8 @@ impl Requester {
             deadline + extension,
         );
         // The retries end by themselves, and know whether anything was sent. This ends them sooner if the leader is gone.
-        let decided =
-            transfer::within(deadline + PATIENCE, extension + CALL_WITHIN, has_leader, decided).await;
+        let given_up_at = deadline + self.groups().election_time(self.consensus().shard());
+        let decided = transfer::within(given_up_at, extension + CALL_WITHIN, has_leader, decided).await;
         let decided = decided.ok_or_else(|| BrokerError::Unknown("no leader has answered".to_owned()))??;
         let applied = self.shard().dispatch().wait_applied(decided.committed.index);
         let answered = decided.into_answers().next().expect("one answer for one request");

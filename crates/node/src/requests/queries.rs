@@ -32,11 +32,15 @@ use super::summary::{Scope, ShardSummary};
 use crate::caller::Caller;
 use crate::content::Content;
 use crate::error::BrokerError;
+use crate::groups::Groups;
 use crate::groups::wire::{self, Refusal};
-use crate::groups::{Groups, PATIENCE};
+use crate::shard::COMMIT_WITHIN;
 use crate::shard::forward;
 use crate::shard::forward::transfer::transfer_time;
 use crate::shard::stats::Dropped;
+
+/// The longest that a replica lets a query wait for something to happen. Its origin then asks again.
+pub(super) const QUERY_WAIT_MAX: Duration = Duration::from_secs(1);
 
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
@@ -123,7 +127,7 @@ queries! {
     /// Whether the shard has executed a request, and whether the queue can deliver now or within `wait`.
     query_demand Demand(replica, queue: QueueName, id: Option<RequestId>, wait: Millis) -> (bool, bool) {
         let is_known = replica.member().read_state(|state| id.is_some_and(|id| state.knows_request(id))).await?;
-        let wait = Duration::from_millis(wait.0).min(PATIENCE / 2);
+        let wait = Duration::from_millis(wait.0).min(QUERY_WAIT_MAX);
         (is_known, is_known || replica.shard().wait_for(wait, |state| state.can_deliver(&queue)).await)
     }
 
@@ -152,7 +156,7 @@ queries! {
         };
         match replica.member().read_state(preview).await?? {
             // Dedup ids expire only with an entry.
-            Some(OccurrenceResult::Duplicate) => match replica.shard().propose_own_as_leader(Command::Tick, PATIENCE).await {
+            Some(OccurrenceResult::Duplicate) => match replica.shard().propose_own_as_leader(Command::Tick, COMMIT_WITHIN).await {
                 true => replica.member().read_state(preview).await??,
                 false => None,
             },
@@ -209,7 +213,7 @@ queries! {
 }
 
 impl Requester {
-    /// Retries across a change of leader, for [`PATIENCE`].
+    /// Retries across a change of leader, for the time of an election.
     async fn ask<T: DeserializeOwned>(&self, shard: ShardId, query: Query) -> Result<T, BrokerError> {
         let is_write = matches!(query, Query::Redrive(..) | Query::Undo(..));
         let extension = match query {
@@ -240,7 +244,10 @@ impl Requester {
         extension: Duration,
     ) -> BoxFuture<'_, Result<Bytes, BrokerError>> {
         Box::pin(async move {
-            let (link, until) = (self.groups().link(shard), Instant::now() + PATIENCE);
+            let (link, until) = (
+                self.groups().link(shard),
+                Instant::now() + self.groups().election_time(shard),
+            );
             let mut leadership = link.leadership.subscribe();
             loop {
                 let leader = self.groups().wait_for_leader(shard).await?;

@@ -16,9 +16,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::Requester;
+use super::queries::QUERY_WAIT_MAX;
 use crate::content::Content;
 use crate::error::BrokerError;
-use crate::groups::{NOT_HERE, PATIENCE};
+use crate::groups::NOT_HERE;
 use crate::net::memory::{Charge, Use};
 
 /// A page ends with the chunk that brings it to this many bytes, so it has one block.
@@ -157,7 +158,7 @@ impl Requester {
         partition: usize,
         query: impl Fn(ShardId) -> F,
     ) -> Result<(ShardId, T), BrokerError> {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + self.groups().election_time(ShardId::ROOT);
         loop {
             if self.groups().look_at_root(|state| state.queue_named(name)) != Some(id) {
                 return Err(Rejection::QueueNotFound(name.clone()).into());
@@ -189,7 +190,7 @@ impl Requester {
         if read.wait > Millis(0) {
             let mut tail = self.shard().observers.tails.watch(read.queue);
             if self.consensus().with_state(look).is_some_and(|it| is_at_end(&it)) {
-                let wait = Duration::from_millis(read.wait.0).min(PATIENCE / 2);
+                let wait = Duration::from_millis(read.wait.0).min(QUERY_WAIT_MAX);
                 let _ = tokio::time::timeout(wait, tail.appended()).await;
             }
         }

@@ -71,6 +71,9 @@ use self::request_ids::RequestIds;
 use crate::config::Limits;
 use crate::error::BrokerError;
 
+/// How long a background task waits for one commit or read barrier, before the group's recent delay is added.
+pub(crate) const COMMIT_WITHIN: Duration = Duration::from_secs(2);
+
 pub(crate) struct Shard {
     pub(crate) consensus: Consensus,
     pub(crate) batcher: Batcher,
@@ -159,7 +162,7 @@ impl Shard {
     /// Proposes an idempotent command of the node itself through any leader, until it is applied, `give_up` has
     /// passed or the node stops. Returns its index if it was applied.
     pub(crate) async fn propose_own(&self, command: Command, give_up: Duration) -> Option<u64> {
-        let until = Instant::now() + give_up;
+        let until = Instant::now() + give_up + self.consensus.recent_delay();
         let (mut pause, mut attempt) = (Duration::from_millis(20), Duration::from_secs(2));
         let mut leadership = self.consensus.leadership();
         let own = self.own(command);

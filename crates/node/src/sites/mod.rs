@@ -20,8 +20,9 @@ use quorate_core::sites::{SiteChange, Sites};
 pub use self::standbys::StandbyView;
 pub(crate) use self::standbys::measure_lags;
 pub use self::zones::ZoneRisk;
-use crate::groups::{Groups, PATIENCE};
+use crate::groups::Groups;
 use crate::placed::PlacementController;
+use crate::shard::COMMIT_WITHIN;
 
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 
@@ -59,7 +60,7 @@ impl SiteController {
                         tracing::info!("{change}");
                         self.groups
                             .root()
-                            .propose_own_as_leader(site_command(change), PATIENCE)
+                            .propose_own_as_leader(site_command(change), COMMIT_WITHIN)
                             .await;
                     }
                 }

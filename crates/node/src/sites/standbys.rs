@@ -11,7 +11,8 @@ use quorate_raft::{Lag, MembershipError};
 use tokio::time::Instant;
 
 use super::{CHECK_EVERY, SiteController, site_command};
-use crate::groups::{Groups, Lags, Member, PATIENCE};
+use crate::groups::{Groups, Lags, Member};
+use crate::shard::COMMIT_WITHIN;
 
 /// A standby that has not answered the leader for this long is down.
 const DOWN_AFTER: Duration = Duration::from_secs(3);
@@ -73,7 +74,7 @@ impl SiteController {
         let root = self.groups.root();
         let node = root.consensus.add_learner(peer_address).await?;
         if !root
-            .propose_own_as_leader(site_command(SiteChange::AddStandby(node)), PATIENCE)
+            .propose_own_as_leader(site_command(SiteChange::AddStandby(node)), COMMIT_WITHIN)
             .await
         {
             let problem = format!(
@@ -115,7 +116,7 @@ impl SiteController {
 
     /// After a change of a group's leader, the lag of standbys is unknown for a moment.
     pub(crate) async fn wait_for_lags(&self) {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + self.groups.election_time(ShardId::ROOT);
         while Instant::now() < until
             && self
                 .standbys()

@@ -4,6 +4,7 @@
 //! of them takes over, and it makes the old ones learners. The planner then moves the shards, as from nodes that leave.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
@@ -13,9 +14,11 @@ use quorate_raft::MembershipError;
 
 use super::{SiteController, site_command};
 use crate::error::BrokerError;
-use crate::groups::PATIENCE;
 use crate::requests::Requester;
 use crate::step_check::Step;
+
+/// How often a switch reads its goal again while it waits for learners.
+const READ_GOAL_EVERY: Duration = Duration::from_secs(2);
 
 impl SiteController {
     /// On the root's leader: checks a switch to these voters, and records it.
@@ -142,7 +145,7 @@ impl SiteController {
         );
         for _ in 0..added.len().min(added.len() / 2 + 1) {
             // A node that is down may be removed, or the switch replaced, so the goal is read again.
-            match tokio::time::timeout(PATIENCE, waits.next()).await {
+            match tokio::time::timeout(READ_GOAL_EVERY, waits.next()).await {
                 Ok(caught_up) => caught_up.unwrap_or(Ok(()))?,
                 Err(_) => return Ok(()),
             }

@@ -8,8 +8,8 @@ use quorate_core::placement::Placements;
 use quorate_core::sites::{SiteChange, Sites};
 
 use super::{CHECK_EVERY, SiteController, site_command};
-use crate::groups::PATIENCE;
 use crate::placed::Zone;
+use crate::shard::COMMIT_WITHIN;
 
 /// The fewest zones in which a group keeps a majority without any one of them.
 const ZONES_NEEDED: usize = 3;
@@ -42,7 +42,7 @@ impl SiteController {
         while !self.is_zone_recorded() {
             if root.machine_version() >= MachineVersion::V4 {
                 let set = site_command(SiteChange::SetZone(self.groups.node_id(), zone.cloned()));
-                root.propose_own(set, PATIENCE).await;
+                root.propose_own(set, COMMIT_WITHIN).await;
             }
             tokio::time::sleep(CHECK_EVERY).await;
         }

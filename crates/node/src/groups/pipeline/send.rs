@@ -14,7 +14,7 @@ use super::hold::{Hold, Holds};
 use super::{Answer, Pipeline, RouteCheck};
 use crate::error::BrokerError;
 use crate::groups::Groups;
-use crate::groups::link::{Link, PATIENCE};
+use crate::groups::link::Link;
 use crate::groups::resend::until_applied;
 use crate::position::Position;
 use crate::shard::batcher::{Committed, Sequence};
@@ -81,7 +81,7 @@ impl<'a> Slot<'a> {
         let add = |mut item| (self.add(&mut item, &mut submission), Some(item));
         let mut batch = Vec::from_iter(items.drain(..).map(add));
         let (groups, shard, began) = (self.groups, self.shard, Instant::now());
-        let (mut check_at, give_up_at) = (began + PATIENCE, began + GIVE_UP_AFTER);
+        let (mut check_at, give_up_at) = (None, began + GIVE_UP_AFTER);
         let mut copied_as_of = 0;
         let mut on_failure = |requests: &[Request]| {
             if mutant!("batch-overtakes") {
@@ -89,7 +89,7 @@ impl<'a> Slot<'a> {
                 pipeline.ready.notify_one();
             }
             let now = Instant::now();
-            if now >= check_at {
+            if now >= *check_at.get_or_insert_with(|| began + groups.election_time(shard)) {
                 let sent = batch.iter_mut().filter(|(added, _)| matches!(added, Ok(true)));
                 let mut sent = Vec::from_iter(sent.map(|(_, item)| item).zip(requests));
                 let regrouped_at = groups.regrouped_at();
@@ -98,7 +98,7 @@ impl<'a> Slot<'a> {
                 }
                 fail_misrouted(groups, shard, sent.drain(..), pipeline);
                 record(RouteCheck::At(now));
-                check_at = Instant::now() + CHECK_ROUTES_EVERY;
+                check_at = Some(Instant::now() + CHECK_ROUTES_EVERY);
             }
         };
         let mut result = self
