@@ -69,6 +69,14 @@ impl Membership {
         }
     }
 
+    /// [`clocks`](Self::clocks) for a node that begins a leadership.
+    pub(crate) fn clocks_for_new_leader(&self) -> wire::ClockResponse {
+        wire::ClockResponse {
+            wall_ms: self.groups.time.wall_for_outage().0,
+            ..self.clocks()
+        }
+    }
+
     /// The wall clocks of the voters that have answered a survey, and this node's.
     pub(crate) fn quorum_clock(&self, survey: &Survey) -> Option<QuorumClock> {
         let voters = survey

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quorate_core::WallOffset;
 use quorate_core::ids::{Millis, Timestamp};
 use tokio::time::Instant;
 
@@ -43,11 +44,14 @@ impl RunningTime {
 pub(crate) struct TimeEstimate {
     clock: Clock,
     running: Arc<Mutex<Option<RunningTime>>>,
+    /// The wall clock without the steps that it has made since the node started.
+    wall_since_start: RunningTime,
 }
 
 impl TimeEstimate {
     pub(crate) fn new(clock: Clock) -> Self {
         Self {
+            wall_since_start: RunningTime::start(Timestamp(clock.wall_ms()), &clock),
             clock,
             running: Arc::default(),
         }
@@ -55,6 +59,16 @@ impl TimeEstimate {
 
     pub(crate) fn now(&self) -> Option<Timestamp> {
         self.running.lock().map(|time| time.now(&self.clock))
+    }
+
+    /// The wall clock by which a new leader measures an outage. Until this node has an estimate, that leaves out the steps
+    /// forward since its start, which are corrections and no time that has passed.
+    pub(crate) fn wall_for_outage(&self) -> Timestamp {
+        let wall = Timestamp(self.clock.wall_ms());
+        match self.now() {
+            Some(_) => wall,
+            None => wall.min(self.wall_since_start.now(&self.clock)),
+        }
     }
 
     /// Takes the leader's time, which is up to `delay` old. An estimate within that range stays.
@@ -88,6 +102,19 @@ impl QuorumClock {
     }
 }
 
+/// The cluster time after an outage that only wall clocks can measure. `last` is the time of the last entry.
+///
+/// A negative offset records that the clocks were set back. If they now show a gap that is at least as long, they may have
+/// been corrected, so that step does not count as a part of the outage. If it was one, messages only expire later.
+pub(crate) fn time_after_outage(wall: Timestamp, offset: WallOffset, last: Timestamp) -> Timestamp {
+    let may_be_corrected = offset.0 < 0 && wall.after(CLOCK_TOLERANCE) >= last;
+    if may_be_corrected {
+        wall
+    } else {
+        offset.to_cluster(wall)
+    }
+}
+
 /// Of two samples it is the lower, because expiring late is safe and expiring early is not.
 pub(crate) fn lower_median(samples: &mut [Timestamp]) -> Option<Timestamp> {
     samples.sort_unstable();
@@ -112,6 +139,30 @@ mod tests {
         assert_eq!(of(&[50_000, 1_000, 50_100]), Some((50_000, true)));
         assert_eq!(of(&[50_000, 1_000]), Some((1_000, false)));
         assert_eq!(of(&[50_000]), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_step_forward_after_the_start_is_no_part_of_an_outage() {
+        let clock = Clock::starting_at(50_000);
+        let estimate = TimeEstimate::new(clock.clone());
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        clock.set_offset_ms(-10_000);
+        assert_eq!(estimate.wall_for_outage(), Timestamp(41_000));
+        clock.set_offset_ms(10_000);
+        assert_eq!(estimate.wall_for_outage(), Timestamp(51_000));
+        // Before machine version 4, every leadership begins at the wall clock.
+        estimate.correct(Timestamp(51_000), Duration::ZERO);
+        assert_eq!(estimate.wall_for_outage(), Timestamp(61_000));
+    }
+
+    #[test]
+    fn a_step_back_that_is_undone_in_an_outage_is_no_part_of_it() {
+        let after =
+            |wall, offset| time_after_outage(Timestamp(wall), WallOffset(offset), Timestamp(100_000)).0;
+        assert_eq!(after(75_000, -30_000), 105_000, "the clocks are still slow");
+        assert_eq!(after(105_000, -30_000), 105_000, "the clocks were corrected");
+        assert_eq!(after(135_000, 30_000), 105_000);
+        assert_eq!(after(900_000, 0), 900_000);
     }
 
     #[tokio::test(start_paused = true)]

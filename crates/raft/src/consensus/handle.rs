@@ -45,7 +45,7 @@ use crate::standby::Lag;
 use crate::state_machine::members;
 use crate::status::{Alarm, Status};
 use crate::superseded::FormerMember;
-use crate::time::{QuorumClock, lower_median};
+use crate::time::{QuorumClock, lower_median, time_after_outage};
 use crate::types::Batch;
 
 /// How long replication to a follower stays unbatched: a few consensus rounds.
@@ -382,7 +382,7 @@ impl Consensus {
                 .collect();
             let mut samples = Vec::with_capacity(quorum);
             if voters.contains(&own) {
-                samples.push(inner.membership.clocks());
+                samples.push(inner.membership.clocks_for_new_leader());
             }
             while samples.len() < quorum {
                 samples.extend(asked.next().await?);
@@ -392,8 +392,9 @@ impl Consensus {
                 lower_median(&mut Vec::from_iter(known.map(Timestamp)))
             };
             let wall = median(|sample| sample.wall_ms).unwrap_or_default();
+            let by_wall_clocks = |offset| time_after_outage(wall, offset, self.with_state(Broker::now));
             let cluster =
-                |offset: WallOffset| median(|sample| sample.cluster_ms).unwrap_or(offset.to_cluster(wall));
+                |offset| median(|sample| sample.cluster_ms).unwrap_or_else(|| by_wall_clocks(offset));
             Some(offset.map_or(wall, cluster))
         })
     }

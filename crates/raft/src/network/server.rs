@@ -228,7 +228,7 @@ impl PeerService {
         request: Request<wire::ClockRequest>,
     ) -> Result<Response<wire::ClockResponse>, Status> {
         self.identity.admit(request.get_ref().envelope.as_ref()).await?;
-        Ok(Response::new(self.membership.clocks()))
+        Ok(Response::new(self.membership.clocks_for_new_leader()))
     }
 
     fn own_vote(&self) -> Vote {
