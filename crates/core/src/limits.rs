@@ -60,6 +60,13 @@ pub const LEASE_ANSWER_BYTES_MAX: usize = 4 * 1024 * 1024;
 pub const OPERATE_MESSAGES_MAX: usize = 4_096;
 /// Most settlements in one command.
 pub const SETTLEMENTS_MAX: usize = 4_096;
+/// Most messages in one transaction, from machine version 6 on. Before, it is [`PUBLISH_MESSAGES_MAX`].
+pub const TRANSACTION_MESSAGES_MAX: usize = 65_536;
+/// Most settlements in one transaction, from machine version 6 on. Before, it is [`SETTLEMENTS_MAX`].
+pub const TRANSACTION_SETTLEMENTS_MAX: usize = 262_144;
+/// Most copies that one transaction makes. Below this, it may make [`ROUTES_PER_PUBLISH_MAX`] for each
+/// [`PUBLISH_MESSAGES_MAX`] of its messages.
+pub const TRANSACTION_ROUTES_MAX: usize = 262_144;
 /// Most bytes of the reason of a nack or a dead-lettering.
 pub const REASON_BYTES_MAX: usize = 1_024;
 /// Highest credit of a consumer.
@@ -203,6 +210,8 @@ pub const BACKLOG_RETRY: Millis = Millis(1_000);
 pub const PASSED_OVER_MAX: u32 = 64;
 /// The longest pause of a consumer whose expired leases keep causing dead letters: 1 hour.
 pub const TIMEOUT_PAUSE_MAX: Millis = Millis(3_600_000);
+/// The shortest and the longest pause of a subscriber whose lease has expired. Between them, the pause lasts for one lease.
+pub const SUBSCRIBER_PAUSE: (Millis, Millis) = (Millis(1_000), Millis(10_000));
 /// Most expired leases of a consumer whose late settlement is recognized as the consumer's.
 pub const EXPIRED_GRANTS_MAX: usize = 64;
 /// Once dead-letter exchanges have fanned out this many copies in one entry, further dead letters wait as backlog. From

@@ -8,14 +8,19 @@ use std::collections::BTreeMap;
 
 use crate::broker::{Broker, Contents};
 use crate::capacity::{Evictions, Reservations};
-use crate::command::{Publish, Settlement, Verdict};
+use crate::command::{Command, Publish, Settlement, Verdict};
 use crate::ids::QueueId;
-use crate::limits::{PUBLISH_MESSAGES_MAX, ROUTES_PER_PUBLISH_MAX, SETTLEMENTS_MAX};
+use crate::limits::{
+    PUBLISH_MESSAGES_MAX, ROUTES_PER_PUBLISH_MAX, SETTLEMENTS_MAX, TRANSACTION_MESSAGES_MAX,
+    TRANSACTION_ROUTES_MAX, TRANSACTION_SETTLEMENTS_MAX,
+};
 use crate::outcome::{Outcome, Published, Rejection, Reply, Settled};
 use crate::publish::Plan;
 use crate::queue::{Tally, invalid};
+use crate::version::MachineVersion;
 
 /// What a transaction will do.
+#[derive(Default)]
 struct Planned<'a> {
     settlements: Vec<(QueueId, u64, &'a Verdict)>,
     publishes: Vec<Plan<'a>>,
@@ -23,20 +28,34 @@ struct Planned<'a> {
 }
 
 impl Broker {
+    /// The rejection that a transaction would get for these of its settlements, each with its number in the transaction.
+    /// None also if one of them must wait for a move, because its lease may then be in another group.
+    #[must_use]
+    pub fn refusal_of_settlements(&self, numbered: &[(usize, Settlement)]) -> Option<Rejection> {
+        let settlements = numbered
+            .iter()
+            .map(|(_, settlement)| settlement.clone())
+            .collect();
+        self.check_command_not_moving(&Command::Settle { settlements })
+            .ok()?;
+        let numbered = numbered.iter().map(|(number, settlement)| (*number, settlement));
+        self.plan_settlements(numbered, &mut Planned::default()).err()
+    }
+
     pub(crate) fn transact(
         &mut self,
         settlements: &[Settlement],
         publishes: &[Publish],
         contents: Contents<'_>,
     ) -> Outcome {
-        check_sizes(settlements, publishes)?;
+        check_sizes(settlements, publishes, self.version)?;
         self.measure_quotas();
         let mut planned = Planned {
             settlements: Vec::with_capacity(settlements.len()),
             publishes: Vec::with_capacity(publishes.len()),
             reservations: Reservations::default(),
         };
-        self.plan_settlements(settlements, &mut planned)?;
+        self.plan_settlements(settlements.iter().enumerate(), &mut planned)?;
         self.plan_publishes(publishes, contents, &mut planned)?;
         let (settled, published) = self.do_all(planned);
         Ok(Reply::Transacted { settled, published })
@@ -44,11 +63,11 @@ impl Broker {
 
     fn plan_settlements<'a>(
         &self,
-        settlements: &'a [Settlement],
+        numbered: impl Iterator<Item = (usize, &'a Settlement)>,
         planned: &mut Planned<'a>,
     ) -> Result<(), Rejection> {
         let mut named = BTreeMap::new();
-        for (number, Settlement { token, verdict }) in settlements.iter().enumerate() {
+        for (number, Settlement { token, verdict }) in numbered {
             let refused = |cause| refused(format!("settlement {number}"), cause);
             let (queue, position) = self.current(*token).map_err(refused)?;
             verdict.check().map_err(refused)?;
@@ -79,6 +98,8 @@ impl Broker {
         planned: &mut Planned<'a>,
     ) -> Result<(), Rejection> {
         let mut records = 0;
+        let full_publishes = count_messages(publishes).div_ceil(PUBLISH_MESSAGES_MAX);
+        let records_max = TRANSACTION_ROUTES_MAX.min(full_publishes * ROUTES_PER_PUBLISH_MAX);
         for (number, publish) in publishes.iter().enumerate() {
             let refused = |cause| refused(format!("publish {number}"), cause);
             let (first, bytes) = contents.next(publish.messages.len());
@@ -89,8 +110,8 @@ impl Broker {
                 planned.reservations.claim(queue, more);
                 self.reserve_for_quotas(&mut planned.reservations, queue, more.bytes.cast_signed());
             }
-            if records > ROUTES_PER_PUBLISH_MAX as u64 {
-                let problem = format!("{ROUTES_PER_PUBLISH_MAX} messages by one transaction");
+            if records > records_max as u64 {
+                let problem = format!("{records_max} messages by one transaction");
                 return Err(refused(Rejection::LimitExceeded(problem)));
             }
             planned.publishes.push(plan);
@@ -128,20 +149,37 @@ impl Broker {
     }
 }
 
-fn check_sizes(settlements: &[Settlement], publishes: &[Publish]) -> Result<(), Rejection> {
+/// Whether a transaction exceeds the limits of the machine versions before 6.
+pub(crate) fn is_large(settlements: &[Settlement], publishes: &[Publish]) -> bool {
+    settlements.len() > SETTLEMENTS_MAX || count_messages(publishes) > PUBLISH_MESSAGES_MAX
+}
+
+fn check_sizes(
+    settlements: &[Settlement],
+    publishes: &[Publish],
+    version: MachineVersion,
+) -> Result<(), Rejection> {
     if settlements.is_empty() && publishes.is_empty() {
         return Err(invalid("transaction", "it does nothing".to_owned()));
     }
-    if settlements.len() > SETTLEMENTS_MAX {
-        let problem = format!("at most {SETTLEMENTS_MAX}, not {}", settlements.len());
+    let (settlements_max, messages_max) = match version >= MachineVersion::V6 {
+        true => (TRANSACTION_SETTLEMENTS_MAX, TRANSACTION_MESSAGES_MAX),
+        false => (SETTLEMENTS_MAX, PUBLISH_MESSAGES_MAX),
+    };
+    if settlements.len() > settlements_max {
+        let problem = format!("at most {settlements_max}, not {}", settlements.len());
         return Err(invalid("settlements", problem));
     }
-    let messages: usize = publishes.iter().map(|publish| publish.messages.len()).sum();
-    if messages > PUBLISH_MESSAGES_MAX {
-        let problem = format!("at most {PUBLISH_MESSAGES_MAX} in all, not {messages}");
+    let messages = count_messages(publishes);
+    if messages > messages_max {
+        let problem = format!("at most {messages_max} in all, not {messages}");
         return Err(invalid("messages", problem));
     }
     Ok(())
+}
+
+fn count_messages(publishes: &[Publish]) -> usize {
+    publishes.iter().map(|publish| publish.messages.len()).sum()
 }
 
 fn refused(part: String, cause: Rejection) -> Rejection {

@@ -48,6 +48,8 @@
 //! | 5 | a recovered state records its fork | `fork` |
 //! | 5 | a shard that is being recovered gets no other replicas | `placement::change` |
 //! | 5 | a new queue stores its type, which may be stream | `queues`, `stream` |
+//! | 6 | a transaction may have more messages, settlements and copies | `transact` |
+//! | 6 | a subscriber whose lease has expired is paused | `timed_out` |
 //!
 //! Each branch compares with [`MachineVersion::V1`] or a later constant and has a row here. Versions 1 to 5 are
 //! released and frozen, so a new command, rule or shape needs a later one.
@@ -144,6 +146,10 @@ impl Command {
         };
         // No wildcard: a new command must name its version.
         match self {
+            Self::Transact {
+                settlements,
+                publishes,
+            } if crate::transact::is_large(settlements, publishes) => MachineVersion::V6,
             Self::ChangePlacement(change)
                 if matches!(
                     **change,

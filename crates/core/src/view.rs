@@ -367,6 +367,14 @@ impl Broker {
         self.names.len() as u64
     }
 
+    /// In the root: whether a queue was declared and has been deleted. Ids are not reused, so that is final, also in a copy
+    /// that lags.
+    #[must_use]
+    pub fn is_queue_deleted(&self, id: QueueId) -> bool {
+        let queue = self.queues.get(&id);
+        id.declared_at() <= self.index && queue.is_none_or(|queue| queue.head.settings.is_backlog_queue())
+    }
+
     /// The name of a queue, if it still exists.
     #[must_use]
     pub fn name_of_queue(&self, id: QueueId) -> Option<&QueueName> {

@@ -3,19 +3,17 @@
 use std::sync::Arc;
 
 use amq_protocol::protocol::tx;
+use quorate_node::BrokerError;
 use quorate_node::broker::Publish;
-use quorate_node::config::{COMMAND_BYTES_MAX, MESSAGES_PER_REQUEST_MAX};
 use quorate_node::connection::{ChannelMode, Connection as Handle};
-use quorate_node::types::{ExchangeName, Reply, SETTLEMENTS_MAX, Settlement};
+use quorate_node::types::{Reply, Settlement};
 
 use crate::channel::{Mode, Transaction};
 use crate::connection::{Connection, not_for_servers};
-use crate::error::{Code, Result};
+use crate::error::{Code, Fault, Result};
 use crate::publish::Returnable;
 
 type Buffered = (Publish, Option<Box<Returnable>>);
-/// A message without a route, and its exchange.
-type Unrouted = (Option<ExchangeName>, Option<Box<Returnable>>);
 
 impl Connection {
     pub(crate) fn on_tx_method(&mut self, id: u16, method: &tx::AMQPMethod) -> Result<()> {
@@ -58,20 +56,27 @@ impl Connection {
         Ok(())
     }
 
-    fn start_commit(&mut self, id: u16, publishes: Vec<Buffered>, settlements: Vec<Settlement>) {
-        self.handle.counter().acks(&settlements);
-        let work = async move |handle: Arc<Handle>| {
-            let mut unrouted = Vec::new();
-            let committed = commit(&handle, id, publishes, &settlements, &mut unrouted).await;
-            (committed, unrouted)
-        };
-        self.wait_for(id, work, move |connection, (committed, unrouted)| {
-            for (exchange, returnable) in unrouted {
-                connection.drop_or_return(id, exchange.as_ref(), returnable);
+    fn start_commit(&mut self, id: u16, buffered: Vec<Buffered>, settlements: Vec<Settlement>) {
+        let (publishes, returnables): (Vec<_>, Vec<_>) = buffered.into_iter().unzip();
+        let exchanges = Vec::from_iter(publishes.iter().map(|publish| publish.target.exchange().cloned()));
+        let commit = async move |handle: Arc<Handle>| handle.transact(id, settlements, publishes).await;
+        self.wait_for(id, commit, move |connection, committed| {
+            if let Reply::Transacted { published, .. } = committed.map_err(|error| refusal(id, error))? {
+                for ((published, exchange), returnable) in published.iter().zip(exchanges).zip(returnables) {
+                    if !published.unroutable.is_empty() {
+                        connection.drop_or_return(id, exchange.as_ref(), returnable);
+                    }
+                }
             }
-            committed?;
             if let Mode::Transaction(transaction) = &mut connection.channel(id)?.mode {
-                for (_, sent, is_ack) in std::mem::take(transaction).offsets {
+                let Transaction {
+                    settlements, offsets, ..
+                } = std::mem::take(transaction);
+                connection
+                    .handle
+                    .counter()
+                    .acks(settlements.iter().map(|(_, settlement)| settlement));
+                for (_, sent, is_ack) in offsets {
                     connection.settle_offset(sent, is_ack);
                 }
             }
@@ -83,50 +88,13 @@ impl Connection {
     }
 }
 
-/// Commits in one atomic command if that is within the limits of a command. A larger transaction takes several, with the
-/// settlements last, so that a failure can repeat messages but not lose them.
-async fn commit(
-    handle: &Handle,
-    id: u16,
-    mut publishes: Vec<Buffered>,
-    settlements: &[Settlement],
-    unrouted: &mut Vec<Unrouted>,
-) -> Result<()> {
-    let mut parts = settlements.chunks(SETTLEMENTS_MAX);
-    loop {
-        let rest = publishes.split_off(count_of_first_command(&publishes).min(publishes.len()));
-        let (first, returnables): (Vec<_>, Vec<_>) =
-            std::mem::replace(&mut publishes, rest).into_iter().unzip();
-        let exchanges = Vec::from_iter(first.iter().map(|it| it.target.exchange().cloned()));
-        let part = publishes.is_empty().then(|| parts.next()).flatten();
-        let reply = handle.transact(id, part.unwrap_or_default().to_vec(), first);
-        if let Reply::Transacted { published, .. } = reply.await? {
-            let all = published.iter().zip(exchanges.into_iter().zip(returnables));
-            unrouted.extend(
-                all.filter(|(it, _)| !it.unroutable.is_empty())
-                    .map(|(_, message)| message),
-            );
-        }
-        if publishes.is_empty() && parts.len() == 0 {
-            return Ok(());
-        }
+/// A stale lease gets the code and the first words of RabbitMQ's consumer timeout.
+fn refusal(channel: u16, error: BrokerError) -> Fault {
+    match error.is_stale_transaction() {
+        true => Code::PreconditionFailed.because(format_args!(
+            "delivery acknowledgement on channel {channel} timed out, or its message was removed; nothing of the transaction \
+             was applied"
+        )),
+        false => error.into(),
     }
-}
-
-/// How many of the first publishes fit into one command. One always does.
-fn count_of_first_command(publishes: &[Buffered]) -> usize {
-    let mut bytes = 0;
-    let fits = |(publish, _): &&Buffered| {
-        let contents = publish.messages.iter().map(|it| &it.content);
-        bytes += contents
-            .map(|it| it.body.len() + it.headers_bytes())
-            .sum::<usize>();
-        bytes <= COMMAND_BYTES_MAX
-    };
-    publishes
-        .iter()
-        .take(MESSAGES_PER_REQUEST_MAX)
-        .take_while(fits)
-        .count()
-        .max(1)
 }

@@ -155,6 +155,12 @@ pub trait ShardDisks: std::fmt::Debug + Send + Sync {
 }
 
 impl Limits {
+    /// Maximum bytes of bodies and headers in the transaction of a connection. It follows the memory, because the leader
+    /// copies them several times.
+    pub(crate) fn transaction_bytes(&self) -> usize {
+        (self.connection_bytes / 3).clamp(COMMAND_BYTES_MAX, PROPOSAL_BYTES_MAX)
+    }
+
     /// Adapts the limits to a memory watermark and a machine's memory, both in bytes. The largest number stands for none.
     pub(crate) fn fit(&mut self, watermark: usize, machine: usize) {
         const MIB: usize = 1024 * 1024;
@@ -228,10 +234,14 @@ impl Default for Config {
 
 /// Checks that a count is at least one and within the limit for one request.
 pub(crate) fn check_count(field: &'static str, count: usize) -> Result<(), BrokerError> {
-    if (1..=MESSAGES_PER_REQUEST_MAX).contains(&count) {
+    check_count_up_to(field, count, MESSAGES_PER_REQUEST_MAX)
+}
+
+pub(crate) fn check_count_up_to(field: &'static str, count: usize, max: usize) -> Result<(), BrokerError> {
+    if (1..=max).contains(&count) {
         return Ok(());
     }
-    let problem = format!("1 to {MESSAGES_PER_REQUEST_MAX}, not {count}");
+    let problem = format!("1 to {max}, not {count}");
     Err(BrokerError::Invalid { field, problem })
 }
 

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use quorate_core::command::{self, NewMessage, Target};
 use quorate_core::ids::{MessageId, Millis, QueueName, RequestId, Timestamp};
-use quorate_core::limits::PRIORITY_MAX;
+use quorate_core::limits::{PRIORITY_MAX, TRANSACTION_MESSAGES_MAX};
 use quorate_core::outcome::{self, Duplicate};
 
-use crate::config::{COMMAND_BYTES_MAX, Limits, check_count};
+use crate::config::{COMMAND_BYTES_MAX, Limits, MESSAGES_PER_REQUEST_MAX, check_count, check_count_up_to};
 use crate::content::Content;
 use crate::error::BrokerError;
 
@@ -87,6 +87,8 @@ pub(crate) struct Encoder<'a> {
     pub(crate) contents: Vec<Bytes>,
     bytes: usize,
     body_bytes_max: usize,
+    messages_max: usize,
+    bytes_max: usize,
 }
 
 impl<'a> Encoder<'a> {
@@ -96,6 +98,17 @@ impl<'a> Encoder<'a> {
             contents: Vec::new(),
             bytes: 0,
             body_bytes_max: limits.body_bytes,
+            messages_max: MESSAGES_PER_REQUEST_MAX,
+            bytes_max: COMMAND_BYTES_MAX,
+        }
+    }
+
+    /// For the transaction of a connection, which may be larger than other commands.
+    pub(crate) fn for_transaction(routed: &'a BTreeSet<QueueName>, limits: &Limits) -> Self {
+        Self {
+            messages_max: TRANSACTION_MESSAGES_MAX,
+            bytes_max: limits.transaction_bytes(),
+            ..Self::new(routed, limits)
         }
     }
 
@@ -103,7 +116,11 @@ impl<'a> Encoder<'a> {
     pub(crate) fn publish(&mut self, publish: Publish) -> Result<command::Publish, BrokerError> {
         let Publish { target, messages, .. } = publish;
         check_count("messages", messages.len())?;
-        check_count("messages", self.contents.len() + messages.len())?;
+        check_count_up_to(
+            "messages",
+            self.contents.len() + messages.len(),
+            self.messages_max,
+        )?;
         let exchange = target.exchange().map(ToString::to_string).unwrap_or_default();
         let is_import = matches!(target, Target::Import(_) | Target::Replay(_));
         let with_headers =
@@ -142,10 +159,10 @@ impl<'a> Encoder<'a> {
         let priority = publication.content.priority;
         self.bytes += publication.content.body.len() + publication.content.headers_bytes();
         self.contents.push(publication.content.encode()?);
-        if self.bytes > COMMAND_BYTES_MAX && self.contents.len() > 1 {
+        if self.bytes > self.bytes_max && self.contents.len() > 1 {
             let problem = format!(
-                "bodies and headers together have at most {COMMAND_BYTES_MAX} bytes, not {} or more",
-                self.bytes
+                "bodies and headers together have at most {} bytes, not {} or more",
+                self.bytes_max, self.bytes
             );
             return Err(BrokerError::Invalid {
                 field: "messages",

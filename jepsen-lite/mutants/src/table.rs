@@ -201,6 +201,30 @@ pub const MUTANTS: &[Mutant] = &[
         hunts: &[simulation("cut-off-leader-answers-late", 30, 120)],
     },
     Mutant {
+        name: "transaction-drops-stale-acks",
+        does: "commits a transaction without its acks if one of them is stale",
+        breaks: &["I50"],
+        hunts: &[MIXED],
+    },
+    Mutant {
+        name: "transaction-in-parts",
+        does: "commits a connection's transaction of more than two messages or acks in several commands",
+        breaks: &["I50"],
+        hunts: &[MIXED],
+    },
+    Mutant {
+        name: "transaction-parts-unchecked",
+        does: "commits the acks of a transaction in one group while another group refuses its own",
+        breaks: &["I50"],
+        hunts: &[MIXED],
+    },
+    Mutant {
+        name: "auto-ack-before-send",
+        does: "acks a delivery with an automatic ack before it has left the node",
+        breaks: &["I50"],
+        hunts: &[MIXED],
+    },
+    Mutant {
         name: "transact-in-two-commands",
         does: "acks and publishes one after the other",
         breaks: &["I8", "I1"],

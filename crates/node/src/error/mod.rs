@@ -109,6 +109,12 @@ pub enum BrokerError {
 }
 
 impl BrokerError {
+    /// Whether a transaction was refused because one of its leases has ended.
+    #[must_use]
+    pub fn is_stale_transaction(&self) -> bool {
+        matches!(self, Self::Rejected(Rejection::TransactionRefused { cause, .. }) if **cause == Rejection::StaleLease)
+    }
+
     /// Repeating the same request, here later or elsewhere, can succeed.
     #[must_use]
     pub fn is_retryable(&self) -> bool {

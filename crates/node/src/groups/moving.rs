@@ -62,20 +62,6 @@ impl Groups {
         self.look_at_root(|state| state.queue_named(queue).is_some()) && self.known_groups_of(queue) != groups
     }
 
-    /// Repeats a read of leases until no move has taken one to another group meanwhile.
-    pub(crate) async fn between_moves<T, F: Future<Output = T>>(&self, mut read: impl FnMut() -> F) -> T {
-        loop {
-            let (before, is_moving) = (self.regrouped_at(), self.current_move().is_some());
-            let found = read().await;
-            if is_moving {
-                self.root().catch_up_if_possible().await;
-            }
-            if self.regrouped_at() == before {
-                return found;
-            }
-        }
-    }
-
     pub(crate) fn current_move(&self) -> Option<Move> {
         self.look_for_placement(|state| state.moves().current.clone())?
     }

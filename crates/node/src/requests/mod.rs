@@ -8,6 +8,7 @@
 //! | `propose` | how a command reaches one group's leader, which authorizes it |
 //! | `partitions` | splits a command among its groups, and joins their replies |
 //! | `definitions` | waits until a change of definitions has reached the shards |
+//! | `transact` | checks a transaction whose leases are in several groups |
 //! | `polling` | pull leases that choose a partition |
 //! | `empty` | shows that a placed queue is empty |
 //! | `queries` | the reads that a replica serves for any node |
@@ -31,6 +32,7 @@ mod purge;
 mod queries;
 mod streams;
 mod summary;
+mod transact;
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -52,7 +52,10 @@ impl Requester {
             Command::Transact {
                 settlements,
                 publishes,
-            } if publishes.is_empty() => self.settle_in_each(id, settlements, Settling::Atomic).await,
+            } if publishes.is_empty() => {
+                Box::pin(self.check_parts_of_transaction(id, &settlements)).await?;
+                self.settle_in_each(id, settlements, Settling::Atomic).await
+            }
             Command::Publish(_) | Command::Offer(_) | Command::Transact { .. } => {
                 self.publish_in_its_group(id, command, contents).await
             }

@@ -12,10 +12,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_core::browse::Obstacle;
-use quorate_core::command::{Command, Publish, Selector};
+use quorate_core::command::{Command, Publish, Selector, Settlement};
 use quorate_core::effect::Leased;
 use quorate_core::ids::{ConsumerId, MessageId, Millis, QueueId, QueueName, RequestId, SessionId, ShardId};
 use quorate_core::limits::CONTENT_BYTES_MAX;
+use quorate_core::outcome::Rejection;
 use quorate_core::placement::{Cursor, Droppable, Excess, Export, PartitionUse};
 use quorate_core::schedule::{OccurrenceResult, Schedule};
 use quorate_core::{Broker as State, ConsumerView, LeaseHolders, MachineVersion};
@@ -209,6 +210,12 @@ queries! {
     query_use_before UseBefore(replica, queue: QueueId, request: Option<RequestId>) -> Option<PartitionUse> {
         let is_new = |state: &State| request.is_none_or(|id| !state.knows_request(id));
         replica.member().read_state(|state| is_new(state).then(|| state.partition_use(queue))).await?
+    }
+
+    /// Whether the group has executed a request, and why it would refuse these settlements of a transaction.
+    query_refusal Refusal(replica, id: Option<RequestId>, numbered: Vec<(usize, Settlement)>) -> (bool, Option<Rejection>) {
+        let is_known = |state: &State| id.is_some_and(|id| state.knows_request(id));
+        replica.member().read_state(|state| (is_known(state), state.refusal_of_settlements(&numbered))).await?
     }
 }
 

@@ -1,0 +1,50 @@
+//! A transaction that only settles, and whose leases are in several groups.
+//!
+//! Each group applies its part by itself. So that none does while another refuses, all are asked first. If a lease ends
+//! between that check and the commit, or a group fails then, the outcome is unknown.
+
+use futures_util::future::try_join_all;
+use quorate_core::MachineVersion;
+use quorate_core::command::{Command, Settlement};
+use quorate_core::ids::{RequestId, ShardId};
+use quorate_mutants::mutant;
+
+use super::Requester;
+use crate::error::BrokerError;
+
+impl Requester {
+    /// Refuses the transaction if one of its groups would. A retry passes, so that it gets its first outcome.
+    pub(super) async fn check_parts_of_transaction(
+        &self,
+        id: Option<RequestId>,
+        settlements: &[Settlement],
+    ) -> Result<(), BrokerError> {
+        // The nodes of earlier releases do not know the query.
+        let can_ask =
+            self.groups().has_placements() && self.groups().root().machine_version() >= MachineVersion::V6;
+        if !can_ask || mutant!("transaction-parts-unchecked") {
+            return Ok(());
+        }
+        let parts = self.groups().route_settlements(settlements.to_vec()).await?;
+        if parts.len() < 2 {
+            return Ok(());
+        }
+        let settlements = settlements.to_vec();
+        self.check_before_forwarding(&Command::Settle { settlements })
+            .await?;
+        if parts.iter().any(|(group, ..)| *group == ShardId::ROOT) {
+            // The query reads this node's copy.
+            self.groups().root().catch_up().await?;
+        }
+        let id = self.callers_id(id);
+        let asked = parts.into_iter().map(|(shard, numbers, settlements)| {
+            self.query_refusal(shard, id, numbers.into_iter().zip(settlements).collect())
+        });
+        let answers = try_join_all(asked).await?;
+        let is_retry = answers.iter().any(|(is_known, _)| *is_known);
+        match answers.into_iter().find_map(|(_, refusal)| refusal) {
+            Some(refusal) if !is_retry => Err(refusal.into()),
+            _ => Ok(()),
+        }
+    }
+}
