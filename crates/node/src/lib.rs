@@ -159,13 +159,12 @@ pub mod types {
     pub use quorate_core::issuer::{Claim, Issuer, IssuerSettings};
     pub use quorate_core::limits::{
         ARGUMENT_BYTES_MAX, CREDIT_MAX, DELIVERIES_MAX, EXTRA_KEYS_MAX, LABEL_BYTES_MAX, METADATA_BYTES_MAX,
-        PARTITIONS_MAX, PRIORITY_MAX, RATE_COUNT_MAX, REASON_BYTES_MAX, ROUTING_KEY_BYTES_MAX,
-        SETTLEMENTS_MAX, SPAN_MAX,
+        PARTITIONS_MAX, PRIORITY_MAX, RATE_COUNT_MAX, REASON_BYTES_MAX, ROUTING_KEY_BYTES_MAX, SPAN_MAX,
     };
     pub use quorate_core::outcome::{Duplicate, MessageState, Rejection, RemovalReason, Reply, Settled};
     pub use quorate_core::pattern::Pattern;
     pub use quorate_core::placement::{
-        EndedMove, MoveRequest, PlacedBy, REPLICAS_DEFAULT, Selection, replica_count,
+        ATTEMPT_SEPARATOR, EndedMove, MoveRequest, PlacedBy, REPLICAS_DEFAULT, Selection, replica_count,
     };
     pub use quorate_core::policy::{ApplyTo, Policies, Policy, PolicyId, PolicyKind, QueueType, Source};
     pub use quorate_core::quota::{Quota, QuotaOwner};

@@ -4,10 +4,12 @@
 //! | --- | --- |
 //! | `property_list` | their encoding |
 //! | `properties` | their effects on a publish, and their changes on a delivery |
+//! | `attempt` | the dedup id of a consumer's retry |
 //! | `deaths` | the `x-death` headers |
 //! | `json` | their JSON in the management API |
 //! | `native` | reading, setting and searching them over gRPC and the HTTP API |
 
+mod attempt;
 mod deaths;
 mod json;
 mod native;

@@ -16,7 +16,7 @@ use quorate_node::types::{
 };
 
 use super::property_list::{Property, PropertyList};
-use super::{Error, Result, deaths};
+use super::{Error, Result, attempt, deaths};
 use crate::arguments::{self, DEDUPLICATION_HEADER, HASHED_PROPERTIES, PROPERTY_PREFIX};
 use crate::exchanges::shown;
 use crate::streams::OFFSET;
@@ -78,6 +78,7 @@ pub fn inbound(
         routing_key,
         dedup_id: label_of(headers, DEDUP_ID)
             .or_else(|| label_of(headers, DEDUPLICATION_HEADER))
+            .map(|id| attempt::dedup_id(id, headers))
             .unwrap_or_default(),
         amqp_properties: encoded.clone(),
         ..Content::default()
