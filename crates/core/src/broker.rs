@@ -436,6 +436,7 @@ impl Broker {
                     name,
                     priority: *priority,
                     exclusive: false,
+                    pauses_on_expiry: false,
                 };
                 check_credit(*credit, crate::limits::CREDIT_MAX)?;
                 check_lease("lease_ms", *lease)?;
@@ -452,6 +453,7 @@ impl Broker {
                 priority,
                 exclusive,
             } => {
+                let pauses_on_expiry = lease.is_some() && self.version >= MachineVersion::V6;
                 let lease = lease.unwrap_or(SESSION_LEASE).clamp(LEASE_MIN, SESSION_LEASE);
                 let asked = ConsumerOptions {
                     credit: *credit,
@@ -459,6 +461,7 @@ impl Broker {
                     name,
                     priority: *priority,
                     exclusive: *exclusive,
+                    pauses_on_expiry,
                 };
                 check_credit(*credit, self.version.credit_max())?;
                 let leases_from = self.queue_named(queue).filter(|_| *credit > 0);

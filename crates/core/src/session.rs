@@ -75,6 +75,7 @@ pub(crate) struct ConsumerOptions<'a> {
     pub(crate) name: &'a str,
     pub(crate) priority: i32,
     pub(crate) exclusive: bool,
+    pub(crate) pauses_on_expiry: bool,
 }
 
 /// One consumer. Persisted in snapshots.
@@ -101,6 +102,9 @@ pub(crate) struct Consumer {
     /// Persisted by itself.
     #[serde(skip)]
     pub(crate) timed_out: Option<Box<TimedOut>>,
+    /// Each expired lease [pauses](crate::timed_out) it. Persisted by itself.
+    #[serde(skip)]
+    pub(crate) pauses_on_expiry: bool,
 }
 
 impl Session {
@@ -384,6 +388,7 @@ impl Broker {
             name,
             priority,
             exclusive,
+            pauses_on_expiry,
         } = *options;
         if name.len() > limits::CONSUMER_NAME_BYTES_MAX {
             let (max, is) = (limits::CONSUMER_NAME_BYTES_MAX, name.len());
@@ -430,6 +435,7 @@ impl Broker {
             quantum: Quantum::default(),
             trial: None,
             timed_out: None,
+            pauses_on_expiry,
         };
         held.consumers.insert(id, consumer);
         if in_flight > 0 {

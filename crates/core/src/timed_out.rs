@@ -7,6 +7,11 @@
 //! In a queue with an attempt limit, such a consumer holds one message at a time. Each dead letter that it causes pauses it, first for
 //! one lease and then for twice as long as before, up to [`TIMEOUT_PAUSE_MAX`]. It is not stopped for good, because a worker may let a
 //! lease expire to have the message retried.
+//!
+//! From machine version 6 on, each expiry also pauses a [subscriber](crate::command::Command::Subscribe) that has a timeout, in any
+//! queue. Its node stops it until its client settles. If it got the expired messages again before that, the node would have to release
+//! them, which counts a delivery and lets later messages overtake them. The pause ends by itself, because a lease may expire that the
+//! client has never seen.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +21,7 @@ use crate::broker::Broker;
 use crate::command::Verdict;
 use crate::deadlines::Due;
 use crate::ids::{ConsumerId, Millis, QueueId, SessionId, Timestamp, Token};
-use crate::limits::{EXPIRED_GRANTS_MAX, TIMEOUT_PAUSE_MAX};
+use crate::limits::{EXPIRED_GRANTS_MAX, SUBSCRIBER_PAUSE, TIMEOUT_PAUSE_MAX};
 use crate::session::Consumer;
 use crate::version::MachineVersion;
 
@@ -74,6 +79,10 @@ impl Broker {
                 .max(lease_span)
                 .min(TIMEOUT_PAUSE_MAX);
             timed_out.paused_until = Some(now.after(timed_out.pause));
+        }
+        if consumer.pauses_on_expiry {
+            let pause = lease_span.clamp(SUBSCRIBER_PAUSE.0, SUBSCRIBER_PAUSE.1);
+            timed_out.paused_until = timed_out.paused_until.max(Some(now.after(pause)));
         }
         self.set_timed_out(session, id, Some(timed_out));
     }

@@ -38,6 +38,8 @@ pub(crate) struct Channel {
     pub(crate) unacked: BTreeMap<u64, Held>,
     /// The consumers of the unacked deliveries that have a [timeout](crate::timeout).
     pub(crate) timed: BTreeMap<u64, ConsumerId>,
+    /// Once its client has closed it: the deliveries with automatic acks that were not sent by then.
+    pub(crate) unsent: Vec<Token>,
     /// What listings show of it.
     pub(crate) status: Arc<ChannelStatus>,
 }

@@ -9,11 +9,13 @@ use bytes::Bytes;
 use quorate_node::BrokerError;
 use quorate_node::connection::Connection as Handle;
 use quorate_node::memory::{Charge, Decoding, Use};
+use quorate_node::socket::{Progress, Unsent};
 use quorate_node::types::{ConsumerId, Millis, Settlement, Verdict};
 use quorate_rabbitmq::requeue::Requeue;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
+use crate::auto_ack::AutoAck;
 use crate::channel::{Channel, Held};
 use crate::consume::{Consumer, Decision};
 use crate::error::{Code, Fault, Refusal, Result};
@@ -22,6 +24,7 @@ use crate::handshake::{Opened, Peer};
 use crate::publish::{InFlight, wait_for_answer};
 use crate::running::Running;
 use crate::stream::Streams;
+use crate::timeout::Timer;
 use crate::wire::Wire;
 
 /// Publishes of one connection that wait for their answer; beyond, the socket is not read.
@@ -50,6 +53,8 @@ pub(crate) struct Connection {
     pub(crate) settlements: Vec<Settlement>,
     /// They wait for another command until then, if all are automatic acks.
     pub(crate) settle_at: Option<Instant>,
+    pub(crate) auto_acks: Unsent<AutoAck>,
+    pub(crate) timeout_timer: Timer,
     /// The sum of [`Channel::buffered_bytes`].
     pub(crate) buffered_bytes: usize,
 }
@@ -72,6 +77,8 @@ impl Connection {
             in_flight: VecDeque::new(),
             settlements: Vec::new(),
             settle_at: None,
+            auto_acks: Unsent::default(),
+            timeout_timer: Timer::default(),
             buffered_bytes: 0,
         }
     }
@@ -80,6 +87,8 @@ impl Connection {
         let Err(fault) = self.serve().await;
         self.running.stop().await;
         self.streams.stop().await;
+        self.flush_settlements();
+        self.finish_auto_acks(&fault).await;
         self.flush_settlements();
         if fault.is_caused_by_client() {
             self.requeue_counted();
@@ -120,6 +129,7 @@ impl Connection {
         let mut waiting = self.wire.socket.control().account().charge(Use::Work, 0);
         let mut has_input_ended = false;
         loop {
+            self.ack_deliveries(Progress::Safe);
             self.answer_publishes(false).await?;
             self.finish_methods()?;
             while !self.wire.socket.is_output_full()
@@ -147,6 +157,8 @@ impl Connection {
                 () = wait_for_answer(&mut self.in_flight, are_channels_apart), if has_in_flight => {}
                 () = self.running.wait(), if !is_idle => {}
                 () = self.streams.wait() => {}
+                () = self.auto_acks.wait() => {}
+                () = self.timeout_timer.wait() => self.stop_timed_out_consumers(),
                 () = self.handle.wait_for_event_before(can_deliver, &self.starting) => {}
                 Some(()) = async { tokio::time::sleep_until(settle_at?).await; Some(()) } => {}
                 stepped = self.wire.step(may_read) => match stepped {
@@ -298,6 +310,7 @@ impl Connection {
     fn on_channel_method(&mut self, id: u16, method: &channel::AMQPMethod) -> Result<()> {
         match method {
             channel::AMQPMethod::Close(_) => {
+                self.withdraw_auto_acks(id)?;
                 self.release_channel(id, move |connection| connection.confirm_close(id))?;
             }
             channel::AMQPMethod::Flow(channel::Flow { active: true }) => self
@@ -372,10 +385,17 @@ impl Connection {
         self.wait_for(id, cancel, move |connection, unsent| {
             let requeue = |token| connection.settlement(token, Decision::Requeue(Requeue::Close));
             let mut released = Vec::from_iter(unacked.into_values().filter_map(Held::token).map(requeue));
-            released.extend(unsent?.into_iter().map(|(_, leased)| Settlement {
-                token: leased.token,
-                verdict: Verdict::Release,
-            }));
+            let unpassed = unsent?.into_iter().map(|(_, leased)| leased.token);
+            released.extend(
+                channel
+                    .unsent
+                    .into_iter()
+                    .chain(unpassed)
+                    .map(|token| Settlement {
+                        token,
+                        verdict: Verdict::Release,
+                    }),
+            );
             connection.flush_settlements();
             connection.handle.settle(&released);
             let wait =

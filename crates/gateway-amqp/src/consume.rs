@@ -1,7 +1,6 @@
 //! Consumers and their deliveries, `basic.get`, acks, nacks and rejects.
 
 use std::sync::Arc;
-use std::time::Duration;
 use std::vec;
 
 use amq_protocol::protocol::basic::{self, AMQPMethod as Basic};
@@ -20,8 +19,8 @@ use quorate_rabbitmq::requeue::Requeue;
 use quorate_rabbitmq::streams;
 use quorate_rabbitmq::table::json_object;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::Instant;
 
+use crate::auto_ack::{AUTO_ACK_WITHIN, AutoAck, NEXT_GET_WITHIN};
 use crate::channel::{Held, Mode};
 use crate::connection::{Connection, not_for_servers};
 use crate::error::{Code, Fault, Result};
@@ -30,17 +29,11 @@ use crate::stream::{self, Reading};
 use crate::timeout::Timeout;
 use crate::topology::{REPLY_TO, Scope, count, random_name};
 
-/// A consumer without acks is acked for as its deliveries are written. This many may be on their way to the socket.
+/// A consumer without acks is acked for as its deliveries are sent. This many may be on their way to the network.
 const NO_ACK_CREDIT: u32 = 1_000;
 /// A consumer without a prefetch has credit for about this many messages beyond those written to its socket, so one
 /// that stops reading does not take the whole queue.
 const CREDIT_AHEAD: u32 = 256;
-/// The ack for a `basic.get` without one waits this long to share a round of consensus with the next get.
-const NEXT_GET_WITHIN: Duration = Duration::from_millis(2);
-/// Automatic acks of deliveries wait this long for the connection's next command, and at most this many do. A round
-/// of their own would delay the publish that a delivery causes.
-const AUTO_ACK_WITHIN: Duration = Duration::from_millis(25);
-const AUTO_ACKS_MAX: usize = 64;
 /// The group of the consumers of direct replies, which no global prefetch limits. Other groups are channels, and none has this number.
 const UNLIMITED_GROUP: u16 = 0;
 /// The bytes of messages that the gets and cancels of a connection have read and not sent. A larger message is read alone.
@@ -63,6 +56,7 @@ pub(crate) struct Consumer {
 impl Consumer {
     pub(crate) fn credit(&self) -> u32 {
         match self.no_ack {
+            _ if self.timeout.as_ref().is_some_and(|timeout| timeout.is_stopped) => 0,
             true => NO_ACK_CREDIT,
             false => self.sliding_credit.unwrap_or(self.prefetch.into()),
         }
@@ -286,7 +280,7 @@ impl Connection {
             no_ack,
             sliding_credit: (prefetch == 0 && !no_ack).then_some(CREDIT_AHEAD),
             prefetch,
-            timeout: lease.map(Timeout::new),
+            timeout: lease.map(|lease| Timeout::new(lease, queue.clone())),
             reading: None,
         };
         let listed = ChannelConsumer {
@@ -478,7 +472,14 @@ impl Connection {
             connection
                 .wire
                 .send_content(id, method, &message.properties, &message.body);
-            connection.settle_at = no_ack.then(|| Instant::now() + NEXT_GET_WITHIN);
+            if no_ack {
+                let ack = AutoAck {
+                    channel: id,
+                    token: leased.token,
+                    delay: Some(NEXT_GET_WITHIN),
+                };
+                connection.auto_acks.push(&connection.wire.socket, ack);
+            }
             Ok(())
         });
         Ok(())
@@ -560,16 +561,9 @@ impl Connection {
             channel, tag, no_ack, ..
         } = &self.consumers[&consumer];
         let (channel, consumer_tag, no_ack) = (*channel, tag.clone(), *no_ack);
-        if no_ack {
-            let may_wait = self.settlements.len() < AUTO_ACKS_MAX
-                && !self.channel(channel)?.has_shared_prefetch
-                && self.handle.may_delay_ack(leased, &content);
-            let first_at = self
-                .settlements
-                .is_empty()
-                .then(|| Instant::now() + AUTO_ACK_WITHIN);
-            self.settle_at = first_at.or(self.settle_at).filter(|_| may_wait);
-        }
+        let may_delay_ack = no_ack
+            && !self.channel(channel)?.has_shared_prefetch
+            && self.handle.may_delay_ack(leased, &content);
         let (delivery_tag, message) = self.hand_out(channel, leased, content, no_ack)?;
         self.start_timeout(consumer, delivery_tag)?;
         let how = if no_ack {
@@ -591,6 +585,14 @@ impl Connection {
             &message.properties,
             &message.body,
         );
+        if no_ack {
+            let ack = AutoAck {
+                channel,
+                token: leased.token,
+                delay: may_delay_ack.then_some(AUTO_ACK_WITHIN),
+            };
+            self.auto_acks.push(&self.wire.socket, ack);
+        }
         Ok(())
     }
 
@@ -613,12 +615,7 @@ impl Connection {
             return Ok((channel.hold(id, Held::Lease(token))?, message));
         }
         channel.last_delivery_tag += 1;
-        let tag = channel.last_delivery_tag;
-        self.settlements.push(Settlement {
-            token,
-            verdict: Verdict::Ack,
-        });
-        Ok((tag, message))
+        Ok((channel.last_delivery_tag, message))
     }
 }
 

@@ -16,6 +16,8 @@
 //! | `publish` | publishes, confirms, returns |
 //! | `transaction` | `tx.select`, commits, rollbacks |
 //! | `consume` | consumers, deliveries, `basic.get`, acks |
+//! | `auto_ack` | automatic acks |
+//! | `timeout` | consumer timeouts |
 //! | `stream` | the consumers of streams |
 //! | `properties` | message properties, in and out |
 //! | `error` | the table of reply codes |
@@ -24,6 +26,7 @@
 // The futures of a connection are nested more deeply than the compiler allows by default.
 #![recursion_limit = "256"]
 
+mod auto_ack;
 mod channel;
 mod connection;
 mod consume;

@@ -1,12 +1,14 @@
 //! Consumer timeouts: a consumer that has let a delivery time out gets nothing more until it settles one.
 //!
 //! The state machine ends the lease. Only the connection knows whether its client has the delivery, so the connection stops the consumer.
+//! It does so shortly before the lease ends, and the state machine pauses the consumer in case that comes too late.
 
 use std::collections::BTreeMap;
+use std::pin::Pin;
 use std::time::Duration;
 
-use quorate_node::types::{ConsumerId, Leased, Millis, Settlement, Verdict};
-use tokio::time::Instant;
+use quorate_node::types::{ConsumerId, Leased, Millis, QueueName, Settlement, Verdict};
+use tokio::time::{Instant, Sleep};
 
 use crate::channel::Held;
 use crate::connection::Connection;
@@ -18,40 +20,87 @@ const MARGIN_MAX: Duration = Duration::from_secs(1);
 
 /// The timeout of one consumer.
 pub(crate) struct Timeout {
+    queue: QueueName,
     span: Duration,
     /// By delivery tag. Leaves out the deliveries that had timed out when the consumer last settled one.
     deadlines: BTreeMap<u64, Instant>,
-    is_stopped: bool,
+    pub(crate) is_stopped: bool,
 }
 
+/// Fires no later than the first deadline of a connection's consumers that are not stopped.
+#[derive(Default)]
+pub(crate) struct Timer(Option<Pin<Box<Sleep>>>);
+
 impl Timeout {
-    pub(crate) fn new(lease: Millis) -> Box<Self> {
+    pub(crate) fn new(lease: Millis, queue: QueueName) -> Box<Self> {
         let lease = Duration::from_millis(lease.0);
         Box::new(Self {
+            queue,
             span: lease - (lease / MARGIN_DIVISOR).min(MARGIN_MAX),
             deadlines: BTreeMap::new(),
             is_stopped: false,
         })
     }
 
+    fn first_deadline(&self) -> Option<Instant> {
+        self.deadlines.first_key_value().map(|(_, at)| *at)
+    }
+
     fn has_passed(&self) -> bool {
-        let oldest = self.deadlines.first_key_value();
-        oldest.is_some_and(|(_, at)| *at <= Instant::now())
+        self.first_deadline().is_some_and(|at| at <= Instant::now())
+    }
+}
+
+impl Timer {
+    /// Cancel-safe.
+    pub(crate) async fn wait(&mut self) {
+        match &mut self.0 {
+            Some(sleep) => sleep.await,
+            None => std::future::pending().await,
+        }
+    }
+
+    fn fire_by(&mut self, deadline: Option<Instant>) {
+        if let Some(at) = deadline
+            && self.0.as_ref().is_none_or(|sleep| at < sleep.deadline())
+        {
+            self.0 = Some(Box::pin(tokio::time::sleep_until(at)));
+        }
     }
 }
 
 impl Connection {
-    /// Stops a consumer that has timed out, and releases this lease of it. Returns whether it did.
+    /// Stops the consumers that have timed out, and sets the timer for the others.
+    pub(crate) fn stop_timed_out_consumers(&mut self) {
+        self.timeout_timer = Timer::default();
+        for (id, consumer) in &mut self.consumers {
+            let Some(timeout) = consumer.timeout.as_mut().filter(|timeout| !timeout.is_stopped) else {
+                continue;
+            };
+            if timeout.has_passed() {
+                let (client, queue) = (self.wire.address, &timeout.queue);
+                tracing::warn!(%client, %queue, "a consumer has timed out, and gets nothing more until it settles a delivery");
+                timeout.is_stopped = true;
+                self.handle.set_credit(*id, 0);
+            } else {
+                self.timeout_timer.fire_by(timeout.first_deadline());
+            }
+        }
+    }
+
+    /// Releases a lease that was on its way to a consumer that has timed out. Returns whether it did.
     pub(crate) fn withholds(&mut self, id: ConsumerId, leased: &Leased) -> bool {
-        let timeout = self.consumers.get_mut(&id).and_then(|it| it.timeout.as_mut());
-        let Some(timeout) = timeout.filter(|it| it.has_passed()) else {
+        let timeout = self
+            .consumers
+            .get(&id)
+            .and_then(|consumer| consumer.timeout.as_ref());
+        let Some(timeout) = timeout.filter(|timeout| timeout.has_passed()) else {
             return false;
         };
-        if !std::mem::replace(&mut timeout.is_stopped, true) {
-            let (client, queue) = (self.wire.address, &leased.queue);
-            tracing::warn!(%client, %queue, "a consumer has timed out, and gets nothing more until it settles a delivery");
+        match timeout.is_stopped {
+            true => self.handle.set_credit(id, 0),
+            false => self.stop_timed_out_consumers(),
         }
-        self.handle.set_credit(id, 0);
         self.settle_at = None;
         self.settlements.push(Settlement {
             token: leased.token,
@@ -66,6 +115,7 @@ impl Connection {
             && let Some(timeout) = &mut consumer.timeout
         {
             timeout.deadlines.insert(tag, Instant::now() + timeout.span);
+            self.timeout_timer.fire_by(timeout.first_deadline());
             let channel = consumer.channel;
             self.channel(channel)?.timed.insert(tag, id);
         }
@@ -88,7 +138,6 @@ impl Connection {
             let Some(consumer) = self.consumers.get_mut(&id) else {
                 continue;
             };
-            let credit = consumer.credit();
             let Some(timeout) = &mut consumer.timeout else {
                 continue;
             };
@@ -97,7 +146,8 @@ impl Connection {
                 timeout.deadlines.pop_first();
             }
             if std::mem::take(&mut timeout.is_stopped) {
-                self.handle.set_credit(id, credit);
+                self.timeout_timer.fire_by(timeout.first_deadline());
+                self.handle.set_credit(id, consumer.credit());
             }
         }
         Ok(taken)

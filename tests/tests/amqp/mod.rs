@@ -1,6 +1,7 @@
 //! AMQP against real nodes, through lapin and through raw frames. `tests/interop` runs the suites of other clients.
 
 mod access;
+mod auto_acks;
 mod bench;
 mod channels;
 mod extensions;
@@ -12,6 +13,7 @@ mod like_rabbitmq;
 mod outages;
 mod slow_workers;
 mod streams;
+mod transactions;
 
 use std::time::Duration;
 

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use futures_util::future::try_join_all;
-use lapin::options::{BasicAckOptions, QueueDeclareOptions};
+use lapin::options::QueueDeclareOptions;
 use lapin::types::AMQPValue;
 use quorate_test_cluster::Cluster;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::frames::{method, opening, short, sized};
-use super::{AmqpCluster, PATIENCE, consume, declare, next, publish, send, table};
+use super::{AmqpCluster, PATIENCE, consume, declare, next, publish, table};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_consumer_that_has_timed_out_gets_nothing_until_it_settles() -> Result<()> {
@@ -53,31 +53,28 @@ async fn a_consumer_that_has_timed_out_gets_nothing_until_it_settles() -> Result
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transaction_beyond_the_limits_of_a_command_commits() -> Result<()> {
-    const COUNT: u64 = 4_100;
+async fn messages_that_time_out_return_in_order_with_one_earlier_delivery() -> Result<()> {
     let cluster = AmqpCluster::start(1).await?;
-    let (connection, _) = cluster.channel(0).await?;
-    let (channel, client) = (connection.create_channel().await?, cluster.nodes.client().await?);
-    declare(&channel, "small", table([])).await?;
-    declare(&channel, "large", table([])).await?;
-    channel.tx_select().await?;
-    for number in 0..COUNT {
-        send(&channel, "small", &number.to_string()).await?;
+    let (connection, hung) = cluster.channel(0).await?;
+    declare(&hung, "jobs", table([])).await?;
+    for number in 0..10 {
+        publish(&hung, "jobs", &number.to_string(), table([])).await?;
     }
-    channel.tx_commit().await?;
-    let mut consumer = consume(&channel, "small").await?;
-    for number in 0..COUNT {
-        assert_eq!(next(&mut consumer).await?.data, number.to_string().as_bytes());
-    }
-    channel
-        .basic_ack(COUNT, BasicAckOptions { multiple: true })
+    let arguments = table([("x-consumer-timeout", AMQPValue::LongInt(2_000))]);
+    let mut held = hung
+        .basic_consume("jobs".into(), "".into(), Default::default(), arguments)
         .await?;
-    for _ in 0..2 {
-        send(&channel, "large", &"x".repeat(9 << 20)).await?;
+    for _ in 0..10 {
+        next(&mut held).await?;
     }
-    channel.tx_commit().await?;
-    assert_eq!(client.describe_queue("small").await?.counts.acked, COUNT);
-    assert_eq!(client.describe_queue("large").await?.counts.ready, 2);
+    let healthy = connection.create_channel().await?;
+    let mut consumer = consume(&healthy, "jobs").await?;
+    for number in 0..10 {
+        let delivery = next(&mut consumer).await?;
+        assert_eq!(delivery.data, number.to_string().as_bytes());
+        let expected = table([("x-delivery-count", AMQPValue::LongLongInt(1))]);
+        assert_eq!(delivery.properties.headers(), &Some(expected));
+    }
     Ok(())
 }
 

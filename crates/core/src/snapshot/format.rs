@@ -185,6 +185,8 @@ pub(super) enum Frame<'a> {
     Chunks(bool, u64, Cow<'a, Page<Chunk>>),
     /// Whether it begins a pending delete, and the number and the items of a page of its chunks.
     PendingChunks(bool, u64, Cow<'a, Page<Chunk>>),
+    /// Behind its session.
+    PausesOnExpiry(SessionId, ConsumerId),
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -283,6 +283,9 @@ impl Restoring {
                 .queue()
                 .is_some_and(|queue| queue.backlog.full_targets.restore(number, page.into_owned())),
             Frame::PropertiesBytes(bytes) => std::mem::replace(&mut self.properties_bytes, bytes).is_empty(),
+            Frame::PausesOnExpiry(session, id) => self
+                .consumer(session, id)
+                .is_some_and(|consumer| !std::mem::replace(&mut consumer.pauses_on_expiry, true)),
             Frame::TimedOut(session, id, timed_out) => self
                 .consumer(session, id)
                 .is_some_and(|it| it.timed_out.replace(Box::new(timed_out.into_owned())).is_none()),

@@ -163,10 +163,14 @@ impl Snapshot {
                     quantum,
                     trial,
                     timed_out,
+                    pauses_on_expiry,
                     ..
                 },
             ) in consumers
             {
+                if *pauses_on_expiry {
+                    writer.frame(&Frame::PausesOnExpiry(*id, *consumer))?;
+                }
                 if let Some(timed_out) = timed_out {
                     writer.frame(&Frame::TimedOut(*id, *consumer, Cow::Borrowed(timed_out)))?;
                 }

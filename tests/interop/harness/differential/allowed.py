@@ -97,8 +97,8 @@ ALLOWED = (
     Row(
         "`x-consumer-timeout`",
         "There is no default without `--amqp-consumer-timeout`. When it passes, the message is delivered "
-        "again, the channel stays open, and a late ack is ignored. The consumer gets nothing more until it "
-        "settles a delivery.",
+        "again, the channel stays open, and a late ack is ignored, except that it refuses a transaction. "
+        "The consumer gets nothing more until it settles a delivery.",
     ),
     Row(
         "Dead letters",

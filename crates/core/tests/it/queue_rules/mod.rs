@@ -11,6 +11,8 @@ mod random;
 mod rate_limits;
 mod schedules;
 mod takeover;
+mod timeouts;
+mod transactions;
 mod version_5;
 mod wall_time;
 

@@ -31,8 +31,8 @@ const WARNINGS_MAX: usize = 16;
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 /// Timeout for the PROXY header, the TLS handshake and the protocol's opening bytes together.
 const OPEN_WITHIN: Duration = Duration::from_secs(10);
-/// When the node shuts down, connections have this long to release what they hold and to tell their clients.
-const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
+/// When the node shuts down, connections have this long to send their deliveries, release what they hold and tell their clients.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(4);
 /// The content type of a TLS record with a handshake. No protocol here begins with it.
 const TLS_HANDSHAKE: u8 = 0x16;
 

@@ -16,12 +16,14 @@
 //! | `spill` | unread output in a file |
 //! | `supervisor` | the task that closes sockets |
 //! | `tcp` | keepalive, hang-ups and unanswered retransmissions |
+//! | `unsent` | actions that wait until their output has left this machine |
 
 mod body;
 mod buffered;
 mod spill;
 mod supervisor;
 mod tcp;
+mod unsent;
 
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
@@ -44,6 +46,7 @@ pub use self::body::ChargedBody;
 pub use self::buffered::{Buffered, CLOSE_WITHIN, Step};
 pub use self::supervisor::Sockets;
 pub(crate) use self::tcp::{Tcp, TcpProbe};
+pub use self::unsent::{Progress, SEND_WITHIN, Unsent};
 use crate::error::BrokerError;
 use crate::net::memory::{ALLOWANCE_BYTES, Account, Charge, Use};
 

@@ -1,5 +1,5 @@
 //! Notices TCP peers that have gone: by keepalive, by a hang-up behind unread input, and by unanswered
-//! retransmissions.
+//! retransmissions. Also tells whether the kernel has sent what was written.
 //!
 //! Keepalive probes only an idle socket, and the kernel retransmits for a quarter of an hour. `TCP_USER_TIMEOUT`
 //! would shorten that, but it also closes a live client that does not read for as long, such as a worker in a
@@ -28,6 +28,13 @@ const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
 const RETRANSMISSIONS_MAX: u32 = 6;
 /// The same for probes of a closed receive window, which are sent at growing intervals.
 const WINDOW_PROBES_MAX: u32 = 3;
+/// Writes wait while the kernel has this many unsent bytes, once a socket was [asked](TcpProbe::has_sent_all_but) for them.
+/// After a close the kernel may still send those, though they count as not sent.
+#[cfg(target_os = "linux")]
+const UNSENT_BYTES_MAX: u32 = 128 * 1024;
+/// A write may exceed the send buffer by one segment.
+#[cfg(target_os = "linux")]
+const SEGMENT_BYTES: usize = 64 * 1024;
 
 /// A TCP stream that a [`TcpProbe`] can inspect while another task uses it.
 pub(crate) struct Tcp(Arc<Mutex<TcpStream>>);
@@ -60,6 +67,47 @@ impl Tcp {
 }
 
 impl TcpProbe {
+    /// Whether the kernel has sent all that was written, except for at most the last `bytes`. It sends only what the peer's
+    /// receive buffer has space for.
+    ///
+    /// Reading the count needs `unsafe`. Instead this lowers `TCP_NOTSENT_LOWAT`, above half of which a socket is not writable.
+    #[cfg(target_os = "linux")]
+    pub(super) fn has_sent_all_but(&self, bytes: usize) -> bool {
+        use std::os::fd::AsFd as _;
+
+        use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+
+        let Some(stream) = self.stream.upgrade() else {
+            return false;
+        };
+        let stream = stream.lock();
+        let socket = SockRef::from(&*stream);
+        let threshold = 2 * bytes.min(i32::MAX as usize / 4) as u32 + 1;
+        if socket.set_tcp_notsent_lowat(threshold).is_err() {
+            // As on other systems, the kernel does not tell.
+            return true;
+        }
+        let mut polled = [PollFd::new(stream.as_fd(), PollFlags::POLLOUT)];
+        let events = poll(&mut polled, PollTimeout::ZERO)
+            .ok()
+            .and_then(|_| polled[0].revents());
+        let has_sent = match events {
+            Some(PollFlags::POLLOUT) => true,
+            // A socket whose send buffer is full is not writable either. The kernel may halve that buffer, or exceed it.
+            Some(events) if events.is_empty() => (socket.send_buffer_size())
+                .is_ok_and(|buffer_bytes| bytes >= 2 * buffer_bytes + SEGMENT_BYTES),
+            // It was reset, and has dropped its output.
+            _ => false,
+        };
+        socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX).is_ok() && has_sent
+    }
+
+    /// On other systems, what the kernel has taken counts as sent.
+    #[cfg(not(target_os = "linux"))]
+    pub(super) fn has_sent_all_but(&self, _bytes: usize) -> bool {
+        true
+    }
+
     pub(super) fn has_hung_up(&self) -> bool {
         self.stream.upgrade().is_none_or(|stream| {
             let ready = stream.lock().ready(Interest::READABLE).now_or_never();
