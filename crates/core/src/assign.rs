@@ -289,8 +289,7 @@ impl Broker {
         self.next_recipient(id).is_some_and(|recipient| {
             let queue = self.held(id);
             let next = queue.next_within(self.allowed(queue, recipient));
-            let next = next.and_then(|position| queue.records.get(position));
-            next.is_some_and(|record| !record.is_expired(self.now))
+            next.is_some_and(|position| !self.is_expired(id, position, self.record(id, position)))
         })
     }
 
@@ -318,7 +317,7 @@ impl Broker {
     fn first_ready(&mut self, queue: QueueId, allowed: Allowed) -> Option<u64> {
         loop {
             let position = self.held(queue).next_within(allowed)?;
-            if !self.record(queue, position).is_expired(self.now) {
+            if !self.is_expired(queue, position, self.record(queue, position)) {
                 return Some(position);
             }
             if self.ended_early >= limits::DUE_PER_ENTRY_MAX {

@@ -27,7 +27,7 @@ use crate::limits::{
 };
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::pending_deletes::PendingDeletes;
-use crate::placement::{FormerOwners, Moves, Placements, ShardRole};
+use crate::placement::{FormerOwners, Moves, PlacementIndex, Placements, ShardRole, TtlExtensions};
 use crate::policy::PolicyTable;
 use crate::queue::{Garbage, Queue, State, check_lease};
 use crate::requests::{Admission, Executed, Requests};
@@ -105,7 +105,10 @@ pub struct Broker {
     pub(crate) policies: PolicyTable,
     pub(crate) schedules: Schedules,
     pub(crate) placements: Placements,
+    /// Index.
+    pub(crate) placement_index: PlacementIndex,
     pub(crate) moves: Moves,
+    pub(crate) ttl_extensions: TtlExtensions,
     pub(crate) sites: Sites,
     pub(crate) forks: Forks,
     /// Index: for each placed queue and exchange, a revision of its placement that includes its last change and that of the
@@ -242,6 +245,7 @@ impl Broker {
             self.upgrade_to(to);
         }
         self.drop_pending_deletes();
+        self.continue_ttl_extensions();
         self.ignored_by_quotas = None;
         if !self.unfinished.is_empty() {
             let queues = std::mem::take(&mut self.unfinished);
@@ -281,7 +285,7 @@ impl Broker {
         [
             self.deadlines.next(),
             self.requests.next_deadline(),
-            self.pending_deletes_deadline(),
+            self.background_work_deadline(),
             has_work.then_some(self.now),
         ]
         .into_iter()
@@ -509,7 +513,7 @@ impl Broker {
             Command::NodeGone { node, incarnation } => self.node_gone(*node, *incarnation),
             Command::BeginLeadership => self.record_leadership(),
             Command::SetWallOffset(offset) => self.set_wall_offset(*offset),
-            Command::RouteLetters { queue, letters } => self.route_letters(*queue, letters),
+            Command::RouteLetters { queue, letters } => self.route_letters(*queue, letters, &BTreeMap::new()),
             Command::ChangeSites(change) => self.change_sites(change),
             Command::ChangeShard(change) => self.change_shard(change, contents),
             Command::SetCopyLimits(limits) => self.set_copy_limits(limits),
@@ -583,6 +587,7 @@ impl Broker {
                 Some(Due::Trial { session, consumer }) => self.end_trial(session, consumer),
                 Some(Due::Pause { session, consumer }) => self.end_timeout_pause(session, consumer),
                 Some(Due::Bucket { queue, key }) => self.refill_bucket(queue, key),
+                Some(Due::MovedConsumers { queue }) => self.stop_awaiting_consumers(queue),
                 Some(Due::Queue { queue }) => self.queue_due(queue),
                 Some(Due::Backlog { queue }) => self.retry_backlog(queue),
                 Some(Due::QueueWindow { queue }) => {
@@ -606,6 +611,9 @@ impl Broker {
     }
 
     fn message_due(&mut self, queue: QueueId, position: u64) {
+        if self.catch_up_ttl(queue, position) {
+            return;
+        }
         let record = self.record(queue, position);
         match record.state {
             State::Leased(ref lease) => {
@@ -616,7 +624,7 @@ impl Broker {
             State::Delayed { .. } if self.held(queue).head.settings.is_delay_queue() => {
                 self.release_delayed(queue, position);
             }
-            State::Delayed { .. } if !record.is_expired(self.now) => {
+            State::Delayed { .. } if !self.is_expired(queue, position, record) => {
                 let message = record.id;
                 self.change(queue, position, |record| record.state = State::Ready);
                 self.restart_age(queue, position);

@@ -228,6 +228,13 @@ pub enum Obstacle {
         /// Ready messages.
         ready: u64,
     },
+    /// Dead letters wait because their route names a target in another placement. From machine version 6 on.
+    DeadLetterTargetElsewhere {
+        /// How many. [`DeadLetterBacklog`](Self::DeadLetterBacklog) leaves them out.
+        messages: u64,
+        /// One of those targets.
+        target: crate::ids::QueueId,
+    },
 }
 
 impl Broker {
@@ -317,7 +324,8 @@ impl Broker {
             failures: u32::from(record.failures),
             grants: record.grants,
             published_at: record.published_at,
-            expires_at: (record.expires_at != Timestamp::NEVER).then_some(record.expires_at),
+            expires_at: Some(self.expiry_of(queue.head.id, position, record))
+                .filter(|at| *at != Timestamp::NEVER),
             content_bytes: record.content_bytes,
             first_error: text(extra.map(|extra| &*extra.first_error)),
             last_error: text(extra.map(|extra| &*extra.last_error)),

@@ -6,7 +6,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::access::AccessChange;
-pub use crate::dead_letter::{CopyLimits, LettersOf, StoredFields, UnreadLetter};
+pub use crate::dead_letter::{CopyLimits, LettersOf, LocatedLetters, Locations, StoredFields, UnreadLetter};
 pub use crate::exchange::names_delayed_type;
 use crate::ids::{
     ConsumerId, ExchangeName, Incarnation, MessageId, Millis, NodeId, QueueId, QueueName, RequestId,

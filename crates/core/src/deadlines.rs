@@ -1,7 +1,7 @@
 //! The index of all timers. Those that clients can observe fire first, in time order; those that only free memory fire
 //! after them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::exchange::ExchangeId;
 use crate::ids::{ClientId, ConsumerId, QueueId, SessionId, Timestamp};
@@ -40,6 +40,21 @@ pub(crate) enum Due {
     },
     /// The oldest chunk of a [stream](crate::stream) is removed.
     Retention { queue: QueueId },
+    /// A queue stops waiting for the consumers that it had before a move.
+    MovedConsumers { queue: QueueId },
+}
+
+impl Due {
+    /// The queue during whose move it does not fire.
+    pub(crate) fn paused_with(self) -> Option<QueueId> {
+        match self {
+            Self::Message { queue, .. }
+            | Self::Backlog { queue }
+            | Self::Queue { queue }
+            | Self::Retention { queue } => Some(queue),
+            _ => None,
+        }
+    }
 }
 
 /// An index: rebuilt on restore, equal to what was there before except for the deadlines of [pending deletes](crate::pending_deletes).
@@ -50,8 +65,13 @@ pub(crate) struct Deadlines {
     by_time: BTreeSet<(Timestamp, Due)>,
     /// Deadlines that may be late: they fire only when no other is due.
     windows: BTreeSet<(Timestamp, Due)>,
-    /// Deadlines that have passed while their queue is sealed.
-    suspended: BTreeSet<(Timestamp, Due)>,
+    /// The message deadlines that have passed while their queue was sealed.
+    suspended_messages: Positions<(QueueId, Timestamp)>,
+    /// The queues whose suspended message deadlines fire again. They return to `messages` a few at a time, so that one of the
+    /// queue's deadlines there is always earlier than all that are still suspended.
+    resumed: BTreeSet<QueueId>,
+    /// The other deadlines that have passed while their queue is sealed.
+    suspended: BTreeMap<Due, Timestamp>,
 }
 
 impl Deadlines {
@@ -65,29 +85,57 @@ impl Deadlines {
 
     pub(crate) fn remove(&mut self, at: Timestamp, due: Due) {
         let found = match due {
-            Due::Message { queue, position } => self.messages.remove((at, queue), position),
-            _ => self.home(due).remove(&(at, due)),
+            Due::Message { queue, position } => self.discard_message(at, queue, position),
+            _ => self.home(due).remove(&(at, due)) || self.suspended.remove(&due).is_some(),
         };
-        let found = found || self.suspended.remove(&(at, due));
         debug_assert!(found, "{due:?} is not there");
     }
 
-    /// Keeps a deadline from firing until [`resume`](Self::resume).
-    pub(crate) fn suspend(&mut self, at: Timestamp, due: Due) {
-        self.remove(at, due);
-        self.suspended.insert((at, due));
+    /// Removes a message's deadline. Returns false if it is not there.
+    #[inline]
+    pub(crate) fn discard_message(&mut self, at: Timestamp, queue: QueueId, position: u64) -> bool {
+        let found = self.messages.remove((at, queue), position)
+            || self.suspended_messages.remove((queue, at), position);
+        if !self.resumed.is_empty() && self.resumed.contains(&queue) {
+            self.resume_messages(queue);
+        }
+        found
     }
 
-    pub(crate) fn resume(&mut self) {
-        for (at, due) in std::mem::take(&mut self.suspended) {
-            self.insert(at, due);
+    /// Keeps a deadline of a sealed queue from firing until the queue resumes.
+    pub(crate) fn suspend(&mut self, queue: QueueId, at: Timestamp, due: Due) {
+        if let Due::Message { position, .. } = due {
+            self.resumed.remove(&queue);
+            (self.messages).move_word((at, queue), position, &mut self.suspended_messages, (queue, at));
+        } else {
+            self.remove(at, due);
+            self.suspended.insert(due, at);
         }
     }
 
-    /// Removes a message's deadline if it is there.
-    pub(crate) fn discard_message(&mut self, at: Timestamp, queue: QueueId, position: u64) {
-        if !self.messages.remove((at, queue), position) {
-            self.suspended.remove(&(at, Due::Message { queue, position }));
+    /// Lets the suspended deadlines of a queue fire again, except those of its messages.
+    pub(crate) fn resume(&mut self, queue: QueueId) {
+        for due in [
+            Due::Backlog { queue },
+            Due::Queue { queue },
+            Due::Retention { queue },
+        ] {
+            if let Some(at) = self.suspended.remove(&due) {
+                self.insert(at, due);
+            }
+        }
+    }
+
+    /// Lets the suspended deadlines of a queue's messages fire again. It returns the first of them to `messages`, and runs again
+    /// whenever a deadline of the queue is removed.
+    #[cold]
+    pub(crate) fn resume_messages(&mut self, queue: QueueId) {
+        match self.suspended_messages.first_from((queue, Timestamp(0))) {
+            Some(((of, at), position)) if of == queue => {
+                (self.suspended_messages).move_word((queue, at), position, &mut self.messages, (at, queue));
+                self.resumed.insert(queue);
+            }
+            _ => drop(self.resumed.remove(&queue)),
         }
     }
 
@@ -115,13 +163,11 @@ impl Deadlines {
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (Timestamp, Due)> {
-        let others = self
-            .by_time
-            .iter()
-            .chain(&self.windows)
-            .chain(&self.suspended)
-            .copied();
-        self.messages.iter().map(of_message).chain(others)
+        let suspended_messages = self.suspended_messages.iter();
+        let suspended_messages = suspended_messages.map(|((queue, at), position)| ((at, queue), position));
+        let messages = self.messages.iter().chain(suspended_messages).map(of_message);
+        let others = self.by_time.iter().chain(&self.windows).copied();
+        (messages.chain(others)).chain(self.suspended.iter().map(|(due, at)| (*at, *due)))
     }
 
     /// The first deadline that clients can observe, then the first that may be late.

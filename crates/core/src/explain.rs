@@ -16,13 +16,15 @@ impl Broker {
             return Some(Vec::new());
         }
         let paused = queue.head.paused.then_some(Obstacle::Paused);
+        let elsewhere = self.letters_for_other_placements(queue);
         let others = [
             queue.is_idle().then_some(Obstacle::Empty),
             self.nobody_asks(id),
             queue.groups_busy(),
             queue.not_due(),
             queue.all_leased(),
-            queue.waiting_letters(),
+            elsewhere.map(|(target, messages)| Obstacle::DeadLetterTargetElsewhere { messages, target }),
+            queue.waiting_letters(elsewhere.map_or(0, |(_, messages)| messages)),
             queue.refuses_all().then_some(Obstacle::Full),
         ];
         let obstacles = paused.into_iter().chain(queue.reached_limits());
@@ -91,8 +93,8 @@ impl Queue {
         self.tallies.live().count == 0
     }
 
-    fn waiting_letters(&self) -> Option<Obstacle> {
-        let messages = self.backlog.len() as u64;
+    fn waiting_letters(&self, for_other_placements: u64) -> Option<Obstacle> {
+        let messages = self.backlog.len() as u64 - for_other_placements;
         (messages > 0).then_some(Obstacle::DeadLetterBacklog { messages })
     }
 

@@ -189,13 +189,13 @@ impl Broker {
         let mut messages = Vec::new();
         for queue in self.salvaged_queues() {
             let stored = |content| self.stored_after(last_shared, queue, content);
-            messages.extend(queue.records.iter().filter_map(|(_, record)| {
+            messages.extend(queue.records.iter().filter_map(|(position, record)| {
                 Some(StoredMessage {
                     due_at: match record.state {
                         State::Delayed { until } => wall(until),
                         _ => None,
                     },
-                    expires_at: wall(record.expires_at),
+                    expires_at: wall(self.expiry_of(queue.head.id, position, record)),
                     ..stored(record.content())?
                 })
             }));

@@ -46,6 +46,14 @@ pub fn check(broker: &Broker) -> Vec<Violation> {
     checker.ensure(broker.usage == broker.recount_usage(), || {
         "the usage of vhosts and users is not that of their queues".into()
     });
+    checker.ensure(broker.placement_index == broker.recount_placement_index(), || {
+        "the index of links, placements and seals is not that of the queues and exchanges".into()
+    });
+    checker.ensure(
+        (broker.ttl_extensions.iter())
+            .all(|(queue, all)| broker.queues.contains_key(queue) && !all.is_empty()),
+        || "the TTLs of a deleted queue are being extended".into(),
+    );
     checker.ensure(broker.schedules.is_consistent(), || {
         "schedules by time are not the schedules".into()
     });
@@ -187,6 +195,9 @@ impl Checker<'_> {
             timed.all(|record| record.is_some_and(|it| matches!(it.state, State::Delayed { .. }))),
             || format!("queue {name}: a message with a delivery time is not delayed"),
         );
+        if let Some(at) = queue.awaits_consumers_until() {
+            self.deadlines.push((at, Due::MovedConsumers { queue: id }));
+        }
         if let Some(at) = queue.suspects_wait.and_then(Period::end) {
             self.deadlines.push((at, Due::Suspects { queue: id }));
         }
@@ -347,7 +358,8 @@ impl Checker<'_> {
         if !queue.head.settings.single_active_consumer {
             attached.clear();
         }
-        let expected = usize::from(!attached.is_empty());
+        let is_vacant = queue.head.active.is_none() && queue.awaits_active_consumer();
+        let expected = usize::from(!attached.is_empty() && !is_vacant);
         let before = attached.len();
         attached.retain(|(_, consumer)| queue.head.active != Some(*consumer));
         let is_one_of_them = before - attached.len() == expected;

@@ -72,7 +72,7 @@ impl Broker {
         error: &str,
         delay: Millis,
     ) {
-        if self.record(queue, position).is_expired(self.now) && !self.held(queue).is_sealed() {
+        if self.is_expired(queue, position, self.record(queue, position)) && !self.held(queue).is_sealed() {
             self.expire(queue, position);
             return;
         }
@@ -175,6 +175,7 @@ impl Broker {
     }
 
     pub(crate) fn change(&mut self, queue: QueueId, position: u64, change: impl FnOnce(&mut Record)) {
+        self.catch_up_ttl(queue, position);
         self.unindex_record(queue, position);
         let record = self.held_mut(queue).records.get_mut(position);
         let record = record.expect("the caller saw it");
@@ -187,6 +188,7 @@ impl Broker {
     }
 
     pub(crate) fn take(&mut self, id: QueueId, position: u64) -> Record {
+        self.catch_up_ttl(id, position);
         self.unindex_record(id, position);
         let record = self.held_mut(id).remove(position);
         self.count_bytes(id, -Tally::of(&record).bytes.cast_signed());

@@ -14,6 +14,7 @@ use std::collections::BTreeSet;
 
 use crate::broker::Broker;
 use crate::deadlines::Due;
+use crate::exchange::Node;
 use crate::ids::{Millis, QueueId, SessionId, ShardId, Timestamp};
 use crate::session::Ending;
 use crate::version::MachineVersion;
@@ -75,11 +76,16 @@ impl Broker {
 
     /// The idle times in a placement start again when its outage ends.
     pub(crate) fn set_unavailable(&mut self, shards: &BTreeSet<ShardId>) {
-        let expiring = self
-            .queues
-            .iter()
-            .filter(|(_, queue)| queue.head.expires_at > Some(self.now));
-        let affected = Vec::from_iter(expiring.map(|(id, _)| *id).filter(|id| self.is_in_outage(*id)));
+        let records =
+            (self.placements.unavailable.iter()).filter_map(|shard| self.placements.shards.get(shard));
+        let placements = BTreeSet::from_iter(records.map(|record| &record.placement));
+        let members = (placements.into_iter()).flat_map(|name| self.placement_index.members_of(name));
+        let affected = Vec::from_iter(members.filter_map(|member| match member {
+            Node::Queue(id) if self.held(id).head.expires_at > Some(self.now) && self.is_in_outage(id) => {
+                Some(id)
+            }
+            _ => None,
+        }));
         self.placements.unavailable.clone_from(shards);
         affected.into_iter().for_each(|id| self.note_use(id));
     }

@@ -262,6 +262,15 @@ pub const REPLICAS_PER_NODE_MAX: usize = 16;
 /// Most leases that one move takes along. The root records each, in one entry.
 pub const MOVED_LEASES_MAX: usize = 250_000;
 
+/// How long the target of a move keeps the state of consumers that have not subscribed there, and waits for the single active one.
+pub const MOVED_CONSUMERS_WAIT: Millis = Millis(3_000);
+
+/// Most TTLs that one entry extends by the pause of a move, from machine version 6 on.
+pub const TTLS_EXTENDED_PER_ENTRY_MAX: usize = 4_096;
+
+/// Most messages that one entry reads to find those.
+pub const TTLS_VISITED_PER_ENTRY_MAX: usize = 65_536;
+
 /// Most changes of a shard's definitions in one entry.
 pub const DEFINITIONS_PER_ENTRY_MAX: usize = 256;
 

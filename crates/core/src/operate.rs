@@ -23,6 +23,7 @@ use crate::ids::{MessageId, Millis, QueueId, QueueName, Timestamp};
 use crate::limits::{OPERATE_MESSAGES_MAX, SPAN_MAX};
 use crate::outcome::{MessageState, Outcome, Rejection, RemovalReason, Reply};
 use crate::queue::{Extra, Record, State, Tally, check_label, check_span, invalid};
+use crate::version::MachineVersion;
 
 /// A message's state before a redrive, kept for undo. Persisted in snapshots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -297,6 +298,8 @@ impl Broker {
         let (id, tally) = (record.id, Tally::of(record));
         if live {
             self.check_capacity(target, tally, &Reservations::default())?;
+        } else if self.version >= MachineVersion::V6 {
+            self.check_takes_messages(target)?;
         }
         let group = self.group_name(queue, position);
         let (from, to) = (

@@ -50,6 +50,15 @@ pub(crate) struct PendingDeleteHead {
 impl Broker {
     /// Moves the `count` messages in the selected states from a queue to the pending deletes.
     pub(crate) fn defer_delete(&mut self, id: QueueId, count: u64, deleted: impl Fn(&State) -> bool) {
+        self.defer(id, count, deleted, false);
+    }
+
+    /// As [`defer_delete`](Self::defer_delete), for all messages of a queue, which live on in another group.
+    pub(crate) fn defer_delete_of_moved(&mut self, id: QueueId) {
+        self.defer(id, self.held(id).tallies.all().count, |_| true, true);
+    }
+
+    fn defer(&mut self, id: QueueId, count: u64, deleted: impl Fn(&State) -> bool, is_moved: bool) {
         if count == 0 {
             return;
         }
@@ -63,7 +72,12 @@ impl Broker {
         let (removed, garbage) = queue.split_off(count, deleted);
         self.garbage.extend(garbage);
         let with_dedup_id = removed.iter().filter(|(_, record)| record.dedup_id().is_some());
-        for (_, record) in with_dedup_id.take(dedup_ids - queue.lookup.dedup_ids()) {
+        // The windows of moved messages are discarded with them.
+        let removed_ids = match is_moved && self.version >= MachineVersion::V6 {
+            true => 0,
+            false => dedup_ids - queue.lookup.dedup_ids(),
+        };
+        for (_, record) in with_dedup_id.take(removed_ids) {
             queue.dedup.left(id, record, RemovalReason::Deleted);
             self.exchanges.message_left(id, record, RemovalReason::Deleted);
         }
@@ -81,7 +95,7 @@ impl Broker {
         let head = PendingDeleteHead {
             queue: id,
             name: queue.head.name.clone(),
-            is_moved: false,
+            is_moved,
         };
         self.pending_deletes.queue.push_back(PendingDelete {
             head,
@@ -95,9 +109,11 @@ impl Broker {
         Some(std::mem::take(&mut self.garbage)).filter(|garbage| !garbage.is_empty())
     }
 
-    pub(crate) fn pending_deletes_deadline(&self) -> Option<Timestamp> {
+    /// When the pending deletes and the extensions of TTLs need another entry, if any are left.
+    pub(crate) fn background_work_deadline(&self) -> Option<Timestamp> {
         let PendingDeletes { queue, chunks } = &self.pending_deletes;
-        (!queue.is_empty() || !chunks.is_empty()).then(|| self.now.after(PAUSE))
+        let has_work = !queue.is_empty() || !chunks.is_empty() || !self.ttl_extensions.is_empty();
+        has_work.then(|| self.now.after(PAUSE))
     }
 
     /// The first deadline that is due. Those of pending deletes are skipped, because a node that has restored a snapshot lacks them.
@@ -107,8 +123,8 @@ impl Broker {
             let (at, due) = self.deadlines.due(self.now)?;
             if self.is_of_pending_delete(due) {
                 self.deadlines.remove(at, due);
-            } else if self.is_of_sealed_queue(due) {
-                self.deadlines.suspend(at, due);
+            } else if let Some(queue) = self.sealed_queue_of(due) {
+                self.deadlines.suspend(queue, at, due);
             } else {
                 return Some(due);
             }

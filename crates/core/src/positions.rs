@@ -57,11 +57,32 @@ impl<K: Copy + Ord> Positions<K> {
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (K, u64)> {
-        self.words.iter().flat_map(|(&(key, base), &word)| {
-            let without_lowest = |word: &u64| Some(word & (word - 1)).filter(|rest| *rest != 0);
-            std::iter::successors(Some(word), without_lowest)
-                .map(move |rest| (key, base + u64::from(rest.trailing_zeros())))
-        })
+        self.words.iter().flat_map(positions_in)
+    }
+
+    /// The positions under one key.
+    pub(crate) fn of(&self, key: K) -> impl Iterator<Item = u64> {
+        let words = self.words.range((key, 0)..=(key, u64::MAX));
+        words.flat_map(positions_in).map(|(_, position)| position)
+    }
+
+    /// The first pair whose key is this one or a later one.
+    pub(crate) fn first_from(&self, key: K) -> Option<(K, u64)> {
+        self.words.range((key, 0)..).flat_map(positions_in).next()
+    }
+
+    /// Moves a position, and those that share its word, to another set.
+    pub(crate) fn move_word<L: Copy + Ord>(
+        &mut self,
+        key: K,
+        position: u64,
+        to: &mut Positions<L>,
+        to_key: L,
+    ) {
+        let (base, _) = split(position);
+        if let Some(word) = self.words.remove(&(key, base)) {
+            *to.words.entry((to_key, base)).or_default() |= word;
+        }
     }
 
     /// How many there are. Walks the words.
@@ -87,6 +108,12 @@ impl<K> Default for Positions<K> {
             words: BTreeMap::new(),
         }
     }
+}
+
+fn positions_in<K: Copy>((&(key, base), &word): (&(K, u64), &u64)) -> impl Iterator<Item = (K, u64)> {
+    let without_lowest = |word: &u64| Some(word & (word - 1)).filter(|rest| *rest != 0);
+    std::iter::successors(Some(word), without_lowest)
+        .map(move |rest| (key, base + u64::from(rest.trailing_zeros())))
 }
 
 /// The first position of its word, and its bit in that.

@@ -123,6 +123,7 @@ impl Broker {
             queue.follow_offset_min();
         }
         self.queues.insert(id, queue);
+        self.index_node(Node::Queue(id));
         self.count_queue(id, 1);
         self.note_use(id);
     }
@@ -179,6 +180,7 @@ impl Broker {
         }
         // The update may name another user as the one who declared it.
         self.count_queue(id, -1);
+        self.unindex_node(Node::Queue(id));
         self.change_queue_window(id, |queue| {
             if settings.dedup_window == Millis(0) {
                 queue.dedup.clear();
@@ -186,6 +188,7 @@ impl Broker {
             queue.set_settings(settings);
             queue.follow_offset_min();
         });
+        self.index_node(Node::Queue(id));
         self.count_queue(id, 1);
         self.follow_limits(id, &before);
         if single_active_changed {
@@ -304,6 +307,7 @@ impl Broker {
         self.note_former_owner(placement.as_ref(), self.name_of_node(Node::Queue(id)));
         self.revisions.remove(&Node::Queue(id));
         self.count_queue(id, -1);
+        self.unindex_node(Node::Queue(id));
         self.queues.remove(&id);
         self.queues_with_unread.remove(&id);
         count

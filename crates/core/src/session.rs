@@ -442,8 +442,10 @@ impl Broker {
             self.redeliver_moved(session, id, queue_id);
         }
         self.note_use(queue_id);
-        self.refresh_recipient(session, id);
-        self.take_over(session, id);
+        if !self.restore_moved_consumer(queue_id, session, id) {
+            self.refresh_recipient(session, id);
+            self.take_over(session, id);
+        }
         Ok(Reply::Done)
     }
 
@@ -451,8 +453,7 @@ impl Broker {
     pub(crate) fn redeliver_moved(&mut self, session: SessionId, consumer: ConsumerId, queue: QueueId) {
         let held = &self.sessions.by_id[&session];
         let (SessionHead { node, epoch, .. }, from) = (held.head, &self.queues[&queue]);
-        let positions = held.leases.iter().filter(|(of, _)| *of == (consumer, queue));
-        let leases = positions.filter_map(|(_, position)| {
+        let leases = held.leases.of((consumer, queue)).filter_map(|position| {
             let record = from.records.get(position)?;
             let lease = record
                 .lease()

@@ -122,7 +122,7 @@ impl Broker {
         let Some(held) = self.queues.get_mut(&queue) else {
             return;
         };
-        if held.head.active.is_none() {
+        if held.head.active.is_none() && !held.awaits_active_consumer() {
             held.head.active = held.standby.pop_first().map(|(_, first)| first);
         }
     }

@@ -30,7 +30,7 @@ use crate::fork::Forks;
 use crate::ids::{ClientId, ConsumerId, MessageId, QueueId, SessionId, Timestamp};
 use crate::leadership::LeadershipStart;
 use crate::pending_deletes::PendingDeletes;
-use crate::placement::{Moves, Placements, ShardRole};
+use crate::placement::{AwaitedConsumers, Moves, Placements, ShardRole, TtlExtensions};
 use crate::poison::Period;
 use crate::policy::PolicyTable;
 use crate::queue::{GroupHead, Head, Pages, Record};
@@ -64,6 +64,7 @@ pub struct Snapshot {
     schedules: Vec<Arc<Schedule>>,
     placements: Placements,
     moves: Moves,
+    ttl_extensions: TtlExtensions,
     sites: Sites,
     forks: Forks,
     moved_contents: Pages<MovedContent>,
@@ -97,6 +98,7 @@ struct SavedQueue {
     buckets: Pages<Bucket>,
     isolated: BTreeSet<u64>,
     suspects_wait: Option<Period>,
+    awaited_consumers: Option<Box<AwaitedConsumers>>,
     stream: Option<Box<Stream>>,
 }
 
@@ -165,6 +167,7 @@ impl Broker {
                     buckets: queue.buckets.clone(),
                     isolated: queue.isolated.clone(),
                     suspects_wait: queue.suspects_wait,
+                    awaited_consumers: queue.awaited_consumers.clone(),
                     stream: queue.stream.clone(),
                 })
                 .collect(),
@@ -189,6 +192,7 @@ impl Broker {
             schedules: self.schedules(None).cloned().collect(),
             placements: self.placements.clone(),
             moves: self.moves.clone(),
+            ttl_extensions: self.ttl_extensions.clone(),
             sites: self.sites.clone(),
             forks: self.forks.clone(),
             moved_contents: self.moved_contents.entries.clone(),

@@ -50,6 +50,15 @@
 //! | 5 | a new queue stores its type, which may be stream | `queues`, `stream` |
 //! | 6 | a transaction may have more messages, settlements and copies | `transact` |
 //! | 6 | a subscriber whose lease has expired is paused | `timed_out` |
+//! | 6 | a move carries the buckets of rate limits and the state of consumers, and each dedup id once | `placement::transfer` |
+//! | 6 | an import is refused if its shard has never had one of its queues | `placement::transfer` |
+//! | 6 | a move of exchanges copies their dedup ids, also without queues, and the root keeps none of a placed exchange | `placement::moves` |
+//! | 6 | the recovery of a shard undoes a move from or to it | `placement::moves` |
+//! | 6 | an entry extends a limited number of TTLs by the pause of a move | `placement::ttl` |
+//! | 6 | discarding the source of a move does not mark its dedup ids as deleted | `pending_deletes` |
+//! | 6 | the declare of a policy's target waits until the policy has been applied | `placement::rules` |
+//! | 6 | in a shard, a dead letter waits until the root has confirmed that its missing targets do not exist | `dead_letter::locate` |
+//! | 6 | undoing a redrive puts no message into a queue that is moving, or in another placement | `operate` |
 //!
 //! Each branch compares with [`MachineVersion::V1`] or a later constant and has a row here. Versions 1 to 5 are
 //! released and frozen, so a new command, rule or shape needs a later one.
@@ -62,7 +71,7 @@ use crate::access::AccessChange;
 use crate::codec::v1;
 use crate::command::{Command, ExchangeKind, Selector, SettingsPatch, Target};
 use crate::limits::{CREDIT_MAX, UNLIMITED_CREDIT};
-use crate::placement::{MoveStep, PlacementChange};
+use crate::placement::{MoveStep, PlacementChange, ShardChange};
 use crate::policy::QueueType;
 use crate::sites::SiteChange;
 
@@ -150,6 +159,13 @@ impl Command {
                 settlements,
                 publishes,
             } if crate::transact::is_large(settlements, publishes) => MachineVersion::V6,
+            Self::ChangePlacement(change)
+                if matches!(**change, PlacementChange::Move(MoveStep::VerifiedSwitch { .. })) =>
+            {
+                MachineVersion::V6
+            }
+            Self::ChangeShard(ShardChange::Import(import)) if import.needs_v6() => MachineVersion::V6,
+            Self::ChangeShard(ShardChange::RouteLetters(_)) => MachineVersion::V6,
             Self::ChangePlacement(change)
                 if matches!(
                     **change,

@@ -1,13 +1,19 @@
 //! The leader's part in dead-lettering, in the root and in each shard.
 //!
 //! It reads the contents of dead letters whose route needs a key or headers that the state does not keep, and proposes
-//! those fields. It also replicates the alarm and the quotas of all groups, at which dead letters make no copies.
+//! those fields. In a shard, it looks up in the root the targets that the shard does not have.
+//!
+//! It also replicates the alarm and the quotas of all groups, at which dead letters make no copies.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_core::command::{Command, CopyLimits, StoredFields, UnreadLetter};
+use quorate_core::command::{
+    Command, CopyLimits, Destination, LocatedLetters, Locations, StoredFields, UnreadLetter,
+};
 use quorate_core::ids::{ExchangeName, QueueId, VhostName};
+use quorate_core::placement::ShardChange;
 use quorate_core::{Broker as State, MachineVersion};
 use tokio::time::Instant;
 
@@ -71,8 +77,12 @@ impl DeadLetterRouter {
                 .and_then(|name| VhostName::new(name.vhost()).ok());
             (vhost.unwrap_or_default(), state.routes_by_header(""))
         });
-        let mut letters = std::collections::BTreeMap::new();
+        let mut letters = BTreeMap::new();
         for letter in unread {
+            if letter.kept.is_some() {
+                letters.insert(letter.position, letter.kept);
+                continue;
+            }
             // The message has left meanwhile, or the node is failing.
             let Ok(stored) = self
                 .member
@@ -98,11 +108,38 @@ impl DeadLetterRouter {
             });
             letters.insert(letter.position, fields);
         }
-        let command = Command::RouteLetters { queue, letters };
+        let missing = (self.member.consensus()).with_state(|state| state.missing_targets(queue, &letters));
+        let command = match missing.is_empty() {
+            true => Command::RouteLetters { queue, letters },
+            false => {
+                let locations = self.locate(missing).await;
+                Command::ChangeShard(ShardChange::RouteLetters(Box::new(LocatedLetters {
+                    queue,
+                    letters,
+                    locations,
+                })))
+            }
+        };
         self.member
             .shard()
             .propose_own_as_leader(command, PROPOSE_WITHIN)
             .await
+    }
+
+    /// An outdated root may say that a target exists, because the dead letter then only waits. It may not say that one does not.
+    async fn locate(&self, targets: BTreeSet<Destination>) -> Locations {
+        let groups = self.member.groups();
+        let look_up = || {
+            groups.look_at_root(|root| {
+                Locations::from_iter(targets.iter().map(|target| (target.clone(), root.locate(target))))
+            })
+        };
+        let mut locations = look_up();
+        if locations.values().any(Option::is_none) && groups.root().catch_up_if_possible().await {
+            return look_up();
+        }
+        locations.retain(|_, location| location.is_some());
+        locations
     }
 
     async fn replicate_copy_limits(&self) {

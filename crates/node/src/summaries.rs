@@ -396,6 +396,7 @@ fn merge(known: &mut Obstacle, mut other: Obstacle) {
             Obstacle::NoConsumer { ready: count }
             | Obstacle::MaxLeased { ready: count, .. }
             | Obstacle::NoCredit { in_flight: count, .. }
+            | Obstacle::DeadLetterTargetElsewhere { messages: count, .. }
             | Obstacle::DeadLetterBacklog { messages: count } => (vec![count], None),
             Obstacle::GroupsBusy { groups, messages } => (vec![groups, messages], None),
             Obstacle::Isolation { ready, until } => (vec![ready], until.as_mut()),

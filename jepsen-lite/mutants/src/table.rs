@@ -465,6 +465,18 @@ pub const MUTANTS: &[Mutant] = &[
         hunts: &[MOVES],
     },
     Mutant {
+        name: "move-survives-recovery",
+        does: "switches to the unverified copy of a move, although one of its shards was recovered meanwhile",
+        breaks: &["I50"],
+        hunts: &[MIXED],
+    },
+    Mutant {
+        name: "dead-letter-skips-other-placement",
+        does: "routes a dead letter without the targets that its shard does not have",
+        breaks: &["I50"],
+        hunts: &[MIXED],
+    },
+    Mutant {
         name: "stream-hides-gap",
         does: "does not tell a reader that retention has overtaken it",
         breaks: &["I47"],

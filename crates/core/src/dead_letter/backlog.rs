@@ -3,7 +3,7 @@
 //! From machine version 5 on, those that wait for the same full queue form a line. Only the first of each line is retried, so a full
 //! target costs one attempt per retry and holds up only its own dead letters.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 
 use crate::ids::QueueId;
@@ -12,10 +12,12 @@ use crate::queue::Pages;
 /// Dereferences to the positions of all waiting dead letters.
 #[derive(Debug, Default)]
 pub(crate) struct Backlog {
-    /// By position: the full queue that a dead letter waits for. Persisted in snapshots. The other fields are indexes.
+    /// By position: the queue that a dead letter waits for, which is full or in another placement.
+    /// Persisted in snapshots. The other fields are indexes.
     pub(crate) full_targets: Pages<QueueId>,
     all: BTreeSet<u64>,
-    lines: BTreeSet<(QueueId, u64)>,
+    /// By target. No line is empty.
+    lines: BTreeMap<QueueId, BTreeSet<u64>>,
     /// Those that are in no line, and the first of each line.
     retried: BTreeSet<u64>,
 }
@@ -26,7 +28,7 @@ impl Backlog {
         self.all.insert(position);
         if let Some(&target) = self.full_targets.get(position) {
             let first = self.first_in_line(target);
-            self.lines.insert((target, position));
+            self.lines.entry(target).or_default().insert(position);
             match first {
                 Some(first) if first < position => return,
                 Some(first) => drop(self.retried.remove(&first)),
@@ -40,7 +42,12 @@ impl Backlog {
         self.all.remove(&position);
         self.retried.remove(&position);
         if let Some(target) = self.full_targets.remove(position) {
-            self.lines.remove(&(target, position));
+            if let Some(line) = self.lines.get_mut(&target)
+                && line.remove(&position)
+                && line.is_empty()
+            {
+                self.lines.remove(&target);
+            }
             self.retried.extend(self.first_in_line(target));
         }
     }
@@ -67,18 +74,24 @@ impl Backlog {
         self.retried.range(from..).next().copied()
     }
 
+    /// Each target that dead letters wait for, and their number.
+    pub(super) fn line_lengths(&self) -> impl Iterator<Item = (QueueId, u64)> {
+        self.lines
+            .iter()
+            .map(|(target, line)| (*target, line.len() as u64))
+    }
+
     /// Whether the indexes follow from the positions and their full targets.
     pub(crate) fn is_consistent(&self) -> bool {
         let mut rebuilt = Self::default();
         self.iter()
             .for_each(|position| rebuilt.copy_from(self, *position));
-        self.full_targets.count() == self.lines.len()
+        self.full_targets.count() == self.lines.values().map(BTreeSet::len).sum::<usize>()
             && (&rebuilt.lines, &rebuilt.retried) == (&self.lines, &self.retried)
     }
 
     fn first_in_line(&self, target: QueueId) -> Option<u64> {
-        let mut line = self.lines.range((target, 0)..=(target, u64::MAX));
-        line.next().map(|(_, position)| *position)
+        self.lines.get(&target)?.first().copied()
     }
 }
 

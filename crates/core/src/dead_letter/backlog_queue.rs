@@ -89,8 +89,10 @@ impl Broker {
         self.revise(settings.placement.as_ref(), Node::Queue(id));
         self.note_former_owner(settings.placement.as_ref(), self.name_of_node(Node::Queue(id)));
         self.names.insert(name.clone(), id);
+        self.unindex_node(Node::Queue(id));
         let head = &mut self.held_mut(id).head;
         (head.name, head.settings) = (name, settings.into());
+        self.index_node(Node::Queue(id));
     }
 
     /// In the root: the backlog queues that are in placements.

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::StoredFields;
 use crate::broker::Broker;
 use crate::exchange::Exchanges;
 use crate::ids::{ExchangeName, QueueId};
@@ -52,6 +53,12 @@ impl Exchanges {
             headers: headers.map(|all| self.named_headers(all)).unwrap_or_default(),
             generation: headers.map(|_| self.header_generation),
         }
+    }
+
+    /// [`fields`](Self::fields) of a message whose content the leader has read.
+    pub(super) fn fields_of(&self, stored: &StoredFields) -> Fields {
+        let (exchange, headers) = (stored.exchange.as_ref(), stored.headers.as_ref());
+        self.fields(exchange, &stored.routing_key, &stored.extra_keys, headers)
     }
 
     /// Whether these fields have every header that a binding names.

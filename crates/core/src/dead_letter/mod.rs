@@ -10,6 +10,8 @@
 //! only those for the same target; before machine version 5, it holds up all. One that is unroutable, or too large even for an
 //! empty target, holds up none. So no message is lost and no limit is exceeded.
 //!
+//! A dead letter whose route names a target in another placement waits too, also if its other targets could take it (`locate`).
+//!
 //! Two settings change this. With `discard_dead_letters`, a dead letter that has no target is dropped. With
 //! `dead_letter_history`, a rejected message may return to queues that it has left, as in a retry through a queue with
 //! a TTL.
@@ -18,6 +20,7 @@ mod backlog;
 mod backlog_queue;
 mod copy_limits;
 mod fields;
+mod locate;
 mod unread;
 
 use std::collections::BTreeMap;
@@ -30,11 +33,13 @@ pub(crate) use self::backlog::Backlog;
 pub(crate) use self::copy_limits::Ceilings;
 pub use self::copy_limits::CopyLimits;
 pub(crate) use self::fields::{Fields, KeptFields};
+use self::locate::check_absent;
+pub use self::locate::{LocatedLetters, Locations};
 pub(crate) use self::unread::Unread;
 pub use self::unread::{LettersOf, StoredFields, UnreadLetter};
 use crate::broker::Broker;
 use crate::capacity::Evictions;
-use crate::command::Settings;
+use crate::command::{Destination, Settings};
 use crate::deadlines::Due;
 use crate::effect::{DeadLetter, DeadReason};
 use crate::event::Change;
@@ -79,6 +84,8 @@ enum Blocked {
     Alone,
     /// Its route depends on fields that are not in memory, or on an earlier dead letter's that are not.
     Unread,
+    /// Its route names a target that this shard does not have, and the root has not been asked for it.
+    Unlocated,
     ForGood,
 }
 
@@ -94,7 +101,14 @@ impl Broker {
     ) {
         let held = self.held(queue);
         let route = match held.unread.is_empty() {
-            true => self.dead_letter_route(queue, position, reason, held.fields.get(position), evictions),
+            true => self.dead_letter_route(
+                queue,
+                position,
+                reason,
+                held.fields.get(position),
+                None,
+                evictions,
+            ),
             false => Err(Blocked::Unread),
         };
         self.finish_dead_letter(queue, position, reason, route, evictions);
@@ -125,7 +139,7 @@ impl Broker {
             {
                 self.send_letter(queue, position, reason, &DeadLetterRoute::default(), evictions);
             }
-            Err(Blocked::Unread) => {
+            Err(Blocked::Unread | Blocked::Unlocated) => {
                 self.die(queue, position, reason, true);
                 self.read_letter(queue, position);
             }
@@ -167,6 +181,7 @@ impl Broker {
         position: u64,
         reason: DeadReason,
         fields: Option<Arc<Fields>>,
+        locations: Option<&Locations>,
         evictions: &Evictions,
     ) -> Result<DeadLetterRoute, Blocked> {
         let (mut routed, letter) = (Routed::default(), self.record(queue, position));
@@ -174,10 +189,16 @@ impl Broker {
         if self.version > MachineVersion::V1 {
             self.copies += routed.steps / STEPS_PER_COPY;
         }
-        found?;
         let Routed {
-            mut queues, flows, ..
+            mut queues,
+            flows,
+            missing,
+            ..
         } = routed;
+        if let Err(Blocked::NoTarget { .. }) = found {
+            check_absent(&missing, locations)?;
+        }
+        found?;
         let letter = self.record(queue, position);
         let may_cycle = self.held(queue).head.settings.allows_cycle(reason);
         let circular = |target| {
@@ -189,7 +210,11 @@ impl Broker {
         }
         let weary =
             !may_cycle && letter.deaths() >= DEATHS_MAX || evictions.queues.len() >= DISPLACEMENTS_MAX;
-        if queues.is_empty() || weary {
+        if weary {
+            return Err(Blocked::ForGood);
+        }
+        if queues.is_empty() {
+            check_absent(&missing, locations)?;
             return Err(Blocked::ForGood);
         }
         if queues
@@ -216,6 +241,7 @@ impl Broker {
                 target.filter(|_| self.version >= MachineVersion::V5),
             ));
         }
+        check_absent(&missing, locations)?;
         let targets = queues.into_iter().collect();
         Ok(DeadLetterRoute {
             targets,
@@ -235,20 +261,23 @@ impl Broker {
         routed: &mut Routed,
     ) -> Result<(), Blocked> {
         let queue = self.held(queue);
+        // Only a backlog queue drops a dead letter whose only target is missing, so no other needs to ask the root.
+        let mut no_target = |target: Destination| {
+            if queue.head.settings.is_backlog_queue() && self.locates_targets() {
+                routed.missing.push(target);
+            }
+            Blocked::NoTarget { for_all: true }
+        };
         if let Some(name) = &queue.head.settings.dead_letter_queue {
-            let target = self
-                .addressable_queue(name)
-                .ok_or(Blocked::NoTarget { for_all: true })?;
+            let target = self.addressable_queue(name);
+            let target = target.ok_or_else(|| no_target(Destination::Queue(name.clone())))?;
             routed.queues.insert(target);
         } else if let Some(name) = &queue.head.settings.dead_letter_exchange {
             if self.copies >= COPIES_PER_ENTRY {
                 return Err(Blocked::TargetFull(None));
             }
-            let exchange = self
-                .exchanges
-                .names
-                .get(name)
-                .ok_or(Blocked::NoTarget { for_all: true })?;
+            let exchange = self.exchanges.names.get(name);
+            let exchange = exchange.ok_or_else(|| no_target(Destination::Exchange(name.clone())))?;
 
             let published = self.published(letter, fields);
             let headers = Headers {
@@ -398,7 +427,7 @@ impl Broker {
             unreachable!("a backlog is of dead messages");
         };
         let fields = held.fields.get(position);
-        let route = self.dead_letter_route(queue, position, reason, fields, &Evictions::default());
+        let route = self.dead_letter_route(queue, position, reason, fields, None, &Evictions::default());
         self.finish_retry(queue, position, reason, route);
     }
 
@@ -427,6 +456,10 @@ impl Broker {
             }
             Err(Blocked::Unread) => {
                 self.read_backlog(queue, position);
+                self.retry_later(queue, position);
+            }
+            Err(Blocked::Unlocated) => {
+                self.locate_backlog(queue, position);
                 self.retry_later(queue, position);
             }
             Err(Blocked::TargetFull(None) | Blocked::NoTarget { for_all: true }) => {

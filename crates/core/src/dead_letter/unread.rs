@@ -3,7 +3,7 @@
 //! They wait as backlog, in the order in which they died, and later dead letters of their queue wait behind them. The leader
 //! reads their contents and proposes [`RouteLetters`](crate::command::Command::RouteLetters).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -11,13 +11,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::broker::Broker;
 use crate::capacity::Evictions;
-use crate::command::Command;
+use crate::command::{Command, DEFAULT_EXCHANGE};
+use crate::hash::encoded_len;
 use crate::ids::{ExchangeName, MessageId, QueueId, QueueName, Timestamp};
-use crate::limits::{DISTINCT_FIELDS_MAX, LETTER_BYTES_PER_READ, LETTERS_PER_READ};
+use crate::limits::{DISTINCT_FIELDS_MAX, LETTER_BYTES_PER_READ, LETTERS_PER_READ, PASSED_OVER_MAX};
 use crate::outcome::{Outcome, Reply};
 use crate::queue::{Queue, State};
 
-use super::Blocked;
+use super::{Blocked, Locations};
 
 /// A dead letter that waits for its fields. Persisted in snapshots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,7 +29,7 @@ pub(crate) struct Unread {
 }
 
 /// A dead letter whose content the leader should read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnreadLetter {
     /// In its queue.
     pub position: u64,
@@ -36,6 +37,8 @@ pub struct UnreadLetter {
     pub id: MessageId,
     /// The length of its content.
     pub content_bytes: u32,
+    /// Set if the state has all that its route needs, so that only its targets must be looked up, and its content is not read.
+    pub kept: Option<StoredFields>,
 }
 
 /// What the content of a dead letter says. Persisted.
@@ -135,11 +138,15 @@ impl Broker {
             .map_while(|position| {
                 let record = self.record(id, position);
                 let is_within = bytes < LETTER_BYTES_PER_READ;
-                bytes += u64::from(record.content_bytes);
+                let kept = queue.kept_keys(position).filter(|_| self.locates_targets());
+                bytes += kept
+                    .as_ref()
+                    .map_or(record.content_bytes.into(), |kept| encoded_len(kept) as u64);
                 is_within.then_some(UnreadLetter {
                     position,
                     id: record.id,
                     content_bytes: record.content_bytes,
+                    kept,
                 })
             });
         Some((id, letters.collect()))
@@ -150,12 +157,13 @@ impl Broker {
         &mut self,
         queue: QueueId,
         letters: &BTreeMap<u64, Option<StoredFields>>,
+        locations: &Locations,
     ) -> Outcome {
         for _ in 0..LETTERS_PER_READ {
             let held = self.queues.get(&queue).filter(|it| !it.is_sealed());
             let first = held.and_then(|it| it.unread.iter().next());
             let Some((number, &letter)) = first else { break };
-            if !self.route_unread(queue, letter, letters) {
+            if !self.route_unread(queue, letter, letters, locations) {
                 break;
             }
             let unread = &mut self.held_mut(queue).unread;
@@ -173,6 +181,7 @@ impl Broker {
         queue: QueueId,
         letter: Unread,
         letters: &BTreeMap<u64, Option<StoredFields>>,
+        locations: &Locations,
     ) -> bool {
         let (held, position) = (self.held(queue), letter.position);
         let state = held.records.get(position).map(|record| &record.state);
@@ -192,12 +201,7 @@ impl Broker {
             self.die(queue, position, reason, false);
             return true;
         };
-        let fields = Arc::new(self.exchanges.fields(
-            stored.exchange.as_ref(),
-            &stored.routing_key,
-            &stored.extra_keys,
-            stored.headers.as_ref(),
-        ));
+        let fields = Arc::new(self.exchanges.fields_of(stored));
         // Beyond the usual number, so that a dead letter that stays in the backlog is not read at every retry.
         let kept = &mut self.held_mut(queue).fields;
         kept.remove(position);
@@ -206,7 +210,7 @@ impl Broker {
             return true;
         }
         let evictions = &mut Evictions::default();
-        match self.dead_letter_route(queue, position, reason, Some(fields), evictions) {
+        match self.dead_letter_route(queue, position, reason, Some(fields), Some(locations), evictions) {
             Err(Blocked::Unread) => return false,
             route if letter.is_retry => self.finish_retry(queue, position, reason, route),
             route => self.finish_dead_letter(queue, position, reason, route, evictions),
@@ -222,13 +226,23 @@ impl Broker {
 
     /// A retry has stopped at this position. The dead letters behind it are likely to lack their fields too.
     pub(super) fn read_backlog(&mut self, id: QueueId, from: u64) {
+        let positions = self.held(id).backlog.range(from..).take(LETTERS_PER_READ);
+        self.read_for_retry(id, positions.copied().collect());
+    }
+
+    /// A retry has stopped at a dead letter whose targets must be looked up. That repeats every second while they stay in another
+    /// placement, so it asks for few others: those that this round may pass over, and the next ones, which may be free to go.
+    pub(super) fn locate_backlog(&mut self, id: QueueId, from: u64) {
+        let (backlog, count) = (&self.held(id).backlog, PASSED_OVER_MAX as usize + 1);
+        let retried = std::iter::successors(Some(from), |last| backlog.next_retried(last + 1));
+        let next = backlog.range(from..).copied();
+        self.read_for_retry(id, retried.take(count).chain(next.take(count)).collect());
+    }
+
+    fn read_for_retry(&mut self, id: QueueId, positions: BTreeSet<u64>) {
         let queue = self.held_mut(id);
-        let last = queue
-            .unread
-            .last_position()
-            .and_then(|last| queue.unread.get(last));
-        if last.is_none_or(|last| !last.is_retry) {
-            for position in Vec::from_iter(queue.backlog.range(from..).take(LETTERS_PER_READ).copied()) {
+        if queue.unread.last().is_none_or(|last| !last.is_retry) {
+            for position in positions {
                 queue.push_unread(position, true);
             }
             self.queues_with_unread.insert(id);
@@ -237,6 +251,21 @@ impl Broker {
 }
 
 impl Queue {
+    /// The kept fields of a message, if the queue dead-letters through the default exchange, which reads only keys.
+    fn kept_keys(&self, position: u64) -> Option<StoredFields> {
+        let exchange = self.head.settings.dead_letter_exchange.as_ref()?;
+        let fields = self
+            .fields
+            .get(position)
+            .filter(|_| exchange.as_str() == DEFAULT_EXCHANGE)?;
+        Some(StoredFields {
+            exchange: fields.exchange.clone(),
+            routing_key: fields.routing_key.clone().unwrap_or_default(),
+            extra_keys: fields.extra_keys.clone(),
+            headers: None,
+        })
+    }
+
     fn push_unread(&mut self, position: u64, is_retry: bool) {
         let number = self.unread.last_position().map_or(0, |last| last + 1);
         self.unread.insert(number, Unread { position, is_retry });

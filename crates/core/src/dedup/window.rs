@@ -103,6 +103,17 @@ impl Window {
         Some(newest.at.after(span.time).rounded_up(DEDUP_SWEEP))
     }
 
+    /// Merges an entry that a move brings with the same one from another partition or an earlier copy. Returns false if there is
+    /// none.
+    pub(crate) fn merge(&mut self, copy: &DedupEntry) -> bool {
+        let own = (self.by_id.get(&copy.dedup_id)).and_then(|number| self.remembered.get_mut(*number));
+        let Some(own) = own.filter(|own| own.first.as_moved() == copy.first.as_moved()) else {
+            return false;
+        };
+        own.removal = copy.removal.or(own.removal);
+        true
+    }
+
     /// Whether an id of this time would be the newest.
     pub(crate) fn is_no_later_than(&self, at: Timestamp) -> bool {
         let newest = self

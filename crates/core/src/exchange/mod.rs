@@ -260,6 +260,7 @@ impl Broker {
             unroutable: 0,
             duplicates: 0,
         }));
+        self.index_node(Node::Exchange(id));
     }
 
     pub(crate) fn update_exchange(&mut self, name: &ExchangeName, patch: &ExchangeSettingsPatch) -> Outcome {
@@ -288,12 +289,14 @@ impl Broker {
         let name = self.exchanges.held(id).head.name.clone();
         let settings = self.under_policies(name.vhost(), name.as_str(), declared);
         self.revise_for_exchange(id, &name, settings.placement.as_ref());
+        self.unindex_node(Node::Exchange(id));
         self.change_exchange_window(id, |exchange| {
             if settings.dedup_window == Millis(0) {
                 exchange.dedup.clear();
             }
             exchange.head.settings = settings;
         });
+        self.index_node(Node::Exchange(id));
     }
 
     pub(crate) fn delete_exchange(&mut self, name: &ExchangeName, if_unused: bool) -> Outcome {
@@ -331,6 +334,7 @@ impl Broker {
         }
         self.exchanges.unbind_all_to(Node::Exchange(id));
         self.change_exchange_window(id, |exchange| exchange.dedup.clear());
+        self.unindex_node(Node::Exchange(id));
         let removed = self.exchanges.by_id.remove(&id).expect("it was held above");
         self.exchanges
             .count_header_names(&removed.head.settings.hash_header, -1);

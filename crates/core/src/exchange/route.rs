@@ -5,7 +5,7 @@ use std::ops::Bound;
 
 use super::{ExchangeId, Headers, Node, Router};
 use crate::broker::Broker;
-use crate::command::NewMessage;
+use crate::command::{Destination, NewMessage};
 use crate::ids::{ExchangeName, QueueId, QueueName};
 use crate::limits::ROUTE_STEPS_MAX;
 use crate::version::MachineVersion;
@@ -44,6 +44,8 @@ pub(crate) struct Routed {
     pub(crate) has_read_headers: bool,
     /// The last message took more than [`ROUTE_STEPS_MAX`], so its queues are incomplete.
     pub(crate) is_cut_short: bool,
+    /// In a shard: the queues and alternate exchanges that the last message's route names, and that the shard does not have.
+    pub(crate) missing: Vec<Destination>,
     /// Set by the caller: the message stops in the first [delay queue](super::delay) on each path.
     is_delayed: bool,
 }
@@ -59,6 +61,7 @@ impl Broker {
         routed: &mut Routed,
     ) {
         routed.queues.clear();
+        routed.missing.clear();
         routed.is_cut_short = false;
         let mut seen = BTreeSet::from([exchange]);
         let mut ahead = vec![exchange];
@@ -113,9 +116,12 @@ impl Broker {
                     .visit(key, headers, steps_left - searched, &mut follow);
                 if exchange.head.settings.by_queue_name
                     && let Ok(name) = QueueName::join(exchange.head.name.vhost(), key)
-                    && let Some(queue) = self.addressable_queue(&name)
                 {
-                    follow(Node::Queue(queue));
+                    match self.addressable_queue(&name) {
+                        Some(queue) => follow(Node::Queue(queue)),
+                        None if self.locates_targets() => routed.missing.push(Destination::Queue(name)),
+                        None => {}
+                    }
                 }
             }
             routed.steps += searched + STEPS_PER_BINDING;
@@ -127,9 +133,15 @@ impl Broker {
             flow.received += 1;
             if !fitted {
                 flow.unroutable += 1;
-                let alternate = exchange.head.settings.alternate.as_ref();
-                let alternate = alternate.and_then(|name| self.exchanges.names.get(name));
-                ahead.extend(alternate.copied().filter(|next| seen.insert(*next)));
+                if let Some(name) = &exchange.head.settings.alternate {
+                    match self.exchanges.names.get(name) {
+                        Some(next) => ahead.extend(seen.insert(*next).then_some(*next)),
+                        None if self.locates_targets() => {
+                            routed.missing.push(Destination::Exchange(name.clone()))
+                        }
+                        None => {}
+                    }
+                }
             }
         }
     }

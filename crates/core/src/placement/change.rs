@@ -130,6 +130,9 @@ impl Broker {
                 id,
                 revision,
             } => {
+                if self.shard_record(*shard)?.is_recovering {
+                    self.cancel_move_for_recovery();
+                }
                 let record = self.shard_record(*shard)?;
                 record.register(*node, *since, *id, index)?;
                 let name = record.placement.clone();
@@ -154,6 +157,7 @@ impl Broker {
             }
             PlacementChange::Recover { shard, node, since } => {
                 self.shard_record(*shard)?.recover(*node, *since, index);
+                self.cancel_move_for_recovery();
             }
             PlacementChange::Restart(shard, node) => match self.shard_record(*shard)? {
                 record if record.is_ready => return Err(invalid("shard", "it has started".to_owned())),

@@ -48,6 +48,15 @@ pub struct Define {
 }
 
 impl Define {
+    /// The queues and exchanges that it removes or defines. None stands for a binding.
+    pub(crate) fn subjects(&self) -> impl Iterator<Item = Option<Node>> {
+        self.changes.iter().map(|change| match change {
+            Change::RemoveQueue(id) | Change::Queue(id, _) => Some(Node::Queue(*id)),
+            Change::RemoveExchange(id) | Change::Exchange(id, _) => Some(Node::Exchange(*id)),
+            Change::Unbind(_) | Change::Bind(_) => None,
+        })
+    }
+
     /// The revision of its placement in the root that it follows from.
     #[must_use]
     pub fn revision(&self) -> u64 {
@@ -95,7 +104,7 @@ struct ExchangeDefinition {
 }
 
 impl Broker {
-    /// In the root: what a shard should have. Walks through all queues and exchanges.
+    /// In the root: what a shard should have. Walks through the placement's queues, and all exchanges.
     #[must_use]
     pub fn definitions(&self, shard: ShardId) -> Option<Definitions> {
         let placement = self.placements.of_shard(shard)?;
@@ -115,8 +124,10 @@ impl Broker {
         let is_here = |name: &Option<_>, node| {
             name.as_ref() == Some(&placement.name) || arriving.is_some_and(|it| it.includes(node))
         };
-        for head in self.queues.values().map(|queue| &queue.head) {
-            if is_here(&head.settings.placement, Node::Queue(head.id)) {
+        let members = self.placement_index.members_of(&placement.name);
+        for member in members.chain(arriving.into_iter().flat_map(|current| current.members(self))) {
+            if let Node::Queue(id) = member {
+                let head = &self.held(id).head;
                 let queue = QueueDefinition {
                     name: head.name.clone(),
                     settings: self.settings_in_shard(&head.settings, placement, partition as u64),
@@ -385,7 +396,7 @@ impl Broker {
                         let (seal, settings) = (None, queue.settings.clone());
                         self.insert_queue(*id, &queue.name, Settings { seal, ..settings });
                         // A bind can bring back a queue that has left, without a seal.
-                        self.moves.departed.remove(id);
+                        self.moves.departed.remove(*id);
                     }
                 }
                 self.set_seal(*id, queue.settings.seal);

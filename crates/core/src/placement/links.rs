@@ -2,18 +2,15 @@
 //!
 //! The default exchange links only a queue whose dead letters it routes by a fixed key.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use super::ROOT;
 use crate::broker::Broker;
 use crate::command::{DEFAULT_EXCHANGE, Destination, ExchangeSettings, PUBSUB_EXCHANGE, REPLY_TO, Settings};
 use crate::exchange::Node;
-use crate::ids::{ExchangeName, PlacementName, QueueName, VhostName};
+use crate::ids::{PlacementName, QueueName, VhostName};
 use crate::outcome::Rejection;
 use crate::version::MachineVersion;
-
-/// The links of one vhost, in both directions.
-pub(super) struct Links(BTreeMap<Node, Vec<Node>>);
 
 /// A link between an existing queue or exchange and one that is being declared or changed.
 pub(super) struct Link {
@@ -22,45 +19,62 @@ pub(super) struct Link {
     role: &'static str,
 }
 
-impl Links {
+impl Broker {
     /// These, and all that is linked to them, directly or not.
     pub(super) fn component(&self, of: impl IntoIterator<Item = Node>) -> BTreeSet<Node> {
-        let (mut found, mut ahead) = (BTreeSet::new(), Vec::from_iter(of));
+        self.component_if(of, |_| true).expect("every member is admitted")
+    }
+
+    /// As [`component`](Self::component), but None at the first member that is not admitted. `admits` sees a member once for
+    /// each link to it.
+    pub(super) fn component_if(
+        &self,
+        of: impl IntoIterator<Item = Node>,
+        mut admits: impl FnMut(Node) -> bool,
+    ) -> Option<BTreeSet<Node>> {
+        let mut found = BTreeSet::from_iter(of);
+        let mut ahead = Vec::from_iter(found.iter().copied());
+        if !ahead.iter().all(|node| admits(*node)) {
+            return None;
+        }
         while let Some(node) = ahead.pop() {
-            if found.insert(node) {
-                ahead.extend(self.0.get(&node).into_iter().flatten());
-            }
-        }
-        found
-    }
-}
-
-impl Broker {
-    /// Walks through the queues, exchanges and bindings of a vhost.
-    pub(super) fn links(&self, vhost: &VhostName) -> Links {
-        let mut links = BTreeMap::<Node, Vec<Node>>::new();
-        for node in self.nodes_in(vhost) {
-            let (target, bound) = match node {
-                Node::Queue(id) => (self.dead_letter_link(&self.held(id).head.settings), None),
-                Node::Exchange(id) => {
-                    let exchange = self.exchanges.held(id);
-                    (
-                        self.alternate_link(&exchange.head.settings),
-                        Some(&exchange.bindings),
-                    )
+            for other in self.linked_to(node) {
+                if !admits(other) {
+                    return None;
                 }
-            };
-            let bound = bound.into_iter().flat_map(|bindings| bindings.iter());
-            let bound = bound.filter_map(|binding| self.node(&binding.destination).ok());
-            for other in bound.chain(target.map(|link| link.other)) {
-                links.entry(node).or_default().push(other);
-                links.entry(other).or_default().push(node);
+                ahead.extend(found.insert(other).then_some(other));
             }
         }
-        Links(links)
+        Some(found)
     }
 
-    pub(super) fn nodes_in<'a>(&'a self, vhost: &'a VhostName) -> impl Iterator<Item = Node> + 'a {
+    /// The other end of each link from and to a queue or an exchange.
+    fn linked_to(&self, node: Node) -> impl Iterator<Item = Node> {
+        let target = self.link_target(node).and_then(|target| self.node(&target).ok());
+        let bindings = match node {
+            Node::Queue(_) => None,
+            Node::Exchange(id) => Some(self.exchanges.held(id).bindings.iter()),
+        };
+        let bound = bindings.into_iter().flatten();
+        let bound = bound.filter_map(|binding| self.node(&binding.destination).ok());
+        let bound_from = self.exchanges.sources.get(&node).into_iter().flatten();
+        (target.into_iter().chain(bound))
+            .chain(bound_from.map(|(source, _)| Node::Exchange(*source)))
+            .chain(self.placement_index.sources_of(self.name_of_node(node)))
+    }
+
+    /// The dead-letter target of a queue, or the alternate of an exchange. It need not exist.
+    pub(super) fn link_target(&self, node: Node) -> Option<Destination> {
+        match node {
+            Node::Queue(id) => self.held(id).head.settings.dead_letter_target(),
+            Node::Exchange(id) => {
+                let alternate = self.exchanges.held(id).head.settings.alternate.clone();
+                alternate.map(Destination::Exchange)
+            }
+        }
+    }
+
+    pub(crate) fn nodes_in<'a>(&'a self, vhost: &'a VhostName) -> impl Iterator<Item = Node> + 'a {
         let queues = self.queue_names_in(vhost, None).map(|name| self.names[name]);
         let exchanges = (self.exchange_names_in(vhost, None)).map(|name| self.exchanges.names[name]);
         queues.map(Node::Queue).chain(exchanges.map(Node::Exchange))
@@ -81,28 +95,17 @@ impl Broker {
         Some(Link { other, role })
     }
 
-    /// The links that lead to a name which is being declared. Walks through the queues and exchanges.
-    pub(super) fn links_to(&self, new: &Destination) -> Vec<Link> {
-        let queues = self.queues.values().map(|queue| &queue.head);
-        let queues = queues
-            .filter(|head| self.version >= MachineVersion::V4 && head.settings.sends_dead_letters_to(new))
-            .map(|head| Link {
-                other: Node::Queue(head.id),
-                role: "its dead-letter source",
-            });
-        let alternate = match new {
-            Destination::Exchange(name) => Some(name),
-            Destination::Queue(_) => None,
-        };
-        let exchanges = alternate.into_iter().flat_map(|name| {
-            let heads = self.exchanges.by_id.values().map(|exchange| &exchange.head);
-            heads.filter(move |head| head.settings.alternate.as_ref() == Some(name))
-        });
-        let exchanges = exchanges.map(|head| Link {
-            other: Node::Exchange(head.id),
-            role: "its source exchange",
-        });
-        queues.chain(exchanges).collect()
+    /// The links that lead to a name which is being declared.
+    pub(super) fn links_to(&self, new: &Destination) -> impl Iterator<Item = Link> {
+        let sources = self.placement_index.sources_of(new.clone());
+        sources.filter_map(|other| {
+            let role = match other {
+                Node::Queue(_) if self.version < MachineVersion::V4 => return None,
+                Node::Queue(_) => "its dead-letter source",
+                Node::Exchange(_) => "its source exchange",
+            };
+            Some(Link { other, role })
+        })
     }
 
     /// Refuses a link to another placement, and names the move that allows it.
@@ -176,16 +179,6 @@ impl Settings {
     /// Whether each dead letter goes to the queue that its own routing key names.
     pub(super) fn routes_dead_letters_by_own_key(&self) -> bool {
         self.dead_letter_exchange.is_some() && self.dead_letter_target().is_none()
-    }
-
-    /// It compares texts first, because a declare asks this of every queue.
-    fn sends_dead_letters_to(&self, target: &Destination) -> bool {
-        let names = [
-            self.dead_letter_queue.as_ref().map(QueueName::as_str),
-            self.dead_letter_exchange.as_ref().map(ExchangeName::as_str),
-            self.dead_letter_routing_key.as_deref(),
-        ];
-        names.contains(&Some(target.name())) && self.dead_letter_target().as_ref() == Some(target)
     }
 
     /// The queue that all dead letters go to, directly or through the default exchange.

@@ -9,17 +9,26 @@
 //! | `change` | the root's commands for placements and replicas |
 //! | `rules` | which placement a declare gets, and what cannot cross placements or partitions |
 //! | `links` | what must stay in one placement |
+//! | `index` | finds queues and exchanges by link target, placement or seal |
 //! | `define` | derives a shard's definitions from the root's, and applies them |
 //! | `former_owners` | which shards must drop a name before a change of it returns |
 //! | `delete_check` | lets the root delete a placed queue only if it is empty |
 //! | `plan`, `moves` | what a move to another placement includes, and its steps in the root |
-//! | `seal`, `transfer` | holds the queues of a move still, and copies their state |
+//! | `seal`, `departures` | holds the queues of a move still, and remembers those that have left |
+//! | `transfer`, `consumers` | exports and imports their state |
+//! | `copier`, `inventory` | divides that state among the targets, and verifies the copy |
+//! | `ttl` | extends TTLs by the pause |
 
 mod change;
+mod consumers;
+mod copier;
 mod define;
 mod delete_check;
+mod departures;
 mod divide;
 mod former_owners;
+mod index;
+mod inventory;
 mod links;
 mod moves;
 mod plan;
@@ -28,6 +37,7 @@ mod seal;
 mod shard;
 mod share;
 mod transfer;
+mod ttl;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,11 +45,15 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 pub use self::change::PlacementChange;
+pub(crate) use self::consumers::AwaitedConsumers;
+pub use self::copier::Copier;
 pub(crate) use self::define::ShardRole;
 pub use self::define::{Define, Definitions};
 pub use self::delete_check::{DeleteCheck, DeleteCheckStep};
 pub use self::divide::{Division, Excess};
 pub(crate) use self::former_owners::FormerOwners;
+pub(crate) use self::index::PlacementIndex;
+pub use self::inventory::{Inventory, MovedExchangeCounts};
 pub use self::moves::{
     Arrival, CopiedLease, EndedMove, Move, MoveRequest, MoveStep, MovedLease, Moves, PlacedBy,
 };
@@ -49,6 +63,7 @@ pub use self::seal::Seal;
 pub use self::shard::ShardChange;
 pub use self::share::{Droppable, PartitionUse, Share};
 pub use self::transfer::{Cursor, Export, Import, Item};
+pub(crate) use self::ttl::{TtlExtension, TtlExtensions};
 use crate::broker::Broker;
 use crate::command::Destination;
 use crate::exchange::Node;
@@ -325,24 +340,21 @@ impl Broker {
         }
     }
 
-    /// Builds the index of revisions after a restore.
-    pub(crate) fn index_revisions(&mut self) {
+    /// Builds the indexes of placed queues and exchanges after a restore.
+    pub(crate) fn index_placements(&mut self) {
+        self.placement_index = self.recount_placement_index();
         let revisions = self.placements.by_name.values().flat_map(|placement| {
-            let placed = self.placed_in(&placement.name);
-            placed.filter_map(|placed| Some((self.node(&placed).ok()?, placement.revision)))
+            let members = self.placement_index.members_of(&placement.name);
+            members.map(|member| (member, placement.revision))
         });
         self.revisions = revisions.collect();
         self.forget_former_names();
     }
 
-    /// The queues and exchanges of a placement. Walks through all of them.
+    /// The queues, and then the exchanges, of a placement.
     pub fn placed_in<'a>(&'a self, name: &'a PlacementName) -> impl Iterator<Item = Destination> + 'a {
-        let queues = self.queues.values().map(|queue| &queue.head);
-        let queues = queues.filter(move |head| head.settings.placement.as_ref() == Some(name));
-        let exchanges = self.exchanges.by_id.values().map(|exchange| &exchange.head);
-        let exchanges = exchanges.filter(move |head| head.settings.placement.as_ref() == Some(name));
-        let queues = queues.map(|head| Destination::Queue(head.name.clone()));
-        queues.chain(exchanges.map(|head| Destination::Exchange(head.name.clone())))
+        let members = self.placement_index.members_of(name);
+        members.map(|member| self.name_of_node(member))
     }
 }
 

@@ -6,13 +6,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
+use quorate_mutants::mutant;
 use serde::{Deserialize, Serialize};
 
-use super::{MovePlan, ROOT, Seal, Selection};
+use super::departures::Departures;
+use super::{MovePlan, MovedExchangeCounts, Placement, ROOT, Seal, Selection};
 use crate::broker::Broker;
 use crate::command::Binding;
+use crate::dedup::Window;
 use crate::exchange::{ExchangeId, Node};
-use crate::ids::{Millis, PlacementName, QueueId, QueueName, SessionId, ShardId, Timestamp, VhostName};
+use crate::ids::{Millis, PlacementName, QueueId, SessionId, ShardId, Timestamp, VhostName};
 use crate::outcome::Rejection;
 use crate::queue::{Recipient, invalid};
 use crate::version::MachineVersion;
@@ -45,7 +48,7 @@ pub struct Moves {
     /// In the root: the shards to which a session's leases were moved.
     holders: BTreeSet<(SessionId, ShardId)>,
     /// The queues that have lately left this group, and when.
-    pub(super) departed: BTreeMap<QueueId, (QueueName, Timestamp)>,
+    pub(super) departed: Departures,
     /// A queue of this group has been sealed. Until then no command is checked against a move.
     pub(super) has_sealed: bool,
 }
@@ -142,7 +145,8 @@ pub enum MoveStep {
         /// A random number.
         copy: u64,
     },
-    /// Commits the move, if this is its current copy.
+    /// Commits the move, if this is its current copy. From machine version 6 on, nodes propose
+    /// [`VerifiedSwitch`](Self::VerifiedSwitch) instead.
     Switch {
         /// As it was started.
         copy: u64,
@@ -158,6 +162,15 @@ pub enum MoveStep {
     },
     /// [`Begin`](Self::Begin) with a [`Move::pause_max`]. From machine version 5 on.
     BeginWithin(MoveRequest, Millis),
+    /// [`Switch`](Self::Switch) to a copy that [has been verified](super::Copier::conclusion). From machine version 6 on.
+    VerifiedSwitch {
+        /// As it was started.
+        copy: u64,
+        /// All leases in that copy.
+        leases: Vec<CopiedLease>,
+        /// What the source shards have counted for the moved exchanges.
+        exchange_counts: MovedExchangeCounts,
+    },
 }
 
 impl Move {
@@ -169,7 +182,7 @@ impl Move {
     }
 
     /// Those that were not deleted meanwhile.
-    fn members(&self, root: &Broker) -> Vec<Node> {
+    pub(super) fn members(&self, root: &Broker) -> Vec<Node> {
         let queues = self.queues.iter().filter(|id| root.queues.contains_key(id));
         let exchanges = (self.exchanges.iter()).filter(|id| root.exchanges.by_id.contains_key(id));
         (queues.copied().map(Node::Queue))
@@ -203,19 +216,63 @@ impl Broker {
         &self.moves
     }
 
-    /// The groups that hold the messages of the running move.
+    /// The groups that hold the state of the running move. Before machine version 6, only those of its queues count.
     #[must_use]
     pub fn sources_of_move(&self) -> BTreeSet<ShardId> {
-        let queues = self
+        let members = self
             .moves
             .current
             .iter()
-            .flat_map(|current| current.queues.iter());
-        let groups = queues.filter(|id| self.queues.contains_key(id)).flat_map(|id| {
-            let placement = self.placement_of_queue_id(*id);
-            placement.map_or(&[ShardId::ROOT][..], |it| &it.shards)
+            .flat_map(|current| current.members(self));
+        let members =
+            members.filter(|member| self.version >= MachineVersion::V6 || matches!(member, Node::Queue(_)));
+        let placements = BTreeSet::from_iter(members.map(|member| self.placement_of_node(member)));
+        let groups = placements.into_iter().flat_map(|name| {
+            let placement = name.and_then(|name| self.placements.by_name.get(name));
+            placement.map_or(&[ShardId::ROOT][..], |placement| &placement.shards)
         });
         groups.copied().collect()
+    }
+
+    /// The queues and exchanges of the running move, also those that were deleted meanwhile.
+    pub(crate) fn members_of_move(&self) -> impl Iterator<Item = Node> {
+        self.moves.current.iter().flat_map(|current| {
+            let queues = current.queues.iter().copied().map(Node::Queue);
+            queues.chain(current.exchanges.iter().copied().map(Node::Exchange))
+        })
+    }
+
+    /// The placement to which the running move goes. None for the root.
+    pub(super) fn target_of_move(&self) -> Option<&Placement> {
+        self.placements
+            .by_name
+            .get(self.moves.current.as_ref()?.to.as_ref()?)
+    }
+
+    /// Why the running move must be undone, if one of its shards is being recovered. That shard may lose a part of the copy.
+    pub(super) fn recovery_in_move(&self) -> Option<String> {
+        if self.version < MachineVersion::V6 || mutant!("move-survives-recovery") {
+            return None;
+        }
+        let is_recovering = |shard: &ShardId| {
+            self.placements
+                .shards
+                .get(shard)
+                .is_some_and(|record| record.is_recovering)
+        };
+        let targets = self
+            .target_of_move()
+            .into_iter()
+            .flat_map(|to| to.shards.iter().copied());
+        let shard = targets.chain(self.sources_of_move()).find(is_recovering)?;
+        Some(format!("shard {shard} was recovered; repeat the move"))
+    }
+
+    /// Runs when the recovery of a shard begins, and before it ends. No switch is accepted in between.
+    pub(super) fn cancel_move_for_recovery(&mut self) {
+        if let Some(reason) = self.recovery_in_move() {
+            self.cancel(&reason);
+        }
     }
 
     pub(super) fn take_step(&mut self, step: &MoveStep) -> Result<(), Rejection> {
@@ -229,8 +286,14 @@ impl Broker {
                 self.seal_members(current);
             }
             MoveStep::Switch { copy, leases } if current.is_some_and(|it| it.copy == *copy) => {
-                let current = self.moves.current.take().expect("it was seen just now");
-                self.switch(current, leases);
+                self.switch_to_copy(leases, &MovedExchangeCounts::default())?;
+            }
+            MoveStep::VerifiedSwitch {
+                copy,
+                leases,
+                exchange_counts,
+            } if current.is_some_and(|current| current.copy == *copy) => {
+                self.switch_to_copy(leases, exchange_counts)?;
             }
             MoveStep::Cancel { id, reason } if current.is_some_and(|it| it.id == *id) => self.cancel(reason),
             _ => return Err(invalid("move", "it has ended".to_owned())),
@@ -258,12 +321,14 @@ impl Broker {
         if self.policies.sweeps.contains_key(&request.vhost) {
             return Err(Rejection::Moving(0));
         }
-        let plan = self.plan_move(&request.vhost, &request.selection, &request.to)?;
+        let plan = self.plan_members(&request.vhost, &request.selection, &request.to)?;
         let begun = Move {
             pause_max,
             ..self.new_move(&request.vhost, &plan, Some(request.clone()))
         };
-        match begun.queues.is_empty() {
+        let has_window = |id: &ExchangeId| self.exchanges.held(*id).head.settings.dedup_window != Millis(0);
+        let has_dedup_ids = self.version >= MachineVersion::V6 && begun.exchanges.iter().any(has_window);
+        match begun.queues.is_empty() && !has_dedup_ids {
             true => self.switch(begun, &[]),
             false => self.seal_members(begun),
         }
@@ -282,11 +347,9 @@ impl Broker {
             return Ok(());
         }
         let vhost = VhostName::new(binding.source.vhost()).expect("it was checked with the name");
-        let links = self.links(&vhost);
         let plan_of = |follower, leader| {
-            let (members, placement) = (links.component([follower]), self.placement_of_node(leader));
-            let may_follow = members.iter().all(|member| self.may_follow(*member, leader));
-            may_follow.then(|| self.plan_of(&members, placement.cloned()))
+            let members = self.component_if([follower], |member| self.may_follow(member, leader))?;
+            Some(self.plan_of(&members, self.placement_of_node(leader).cloned()))
         };
         let plan = match plan_of(to, source) {
             Some(Ok(plan)) => plan,
@@ -310,6 +373,37 @@ impl Broker {
             }
         }
         Ok(())
+    }
+
+    /// The links that a new binding between these ends visits to find what follows it, up to `count_max`.
+    pub(crate) fn links_visited_by_bind(&self, source: Node, to: Node, count_max: usize) -> usize {
+        let mut count = 0;
+        if self.placement_of_node(source) != self.placement_of_node(to) {
+            let mut follows = |follower, leader| {
+                let admits = |member| {
+                    count += 1;
+                    count < count_max && self.may_follow(member, leader)
+                };
+                self.component_if([follower], admits).is_some()
+            };
+            if !follows(to, source) {
+                follows(source, to);
+            }
+        }
+        count
+    }
+
+    /// The links that the plan of a move visits, up to `count_max`.
+    pub(crate) fn links_visited_by_plan(&self, request: &MoveRequest, count_max: usize) -> usize {
+        let Selection::Named(names) = &request.selection else {
+            return self.nodes_in(&request.vhost).take(count_max).count();
+        };
+        let mut count = 0;
+        self.component_if(names.iter().filter_map(|name| self.node(name).ok()), |_| {
+            count += 1;
+            count < count_max
+        });
+        count
     }
 
     fn may_follow(&self, node: Node, leader: Node) -> bool {
@@ -384,6 +478,20 @@ impl Broker {
         }
     }
 
+    fn switch_to_copy(
+        &mut self,
+        leases: &[CopiedLease],
+        exchange_counts: &MovedExchangeCounts,
+    ) -> Result<(), Rejection> {
+        if let Some(problem) = self.recovery_in_move() {
+            return Err(invalid("move", problem));
+        }
+        let current = self.moves.current.take().expect("the caller saw it");
+        self.add_exchange_counts(exchange_counts);
+        self.switch(current, leases);
+        Ok(())
+    }
+
     fn switch(&mut self, ended: Move, leases: &[CopiedLease]) {
         let mut arrivals = self.arrivals(leases);
         let is_requested = ended.request.is_some();
@@ -402,7 +510,13 @@ impl Broker {
             self.set_placement(node, ended.to.clone(), placed_by);
             self.revisions.remove(&node);
             self.revise(ended.to.as_ref(), node);
-            let Node::Queue(id) = node else { continue };
+            let id = match node {
+                Node::Queue(id) => id,
+                Node::Exchange(id) => {
+                    self.discard_window_if_placed(id);
+                    continue;
+                }
+            };
             let (index, leases) = (self.index, arrivals.remove(&id).unwrap_or_default());
             self.moves
                 .arrivals
@@ -468,16 +582,29 @@ impl Broker {
             if self.moves.current.as_ref().is_some_and(|it| it.request.is_none()) {
                 self.set_placement(node, placement.clone(), Some(PlacedBy::Use));
             }
-            if let Node::Queue(id) = node {
-                if placement.is_some() {
-                    self.discard_messages(id);
+            match node {
+                Node::Queue(id) => {
+                    if placement.is_some() {
+                        self.discard_messages(id);
+                    }
+                    self.set_seal(id, None);
                 }
-                self.set_seal(id, None);
+                Node::Exchange(id) => self.discard_window_if_placed(id),
             }
         }
         if let Some(ended) = self.moves.current.take() {
             self.revise_placement(ended.to.as_ref());
             self.record_end(ended, Some(reason.to_owned()));
+        }
+    }
+
+    /// The shards of a placed exchange have its dedup ids. Those in the root would be outdated when it comes back.
+    fn discard_window_if_placed(&mut self, id: ExchangeId) {
+        let exchange = self.exchanges.held(id);
+        if self.version >= MachineVersion::V6 && exchange.head.settings.placement.is_some() {
+            let mut window = Window::default();
+            self.change_exchange_window(id, |exchange| window = std::mem::take(&mut exchange.dedup));
+            self.garbage.push(Box::new(window));
         }
     }
 
@@ -494,6 +621,7 @@ impl Broker {
     }
 
     fn set_placement(&mut self, node: Node, placement: Option<PlacementName>, placed_by: Option<PlacedBy>) {
+        self.unindex_node(node);
         match node {
             Node::Queue(id) => {
                 let settings = Arc::make_mut(&mut self.held_mut(id).head.settings);
@@ -504,6 +632,7 @@ impl Broker {
                 (settings.placement, settings.placed_by) = (placement, placed_by);
             }
         }
+        self.index_node(node);
     }
 }
 
@@ -523,7 +652,9 @@ impl fmt::Display for MoveStep {
                 write!(f, "move {selection} of vhost {vhost} to {to}")
             }
             Self::Copy { id, .. } => write!(f, "start a copy for move {id}"),
-            Self::Switch { .. } => f.write_str("switch the moved queues to their new placement"),
+            Self::Switch { .. } | Self::VerifiedSwitch { .. } => {
+                f.write_str("switch the moved queues to their new placement")
+            }
             Self::Cancel { id, reason } => write!(f, "undo move {id}: {reason}"),
         }
     }

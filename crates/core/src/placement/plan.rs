@@ -51,9 +51,29 @@ impl Broker {
         selection: &Selection,
         to: &PlacementName,
     ) -> Result<MovePlan, Rejection> {
+        let mut plan = self.plan_members(vhost, selection, to)?;
+        if let Selection::Named(_) = selection {
+            let queues = self.queue_names_in(vhost, None);
+            let unlinked = queues.filter(|name| {
+                self.held(self.names[*name])
+                    .head
+                    .settings
+                    .routes_dead_letters_by_own_key()
+            });
+            plan.unlinked_sources = unlinked.cloned().map(Destination::Queue).collect();
+        }
+        Ok(plan)
+    }
+
+    /// A plan without its [`unlinked_sources`](MovePlan::unlinked_sources), for which all queues of the vhost are read.
+    pub(super) fn plan_members(
+        &self,
+        vhost: &VhostName,
+        selection: &Selection,
+        to: &PlacementName,
+    ) -> Result<MovePlan, Rejection> {
         self.check_vhost(vhost)?;
         let to = self.choose_placement(vhost.as_str(), Some(to.clone()))?;
-        let links = self.links(vhost);
         let Selection::Named(names) = selection else {
             let is_fixed = |node: &Node| to.is_some() && self.name_of_node(*node).is_fixed_in_root();
             let divides = to
@@ -62,7 +82,7 @@ impl Broker {
             let is_stream =
                 |node: &Node| matches!(node, Node::Queue(id) if self.held(*id).head.settings.is_stream());
             let staying =
-                links.component((self.nodes_in(vhost)).filter(|it| is_fixed(it) || divides && is_stream(it)));
+                self.component((self.nodes_in(vhost)).filter(|it| is_fixed(it) || divides && is_stream(it)));
             let members = self.nodes_in(vhost).filter(|node| !staying.contains(node));
             let plan = self.plan_of(&members.collect(), to.clone())?;
             let staying = staying.into_iter().filter(|node| !is_fixed(node));
@@ -81,17 +101,7 @@ impl Broker {
         let vhosts = Vec::from_iter(names.iter().map(|name| Some(name.vhost())));
         self.check_scope(vhost.as_str(), &vhosts)?;
         let named = names.iter().map(|name| self.node(name));
-        let plan = self.plan_of(&links.component(named.collect::<Result<Vec<_>, _>>()?), to)?;
-        let is_unlinked = |node: &Node| matches!(node, Node::Queue(id) if self.held(*id).head.settings.routes_dead_letters_by_own_key());
-        let unlinked_sources = self
-            .nodes_in(vhost)
-            .filter(is_unlinked)
-            .map(|node| self.name_of_node(node))
-            .collect();
-        Ok(MovePlan {
-            unlinked_sources,
-            ..plan
-        })
+        self.plan_of(&self.component(named.collect::<Result<Vec<_>, _>>()?), to)
     }
 
     pub(super) fn plan_of(
@@ -136,7 +146,12 @@ impl Broker {
             .to
             .as_ref()
             .map_or(1, |to| self.placements.by_name[to].shards.len());
-        for session in self.sessions.by_id.values() {
+        let consumers = plan.nodes.iter().filter_map(|node| match node {
+            Node::Queue(id) => Some(&self.held(*id).consumers),
+            Node::Exchange(_) => None,
+        });
+        let sessions = BTreeSet::from_iter(consumers.flatten().map(|(session, _)| session));
+        for session in sessions.into_iter().map(|id| &self.sessions.by_id[id]) {
             for group in session.shared_credits.keys() {
                 let sharing = session.consumers.iter().filter(|(id, _)| id.group() == *group);
                 let (moving, others): (Vec<_>, Vec<_>) =

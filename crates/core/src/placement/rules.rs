@@ -65,6 +65,10 @@ impl Broker {
         by_policy: Option<PlacementName>,
         link: Option<Link>,
     ) -> Result<(Option<PlacementName>, Option<PlacedBy>), Rejection> {
+        // The link exists only once the policy has been applied, and then nothing checks it.
+        if self.version >= MachineVersion::V6 && self.is_target_of_unapplied_policy(own) {
+            return Err(Rejection::Moving(0));
+        }
         let links = Vec::from_iter(link.into_iter().chain(self.links_to(own)));
         let is_free = asked.is_none() && !own.is_fixed_in_root();
         let follows = is_free && self.version >= MachineVersion::V4;

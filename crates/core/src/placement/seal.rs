@@ -7,7 +7,6 @@
 //! A command that would change more is refused as [`Moving`](Rejection::Moving), and so is one for a queue that has left. That
 //! outcome is not remembered, so the request can be repeated under its id.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorate_mutants::mutant;
@@ -19,11 +18,12 @@ use crate::command::{
     Command, DEFAULT_EXCHANGE, Destination, Publish, Request, SettingsPatch, Subject, Target,
 };
 use crate::deadlines::Due;
+use crate::dedup::Window;
 use crate::exchange::Node;
 use crate::ids::{Millis, QueueId, QueueName, Timestamp, VhostName};
 use crate::limits::CLIENT_TTL;
 use crate::outcome::Rejection;
-use crate::queue::{Queue, State, Totals};
+use crate::queue::{Garbage, Queue, Totals};
 use crate::version::MachineVersion;
 
 /// For this long after a queue has left the root, a publish that reaches it counts as routed too early. A later one has come
@@ -123,8 +123,7 @@ impl Broker {
                 leases.try_for_each(|((_, queue), _)| self.check_not_sealed(Node::Queue(queue)))
             }
             (_, Subject::Deliveries(name) | Subject::Messages(name)) => {
-                let mut departed = self.moves.departed.iter();
-                let departed = || departed.find_map(|(id, (former, _))| (former == name).then_some(*id));
+                let departed = || self.moves.departed.named(name).next();
                 let id = self.names.get(name).copied().or_else(departed);
                 id.map_or(Ok(()), |id| self.check_is_here(id, CLIENT_TTL))
             }
@@ -160,7 +159,7 @@ impl Broker {
             return self.check_names_no_departed(exchange.vhost(), publish);
         }
         // The definitions of a large move take several entries, and the exchanges go before their sealed queues.
-        match role.partial_revision.is_some() && self.queues.iter().any(|(_, queue)| queue.is_sealed()) {
+        match role.partial_revision.is_some() && !self.placement_index.sealed.is_empty() {
             true => Err(Rejection::Moving(0)),
             false => Ok(()),
         }
@@ -170,16 +169,9 @@ impl Broker {
         let named = publish
             .routing_keys()
             .filter_map(|key| QueueName::join(vhost, key).ok());
-        let missing = BTreeSet::from_iter(named.filter(|name| !self.names.contains_key(name)));
-        if missing.is_empty() {
-            return Ok(());
-        }
-        let mut departed = self
-            .moves
-            .departed
-            .iter()
-            .filter(|(_, (name, _))| missing.contains(name));
-        departed.try_for_each(|(id, _)| self.check_is_here(*id, PUBLISHES_FOLLOW_FOR))
+        let missing = named.filter(|name| !self.names.contains_key(name));
+        let mut departed = missing.flat_map(|name| self.moves.departed.named(&name));
+        departed.try_for_each(|id| self.check_is_here(id, PUBLISHES_FOLLOW_FOR))
     }
 
     pub(crate) fn check_not_sealed(&self, node: Node) -> Result<(), Rejection> {
@@ -195,17 +187,22 @@ impl Broker {
     /// Refuses if a queue is sealed, or has left within this time.
     fn check_is_here(&self, queue: QueueId, within: Millis) -> Result<(), Rejection> {
         self.check_not_sealed(Node::Queue(queue))?;
-        match self.moves.departed.get(&queue) {
-            Some((_, at)) if self.now < at.after(within) => Err(Rejection::Moving(0)),
+        match self.moves.departed.time_of(queue) {
+            Some(at) if self.now < at.after(within) => Err(Rejection::Moving(0)),
             _ => Ok(()),
         }
     }
 
-    /// Whether a deadline waits for the end of a move.
-    pub(crate) fn is_of_sealed_queue(&self, due: Due) -> bool {
-        self.moves.has_sealed
-            && matches!(due, Due::Message { queue, .. } | Due::Backlog { queue } | Due::Queue { queue } | Due::Retention { queue }
-                if self.held(queue).is_sealed())
+    /// The sealed queue for whose move a deadline waits, if it does.
+    pub(crate) fn sealed_queue_of(&self, due: Due) -> Option<QueueId> {
+        due.paused_with()
+            .filter(|queue| self.moves.has_sealed && self.held(*queue).is_sealed())
+    }
+
+    /// The queues that are sealed for a copy, from this one on.
+    pub(super) fn queues_of_copy(&self, copy: u64, from: QueueId) -> impl Iterator<Item = &Queue> {
+        let sealed = self.placement_index.sealed.range(from..).map(|id| self.held(*id));
+        sealed.filter(move |queue| queue.head.settings.seal.is_some_and(|seal| seal.copy == copy))
     }
 
     pub(super) fn set_seal(&mut self, id: QueueId, seal: Option<Seal>) {
@@ -213,12 +210,13 @@ impl Broker {
         if before == seal {
             return;
         }
+        self.unindex_node(Node::Queue(id));
         Arc::make_mut(&mut self.held_mut(id).head.settings).seal = seal;
+        self.index_node(Node::Queue(id));
         self.moves.has_sealed = true;
-        self.deadlines.resume();
         match (before, seal) {
             (_, Some(Seal { is_target: true, .. })) => {
-                self.moves.departed.remove(&id);
+                self.moves.departed.remove(id);
                 if !mutant!("move-keeps-earlier-copy") {
                     self.discard_messages(id);
                 }
@@ -239,6 +237,7 @@ impl Broker {
     fn end_pause(&mut self, id: QueueId, seal: Seal, ended_at: Timestamp) {
         if seal.is_target {
             self.give_up_lease_share(id);
+            self.begin_awaiting_consumers(id);
         }
         let sealed_at = self.wall_offset.to_cluster(seal.began_at);
         let pause = ended_at.since(sealed_at);
@@ -251,30 +250,16 @@ impl Broker {
                 self.extend_until(id, position, lease.until.after(pause));
             }
         }
-        if self.version >= MachineVersion::V5 {
-            self.extend_ttls(id, sealed_at, ended_at);
-        }
-    }
-
-    /// Extends each TTL by the part of a pause in which it has run. That of a delayed message runs from the end of its delay.
-    fn extend_ttls(&mut self, id: QueueId, sealed_at: Timestamp, ended_at: Timestamp) {
-        let extensions = self.held(id).records.iter().filter_map(|(position, record)| {
-            let runs_from = match record.state {
-                State::Delayed { until } if record.failures == 0 => until.max(sealed_at),
-                _ => sealed_at,
-            };
-            let has_run = (runs_from.after(Millis(1))..Timestamp::NEVER).contains(&record.expires_at);
-            (has_run && runs_from < ended_at).then(|| (position, ended_at.since(runs_from)))
-        });
-        for (position, pause) in Vec::from_iter(extensions) {
-            self.change(id, position, |record| {
-                record.expires_at = record.expires_at.after(pause);
-            });
-        }
+        self.extend_ttls(id, sealed_at, ended_at);
     }
 
     /// Restarts deliveries and dead letters. The pause does not count as idle time.
     fn resume_after_move(&mut self, id: QueueId) {
+        self.deadlines.resume(id);
+        // Otherwise they are those of pending deletes, which would all be skipped in one entry.
+        if !self.held(id).records.is_empty() {
+            self.deadlines.resume_messages(id);
+        }
         if !self.held(id).head.settings.auto_delete {
             self.note_use(id);
         }
@@ -285,32 +270,22 @@ impl Broker {
     /// Drops the messages of a queue that has left this group, and remembers that it has.
     pub(super) fn depart(&mut self, id: QueueId) {
         self.discard_messages(id);
-        let (now, name) = (self.now, self.held(id).head.name.clone());
-        // Once for all queues of one move.
-        if self
-            .moves
-            .departed
-            .last_key_value()
-            .is_none_or(|(_, (_, at))| *at != now)
-        {
-            self.moves
-                .departed
-                .retain(|_, (_, at)| now < at.after(CLIENT_TTL));
-        }
-        self.moves.departed.insert(id, (name, now));
+        let name = self.held(id).head.name.clone();
+        self.moves.departed.record(id, name, self.now);
         self.moves.has_sealed = true;
     }
 
     /// Empties a queue whose messages are in another group. Its positions start again, so it must get no message before those
     /// [are dropped](Self::can_import).
     pub(super) fn discard_messages(&mut self, id: QueueId) {
-        let count = self.held(id).tallies.all().count;
-        self.defer_delete(id, count, |_| true);
-        if let Some(deferred) = self.pending_deletes.queue.back_mut().filter(|_| count > 0) {
-            deferred.head.is_moved = true;
-        }
+        self.defer_delete_of_moved(id);
         self.discard_stream(id);
-        self.change_queue_window(id, |queue| queue.dedup.clear());
+        let mut window = Window::default();
+        self.change_queue_window(id, |queue| window = std::mem::take(&mut queue.dedup));
+        self.garbage
+            .extend((window.ids() > 0).then(|| Box::new(window) as Garbage));
+        self.ttl_extensions.remove(&id);
+        self.stop_awaiting_consumers(id);
         self.end_suspects_wait(id);
         self.drop_buckets(id);
         self.queues_with_unread.remove(&id);
@@ -324,12 +299,11 @@ impl Broker {
     pub(crate) fn forget_moves_of(&mut self, id: QueueId) {
         if self.shard_role.is_none() {
             self.moves.arrivals.remove(&id);
-            self.moves.departed.remove(&id);
+            self.moves.departed.remove(id);
         } else if self.held(id).is_sealed() {
             self.depart(id);
         }
-        if self.held(id).is_sealed() {
-            self.deadlines.resume();
-        }
+        self.ttl_extensions.remove(&id);
+        self.stop_awaiting_consumers(id);
     }
 }

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Import, Share};
 use crate::broker::{Broker, Contents};
+use crate::command::LocatedLetters;
 use crate::ids::QueueId;
 use crate::outcome::{Outcome, Reply};
 use crate::session::Ending;
@@ -23,6 +24,8 @@ pub enum ShardChange {
     Recovered,
     /// A part of the copy of a move. The root applies this too.
     Import(Box<Import>),
+    /// Routes dead letters whose targets the leader has looked up in the root. From machine version 6 on.
+    RouteLetters(Box<LocatedLetters>),
 }
 
 impl Broker {
@@ -31,6 +34,9 @@ impl Broker {
             ShardChange::SetShares(shares) => self.set_shares(shares)?,
             ShardChange::Trim(queue, positions) => self.trim(*queue, positions),
             ShardChange::Import(import) => self.import(import, contents)?,
+            ShardChange::RouteLetters(located) => {
+                return self.route_letters(located.queue, &located.letters, &located.locations);
+            }
             ShardChange::Recovered => {
                 for session in Vec::from_iter(self.sessions.by_id.keys().copied()) {
                     self.end_session(session, Ending::Interrupted);
@@ -48,6 +54,7 @@ impl fmt::Display for ShardChange {
             Self::SetShares(shares) => write!(f, "set the shares of {} queues", shares.len()),
             Self::Trim(_, positions) => write!(f, "drop {} messages at a limit", positions.len()),
             Self::Import(import) => write!(f, "import {} messages of a move", import.contents()),
+            Self::RouteLetters(located) => write!(f, "route {} dead letters", located.letters.len()),
             Self::Recovered => f.write_str("end the sessions from before a recovery"),
         }
     }

@@ -1,23 +1,29 @@
 //! The copy of a move: a source exports its sealed queues in pages, and each target group imports its part of them.
 //!
 //! Between the two, times are wall times and message ids name their shard.
+//!
+//! The export names every field of a queue, an exchange, a message and a consumer, without `..`. So a new field does not compile
+//! until it is carried, or a comment says why it need not be.
 
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::consumers::CopiedConsumer;
 use super::{CopiedLease, PARTITION_BITS, Placement};
 use crate::broker::{Broker, Contents};
 use crate::dedup::DedupEntry;
 use crate::event::Change;
-use crate::exchange::ExchangeId;
+use crate::exchange::{Exchange, ExchangeId, Head as ExchangeHead, Node};
 use crate::hash::encoded_len;
 use crate::history::History;
 use crate::ids::{ClientId, MessageId, QueueId, RequestId, ShardId, Timestamp};
 use crate::outcome::{Outcome, Rejection, RemovalReason, Reply};
-use crate::queue::{Queue, Record, State, Totals, invalid};
+use crate::queue::{Extra, Head, Queue, Record, State, Totals, invalid};
+use crate::rate_limit::CopiedBucket;
 use crate::requests::{Admission, Executed};
 use crate::stream::{Chunk, StreamHead};
+use crate::version::MachineVersion;
 use crate::wall_time::DeliveryTime;
 
 /// A page ends with the item that brings it to this many bytes, contents included.
@@ -43,7 +49,27 @@ enum Piece {
     Chunk(QueueId, Box<Chunk>),
     /// Of a stream, after its chunks.
     StreamHead(QueueId, StreamHead),
+    /// From machine version 6 on.
+    Bucket(QueueId, Box<CopiedBucket>),
+    /// From machine version 6 on. Those of a queue come in the order of their turns.
+    Consumer(QueueId, CopiedConsumer),
 }
+
+/// The parts of an export, in order. A [`Cursor`] has their numbers, so new ones go to the end.
+#[derive(Clone, Copy)]
+enum Part {
+    Totals,
+    Messages,
+    QueueDedupIds,
+    ExchangeDedupIds,
+    Requests,
+    Chunks,
+    Buckets,
+    Consumers,
+}
+
+/// Pieces, each with its number among those of its owner.
+type Numbered<'a> = Box<dyn Iterator<Item = (u64, Piece)> + 'a>;
 
 /// A record with what a queue keeps beside it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -146,12 +172,21 @@ impl Item {
                 let group = Some(&it.group).filter(|group| !group.is_empty());
                 (queue, group.or(it.record.dedup_id()))
             }
+            Piece::Bucket(queue, bucket) if !bucket.group.is_empty() => (queue, Some(&bucket.group)),
             _ => return None,
         };
         Some(to.map_or(ShardId::ROOT, |to| match key {
             Some(key) => to.shard_of_key(key.as_bytes()),
             None => to.shard_of_number(queue.declared_at() + u64::from(from.0)),
         }))
+    }
+
+    /// What each of `count` targets gets of an item that all need.
+    pub(super) fn share_among(mut self, count: usize) -> Self {
+        if let Piece::Bucket(_, bucket) = &mut self.0 {
+            bucket.shares = count as u64;
+        }
+        self
     }
 
     /// Of a leased message that is copied between these groups.
@@ -171,6 +206,10 @@ impl Item {
 }
 
 impl Import {
+    pub(crate) fn needs_v6(&self) -> bool {
+        (self.items.iter()).any(|Item(piece)| matches!(piece, Piece::Bucket(..) | Piece::Consumer(..)))
+    }
+
     pub(crate) fn contents(&self) -> usize {
         self.items.iter().filter_map(Item::content).count()
     }
@@ -196,68 +235,169 @@ impl Broker {
     }
 
     fn pieces(&self, copy: u64, from: Cursor) -> impl Iterator<Item = (Cursor, Piece)> {
-        // The first number that is wanted of an owner's items of one kind, if any is.
-        let start = move |kind, owner| match (kind, owner).cmp(&(from.0, from.1)) {
-            std::cmp::Ordering::Less => None,
-            std::cmp::Ordering::Equal => Some(from.2),
-            std::cmp::Ordering::Greater => Some(0),
+        let of_queues = move |part: Part| {
+            let first = from.first_owner(part).map(QueueId);
+            let queues = first
+                .into_iter()
+                .flat_map(move |first| self.queues_of_copy(copy, first));
+            let sources = queues.filter(|queue| queue.head.settings.seal.is_some_and(|seal| !seal.is_target));
+            sources.flat_map(move |queue| {
+                let owner = queue.head.id.0;
+                let pieces = self.pieces_of_queue(queue, part, from.first_number(part, owner));
+                pieces.map(move |(number, piece)| (Cursor(part as u8, owner, number), piece))
+            })
         };
-        let queues = move |kind| {
-            let queues = self.queues.iter().filter(move |(_, queue)| {
-                (queue.head.settings.seal).is_some_and(|seal| seal.copy == copy && !seal.is_target)
-            });
-            queues.filter_map(move |(id, queue)| Some((*id, queue, start(kind, id.0)?)))
-        };
-        let totals =
-            queues(0).map(|(id, queue, _)| (Cursor(0, id.0, 0), Piece::Totals(id, queue.head.totals)));
-        let messages = queues(1).flat_map(|(id, queue, start)| {
-            let message = move |(position, record)| {
-                let message = Box::new(Message::of(queue, position, record));
-                (Cursor(1, id.0, position), Piece::Message(id, message))
-            };
-            queue.records.iter_from(start).map(message)
-        });
-        let queue_windows = queues(2).flat_map(|(id, queue, start)| {
-            let entries = queue.dedup.remembered().iter_from(start);
-            entries.map(move |(number, it)| (Cursor(2, id.0, number), Piece::QueueDedupId(id, it.clone())))
-        });
-        // A shard does not know which of its exchanges move. The target ignores the others.
-        let exchanges = self.exchanges.by_id.iter().filter(|(id, _)| {
-            let current = self.moves.current.as_ref();
-            current.is_none_or(|it| it.includes(crate::exchange::Node::Exchange(**id)))
-        });
-        let exchanges = exchanges.filter_map(move |(id, exchange)| Some((*id, exchange, start(3, id.0)?)));
-        let exchange_windows = exchanges.flat_map(|(id, exchange, start)| {
-            let entries = exchange.dedup.remembered().iter_from(start);
-            entries.map(move |(number, it)| (Cursor(3, id.0, number), Piece::ExchangeDedupId(id, it.clone())))
-        });
-        let first_client = ClientId(if from.0 == 4 { from.1 } else { 0 });
-        let requests = self
-            .requests
-            .executed_from(first_client)
-            .filter_map(move |(id, outcome)| {
-                let cursor = Cursor(4, id.client.0, id.sequence);
-                let reply = outcome.as_ref().ok().filter(|reply| reply.concerns_messages());
-                (cursor >= from).then(|| match outcome {
-                    Err(Rejection::RequestForgotten) => (cursor, Piece::Forgotten(id)),
-                    _ => (cursor, Piece::Request(id, reply.cloned())),
-                })
-            });
-        let chunks = queues(5).flat_map(|(id, queue, start)| {
-            let stream = queue.stream.as_deref();
-            let chunks = (stream.into_iter().flat_map(move |it| it.chunks_at(start)))
-                .map(move |it| (it.offset(), Piece::Chunk(id, Box::new(it.clone()))));
-            let head = stream
-                .filter(|_| queue.head.settings.is_stream())
-                .map(|it| it.head);
-            (chunks.chain(head.map(|it| (it.next_offset, Piece::StreamHead(id, it)))))
-                .map(move |(offset, piece)| (Cursor(5, id.0, offset), piece))
-        });
-        (totals.chain(messages))
-            .chain(queue_windows)
-            .chain(exchange_windows)
-            .chain(requests)
-            .chain(chunks)
+        (of_queues(Part::Totals).chain(of_queues(Part::Messages)))
+            .chain(of_queues(Part::QueueDedupIds))
+            .chain(self.pieces_of_exchanges(from))
+            .chain(self.pieces_of_requests(from))
+            .chain(of_queues(Part::Chunks))
+            .chain(of_queues(Part::Buckets))
+            .chain(of_queues(Part::Consumers))
+    }
+
+    /// One part of a queue's state, from the piece with the number `start` on.
+    fn pieces_of_queue<'a>(&'a self, queue: &'a Queue, part: Part, start: u64) -> Numbered<'a> {
+        let Queue {
+            head:
+                Head {
+                    id,
+                    totals,
+                    // These come with the definitions.
+                    name: _,
+                    settings,
+                    paused: _,
+                    // The root keeps these for placed queues too.
+                    expires_at: _,
+                    has_exclusive_consumer: _,
+                    // These follow from the messages and consumers that arrive.
+                    next_position: _,
+                    next_turn: _,
+                    retry: _,
+                    // `copied_consumers` reads it.
+                    active: _,
+                    // The turns of groups start again, as when all have been idle.
+                    virtual_time: _,
+                    ungrouped_pass: _,
+                },
+            records,
+            dedup,
+            stream,
+            buckets,
+            // `Message::of` reads these.
+            due_times: _,
+            delivery_times: _,
+            groups: _,
+            // `copied_consumers` reads these.
+            consumers: _,
+            awaited_consumers: _,
+            // Each waiting dead letter is retried in the target, which reads its fields from its content and finds its line.
+            backlog: _,
+            fields: _,
+            unread: _,
+            // The isolation of a message starts again when it next breaks a connection. Its attempts are carried.
+            isolated: _,
+            suspects_wait: _,
+            // Indexes, and a count within one entry.
+            order: _,
+            lookup: _,
+            tallies: _,
+            is_limited: _,
+            recipients: _,
+            standby: _,
+            expired_grants: _,
+            burst: _,
+        } = queue;
+        let id = *id;
+        match part {
+            Part::Totals => Box::new(std::iter::once((0, Piece::Totals(id, *totals)))),
+            Part::Messages => Box::new(records.iter_from(start).map(move |(position, record)| {
+                let message = Message::of(queue, position, record, self.expiry_of(id, position, record));
+                (position, Piece::Message(id, Box::new(message)))
+            })),
+            Part::QueueDedupIds => {
+                let entries = dedup.remembered().iter_from(start);
+                Box::new(entries.map(move |(number, entry)| (number, Piece::QueueDedupId(id, entry.clone()))))
+            }
+            Part::Chunks => {
+                let chunks = stream.iter().flat_map(move |stream| stream.chunks_at(start));
+                let chunks =
+                    chunks.map(move |chunk| (chunk.offset(), Piece::Chunk(id, Box::new(chunk.clone()))));
+                let head = stream
+                    .as_ref()
+                    .filter(|_| settings.is_stream())
+                    .map(|stream| stream.head);
+                Box::new(chunks.chain(head.map(|head| (head.next_offset, Piece::StreamHead(id, head)))))
+            }
+            Part::Buckets if self.version >= MachineVersion::V6 => {
+                Box::new(buckets.iter_from(start).filter_map(move |(number, bucket)| {
+                    Some((
+                        number,
+                        Piece::Bucket(id, Box::new(queue.copied_bucket(number, *bucket)?)),
+                    ))
+                }))
+            }
+            Part::Consumers if self.version >= MachineVersion::V6 => {
+                let consumers = self.copied_consumers(queue).split_off(&start).into_iter();
+                Box::new(consumers.map(move |(turn, consumer)| (turn, Piece::Consumer(id, consumer))))
+            }
+            Part::ExchangeDedupIds | Part::Requests | Part::Buckets | Part::Consumers => {
+                Box::new(std::iter::empty())
+            }
+        }
+    }
+
+    /// A shard does not know which of its exchanges move. The target ignores the others.
+    fn pieces_of_exchanges(&self, from: Cursor) -> impl Iterator<Item = (Cursor, Piece)> {
+        let part = Part::ExchangeDedupIds;
+        let first = from.first_owner(part).map(ExchangeId);
+        let exchanges = first
+            .into_iter()
+            .flat_map(|first| self.exchanges.by_id.range(first..));
+        let moving = exchanges.filter(|(id, _)| self.may_move_exchange(**id));
+        moving.flat_map(move |(_, exchange)| {
+            let Exchange {
+                head:
+                    ExchangeHead {
+                        id,
+                        // These come with the definitions. Delayed messages are in a queue that is linked to the exchange.
+                        name: _,
+                        kind: _,
+                        settings: _,
+                        // The root keeps its own counts, and takes over those of shards at the switch.
+                        received: _,
+                        unroutable: _,
+                        duplicates: _,
+                    },
+                dedup,
+                // These come with the definitions too.
+                bindings: _,
+                binding_arguments: _,
+                router: _,
+            } = exchange;
+            let entries = dedup.remembered().iter_from(from.first_number(part, id.0));
+            entries.map(move |(number, entry)| {
+                (
+                    Cursor(part as u8, id.0, number),
+                    Piece::ExchangeDedupId(*id, entry.clone()),
+                )
+            })
+        })
+    }
+
+    fn pieces_of_requests(&self, from: Cursor) -> impl Iterator<Item = (Cursor, Piece)> {
+        let first = from.first_owner(Part::Requests).map(ClientId);
+        let executed = first
+            .into_iter()
+            .flat_map(|first| self.requests.executed_from(first));
+        executed.filter_map(move |(id, outcome)| {
+            let cursor = Cursor(Part::Requests as u8, id.client.0, id.sequence);
+            let reply = outcome.as_ref().ok().filter(|reply| reply.concerns_messages());
+            (cursor >= from).then(|| match outcome {
+                Err(Rejection::RequestForgotten) => (cursor, Piece::Forgotten(id)),
+                _ => (cursor, Piece::Request(id, reply.cloned())),
+            })
+        })
     }
 
     /// In a target group: whether it has dropped all earlier messages of its sealed queues.
@@ -277,6 +417,14 @@ impl Broker {
         };
         if import.items.iter().any(is_outdated) {
             return Err(invalid("copy", "it has ended".to_owned()));
+        }
+        let mut queues = import.items.iter().filter_map(|Item(piece)| piece.queue());
+        if let Some(unknown) = queues.find(|id| self.version >= MachineVersion::V6 && !self.has_known(*id)) {
+            let problem = format!(
+                "shard {} does not have the queue with id {}",
+                import.shard, unknown.0
+            );
+            return Err(invalid("copy", problem));
         }
         if import.grants >= self.grants {
             self.grants = match self.shard_role {
@@ -305,13 +453,10 @@ impl Broker {
                 Piece::StreamHead(id, head) => self.import_stream_head(id, head),
                 Piece::Totals(id, totals) => self.held_mut(id).add_totals(totals),
                 Piece::Message(id, message) => self.import_message(id, *message, key),
-                Piece::QueueDedupId(id, entry) => self.change_queue_window(id, |queue| {
-                    queue.dedup.remember(entry, queue.head.settings.dedup());
-                }),
-                Piece::ExchangeDedupId(id, entry) if self.takes_dedup_id(id, &entry) => {
-                    self.change_exchange_window(id, |it| it.dedup.remember(entry, it.head.settings.dedup()));
-                }
-                Piece::ExchangeDedupId(..) => {}
+                Piece::QueueDedupId(id, entry) => self.import_queue_dedup_id(id, entry),
+                Piece::ExchangeDedupId(id, entry) => self.import_exchange_dedup_id(id, entry),
+                Piece::Bucket(id, bucket) => self.import_bucket(id, &bucket),
+                Piece::Consumer(id, consumer) => self.import_consumer(id, consumer),
                 Piece::Request(id, reply) => self.import_request(id, reply.map(Ok)),
                 Piece::Forgotten(id) => self.import_request(id, Some(Err(Rejection::RequestForgotten))),
             }
@@ -319,11 +464,38 @@ impl Broker {
         Ok(())
     }
 
-    /// The root has every exchange, also those that do not move.
-    fn takes_dedup_id(&self, id: ExchangeId, entry: &DedupEntry) -> bool {
-        let current = self.moves.current.as_ref();
-        current.is_none_or(|it| it.includes(crate::exchange::Node::Exchange(id)))
-            && (self.exchanges.by_id.get(&id)).is_some_and(|it| it.dedup.is_no_later_than(entry.at))
+    /// Whether this group has a queue of a move, or has deleted it. The root has had every queue.
+    fn has_known(&self, queue: QueueId) -> bool {
+        self.queues.contains_key(&queue)
+            || self.shard_role.is_none()
+            || self.moves.departed.time_of(queue).is_some()
+    }
+
+    /// The root has every exchange, also those that do not move. A shard cannot tell.
+    fn may_move_exchange(&self, id: ExchangeId) -> bool {
+        (self.moves.current.as_ref()).is_none_or(|current| current.includes(Node::Exchange(id)))
+    }
+
+    /// Every partition of a target gets every id, so a later move brings the same one from each of them.
+    fn import_queue_dedup_id(&mut self, id: QueueId, entry: DedupEntry) {
+        let merges = self.version >= MachineVersion::V6;
+        self.change_queue_window(id, |queue| {
+            if !(merges && queue.dedup.merge(&entry)) {
+                queue.dedup.remember(entry, queue.head.settings.dedup());
+            }
+        });
+    }
+
+    /// An exchange keeps the ids of an earlier copy, which are the oldest of this one.
+    fn import_exchange_dedup_id(&mut self, id: ExchangeId, entry: DedupEntry) {
+        let merges = self.version >= MachineVersion::V6;
+        if self.may_move_exchange(id) && self.exchanges.by_id.contains_key(&id) {
+            self.change_exchange_window(id, |exchange| {
+                if !(merges && exchange.dedup.merge(&entry)) && exchange.dedup.is_no_later_than(entry.at) {
+                    exchange.dedup.remember(entry, exchange.head.settings.dedup());
+                }
+            });
+        }
     }
 
     /// `key` is that of its content in this entry.
@@ -382,31 +554,75 @@ impl Broker {
 impl Queue {
     /// Continues the counters of another group. Its stored messages count when they are imported.
     fn add_totals(&mut self, other: Totals) {
+        let Totals {
+            published: _,
+            acked,
+            expired,
+            dead_lettered,
+            dropped,
+            deleted,
+            moved,
+            redelivered,
+            duplicates,
+        } = other;
         let totals = &mut self.head.totals;
         totals.published += other.left();
-        totals.acked += other.acked;
-        totals.expired += other.expired;
-        totals.dead_lettered += other.dead_lettered;
-        totals.dropped += other.dropped;
-        totals.deleted += other.deleted;
-        totals.moved += other.moved;
-        totals.redelivered += other.redelivered;
-        totals.duplicates += other.duplicates;
+        totals.acked += acked;
+        totals.expired += expired;
+        totals.dead_lettered += dead_lettered;
+        totals.dropped += dropped;
+        totals.deleted += deleted;
+        totals.moved += moved;
+        totals.redelivered += redelivered;
+        totals.duplicates += duplicates;
         self.head.next_position += other.left();
     }
 }
 
+impl Cursor {
+    /// The first queue, exchange or client whose pieces of this part are wanted. None if the export is past the part.
+    fn first_owner(self, part: Part) -> Option<u64> {
+        (part as u8 >= self.0).then_some(if part as u8 == self.0 { self.1 } else { 0 })
+    }
+
+    /// The number of the first piece that is wanted of such an owner.
+    fn first_number(self, part: Part, owner: u64) -> u64 {
+        if (part as u8, owner) == (self.0, self.1) {
+            self.2
+        } else {
+            0
+        }
+    }
+}
+
 impl Message {
-    /// Leaves out what refers to the source's log: when the message arrived, and the undo of a redrive.
-    fn of(queue: &Queue, position: u64, record: &Record) -> Self {
-        let mut copy = record.clone();
-        copy.clear_suspicion();
+    fn of(queue: &Queue, position: u64, record: &Record, expires_at: Timestamp) -> Self {
+        let mut copy = Record {
+            expires_at,
+            ..record.clone()
+        };
         if let State::Leased(lease) = &mut copy.state {
             lease.token_position = None;
         }
-        let history = copy.extra.as_mut().and_then(|extra| {
-            (extra.arrived, extra.redrive) = (None, None);
-            extra.history.take()
+        let history = copy.extra.as_deref_mut().and_then(|extra| {
+            let Extra {
+                // It is not encoded with its record.
+                history,
+                // These refer to the source's log: when the message arrived, the undo of a redrive, and a consumer's trial.
+                arrived,
+                redrive,
+                suspect,
+                // These stay in the record.
+                dedup_id: _,
+                exchange: _,
+                routing_info: _,
+                first_error: _,
+                last_error: _,
+                dead_letter: _,
+                deaths: _,
+            } = extra;
+            (*arrived, *redrive, *suspect) = (None, None, None);
+            history.take()
         });
         Self {
             record: copy,
@@ -428,7 +644,16 @@ impl Message {
             expires_at,
             state,
             extra,
-            ..
+            // The import translates the id and the group, and measures the properties and the references again.
+            id: _,
+            group: _,
+            properties_bytes: _,
+            shared: _,
+            // These are the same in any group.
+            content_bytes: _,
+            failures: _,
+            priority: _,
+            grants: _,
         } = &mut self.record;
         let of_state = match state {
             State::Ready => [None, None],
@@ -453,6 +678,8 @@ impl Piece {
             | Self::Message(id, _)
             | Self::QueueDedupId(id, _)
             | Self::Chunk(id, _)
+            | Self::Bucket(id, _)
+            | Self::Consumer(id, _)
             | Self::StreamHead(id, _) => Some(*id),
             Self::ExchangeDedupId(..) | Self::Request(..) | Self::Forgotten(_) => None,
         }
@@ -476,6 +703,12 @@ impl Piece {
                 }
             }
             Self::Chunk(_, chunk) => (chunk.content.id, chunk.at) = (id(chunk.content.id), time(chunk.at)),
+            Self::Bucket(_, copy) => copy.bucket.at = time(copy.bucket.at),
+            Self::Consumer(_, consumer) => {
+                if let Some(timed_out) = &mut consumer.timed_out {
+                    timed_out.paused_until = timed_out.paused_until.map(time);
+                }
+            }
             Self::Totals(..) | Self::StreamHead(..) | Self::Request(_, None) | Self::Forgotten(_) => {}
         }
     }

@@ -4,7 +4,8 @@ use std::cmp::Reverse;
 
 use super::{Compiled, Policies, Policy, PolicyId, Steps, Subject};
 use crate::broker::Broker;
-use crate::command::{ExchangeSettings, Settings};
+use crate::command::{Destination, ExchangeSettings, Settings};
+use crate::ids::VhostName;
 use crate::outcome::Rejection;
 use crate::version::MachineVersion;
 
@@ -18,11 +19,7 @@ struct Change<'a> {
 impl Broker {
     /// `new` is None if the policy is cleared. That, like a change of its pattern, can put another policy in force.
     pub(super) fn check_links_after(&self, id: &PolicyId, new: Option<&Compiled>) -> Result<(), Rejection> {
-        let mut policies = self.policies.in_vhost(id.vhost.as_str()).chain(new);
-        if self.placements.by_name.is_empty()
-            || self.version < MachineVersion::V4
-            || !policies.any(|it| it.policy.has_target())
-        {
+        if !self.checks_links_in(&id.vhost, new.map(|new| &*new.policy)) {
             return Ok(());
         }
         let steps = Steps::under(self.version);
@@ -38,6 +35,24 @@ impl Broker {
             self.check_under(change, name.as_str(), (settings, &*settings.declared()), check)?;
         }
         Ok(())
+    }
+
+    /// Whether a change of a vhost's policies has to check all its queues and exchanges. `new` is the policy that is set.
+    pub(crate) fn checks_links_in(&self, vhost: &VhostName, new: Option<&Policy>) -> bool {
+        let policies = self
+            .policies
+            .in_vhost(vhost.as_str())
+            .map(|compiled| &*compiled.policy);
+        self.version >= MachineVersion::V4
+            && self.placement_index.has_placed_in(vhost)
+            && policies.chain(new).any(Policy::has_target)
+    }
+
+    /// Whether a policy names this as a target, while the policies of its vhost are still being applied.
+    pub(crate) fn is_target_of_unapplied_policy(&self, target: &Destination) -> bool {
+        let mut policies = self.policies.in_vhost(target.vhost());
+        self.policies.sweeps.contains_key(target.vhost())
+            && policies.any(|compiled| compiled.policy.names_target(target))
     }
 
     /// Fails if these settings pass a check now, and would not after the change.
@@ -85,6 +100,23 @@ impl Broker {
 }
 
 impl Policy {
+    fn names_target(&self, target: &Destination) -> bool {
+        match target {
+            Destination::Queue(name) => {
+                let key = self.queue.dead_letter_routing_key.iter().flatten();
+                self.queue.dead_letter_queue.iter().flatten().eq([name]) || key.eq([name.as_str()])
+            }
+            Destination::Exchange(name) => {
+                let named = self
+                    .queue
+                    .dead_letter_exchange
+                    .iter()
+                    .chain(&self.exchange.alternate);
+                named.flatten().any(|exchange| exchange == name)
+            }
+        }
+    }
+
     fn has_target(&self) -> bool {
         self.queue.dead_letter_queue.is_some()
             || self.queue.dead_letter_exchange.is_some()

@@ -240,10 +240,9 @@ impl Broker {
         let policies = [PolicyKind::Regular, PolicyKind::Operator]
             .map(|kind| (policy.id.kind == kind).then_some(policy));
         let mut steps = Steps::under(self.version);
-        for name in self.queue_names_in(&policy.id.vhost, None) {
+        for name in self.placement_index.placed_queues_in(&policy.id.vhost) {
             let settings = &*self.held(self.names[name]).head.settings;
-            if settings.placement.is_some()
-                && let Err(rejection) = self.check_partitions(name, &settings.declared().under(policies))
+            if let Err(rejection) = self.check_partitions(name, &settings.declared().under(policies))
                 && compiled.matches(name.as_str(), settings, &mut steps)
             {
                 return Err(rejection);

@@ -53,6 +53,8 @@ pub(crate) struct Groups {
     waiting_for_tokens: u64,
     /// The number of groups that have a bucket and no messages.
     pub(super) idle: u64,
+    /// The messages of all groups.
+    members: u64,
 }
 
 /// What is persisted of a group.
@@ -110,7 +112,7 @@ impl Groups {
 
     /// The number of messages in all groups.
     pub(crate) fn members(&self) -> u64 {
-        self.indexes.values().map(|it| it.members).sum()
+        self.members
     }
 
     /// Groups that have a ready message and are busy, and their ready messages.
@@ -209,6 +211,7 @@ impl Groups {
         let group_index = self.indexes.entry(number).or_default();
         self.idle -= u64::from(group_index.members == 0 && group_index.bucket.is_some());
         group_index.members += 1;
+        self.members += 1;
     }
 
     /// Counts a removed message, which must already be unindexed.
@@ -216,6 +219,7 @@ impl Groups {
         if number == 0 {
             return;
         }
+        self.members -= 1;
         let group_index = self.group_index_mut(number);
         group_index.members -= 1;
         match (group_index.members, group_index.bucket) {
@@ -225,7 +229,8 @@ impl Groups {
         }
     }
 
-    /// Follows a change of a group's bucket. Only a group with messages gets its first one.
+    /// Follows a change of a group's bucket. Only a group with messages, or one that was [added for it](Queue::group_for_bucket), gets its
+    /// first one.
     pub(crate) fn set_bucket(&mut self, number: u32, bucket: Option<Bucket>, settings: &Settings) {
         self.update(number, settings, |group_index| group_index.bucket = bucket);
         if bucket.is_none() && self.indexes[&number].members == 0 {
@@ -407,6 +412,16 @@ impl Queue {
     /// Adds a message to a group, or to none if the name is empty. Returns the group's number in this queue.
     pub(crate) fn join_group(&mut self, name: &str) -> u32 {
         self.groups.join(name, &self.head)
+    }
+
+    /// The number of a group that is about to get a bucket. Adds the group if it has no messages.
+    pub(crate) fn group_for_bucket(&mut self, name: &str) -> u32 {
+        self.groups.number(name).unwrap_or_else(|| {
+            let number = self.groups.found(name, &self.head);
+            self.groups.indexes.insert(number, GroupIndex::default());
+            self.groups.idle += 1;
+            number
+        })
     }
 
     /// Recounts group membership after the records and group heads were restored. Every record's group must have a

@@ -34,6 +34,7 @@ use crate::dedup::Window;
 use crate::ids::{ClientId, ConsumerId, QueueId, QueueName, SessionId, Timestamp};
 use crate::limits::IDLE_GROUPS_MAX;
 use crate::outcome::RemovalReason;
+use crate::placement::AwaitedConsumers;
 use crate::poison::Period;
 use crate::quantum::Burst;
 use crate::rate_limit::Bucket;
@@ -41,7 +42,8 @@ use crate::stream::Stream;
 use crate::wall_time::DeliveryTime;
 
 /// A queue. `head`, `records`, `due_times`, `delivery_times`, `fields`, `unread`, `dedup`, `buckets`, `isolated`, `suspects_wait`,
-/// `stream`, the heads of groups and the full targets of its backlog are its state; the rest are indexes that are rebuilt from the state of the broker.
+/// `awaited_consumers`, `stream`, the heads of groups and the full targets of its backlog are its state; the rest are indexes that
+/// are rebuilt from the state of the broker.
 #[derive(Debug)]
 pub(crate) struct Queue {
     pub(crate) head: Head,
@@ -78,6 +80,8 @@ pub(crate) struct Queue {
     pub(crate) standby: BTreeMap<Turn, (SessionId, ConsumerId)>,
     /// The expired leases of its [timed-out](crate::timed_out) consumers.
     pub(crate) expired_grants: BTreeMap<u64, (SessionId, ConsumerId)>,
+    /// The state of the consumers that it had before a move, until they arrive.
+    pub(crate) awaited_consumers: Option<Box<AwaitedConsumers>>,
     pub(crate) burst: Burst,
     /// The messages of a stream, which has no records. In another queue, the history, once it has kept an acked message.
     pub(crate) stream: Option<Box<Stream>>,
@@ -182,6 +186,7 @@ impl Queue {
             consumers: BTreeSet::new(),
             standby: BTreeMap::new(),
             expired_grants: BTreeMap::new(),
+            awaited_consumers: None,
             burst: Burst::default(),
             stream: None,
         }

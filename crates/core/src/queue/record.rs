@@ -32,7 +32,8 @@ pub(crate) struct Record {
     /// Leases granted in this queue, the current one included.
     pub(crate) grants: u32,
     pub(crate) published_at: Timestamp,
-    /// [`Timestamp::NEVER`] if it never expires.
+    /// [`Timestamp::NEVER`] if it never expires. It may lack the pause of a move, which
+    /// [`expiry_of`](crate::Broker::expiry_of) adds.
     pub(crate) expires_at: Timestamp,
     pub(crate) state: State,
     /// Boxed, because few messages have these fields.
@@ -139,11 +140,6 @@ impl Record {
             bytes: self.content_bytes,
             is_shared: self.shared,
         }
-    }
-
-    /// Whether its TTL has passed. Leased and dead messages stay regardless.
-    pub(crate) fn is_expired(&self, now: Timestamp) -> bool {
-        self.expires_at <= now
     }
 
     /// Number of the current or next attempt, from 1.

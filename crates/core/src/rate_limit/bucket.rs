@@ -1,5 +1,7 @@
 //! The arithmetic of a token bucket. It is exact: a token is `per` units, and `count` units return each millisecond.
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 
 use super::Rate;
@@ -20,11 +22,23 @@ pub struct RateLimit {
 pub(crate) struct Bucket {
     /// The units that were missing at `at`.
     missing: u64,
-    at: Timestamp,
+    pub(crate) at: Timestamp,
     /// It has less than one token until its deadline is processed.
     pub(crate) is_empty: bool,
     /// When an empty bucket has a token again, and when any other is dropped because it is full.
     pub(crate) deadline: Timestamp,
+}
+
+/// A bucket in the copy of a move. Persisted.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct CopiedBucket {
+    /// Empty for the queue's own bucket.
+    pub(crate) group: Arc<str>,
+    /// In the source.
+    pub(super) limit: RateLimit,
+    pub(crate) bucket: Bucket,
+    /// The number of targets among which the missing tokens are divided.
+    pub(crate) shares: u64,
 }
 
 impl RateLimit {
@@ -49,6 +63,15 @@ impl RateLimit {
         let scaled = u128::from(self.missing(bucket, now)) * u128::from(to.rate.per.0);
         let missing = u64::try_from(scaled.div_ceil(self.rate.per.0.into())).unwrap_or(u64::MAX);
         (missing > 0).then(|| to.bucket(missing.min(to.burst * to.rate.per.0), now))
+    }
+
+    /// The bucket after it has taken over the tokens that a copied bucket lacks. None if it is full.
+    pub(super) fn absorb(self, own: Option<Bucket>, copy: &CopiedBucket, now: Timestamp) -> Option<Bucket> {
+        let scaled = u128::from(copy.limit.missing(copy.bucket, now)) * u128::from(self.rate.per.0);
+        let share = scaled.checked_div(u128::from(copy.limit.rate.per.0) * u128::from(copy.shares))?;
+        let missing = own.map_or(0, |own| self.missing(own, now));
+        let missing = missing.saturating_add(u64::try_from(share).unwrap_or(u64::MAX));
+        (missing > 0).then(|| self.bucket(missing.min(self.burst * self.rate.per.0), now))
     }
 
     fn missing(self, bucket: Bucket, now: Timestamp) -> u64 {

@@ -12,8 +12,8 @@ mod rate;
 
 use quorate_mutants::mutant;
 
-pub(crate) use self::bucket::Bucket;
 pub use self::bucket::RateLimit;
+pub(crate) use self::bucket::{Bucket, CopiedBucket};
 pub use self::rate::Rate;
 use crate::broker::Broker;
 use crate::browse::Obstacle;
@@ -91,6 +91,20 @@ impl Broker {
         }
     }
 
+    /// Takes the tokens that a source of a move has used, so that the move gives no new burst.
+    pub(crate) fn import_bucket(&mut self, id: QueueId, copy: &CopiedBucket) {
+        let queue = self.held(id);
+        let limit = match copy.group.is_empty() {
+            true => queue.head.settings.queue_limit(),
+            false => queue.head.settings.group_limit(),
+        };
+        let own = queue.groups.number(&copy.group).and_then(|key| queue.bucket(key));
+        if let Some(bucket) = limit.and_then(|limit| limit.absorb(own, copy, self.now)) {
+            let key = self.held_mut(id).group_for_bucket(&copy.group);
+            self.set_bucket(id, key, Some(bucket));
+        }
+    }
+
     pub(crate) fn drop_buckets(&mut self, queue: QueueId) {
         for (key, _) in Vec::from_iter(self.held(queue).all_buckets()) {
             self.set_bucket(queue, key, None);
@@ -160,6 +174,17 @@ impl Queue {
         self.buckets
             .iter()
             .map(move |(number, bucket)| (key(number), *bucket))
+    }
+
+    /// One of its buckets, for the copy of a move.
+    pub(crate) fn copied_bucket(&self, number: u64, bucket: Bucket) -> Option<CopiedBucket> {
+        let key = u32::try_from(number).ok()?;
+        Some(CopiedBucket {
+            group: self.groups.name(key),
+            limit: self.head.settings.limit_of_bucket(key)?,
+            bucket,
+            shares: 1,
+        })
     }
 
     /// The limits that keep ready messages from being delivered now.

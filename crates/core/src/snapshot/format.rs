@@ -23,7 +23,7 @@ use crate::ids::{
 use crate::issuer::Issuer;
 use crate::leadership::LeadershipStart;
 use crate::pending_deletes::PendingDeleteHead;
-use crate::placement::{Moves, Placements, Replica, ShardRole};
+use crate::placement::{AwaitedConsumers, Moves, Placements, Replica, ShardRole, TtlExtension};
 use crate::poison::{Period, Suspect, Trial};
 use crate::policy::{Policy, Sweep};
 use crate::quantum::Quantum;
@@ -187,6 +187,10 @@ pub(super) enum Frame<'a> {
     PendingChunks(bool, u64, Cow<'a, Page<Chunk>>),
     /// Behind its session.
     PausesOnExpiry(SessionId, ConsumerId),
+    /// Of the queue before it.
+    AwaitedConsumers(Cow<'a, AwaitedConsumers>),
+    /// Of the queue before it.
+    TtlExtensions(Cow<'a, [TtlExtension]>),
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -434,6 +434,21 @@ impl Restoring {
                 all.extend(is_first.then(Pages::default));
                 (all.back_mut()).is_some_and(|chunks| chunks.restore(number, page.into_owned()))
             }
+            Frame::AwaitedConsumers(awaited) => (self.queue()).is_some_and(|queue| {
+                queue
+                    .awaited_consumers
+                    .replace(Box::new(awaited.into_owned()))
+                    .is_none()
+            }),
+            Frame::TtlExtensions(extensions) => {
+                let queue = self.queue().map(|queue| queue.head.id);
+                queue.is_some_and(|id| {
+                    self.broker
+                        .ttl_extensions
+                        .insert(id, extensions.into_owned())
+                        .is_none()
+                })
+            }
             Frame::End { .. } => unreachable!("the caller takes the end"),
         };
         if fresh {
@@ -507,7 +522,7 @@ impl Restoring {
         broker.requests.restore(root.uses, clients);
         check_references(&broker)?;
         build_indexes(&mut broker);
-        broker.index_revisions();
+        broker.index_placements();
         match invariants::check(&broker).first() {
             None => Ok(broker),
             Some(violation) => Err(RestoreError::Inconsistent(violation.to_string())),
@@ -605,6 +620,8 @@ fn build_indexes(broker: &mut Broker) {
         broker
             .deadlines
             .change(Due::Suspects { queue: id }, None, wait_end);
+        let awaits_until = broker.held(id).awaits_consumers_until();
+        (broker.deadlines).change(Due::MovedConsumers { queue: id }, None, awaits_until);
         let head = &broker.queues[&id].head;
         broker
             .deadlines

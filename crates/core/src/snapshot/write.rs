@@ -47,6 +47,7 @@ impl Snapshot {
             buckets,
             isolated,
             suspects_wait,
+            awaited_consumers,
             stream,
         } in &self.queues
         {
@@ -101,6 +102,12 @@ impl Snapshot {
             }
             if let Some(wait) = suspects_wait {
                 writer.frame(&Frame::SuspectsWait(*wait))?;
+            }
+            if let Some(awaited) = awaited_consumers {
+                writer.frame(&Frame::AwaitedConsumers(Cow::Borrowed(awaited)))?;
+            }
+            if let Some(extensions) = self.ttl_extensions.get(&head.id) {
+                writer.frame(&Frame::TtlExtensions(Cow::Borrowed(extensions)))?;
             }
             if let Some(stream) = stream {
                 writer.frame(&Frame::Stream(stream.head))?;

@@ -1501,6 +1501,9 @@ fn obstacle(obstacle: Obstacle) -> String {
         } => {
             format!("group rate limit {}", throttles(limit, messages, until))
         }
+        Obstacle::DeadLetterTargetElsewhere { messages, .. } => {
+            format!("{messages} dead letter(s) wait for a move")
+        }
         Obstacle::MaxLeased { max, ready } => format!("max leased {max} holds back {ready}"),
     }
 }

@@ -265,6 +265,9 @@ fn command(command: &Command, reply: Option<&Reply>, state: &State) -> (&'static
                 object! { copy: text(import.copy), count: messages.count() },
             )
         }
+        Command::ChangeShard(ShardChange::RouteLetters(located)) => {
+            ("route-letters", object! { letters: located.letters.len() })
+        }
         Command::ChangeShard(ShardChange::Recovered) => ("recover", object! {}),
         Command::ChangeSites(change) => access(text(change)),
         Command::ChangeShard(change) => access(text(change)),
@@ -282,7 +285,7 @@ fn move_step(step: &MoveStep) -> (&'static str, Object) {
             ("begin-move", object! { to: text(&request.to) })
         }
         MoveStep::Copy { id, copy } => ("copy-move", object! { move_id: *id, copy: text(copy) }),
-        MoveStep::Switch { copy, leases } => {
+        MoveStep::Switch { copy, leases } | MoveStep::VerifiedSwitch { copy, leases, .. } => {
             ("switch-move", object! { copy: text(copy), leases: leases.len() })
         }
         MoveStep::Cancel { id, reason } => ("cancel-move", object! { move_id: *id, reason: text(reason) }),

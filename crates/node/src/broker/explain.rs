@@ -33,6 +33,11 @@ impl Explanation {
         let is_delay_queue = settings.message_ttl.0 > 0 && only_forwards(settings, counts);
         let obstacles = obstacles.map(move |obstacle| match *obstacle {
             Obstacle::NoConsumer { ready } if is_delay_queue => awaiting_ttl(ready),
+            Obstacle::DeadLetterTargetElsewhere { .. } if let Some(target) = &self.target_elsewhere => {
+                let mut finding = in_words(obstacle, counts, self.now);
+                finding.message = format!("{}, starting with queue {target}", finding.message);
+                finding
+            }
             _ => in_words(obstacle, counts, self.now),
         });
         let unavailable = self.unavailable.iter().map(|shard| Finding {
@@ -110,7 +115,9 @@ fn kind(obstacle: &Obstacle) -> &'static str {
         Obstacle::SingleActiveBusy { .. } => "single-active-busy",
         Obstacle::Delayed { .. } => "delayed",
         Obstacle::AllLeased { .. } => "all-leased",
-        Obstacle::DeadLetterBacklog { .. } => "dead-letter-backlog",
+        Obstacle::DeadLetterBacklog { .. } | Obstacle::DeadLetterTargetElsewhere { .. } => {
+            "dead-letter-backlog"
+        }
         Obstacle::Full => "full",
         Obstacle::RateLimit { .. } => "rate-limit",
         Obstacle::GroupRateLimit { .. } => "group-rate-limit",
@@ -125,7 +132,9 @@ fn extent(obstacle: &Obstacle) -> (u64, Option<Timestamp>) {
         Obstacle::NoConsumer { ready } | Obstacle::MaxLeased { ready, .. } => (ready, None),
         Obstacle::RateLimit { ready, until, .. } => (ready, Some(until)),
         Obstacle::Isolation { ready, until } => (ready, until),
-        Obstacle::GroupsBusy { messages, .. } | Obstacle::DeadLetterBacklog { messages } => (messages, None),
+        Obstacle::GroupsBusy { messages, .. }
+        | Obstacle::DeadLetterBacklog { messages }
+        | Obstacle::DeadLetterTargetElsewhere { messages, .. } => (messages, None),
         Obstacle::SingleActiveBusy { leases, until } => (leases, Some(until)),
         Obstacle::Delayed { messages, until }
         | Obstacle::AllLeased { messages, until }
@@ -202,6 +211,11 @@ fn message(obstacle: &Obstacle, counts: &QueueCounts, now: Timestamp) -> String 
             "{} cannot go to its target, which is full, missing, or routes it nowhere, or its copies would pass a byte \
              quota or an alarm: drain the target or raise its limit, declare or bind it, set another, or check \
              `quorate quota list` and `quorate cluster status`",
+            count(messages, "dead letter")
+        ),
+        Obstacle::DeadLetterTargetElsewhere { messages, .. } => format!(
+            "{} cannot go on, because a target is in another placement: bring the queues together with \
+             `quorate placement move`",
             count(messages, "dead letter")
         ),
         Obstacle::RateLimit { limit, ready, until } => format!(

@@ -33,6 +33,8 @@ pub struct Explanation {
     pub no_leader: bool,
     /// The shards of its partitions that do not answer. The other fields leave them out.
     pub unavailable: Vec<ShardId>,
+    /// A queue in another placement that its dead letters wait for.
+    pub target_elsewhere: Option<QueueName>,
     /// Cluster time of the response.
     pub now: Timestamp,
 }
@@ -142,7 +144,14 @@ impl Broker {
             .with_state(|state| (state.index(), state.queue(name)));
         let queue = inspect(name, &self.rights()?, found)?;
         let (obstacles, unavailable) = Box::pin(self.services.summaries.explain_partitions(name)).await;
+        let target_elsewhere = obstacles.iter().find_map(|obstacle| match obstacle {
+            Obstacle::DeadLetterTargetElsewhere { target, .. } => {
+                (self.groups()).look_at_root(|state| state.name_of_queue(*target).cloned())
+            }
+            _ => None,
+        });
         let explanation = Explanation {
+            target_elsewhere,
             no_leader: no_leader && queue.settings.placement.is_none(),
             queue: self.services.summaries.completed(queue).await,
             obstacles,

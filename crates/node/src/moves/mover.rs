@@ -1,4 +1,5 @@
-//! The task of the root's leader that carries out a move of queues: it copies their state, and then switches or undoes the move.
+//! The task of the root's leader that carries out a move of queues: it copies their state, verifies the copy, and then
+//! switches or undoes the move.
 //!
 //! It keeps no state. After any failure, and under a new leader, the copy starts again.
 
@@ -12,7 +13,7 @@ use quorate_core::command::Command;
 use quorate_core::ids::{Millis, SessionId, ShardId};
 use quorate_core::limits::MOVED_LEASES_MAX;
 use quorate_core::placement::{
-    CopiedLease, Cursor, Import, Item, Move, MoveStep, Placement, PlacementChange, ShardChange,
+    Copier, Cursor, Export, Import, Inventory, Item, Move, MoveStep, PlacementChange, ShardChange,
 };
 use quorate_raft::MemberStatus;
 use tokio::time::Instant;
@@ -46,9 +47,6 @@ const REPLICA_CHECKS_MAX: u32 = 3;
 /// The imports that are on their way while the next page is read.
 const IMPORTS_IN_FLIGHT_MAX: usize = 8;
 
-/// Most dedup ids in one import.
-const DEDUP_IDS_AT_ONCE: usize = 2_048;
-
 /// How far this node has copied.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Progress {
@@ -64,16 +62,12 @@ enum Failure {
     Final(String),
 }
 
-/// One copy of a move.
+/// The imports of one copy.
 struct Transfer {
     groups: Groups,
     /// One for each target. In the node's pipelines, an import could be in or behind a batch that waits for this move.
     pipelines: BTreeMap<ShardId, (Arc<Pipeline>, Task)>,
     id: u64,
-    to: Option<Placement>,
-    /// The highest fence of the sources that were read.
-    grants: u64,
-    leases: Vec<CopiedLease>,
     /// Each with its target, and the time for its contents.
     in_flight: VecDeque<(Pending, ShardId, Duration)>,
 }
@@ -149,7 +143,7 @@ impl Mover {
         )
     }
 
-    /// Returns the step that commits the copy.
+    /// Returns the step that ends the move.
     async fn copy(&self, current: &Move, last_error: Option<BrokerError>) -> Result<MoveStep, Failure> {
         if current.copies >= COPIES_MAX {
             let cause = last_error.map_or("the leader has changed".to_owned(), |error| error.to_string());
@@ -158,64 +152,110 @@ impl Mover {
             )));
         }
         let (id, copy) = (current.id, rand::random::<u64>().max(1));
-        let (sources, to) = self.groups().look_at_root(|state| {
-            let to = current
-                .to
-                .as_ref()
-                .map(|name| state.placements().get(name).cloned());
-            (state.sources_of_move(), to.transpose())
-        });
-        let mut transfer = Transfer {
-            groups: self.groups().clone(),
-            pipelines: BTreeMap::new(),
-            id: copy,
-            to: to.map_err(BrokerError::from)?,
-            grants: 0,
-            leases: Vec::new(),
-            in_flight: VecDeque::new(),
+        let Some(mut copier) = self.groups().look_at_root(|state| state.copier(copy)) else {
+            return Err(Failure::Final("it has ended".to_owned()));
         };
-        self.wait_for_leaders(sources.iter().copied().chain(transfer.targets()).collect())
+        self.wait_for_leaders([copier.sources(), copier.targets()].concat())
             .await?;
         if !self.take_step(MoveStep::Copy { id, copy }).await {
             return Err(BrokerError::NoLeader.into());
         }
         *self.progress.lock() = Progress { id, messages: 0 };
-        try_join_all(transfer.targets().into_iter().map(|it| self.wait_for_target(it))).await?;
-        let (has_several, mut dedup_ids) = (sources.len() > 1, Vec::new());
-        for source in sources {
+        try_join_all(
+            copier
+                .targets()
+                .into_iter()
+                .map(|shard| self.wait_for_target(shard)),
+        )
+        .await?;
+        let mut transfer = Transfer {
+            groups: self.groups().clone(),
+            pipelines: BTreeMap::new(),
+            id: copy,
+            in_flight: VecDeque::new(),
+        };
+        for source in copier.sources() {
             let mut cursor = Some(Cursor::default());
             while let Some(from) = cursor {
-                let (mut page, contents) = self.node.query_export(source, copy, from).await?;
-                (cursor, transfer.grants) = (page.next, transfer.grants.max(page.grants));
-                if current.request.is_none() {
-                    if page.items.iter().any(Item::shows_use) {
-                        return Err(Failure::Final("a queue has held messages".to_owned()));
-                    }
-                    continue;
+                let (page, contents) = self
+                    .read(source, || self.node.query_export(source, copy, from))
+                    .await?;
+                cursor = page.next;
+                if current.request.is_none() && page.items.iter().any(Item::shows_use) {
+                    return Err(Failure::Final("a queue has held messages".to_owned()));
                 }
-                if has_several {
-                    page.items =
-                        Vec::from_iter(page.items.into_iter().filter_map(Item::without_partial_reply));
-                    dedup_ids.extend(page.items.extract_if(.., |item| item.dedup_time().is_some()));
-                }
+                // The move of a bind copies nothing but the fences.
+                let page = Export {
+                    items: if current.request.is_some() {
+                        page.items
+                    } else {
+                        Vec::new()
+                    },
+                    ..page
+                };
                 let messages: u64 = page.items.iter().map(Item::messages).sum();
-                transfer.send(source, page.items, contents).await?;
+                let imports = copier.divide(source, page, contents);
+                if copier.lease_count() > MOVED_LEASES_MAX {
+                    return Err(Failure::Final(too_many_leases()));
+                }
+                transfer.send(imports).await?;
                 self.progress.lock().messages += messages;
             }
         }
-        dedup_ids.sort_by_key(Item::dedup_time);
-        for items in dedup_ids.chunks(DEDUP_IDS_AT_ONCE) {
-            transfer.send(ShardId::ROOT, items.to_vec(), Vec::new()).await?;
+        for import in copier.dedup_imports() {
+            transfer.send(vec![(import, Vec::new())]).await?;
         }
-        let ends = transfer.finish().await?;
+        let ends = transfer.finish(copier.last_imports()).await?;
         if current.request.is_some() {
             let replicas = join_all(ends.iter().map(|(shard, _)| self.wait_for_replicas(*shard)));
             join(replicas, self.wait_for_standbys(&ends)).await.1?;
         }
-        Ok(MoveStep::Switch {
-            copy,
-            leases: transfer.leases,
-        })
+        self.conclude(copier, copy).await
+    }
+
+    /// Compares the sources with the targets.
+    async fn conclude(&self, mut copier: Copier, copy: u64) -> Result<MoveStep, Failure> {
+        let groups = copier.inventoried_groups();
+        let inventories = try_join_all(groups.iter().map(|group| self.read_inventory(*group, copy))).await?;
+        for (group, pages) in groups.into_iter().zip(inventories) {
+            pages
+                .into_iter()
+                .for_each(|page| copier.add_inventory(group, page));
+        }
+        // A shard may have applied the delete of a queue before this node has.
+        self.groups().root().catch_up().await?;
+        Ok(self.groups().look_at_root(|state| copier.conclusion(state)))
+    }
+
+    async fn read_inventory(&self, group: ShardId, copy: u64) -> Result<Vec<Inventory>, Failure> {
+        let (mut pages, mut from) = (Vec::new(), None);
+        loop {
+            let page = self
+                .read(group, || self.node.query_inventory(group, copy, from))
+                .await?;
+            from = page.next;
+            pages.push(page);
+            if from.is_none() {
+                return Ok(pages);
+            }
+        }
+    }
+
+    /// Repeats a query while its group elects a leader or applies its definitions. A query gives up on those much sooner than a
+    /// move should.
+    async fn read<T, F>(&self, group: ShardId, query: impl Fn() -> F) -> Result<T, Failure>
+    where
+        F: Future<Output = Result<T, BrokerError>>,
+    {
+        let until = Instant::now() + LEADERS_WITHIN;
+        loop {
+            match query().await {
+                Err(BrokerError::ShardUnavailable(_) | BrokerError::NoLeader) if Instant::now() < until => {}
+                answer => return Ok(answer?),
+            }
+            self.wait_for_leaders(vec![group]).await?;
+            tokio::time::sleep(CHECK_EVERY / 5).await;
+        }
     }
 
     /// Waits briefly until the running replicas of a target shard have the copy, because a recovery may continue from any of them.
@@ -282,8 +322,8 @@ impl Mover {
     }
 
     /// Waits until a target has the definitions, and nothing of an earlier copy.
-    async fn wait_for_target(&self, shard: ShardId) -> Result<(), BrokerError> {
-        while !self.node.query_can_import(shard).await? {
+    async fn wait_for_target(&self, shard: ShardId) -> Result<(), Failure> {
+        while !self.read(shard, || self.node.query_can_import(shard)).await? {
             tokio::task::yield_now().await;
         }
         Ok(())
@@ -291,37 +331,16 @@ impl Mover {
 }
 
 impl Transfer {
-    fn targets(&self) -> Vec<ShardId> {
-        self.to
-            .as_ref()
-            .map_or(vec![ShardId::ROOT], |to| to.shards.clone())
-    }
-
-    /// Gives each target its items, and waits until few imports are in flight.
-    async fn send(&mut self, source: ShardId, items: Vec<Item>, contents: Vec<Bytes>) -> Result<(), Failure> {
-        let (mut parts, mut contents) = (BTreeMap::<_, (Vec<_>, Vec<_>)>::new(), contents.into_iter());
-        for item in items {
-            let Some(shard) = item.shard(source, self.to.as_ref()) else {
-                for shard in self.targets() {
-                    parts.entry(shard).or_default().0.push(item.clone());
-                }
-                continue;
-            };
-            self.leases.extend(item.lease(source, shard));
-            let part = parts.entry(shard).or_default();
-            part.1.extend(item.content().and_then(|_| contents.next()));
-            part.0.push(item);
-        }
-        if self.leases.len() > MOVED_LEASES_MAX {
-            return Err(Failure::Final(too_many_leases()));
-        }
-        for (shard, (items, contents)) in parts {
-            self.import(shard, items, contents)?;
+    /// Submits imports with their contents, and waits until few are in flight.
+    async fn send(&mut self, imports: Vec<(Import, Vec<Bytes>)>) -> Result<(), Failure> {
+        for (import, contents) in imports {
+            self.submit(import, contents)?;
         }
         self.wait_for_imports(IMPORTS_IN_FLIGHT_MAX).await.map(drop)
     }
 
-    fn import(&mut self, shard: ShardId, items: Vec<Item>, contents: Vec<Bytes>) -> Result<(), Failure> {
+    fn submit(&mut self, import: Import, contents: Vec<Bytes>) -> Result<(), Failure> {
+        let shard = import.shard;
         let alarm = match shard {
             ShardId::ROOT => self.groups.root().consensus.alarm(),
             _ => self.groups.alarm_of(shard),
@@ -329,12 +348,6 @@ impl Transfer {
         if let Some(alarm) = alarm.filter(|_| !contents.is_empty()) {
             return Err(Failure::Final(format!("its target takes no messages: {alarm}")));
         }
-        let import = Import {
-            copy: self.id,
-            shard,
-            grants: self.grants,
-            items,
-        };
         let command = Command::ChangeShard(ShardChange::Import(Box::new(import)));
         let (pipeline, _) = self.pipelines.entry(shard).or_insert_with(|| {
             let (pipeline, commands) = Pipeline::new();
@@ -369,14 +382,15 @@ impl Transfer {
         Ok(index)
     }
 
-    /// Every target raises its fences, also one that has got no message. Returns the last entry of the copy in each.
-    async fn finish(&mut self) -> Result<Vec<(ShardId, u64)>, Failure> {
-        let mut ends = Vec::new();
-        for shard in self.targets() {
-            self.import(shard, Vec::new(), Vec::new())?;
+    /// Submits the last import of each target, and waits for all. Returns the last entry of the copy in each target.
+    async fn finish(&mut self, last_imports: Vec<Import>) -> Result<Vec<(ShardId, u64)>, Failure> {
+        let targets = Vec::from_iter(last_imports.iter().map(|import| import.shard));
+        for import in last_imports {
+            self.submit(import, Vec::new())?;
         }
-        self.wait_for_imports(self.targets().len()).await?;
-        for shard in self.targets() {
+        self.wait_for_imports(targets.len()).await?;
+        let mut ends = Vec::new();
+        for shard in targets {
             ends.push((shard, self.wait_for_imports(self.in_flight.len() - 1).await?));
         }
         Ok(ends)

@@ -17,7 +17,7 @@ use quorate_core::effect::Leased;
 use quorate_core::ids::{ConsumerId, MessageId, Millis, QueueId, QueueName, RequestId, SessionId, ShardId};
 use quorate_core::limits::CONTENT_BYTES_MAX;
 use quorate_core::outcome::Rejection;
-use quorate_core::placement::{Cursor, Droppable, Excess, Export, PartitionUse};
+use quorate_core::placement::{Cursor, Droppable, Excess, Export, Inventory, PartitionUse};
 use quorate_core::schedule::{OccurrenceResult, Schedule};
 use quorate_core::{Broker as State, ConsumerView, LeaseHolders, MachineVersion};
 use serde::de::DeserializeOwned;
@@ -216,6 +216,10 @@ queries! {
     query_refusal Refusal(replica, id: Option<RequestId>, numbered: Vec<(usize, Settlement)>) -> (bool, Option<Rejection>) {
         let is_known = |state: &State| id.is_some_and(|id| state.knows_request(id));
         replica.member().read_state(|state| (is_known(state), state.refusal_of_settlements(&numbered))).await?
+    }
+
+    query_inventory Inventory(replica, copy: u64, from: Option<QueueId>) -> Inventory {
+        replica.member().read_state(|state| state.inventory(copy, from)).await?
     }
 }
 

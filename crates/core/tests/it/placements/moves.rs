@@ -1,7 +1,11 @@
 //! Moves between a root and its shards, with the steps that a node's mover takes.
 
+mod dead_letters;
+mod state;
 mod streams;
 mod successive;
+mod verification;
+mod work;
 
 use std::collections::BTreeMap;
 
@@ -17,7 +21,7 @@ use quorate_core::ids::{ConsumerId, MessageId, Millis, ShardId, VhostName};
 use quorate_core::limits::DEFINITIONS_PER_ENTRY_MAX;
 use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::placement::{
-    CopiedLease, Cursor, Import, Item, MoveRequest, MoveStep, PlacementChange, Selection, ShardChange,
+    Copier, Cursor, Import, Item, MoveRequest, MoveStep, PlacementChange, Selection, ShardChange,
 };
 use quorate_core::policy::Policy;
 use quorate_core::version::MachineVersion;
@@ -92,48 +96,61 @@ impl Cluster {
 
     /// Returns the step that commits it.
     fn copy(&mut self, id: u64) -> MoveStep {
+        let copier = self.copy_with(id, |_| 1);
+        let step = self.conclude(copier);
+        assert!(!matches!(step, MoveStep::Cancel { .. }), "{step}");
+        step
+    }
+
+    /// Applies each import as often as `times` says.
+    fn copy_with(&mut self, id: u64, mut times: impl FnMut(&Import) -> usize) -> Copier {
         self.copies += 1;
-        let (copy, mut leases) = (self.copies, Vec::<CopiedLease>::new());
+        let copy = self.copies;
+        let mut copier = self.root().broker.copier(copy).unwrap();
         self.step(MoveStep::Copy { id, copy });
-        let root = &self.groups[&ROOT].broker;
-        let to = root.moves().current.as_ref().unwrap().to.as_ref();
-        let to = to.map(|name| root.placements().by_name[name].clone());
-        let targets = to.as_ref().map_or(vec![ROOT], |to| to.shards.clone());
-        let sources = root.sources_of_move();
-        for &source in &sources {
-            let mut cursor = Some(Cursor::default());
-            while let Some(from) = cursor {
-                let page = self.group(source).broker.export(copy, source, from);
-                cursor = page.next;
-                for &shard in &targets {
-                    while !self.group(shard).broker.can_import() {
-                        self.group(shard).run(Command::Tick);
-                    }
-                    let mut items = page.items.clone();
-                    items.retain(|item| item.shard(source, to.as_ref()).is_none_or(|it| it == shard));
-                    if sources.len() > 1 {
-                        items = Vec::from_iter(items.into_iter().filter_map(Item::without_partial_reply));
-                    }
-                    leases.extend(items.iter().filter_map(|item| item.lease(source, shard)));
-                    let contents = Vec::from_iter(items.iter().filter_map(Item::content).map(|(id, _)| {
-                        let log = &self.groups[&source];
-                        let key =
-                            (log.broker.content_key(id.moved_to(source))).unwrap_or(id.seen_from(source));
-                        log.contents.get(&key).cloned().unwrap_or(FILLER)
-                    }));
-                    let import = Import {
-                        copy,
-                        shard,
-                        grants: page.grants,
-                        items,
-                    };
-                    let import = Command::ChangeShard(ShardChange::Import(import.into()));
-                    let applied = self.group(shard).apply_with(import, &contents);
-                    assert!(applied.outcomes[0].is_ok(), "{applied:?}");
-                }
+        for target in copier.targets() {
+            while !self.group(target).broker.can_import() {
+                self.group(target).run(Command::Tick);
             }
         }
-        MoveStep::Switch { copy, leases }
+        let mut imports = Vec::new();
+        for source in copier.sources() {
+            let (log, mut cursor) = (&self.groups[&source], Some(Cursor::default()));
+            while let Some(from) = cursor {
+                let page = log.broker.export(copy, source, from);
+                cursor = page.next;
+                let contents = Vec::from_iter(page.items.iter().filter_map(Item::content).map(|(id, _)| {
+                    let key = (log.broker.content_key(id.moved_to(source))).unwrap_or(id.seen_from(source));
+                    log.contents.get(&key).cloned().unwrap_or(FILLER)
+                }));
+                imports.extend(copier.divide(source, page, contents));
+            }
+        }
+        imports.extend(copier.dedup_imports().map(|import| (import, Vec::new())));
+        imports.extend(
+            copier
+                .last_imports()
+                .into_iter()
+                .map(|import| (import, Vec::new())),
+        );
+        for (import, contents) in imports {
+            for _ in 0..times(&import) {
+                let command = Command::ChangeShard(ShardChange::Import(import.clone().into()));
+                let applied = self.group(import.shard).apply_with(command, &contents);
+                assert!(applied.outcomes[0].is_ok(), "{applied:?}");
+            }
+        }
+        copier
+    }
+
+    /// The step that ends the move after the last copy.
+    fn conclude(&mut self, mut copier: Copier) -> MoveStep {
+        for group in copier.inventoried_groups() {
+            let inventory = self.groups[&group].broker.inventory(self.copies, None);
+            assert_eq!(inventory.next, None);
+            copier.add_inventory(group, inventory);
+        }
+        copier.conclusion(&self.root().broker)
     }
 
     fn move_to(&mut self, of: &str, to: &str) {

@@ -14,7 +14,7 @@ impl Cluster {
     }
 
     /// Copies the running move, if there is one, and ends it without telling the shards.
-    fn end_in_root(&mut self, switches: bool) {
+    pub(super) fn end_in_root(&mut self, switches: bool) {
         if let Some(id) = self.root().broker.moves().current.as_ref().map(|it| it.id) {
             let (switch, reason) = (self.copy(id), String::new());
             self.step_in_root(if switches {
@@ -25,7 +25,7 @@ impl Cluster {
         }
     }
 
-    fn move_exchange(&mut self, to: &str) {
+    pub(super) fn move_exchange(&mut self, to: &str) {
         self.step_in_root(MoveStep::Begin(MoveRequest {
             vhost: VhostName::default(),
             selection: Selection::Named(vec![Destination::Exchange(exchange("x"))]),

@@ -1,0 +1,335 @@
+//! What a move carries besides messages, between any numbers of partitions.
+
+use quorate_core::QueueCounts;
+use quorate_core::limits::MOVED_CONSUMERS_WAIT;
+use quorate_core::rate_limit::Rate;
+
+use super::*;
+use crate::placements::create;
+
+/// No run publishes more dedup ids, so a window loses one only if it holds another twice.
+const DEDUP_IDS_MAX: u32 = 16;
+
+impl Cluster {
+    /// Adds the placement `two`.
+    fn with_two_partitions(mut self) -> Self {
+        self.root().run(create("two", 2));
+        for id in [ShardId(5), ShardId(6)] {
+            self.root().settle_shard(id);
+            let shard = self.root().shard(id);
+            self.groups.insert(id, shard);
+        }
+        self
+    }
+
+    /// The counts of `jobs`, and those of the exchange `x` in all groups.
+    fn counters(&mut self) -> (QueueCounts, [u64; 3]) {
+        let mut counts = QueueCounts::default();
+        for group in self.groups_of("jobs") {
+            counts.add(&self.group(group).counts("jobs"));
+        }
+        let exchanges = self
+            .groups
+            .values()
+            .filter_map(|log| log.broker.exchange(&exchange("x")));
+        let of_exchange = exchanges.fold([0; 3], |[received, unroutable, duplicates], view| {
+            [
+                received + view.received,
+                unroutable + view.unroutable,
+                duplicates + view.duplicates,
+            ]
+        });
+        (counts, of_exchange)
+    }
+
+    /// A copy of the partition of a dedup id, in which a test can publish without changing the cluster.
+    fn partition_of(&mut self, dedup_id: &str) -> (ShardId, Log) {
+        let placement = self.root().broker.placement_of_queue(&queue("jobs"));
+        let shard = placement.map_or(ROOT, |placement| placement.shard_of_key(dedup_id.as_bytes()));
+        let log = self.group(shard);
+        let (broker, now, contents) = (support::restored(&log.broker), log.now, BTreeMap::new());
+        (
+            shard,
+            Log {
+                broker,
+                now,
+                contents,
+            },
+        )
+    }
+}
+
+fn through_exchange(message: NewMessage) -> Command {
+    let (name, mandatory) = (exchange("x"), false);
+    let (target, messages) = (Target::Exchange { name, mandatory }, vec![message]);
+    Command::Publish(Publish { target, messages })
+}
+
+fn dedup_exchange() -> Command {
+    let settings = ExchangeSettingsPatch {
+        dedup_window: Some(Millis(300_000)),
+        dedup_count_max: Some(DEDUP_IDS_MAX),
+        ..ExchangeSettingsPatch::default()
+    };
+    declare_exchange("x", settings)
+}
+
+/// Whether the queue, and whether the exchange, takes the id for a duplicate.
+fn knows(mut log: Log, dedup_id: &str) -> [bool; 2] {
+    let duplicates = |log: &Log| {
+        [
+            log.counts("jobs").duplicates,
+            log.broker.exchange(&exchange("x")).unwrap().duplicates,
+        ]
+    };
+    let before = duplicates(&log);
+    let to_queue = Command::Publish(Publish::to_queue(queue("jobs"), vec![keyed("", dedup_id)]));
+    for command in [to_queue, through_exchange(keyed("", dedup_id))] {
+        support::apply(&mut log.broker, log.now, command);
+    }
+    [0, 1].map(|place| duplicates(&log)[place] > before[place])
+}
+
+#[test]
+fn random_moves_carry_messages_counters_and_dedup_ids_exactly_once() {
+    let mut between_partitions = 0;
+    for seed in 0..8 {
+        eprintln!("seed {seed}");
+        let mut random = TestRng::from_seed(RngAlgorithm::ChaCha, &[seed; 32]);
+        let mut cluster = Cluster::new().with_two_partitions();
+        let settings =
+            patch!(dedup_count_max: DEDUP_IDS_MAX, keep_acked: Millis(300_000), keep_bytes: 1 << 20);
+        let missing_target = Some(Some(queue("missing"))).filter(|_| seed % 2 == 0);
+        cluster.root().declare(
+            "jobs",
+            SettingsPatch {
+                dead_letter_queue: missing_target,
+                ..settings
+            },
+        );
+        cluster.root().run(dedup_exchange());
+        cluster.root().run(Command::Bind(binding("x", "jobs", "")));
+        let (mut dedup_ids, mut held) = (Vec::<String>::new(), Vec::<Leased>::new());
+        for step in 0..70 {
+            match random.random_range(0..10) {
+                0..=2 if dedup_ids.len() < DEDUP_IDS_MAX as usize => {
+                    let (dedup_id, delay) = (step.to_string(), Millis(random.random_range(0..2) * 700));
+                    let (shard, _) = cluster.partition_of(&dedup_id);
+                    for _ in 0..random.random_range(1..3) {
+                        cluster.group(shard).run(through_exchange(NewMessage {
+                            delay,
+                            ..keyed("", &dedup_id)
+                        }));
+                    }
+                    dedup_ids.push(dedup_id);
+                }
+                0..=2 => drop(cluster.publish("jobs", keyed(&step.to_string(), ""))),
+                3..=4 => held.extend(cluster.get("jobs")),
+                5..=6 if !held.is_empty() => {
+                    let verdicts = [
+                        Verdict::Ack,
+                        Verdict::Release,
+                        Verdict::DeadLetter {
+                            reason: String::new(),
+                        },
+                    ];
+                    cluster.settle(&held.remove(0), verdicts[random.random_range(0..3)].clone());
+                }
+                7 => cluster.pass(300),
+                _ => {
+                    let to = ["root", "one", "two", "three"][random.random_range(0..4)];
+                    let (from, before) = (
+                        cluster.groups_of("jobs"),
+                        (cluster.messages("jobs"), cluster.counters()),
+                    );
+                    cluster.root().run(begin("jobs", to));
+                    let Some(id) = cluster
+                        .root()
+                        .broker
+                        .moves()
+                        .current
+                        .as_ref()
+                        .map(|running| running.id)
+                    else {
+                        continue;
+                    };
+                    let switch = (0..random.random_range(1..3)).map(|_| cluster.copy(id)).last();
+                    match random.random_bool(0.8) {
+                        true => cluster.step(switch.unwrap()),
+                        false => cluster.cancel(id),
+                    }
+                    assert_eq!(
+                        (cluster.messages("jobs"), cluster.counters()),
+                        before,
+                        "step {step}"
+                    );
+                    for dedup_id in &dedup_ids {
+                        let (_, partition) = cluster.partition_of(dedup_id);
+                        assert_eq!(
+                            knows(partition, dedup_id),
+                            [true; 2],
+                            "id {dedup_id} at step {step}"
+                        );
+                    }
+                    let to = cluster.groups_of("jobs");
+                    between_partitions += usize::from(from != to && from.len() > 1 && to.len() > 1);
+                }
+            }
+        }
+    }
+    assert!(
+        between_partitions >= 3,
+        "{between_partitions} moves between partitioned placements"
+    );
+}
+
+#[test]
+fn an_exchange_without_queues_keeps_its_dedup_ids() {
+    let mut cluster = Cluster::new();
+    cluster.root().declare("jobs", patch!());
+    cluster.root().run(dedup_exchange());
+    cluster.root().run(Command::Bind(binding("x", "jobs", "")));
+    cluster.root().run(through_exchange(keyed("", "order-1")));
+    cluster.root().run(delete("jobs"));
+    for to in ["one", "root"] {
+        cluster.move_exchange(to);
+        cluster.end_in_root(true);
+        cluster.follow();
+    }
+    cluster.root().declare("jobs", patch!());
+    cluster.root().run(Command::Bind(binding("x", "jobs", "")));
+    assert_eq!(knows(cluster.partition_of("order-1").1, "order-1"), [false, true]);
+}
+
+#[test]
+fn a_move_gives_no_new_burst() {
+    let hourly = Some(Rate {
+        count: 3,
+        per: Millis(3_600_000),
+    });
+    let of_queue = patch!(rate_limit: hourly, rate_burst: 6);
+    let of_group = patch!(group_rate_limit: hourly, group_rate_burst: 6);
+    for (settings, groups) in [
+        (of_queue, &["a", "b", "c", "d", "e", "f", "g", "h"][..]),
+        (of_group, &["a"]),
+    ] {
+        let mut cluster = with_jobs(settings);
+        let take = |cluster: &mut Cluster, count_max| {
+            let ack = |_: &usize| {
+                cluster
+                    .get("jobs")
+                    .map(|leased| cluster.settle(&leased, Verdict::Ack))
+                    .is_some()
+            };
+            (0..count_max).take_while(ack).count()
+        };
+        for group in groups.iter().cycle().take(3) {
+            cluster.publish("jobs", keyed(group, ""));
+        }
+        assert_eq!(take(&mut cluster, 9), 3);
+        for to in ["three", "one", "three", "root"] {
+            cluster.move_to("jobs", to);
+        }
+        for group in groups.iter().cycle().take(9) {
+            cluster.publish("jobs", keyed(group, ""));
+        }
+        assert_eq!(take(&mut cluster, 9), 3);
+    }
+}
+
+/// Three consumers, of which the first has let its lease expire. So the second is active, and the third comes next.
+fn with_displaced_consumer(in_group: ShardId) -> Cluster {
+    let mut cluster = Cluster::new();
+    let placement = if in_group == ROOT { "root" } else { "one" };
+    cluster
+        .root()
+        .declare("jobs", placed(placement, patch!(single_active_consumer: true)));
+    cluster.follow();
+    cluster.group(in_group).run(attach());
+    for id in 1..=3 {
+        cluster.root().run(consume(id));
+        cluster.group(in_group).run(consume(id));
+    }
+    cluster.publish("jobs", NewMessage::default());
+    cluster.pass(1_000);
+    assert_eq!(active(cluster.group(in_group)).as_deref(), Some("2"));
+    cluster
+}
+
+fn consume(id: u32) -> Command {
+    Command::Consume {
+        session: SESSION,
+        consumer: ConsumerId(id),
+        queue: queue("jobs"),
+        credit: 5,
+        lease: Some(Millis(if id == 1 { 1_000 } else { 60_000 })),
+        name: id.to_string(),
+        priority: 0,
+    }
+}
+
+fn cancel_consumer(id: u32) -> Command {
+    let (session, consumer) = (SESSION, ConsumerId(id));
+    Command::CancelConsumer { session, consumer }
+}
+
+fn active(log: &Log) -> Option<String> {
+    log.broker.queue(&queue("jobs")).unwrap().active_consumer
+}
+
+#[test]
+fn consumers_keep_their_order_and_their_timeouts_in_whatever_order_they_arrive() {
+    for (from, to, target) in [(ROOT, "one", ONE), (ONE, "root", ROOT)] {
+        let mut cluster = with_displaced_consumer(from);
+        cluster.move_to("jobs", to);
+        let target = cluster.group(target);
+        target.run(attach());
+        for id in [1, 3] {
+            target.run(consume(id));
+            assert_ne!(active(target), Some(id.to_string()));
+        }
+        for delivery in target.run(consume(2)).into_iter().chain(
+            target
+                .broker
+                .outstanding(SESSION)
+                .into_iter()
+                .map(|(_, leased)| leased),
+        ) {
+            target.outcome(settle(&delivery, Verdict::Ack)).unwrap();
+        }
+        for (leaving, next) in [(2, "3"), (3, "1")] {
+            assert_eq!(active(target), Some(leaving.to_string()));
+            target.run(cancel_consumer(leaving));
+            assert_eq!(active(target).as_deref(), Some(next));
+        }
+        target.publish("jobs", &[0; 4]);
+        assert_eq!(
+            target.counts("jobs").leased,
+            1,
+            "a timed-out consumer holds one message"
+        );
+    }
+}
+
+#[test]
+fn a_standby_takes_over_if_the_active_consumer_does_not_arrive() {
+    let mut cluster = with_displaced_consumer(ROOT);
+    cluster.move_to("jobs", "one");
+    cluster.group(ONE).run(attach());
+    cluster.group(ONE).run(consume(3));
+    assert_eq!(active(cluster.group(ONE)), None);
+    cluster.pass(MOVED_CONSUMERS_WAIT.0);
+    assert_eq!(active(cluster.group(ONE)).as_deref(), Some("3"));
+}
+
+#[test]
+fn a_paused_queue_stays_paused() {
+    let mut cluster = with_jobs(patch!());
+    cluster.publish("jobs", NewMessage::default());
+    let (name, paused) = (queue("jobs"), true);
+    cluster.root().run(Command::PauseQueue { name, paused });
+    for to in ["three", "one", "root"] {
+        cluster.move_to("jobs", to);
+        assert!(cluster.get("jobs").is_none());
+    }
+}
