@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use futures_util::TryStreamExt as _;
 use lapin::options::QueueDeclareOptions;
+use lapin::types::AMQPValue;
 use quorate_client::placement::MoveOutcome;
 use quorate_client::schedule::Schedule;
 use quorate_client::{
@@ -437,4 +438,52 @@ async fn a_move_that_is_stuck_stops_no_other_queue_and_is_undone() -> Result<()>
     stuck.finish(nodes).await?;
     ensure!(client.describe_queue("stuck").await?.counts.redelivered == 0);
     other.finish(nodes).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dead_letter_waits_only_for_a_queue_that_exists_in_another_placement() -> Result<()> {
+    let cluster = AmqpCluster::of(Cluster::builder(1), 1).await?;
+    let client = cluster.nodes.client().await?.with_timeout(PATIENCE);
+    client.cluster().create_placement("one", 1).await?;
+    settled(&cluster.nodes).await?;
+    let (_connection, channel) = cluster.channel(0).await?;
+    let placed = || ("x-placement", amqp::text("one"));
+    let to_own_keys = ("x-dead-letter-exchange", amqp::text(""));
+    amqp::declare(&channel, "jobs", table([placed(), to_own_keys])).await?;
+    amqp::declare(&channel, "retry", table([placed()])).await?;
+    // `retry` gets each message twice: by its publish and as a dead letter. `audit` is declared in between.
+    for missing in ["audit", "nowhere"] {
+        let keys = AMQPValue::FieldArray(vec![amqp::text("retry"), amqp::text(missing)].into());
+        amqp::publish(&channel, "jobs", missing, table([("CC", keys)])).await?;
+    }
+    let leased = [lease(&client, "jobs").await?, lease(&client, "jobs").await?];
+    amqp::declare(&channel, "audit", table([])).await?;
+    client
+        .dead_letter(leased.iter().map(Delivery::token), "failed")
+        .await?;
+    let has_ready = async |expected: [u64; 2]| {
+        for (queue, ready) in ["retry", "audit"].into_iter().zip(expected) {
+            let counts = client.describe_queue(queue).await?.counts;
+            ensure!(counts.ready == ready, "{queue}: {counts:?}");
+        }
+        Ok(())
+    };
+    let one_waits = async || {
+        let obstacles = client.explain_queue("jobs").await?.obstacles;
+        ensure!(
+            obstacles
+                .iter()
+                .any(|obstacle| obstacle.message.contains("queue audit")),
+            "{obstacles:?}"
+        );
+        has_ready([3, 0]).await
+    };
+    cluster
+        .nodes
+        .wait_until_ok("one dead letter to wait", one_waits)
+        .await?;
+    move_queue(&client, "audit", "one").await?;
+    let both_have_left = async || has_ready([4, 1]).await;
+    cluster.nodes.wait_until_ok("it to go on", both_have_left).await?;
+    Ok(())
 }
