@@ -67,8 +67,8 @@ pub(crate) struct Deadlines {
     windows: BTreeSet<(Timestamp, Due)>,
     /// The message deadlines that have passed while their queue was sealed.
     suspended_messages: Positions<(QueueId, Timestamp)>,
-    /// The queues whose suspended message deadlines fire again. They return to `messages` a few at a time, so that one of the
-    /// queue's deadlines there is always earlier than all that are still suspended.
+    /// The queues whose suspended message deadlines fire again. They return to `messages` a few at a time, so that one
+    /// of the queue's deadlines there is always earlier than all that are still suspended.
     resumed: BTreeSet<QueueId>,
     /// The other deadlines that have passed while their queue is sealed.
     suspended: BTreeMap<Due, Timestamp>,
@@ -126,8 +126,8 @@ impl Deadlines {
         }
     }
 
-    /// Lets the suspended deadlines of a queue's messages fire again. It returns the first of them to `messages`, and runs again
-    /// whenever a deadline of the queue is removed.
+    /// Lets the suspended deadlines of a queue's messages fire again. It returns the first of them to `messages`, and
+    /// runs again whenever a deadline of the queue is removed.
     #[cold]
     pub(crate) fn resume_messages(&mut self, queue: QueueId) {
         match self.suspended_messages.first_from((queue, Timestamp(0))) {

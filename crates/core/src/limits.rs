@@ -262,7 +262,8 @@ pub const REPLICAS_PER_NODE_MAX: usize = 16;
 /// Most leases that one move takes along. The root records each, in one entry.
 pub const MOVED_LEASES_MAX: usize = 250_000;
 
-/// How long the target of a move keeps the state of consumers that have not subscribed there, and waits for the single active one.
+/// How long the target of a move keeps the state of consumers that have not subscribed there, and waits for the single
+/// active one.
 pub const MOVED_CONSUMERS_WAIT: Millis = Millis(3_000);
 
 /// Most TTLs that one entry extends by the pause of a move, from machine version 6 on.

@@ -126,7 +126,8 @@ impl DeadLetterRouter {
             .await
     }
 
-    /// An outdated root may say that a target exists, because the dead letter then only waits. It may not say that one does not.
+    /// An outdated root may say that a target exists, because the dead letter then only waits. It may not say that one
+    /// does not.
     async fn locate(&self, targets: BTreeSet<Destination>) -> Locations {
         let groups = self.member.groups();
         let look_up = || {

@@ -90,7 +90,8 @@ impl Broker {
     }
 }
 
-/// Lets a dead letter go on without these targets only if none of them exists. `locations` is None before the leader has asked.
+/// Lets a dead letter go on without these targets only if none of them exists. `locations` is None before the leader
+/// has asked.
 pub(super) fn check_absent(missing: &[Destination], locations: Option<&Locations>) -> Result<(), Blocked> {
     missing
         .iter()

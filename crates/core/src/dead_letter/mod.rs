@@ -10,7 +10,8 @@
 //! only those for the same target; before machine version 5, it holds up all. One that is unroutable, or too large even for an
 //! empty target, holds up none. So no message is lost and no limit is exceeded.
 //!
-//! A dead letter whose route names a target in another placement waits too, also if its other targets could take it (`locate`).
+//! A dead letter whose route names a target in another placement waits too, also if its other targets could take it
+//! (`locate`).
 //!
 //! Two settings change this. With `discard_dead_letters`, a dead letter that has no target is dropped. With
 //! `dead_letter_history`, a rejected message may return to queues that it has left, as in a retry through a queue with

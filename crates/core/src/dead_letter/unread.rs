@@ -37,7 +37,8 @@ pub struct UnreadLetter {
     pub id: MessageId,
     /// The length of its content.
     pub content_bytes: u32,
-    /// Set if the state has all that its route needs, so that only its targets must be looked up, and its content is not read.
+    /// Set if the state has all that its route needs, so that only its targets must be looked up, and its content is
+    /// not read.
     pub kept: Option<StoredFields>,
 }
 
@@ -230,8 +231,9 @@ impl Broker {
         self.read_for_retry(id, positions.copied().collect());
     }
 
-    /// A retry has stopped at a dead letter whose targets must be looked up. That repeats every second while they stay in another
-    /// placement, so it asks for few others: those that this round may pass over, and the next ones, which may be free to go.
+    /// A retry has stopped at a dead letter whose targets must be looked up. That repeats every second while they stay
+    /// in another placement, so it asks for few others: those that this round may pass over, and the next ones, which
+    /// may be free to go.
     pub(super) fn locate_backlog(&mut self, id: QueueId, from: u64) {
         let (backlog, count) = (&self.held(id).backlog, PASSED_OVER_MAX as usize + 1);
         let retried = std::iter::successors(Some(from), |last| backlog.next_retried(last + 1));

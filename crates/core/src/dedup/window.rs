@@ -103,8 +103,8 @@ impl Window {
         Some(newest.at.after(span.time).rounded_up(DEDUP_SWEEP))
     }
 
-    /// Merges an entry that a move brings with the same one from another partition or an earlier copy. Returns false if there is
-    /// none.
+    /// Merges an entry that a move brings with the same one from another partition or an earlier copy. Returns false if
+    /// there is none.
     pub(crate) fn merge(&mut self, copy: &DedupEntry) -> bool {
         let own = (self.by_id.get(&copy.dedup_id)).and_then(|number| self.remembered.get_mut(*number));
         let Some(own) = own.filter(|own| own.first.as_moved() == copy.first.as_moved()) else {

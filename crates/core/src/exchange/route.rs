@@ -44,7 +44,8 @@ pub(crate) struct Routed {
     pub(crate) has_read_headers: bool,
     /// The last message took more than [`ROUTE_STEPS_MAX`], so its queues are incomplete.
     pub(crate) is_cut_short: bool,
-    /// In a shard: the queues and alternate exchanges that the last message's route names, and that the shard does not have.
+    /// In a shard: the queues and alternate exchanges that the last message's route names, and that the shard does not
+    /// have.
     pub(crate) missing: Vec<Destination>,
     /// Set by the caller: the message stops in the first [delay queue](super::delay) on each path.
     is_delayed: bool,

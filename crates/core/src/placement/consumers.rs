@@ -3,7 +3,8 @@
 //!
 //! A copy creates no consumer, because one that is cancelled during the move would stay in the target for good. Each node
 //! subscribes its consumers in the target after the switch, in no particular order. So the target keeps their state for
-//! [`MOVED_CONSUMERS_WAIT`], gives it to each consumer that arrives, and meanwhile activates no other than the active one.
+//! [`MOVED_CONSUMERS_WAIT`], gives it to each consumer that arrives, and meanwhile activates no other than the active
+//! one.
 
 use std::collections::BTreeMap;
 

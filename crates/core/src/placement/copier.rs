@@ -14,8 +14,8 @@ use crate::version::MachineVersion;
 const DEDUP_IDS_AT_ONCE: usize = 2_048;
 
 /// Its caller gives it each page of each source, applies the imports that it returns and then those of
-/// [`dedup_imports`](Self::dedup_imports) and [`last_imports`](Self::last_imports), adds the inventories, and proposes the
-/// [`conclusion`](Self::conclusion).
+/// [`dedup_imports`](Self::dedup_imports) and [`last_imports`](Self::last_imports), adds the inventories, and proposes
+/// the [`conclusion`](Self::conclusion).
 #[derive(Debug)]
 pub struct Copier {
     of: Move,
@@ -123,8 +123,8 @@ impl Copier {
         .collect()
     }
 
-    /// The groups whose [inventory](Broker::inventory) the conclusion needs. None before machine version 6, because a node
-    /// of an older release cannot answer.
+    /// The groups whose [inventory](Broker::inventory) the conclusion needs. None before machine version 6, because a
+    /// node of an older release cannot answer.
     #[must_use]
     pub fn inventoried_groups(&self) -> Vec<ShardId> {
         match self.is_verified {
@@ -138,8 +138,8 @@ impl Copier {
         self.inventories.entry(group).or_default().append(page);
     }
 
-    /// The switch, or the step that undoes the move if the copy differs from its source. `root` must be at least as recent as
-    /// the inventories.
+    /// The switch, or the step that undoes the move if the copy differs from its source. `root` must be at least as
+    /// recent as the inventories.
     #[must_use]
     pub fn conclusion(self, root: &Broker) -> MoveStep {
         if !self.is_verified {
@@ -172,8 +172,8 @@ impl Copier {
         }
     }
 
-    /// What the sources have counted for the moved exchanges. A target that has missed the end of an earlier move still has
-    /// counts that the root took over then, so those are subtracted.
+    /// What the sources have counted for the moved exchanges. A target that has missed the end of an earlier move still
+    /// has counts that the root took over then, so those are subtracted.
     fn exchange_counts(&self) -> MovedExchangeCounts {
         let mut sums = BTreeMap::<_, [u64; 3]>::new();
         for group in self.inventoried_groups() {

@@ -25,8 +25,8 @@ impl Broker {
         self.component_if(of, |_| true).expect("every member is admitted")
     }
 
-    /// As [`component`](Self::component), but None at the first member that is not admitted. `admits` sees a member once for
-    /// each link to it.
+    /// As [`component`](Self::component), but None at the first member that is not admitted. `admits` sees a member
+    /// once for each link to it.
     pub(super) fn component_if(
         &self,
         of: impl IntoIterator<Item = Node>,

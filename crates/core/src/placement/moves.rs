@@ -249,7 +249,8 @@ impl Broker {
             .get(self.moves.current.as_ref()?.to.as_ref()?)
     }
 
-    /// Why the running move must be undone, if one of its shards is being recovered. That shard may lose a part of the copy.
+    /// Why the running move must be undone, if one of its shards is being recovered. That shard may lose a part of the
+    /// copy.
     pub(super) fn recovery_in_move(&self) -> Option<String> {
         if self.version < MachineVersion::V6 || mutant!("move-survives-recovery") {
             return None;

@@ -2,8 +2,8 @@
 //!
 //! Between the two, times are wall times and message ids name their shard.
 //!
-//! The export names every field of a queue, an exchange, a message and a consumer, without `..`. So a new field does not compile
-//! until it is carried, or a comment says why it need not be.
+//! The export names every field of a queue, an exchange, a message and a consumer, without `..`. So a new field does
+//! not compile until it is carried, or a comment says why it need not be.
 
 use std::sync::Arc;
 

@@ -229,8 +229,8 @@ impl Groups {
         }
     }
 
-    /// Follows a change of a group's bucket. Only a group with messages, or one that was [added for it](Queue::group_for_bucket), gets its
-    /// first one.
+    /// Follows a change of a group's bucket. Only a group with messages, or one that was [added for
+    /// it](Queue::group_for_bucket), gets its first one.
     pub(crate) fn set_bucket(&mut self, number: u32, bucket: Option<Bucket>, settings: &Settings) {
         self.update(number, settings, |group_index| group_index.bucket = bucket);
         if bucket.is_none() && self.indexes[&number].members == 0 {

@@ -42,8 +42,8 @@ use crate::stream::Stream;
 use crate::wall_time::DeliveryTime;
 
 /// A queue. `head`, `records`, `due_times`, `delivery_times`, `fields`, `unread`, `dedup`, `buckets`, `isolated`, `suspects_wait`,
-/// `awaited_consumers`, `stream`, the heads of groups and the full targets of its backlog are its state; the rest are indexes that
-/// are rebuilt from the state of the broker.
+/// `awaited_consumers`, `stream`, the heads of groups and the full targets of its backlog are its state; the rest are
+/// indexes that are rebuilt from the state of the broker.
 #[derive(Debug)]
 pub(crate) struct Queue {
     pub(crate) head: Head,

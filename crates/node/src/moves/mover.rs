@@ -241,8 +241,8 @@ impl Mover {
         }
     }
 
-    /// Repeats a query while its group elects a leader or applies its definitions. A query gives up on those much sooner than a
-    /// move should.
+    /// Repeats a query while its group elects a leader or applies its definitions. A query gives up on those much
+    /// sooner than a move should.
     async fn read<T, F>(&self, group: ShardId, query: impl Fn() -> F) -> Result<T, Failure>
     where
         F: Future<Output = Result<T, BrokerError>>,

@@ -14,7 +14,11 @@ impl Cluster {
         let root = cluster.root();
         root.run(default_exchange());
         root.run(declare_exchange("later", placed_exchange(own)));
-        let to_own_keys = patch!(message_ttl: Millis(100), dead_letter_exchange: Some(exchange(DEFAULT_EXCHANGE)), discard_dead_letters: true);
+        let to_own_keys = patch!(
+            message_ttl: Millis(100),
+            dead_letter_exchange: Some(exchange(DEFAULT_EXCHANGE)),
+            discard_dead_letters: true
+        );
         root.declare("wait", placed(own, to_own_keys));
         root.run(Command::Bind(binding("later", "wait", "jobs")));
         root.declare("jobs", placed(own, patch!()));
@@ -36,7 +40,8 @@ impl Cluster {
         self.pass(100);
     }
 
-    /// Does what the leaders do during one retry of the backlogs. Every content that they read has the keys `jobs` and `audit`.
+    /// Does what the leaders do during one retry of the backlogs. Every content that they read has the keys `jobs` and
+    /// `audit`.
     fn retry(&mut self, reaches_root: bool) {
         self.pass(BACKLOG_RETRY.0);
         for group in Vec::from_iter(self.groups.keys().copied()) {
