@@ -75,6 +75,7 @@ pub(crate) struct ConsumerOptions<'a> {
     pub(crate) name: &'a str,
     pub(crate) priority: i32,
     pub(crate) exclusive: bool,
+    pub(crate) pauses_on_expiry: bool,
 }
 
 /// One consumer. Persisted in snapshots.
@@ -101,6 +102,9 @@ pub(crate) struct Consumer {
     /// Persisted by itself.
     #[serde(skip)]
     pub(crate) timed_out: Option<Box<TimedOut>>,
+    /// Each expired lease [pauses](crate::timed_out) it. Persisted by itself.
+    #[serde(skip)]
+    pub(crate) pauses_on_expiry: bool,
 }
 
 impl Session {
@@ -384,6 +388,7 @@ impl Broker {
             name,
             priority,
             exclusive,
+            pauses_on_expiry,
         } = *options;
         if name.len() > limits::CONSUMER_NAME_BYTES_MAX {
             let (max, is) = (limits::CONSUMER_NAME_BYTES_MAX, name.len());
@@ -430,14 +435,17 @@ impl Broker {
             quantum: Quantum::default(),
             trial: None,
             timed_out: None,
+            pauses_on_expiry,
         };
         held.consumers.insert(id, consumer);
         if in_flight > 0 {
             self.redeliver_moved(session, id, queue_id);
         }
         self.note_use(queue_id);
-        self.refresh_recipient(session, id);
-        self.take_over(session, id);
+        if !self.restore_moved_consumer(queue_id, session, id) {
+            self.refresh_recipient(session, id);
+            self.take_over(session, id);
+        }
         Ok(Reply::Done)
     }
 
@@ -445,8 +453,7 @@ impl Broker {
     pub(crate) fn redeliver_moved(&mut self, session: SessionId, consumer: ConsumerId, queue: QueueId) {
         let held = &self.sessions.by_id[&session];
         let (SessionHead { node, epoch, .. }, from) = (held.head, &self.queues[&queue]);
-        let positions = held.leases.iter().filter(|(of, _)| *of == (consumer, queue));
-        let leases = positions.filter_map(|(_, position)| {
+        let leases = held.leases.of((consumer, queue)).filter_map(|position| {
             let record = from.records.get(position)?;
             let lease = record
                 .lease()

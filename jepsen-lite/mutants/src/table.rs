@@ -64,6 +64,7 @@ const STORE: Hunt = tests(POWER_CUTS);
 const PLACEMENTS: Hunt = simulation("placements", 20, 240);
 const MOVES: Hunt = simulation("queue-moves-at-steps", 20, 240);
 const STREAMS: Hunt = simulation("streams", 10, 240);
+const MIXED: Hunt = simulation("mixed", 200, 600);
 const DEGRADED: Hunt = simulation("degraded-quick", 3, 240);
 
 const fn tests(scenario: &'static str) -> Hunt {
@@ -198,6 +199,30 @@ pub const MUTANTS: &[Mutant] = &[
         does: "says that a request whose deadline passed was not done",
         breaks: &["I18", "I1", "I2"],
         hunts: &[simulation("cut-off-leader-answers-late", 30, 120)],
+    },
+    Mutant {
+        name: "transaction-drops-stale-acks",
+        does: "commits a transaction without its acks if one of them is stale",
+        breaks: &["I50"],
+        hunts: &[MIXED],
+    },
+    Mutant {
+        name: "transaction-in-parts",
+        does: "commits a connection's transaction of more than two messages or acks in several commands",
+        breaks: &["I50"],
+        hunts: &[MIXED],
+    },
+    Mutant {
+        name: "transaction-parts-unchecked",
+        does: "commits the acks of a transaction in one group while another group refuses its own",
+        breaks: &["I50"],
+        hunts: &[MIXED],
+    },
+    Mutant {
+        name: "auto-ack-before-send",
+        does: "acks a delivery with an automatic ack before it has left the node",
+        breaks: &["I50"],
+        hunts: &[MIXED],
     },
     Mutant {
         name: "transact-in-two-commands",
@@ -440,6 +465,18 @@ pub const MUTANTS: &[Mutant] = &[
         hunts: &[MOVES],
     },
     Mutant {
+        name: "move-survives-recovery",
+        does: "switches to the unverified copy of a move, although one of its shards was recovered meanwhile",
+        breaks: &["I50"],
+        hunts: &[MIXED],
+    },
+    Mutant {
+        name: "dead-letter-skips-other-placement",
+        does: "routes a dead letter without the targets that its shard does not have",
+        breaks: &["I50"],
+        hunts: &[MIXED],
+    },
+    Mutant {
         name: "stream-hides-gap",
         does: "does not tell a reader that retention has overtaken it",
         breaks: &["I47"],
@@ -474,6 +511,36 @@ pub const MUTANTS: &[Mutant] = &[
         does: "gives up a transfer after a fixed time, although its bytes move",
         breaks: &["I43"],
         hunts: &[simulation("degraded-large-messages", 3, 240)],
+    },
+    Mutant {
+        name: "former-owner-not-awaited",
+        does: "answers a bind while the exchange's former shard still routes by its old bindings",
+        breaks: &["I50"],
+        hunts: &[MIXED],
+    },
+    Mutant {
+        name: "requests-not-fenced",
+        does: "lets a Raft group answer for queues and leases that have left it",
+        breaks: &["I50"],
+        hunts: &[MIXED],
+    },
+    Mutant {
+        name: "deleted-shard-drops-acks",
+        does: "drops the acks that wait for a shard when its placement is deleted",
+        breaks: &["I50"],
+        hunts: &[MIXED],
+    },
+    Mutant {
+        name: "cancel-strands-leases",
+        does: "takes a shard that does not answer to have no leases of a cancelled consumer",
+        breaks: &["I50"],
+        hunts: &[MIXED],
+    },
+    Mutant {
+        name: "shard-outage-closes-connection",
+        does: "closes an AMQP connection when one of its methods needs a shard without a leader",
+        breaks: &["I50"],
+        hunts: &[MIXED],
     },
     Mutant {
         name: "stalled-node-is-ready",

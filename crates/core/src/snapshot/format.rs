@@ -23,7 +23,7 @@ use crate::ids::{
 use crate::issuer::Issuer;
 use crate::leadership::LeadershipStart;
 use crate::pending_deletes::PendingDeleteHead;
-use crate::placement::{Moves, Placements, Replica, ShardRole};
+use crate::placement::{AwaitedConsumers, Moves, Placements, Replica, ShardRole, TtlExtension};
 use crate::poison::{Period, Suspect, Trial};
 use crate::policy::{Policy, Sweep};
 use crate::quantum::Quantum;
@@ -185,6 +185,12 @@ pub(super) enum Frame<'a> {
     Chunks(bool, u64, Cow<'a, Page<Chunk>>),
     /// Whether it begins a pending delete, and the number and the items of a page of its chunks.
     PendingChunks(bool, u64, Cow<'a, Page<Chunk>>),
+    /// Behind its session.
+    PausesOnExpiry(SessionId, ConsumerId),
+    /// Of the queue before it.
+    AwaitedConsumers(Cow<'a, AwaitedConsumers>),
+    /// Of the queue before it.
+    TtlExtensions(Cow<'a, [TtlExtension]>),
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

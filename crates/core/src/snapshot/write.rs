@@ -47,6 +47,7 @@ impl Snapshot {
             buckets,
             isolated,
             suspects_wait,
+            awaited_consumers,
             stream,
         } in &self.queues
         {
@@ -101,6 +102,12 @@ impl Snapshot {
             }
             if let Some(wait) = suspects_wait {
                 writer.frame(&Frame::SuspectsWait(*wait))?;
+            }
+            if let Some(awaited) = awaited_consumers {
+                writer.frame(&Frame::AwaitedConsumers(Cow::Borrowed(awaited)))?;
+            }
+            if let Some(extensions) = self.ttl_extensions.get(&head.id) {
+                writer.frame(&Frame::TtlExtensions(Cow::Borrowed(extensions)))?;
             }
             if let Some(stream) = stream {
                 writer.frame(&Frame::Stream(stream.head))?;
@@ -163,10 +170,14 @@ impl Snapshot {
                     quantum,
                     trial,
                     timed_out,
+                    pauses_on_expiry,
                     ..
                 },
             ) in consumers
             {
+                if *pauses_on_expiry {
+                    writer.frame(&Frame::PausesOnExpiry(*id, *consumer))?;
+                }
                 if let Some(timed_out) = timed_out {
                     writer.frame(&Frame::TimedOut(*id, *consumer, Cow::Borrowed(timed_out)))?;
                 }

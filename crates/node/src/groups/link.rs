@@ -21,8 +21,8 @@ use crate::shard::batcher::Committed;
 use crate::shard::forward::{self, Decided, IdleStreams, Submission};
 use crate::task::Task;
 
-/// How long a call waits for a shard to have a leader, and a leader for its definitions. Longer than an election.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(2);
+/// Longer than an election, while the leaders' leases have their least length.
+const ELECTION_TIME_MIN: Duration = Duration::from_secs(2);
 
 pub(crate) struct Link {
     pub(crate) shard: ShardId,
@@ -47,6 +47,12 @@ impl Link {
             .leader
             .as_ref()
             .map(|leader| leader.node_id)
+    }
+
+    /// Whether no command is in its pipeline, or on the way there. The caller must hold the lock of the links.
+    pub(super) fn is_idle(&self) -> bool {
+        // The link and its task have one reference each.
+        Arc::strong_count(&self.pipeline) <= 2 && self.pipeline.is_empty()
     }
 
     /// Sends requests to the leader once.
@@ -88,7 +94,7 @@ impl Link {
 }
 
 impl Groups {
-    /// The link to a shard. It is dropped when the shard is deleted.
+    /// The link to a shard. That of a deleted shard is dropped when its commands have gone to their new groups.
     pub(crate) fn link(&self, shard: ShardId) -> Arc<Link> {
         if let Some(connected) = self.shards().links.read().get(&shard) {
             return connected.link.clone();
@@ -117,10 +123,37 @@ impl Groups {
 
     /// The pipeline to a group's leader.
     pub(super) fn pipeline(&self, shard: ShardId) -> Arc<Pipeline> {
-        match shard {
-            ShardId::ROOT => self.0.pipeline.clone(),
-            _ => self.link(shard).pipeline.clone(),
+        if shard == ShardId::ROOT {
+            return self.0.pipeline.clone();
         }
+        loop {
+            // Under the lock, so that the link is not dropped as idle.
+            if let Some(connected) = self.shards().links.read().get(&shard) {
+                return connected.link.pipeline.clone();
+            }
+            self.link(shard);
+        }
+    }
+
+    /// Whether this node knows a leader of a group.
+    pub(crate) fn has_leader(&self, group: ShardId) -> bool {
+        match group {
+            ShardId::ROOT => self.root().consensus.hears_leader(),
+            shard => self.link(shard).leader().is_some(),
+        }
+    }
+
+    /// How long to wait for a group to replace its leader. It grows with the leases, as far as this node knows them.
+    pub(crate) fn election_time(&self, group: ShardId) -> Duration {
+        let of_replica = self
+            .replica(group)
+            .map(|replica| replica.consensus().recent_delay());
+        ELECTION_TIME_MIN
+            + self
+                .root()
+                .consensus
+                .recent_delay()
+                .max(of_replica.unwrap_or(Duration::ZERO))
     }
 
     /// Waits out an election. A shard that has had no leader for longer delays no caller.
@@ -128,7 +161,7 @@ impl Groups {
         let link = self.link(shard);
         let mut leadership = link.leadership.subscribe();
         let known = leadership.wait_for(|now| now.leader.is_some());
-        let until = self.leaderless_since(shard) + PATIENCE + self.root().consensus.recent_delay();
+        let until = self.leaderless_since(shard) + self.election_time(shard);
         drop(tokio::time::timeout_at(until, known).await);
         link.leader().ok_or(BrokerError::ShardUnavailable(shard))
     }
@@ -184,13 +217,18 @@ impl Groups {
 impl Member {
     /// Waits until this replica has the definitions of a revision, and those that this node's root has.
     pub(crate) async fn wait_for_definitions(&self, revision: u64) -> Result<(), BrokerError> {
-        let wanted = revision
-            .max(self.groups.revision_of(self.consensus().shard()))
-            .max(1);
+        let own = self.groups.revision_of(self.consensus().shard());
+        self.wait_for_revision(revision.max(own).max(1)).await
+    }
+
+    /// Waits until this replica has the definitions of a revision. This node's root then has them too.
+    pub(super) async fn wait_for_revision(&self, wanted: u64) -> Result<(), BrokerError> {
         let wanted = if mutant!("bind-not-awaited") { 1 } else { wanted };
+        // This node's root may have to elect a leader first.
+        let within = self.groups.election_time(self.consensus().shard());
         let defined = self
             .shard()
-            .wait_for(PATIENCE, |state: &State| state.defined_revision() >= wanted);
+            .wait_for(within, |state: &State| state.defined_revision() >= wanted);
         defined.await.then_some(()).ok_or(BrokerError::NoLeader)
     }
 }

@@ -1,4 +1,5 @@
-//! Makes a move of queues a pause for their clients: a request that it refuses waits for its end, and is routed again.
+//! Makes a move of queues a pause for their clients: a request that it refuses waits for its end, and is routed again. So is a request
+//! that the [fence](super::fence) refuses, once this node has caught up with the root.
 //!
 //! The commands that a connection does not wait for are [held by its pipeline](super::pipeline) instead, and its
 //! [`Order`](super::Order) keeps later ones behind them.
@@ -59,20 +60,6 @@ impl Groups {
             drop(self.wait_for_move(running.id).await);
         }
         self.look_at_root(|state| state.queue_named(queue).is_some()) && self.known_groups_of(queue) != groups
-    }
-
-    /// Repeats a read of leases until no move has taken one to another group meanwhile.
-    pub(crate) async fn between_moves<T, F: Future<Output = T>>(&self, mut read: impl FnMut() -> F) -> T {
-        loop {
-            let (before, is_moving) = (self.regrouped_at(), self.current_move().is_some());
-            let found = read().await;
-            if is_moving {
-                self.root().catch_up_if_possible().await;
-            }
-            if self.regrouped_at() == before {
-                return found;
-            }
-        }
     }
 
     pub(crate) fn current_move(&self) -> Option<Move> {

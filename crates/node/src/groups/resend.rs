@@ -10,7 +10,9 @@ use quorate_raft::Leadership;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::link::{Link, PATIENCE};
+use super::Groups;
+use super::fence::NOT_HERE;
+use super::link::Link;
 use super::member::Member;
 use crate::error::BrokerError;
 use crate::shard::forward::{Decided, Submission, may_try_again, propose};
@@ -36,12 +38,21 @@ pub(crate) fn until_applied<'a>(
             || member.consensus().leadership(),
             |link| link.leadership.subscribe(),
         );
+        let unknown = link.map_or(BrokerError::Unknown as fn(_) -> _, |_| {
+            BrokerError::UnknownInShard
+        });
         let (mut may_have_applied, mut refusal) = (false, BrokerError::NoLeader);
         let mut awaited = 0;
         let wait = link
             .map_or(member.consensus().commands(), |link| &link.commands)
             .begin();
         while Instant::now() < give_up_at {
+            if let Some(Link { shard, .. }) = link
+                && member.groups().is_deleted(*shard)
+                && !mutant!("deleted-shard-drops-acks")
+            {
+                return Ok((member.groups()).decide_for_deleted(*shard, submission, may_have_applied));
+            }
             if mutant!("forward-lost")
                 && may_have_applied
                 && let Some(decided) = mutant_replies::decided(member.consensus(), submission)
@@ -55,7 +66,7 @@ pub(crate) fn until_applied<'a>(
                 biased;
                 result = attempt(member, link, submission, give_up_at) => result,
                 // A leader that hangs would hold the requests until their deadline.
-                () = leader_replaced(&mut leadership, link.is_some()) => {
+                () = leader_replaced(&mut leadership, member.groups(), link) => {
                     may_have_applied = true;
                     continue;
                 }
@@ -80,8 +91,12 @@ pub(crate) fn until_applied<'a>(
                     drop(tokio::time::timeout_at(give_up_at, member.groups().wait_for_move(id)).await);
                 }
                 Ok(mut decided) => {
-                    for (_, error) in decided.refused.iter_mut().filter(|_| may_have_applied) {
-                        *error = BrokerError::Unknown(format!(
+                    let is_in_doubt = |error: &BrokerError| {
+                        may_have_applied
+                            && !matches!(error, BrokerError::Rejected(rejection) if *rejection == NOT_HERE)
+                    };
+                    for (_, error) in decided.refused.iter_mut().filter(|(_, error)| is_in_doubt(error)) {
+                        *error = unknown(format!(
                             "an attempt got no answer, and the next was refused: {error}"
                         ));
                     }
@@ -103,17 +118,21 @@ pub(crate) fn until_applied<'a>(
                 }
             }
         }
-        Err(if may_have_applied {
-            BrokerError::Unknown("no leader has answered".to_owned())
-        } else {
-            refusal
+        Err(match link {
+            _ if may_have_applied => unknown("no leader has answered".to_owned()),
+            Some(link) => BrokerError::ShardUnavailable(link.shard),
+            None => refusal,
         })
     })
 }
 
 /// Returns when the group's leader is another than now. A leader whose lease has lapsed for a moment still has the requests, so they
 /// are not sent again. The leadership of a link does not show such a leader.
-fn leader_replaced(leadership: &mut watch::Receiver<Leadership>, is_link: bool) -> impl Future<Output = ()> {
+fn leader_replaced(
+    leadership: &mut watch::Receiver<Leadership>,
+    groups: &Groups,
+    link: Option<&Link>,
+) -> impl Future<Output = ()> {
     let of = |now: &Leadership| Some((now.term, now.leader.as_ref()?.node_id));
     let first = of(&leadership.borrow_and_update());
     async move {
@@ -121,9 +140,9 @@ fn leader_replaced(leadership: &mut watch::Receiver<Leadership>, is_link: bool) 
             if leadership.wait_for(|now| of(now) != first).await.is_err() {
                 return std::future::pending().await;
             }
-            if is_link {
+            if let Some(link) = link {
                 let known = leadership.wait_for(|now| now.leader.is_some());
-                drop(tokio::time::timeout(PATIENCE, known).await);
+                drop(tokio::time::timeout(groups.election_time(link.shard), known).await);
             }
             if of(&leadership.borrow()) != first {
                 return;

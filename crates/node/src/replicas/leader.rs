@@ -11,11 +11,15 @@ use quorate_mutants::mutant;
 use quorate_raft::{MembershipError, Status};
 use tokio::time::Instant;
 
-use crate::groups::{Member, PATIENCE};
+use crate::groups::Member;
+use crate::shard::COMMIT_WITHIN;
 
 const CHECK_EVERY: Duration = Duration::from_millis(500);
 
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+/// How long the other nodes take to learn of a new leader, and to send it the commands that have waited.
+const SETTLEMENTS_ARRIVE_WITHIN: Duration = Duration::from_secs(2);
 
 /// A replica that lacks no more entries than this keeps up.
 const CAUGHT_UP_ENTRIES: u64 = 1_000;
@@ -43,7 +47,10 @@ pub(super) async fn define(replica: Member) {
                 if try_join_all(letters.iter().map(|of| replica.wait_for_letters(of)))
                     .await
                     .is_err()
-                    || !replica.shard().propose_own_as_leader(command, PATIENCE).await
+                    || !replica
+                        .shard()
+                        .propose_own_as_leader(command, COMMIT_WITHIN)
+                        .await
                 {
                     tokio::time::sleep(RETRY_PAUSE).await;
                     break;
@@ -178,7 +185,7 @@ impl Members<'_> {
         self.replica
             .groups()
             .root()
-            .propose_own(Command::ChangePlacement(Box::new(settle)), PATIENCE)
+            .propose_own(Command::ChangePlacement(Box::new(settle)), COMMIT_WITHIN)
             .await;
         Ok(false)
     }
@@ -277,15 +284,18 @@ impl Members<'_> {
 }
 
 /// Every session is in the root for as long as it lives. One that is detached here and gone there need not wait for the
-/// end of its grace period.
+/// end of its grace period. After an outage, the settlements that have waited at its origin go first.
 async fn end_orphans(replica: &Member) {
+    if replica.shard().last_outage_end().elapsed() < SETTLEMENTS_ARRIVE_WITHIN {
+        return;
+    }
     let detached = (replica.consensus()).with_state(|state| Vec::from_iter(state.detached_sessions()));
     let is_gone = |(session, _): &(SessionId, u64)| replica.groups().node_of_session(*session).is_none();
     if detached.iter().any(is_gone) && replica.groups().root().catch_up_if_possible().await {
         for (session, epoch) in detached.into_iter().filter(is_gone) {
             replica
                 .shard()
-                .propose_own_as_leader(Command::InterruptSession { session, epoch }, PATIENCE)
+                .propose_own_as_leader(Command::InterruptSession { session, epoch }, COMMIT_WITHIN)
                 .await;
         }
     }
