@@ -67,7 +67,12 @@ impl Summaries {
             && (read.exchanges.values().any(|[_, unroutable, _]| *unroutable > 0)
                 || read.queues.values().any(|queue| queue.counts.dropped > 0))
         {
-            read.unroutable = self.node.query_unroutable(shard).await.unwrap_or_default();
+            let last_read = || self.by_shard.lock().entry(shard).or_default().unroutable.clone();
+            read.unroutable = self
+                .node
+                .query_unroutable(shard)
+                .await
+                .unwrap_or_else(|_| last_read());
         }
         let siblings = self.groups().look_at_root(|root| {
             let placement = root.placements().of_shard(shard);

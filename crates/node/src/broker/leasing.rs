@@ -168,14 +168,18 @@ impl Broker {
         ))
     }
 
-    /// The properties and body of a leased message. If they cannot be read, logs a warning and returns None,
-    /// and the caller should not deliver the lease: the message is either gone or is redelivered when the
-    /// lease expires. It waits for memory in the caller's account.
+    /// The properties and body of a leased message. None if the message is gone, or if it cannot be read: its lease
+    /// is then released, with a warning. It waits for memory in the caller's account.
     #[inline(never)]
     pub fn content<'a>(&'a self, leased: &'a Leased) -> BoxFuture<'a, Option<Content>> {
         Box::pin(async move {
             self.read_content(leased).await.unwrap_or_else(|error| {
                 warn_unreadable(leased, &error);
+                let (group, release) = (
+                    self.groups().group_of_token(leased.token),
+                    Command::release([leased.token]),
+                );
+                drop(self.requester.submit_own(group, Some(release)));
                 None
             })
         })

@@ -317,7 +317,7 @@ impl Requester {
     pub(crate) async fn wait_for_letters(&self, of: &LettersOf) -> Result<(), BrokerError> {
         match self.route() {
             Route::Redirect => {}
-            Route::Forward => drop(self.groups().root().catch_up_if_possible().await),
+            Route::Forward => self.groups().root().catch_up().await?,
             Route::Pipeline => self.catch_up_with_own().await?,
         }
         self.member.wait_for_letters(of).await
