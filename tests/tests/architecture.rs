@@ -508,6 +508,79 @@ fn nothing_is_left_to_do_in_the_sources() {
     assert_none(&faults);
 }
 
+/// Clippy checks `let _ =` and a bare `.ok();`. It has no lint for these forms, which turn a failure into nothing or into an empty value.
+#[test]
+fn node_and_the_gateways_say_why_they_discard_a_result() {
+    /// A reason counts for this many lines below it, because a call may take several.
+    const LINES_MAX: usize = 6;
+    let mut faults = Vec::new();
+    for file in rust_files() {
+        let is_checked = file.path.starts_with("crates/node/") || file.path.starts_with("crates/gateway-");
+        if !is_checked || !file.path.contains("/src/") || file.path.ends_with("tests.rs") {
+            continue;
+        }
+        if file.path.ends_with("/src/lib.rs")
+            && !file.text.contains("#![deny(clippy::let_underscore_must_use")
+        {
+            faults.push(format!("{} must deny clippy::let_underscore_must_use", file.path));
+        }
+        let lines = Vec::from_iter(file.text.lines());
+        for line in lines_that_discard(&file) {
+            let above = &lines[line.saturating_sub(LINES_MAX + 1)..line];
+            if !above.iter().any(|text| text.contains("// Discarded: ")) {
+                faults.push(format!(
+                    "{}:{line} discards a result: handle the failure, or say why that is right in a comment `// Discarded: …`",
+                    file.path
+                ));
+            }
+        }
+    }
+    assert_none(&faults);
+}
+
+#[test]
+fn a_discarded_result_is_found_across_lines() {
+    let text = "let a = ask()\n    .await\n    .unwrap_or_default();\ndrop(lock);\ndrop(\n    ask().await,\n);\ndrop(ask().await?);";
+    let file = RustFile {
+        path: String::new(),
+        text: text.to_owned(),
+    };
+    assert_eq!(lines_that_discard(&file), BTreeSet::from([3, 5]));
+}
+
+/// The lines at which the result of a wait, or a value that is named like one, is dropped or replaced by a default.
+fn lines_that_discard(file: &RustFile) -> BTreeSet<usize> {
+    const RESULTS: [&str; 6] = [".await", "answer", "answers", "result", "results", "read"];
+    const DISCARDS: [&str; 4] = [
+        ".ok()",
+        ".unwrap_or_default()",
+        ".unwrap_or(",
+        ".into_iter().flatten()",
+    ];
+    let (mut code, mut line_of_byte) = (String::new(), Vec::new());
+    let before_tests = file
+        .text
+        .split("#[cfg(test)]\nmod tests {")
+        .next()
+        .unwrap_or_default();
+    for (line, text) in (1..).zip(before_tests.lines()) {
+        code.extend(without_comment(text).split_whitespace());
+        line_of_byte.resize(code.len(), line);
+    }
+    let replaced = DISCARDS.iter().flat_map(|discard| code.match_indices(discard));
+    let replaced = replaced.filter(|(at, _)| RESULTS.iter().any(|result| code[..*at].ends_with(result)));
+    let dropped = code.match_indices("drop(").filter(|(at, call)| {
+        let mut depth = 1;
+        let mut arguments = code[at + call.len()..].split(|character| {
+            depth += i32::from(character == '(') - i32::from(character == ')');
+            depth == 0
+        });
+        let argument = arguments.next().unwrap_or_default().trim_end_matches(',');
+        argument.ends_with(".await") || argument.contains("send(") || argument.contains("join!")
+    });
+    replaced.chain(dropped).map(|(at, _)| line_of_byte[at]).collect()
+}
+
 #[test]
 fn every_crate_opens_with_prose() {
     let mut faults = Vec::new();

@@ -11,6 +11,7 @@ use quorate_node::connection::Connection as Handle;
 use quorate_node::memory::{Charge, Decoding, Use};
 use quorate_node::socket::{Progress, Unsent};
 use quorate_node::types::{ConsumerId, Millis, Settlement, Verdict};
+use quorate_node::wait;
 use quorate_rabbitmq::requeue::Requeue;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -97,8 +98,9 @@ impl Connection {
         let mut handle = Arc::into_inner(handle).expect("the tasks of the methods have ended");
         match fault {
             // The answer tells the client that its exclusive queues are gone and its messages are back.
+            // Discarded: if the socket breaks meanwhile, the end of the session is submitted all the same.
             Fault::ClosedByClient => drop(wire.during(handle.close()).await),
-            Fault::Refused(_) => drop(tokio::time::timeout(RELEASE_WITHIN, handle.close()).await),
+            Fault::Refused(_) => wait::at_most(RELEASE_WITHIN, handle.close()).await,
             Fault::Broken(_) => {}
         }
         drop(handle);

@@ -348,6 +348,7 @@ impl Scope {
                 check(&self.handle, |handle| Ok(handle.authorize(&plain)?)).await?;
             }
             self.ensure_queue(&name, declare, settings?).await?;
+            // Discarded: the queue has no counts only if it was deleted meanwhile.
             return Ok(declare_ok(
                 self.handle.queue_counts(&name).await.unwrap_or_default(),
             ));

@@ -174,6 +174,7 @@ impl Wire {
                 Step::Closed => return Err(self.closed()),
             },
             Some(_) = async { Some(heartbeat.as_mut()?.tick().await) } => self.tick(may_read)?,
+            // Discarded: without a sender it never changes.
             Some(()) = async { availability.as_mut()?.changed().await.ok() } => {}
         }
         if self.check_availability()? && self.socket.is_write_closed() {
@@ -245,9 +246,10 @@ impl Wire {
             }
         }
         (self.availability, self.heartbeat) = (None, None);
-        let _ = tokio::time::timeout(CLOSE_WITHIN, async {
+        quorate_node::wait::at_most(CLOSE_WITHIN, async {
             // A socket that is closed with unread input is reset, and the client may never see the reason.
             if awaits_answer {
+                #[expect(clippy::let_underscore_must_use, reason = "the socket is closed next")]
                 let _ = self.read_until_close().await;
             }
             // As with RabbitMQ, the client closes the socket: some report an error if the broker is first.

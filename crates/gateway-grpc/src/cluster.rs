@@ -232,6 +232,7 @@ impl v1::cluster_server::Cluster for Service {
         tokio::spawn(async move {
             if let Err(status) = send_backup(&broker, backup, &answers).await {
                 // No timeout: without the error, the stream would end as if the file were complete.
+                #[expect(clippy::let_underscore_must_use, reason = "the client has gone")]
                 let _ = answers.send(Err(status)).await;
             }
         });

@@ -87,6 +87,7 @@ pub(crate) fn run(
                 let ended = v1::ConsumeResponse {
                     response: Some(Response::Ended(error::detail(&error, &addresses))),
                 };
+                #[expect(clippy::let_underscore_must_use, reason = "the client has gone")]
                 let _ = answers.send(Ok(ended), None).await;
             }
             Err(End::Refused(error)) => {
@@ -148,6 +149,7 @@ async fn serve(
         Err(End::Broken) => true,
         Err(End::Gone) => {
             let rest = read_to_end(&settler, addresses, &credit, &mut requests);
+            // Discarded: an input that has not ended in time shows no broken connection.
             tokio::time::timeout(END_WITHIN, rest).await.unwrap_or(false)
         }
         _ => false,
@@ -176,6 +178,7 @@ async fn read_to_end(
     while let Some(request) = requests.next().await {
         match request.map(|request| request.request) {
             Ok(Some(Request::Settle(settle))) => {
+                // Discarded: the client has left without a result, so it must expect a redelivery.
                 drop(submit(broker, addresses, settle, credit, &order).await);
             }
             Ok(_) => {}

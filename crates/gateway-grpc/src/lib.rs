@@ -32,6 +32,8 @@
 //! Health follows the gRPC health protocol: the empty service name reports whether the node can serve or
 //! redirect, and `quorate.v1.Broker` reports whether it leads. Reflection lists the public API.
 
+#![deny(clippy::let_underscore_must_use, clippy::unused_result_ok)]
+
 mod addresses;
 mod admin;
 mod answer_size;

@@ -51,6 +51,7 @@ pub(crate) fn run(
     let (answers, receiver) = mpsc::channel(ANSWERS_WAITING);
     tokio::spawn(async move {
         if let Err(status) = serve(&broker, &vhost, &addresses, served_by, frames, &answers).await {
+            #[expect(clippy::let_underscore_must_use, reason = "the client has gone")]
             let _ = tokio::time::timeout(STALL, answers.send(Err(status))).await;
         }
     });

@@ -97,6 +97,7 @@ pub fn serve_router(listener: Listener, broker: Broker, router: Router, shutdown
 
 /// The socket of a request that switches the protocol, once the response is written. None if the client has gone.
 pub async fn upgraded(upgrade: OnUpgrade) -> Option<Buffered> {
+    // Discarded: the client has gone.
     let parts = auto::upgrade::downcast::<TokioIo<Socket>>(upgrade.await.ok()?).ok()?;
     let mut socket = Buffered::new(parts.io.into_inner());
     socket.control().set_multiplexed(false);
@@ -144,7 +145,7 @@ async fn serve_socket(broker: Broker, socket: Socket, router: Router, shutdown: 
         () = without_login => {}
     }
     connection.as_mut().graceful_shutdown();
-    // An error is the client's.
+    #[expect(clippy::let_underscore_must_use, reason = "an error is the client's")]
     let _ = connection.await;
 }
 

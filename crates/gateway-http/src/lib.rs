@@ -10,6 +10,8 @@
 //! Health and readiness are separate because a node that has lost its majority is alive but not ready, and
 //! restarting it would only make things worse.
 
+#![deny(clippy::let_underscore_must_use, clippy::unused_result_ok)]
+
 use std::sync::Arc;
 
 use axum::Router;
@@ -173,6 +175,7 @@ impl Metrics {
                 let _turn = turn;
                 exposition::render(&quorate_node::metrics::collect(&broker)) + &text
             };
+            // Discarded: None is answered as an error.
             return tokio::task::spawn_blocking(render).await.ok();
         }
         Some(text)

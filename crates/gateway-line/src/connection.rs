@@ -14,6 +14,7 @@ use quorate_node::content::Content;
 use quorate_node::session::{Event, Leases, Subscription};
 use quorate_node::socket::{Buffered, Socket, Step};
 use quorate_node::types::{ConsumerId, Rejection, Reply, Role, Settlement, Target, Token, Verdict};
+use quorate_node::wait;
 use quorate_node::{Broker, BrokerError, Reason};
 use tokio::sync::watch;
 
@@ -79,7 +80,10 @@ pub(crate) async fn serve(broker: Broker, socket: Socket) {
         is_verbose: false,
     });
     if connection.broker.certificate_name().is_some() || connection.broker.require_role(Role::User).is_ok() {
-        // A failure is repeated, and told, at the first request.
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "the first request repeats it, and reports a failure"
+        )]
         let _ = Box::pin(connection.login(None)).await;
     }
     let Err(end) = Box::pin(connection.run()).await;
@@ -301,6 +305,7 @@ impl Connection {
                 dedup_id
             };
             let output = &mut self.socket.output;
+            #[expect(clippy::let_underscore_must_use, reason = "writing to memory cannot fail")]
             let _ = writeln!(
                 output,
                 "MESSAGE {} {} {}",
@@ -327,6 +332,7 @@ impl Connection {
                     } else {
                         ""
                     };
+                    #[expect(clippy::let_underscore_must_use, reason = "writing to memory cannot fail")]
                     let _ = writeln!(self.socket.output, "OK {}{mark}", encode(&done.id));
                 }
                 Err(error) => self.write_error(error.reason(), &error.to_string()),
@@ -335,6 +341,7 @@ impl Connection {
     }
 
     fn write_error(&mut self, reason: Reason, text: &str) {
+        #[expect(clippy::let_underscore_must_use, reason = "writing to memory cannot fail")]
         let _ = writeln!(
             self.socket.output,
             "ERR {} {}",
@@ -355,14 +362,14 @@ impl Connection {
     async fn finish(mut self: Box<Self>, end: End) {
         if matches!(end, End::Refused(Reason::SessionLost, _)) {
             // A node that is cut off gets no answers, and its client has to move on.
-            let _ = tokio::time::timeout(RELEASE_WITHIN, self.wait_for_answers()).await;
+            wait::at_most(RELEASE_WITHIN, self.wait_for_answers()).await;
             for _ in 0..std::mem::take(&mut self.answers).len() {
                 self.write_error(Reason::UnknownOutcome, "the connection ends before the answer");
             }
         }
         self.wait_for_answers().await;
         if let Some(mut handle) = self.handle.take().filter(|_| !matches!(end, End::Closed)) {
-            let _ = tokio::time::timeout(RELEASE_WITHIN, handle.close()).await;
+            wait::at_most(RELEASE_WITHIN, handle.close()).await;
         }
         match end {
             End::Quit => self.socket.output.extend_from_slice(b"OK\n"),

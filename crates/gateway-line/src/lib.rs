@@ -9,6 +9,7 @@
 //! | `connection` | the loop: requests, answers and deliveries |
 
 #![forbid(unsafe_code)]
+#![deny(clippy::let_underscore_must_use, clippy::unused_result_ok)]
 // The futures of a connection are nested more deeply than the compiler allows by default.
 #![recursion_limit = "256"]
 

@@ -227,6 +227,7 @@ pub(crate) fn encode(text: &str) -> String {
     for character in text.chars() {
         if character == '%' || character.is_whitespace() || character.is_control() || text == "-" {
             for byte in character.encode_utf8(&mut [0; 4]).bytes() {
+                #[expect(clippy::let_underscore_must_use, reason = "writing to memory cannot fail")]
                 let _ = write!(word, "%{byte:02X}");
             }
         } else {

@@ -201,6 +201,7 @@ fn kill(found: &[(usize, Entry)]) -> usize {
 fn lines(found: &[(usize, Entry)]) -> String {
     found.iter().fold(String::new(), |mut text, (id, entry)| {
         let flags = if entry.is_subscribed { 'P' } else { 'N' };
+        #[expect(clippy::let_underscore_must_use, reason = "writing to memory cannot fail")]
         let _ = writeln!(
             text,
             "id={id} addr={} name={} flags={flags} db=0 cmd={}",

@@ -36,7 +36,10 @@ pub(crate) async fn serve(broker: Broker, socket: Socket, listed: Listed) {
         handle: None,
         broker,
     };
-    // A failure is repeated, and told, at the first command.
+    #[expect(
+        clippy::let_underscore_must_use,
+        reason = "the next command repeats it, and reports a failure"
+    )]
     let _ = connection.login_without_password().await;
     if let Err(error) = Box::pin(connection.run()).await {
         tracing::info!(client = %address, reason = ?error.0, "closing a Redis connection");
@@ -149,6 +152,10 @@ impl Connection {
             (b"RESET", []) => {
                 (self.handle, self.is_resp3) = (None, false);
                 self.listed.reset();
+                #[expect(
+                    clippy::let_underscore_must_use,
+                    reason = "the next command repeats it, and reports a failure"
+                )]
                 let _ = self.login_without_password().await;
                 self.reply().simple("RESET");
             }

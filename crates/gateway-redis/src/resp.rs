@@ -142,10 +142,12 @@ fn malformed(problem: impl std::fmt::Display) -> Error {
 
 impl Writer<'_> {
     pub(crate) fn simple(&mut self, text: &str) {
+        #[expect(clippy::let_underscore_must_use, reason = "writing to memory cannot fail")]
         let _ = write!(self.output, "+{text}\r\n");
     }
 
     pub(crate) fn error(&mut self, Error(text): &Error) {
+        #[expect(clippy::let_underscore_must_use, reason = "writing to memory cannot fail")]
         let _ = write!(self.output, "-{}\r\n", text.replace(char::is_control, " "));
     }
 

@@ -10,6 +10,7 @@ use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use quorate_node::Broker;
 use quorate_node::admin::Kind;
+use quorate_node::wait;
 
 use crate::input::{self, JSON_BYTES_MAX};
 use crate::problem::{Problem, Result, Unaudited};
@@ -43,7 +44,7 @@ pub(crate) async fn run(
         Ok(admitted) => Ok(admitted.run(handler(request), failure).await?),
         Err(problem) => {
             if !request.headers().contains_key(header::EXPECT) {
-                let _ = tokio::time::timeout(DISCARD_WITHIN, discard(request.into_body())).await;
+                wait::at_most(DISCARD_WITHIN, discard(request.into_body())).await;
             }
             Err(problem)
         }

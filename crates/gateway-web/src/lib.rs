@@ -20,6 +20,7 @@
 //! | `dashboard` | the files of the dashboard |
 
 #![forbid(unsafe_code)]
+#![deny(clippy::let_underscore_must_use, clippy::unused_result_ok)]
 // The futures of a call are nested more deeply than the compiler allows by default.
 #![recursion_limit = "256"]
 
@@ -97,6 +98,7 @@ impl Web {
     /// Resolves when the node begins to shut down.
     fn stopping(&self) -> impl Future<Output = ()> + use<> {
         let mut is_stopping = self.is_stopping.subscribe();
+        // Discarded: without a sender the node has stopped too.
         async move { drop(is_stopping.wait_for(|is_stopping| *is_stopping).await) }
     }
 }

@@ -184,6 +184,7 @@ pub(crate) async fn describe(response: Response) -> Response {
     {
         return response;
     }
+    // Discarded: the status stays, and only its detail is lost.
     let text = axum::body::to_bytes(response.into_body(), 4096)
         .await
         .unwrap_or_default();

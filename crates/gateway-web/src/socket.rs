@@ -12,6 +12,7 @@ use quorate_node::connection::{Availability, Connection as Handle, LoggedIn};
 use quorate_node::memory::{Charge, Decoding};
 use quorate_node::session::Event;
 use quorate_node::types::{ConsumerId, Role, Secret};
+use quorate_node::wait;
 use quorate_node::{BrokerError, Class, Reason};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -90,7 +91,7 @@ impl Connection {
         let Err(end) = self.serve(&mut frames).await;
         // Otherwise the connection is dropped, and its leases count as failed attempts.
         if let (Some(mut handle), End::Closed(..)) = (self.handle.take(), &end) {
-            let _ = tokio::time::timeout(RELEASE_WITHIN, handle.close()).await;
+            wait::at_most(RELEASE_WITHIN, handle.close()).await;
         }
         drop(self);
         frames.close(end).await;
@@ -160,7 +161,7 @@ impl Connection {
             _ => return Err(End::Closed(CloseCode::Again, text)),
         }
         if let Some(mut handle) = self.handle.take() {
-            let _ = tokio::time::timeout(RELEASE_WITHIN, handle.close()).await;
+            wait::at_most(RELEASE_WITHIN, handle.close()).await;
         }
         Ok(())
     }

@@ -49,6 +49,7 @@
 //! | types | `caller` | whom a command is for |
 //! | types | `grant` | what the token of an identity provider allows |
 //! | types | `task` | a task that ends with its owner |
+//! | types | [`wait`] | waits with a time limit, whose end needs no handling |
 //! | types | `words` | counts and durations in messages for people |
 //!
 //! Guarantees:
@@ -63,6 +64,8 @@
 //! - Every internal queue is bounded: see [`Limits`](config::Limits).
 //!
 //! Protocols and queue semantics are in other crates.
+
+#![deny(clippy::let_underscore_must_use, clippy::unused_result_ok)]
 
 pub mod access;
 pub mod admin;
@@ -107,6 +110,7 @@ mod position;
 mod recovery;
 mod shard;
 mod sites;
+pub mod wait;
 mod watermarks;
 mod words;
 

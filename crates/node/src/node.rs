@@ -113,7 +113,7 @@ impl Node {
                 return Err(error);
             }
         };
-        let _ = forwarded.set(services.clone());
+        forwarded.get_or_init(|| services.clone());
 
         let down_after = config.node_down_after;
         let mut tasks = Vec::from_iter(

@@ -172,6 +172,7 @@ fn read(reader: tokio::io::ReadHalf<DuplexStream>) -> impl Stream<Item = RelayBy
         if buffer.capacity() < BUFFER_BYTES / 16 {
             buffer.reserve(BUFFER_BYTES / 2);
         }
+        // Discarded: a failed read ends the relay.
         reader
             .read_buf(&mut buffer)
             .await
@@ -187,6 +188,7 @@ async fn write(mut incoming: Streaming<RelayBytes>, mut writer: tokio::io::Write
         && writer.write_all(&part.bytes).await.is_ok()
     {}
     // The other half may keep the pipe open.
+    #[expect(clippy::let_underscore_must_use, reason = "the other half has ended")]
     let _ = writer.shutdown().await;
 }
 

@@ -70,6 +70,7 @@ async fn pack(member: &Member) {
 async fn read_block(member: &Member, run: &Run) -> Option<bytes::Bytes> {
     let mut contents = Vec::with_capacity(run.chunks.len());
     for (id, bytes) in run.chunks.iter().map(Chunk::content) {
+        // Discarded: the message is gone, and the next round finds another run.
         contents.push(member.consensus().content(id, bytes).await.ok()?);
     }
     Some(encode_block(run, member.consensus().shard(), &contents))
@@ -115,7 +116,7 @@ async fn shed_while_short(member: &Member) {
         let bytes = consensus.with_state(State::content_bytes);
         if (is_trimmed || !trims.is_empty()) && bytes + SNAPSHOT_FREED_BYTES <= stored {
             stored = bytes;
-            // A snapshot that fails stops the node.
+            #[expect(clippy::let_underscore_must_use, reason = "a failed snapshot stops the node")]
             let _ = consensus.snapshot().await;
         }
         tokio::time::sleep(TRIM_EVERY).await;

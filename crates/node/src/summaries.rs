@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use crate::groups::Groups;
 use crate::requests::{QueueSummary, Requester, Scope, ShardSummary};
 use crate::shard::stats::{Dropped, QueueFinding, Rates, SAMPLE_DELAY, Traffic};
+use crate::wait;
 
 /// The last reads of all shards.
 pub(crate) struct Summaries {
@@ -47,7 +48,7 @@ impl Summaries {
                 while self.groups().regrouped_at() == regrouped_at && changes.changed().await.is_ok() {}
             };
             let period = self.groups().root().observers.meter.rest_of_period() + SAMPLE_DELAY / 2;
-            drop(tokio::time::timeout(period, moved).await);
+            wait::at_most(period, moved).await;
         }
     }
 
@@ -323,6 +324,7 @@ impl Summaries {
             .iter()
             .all(|answer| answer.as_ref().is_ok_and(|it| it.contains(&Obstacle::Empty)));
         let mut obstacles: Vec<Obstacle> = Vec::new();
+        // Discarded: `unavailable` names the shards that have not answered.
         for obstacle in answers
             .into_iter()
             .flatten()
@@ -365,6 +367,7 @@ impl Summaries {
         )
         .await;
         let mut sums: BTreeMap<_, (u32, u32)> = BTreeMap::new();
+        // Discarded: the counts of the queue are marked as partial while a shard does not answer.
         for (views, leases) in answers.into_iter().flatten() {
             for (session, view) in views {
                 let (credit, in_flight) = sums.entry((session, view.id)).or_default();

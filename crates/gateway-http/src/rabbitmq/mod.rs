@@ -37,6 +37,7 @@ pub(crate) async fn scrape(broker: &Broker, endpoint: Endpoint, query: &str) -> 
     } else {
         Rows::Totals
     };
+    // Discarded: None is answered as an error.
     let share = Share::read(broker, &rows).await.ok()?;
     let mut objects = Objects {
         queues: queues(broker, &share, &mut page).await,
@@ -57,6 +58,7 @@ pub(crate) async fn scrape(broker: &Broker, endpoint: Endpoint, query: &str) -> 
     }
     page.put(&table::OBJECTS, &[], &objects);
     page.put(&table::AMQP_CLIENTS, &[AMQP], &objects);
+    // Discarded: None is answered as an error.
     tokio::task::spawn_blocking(move || page.finish()).await.ok()
 }
 

@@ -222,7 +222,7 @@ async fn forward(broker: Broker, mut connection: Connection, events: mpsc::Sende
     };
     drop(permit);
     let told = event_stream::end(&events, &problem);
-    let _ = tokio::join!(told, tokio::time::timeout(SEND_WITHIN, connection.close()));
+    tokio::join!(told, quorate_node::wait::at_most(SEND_WITHIN, connection.close()));
 }
 
 /// Zero is the queue's lease, as in the native API.

@@ -39,5 +39,6 @@ pub(super) fn encode(fields: &str, data: &impl Serialize) -> Vec<u8> {
 /// Sends the last event, if the client still reads.
 pub(super) async fn end(events: &mpsc::Sender<Bytes>, problem: &Problem) {
     let event = encode("event: problem\n", problem).into();
+    #[expect(clippy::let_underscore_must_use, reason = "the client does not read")]
     let _ = events.send_timeout(event, SEND_WITHIN).await;
 }

@@ -153,7 +153,7 @@ async fn update_queue(
         .setting_values(settings.0.clone())
         .send()
         .await?;
-    // The update is done, so a failure of this read must not fail the request.
+    // Discarded: the update is done, and its answer then only lacks a hint.
     let details = client.queue_details(&queue).await.unwrap_or_default();
     let overridden = json::overridden(&details.overridden(&settings.0));
     Ok(Json(QueueUpdated {

@@ -139,6 +139,7 @@ pub(super) async fn keep_retrying(request: Request, next: Next) -> Response {
         return response;
     }
     let (head, body) = response.into_parts();
+    // Discarded: the body is a problem that this node has built in memory.
     let body = to_bytes(body, usize::MAX).await.unwrap_or_default();
     let problem: Value = serde_json::from_slice(&body).unwrap_or_default();
     let reason = problem["reason"].as_str().and_then(Reason::named);
@@ -198,6 +199,7 @@ async fn forward(connection: Connection, reader: StreamReader, output: Output) {
             if let Availability::Closed(reason, text) = availability.borrow_and_update().clone() {
                 return Some(Problem::new(reason, text));
             }
+            // Discarded: the connection has ended.
             availability.changed().await.ok()?;
         }
     };
@@ -254,6 +256,7 @@ impl Output {
             let events = Bytes::from(std::mem::take(&mut self.unsent));
             let charge = self.broker.account().charge(Use::Output, events.len());
             let sent = self.events.send_timeout(charge.attached_to(events), SEND_WITHIN);
+            // Discarded: the client does not read, which ends the stream.
             sent.await.ok()?;
             self.sent_at = Instant::now();
         }

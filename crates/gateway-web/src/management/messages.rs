@@ -173,6 +173,7 @@ impl Get {
             let details = connection
                 .lease_details(leased.token, &content)
                 .unwrap_or_default();
+            // Discarded: the queue has no counts only if it was deleted meanwhile.
             let left = connection
                 .queue_counts(&self.queue)
                 .await

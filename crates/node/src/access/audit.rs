@@ -28,7 +28,10 @@ impl Login {
             .as_ref()
             .map_or_else(ToString::to_string, |_| "done".to_owned());
         if result.is_err() {
-            // The node's own changes are not part of a request.
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "the node's own changes are in no request"
+            )]
             let _ = HAS_FAILURE.try_with(|has_failure| has_failure.set(true));
         }
         tracing::info!(

@@ -15,6 +15,7 @@ use super::provider_token::ProviderToken;
 use super::rights::Checked;
 use super::{Credentials, audit_refused_login};
 use crate::error::BrokerError;
+use crate::wait;
 
 /// For this long after its token has expired, a client may settle the messages that it holds.
 pub(crate) const SETTLE_WITHIN: Millis = Millis(5 * 60 * 1_000);
@@ -57,7 +58,7 @@ impl Login {
         };
         let mut renewals = at.subscribe();
         while let Some(left) = self.time_left().filter(|left| !left.is_zero()) {
-            drop(tokio::time::timeout(left.min(SLEEP_MAX), renewals.changed()).await);
+            wait::at_most(left.min(SLEEP_MAX), renewals.changed()).await;
         }
     }
 

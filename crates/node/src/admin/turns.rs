@@ -56,6 +56,7 @@ impl Turns {
             }
         };
         Box::pin(async move {
+            // Discarded: a request without a turn is refused.
             let turn = tokio::time::timeout(TURN_WITHIN, wait).await.ok().flatten();
             turn.ok_or(BrokerError::Busy(
                 "too many listings are waiting; ask for pages, or poll less often",
@@ -66,7 +67,9 @@ impl Turns {
 
 impl Port {
     async fn turn(&self, user: Option<&UserName>) -> Option<Turn> {
+        // Discarded: the semaphores are never closed.
         let own = self.turns_of(user).acquire_owned().await.ok()?;
+        // Discarded: the semaphores are never closed.
         Some((own, self.all.clone().acquire_owned().await.ok()?))
     }
 

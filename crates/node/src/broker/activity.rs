@@ -30,6 +30,7 @@ impl Broker {
             let call = async |mut client: wire::Client, message| client.activity(message).await;
             let answers = self.groups().ask_other_nodes(wire::encode(&rows), call).await;
             let mut counts = self.groups().activity().read(&rows);
+            // Discarded: these are the sums over the nodes that answer.
             for answer in answers.into_iter().flatten() {
                 match answer {
                     Ok(payload) => counts.add(wire::decode(&payload).ok()?),

@@ -136,6 +136,7 @@ impl Broker {
     /// Declares missing standard exchanges for a call that uses them. If that fails, the call reports why it cannot go on.
     pub(crate) async fn declare_on_use(&self, missing: Vec<ExchangeName>) {
         if !missing.is_empty() && self.root().consensus.hears_leader() {
+            #[expect(clippy::let_underscore_must_use, reason = "the call then finds no exchange")]
             let _ = self.declare_standard(missing).await;
         }
     }

@@ -88,6 +88,7 @@ impl Broker {
             let ask = async |(shard, names)| {
                 (
                     shard,
+                    // Discarded: its queues stay in `unanswered`, and get no gauges.
                     self.requester
                         .query_gauges(shard, names)
                         .await
@@ -165,6 +166,7 @@ impl Broker {
             }
         }
         for (shard, heads) in wanted {
+            // Discarded: a queue with an unknown head gets no timestamp.
             let read = self
                 .requester
                 .query_properties(shard, heads.clone())

@@ -15,6 +15,7 @@ use crate::error::BrokerError;
 use crate::grant::Basis;
 use crate::issuers::{check_issuer_settings, record_fetch, try_replacement};
 use crate::position::Answered;
+use crate::wait;
 
 /// How long a change waits for a fetch of the keys. That has two requests, and may have to wait for an earlier fetch.
 const FETCH_WITHIN: Duration = Duration::from_secs(25);
@@ -144,7 +145,7 @@ impl Broker {
                 self.groups().access().fetches.request(&name).await;
             }
         };
-        drop(tokio::time::timeout(within, fetched).await);
+        wait::at_most(within, fetched).await;
         Ok((position, ()))
     }
 

@@ -67,7 +67,10 @@ impl Peers {
         }
         for (queue, free) in members.queues.values() {
             if let Ok(bytes) = free.clone().try_acquire_many_owned(weight) {
-                // The task ends only with its sender.
+                #[expect(
+                    clippy::let_underscore_must_use,
+                    reason = "the task ends only with its sender"
+                )]
                 let _ = queue.send((vhost.clone(), message.clone(), bytes));
             } else {
                 members.dropped.fetch_add(1, Ordering::Relaxed);

@@ -221,7 +221,10 @@ impl Connection {
     fn end_sessions_of_gone_nodes(&self) -> BoxFuture<'_, &()> {
         Box::pin(self.has_checked_nodes.get_or_init(async || {
             for command in liveness::gone_nodes(self.broker.root()).await {
-                // If this fails, so does the command that follows.
+                #[expect(
+                    clippy::let_underscore_must_use,
+                    reason = "the command that follows fails too"
+                )]
                 let _ = self.execute_own(Some(command)).await;
             }
         }))
@@ -312,6 +315,7 @@ impl Connection {
                 .map(|it| self.broker.requester().submit_own(it, None)),
         );
         let applied = tokio::time::timeout(SHARD_WITHIN, applied);
+        // Discarded: the pipeline of a shard that does not answer keeps its commands.
         drop(tokio::join!(biased; applied, self.wait_for_answers()));
     }
 
@@ -536,6 +540,7 @@ impl Connection {
         let ended = session.lock().end();
         if let Some(ended) = ended {
             ended.await;
+            #[expect(clippy::let_underscore_must_use, reason = "the ticker deletes them later")]
             let _ = self.finish_auto_deletes(&queues).await;
         }
     }

@@ -20,6 +20,7 @@ use crate::error::BrokerError;
 use crate::shard::batcher::Committed;
 use crate::shard::forward::{self, Decided, IdleStreams, Submission};
 use crate::task::Task;
+use crate::wait;
 
 /// Longer than an election, while the leaders' leases have their least length.
 const ELECTION_TIME_MIN: Duration = Duration::from_secs(2);
@@ -162,7 +163,7 @@ impl Groups {
         let mut leadership = link.leadership.subscribe();
         let known = leadership.wait_for(|now| now.leader.is_some());
         let until = self.leaderless_since(shard) + self.election_time(shard);
-        drop(tokio::time::timeout_at(until, known).await);
+        wait::until(until, known).await;
         link.leader().ok_or(BrokerError::ShardUnavailable(shard))
     }
 

@@ -180,7 +180,7 @@ impl Groups {
 
     /// Returns when the node ends its streams.
     pub(crate) async fn until_closing(&self) {
-        // The sender is in `self`, so this cannot fail.
+        #[expect(clippy::let_underscore_must_use, reason = "the sender is in `self`")]
         let _ = self.0.closing.subscribe().wait_for(|closing| *closing).await;
     }
 
@@ -212,7 +212,7 @@ impl Groups {
     }
 
     pub(crate) async fn wait_for_a_placement(&self) {
-        // The sender is in `self`, so this cannot fail.
+        #[expect(clippy::let_underscore_must_use, reason = "the sender is in `self`")]
         let _ = self.placement_changes().wait_for(|index| *index > 0).await;
     }
 

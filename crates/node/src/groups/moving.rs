@@ -57,6 +57,7 @@ impl Groups {
     /// Whether a queue exists, and is no longer in these groups. Waits for the end of a running move.
     pub(crate) async fn has_left(&self, queue: &QueueName, groups: &[ShardId]) -> bool {
         if let Some(running) = self.current_move() {
+            // Discarded: it fails only when the node stops.
             drop(self.wait_for_move(running.id).await);
         }
         self.look_at_root(|state| state.queue_named(queue).is_some()) && self.known_groups_of(queue) != groups

@@ -21,6 +21,7 @@ use super::dirs::{Dir, Dirs, Log};
 use super::member::Member;
 use super::{Groups, wire};
 use crate::error::BrokerError;
+use crate::wait;
 
 const REPORT_EVERY: Duration = Duration::from_secs(1);
 
@@ -122,13 +123,14 @@ pub(crate) async fn send_reports(groups: Groups) {
             let (groups, payload) = (groups.clone(), payload.clone());
             calls.spawn(tokio::time::timeout(SEND_WITHIN, async move {
                 let (mut client, message) = groups.call_node(node, ShardId::ROOT, payload).ok()?;
+                // Discarded: the next report follows within a second.
                 groups
                     .receive_report(node, &client.report(message).await.ok()?.get_ref().payload)
                     .ok()
             }));
         }
         tokio::time::sleep(PAUSE).await;
-        let _ = tokio::time::timeout(REPORT_EVERY, groups.shards().reports.changed.notified()).await;
+        wait::at_most(REPORT_EVERY, groups.shards().reports.changed.notified()).await;
     }
 }
 

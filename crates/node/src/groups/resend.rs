@@ -17,6 +17,7 @@ use super::member::Member;
 use crate::error::BrokerError;
 use crate::shard::forward::{Decided, Submission, may_try_again, propose};
 use crate::shard::mutant_replies;
+use crate::wait;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
@@ -88,6 +89,7 @@ pub(crate) fn until_applied<'a>(
                         && let Some(id) = refusing_move(&decided).filter(|id| *id != 0 && *id != awaited) =>
                 {
                     awaited = id;
+                    // Discarded: the loop sends the requests again, or gives up.
                     drop(tokio::time::timeout_at(give_up_at, member.groups().wait_for_move(id)).await);
                 }
                 Ok(mut decided) => {
@@ -142,7 +144,7 @@ fn leader_replaced(
             }
             if let Some(link) = link {
                 let known = leadership.wait_for(|now| now.leader.is_some());
-                drop(tokio::time::timeout(groups.election_time(link.shard), known).await);
+                wait::at_most(groups.election_time(link.shard), known).await;
             }
             if of(&leadership.borrow()) != first {
                 return;

@@ -30,9 +30,11 @@ impl Thread {
                 .build()
             {
                 Ok(runtime) => {
+                    // Discarded: the caller waits for this message.
                     drop(started.send(Ok(runtime.handle().clone())));
                     drop(runtime.block_on(stopped));
                 }
+                // Discarded: the caller waits for this message.
                 Err(error) => drop(started.send(Err(error))),
             }
         })?;

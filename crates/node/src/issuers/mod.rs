@@ -30,6 +30,7 @@ use crate::access::jwt::USABLE_KEYS;
 use crate::access::without_tokens;
 use crate::error::BrokerError;
 use crate::groups::Groups;
+use crate::wait;
 
 /// While its provider answers, a withdrawn key is accepted for this long.
 const REFRESH_EVERY: Duration = Duration::from_secs(5 * 60);
@@ -213,7 +214,7 @@ async fn store(
         .propose_own(Command::ChangeAccess(change.into()), PROPOSE_WITHIN)
         .await
     {
-        drop(tokio::time::timeout(PROPOSE_WITHIN, root.dispatch().wait_applied(index)).await);
+        wait::at_most(PROPOSE_WITHIN, root.dispatch().wait_applied(index)).await;
     }
     if !is_stored() {
         return Err("the cluster has not stored the keys: it has no leader, or they are too many".to_owned());

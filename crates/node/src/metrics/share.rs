@@ -15,6 +15,7 @@ use crate::monitoring::{Resources, measure_resources};
 use crate::registry::ConnectionInfo;
 use crate::shard::stats::PAGE_SIZE;
 use crate::shard::stats::activity::{Counted, Counts, Rows};
+use crate::wait;
 
 /// A scrape waits this long for the end of an election, or for this node to renew its lease as the leader.
 const LEADER_WITHIN: Duration = Duration::from_secs(1);
@@ -49,7 +50,7 @@ impl<'a> Share<'a> {
         let mut leadership = consensus.leadership();
         let is_settled = leadership
             .wait_for(|now| now.leading || now.leader.as_ref().is_some_and(|it| it.node_id != node));
-        drop(tokio::time::timeout(LEADER_WITHIN, is_settled).await);
+        wait::at_most(LEADER_WITHIN, is_settled).await;
         let is_current = consensus.hears_leader() && broker.root().check_not_diverged().is_ok();
         Ok(Self {
             broker,

@@ -23,6 +23,7 @@ use crate::error::BrokerError;
 use crate::groups::{Groups, Pending, Pipeline};
 use crate::shard::forward::transfer;
 use crate::task::Task;
+use crate::wait;
 use crate::words::span;
 
 const CHECK_EVERY: Duration = Duration::from_millis(250);
@@ -84,7 +85,7 @@ impl Mover {
                 .filter(|_| self.groups().root().is_leading())
             else {
                 last_error = None;
-                let _ = tokio::time::timeout(CHECK_EVERY, changes.changed()).await;
+                wait::at_most(CHECK_EVERY, changes.changed()).await;
                 continue;
             };
             let (id, mut leadership) = (current.id, self.groups().root().consensus.leadership());

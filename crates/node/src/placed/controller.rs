@@ -15,6 +15,7 @@ use quorate_raft::MembershipError;
 use super::PlacementController;
 use super::planner::Planner;
 use crate::shard::COMMIT_WITHIN;
+use crate::wait;
 
 const CHECK_EVERY: Duration = Duration::from_millis(500);
 
@@ -43,7 +44,7 @@ impl PlacementController {
             }
             drop(deciding);
             tokio::time::sleep(CHECK_EVERY / 10).await;
-            let _ = tokio::time::timeout(CHECK_EVERY, changes.changed()).await;
+            wait::at_most(CHECK_EVERY, changes.changed()).await;
         }
     }
 
@@ -218,6 +219,7 @@ impl PlacementController {
     ) -> Option<PlacementChange> {
         let record = &planned_from.shards[&shard];
         let added = BTreeSet::from_iter(nodes.iter().copied().filter(|node| record.on(*node).is_none()));
+        // Discarded: the change is planned again in the next round.
         let silent = self.groups.root().consensus.silent_among(&added).await.ok()?;
         let is_current = self
             .groups

@@ -35,6 +35,7 @@ use crate::config::BODY_BYTES_MAX;
 use crate::connection::Connection;
 use crate::error::BrokerError;
 use crate::registry::{Availability, Client};
+use crate::wait;
 
 /// The longest pattern. Matching takes up to its length times a 64th of that of the channel.
 pub const PATTERN_BYTES_MAX: usize = 255;
@@ -62,7 +63,7 @@ impl PubSub {
             }
             // Pub/sub works without the exchange.
             let declared = broker.declare_on_use(broker.missing_standard([&exchange]));
-            let _ = tokio::time::timeout(exchange::DECLARE_WITHIN, declared).await;
+            wait::at_most(exchange::DECLARE_WITHIN, declared).await;
             Ok(Self {
                 connection,
                 broker: broker.ignoring_password(),

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use crate::groups::Member;
 use crate::shard::COMMIT_WITHIN;
+use crate::wait;
 
 const CHECK_EVERY: Duration = Duration::from_millis(500);
 
@@ -92,7 +93,7 @@ pub(super) async fn supervise(replica: Member, return_after: Duration) {
         }
         end_orphans(&replica).await;
         tokio::time::sleep(RETRY_PAUSE).await;
-        let _ = tokio::time::timeout(CHECK_EVERY, changes.changed()).await;
+        wait::at_most(CHECK_EVERY, changes.changed()).await;
     }
 }
 

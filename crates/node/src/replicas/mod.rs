@@ -45,6 +45,7 @@ use crate::shard::observers::Observers;
 use crate::shard::{Shard, stats};
 use crate::sites::measure_lags;
 use crate::task::Task;
+use crate::wait;
 
 const CHECK_EVERY: Duration = Duration::from_millis(500);
 
@@ -198,7 +199,7 @@ impl Replicas {
             if !self.groups.superseded().own.lock().is_empty() {
                 self.list_superseded().await;
             }
-            let _ = tokio::time::timeout(CHECK_EVERY, changes.changed()).await;
+            wait::at_most(CHECK_EVERY, changes.changed()).await;
         }
     }
 
@@ -211,6 +212,7 @@ impl Replicas {
             .as_ref()
             .is_some_and(|record| record.is_recovering || self.is_stranded(shard, record))
         {
+            // Discarded: the next check tries again.
             self.groups.root().catch_up().await.ok()?;
             (index, record) = self.record(shard);
         }
@@ -371,7 +373,7 @@ impl Replicas {
         if root.consensus.hears_leader() {
             let command = Command::ChangePlacement(Box::new(change));
             if let Some(index) = root.propose_own(command, PROPOSE_WITHIN).await {
-                let _ = tokio::time::timeout(PROPOSE_WITHIN, root.dispatch().wait_applied(index)).await;
+                wait::at_most(PROPOSE_WITHIN, root.dispatch().wait_applied(index)).await;
             }
         }
     }

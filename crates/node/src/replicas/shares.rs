@@ -59,6 +59,7 @@ pub(super) async fn run(replica: Member) {
                     Round { node }.divide_limits(&led).await;
                     Ok(())
                 };
+                // Discarded: the next round does it again.
                 drop(node.on_own_thread(round).await);
             }
         }
@@ -75,6 +76,7 @@ impl Round {
     /// Whatever fails is done again in the next.
     async fn divide_limits(&self, shards: &[ShardId]) {
         let reads = join_all(shards.iter().map(|shard| self.node.query_uses(*shard))).await;
+        // Discarded: the limits are divided among the partitions that answer.
         let reads = shards
             .iter()
             .zip(reads)

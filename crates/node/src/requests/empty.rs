@@ -84,6 +84,7 @@ impl Requester {
                 .await
                 .is_ok()
         {
+            // Discarded: the caller gets the error of the delete, and the partitions follow the root by themselves.
             drop(self.wait_for_partitions(name).await);
         }
         deleted

@@ -25,6 +25,7 @@ impl Requester {
     pub(super) async fn read_properties(&self, heads: Vec<Head>) -> Vec<Option<Bytes>> {
         let mut found = Vec::new();
         for (message, bytes) in heads {
+            // Discarded: None stands for unknown properties.
             let content = self.find_content(message, bytes, None).await.ok();
             // A slice would keep the body in memory.
             found.push(content.map(|content| Bytes::copy_from_slice(&content.amqp_properties)));

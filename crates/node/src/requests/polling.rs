@@ -82,6 +82,7 @@ impl Requester {
                 .map(|shard| self.query_demand(*shard, queue.clone(), id, Millis(0))),
         )
         .await;
+        // Discarded: it chooses among the partitions that answer, and fails without one.
         let answers = Vec::from_iter(
             led.iter()
                 .zip(answers)

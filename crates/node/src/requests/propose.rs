@@ -120,6 +120,7 @@ impl Requester {
         }
         self.check_before_forwarding(command).await?;
         let leader = match waits_for_election {
+            // Discarded: None becomes the same error.
             true => self.groups().wait_for_leader(shard).await.ok(),
             false => self.groups().link(shard).leader(),
         };

@@ -271,6 +271,7 @@ impl Requester {
                     }
                     let (mut client, message) =
                         self.groups().call_node(leader, shard, request.clone()).ok()?;
+                    // Discarded: the query is repeated, and then fails.
                     Some(client.query(message).await.ok()?.into_inner().payload)
                 };
                 let response = tokio::select! {

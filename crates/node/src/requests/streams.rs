@@ -21,6 +21,7 @@ use crate::content::Content;
 use crate::error::BrokerError;
 use crate::groups::NOT_HERE;
 use crate::net::memory::{Charge, Use};
+use crate::wait;
 
 /// A page ends with the chunk that brings it to this many bytes, so it has one block.
 const PAGE_BYTES: usize = BLOCK_BYTES_MAX / 2;
@@ -191,7 +192,7 @@ impl Requester {
             let mut tail = self.shard().observers.tails.watch(read.queue);
             if self.consensus().with_state(look).is_some_and(|it| is_at_end(&it)) {
                 let wait = Duration::from_millis(read.wait.0).min(QUERY_WAIT_MAX);
-                let _ = tokio::time::timeout(wait, tail.appended()).await;
+                wait::at_most(wait, tail.appended()).await;
             }
         }
         let mut gone = None;

@@ -143,6 +143,7 @@ pub(super) async fn run(
             if let Some(done) =
                 done.take_if(|_| known == shares.len() || known > 0 && now >= began + WAIT_FOR_ALL)
             {
+                #[expect(clippy::let_underscore_must_use, reason = "the caller has stopped waiting")]
                 let _ = done.send(Ok(()));
             }
             let isolates = shares.iter().any(|share| share.usage.isolates && share.is_led());
@@ -210,6 +211,7 @@ pub(super) async fn run(
                     }
                     (Ok((position, _)), Step::Setting(credit)) => share.step = Step::Set(credit, position.index),
                     (Err(refused @ BrokerError::Rejected(_)), _) => match done.take_if(|done| !done.is_closed()) {
+                        // Discarded: the caller has stopped waiting.
                         Some(done) => return drop(done.send(Err(refused))),
                         None => share.step = Step::Refused,
                     },

@@ -113,6 +113,7 @@ async fn stay_attached(shared: Arc<Shared>, shard: ShardId, chunks: mpsc::Sender
     let mut attach_within = ATTACH_WITHIN;
     while leadership.wait_for(|now| now.leader.is_some()).await.is_ok() {
         let is_local = match requester.groups().replica(shard) {
+            // Discarded: if the replica has stopped, the leader hosts the session.
             Some(replica) => replica
                 .on_own_thread(|replica| async move { Ok(can_host(&replica)) })
                 .await
@@ -201,6 +202,7 @@ async fn receive(
             Frame::Large(now, consumer, leased, position) => {
                 let charge = account.reserve(Use::Output, leased.content_bytes as usize).await;
                 // If it is gone, its queue may have moved. No later lease may then be passed on, so the session attaches again.
+                // Discarded: the session attaches again.
                 let content = fetch(&shared.requester, shard, host?, leased.clone())
                     .await
                     .ok()??;
@@ -235,6 +237,7 @@ async fn receive(
             _held: (Some(charge), permits.pop()),
         };
         if !chunk.events.is_empty() {
+            // Discarded: the session has ended.
             chunks.send(chunk).await.ok()?;
         }
     }
@@ -279,6 +282,7 @@ async fn open(
         .ok()?;
     let requests = stream::iter([first]).chain(requests.map(|()| wire::message(bytes::Bytes::new())));
     let call: futures_util::future::BoxFuture<'_, _> = Box::pin(client.host_session(requests.boxed()));
+    // Discarded: the session attaches again.
     let frames = call.await.ok()?.into_inner();
     Some(
         tokio_stream::StreamExt::map_while(frames, |message| wire::decode(&message.ok()?.payload).ok())

@@ -538,17 +538,21 @@ impl Session {
             let is_settling = || requester.order().is_some_and(|order| order.has_unanswered());
             let shards_first =
                 runtime.filter(|_| !in_shards.is_empty() && (owns_queues() || is_moving() || is_settling()));
+            // Discarded: a pipeline sends the end of a session until it is applied. If that fails, the node ends it as abandoned.
             let in_shards = async { drop(tokio::time::timeout(SHARD_WITHIN, join_all(in_shards)).await) };
             let Some(runtime) = shards_first else {
                 let in_root = requester.submit_own(ShardId::ROOT, Some(command));
+                // Discarded: a pipeline sends the end of a session until it is applied. If that fails, the node ends it as abandoned.
                 return Some(Box::pin(async { drop(tokio::join!(in_shards, in_root)) }));
             };
             // The root deletes the exclusive queues and releases moved leases, which must not overtake a settlement on its way to a shard.
             let requester = requester.clone();
             let ended = runtime.spawn(async move {
                 in_shards.await;
+                // Discarded: a pipeline sends the end of a session until it is applied. If that fails, the node ends it as abandoned.
                 drop(requester.submit_own(ShardId::ROOT, Some(command)).await);
             });
+            // Discarded: a pipeline sends the end of a session until it is applied. If that fails, the node ends it as abandoned.
             return Some(Box::pin(async { drop(ended.await) }));
         }
         if let Some(runtime) = runtime {

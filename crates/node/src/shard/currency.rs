@@ -92,6 +92,7 @@ impl Shard {
                 currency.started_at
             };
             let until = from + CATCH_UP_WITHIN + self.consensus.recent_delay();
+            // Discarded: false tells the caller that the state may be old.
             is_current()
                 || (asked_at < until && tokio::time::timeout_at(until, caught_up).await.unwrap_or(false))
         })

@@ -55,7 +55,7 @@ impl Dispatch {
     /// Starts performing the effects for this node. Effects before this call are replays from an earlier
     /// incarnation.
     pub(crate) fn set_node(&self, node: NodeId) {
-        let _ = self.node.set(node);
+        self.node.get_or_init(|| node);
     }
 
     /// Registers a session's connection. An earlier connection on this node loses the session.
@@ -112,7 +112,7 @@ impl Dispatch {
     /// Releases leases that their caller does not get.
     pub(crate) fn release(&self, route: Route, leased: &[Leased]) {
         if !leased.is_empty() {
-            // An error means that the node has stopped.
+            #[expect(clippy::let_underscore_must_use, reason = "the node has stopped")]
             let _ = self
                 .unclaimed
                 .send((route, leased.iter().map(|leased| leased.token).collect()));
@@ -202,7 +202,7 @@ impl Dispatch {
 
     /// Waits until this node has applied an entry with commands, and performed its effects.
     pub(crate) async fn wait_applied(&self, index: u64) {
-        // The sender is in `self`, so this cannot fail.
+        #[expect(clippy::let_underscore_must_use, reason = "the sender is in `self`")]
         let _ = self.index.subscribe().wait_for(|applied| *applied >= index).await;
     }
 }
@@ -257,6 +257,7 @@ impl LeaseWait {
     /// Waits for the leases and the log position of their grant. The list is empty after a timeout. None if
     /// another call with the same request id has replaced this one.
     pub(crate) async fn answer(&mut self) -> Option<Grant> {
+        // Discarded: None tells the caller that the outcome is unknown.
         let answer = (&mut self.receiver).await.ok();
         self.answered = true;
         answer

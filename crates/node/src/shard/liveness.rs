@@ -142,6 +142,7 @@ pub(crate) async fn gone_nodes(shard: &Shard) -> Vec<Command> {
         let is_gone = holds != Ok(true) && shard.consensus.is_process_gone(node).await;
         is_gone.then_some(Command::NodeGone { node, incarnation })
     });
+    // Discarded: None is a node that runs.
     join_all(checks).await.into_iter().flatten().collect()
 }
 

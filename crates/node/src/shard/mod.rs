@@ -248,6 +248,7 @@ impl Shard {
             return self.read_index_here().await;
         }
         let asked = tokio::time::timeout(self.request_timeout, forward::read_index(&self.consensus));
+        // Discarded: the timeout becomes an error.
         asked.await.unwrap_or(Err(BrokerError::NoLeader))
     }
 

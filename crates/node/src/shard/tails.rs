@@ -40,7 +40,7 @@ impl Tails {
 
 impl Tail<'_> {
     pub(crate) async fn appended(&mut self) {
-        // The sender lives as long as a receiver does.
+        #[expect(clippy::let_underscore_must_use, reason = "the sender outlives its receivers")]
         let _ = self.changes.changed().await;
     }
 }

@@ -31,6 +31,7 @@ impl SiteController {
     /// Ends once a current state of the root has the zone of this node's settings.
     pub(super) async fn announce_zone(&self) {
         let (root, zone) = (self.groups.root(), self.zone.as_ref());
+        #[expect(clippy::let_underscore_must_use, reason = "the root has the sender")]
         let _ = root
             .announced
             .subscribe()

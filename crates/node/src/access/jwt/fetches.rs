@@ -23,7 +23,7 @@ impl Fetches {
     pub(crate) async fn request(&self, name: &IssuerName) {
         let mut ended = self.requests.lock().entry(name.clone()).or_default().subscribe();
         self.requested.notify_one();
-        // Nothing is sent, so this waits for the drop.
+        // Discarded: nothing is sent, so this waits for the drop.
         drop(ended.changed().await);
     }
 }

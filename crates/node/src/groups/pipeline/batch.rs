@@ -162,10 +162,12 @@ impl Item {
     /// Gives each waiter its part of the answer. A send fails if the caller has stopped waiting.
     pub(super) fn respond(self, answer: Answer) {
         if self.merged.is_empty() {
+            #[expect(clippy::let_underscore_must_use, reason = "the caller has stopped waiting")]
             let _ = self.waiter.reply.send(answer);
             return;
         }
         for (place, waiter) in (0..).zip(std::iter::once(self.waiter).chain(self.merged)) {
+            #[expect(clippy::let_underscore_must_use, reason = "the caller has stopped waiting")]
             let _ = waiter.reply.send(match &answer {
                 Ok((position, Reply::Published(all))) => Ok((*position, Reply::Published(part(all, place)))),
                 other => other.clone(),

@@ -80,6 +80,7 @@ impl Pipeline {
 
     pub(super) async fn wait_while_held(&self, source: Source) {
         if self.held.borrow().contains(&source) {
+            // Discarded: the sender is in `self`.
             drop(
                 self.held
                     .subscribe()
@@ -99,7 +100,7 @@ impl Pipeline {
             mut items,
         }: Hold,
     ) {
-        // If the node stops, the commands fail like all others.
+        // Discarded: if the node stops, the commands fail like all others.
         drop(groups.wait_for_move(id).await);
         items.extend(self.with_turns(|turns| turns.take(source)));
         let (mut staying, mut others) = (Vec::new(), BTreeSet::new());
@@ -117,6 +118,7 @@ impl Pipeline {
             groups.pipeline(group).push(barrier);
             applied
         });
+        // Discarded: a group that does not answer must not hold up this one for longer.
         drop(tokio::time::timeout(SHARD_WITHIN, join_all(applied)).await);
         self.with_turns(|turns| turns.put_back(source, staying));
         self.held.send_if_modified(|sources| sources.remove(&source));

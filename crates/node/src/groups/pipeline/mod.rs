@@ -160,6 +160,7 @@ impl Pipeline {
     pub(crate) async fn wait_for_route_check(&self) {
         let (now, mut checks) = (Instant::now(), self.route_checks.subscribe());
         let have_checked = |checks: &[RouteCheck; BATCHES_MAX]| matches!(checks.iter().min(), Some(RouteCheck::At(oldest)) if *oldest > now);
+        // Discarded: the sender is in `self`.
         drop(checks.wait_for(have_checked).await);
     }
 
@@ -261,6 +262,7 @@ impl Pipeline {
                 for (source, mut hold) in slot.send(&mut batch).await {
                     batch.sources.retain(|other| *other != source);
                     self.begin_hold(&mut hold);
+                    // Discarded: the same task has the receiver.
                     drop(holds.send(hold));
                 }
             }

@@ -21,6 +21,7 @@ use tokio::time::timeout;
 use super::batch::Item;
 use super::{Pipeline, SHARD_WITHIN};
 use crate::groups::Groups;
+use crate::wait;
 
 /// The unanswered publishes and settlements of one connection or stream.
 #[derive(Default)]
@@ -177,7 +178,7 @@ impl Order {
             }
             let is_open = |(_, it): (&u64, &Routing)| is_awaited(it) && groups.contains(&it.group);
             let are_answered = |all: &Unanswered| !all.by_number.range(..number).any(is_open);
-            drop(timeout(SHARD_WITHIN, wait_until(&self.unanswered, are_answered)).await);
+            wait::at_most(SHARD_WITHIN, wait_until(&self.unanswered, are_answered)).await;
         }
     }
 }
@@ -221,6 +222,7 @@ impl Drop for Place {
 }
 
 async fn wait_until(unanswered: &watch::Sender<Unanswered>, condition: impl FnMut(&Unanswered) -> bool) {
+    // Discarded: the caller has the sender.
     drop(unanswered.subscribe().wait_for(condition).await);
 }
 

@@ -23,6 +23,7 @@ pub use self::proxy::Proxies;
 use self::stream::Accepted;
 use crate::net::socket::{Origin, Socket, Sockets};
 use crate::net::tls::{Port, Tls};
+use crate::wait;
 
 /// A listener logs the same warning at most once in this time, and at most [`WARNINGS_MAX`] different ones.
 const WARN_EVERY: Duration = Duration::from_secs(10);
@@ -237,7 +238,7 @@ impl Listener {
             }
             drop(self);
             let closed = async { while connections.join_next().await.is_some() {} };
-            let _ = tokio::time::timeout(SHUTDOWN_GRACE, closed).await;
+            wait::at_most(SHUTDOWN_GRACE, closed).await;
         })
     }
 
@@ -301,13 +302,17 @@ async fn open(
             // An HTTP/2 client reports the reason of a GOAWAY only to the requests that it has sent.
             let requested =
                 async { while awaits_http2_request(connection.unread()) && connection.read_ahead().await {} };
-            let _ = tokio::time::timeout(REQUEST_WITHIN, requested).await;
+            wait::at_most(REQUEST_WITHIN, requested).await;
             // Input that is left unread would reset the connection before the client has the answer.
             let told = async {
                 connection.write_all(opening.needs_tls).await?;
                 connection.shutdown().await?;
                 tokio::io::copy(&mut (&mut connection).take(1 << 16), &mut tokio::io::sink()).await
             };
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "the connection is refused in any case"
+            )]
             let _ = tokio::time::timeout(Duration::from_secs(1), told).await;
             return Err("it sent plain text, and this port needs TLS (see --tls-optional)".to_owned());
         }

@@ -262,7 +262,9 @@ impl Buffered {
         while self.spill.is_some() {
             self.step(false).await;
         }
+        #[expect(clippy::let_underscore_must_use, reason = "the client has gone")]
         let _ = self.writer.write_all(&self.output[self.written..]).await;
+        #[expect(clippy::let_underscore_must_use, reason = "the client has gone")]
         let _ = self.writer.shutdown().await;
         (self.output, self.written, self.needs_flush) = (Vec::new(), 0, false);
     }
@@ -278,7 +280,7 @@ impl Buffered {
 
     /// [Shuts down](Self::shutdown) and [waits for the client to close](Self::wait_for_close), within [`CLOSE_WITHIN`].
     pub async fn close(mut self) {
-        let _ = tokio::time::timeout(CLOSE_WITHIN, async {
+        crate::wait::at_most(CLOSE_WITHIN, async {
             self.shutdown().await;
             self.wait_for_close().await;
         })

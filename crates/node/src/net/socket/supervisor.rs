@@ -235,6 +235,7 @@ fn free_memory(holders: &mut [Holder], budget: usize, is_repeated: bool) -> bool
 
 /// Also notes every socket whose output is acknowledged, so that none of those causes the next scan.
 async fn close_vanished(watched: &mut [Watched], now: Instant) {
+    // Discarded: without the states of the sockets, this round closes none.
     let outputs = tokio::task::spawn_blocking(tcp::outputs)
         .await
         .unwrap_or_default();

@@ -50,8 +50,15 @@ pub(crate) struct TcpProbe {
 
 impl Tcp {
     pub(crate) fn new(stream: TcpStream, peer: SocketAddr) -> (Self, TcpProbe) {
-        // These fail only on a connection that has ended, which the first read shows.
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "only an ended connection fails, as its first read shows"
+        )]
         let _ = stream.set_nodelay(true);
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "only an ended connection fails, as its first read shows"
+        )]
         let _ = SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE);
         let local = stream.local_addr().unwrap_or(peer);
         let ends = format!("{} {}", in_proc(local), in_proc(peer));

@@ -223,7 +223,10 @@ impl Tls {
         let why = format!("a read of {file} or of another TLS file does not end");
         tracing::error!("certificates not reloaded, the previous ones stay in use: {why}");
         self.0.refusals.lock().push(why.clone());
-        // It fails only if the runtime stops.
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "it fails only if the runtime stops"
+        )]
         let _ = reload.await;
         self.0.refusals.lock().retain(|refusal| *refusal != why);
     }

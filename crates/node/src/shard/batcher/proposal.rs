@@ -132,7 +132,7 @@ impl Caller {
     /// Responds with an error and fails the caller's sequence.
     pub(super) fn fail(self, error: BrokerError) {
         self.sequence.fail();
-        // An error means that the caller has stopped waiting.
+        #[expect(clippy::let_underscore_must_use, reason = "the caller has stopped waiting")]
         let _ = self.reply.send(Err(error));
     }
 }

@@ -274,6 +274,7 @@ pub(super) fn distribute(
                     })
                     .collect();
                 first = end;
+                #[expect(clippy::let_underscore_must_use, reason = "the caller has stopped waiting")]
                 let _ = caller.reply.send(Ok(Committed {
                     index: proposed.index,
                     term: proposed.term,

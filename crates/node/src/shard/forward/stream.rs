@@ -34,12 +34,13 @@ impl IdleStreams {
     ) -> Result<ForwardResponse, Status> {
         let mut stream = match self.take(leader) {
             Some(stream) => {
-                // If the stream has broken, no response comes.
+                #[expect(clippy::let_underscore_must_use, reason = "a broken stream gives no response")]
                 let _ = stream.requests.try_send(request);
                 stream
             }
             None => {
                 let (requests, queued) = mpsc::channel(1);
+                #[expect(clippy::let_underscore_must_use, reason = "the new channel has space")]
                 let _ = requests.try_send(request);
                 let responses = client.propose_each(ReceiverStream::new(queued)).await?;
                 Stream {

@@ -137,7 +137,7 @@ impl Journal {
             tail.until = Timestamp(last.until_ms);
             tail.begin(last.last + 1);
         }
-        let _ = self.chunks.set(chunks);
+        self.chunks.get_or_init(|| chunks);
     }
 
     /// Whether the journal is enabled.

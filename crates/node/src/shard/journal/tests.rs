@@ -276,6 +276,7 @@ fn damaged_bytes_are_an_error_or_other_events_and_never_a_panic() {
         for value in 0..=u8::MAX {
             let mut damaged = sound.clone();
             damaged[at] = value;
+            #[expect(clippy::let_underscore_must_use, reason = "it only must not panic")]
             let _ = read(&damaged);
         }
         let whole_entries = |events: Vec<Recorded>| events.last().is_none_or(|last| last.index < 14);
