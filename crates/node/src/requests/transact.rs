@@ -11,6 +11,7 @@ use quorate_mutants::mutant;
 
 use super::Requester;
 use crate::error::BrokerError;
+use crate::groups::NOT_HERE;
 
 impl Requester {
     /// Refuses the transaction if one of its groups would. A retry passes, so that it gets its first outcome.
@@ -25,6 +26,7 @@ impl Requester {
         if !can_ask || mutant!("transaction-parts-unchecked") {
             return Ok(());
         }
+        let routed_at = self.groups().regrouped_at();
         let parts = self.groups().route_settlements(settlements.to_vec()).await?;
         if parts.len() < 2 {
             return Ok(());
@@ -40,11 +42,19 @@ impl Requester {
         let asked = parts.into_iter().map(|(shard, numbers, settlements)| {
             self.query_refusal(shard, id, numbers.into_iter().zip(settlements).collect())
         });
-        let answers = try_join_all(asked).await?;
-        let is_retry = answers.iter().any(|(is_known, _)| *is_known);
-        match answers.into_iter().find_map(|(_, refusal)| refusal) {
-            Some(refusal) if !is_retry => Err(refusal.into()),
-            _ => Ok(()),
+        let refusal = match try_join_all(asked).await {
+            Ok(answers) if answers.iter().any(|(is_retry, _)| *is_retry) => None,
+            Ok(answers) => (answers.into_iter()).find_map(|(_, refusal)| refusal.map(BrokerError::from)),
+            Err(error) => Some(error),
+        };
+        let Some(refusal) = refusal else {
+            return Ok(());
+        };
+        // A query passes no fence, and a group that a queue has left calls its leases stale.
+        let is_current = self.groups().root().catch_up_if_possible().await;
+        match is_current && self.groups().regrouped_at() == routed_at {
+            true => Err(refusal),
+            false => Err(NOT_HERE.into()),
         }
     }
 }
