@@ -55,7 +55,7 @@ impl Connection {
             Fault::ClosedByClient => self.ack_deliveries(Progress::Sent),
             // Otherwise a message that crashes its consumer would come back for ever.
             Fault::Broken(_) if self.wire.socket.has_client_hung_up() => {
-                self.ack_deliveries(Progress::Written)
+                self.ack_deliveries(Progress::Written);
             }
             Fault::Broken(_) => self.ack_deliveries(Progress::Safe),
             Fault::Refused(_) => self.send_last_deliveries().await,

@@ -91,6 +91,7 @@ pub(crate) fn run(
                 let _ = answers.send(Ok(ended), None).await;
             }
             Err(End::Refused(error)) => {
+                #[expect(clippy::let_underscore_must_use, reason = "the client has gone")]
                 let _ = answers.send(Err(error::status(&error, &addresses)), None).await;
             }
             Err(End::Gone | End::Broken) => {}

@@ -121,7 +121,7 @@ impl Connection {
         let count = settlements.len();
         if count > 0 {
             self.look(|state| {
-                settlements.retain(|settlement| !state.is_queue_deleted(settlement.token.queue))
+                settlements.retain(|settlement| !state.is_queue_deleted(settlement.token.queue));
             });
         }
         settlements.len() < count

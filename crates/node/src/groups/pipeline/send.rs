@@ -143,7 +143,7 @@ impl<'a> Slot<'a> {
                         .await;
                 }
                 (Ok(true), Err(_)) if item.is_own_and_unawaited() && !self.has_node_stopped() => {
-                    items.push(item)
+                    items.push(item);
                 }
                 (Ok(_), Err(error)) => item.fail(error.clone()),
             }
