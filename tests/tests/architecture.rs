@@ -903,13 +903,14 @@ fn without_comment(line: &str) -> &str {
     line
 }
 
-/// Whether `code` has `form` with no letter of a longer word before it.
+/// Whether `code` has `form`, and not as the end of a longer word. A form such as `.await` may not be the start of one.
 fn has_word(code: &str, form: &str) -> bool {
     code.match_indices(form).any(|(at, _)| {
-        !code[..at]
-            .chars()
-            .next_back()
-            .is_some_and(|c| c.is_alphanumeric() || c == '_')
+        let neighbour = match form.starts_with('.') {
+            true => code[at + form.len()..].chars().next(),
+            false => code[..at].chars().next_back(),
+        };
+        !neighbour.is_some_and(|letter| letter.is_alphanumeric() || letter == '_')
     })
 }
 

@@ -203,19 +203,19 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "transaction-drops-stale-acks",
         does: "commits a transaction without its acks if one of them is stale",
-        breaks: &["I50"],
+        breaks: &["I51"],
         hunts: &[MIXED],
     },
     Mutant {
         name: "transaction-in-parts",
         does: "commits a connection's transaction of more than two messages or acks in several commands",
-        breaks: &["I50"],
+        breaks: &["I50", "I51"],
         hunts: &[MIXED],
     },
     Mutant {
         name: "transaction-parts-unchecked",
         does: "commits the acks of a transaction in one group while another group refuses its own",
-        breaks: &["I50"],
+        breaks: &["I50", "I51"],
         hunts: &[MIXED],
     },
     Mutant {
@@ -521,25 +521,25 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "requests-not-fenced",
         does: "lets a Raft group answer for queues and leases that have left it",
-        breaks: &["I50"],
+        breaks: &["I50", "I51", "I52"],
         hunts: &[MIXED],
     },
     Mutant {
         name: "deleted-shard-drops-acks",
         does: "drops the acks that wait for a shard when its placement is deleted",
-        breaks: &["I50"],
+        breaks: &["I51", "I52"],
         hunts: &[MIXED],
     },
     Mutant {
         name: "cancel-strands-leases",
         does: "takes a shard that does not answer to have no leases of a cancelled consumer",
-        breaks: &["I50"],
+        breaks: &["I52"],
         hunts: &[MIXED],
     },
     Mutant {
         name: "shard-outage-closes-connection",
         does: "closes an AMQP connection when one of its methods needs a shard without a leader",
-        breaks: &["I50"],
+        breaks: &["I52"],
         hunts: &[MIXED],
     },
     Mutant {

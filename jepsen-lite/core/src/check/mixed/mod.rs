@@ -272,7 +272,9 @@ impl<'a> Mixed<'a> {
             };
             let partition_key = publish.group.as_ref().or(publish.dedup_id.as_ref());
             for (queue, account) in self.ledger.of_key(*key) {
-                let [id] = account.published[..] else { continue };
+                let ([id], false) = (&account.published[..], self.permits(queue, Permit::Repeat)) else {
+                    continue;
+                };
                 checked += 1;
                 if let Some((earlier_key, earlier_id)) =
                     latest.insert((channel, queue, partition_key, id.split().0), (key, id))
