@@ -3,6 +3,8 @@
 //! A leader uses this to keep entries short. It changes no outcome. The unit is a *step*, about one lookup in a small
 //! map.
 
+use std::collections::BTreeSet;
+
 use crate::broker::Broker;
 use crate::command::{Binding, Command, Destination, ExchangeSettings, Publish, Settings, SettingsPatch};
 use crate::exchange::{Node, Routed};
@@ -219,11 +221,7 @@ impl Broker {
             Node::Exchange(id) => (self.exchanges.by_id.get(&id))
                 .map_or((0, 0), |exchange| (exchange.bindings.len(), exchange.dedup.ids())),
         };
-        let bound_from = self
-            .exchanges
-            .sources
-            .get(&node)
-            .map_or(0, |sources| sources.len());
+        let bound_from = self.exchanges.sources.get(&node).map_or(0, BTreeSet::len);
         (objects + bound_from) as u64 * STEPS_PER_OBJECT + dedup_ids as u64
     }
 

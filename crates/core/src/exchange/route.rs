@@ -138,7 +138,7 @@ impl Broker {
                     match self.exchanges.names.get(name) {
                         Some(next) => ahead.extend(seen.insert(*next).then_some(*next)),
                         None if self.locates_targets() => {
-                            routed.missing.push(Destination::Exchange(name.clone()))
+                            routed.missing.push(Destination::Exchange(name.clone()));
                         }
                         None => {}
                     }

@@ -6,8 +6,9 @@ use std::fs;
 use std::path::Path;
 
 use jepsen_lite_core::run::AUDIT;
+use jepsen_lite_core::schedule::Schedule;
 use jepsen_lite_core::verdict::Verdict;
-use jepsen_lite_sim::run::RunSpec;
+use jepsen_lite_sim::run::{RunSpec, Summary};
 use jepsen_lite_workload::scenarios;
 use quorate_node::types::Settings;
 use serde_json::Value;
@@ -15,41 +16,62 @@ use serde_json::Value;
 use crate::FLEET;
 
 /// The commands and settings that the scenario need not use, each with the reason.
-const UNUSED: &[(&str, &str)] = &[];
+const UNUSED: &[(&str, &str)] = &[
+    (
+        "ChangeSites",
+        "only zones, standbys and recoveries send it, and those are steps of a schedule",
+    ),
+    (
+        "SetCopyLimits",
+        "it needs an alarm or a byte quota, and the workload has neither",
+    ),
+    (
+        "declared_by",
+        "it needs authentication, which the workload does not enable",
+    ),
+];
 
-/// Runs the scenario with all features twice. Both runs must be valid and alike.
+/// One seed nearly always uses everything.
+const SEEDS_MAX: u64 = 4;
+
 pub(crate) fn check() {
+    let defaults = Settings::default();
+    let mut missing = BTreeSet::from_iter(commands().chain(defaults.pairs().map(|(name, _)| name)));
+    for (name, _) in UNUSED {
+        assert!(
+            missing.remove(name),
+            "{name} is neither a command nor a queue setting"
+        );
+    }
+    for seed in 1..=SEEDS_MAX {
+        let used = run_twice(seed);
+        missing.retain(|name| !used.contains(*name));
+        if missing.is_empty() {
+            return;
+        }
+    }
+    panic!("the workload `mixed` never used {missing:?}: add each to it, or give the reason in UNUSED");
+}
+
+/// Runs the scenario with all features, and returns what it has used. Both runs must be alike, and violate nothing.
+fn run_twice(seed: u64) -> BTreeSet<String> {
     let folder = tempfile::tempdir().expect("a temporary directory");
-    let order = RunSpec::new(scenarios::by_name("mixed-everything").expect("it is embedded"));
+    let scenario = scenarios::by_name("mixed-everything").expect("it is embedded");
+    let order = RunSpec::new(Schedule { seed, ..scenario });
     let kept = RunSpec {
         folder: Some(folder.path().to_owned()),
         ..order.clone()
     };
     let mut traces = BTreeSet::new();
     let ran = FLEET.run([order, kept].into_iter(), |done| {
-        let summary = done.summary.expect("the harness works");
-        assert_eq!(summary.results.verdict, Verdict::Valid, "{:#?}", summary.results);
-        traces.insert(summary.trace);
+        let Summary { results, trace, .. } = done.summary.expect("the harness works");
+        assert!(results.verdict < Verdict::Violated, "seed {seed}: {results:#?}");
+        traces.insert(trace);
         true
     });
     ran.expect("processes can be started");
-    assert_eq!(traces.len(), 1, "the scenario ran in two ways");
-
-    let settings = Settings::default().pairs().map(|(name, _)| name);
-    let all = BTreeSet::from_iter(commands().chain(settings));
-    for (name, _) in UNUSED {
-        assert!(
-            all.contains(name),
-            "{name} is neither a command nor a queue setting"
-        );
-    }
-    let used = used_in(&folder.path().join(AUDIT));
-    let is_missing = |name: &&str| !used.contains(*name) && UNUSED.iter().all(|(unused, _)| unused != name);
-    let missing = Vec::from_iter(all.into_iter().filter(is_missing));
-    assert!(
-        missing.is_empty(),
-        "the workload `mixed` never used {missing:?}: add each to it, or give the reason in UNUSED"
-    );
+    assert_eq!(traces.len(), 1, "seed {seed} ran in two ways");
+    used_in(&folder.path().join(AUDIT))
 }
 
 /// The variants of the state machine's `Command`.

@@ -158,7 +158,7 @@ impl Mixed {
                     .await?;
             }
             Step::UseOwnDefinitions => {
-                use_own_definitions(client, &format!("own-{}", me.recorder().number())).await?
+                use_own_definitions(client, &format!("own-{}", me.recorder().number())).await?;
             }
             Step::ChangeAccess => {
                 let name = format!("tenant-{}", me.recorder().number());

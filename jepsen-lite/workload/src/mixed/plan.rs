@@ -133,7 +133,7 @@ impl Plan {
         for name in WORK_QUEUES {
             let route = match name {
                 JOBS => Some(route(DEAD_LETTERS, None)),
-                MAILS => rng.random_bool(0.5).then(|| route(DIRECT, Some(DEAD))),
+                MAILS => Some(route(DIRECT, Some(DEAD))),
                 TASKS => Some(route("", Some(DEAD))),
                 _ => None,
             };

@@ -9,14 +9,14 @@ use amq_protocol::types::FieldTable;
 use anyhow::{Context as _, Result, anyhow};
 use jepsen_lite_core::definition::{Definition, Exchange, ExchangeKind, Permit};
 use jepsen_lite_core::history::{Act, Outcome};
-use quorate_client::Client;
+use quorate_client::{Client, Policy};
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use serde_json::{Value, json};
 
 use super::feature::{NONE, setting_values, table};
 use super::link::{Channel, Failure, KEY_HEADER, Link, Source};
-use super::plan::{DIRECT, FANOUT, MAILS, Queue, Route, TASKS};
+use super::plan::{DIRECT, FANOUT, LOOSE, MAILS, Queue, Route, TASKS};
 use super::{Feature, Mixed, note, operation};
 use crate::participant::Participant;
 use crate::placed;
@@ -50,6 +50,11 @@ impl Mixed {
                 .set_default_placement("/", plan.default_placement)
                 .await?;
         }
+        if self.has(Feature::ConsumerTimeouts) {
+            note(caretaker, LOOSE, Act::Permit(Permit::TimeOut));
+            let policy = Policy::new("timeout", format!("^{LOOSE}$"), r#"{"consumer-timeout":700}"#);
+            client.set_policy(policy).await?;
+        }
         let link = Link::open(caretaker, 0).await.context("connect over AMQP")?;
         let mut admin = Admin::open(caretaker, &link).await.map_err(explain)?;
         for (name, exchange) in &plan.exchanges {
@@ -71,6 +76,8 @@ impl Mixed {
             };
             let arguments = match kind_of(source) {
                 Some(ExchangeKind::Headers) => json!({ KEY_HEADER: key, "x-match": "any" }),
+                // The broker keeps arguments that mean nothing to it.
+                Some(ExchangeKind::Fanout) => json!({ "team": "orders" }),
                 _ => json!({}),
             };
             let bound = admin.bind(

@@ -332,7 +332,7 @@ impl<'a> Session<'a> {
             1 => {
                 self.channel
                     .call(AMQPClass::Basic(Basic::Recover(basic::Recover { requeue: true })))
-                    .await?
+                    .await?;
             }
             // The broker closes the channel for an unknown delivery tag.
             2 => self.channel.send(settlement(u64::MAX, SettleKind::Ack)),

@@ -76,7 +76,7 @@ impl<'a> Topology<'a> {
             };
             match definition {
                 Definition::Binding { source, .. } => {
-                    topology.bindings.entry(source).or_default().push(defined)
+                    topology.bindings.entry(source).or_default().push(defined);
                 }
                 _ => drop(topology.objects.insert(&added.queue, defined)),
             }
