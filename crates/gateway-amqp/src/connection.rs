@@ -32,6 +32,8 @@ use crate::wire::Wire;
 const IN_FLIGHT_MAX: usize = 2048;
 /// How long a connection that is closed for a fault waits for the release of what it held.
 const RELEASE_WITHIN: Duration = Duration::from_secs(1);
+/// How long a channel that is closed for an error waits for the confirms of shards.
+const CONFIRMS_WITHIN: Duration = Duration::from_secs(2);
 
 pub(crate) struct Connection {
     pub(crate) wire: Wire,
@@ -348,11 +350,22 @@ impl Connection {
         match result {
             Err(Fault::Refused(refusal)) if !refusal.is_fatal => {
                 if self.channel(id)?.unanswered > 0 {
-                    Box::pin(self.answer_publishes(true)).await?;
+                    Box::pin(self.answer_publishes_before_close()).await?;
                 }
                 self.close_channel(id, refusal)
             }
             result => result.or_else(|fault| self.running.fail(id, fault)),
+        }
+    }
+
+    /// Nothing is read meanwhile, so a shard that does not answer is not waited for long. Its publishes then stay unconfirmed.
+    async fn answer_publishes_before_close(&mut self) -> Result<()> {
+        if !self.handle.may_answer_out_of_order() {
+            return self.answer_publishes(true).await;
+        }
+        match tokio::time::timeout(CONFIRMS_WITHIN, self.answer_publishes(true)).await {
+            Ok(answered) => answered,
+            Err(_) => self.answer_publishes(false).await,
         }
     }
 

@@ -179,6 +179,29 @@ async fn a_channel_that_closes_in_an_outage_gives_back_all_its_messages() -> Res
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long"]
+async fn a_channel_that_fails_while_its_publish_waits_holds_up_no_other() -> Result<()> {
+    let mut outage = Outage::prepare().await?;
+    let (connection, healthy) = outage.cluster.channel(outage.origin).await?;
+    amqp::publish(&healthy, "healthy", "", table([])).await?;
+    let failing = connection.create_channel().await?;
+    outage.begin().await?;
+    for exchange in ["", "missing"] {
+        let (options, properties) = (Default::default(), BasicProperties::default());
+        failing
+            .basic_publish(exchange.into(), "jobs".into(), options, b"", properties)
+            .await?;
+    }
+    let is_closed = async || (!failing.status().connected()).then_some(());
+    outage
+        .cluster
+        .nodes
+        .wait_until("the channel to close", is_closed)
+        .await?;
+    amqp::publish(&healthy, "healthy", "", table([])).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn no_method_that_needs_an_unavailable_shard_closes_its_connection() -> Result<()> {
     let mut outage = Outage::prepare().await?;
     outage

@@ -62,7 +62,15 @@ impl Connection {
             let next_publishes = publishes.by_ref().take(part_max).collect();
             let count = if publishes.len() == 0 { part_max } else { 0 };
             let next_settlements = settlements.by_ref().take(count).collect();
-            match self.commit(channel, next_settlements, next_publishes).await? {
+            let has_applied = !all_settled.is_empty() || !all_published.is_empty();
+            let reply = match self.commit(channel, next_settlements, next_publishes).await {
+                Err(error) if has_applied && !error.may_have_applied() => {
+                    let why = format!("the first parts of the transaction were applied, and then: {error}");
+                    return Err(error.after_a_part(why));
+                }
+                reply => reply?,
+            };
+            match reply {
                 Reply::Transacted { settled, published } => {
                     all_settled.extend(settled);
                     all_published.extend(published);

@@ -32,6 +32,8 @@ pub(crate) struct Cancelled {
     wanted: Wanted,
     /// Every group has answered.
     is_complete: bool,
+    /// The groups that gave a current answer when they were last asked.
+    answered: BTreeSet<ShardId>,
 }
 
 /// Which leases of a cancelled consumer to find.
@@ -55,6 +57,7 @@ impl Session {
             requester: self.requester.clone(),
             session: self.id,
             is_complete: consumers.is_empty(),
+            answered: BTreeSet::new(),
             consumers,
             wanted,
         }
@@ -102,6 +105,8 @@ impl Cancelled {
             let is_current = !is_placed || groups.root().catch_up_if_possible().await;
             if groups.regrouped_at() == regrouped_at {
                 self.is_complete = is_current && answers.iter().all(|(_, answer)| answer.is_ok());
+                let current = answers.iter().filter(|(_, answer)| is_current && answer.is_ok());
+                self.answered = current.map(|(group, _)| *group).collect();
                 break (located, answers);
             }
         };
@@ -154,11 +159,11 @@ impl Cancelled {
         }
     }
 
-    /// Whether a group of the queues has a leader.
+    /// Whether a group that has not answered has a leader, or all have one.
     fn may_get_answer(&self) -> bool {
         let groups = self.requester.groups();
-        let mut owners =
-            (self.consumers()).flat_map(|consumer| groups.known_groups_of(&consumer.asked.queue));
-        owners.any(|group| groups.has_leader(group))
+        let owners = (self.consumers()).flat_map(|consumer| groups.known_groups_of(&consumer.asked.queue));
+        let (led, leaderless): (Vec<_>, Vec<_>) = owners.partition(|group| groups.has_leader(*group));
+        leaderless.is_empty() || led.iter().any(|group| !self.answered.contains(group))
     }
 }

@@ -13,9 +13,9 @@ use super::batch::{Batch, Item};
 use super::hold::{Hold, Holds};
 use super::{Answer, Pipeline, RouteCheck};
 use crate::error::BrokerError;
-use crate::groups::Groups;
 use crate::groups::link::Link;
 use crate::groups::resend::until_applied;
+use crate::groups::{Groups, NOT_HERE};
 use crate::position::Position;
 use crate::shard::batcher::{Committed, Sequence};
 use crate::shard::forward::{Decided, Submission};
@@ -139,6 +139,10 @@ impl<'a> Slot<'a> {
                     let is_call =
                         item.sender.id.is_some() || item.caller.as_ref().is_some_and(|it| it.is_call());
                     let answer = answer.map(|(own, reply)| (if is_call { own } else { *position }, reply));
+                    if is_fenced_session_end(&item, &answer) {
+                        items.push(item);
+                        continue;
+                    }
                     self.respond_or_hold(item, answer, &mut has_caught_up, &mut holds)
                         .await;
                 }
@@ -304,4 +308,14 @@ impl Client {
             self.used_at = Instant::now();
         }
     }
+}
+
+/// The fence refuses the end of a session behind any settlement that it refuses. Unless a hold keeps it, it must be sent again.
+fn is_fenced_session_end(item: &Item, answer: &Answer) -> bool {
+    let is_end = matches!(
+        item.command,
+        Some(Command::CloseSession { .. } | Command::InterruptSession { .. } | Command::AbortSession { .. })
+    );
+    let is_fenced = matches!(answer, Err(BrokerError::Rejected(rejection)) if *rejection == NOT_HERE);
+    is_end && is_fenced && item.is_own_and_unawaited() && !item.can_be_held()
 }
