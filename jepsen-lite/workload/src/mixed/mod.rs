@@ -100,9 +100,9 @@ pub struct Mixed {
 struct Shared {
     /// The caretaker's, once the plan is declared.
     recorder: Option<Recorder>,
-    /// The binder's queues that will not be deleted.
+    /// The binders' queues that will not be deleted.
     new_queues: Vec<String>,
-    /// The routes to the binder's queues, oldest first.
+    /// The routes to the binders' queues, oldest first.
     new_routes: Vec<Route>,
     /// The number of AMQP consumers of each queue, as their clients know it.
     consumers: BTreeMap<String, u64>,
@@ -183,7 +183,7 @@ impl Workload for Mixed {
             (
                 BINDER,
                 Side::Publisher,
-                one_with(Feature::NewBindings).max(one_with(Feature::TemporaryQueues)),
+                3 * one_with(Feature::NewBindings).max(one_with(Feature::TemporaryQueues)),
             ),
             (
                 MOVER,

@@ -152,7 +152,7 @@ impl Mixed {
     /// Often one of the newest routes, which some nodes may not know yet.
     pub(super) fn any_route(&self, rng: &mut StdRng) -> Route {
         let shared = self.shared();
-        let newest = &shared.new_routes[shared.new_routes.len().saturating_sub(2)..];
+        let newest = &shared.new_routes[shared.new_routes.len().saturating_sub(3)..];
         match newest.choose(rng).filter(|_| rng.random_bool(0.3)) {
             Some(route) => route.clone(),
             None => self.plan.any_route(rng),

@@ -21,8 +21,8 @@ use super::{Feature, Mixed, note, operation};
 use crate::participant::Participant;
 use crate::placed;
 
-/// The binder declares an exchange this many rounds before it binds it, so that a node that lags knows the one and not the other.
-const EXCHANGES_AHEAD: usize = 4;
+/// A binder declares this many exchanges before it binds one, so that a node that lags knows the exchange and not its binding.
+const EXCHANGES_AHEAD: usize = 6;
 
 const PLAIN_QUEUE: Definition = Definition::Queue { dead_letters: None };
 const PLAIN_FANOUT: Exchange = Exchange {
@@ -95,8 +95,9 @@ impl Mixed {
 
     pub(super) async fn keep_binding(self, me: Participant) {
         let (mut rng, mut exchanges) = (me.rng(), VecDeque::new());
-        while me.is_running() {
-            let Some(link) = Link::open(&me, rng.random_range(0..9)).await else {
+        // One binder may be held up by a node that lags. The others then go on.
+        for node in (me.post().place as usize..).take_while(|_| me.is_running()) {
+            let Some(link) = Link::open(&me, node).await else {
                 continue;
             };
             while me.is_running() && link.is_open() && !self.uses(Feature::Reconnects, 0.1, &mut rng) {
@@ -105,13 +106,13 @@ impl Mixed {
                     self.change_definitions(&me, &link, &mut exchanges, &mut rng)
                         .await,
                 );
-                me.rest(Duration::from_millis(rng.random_range(50..400))).await;
+                me.rest(Duration::from_millis(rng.random_range(50..1_200))).await;
             }
             link.close().await;
         }
     }
 
-    /// One round of the binder. `exchanges` are declared, and have no binding yet.
+    /// One round of a binder. `exchanges` are declared, and have no binding yet.
     async fn change_definitions(
         &self,
         me: &Participant,
@@ -126,7 +127,8 @@ impl Mixed {
             note(me, MAILS, Act::Permit(Permit::Delete));
             admin.purge(MAILS).await?;
         } else {
-            while exchanges.len() <= EXCHANGES_AHEAD {
+            let count = if exchanges.is_empty() { EXCHANGES_AHEAD } else { 0 };
+            for _ in 0..count {
                 let name = format!("exchange-{}", me.recorder().number());
                 admin.declare_exchange(&name, &PLAIN_FANOUT, json!({})).await?;
                 exchanges.push_back(name);
@@ -174,7 +176,9 @@ impl Mixed {
             false => admin.delete_queue(&queue).await?,
         }
         if let Some(exchange) = own_exchange {
-            self.shared().new_routes.pop();
+            self.shared()
+                .new_routes
+                .retain(|route| route.exchange != exchange);
             admin.delete_exchange(&exchange, rng.random()).await?;
         }
         Ok(())
