@@ -162,7 +162,8 @@ mod tests {
             );
             for hunt in mutant.hunts {
                 assert!(hunt.seeds > 0 && hunt.seconds > 0, "{}", mutant.name);
-                if hunt.layer != Layer::Tests && !hunt.scenario.is_empty() {
+                let is_generated = ["", jepsen_lite_workload::mixed::NAME].contains(&hunt.scenario);
+                if hunt.layer != Layer::Tests && !is_generated {
                     jepsen_lite_workload::scenarios::by_name(hunt.scenario).unwrap();
                 }
             }

@@ -22,7 +22,7 @@ pub struct Mutant {
 pub struct Hunt {
     /// Where.
     pub layer: Layer,
-    /// The schedule by name; empty = whatever the seed draws. In layer 0, the program.
+    /// The schedule by name; empty = whatever the seed draws; `mixed` = the same with mixed features. In layer 0, the program.
     pub scenario: &'static str,
     /// It must be found within so many seeds …
     pub seeds: u64,

@@ -327,13 +327,16 @@ fn a_limit_and_an_occurrence_are_recorded_with_their_numbers() {
     assert_eq!(settings["max_leased"], 8);
     assert_eq!(
         *request(3, 1),
-        json!({"kind": "set-schedule", "schedule": "poll", "every_ms": 500, "queue": "jobs", "created": true})
+        json!({
+            "kind": "set-schedule", "command": "ChangeSchedule", "schedule": "poll", "every_ms": 500, "queue": "jobs",
+            "created": true,
+        })
     );
     assert_eq!(
         *request(4, 0),
         json!({
-            "kind": "advance-schedule", "schedule": "poll", "planned_ms": 2_000, "missed": 1, "next_ms": 2_500,
-            "result": "published", "publishes": [{"queue": "jobs", "count": 1, "first": "4-0"}],
+            "kind": "advance-schedule", "command": "ChangeSchedule", "schedule": "poll", "planned_ms": 2_000, "missed": 1,
+            "next_ms": 2_500, "result": "published", "publishes": [{"queue": "jobs", "count": 1, "first": "4-0"}],
         })
     );
 }
