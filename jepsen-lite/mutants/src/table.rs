@@ -65,6 +65,7 @@ const PLACEMENTS: Hunt = simulation("placements", 20, 240);
 const MOVES: Hunt = simulation("queue-moves-at-steps", 20, 240);
 const STREAMS: Hunt = simulation("streams", 10, 240);
 const MIXED: Hunt = simulation("mixed", 200, 600);
+const LAGGING_ROOT: Hunt = simulation("mixed-lagging-root", 100, 600);
 const DEGRADED: Hunt = simulation("degraded-quick", 3, 240);
 
 const fn tests(scenario: &'static str) -> Hunt {
@@ -516,19 +517,19 @@ pub const MUTANTS: &[Mutant] = &[
         name: "former-owner-not-awaited",
         does: "answers a bind while the exchange's former shard still routes by its old bindings",
         breaks: &["I50"],
-        hunts: &[MIXED],
+        hunts: &[LAGGING_ROOT],
     },
     Mutant {
         name: "requests-not-fenced",
         does: "lets a Raft group answer for queues and leases that have left it",
         breaks: &["I50", "I51", "I52"],
-        hunts: &[MIXED],
+        hunts: &[LAGGING_ROOT],
     },
     Mutant {
         name: "deleted-shard-drops-acks",
         does: "drops the acks that wait for a shard when its placement is deleted",
         breaks: &["I51", "I52"],
-        hunts: &[MIXED],
+        hunts: &[LAGGING_ROOT],
     },
     Mutant {
         name: "cancel-strands-leases",
