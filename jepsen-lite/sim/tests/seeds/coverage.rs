@@ -22,6 +22,10 @@ const UNUSED: &[(&str, &str)] = &[
         "only zones, standbys and recoveries send it, and those are steps of a schedule",
     ),
     (
+        "Pack",
+        "the stream gets less than one block in a run; the workload `streams` fills blocks",
+    ),
+    (
         "SetCopyLimits",
         "it needs an alarm or a byte quota, and the workload has neither",
     ),

@@ -75,9 +75,10 @@ impl Mixed {
                     .map(|(_, exchange)| exchange.kind)
             };
             let arguments = match kind_of(source) {
-                Some(ExchangeKind::Headers) => json!({ KEY_HEADER: key, "x-match": "any" }),
-                // The broker keeps arguments that mean nothing to it.
-                Some(ExchangeKind::Fanout) => json!({ "team": "orders" }),
+                // The broker keeps `x-team`, although it is not compared.
+                Some(ExchangeKind::Headers) => {
+                    json!({ KEY_HEADER: key, "x-match": "any", "x-team": "orders" })
+                }
                 _ => json!({}),
             };
             let bound = admin.bind(
