@@ -172,7 +172,7 @@ async fn a_stale_ack_in_one_partition_keeps_the_others_from_committing() -> Resu
         async move {
             tokens
                 .iter()
-                .fold(client.transaction(), |all, token| all.ack(token))
+                .fold(client.transaction(), quorate_client::Transaction::ack)
                 .commit()
                 .await
         }
