@@ -367,6 +367,17 @@ impl Redrive {
         }
     }
 
+    /// Its cluster times.
+    pub(crate) fn times_mut(&mut self) -> impl Iterator<Item = &mut Timestamp> {
+        let died_at = match &mut self.state {
+            State::Dead { at, .. } => Some(at),
+            _ => None,
+        };
+        died_at
+            .into_iter()
+            .chain(self.dead_letter.as_mut().map(|letter| &mut letter.at))
+    }
+
     /// Restores a message to its state before the redrive.
     fn put_back(&self, record: &mut Record) {
         record.state = self.state.clone();

@@ -327,9 +327,13 @@ impl Broker {
             pause_max,
             ..self.new_move(&request.vhost, &plan, Some(request.clone()))
         };
-        let has_window = |id: &ExchangeId| self.exchanges.held(*id).head.settings.dedup_window != Millis(0);
-        let has_dedup_ids = self.version >= MachineVersion::V6 && begun.exchanges.iter().any(has_window);
-        match begun.queues.is_empty() && !has_dedup_ids {
+        // A shard has the counts of its exchanges.
+        let has_state = |id: &ExchangeId| {
+            let settings = &self.exchanges.held(*id).head.settings;
+            settings.dedup_window != Millis(0) || settings.placement.is_some()
+        };
+        let copies_exchange = self.version >= MachineVersion::V6 && begun.exchanges.iter().any(has_state);
+        match begun.queues.is_empty() && !copies_exchange {
             true => self.switch(begun, &[]),
             false => self.seal_members(begun),
         }

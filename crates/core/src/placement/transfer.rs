@@ -19,6 +19,7 @@ use crate::hash::encoded_len;
 use crate::history::History;
 use crate::ids::{ClientId, MessageId, QueueId, RequestId, ShardId, Timestamp};
 use crate::outcome::{Outcome, Rejection, RemovalReason, Reply};
+use crate::poison::Suspect;
 use crate::queue::{Extra, Head, Queue, Record, State, Totals, invalid};
 use crate::rate_limit::CopiedBucket;
 use crate::requests::{Admission, Executed};
@@ -53,6 +54,10 @@ enum Piece {
     Bucket(QueueId, Box<CopiedBucket>),
     /// From machine version 6 on. Those of a queue come in the order of their turns.
     Consumer(QueueId, CopiedConsumer),
+    /// From machine version 6 on. It follows its message, in the same page.
+    Suspect(QueueId, MessageId, Suspect),
+    /// From machine version 6 on: a group's name, and how far its next turn is ahead of the queue's virtual time.
+    Turn(QueueId, Arc<str>, u64),
 }
 
 /// The parts of an export, in order. A [`Cursor`] has their numbers, so new ones go to the end.
@@ -66,6 +71,7 @@ enum Part {
     Chunks,
     Buckets,
     Consumers,
+    Turns,
 }
 
 /// Pieces, each with its number among those of its owner.
@@ -173,6 +179,7 @@ impl Item {
                 (queue, group.or(it.record.dedup_id()))
             }
             Piece::Bucket(queue, bucket) if !bucket.group.is_empty() => (queue, Some(&bucket.group)),
+            Piece::Turn(queue, group, _) if !group.is_empty() => (queue, Some(group)),
             _ => return None,
         };
         Some(to.map_or(ShardId::ROOT, |to| match key {
@@ -207,7 +214,12 @@ impl Item {
 
 impl Import {
     pub(crate) fn needs_v6(&self) -> bool {
-        (self.items.iter()).any(|Item(piece)| matches!(piece, Piece::Bucket(..) | Piece::Consumer(..)))
+        self.items.iter().any(|Item(piece)| {
+            matches!(
+                piece,
+                Piece::Bucket(..) | Piece::Consumer(..) | Piece::Suspect(..) | Piece::Turn(..)
+            )
+        })
     }
 
     pub(crate) fn contents(&self) -> usize {
@@ -221,7 +233,8 @@ impl Broker {
     pub fn export(&self, copy: u64, shard: ShardId, from: Cursor) -> Export {
         let (mut page, mut bytes) = (Export::default(), 0);
         for (cursor, mut piece) in self.pieces(copy, from) {
-            if bytes >= PAGE_BYTES || page.items.len() == PAGE_ITEMS_MAX {
+            let is_full = bytes >= PAGE_BYTES || page.items.len() >= PAGE_ITEMS_MAX;
+            if is_full && !matches!(piece, Piece::Suspect(..)) {
                 page.next = Some(cursor);
                 break;
             }
@@ -254,6 +267,7 @@ impl Broker {
             .chain(of_queues(Part::Chunks))
             .chain(of_queues(Part::Buckets))
             .chain(of_queues(Part::Consumers))
+            .chain(of_queues(Part::Turns))
     }
 
     /// One part of a queue's state, from the piece with the number `start` on.
@@ -276,7 +290,7 @@ impl Broker {
                     retry: _,
                     // `copied_consumers` reads it.
                     active: _,
-                    // The turns of groups start again, as when all have been idle.
+                    // `Queue::turns_from` reads these.
                     virtual_time: _,
                     ungrouped_pass: _,
                 },
@@ -295,8 +309,9 @@ impl Broker {
             backlog: _,
             fields: _,
             unread: _,
-            // The isolation of a message starts again when it next breaks a connection. Its attempts are carried.
+            // It is empty since machine version 3.
             isolated: _,
+            // It starts again when a suspect arrives.
             suspects_wait: _,
             // Indexes, and a count within one entry.
             order: _,
@@ -311,9 +326,9 @@ impl Broker {
         let id = *id;
         match part {
             Part::Totals => Box::new(std::iter::once((0, Piece::Totals(id, *totals)))),
-            Part::Messages => Box::new(records.iter_from(start).map(move |(position, record)| {
-                let message = Message::of(queue, position, record, self.expiry_of(id, position, record));
-                (position, Piece::Message(id, Box::new(message)))
+            Part::Messages => Box::new(records.iter_from(start).flat_map(move |(position, record)| {
+                let pieces = self.pieces_of_message(queue, position, record);
+                pieces.map(move |piece| (position, piece))
             })),
             Part::QueueDedupIds => {
                 let entries = dedup.remembered().iter_from(start);
@@ -341,10 +356,31 @@ impl Broker {
                 let consumers = self.copied_consumers(queue).split_off(&start).into_iter();
                 Box::new(consumers.map(move |(turn, consumer)| (turn, Piece::Consumer(id, consumer))))
             }
-            Part::ExchangeDedupIds | Part::Requests | Part::Buckets | Part::Consumers => {
+            Part::Turns if self.version >= MachineVersion::V6 => {
+                let turns = queue.turns_from(start);
+                Box::new(turns.map(move |(number, group, lead)| (number, Piece::Turn(id, group, lead))))
+            }
+            Part::ExchangeDedupIds | Part::Requests | Part::Buckets | Part::Consumers | Part::Turns => {
                 Box::new(std::iter::empty())
             }
         }
+    }
+
+    fn pieces_of_message(
+        &self,
+        queue: &Queue,
+        position: u64,
+        record: &Record,
+    ) -> impl Iterator<Item = Piece> + use<> {
+        let (id, is_v6) = (queue.head.id, self.version >= MachineVersion::V6);
+        let mut message = Message::of(queue, position, record, self.expiry_of(id, position, record));
+        // A redrive in one of several partitions cannot be undone, and its id is unique only there.
+        if !is_v6 || self.is_one_of_several() {
+            message.record.forget_redrive();
+        }
+        let suspect = record.suspect().filter(|_| is_v6);
+        std::iter::once(Piece::Message(id, Box::new(message)))
+            .chain(suspect.map(|suspect| Piece::Suspect(id, record.id, suspect)))
     }
 
     /// A shard does not know which of its exchanges move. The target ignores the others.
@@ -457,6 +493,14 @@ impl Broker {
                 Piece::ExchangeDedupId(id, entry) => self.import_exchange_dedup_id(id, entry),
                 Piece::Bucket(id, bucket) => self.import_bucket(id, &bucket),
                 Piece::Consumer(id, consumer) => self.import_consumer(id, consumer),
+                Piece::Suspect(id, message, suspect) => {
+                    // Only one partition has the message.
+                    let position = self.held(id).with_id(message).next_back();
+                    if let Some(position) = position {
+                        self.suspect(id, position, suspect);
+                    }
+                }
+                Piece::Turn(id, group, lead) => self.held_mut(id).set_turn(&group, lead),
                 Piece::Request(id, reply) => self.import_request(id, reply.map(Ok)),
                 Piece::Forgotten(id) => self.import_request(id, Some(Err(Rejection::RequestForgotten))),
             }
@@ -608,11 +652,12 @@ impl Message {
             let Extra {
                 // It is not encoded with its record.
                 history,
-                // These refer to the source's log: when the message arrived, the undo of a redrive, and a consumer's trial.
+                // It refers to the source's log.
                 arrived,
-                redrive,
+                // It has a piece of its own.
                 suspect,
                 // These stay in the record.
+                redrive: _,
                 dedup_id: _,
                 exchange: _,
                 routing_info: _,
@@ -621,7 +666,7 @@ impl Message {
                 dead_letter: _,
                 deaths: _,
             } = extra;
-            (*arrived, *redrive, *suspect) = (None, None, None);
+            (*arrived, *suspect) = (None, None);
             history.take()
         });
         Self {
@@ -660,12 +705,15 @@ impl Message {
             State::Delayed { until: at } | State::Dead { at, .. } => [Some(at), None],
             State::Leased(lease) => [Some(&mut lease.since), Some(&mut lease.until)],
         };
-        let letter = extra.as_mut().and_then(|extra| extra.dead_letter.as_mut());
+        let of_extra = extra.iter_mut().flat_map(|extra| {
+            let letter = extra.dead_letter.iter_mut().map(|letter| &mut letter.at);
+            letter.chain(extra.redrive.iter_mut().flat_map(|redrive| redrive.times_mut()))
+        });
         let deaths = self.history.iter_mut().flat_map(|history| &mut history.deaths);
         [published_at, expires_at, &mut self.due_at]
             .into_iter()
             .chain(of_state.into_iter().flatten())
-            .chain(letter.map(|letter| &mut letter.at))
+            .chain(of_extra)
             .chain(deaths.map(|death| &mut death.at))
             .chain(self.delivery_time.as_mut().map(|time| &mut time.delayed_until))
     }
@@ -680,6 +728,8 @@ impl Piece {
             | Self::Chunk(id, _)
             | Self::Bucket(id, _)
             | Self::Consumer(id, _)
+            | Self::Suspect(id, ..)
+            | Self::Turn(id, ..)
             | Self::StreamHead(id, _) => Some(*id),
             Self::ExchangeDedupId(..) | Self::Request(..) | Self::Forgotten(_) => None,
         }
@@ -709,7 +759,12 @@ impl Piece {
                     timed_out.paused_until = timed_out.paused_until.map(time);
                 }
             }
-            Self::Totals(..) | Self::StreamHead(..) | Self::Request(_, None) | Self::Forgotten(_) => {}
+            Self::Suspect(_, message, _) => *message = id(*message),
+            Self::Totals(..)
+            | Self::StreamHead(..)
+            | Self::Turn(..)
+            | Self::Request(_, None)
+            | Self::Forgotten(_) => {}
         }
     }
 }

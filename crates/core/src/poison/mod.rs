@@ -61,7 +61,7 @@ pub(crate) enum Allowed {
 
 impl Broker {
     /// Makes a message a suspect, and lets the queue's suspects wait for an idle consumer from now.
-    fn suspect(&mut self, queue: QueueId, position: u64, suspect: Suspect) {
+    pub(crate) fn suspect(&mut self, queue: QueueId, position: u64, suspect: Suspect) {
         self.change(queue, position, |record| {
             record.extra_mut().suspect = Some(Box::new(suspect));
         });
@@ -75,7 +75,7 @@ impl Broker {
         }
     }
 
-    fn is_one_of_several(&self) -> bool {
+    pub(crate) fn is_one_of_several(&self) -> bool {
         self.shard_role.is_some_and(|role| role.is_one_of_several)
     }
 

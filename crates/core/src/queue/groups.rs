@@ -379,6 +379,32 @@ impl Queue {
         }
     }
 
+    /// For a move: the number and the name of each group from this number on, and how far its pass is ahead of the virtual
+    /// time. The messages without a group have the number 0.
+    pub(crate) fn turns_from(&self, start: u64) -> impl Iterator<Item = (u64, Arc<str>, u64)> {
+        let ungrouped =
+            (start == 0 && !self.groups.is_empty()).then(|| (0, Arc::default(), self.head.ungrouped_pass));
+        let groups = self.groups.heads.iter_from(start);
+        (ungrouped.into_iter())
+            .chain(groups.map(|(number, head)| (number, Arc::clone(&head.name), head.pass)))
+            .map(|(number, name, pass)| (number, name, pass.saturating_sub(self.head.virtual_time)))
+    }
+
+    /// Puts the pass of a group this far ahead of the virtual time, if the queue has that group.
+    pub(crate) fn set_turn(&mut self, group: &str, lead: u64) {
+        let pass = self.head.virtual_time.saturating_add(lead);
+        let Some(number) = self.groups.number(group) else {
+            return;
+        };
+        match self.groups.heads.get_mut(u64::from(number)) {
+            Some(head) => {
+                head.pass = pass;
+                self.groups.settle(number, &self.head.settings);
+            }
+            None => self.head.ungrouped_pass = pass,
+        }
+    }
+
     /// Charges a turn to the group of a message that is being delivered.
     pub(crate) fn take_turn(&mut self, position: u64) {
         if self.groups.is_empty() {

@@ -202,6 +202,90 @@ fn an_exchange_without_queues_keeps_its_dedup_ids() {
 }
 
 #[test]
+fn an_exchange_without_queues_keeps_its_counts() {
+    let mut cluster = Cluster::new();
+    cluster.root().declare("jobs", patch!());
+    cluster.root().run(declare_exchange("x", placed_exchange("one")));
+    cluster.follow();
+    cluster.group(ONE).run(through_exchange(NewMessage::default()));
+    for to in ["three", "root"] {
+        cluster.move_exchange(to);
+        cluster.end_in_root(true);
+        cluster.follow();
+        assert_eq!(cluster.counters().1, [1, 1, 0], "in {to}");
+    }
+}
+
+#[test]
+fn groups_keep_their_turns() {
+    let order_of_deliveries = |moves: bool| {
+        let mut cluster = with_jobs(patch!());
+        let groups = ["a", "b", "c"].iter().cycle().take(9);
+        let sent = BTreeMap::from_iter(
+            groups.map(|group| (cluster.publish("jobs", keyed(group, "")).0.to_string(), *group)),
+        );
+        let mut order = Vec::new();
+        for to in ["one", "root", "one", "root", "one"] {
+            let leased = cluster.get("jobs").unwrap();
+            cluster.settle(&leased, Verdict::Ack);
+            order.push(sent[&leased.message.to_string()]);
+            if moves {
+                cluster.move_to("jobs", to);
+            }
+        }
+        order
+    };
+    assert_eq!(order_of_deliveries(true), order_of_deliveries(false));
+}
+
+#[test]
+fn a_message_that_breaks_connections_stays_isolated() {
+    let mut cluster = with_jobs(patch!(deliveries_max: 2));
+    cluster.publish("jobs", NewMessage::default());
+    cluster.root().run(subscribe(ConsumerId(1), "jobs", 5, false));
+    (cluster.root()).end_session(|session, epoch| Command::AbortSession { session, epoch });
+    cluster.publish("jobs", NewMessage::default());
+    for to in ["three", "one", "root"] {
+        cluster.move_to("jobs", to);
+    }
+    cluster.root().run(attach());
+    cluster.root().run(subscribe(ConsumerId(1), "jobs", 5, false));
+    let counts = cluster.root().counts("jobs");
+    assert_eq!(
+        (counts.leased, counts.ready),
+        (1, 1),
+        "a suspect is delivered alone"
+    );
+}
+
+#[test]
+fn a_redrive_can_be_undone_after_a_move() {
+    let mut cluster = with_jobs(patch!());
+    let (id, _) = cluster.publish("jobs", NewMessage::default());
+    let (leased, reason) = (cluster.get("jobs").unwrap(), "broken".to_owned());
+    cluster.settle(&leased, Verdict::DeadLetter { reason });
+    let operate = |name, message, operation| Command::Operate {
+        queue: queue(name),
+        messages: vec![Selector::Message(message)],
+        operation,
+    };
+    let (to, continues) = (None, None);
+    (cluster.root()).run(operate("failed", id, Operation::Redrive { to, continues }));
+    let redrive = cluster.root().broker.index();
+    cluster.move_to("jobs", "one");
+    let target = cluster.group(ONE);
+    target.run(operate(
+        "jobs",
+        id.seen_from(ONE),
+        Operation::UndoRedrive { redrive },
+    ));
+    assert_eq!(
+        (target.counts("jobs").ready, target.counts("failed").ready),
+        (0, 1)
+    );
+}
+
+#[test]
 fn a_move_gives_no_new_burst() {
     let hourly = Some(Rate {
         count: 3,
