@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use lapin::options::{BasicQosOptions, QueueDeclareOptions, QueueDeleteOptions};
 use lapin::{BasicProperties, Channel, ExchangeKind};
-use quorate_client::{Client, Message};
+use quorate_client::{Binding, Client, Destination, Message};
 
 use super::queue_moves::move_queue;
 use super::{nodes_of, place, settled};
@@ -131,6 +131,10 @@ impl Outage {
 
     async fn begin(&mut self) -> Result<()> {
         self.cluster.nodes.kill_together(&self.failing).await?;
+        self.wait_until_unavailable().await
+    }
+
+    async fn wait_until_unavailable(&self) -> Result<()> {
         let is_down = async || {
             let all = self.client.cluster().placements().await.ok()?;
             all.shards()
@@ -273,5 +277,52 @@ async fn no_method_that_needs_an_unavailable_shard_closes_its_connection() -> Re
     amqp::publish(&healthy, "healthy", "", table([])).await?;
     outage.end().await?;
     ensure!(confirm.await?.is_ack());
+    Ok(())
+}
+
+/// The nodes that return lack the bind, and the others cannot tell them of it.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
+async fn a_shard_that_returns_without_the_root_calls_no_message_unroutable() -> Result<()> {
+    let mut outage = Outage::prepare().await?;
+    let (cluster, failing) = (&outage.cluster, &outage.failing);
+    let others = Vec::from_iter((0..5).filter(|node| !failing.contains(node)));
+    let admin = Client::connect(others.iter().map(|node| cluster.nodes.endpoint(*node))).await?;
+    admin.declare_queue("bulk").send().await?;
+    // A queue that has held a message stays where it is, so the bind moves the exchange.
+    admin.publish("healthy", Message::new("")).await?;
+    admin.cluster().set_default_placement("/", "jobs").await?;
+    let fanout = quorate_client::ExchangeKind::Fanout;
+    admin.declare_exchange("orders", fanout).send().await?;
+    let ((_first, to_exchange), (_second, to_queue)) = (
+        cluster.channel(failing[0]).await?,
+        cluster.channel(failing[0]).await?,
+    );
+    let publish = async || {
+        let (options, properties) = (Default::default(), BasicProperties::default());
+        (to_exchange.basic_publish("orders".into(), "".into(), options, b"", properties)).await
+    };
+    publish().await?.await?;
+    amqp::publish(&to_queue, "jobs", "", table([])).await?;
+
+    failing.iter().try_for_each(|node| cluster.nodes.pause(*node))?;
+    fill_the_root(&admin).await?;
+    outage.client = admin;
+    outage.wait_until_unavailable().await?;
+    let binding = Binding::new("orders", Destination::queue("healthy"));
+    outage.client.bind(binding).await?;
+    let nodes = &mut outage.cluster.nodes;
+    nodes.kill_together(&others).await?;
+    outage.failing.iter().try_for_each(|node| nodes.resume(*node))?;
+
+    let confirm = publish().await?;
+    amqp::publish(&to_queue, "jobs", "", table([])).await?;
+    for node in others {
+        nodes.restart(node).await?;
+    }
+    // The root has ended the sessions of the paused nodes, so the connection may close first.
+    if confirm.await.is_ok_and(|confirm| confirm.is_ack()) {
+        ensure!(outage.client.describe_queue("healthy").await?.counts.ready == 2);
+    }
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::ops::Bound;
 
 use super::{ExchangeId, Headers, Node, Router};
 use crate::broker::Broker;
-use crate::command::{Destination, NewMessage};
+use crate::command::{Destination, NewMessage, Publish};
 use crate::ids::{ExchangeName, QueueId, QueueName};
 use crate::limits::ROUTE_STEPS_MAX;
 use crate::version::MachineVersion;
@@ -167,6 +167,21 @@ impl Broker {
             Headers { values, shortened },
             routed,
         );
+    }
+
+    /// Whether one of the messages of a publish to a known exchange would reach no queue.
+    #[must_use]
+    pub fn has_unroutable(&self, publish: &Publish) -> bool {
+        let Some(exchange) = (publish.target.exchange()).and_then(|name| self.exchanges.names.get(name))
+        else {
+            return false;
+        };
+        let extra_keys = publish.target.extra_keys().unwrap_or_default();
+        publish.messages.iter().any(|message| {
+            let mut routed = Routed::default();
+            self.route_new(*exchange, message, extra_keys, &mut routed);
+            routed.queues.is_empty()
+        })
     }
 
     /// Whether some binding or exchange routes by a header whose name starts with this.

@@ -22,7 +22,7 @@ use crate::shard::outages::LOOK_EVERY;
 /// not wait for one. The state machine gives the same refusal if a queue leaves between the fence and the apply.
 pub(crate) const NOT_HERE: Rejection = Rejection::Moving(0);
 
-/// The leader cannot tell whether a queue exists, because it cannot catch up with the root. The origin repeats the request, unless an
+/// The leader cannot tell whether a queue or a binding exists, because it cannot catch up with the root. The origin repeats the request, unless an
 /// earlier attempt may still take effect. No move has this id.
 const UNDECIDED: Rejection = Rejection::Moving(u64::MAX);
 
@@ -36,25 +36,17 @@ impl Member {
             return Ok(Vec::new());
         }
         let requests = &submission.proposal.requests;
-        if self.is_replica()
-            && requests
-                .iter()
-                .any(|request| !request.command.publishes().is_empty())
-        {
-            self.check_root_after_outage().await?;
-        }
-        let (mut doubts, mut revision) = self.doubts(submission);
+        let has_publish = (requests.iter()).any(|request| !request.command.publishes().is_empty());
+        let may_lack_bind = self.is_replica() && has_publish && !self.check_root_after_outage().await?;
+        let (mut doubts, mut revision) = self.doubts(submission, may_lack_bind);
         let mut is_root_current = true;
         if !doubts.is_empty() {
             if !self.is_replica() {
                 self.shard().read_index_here().await?;
-            } else if doubts
-                .iter()
-                .any(|(_, doubt)| *doubt == Ownership::NamesUnknownQueue)
-            {
+            } else if doubts.iter().any(|(_, doubt)| *doubt == Ownership::Uncertain) {
                 is_root_current = self.groups.root().catch_up_if_possible().await;
             }
-            (doubts, revision) = self.doubts(submission);
+            (doubts, revision) = self.doubts(submission, may_lack_bind);
         }
         // The replica then has what it owns, and has applied every attempt that came before a queue left.
         if let Some(revision) = revision {
@@ -69,7 +61,7 @@ impl Member {
 
     /// The requests that this node's root does not plainly route to this group. In a shard, also the revision by which it has
     /// routed, unless no request needs routing.
-    fn doubts(&self, submission: &Submission) -> (Vec<(usize, Ownership)>, Option<u64>) {
+    fn doubts(&self, submission: &Submission, may_lack_bind: bool) -> (Vec<(usize, Ownership)>, Option<u64>) {
         let group = self.consensus().shard();
         let requests = submission.proposal.requests.iter().zip(&submission.callers);
         self.groups.look_at_root(|root| {
@@ -77,8 +69,16 @@ impl Member {
             let routed = requests.enumerate().filter(|(_, (request, caller))| {
                 caller.is_some() || matches!(request.command, Command::Settle { .. })
             });
+            let owner = |command: &Command| {
+                let has_unroutable =
+                    || (command.publishes().iter()).any(|publish| root.has_unroutable(publish));
+                match ownership(root, group, command)? {
+                    Ownership::Here if may_lack_bind && has_unroutable() => Some(Ownership::Uncertain),
+                    other => Some(other),
+                }
+            };
             let mut owners = routed
-                .filter_map(|(place, (request, _))| Some((place, ownership(root, group, &request.command)?)))
+                .filter_map(|(place, (request, _))| Some((place, owner(&request.command)?)))
                 .peekable();
             let placement = owners.peek().and_then(|_| root.placements().of_shard(group));
             let doubts = owners.filter(|(_, ownership)| *ownership != Ownership::Here);
@@ -87,12 +87,12 @@ impl Member {
     }
 
     /// No change of definitions waits for a former owner that has no leader. So after an outage, a shard takes publishes only when its
-    /// leader has caught up with the root, unless the root has no leader.
-    async fn check_root_after_outage(&self) -> Result<(), BrokerError> {
+    /// leader has caught up with the root. Returns false if the root has no leader: the shard then takes only those that reach a queue.
+    async fn check_root_after_outage(&self) -> Result<bool, BrokerError> {
         let root = self.groups.root();
-        match root.catch_up_since(self.shard().last_outage_end()).await || !root.consensus.hears_leader() {
-            true => Ok(()),
-            false => Err(BrokerError::NotCurrent),
+        match root.catch_up_since(self.shard().last_outage_end()).await {
+            false if root.consensus.hears_leader() => Err(BrokerError::NotCurrent),
+            has_caught_up => Ok(has_caught_up),
         }
     }
 }
@@ -309,7 +309,7 @@ mod tests {
             (3, Command::release([])),
             (3, close),
         ]);
-        let doubts = [(0, Ownership::NamesUnknownQueue), (3, Ownership::Elsewhere)];
+        let doubts = [(0, Ownership::Uncertain), (3, Ownership::Elsewhere)];
         assert_eq!(
             refusing_moves(refusals(&State::new(), &batch, &doubts)),
             [

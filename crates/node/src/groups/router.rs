@@ -188,8 +188,8 @@ pub(super) enum Ownership {
     Here,
     /// It belongs to another group, or to none.
     Elsewhere,
-    /// It publishes to this shard, and to a queue that this copy does not know. A newer copy may have that queue elsewhere.
-    NamesUnknownQueue,
+    /// It publishes to this shard, and this copy lacks a queue for one of its messages. A newer copy may have one elsewhere.
+    Uncertain,
 }
 
 /// Whether a group owns the messages and leases that a command acts on. None for a command about definitions or sessions.
@@ -219,7 +219,7 @@ pub(super) fn ownership(root: &State, group: ShardId, command: &Command) -> Opti
             let is_here =
                 includes_group(route.placement.flatten()) && route.shard.is_none_or(|shard| shard == group);
             if is_here && route.has_unknown && group != ShardId::ROOT {
-                return Some(Ownership::NamesUnknownQueue);
+                return Some(Ownership::Uncertain);
             }
             is_here
         }
