@@ -407,12 +407,8 @@ pub enum Command {
 impl Command {
     /// Releases leases without using an attempt.
     pub fn release(tokens: impl IntoIterator<Item = Token>) -> Self {
-        let settlements = tokens.into_iter().map(|token| Settlement {
-            token,
-            verdict: Verdict::Release,
-        });
         Self::Settle {
-            settlements: settlements.collect(),
+            settlements: tokens.into_iter().map(Settlement::release).collect(),
         }
     }
 
@@ -714,6 +710,15 @@ pub struct Settlement {
     pub token: Token,
     /// What becomes of it.
     pub verdict: Verdict,
+}
+
+impl Settlement {
+    /// Gives a lease back without using an attempt.
+    #[must_use]
+    pub fn release(token: Token) -> Self {
+        let verdict = Verdict::Release;
+        Self { token, verdict }
+    }
 }
 
 /// How a holder settles or extends its lease.

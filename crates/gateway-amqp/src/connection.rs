@@ -406,10 +406,7 @@ impl Connection {
                     .unsent
                     .into_iter()
                     .chain(unpassed)
-                    .map(|token| Settlement {
-                        token,
-                        verdict: Verdict::Release,
-                    }),
+                    .map(Settlement::release),
             );
             connection.flush_settlements();
             connection.handle.settle(&released);

@@ -385,10 +385,7 @@ impl Connection {
         mut unsent: vec::IntoIter<(ConsumerId, Leased)>,
         cancel: basic::Cancel,
     ) -> Result<()> {
-        let release = |leased: Leased| Settlement {
-            token: leased.token,
-            verdict: Verdict::Release,
-        };
+        let release = |leased: Leased| Settlement::release(leased.token);
         if self.wire.can_deliver()
             && let Some((_, leased)) = unsent.next()
         {

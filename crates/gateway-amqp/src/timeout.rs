@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::time::Duration;
 
-use quorate_node::types::{ConsumerId, Leased, Millis, QueueName, Settlement, Verdict};
+use quorate_node::types::{ConsumerId, Leased, Millis, QueueName, Settlement};
 use tokio::time::{Instant, Sleep};
 
 use crate::channel::Held;
@@ -102,10 +102,7 @@ impl Connection {
             false => self.stop_timed_out_consumers(),
         }
         self.settle_at = None;
-        self.settlements.push(Settlement {
-            token: leased.token,
-            verdict: Verdict::Release,
-        });
+        self.settlements.push(Settlement::release(leased.token));
         true
     }
 

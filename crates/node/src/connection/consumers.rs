@@ -3,7 +3,7 @@
 use std::future::poll_fn;
 
 use parking_lot::Mutex;
-use quorate_core::command::{Command, SettingsPatch, Settlement, Verdict};
+use quorate_core::command::{Command, SettingsPatch, Settlement};
 use quorate_core::effect::Leased;
 use quorate_core::ids::{ConsumerId, QueueName};
 use quorate_core::outcome::Reply;
@@ -81,10 +81,7 @@ impl Connection {
     }
 
     pub(super) fn release<'a>(&self, leases: impl IntoIterator<Item = &'a Leased>) {
-        let releases = leases.into_iter().map(|leased| Settlement {
-            token: leased.token,
-            verdict: Verdict::Release,
-        });
+        let releases = leases.into_iter().map(|leased| Settlement::release(leased.token));
         self.settle(&Vec::from_iter(releases));
     }
 
