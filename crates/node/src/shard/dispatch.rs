@@ -189,7 +189,7 @@ impl Dispatch {
         self.index.send_replace(position.index);
     }
 
-    /// The state was replaced by a snapshot.
+    /// The state was replaced by a snapshot, whose last entry with commands has this index.
     pub(crate) fn restored(&self, index: u64) {
         // The snapshot may skip deliveries, and it is not known which. So all sessions resume and get their
         // leases again.

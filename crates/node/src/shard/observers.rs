@@ -196,12 +196,33 @@ impl Observer for Observers {
         self.audit.restored(index, term, state);
         self.follow_placements(state);
         self.queue_count.store(state.queue_count(), Ordering::Relaxed);
-        self.dispatch.restored(index);
+        self.dispatch.restored(state.index());
         self.journal.restored(index);
         self.follow_duties(state);
     }
 
     fn keep(&self, index: u64) {
         self.journal.keep(index);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    /// Otherwise a loop that waits for the entry after [`State::index`] never sleeps.
+    #[test]
+    fn a_snapshot_that_ends_in_entries_without_commands_ends_no_wait_for_the_next_command() {
+        let (dispatch, state) = (Dispatch::new().0, State::new());
+        let observers = Observers::new(
+            dispatch.clone(),
+            Arc::default(),
+            Audit::default(),
+            Box::new(|_| ()),
+        );
+        observers.restored(5, 1, &state);
+        assert!(dispatch.wait_applied(state.index() + 1).now_or_never().is_none());
     }
 }
