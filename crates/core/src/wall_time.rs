@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::broker::Broker;
 use crate::event::Change;
 use crate::ids::{QueueId, Timestamp};
-use crate::outcome::{Outcome, Reply};
+use crate::outcome::{Outcome, Rejection, Reply};
 use crate::queue::{Queue, State};
 use crate::version::MachineVersion;
 
@@ -74,8 +74,17 @@ impl Broker {
         self.wall_offset.to_wall(self.now)
     }
 
+    /// Whether a change of the offset has to wait for the end of a move, which converts its times with the offset.
+    #[must_use]
+    pub fn is_wall_offset_fixed(&self) -> bool {
+        self.version >= MachineVersion::V6 && self.takes_part_in_move()
+    }
+
     /// Visits every schedule, and every message that has a delivery time.
     pub(crate) fn set_wall_offset(&mut self, offset: WallOffset) -> Outcome {
+        if self.is_wall_offset_fixed() {
+            return Err(Rejection::Moving(0));
+        }
         let step_ms = offset.0.saturating_sub(self.wall_offset.0);
         self.wall_offset = offset;
         self.schedules.follow_clock(step_ms, self.wall_now());

@@ -7,7 +7,7 @@ use quorate_mutants::mutant;
 use super::{CopiedLease, Export, Import, Inventory, Item, Move, MoveStep, MovedExchangeCounts, Placement};
 use crate::broker::Broker;
 use crate::exchange::Node;
-use crate::ids::ShardId;
+use crate::ids::{ShardId, Timestamp};
 use crate::version::MachineVersion;
 
 /// Most dedup ids in one import.
@@ -38,9 +38,7 @@ impl Broker {
     pub fn copier(&self, copy: u64) -> Option<Copier> {
         let of = self.moves.current.clone()?;
         // The verification would hide these faults.
-        let is_mutant = mutant!("move-without-seal")
-            || mutant!("move-keeps-earlier-copy")
-            || mutant!("move-survives-recovery");
+        let is_mutant = mutant!("move-without-seal") || mutant!("move-keeps-earlier-copy");
         Some(Copier {
             copy,
             sources: self.sources_of_move(),
@@ -139,9 +137,9 @@ impl Copier {
     }
 
     /// The switch, or the step that undoes the move if the copy differs from its source. `root` must be at least as
-    /// recent as the inventories.
+    /// recent as the inventories, and `now` is its current wall time.
     #[must_use]
-    pub fn conclusion(self, root: &Broker) -> MoveStep {
+    pub fn conclusion(self, root: &Broker, now: Timestamp) -> MoveStep {
         if !self.is_verified {
             let (copy, leases) = (self.copy, self.leases);
             return MoveStep::Switch { copy, leases };
@@ -159,7 +157,8 @@ impl Copier {
                 Node::Queue(id) => root.verify_copy_of(id, &targets, &self.inventories),
                 Node::Exchange(_) => Ok(()),
             });
-        match verified {
+        let verify_time = |inventory: &Inventory| inventory.verify_wall_time(self.of.began_at, now);
+        match verified.and_then(|()| self.inventories.values().try_for_each(verify_time)) {
             Ok(()) => MoveStep::VerifiedSwitch {
                 copy: self.copy,
                 exchange_counts: self.exchange_counts(),

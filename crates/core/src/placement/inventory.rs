@@ -10,11 +10,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::broker::Broker;
 use crate::exchange::ExchangeId;
-use crate::ids::{QueueId, ShardId};
+use crate::ids::{Millis, QueueId, ShardId, Timestamp};
 use crate::queue::{Queue, Tally};
 
 /// Most queues in one page of an inventory.
 const PAGE_QUEUES_MAX: usize = 4_096;
+
+/// The wall time of each group is within a second of the nodes' clocks, unless those were just stepped.
+const WALL_TIME_DIFFERENCE_MAX: Millis = Millis(3_000);
 
 /// What one group holds of the queues of a copy, or a page of that. A format between nodes.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -22,6 +25,8 @@ pub struct Inventory {
     queues: BTreeMap<QueueId, Stored>,
     /// In a shard, on the first page.
     pub(super) exchanges: MovedExchangeCounts,
+    /// Of the group's last entry.
+    wall_time: Timestamp,
     /// Where the next page starts. None after the last.
     pub next: Option<QueueId>,
 }
@@ -46,7 +51,20 @@ struct Stored {
 impl Inventory {
     pub(super) fn append(&mut self, mut page: Self) {
         self.queues.extend(page.queues);
+        self.wall_time = page.wall_time;
         self.exchanges.0.append(&mut page.exchanges.0);
+    }
+
+    /// Checks that the group's wall time agrees with the root's, because the copy has wall times. Its last entry is not older than
+    /// the move. The error is for the operator.
+    pub(super) fn verify_wall_time(&self, began_at: Timestamp, now: Timestamp) -> Result<(), String> {
+        match began_at.since(self.wall_time).max(self.wall_time.since(now)) {
+            difference if difference > WALL_TIME_DIFFERENCE_MAX => Err(format!(
+                "the clock of a shard differs from the root's by {} s; repeat the move once the nodes' clocks agree",
+                difference.0 / 1_000
+            )),
+            _ => Ok(()),
+        }
     }
 }
 
@@ -66,6 +84,7 @@ impl Broker {
         Inventory {
             queues: page,
             exchanges,
+            wall_time: self.wall_now(),
             next: queues.next().map(|queue| queue.head.id),
         }
     }

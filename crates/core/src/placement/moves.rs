@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
-use quorate_mutants::mutant;
 use serde::{Deserialize, Serialize};
 
 use super::departures::Departures;
@@ -252,7 +251,7 @@ impl Broker {
     /// Why the running move must be undone, if one of its shards is being recovered. That shard may lose a part of the
     /// copy.
     pub(super) fn recovery_in_move(&self) -> Option<String> {
-        if self.version < MachineVersion::V6 || mutant!("move-survives-recovery") {
+        if self.version < MachineVersion::V6 {
             return None;
         }
         let is_recovering = |shard: &ShardId| {

@@ -30,6 +30,9 @@ use crate::version::MachineVersion;
 /// through an exchange of the root, and is refused for good.
 const PUBLISHES_FOLLOW_FOR: Millis = Millis(60_000);
 
+/// A source counts at most this much of the time before it has applied a seal as a part of the pause.
+const SEAL_DELAY_MAX: Millis = Millis(10_000);
+
 /// Marks a sealed queue. Persisted with its settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Seal {
@@ -205,8 +208,25 @@ impl Broker {
         sealed.filter(move |queue| queue.head.settings.seal.is_some_and(|seal| seal.copy == copy))
     }
 
+    pub(crate) fn takes_part_in_move(&self) -> bool {
+        self.moves.current.is_some() || !self.placement_index.sealed.is_empty()
+    }
+
+    /// The root and a shard follow a step of the clocks at different times. So a source keeps the start of the pause close to its
+    /// own wall time, or an undone move would extend its leases and TTLs by that step.
+    fn with_own_start(&self, seal: Seal, before: Option<Seal>) -> Seal {
+        let now = self.wall_now();
+        let began_at = match before.filter(|before| before.id == seal.id) {
+            _ if self.version < MachineVersion::V6 || seal.is_target => seal.began_at,
+            Some(before) => before.began_at,
+            None => (seal.began_at).clamp(Timestamp(now.0.saturating_sub(SEAL_DELAY_MAX.0)), now),
+        };
+        Seal { began_at, ..seal }
+    }
+
     pub(super) fn set_seal(&mut self, id: QueueId, seal: Option<Seal>) {
         let before = self.held(id).head.settings.seal;
+        let seal = seal.map(|seal| self.with_own_start(seal, before));
         if before == seal {
             return;
         }

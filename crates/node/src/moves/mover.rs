@@ -225,7 +225,8 @@ impl Mover {
         }
         // A shard may have applied the delete of a queue before this node has.
         self.groups().root().catch_up().await?;
-        Ok(self.groups().look_at_root(|state| copier.conclusion(state)))
+        let now = self.groups().wall_time();
+        Ok(self.groups().look_at_root(|state| copier.conclusion(state, now)))
     }
 
     async fn read_inventory(&self, group: ShardId, copy: u64) -> Result<Vec<Inventory>, Failure> {

@@ -7,7 +7,6 @@ use futures_util::future::try_join_all;
 use quorate_core::MachineVersion;
 use quorate_core::command::{Command, Settlement};
 use quorate_core::ids::{RequestId, ShardId};
-use quorate_mutants::mutant;
 
 use super::Requester;
 use crate::error::BrokerError;
@@ -23,7 +22,7 @@ impl Requester {
         // The nodes of earlier releases do not know the query.
         let can_ask =
             self.groups().has_placements() && self.groups().root().machine_version() >= MachineVersion::V6;
-        if !can_ask || mutant!("transaction-parts-unchecked") {
+        if !can_ask {
             return Ok(());
         }
         let routed_at = self.groups().regrouped_at();

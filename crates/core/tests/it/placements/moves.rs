@@ -150,7 +150,8 @@ impl Cluster {
             assert_eq!(inventory.next, None);
             copier.add_inventory(group, inventory);
         }
-        copier.conclusion(&self.root().broker)
+        let root = &self.root().broker;
+        copier.conclusion(root, root.wall_now())
     }
 
     fn move_to(&mut self, of: &str, to: &str) {

@@ -142,3 +142,44 @@ fn an_import_skips_a_deleted_queue_but_not_an_unknown_one() {
         MoveStep::VerifiedSwitch { .. }
     ));
 }
+
+const YEAR_MS: i64 = 365 * 24 * 3_600_000;
+
+fn step_clock(step_ms: i64) -> Command {
+    Command::SetWallOffset(quorate_core::WallOffset(step_ms))
+}
+
+#[test]
+fn a_move_between_groups_that_disagree_on_the_time_is_undone_and_changes_no_time() {
+    for stepped in [ROOT, ONE, THREE[0]] {
+        let mut cluster = Cluster::new();
+        cluster.root().declare("jobs", placed("one", patch!()));
+        cluster.follow();
+        let ttl = Millis(60_000);
+        cluster.publish("jobs", NewMessage { ttl, ..keyed("", "") });
+        cluster.group(stepped).run(step_clock(YEAR_MS));
+        let id = cluster.begin("jobs", "three");
+        let copier = cluster.copy_with(id, |_| 1);
+        let step = cluster.conclude(copier);
+        cluster.step(step);
+        assert!(reason_of_undo(&mut cluster).contains("clock"), "{stepped}");
+        assert_eq!(cluster.group(ONE).counts("jobs").ready, 1);
+        cluster.pass(2 * ttl.0);
+        assert_eq!(cluster.group(ONE).counts("jobs").expired, 1, "{stepped}");
+    }
+}
+
+#[test]
+fn a_group_follows_a_step_of_the_clocks_only_after_its_move() {
+    let mut cluster = with_messages_in("one");
+    let id = cluster.begin("jobs", "three");
+    let switch = cluster.copy(id);
+    for group in [ROOT, ONE, THREE[0]] {
+        let outcome = cluster.group(group).outcome(step_clock(YEAR_MS));
+        assert_eq!(outcome, Err(Rejection::Moving(0)));
+    }
+    cluster.step(switch);
+    for group in [ROOT, ONE, THREE[0]] {
+        cluster.group(group).run(step_clock(YEAR_MS));
+    }
+}
