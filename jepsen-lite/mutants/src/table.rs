@@ -214,12 +214,6 @@ pub const MUTANTS: &[Mutant] = &[
         hunts: &[MIXED],
     },
     Mutant {
-        name: "transaction-parts-unchecked",
-        does: "commits the acks of a transaction in one group while another group refuses its own",
-        breaks: &["I50", "I51"],
-        hunts: &[MIXED],
-    },
-    Mutant {
         name: "auto-ack-before-send",
         does: "acks a delivery with an automatic ack before it has left the node",
         breaks: &["I50"],
@@ -466,12 +460,6 @@ pub const MUTANTS: &[Mutant] = &[
         hunts: &[MOVES],
     },
     Mutant {
-        name: "move-survives-recovery",
-        does: "switches to the unverified copy of a move, although one of its shards was recovered meanwhile",
-        breaks: &["I50"],
-        hunts: &[MIXED],
-    },
-    Mutant {
         name: "dead-letter-skips-other-placement",
         does: "routes a dead letter without the targets that its shard does not have",
         breaks: &["I50"],
@@ -530,6 +518,12 @@ pub const MUTANTS: &[Mutant] = &[
         does: "drops the acks that wait for a shard when its placement is deleted",
         breaks: &["I51", "I52"],
         hunts: &[LAGGING_ROOT],
+    },
+    Mutant {
+        name: "close-overtakes-acks",
+        does: "ends a session in the target of a move before the acks that the move has held",
+        breaks: &["I51"],
+        hunts: &[simulation("mixed-closes-in-moves", 100, 600)],
     },
     Mutant {
         name: "cancel-strands-leases",

@@ -72,6 +72,7 @@ scenarios! {
     "queue-moves",
     "queue-moves-at-steps",
     "mixed-everything",
+    "mixed-closes-in-moves",
     "mixed-lagging-root",
     "streams",
     "streams-at-steps",

@@ -30,6 +30,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use quorate_core::command::Command;
@@ -55,6 +56,7 @@ use crate::position::{Answered, Position};
 use crate::requests::Requester;
 pub use crate::shard::outbox::Event;
 use crate::task::Task;
+use crate::wait;
 
 /// How long the node tries to commit the end of a session. After that,
 /// `liveness::end_abandoned` ends it.
@@ -525,8 +527,7 @@ impl Session {
             ending => ending,
         };
         let command = ending.command(session, epoch);
-        let end = |(shard, epoch)| requester.submit_own(shard, Some(ending.command(session, epoch)));
-        let in_shards = Vec::from_iter(epochs.map(end));
+        let ends = Vec::from_iter(epochs.map(|(shard, epoch)| (shard, ending.command(session, epoch))));
         let runtime = tokio::runtime::Handle::try_current().ok();
         if !is_resumable {
             let owns_queues = || {
@@ -537,24 +538,28 @@ impl Session {
             let is_moving = || requester.groups().current_move().is_some();
             let is_settling = || requester.order().is_some_and(|order| order.has_unanswered());
             let shards_first =
-                runtime.filter(|_| !in_shards.is_empty() && (owns_queues() || is_moving() || is_settling()));
-            // Discarded: a pipeline sends the end of a session until it is applied. If that fails, the node ends it as abandoned.
-            let in_shards = async { drop(tokio::time::timeout(SHARD_WITHIN, join_all(in_shards)).await) };
+                runtime.filter(|_| !ends.is_empty() && (owns_queues() || is_moving() || is_settling()));
             let Some(runtime) = shards_first else {
+                let in_shards = end_in_shards(requester, ends);
                 let in_root = requester.submit_own(ShardId::ROOT, Some(command));
                 // Discarded: a pipeline sends the end of a session until it is applied. If that fails, the node ends it as abandoned.
                 return Some(Box::pin(async { drop(tokio::join!(in_shards, in_root)) }));
             };
-            // The root deletes the exclusive queues and releases moved leases, which must not overtake a settlement on its way to a shard.
+            // A move may pass a settlement on to any of these shards, and the root deletes the exclusive queues and releases moved leases.
+            // None of that may overtake a settlement.
             let requester = requester.clone();
             let ended = runtime.spawn(async move {
-                in_shards.await;
+                if let Some(order) = requester.order().filter(|_| !mutant!("close-overtakes-acks")) {
+                    order.wait_for_answers(requester.groups()).await;
+                }
+                end_in_shards(&requester, ends).await;
                 // Discarded: a pipeline sends the end of a session until it is applied. If that fails, the node ends it as abandoned.
                 drop(requester.submit_own(ShardId::ROOT, Some(command)).await);
             });
             // Discarded: a pipeline sends the end of a session until it is applied. If that fails, the node ends it as abandoned.
             return Some(Box::pin(async { drop(ended.await) }));
         }
+        drop(end_in_shards(requester, ends));
         if let Some(runtime) = runtime {
             let shard = requester.shard().clone();
             runtime.spawn(async move { shard.propose_own(command, END_WITHIN).await });
@@ -566,6 +571,14 @@ impl Session {
     fn reattaches(&self) -> bool {
         self.requester.route() == Route::Pipeline
     }
+}
+
+/// Submits the ends of a session at once, and returns a short wait for them. A pipeline sends each until it is applied. If that
+/// fails, the node ends the session as abandoned.
+fn end_in_shards(requester: &Requester, ends: Vec<(ShardId, Command)>) -> impl Future<Output = ()> + use<> {
+    let submit = |(shard, end)| requester.submit_own(shard, Some(end));
+    let answers = join_all(ends.into_iter().map(submit));
+    async move { wait::at_most(SHARD_WITHIN, answers.map(drop)).await }
 }
 
 fn with<T>(session: &Mutex<impl BorrowMut<Session>>, step: impl FnOnce(&mut Session) -> T) -> T {
