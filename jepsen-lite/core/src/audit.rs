@@ -24,6 +24,9 @@ const DIFFERENCES_MAX: usize = 100;
 /// Only a recovery takes the indexes of a log this far.
 const RECOVERED_INDEX_MIN: u64 = 1 << 40;
 
+/// The state hash before the first command.
+const EMPTY_HASH: &str = "00000000000000000000000000000000";
+
 /// The entries that the replicas applied.
 #[derive(Clone, Debug, Default)]
 pub struct Audit {
@@ -448,6 +451,10 @@ impl Audit {
                 self.applied(node, entry);
             }
             if let Some(restored) = line.restored {
+                // A new shard that is started after a recovery has an empty snapshot, and keeps nothing of an earlier start.
+                if restored.index >= RECOVERED_INDEX_MIN && restored.hash == EMPTY_HASH {
+                    self.recoveries.entry(restored.index + 1).or_insert(0);
+                }
                 last = [last[1], restored.index];
                 let of_index = self.restored.entry(restored.index).or_default();
                 of_index.push((node.to_owned(), restored.hash));
@@ -496,12 +503,7 @@ impl Audit {
     /// recovery has skipped.
     #[must_use]
     pub fn is_whole(&self) -> bool {
-        // A shard that is created after a recovery begins with an empty snapshot.
-        let start =
-            self.restored.keys().next().filter(|index| {
-                **index >= RECOVERED_INDEX_MIN && self.entries.range(..=*index).next().is_none()
-            });
-        let before = std::iter::once(start.unwrap_or(&0)).chain(self.entries.keys());
+        let before = std::iter::once(&0).chain(self.entries.keys());
         let mut pairs = before.zip(self.entries.keys());
         !self.entries.is_empty()
             && pairs.all(|(before, index)| *index <= before + 1 || self.recoveries.get(index) == Some(before))
@@ -653,5 +655,14 @@ mod tests {
         let recovered = of(&[&(entry(1) + "\n" + recovery), &entry(2)]);
         assert!(recovered.is_whole() && recovered.entry(2).is_none());
         assert!(!Audit::default().is_whole());
+    }
+
+    #[test]
+    fn a_shard_that_starts_empty_keeps_no_earlier_entry() {
+        let entry = |index: u64| format!("{{\"entry\":{{\"index\":{index}}}}}\n");
+        let empty =
+            format!("{{\"restored\":{{\"index\":{RECOVERED_INDEX_MIN},\"hash\":\"{EMPTY_HASH}\"}}}}\n");
+        let restarted = of(&[&entry(1), &(empty + &entry(RECOVERED_INDEX_MIN + 1))]);
+        assert!(restarted.is_whole() && restarted.entry(1).is_none());
     }
 }

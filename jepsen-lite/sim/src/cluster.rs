@@ -628,8 +628,11 @@ impl SimCluster {
                             self.removed.insert(node);
                             count(&mut counted, "removed", 1);
                         }
-                        // It has never become one.
-                        Ok(Ok(false)) => drop(self.crash(&[node], false, 0).await),
+                        // It has never become a member, although a deposed leader may list it.
+                        Ok(Ok(false)) => {
+                            self.crash(&[node], false, 0).await;
+                            self.removed.insert(node);
+                        }
                         Ok(Err(_)) | Err(_) => {
                             self.leaving.insert(node);
                             count(&mut counted, "put_off", 1);

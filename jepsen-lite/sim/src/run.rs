@@ -1,6 +1,7 @@
 //! Runs one schedule in a fresh simulation and checks the result.
 
 use std::fs::{self, File};
+use std::hash::RandomState;
 use std::io::BufWriter;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -92,6 +93,8 @@ pub fn run(order: &RunSpec) -> Result<Summary> {
     if let Some(folder) = &order.folder {
         fs::create_dir_all(folder).with_context(|| format!("create {}", folder.display()))?;
     }
+    // The first hash map draws its keys from the seed's entropy. It must not be one of the logger's, which only a traced run has.
+    let _keys = RandomState::new();
     let trace = Trace::new(match (&order.folder, order.trace) {
         (Some(folder), true) => {
             write_log(create(folder, "log.txt")?.into_inner()?);

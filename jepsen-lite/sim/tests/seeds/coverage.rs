@@ -57,13 +57,15 @@ pub(crate) fn check() {
     panic!("the workload `mixed` never used {missing:?}: add each to it, or give the reason in UNUSED");
 }
 
-/// Runs the scenario with all features, and returns what it has used. Both runs must be alike, and violate nothing.
+/// Runs the scenario with all features, and returns what it has used. Both runs must be alike, although one is traced,
+/// and violate nothing.
 fn run_twice(seed: u64) -> BTreeSet<String> {
     let folder = tempfile::tempdir().expect("a temporary directory");
     let scenario = scenarios::by_name("mixed-everything").expect("it is embedded");
     let order = RunSpec::new(Schedule { seed, ..scenario });
     let kept = RunSpec {
         folder: Some(folder.path().to_owned()),
+        trace: true,
         ..order.clone()
     };
     let mut traces = BTreeSet::new();

@@ -1,6 +1,6 @@
 //! An AMQP connection whose channels are used concurrently. It records its own life and every delivery that reaches it.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU16, Ordering};
 
 use amq_protocol::frame::WriteContext;
@@ -83,6 +83,8 @@ struct Driver {
     connection: Connection,
     events: BTreeMap<u16, UnboundedSender<Result<Event, Failure>>>,
     sources: BTreeMap<u16, Source>,
+    /// The channels whose close the client has sent. Channel 0 stands for the connection.
+    closed: BTreeSet<u16>,
 }
 
 impl Link {
@@ -113,6 +115,7 @@ impl Link {
             connection,
             events: BTreeMap::new(),
             sources: BTreeMap::new(),
+            closed: BTreeSet::new(),
         };
         Some(Self {
             number,
@@ -242,7 +245,7 @@ impl Driver {
                     None | Some(Request::Break) => return Outcome::Unknown,
                     Some(Request::Open(number, events)) => drop(self.events.insert(number, events)),
                     Some(Request::SetSource(number, source)) => drop(self.sources.insert(number, source)),
-                    Some(Request::Send(number, method)) => self.connection.on_channel(number).send(method),
+                    Some(Request::Send(number, method)) => self.send(number, method),
                     Some(Request::Publish(number, message)) => self.publish(number, &message),
                 },
                 exchanged = self.connection.exchange() => if exchanged.is_err() {
@@ -255,6 +258,15 @@ impl Driver {
                 }
             }
         }
+    }
+
+    fn send(&mut self, channel: u16, method: AMQPClass) {
+        if let AMQPClass::Connection(connection::AMQPMethod::Close(_))
+        | AMQPClass::Channel(channel::AMQPMethod::Close(_)) = method
+        {
+            self.closed.insert(channel);
+        }
+        self.connection.on_channel(channel).send(method);
     }
 
     /// Gives what has arrived to its channel. Returns the outcome of the connection if that has ended.
@@ -295,7 +307,8 @@ impl Driver {
             key: body::key(&delivery.body),
             token: token.clone(),
             redelivered: delivery.redelivered,
-            ends_by_time: source.has_timeout,
+            // The broker may also take back a delivery that crosses a close, because clients discard those.
+            ends_by_time: source.has_timeout || self.closed.contains(&0) || self.closed.contains(&channel),
             stream: self.number,
             ..Delivery::default()
         };
