@@ -523,7 +523,7 @@ pub const MUTANTS: &[Mutant] = &[
         name: "close-overtakes-acks",
         does: "ends a session in the target of a move before the acks that the move has held",
         breaks: &["I51"],
-        hunts: &[simulation("mixed-closes-in-moves", 100, 600)],
+        hunts: &[simulation("mixed-closes-in-moves", 200, 600)],
     },
     Mutant {
         name: "cancel-strands-leases",

@@ -1,7 +1,6 @@
 //! Runs one schedule in a fresh simulation and checks the result.
 
 use std::fs::{self, File};
-use std::hash::RandomState;
 use std::io::BufWriter;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -93,15 +92,14 @@ pub fn run(order: &RunSpec) -> Result<Summary> {
     if let Some(folder) = &order.folder {
         fs::create_dir_all(folder).with_context(|| format!("create {}", folder.display()))?;
     }
-    // The first hash map draws its keys from the seed's entropy. It must not be one of the logger's, which only a traced run has.
-    let _keys = RandomState::new();
-    let trace = Trace::new(match (&order.folder, order.trace) {
-        (Some(folder), true) => {
-            write_log(create(folder, "log.txt")?.into_inner()?);
-            Some(Box::new(create(folder, "trace.txt")?))
-        }
-        _ => None,
-    });
+    let traced_in = order.folder.as_ref().filter(|_| order.trace);
+    let create_if_traced = |name| traced_in.map(|folder| create(folder, name)).transpose();
+    write_log(
+        create_if_traced("log.txt")?
+            .map(|log| log.into_inner())
+            .transpose()?,
+    );
+    let trace = Trace::new(create_if_traced("trace.txt")?.map(|lines| Box::new(lines) as _));
     let settings = Settings {
         seed: schedule.seed,
         nodes: schedule.nodes,

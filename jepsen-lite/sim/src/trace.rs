@@ -17,7 +17,10 @@ use xxhash_rust::xxh3::Xxh3;
 static RUNNING: [AtomicU64; 2] = [const { AtomicU64::new(0) }; 2];
 
 /// Writes the log lines of all machines to a file, each with its tick and its host. `RUST_LOG` selects them.
-pub(crate) fn write_log(to: std::fs::File) {
+///
+/// Without a file it only builds the logger. That creates hash maps, which changes the random numbers that follow, and a traced
+/// run must equal an untraced one.
+pub(crate) fn write_log(to: Option<std::fs::File>) {
     let stamp: fn(&mut Writer<'_>) -> fmt::Result = |line| {
         let [tick, host] = RUNNING.each_ref().map(|number| number.load(Ordering::Relaxed));
         write!(line, "{tick:>6} n{host}")
@@ -26,7 +29,9 @@ pub(crate) fn write_log(to: std::fs::File) {
     let log = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_timer(stamp);
-    log.with_ansi(false).with_writer(to).init();
+    if let Some(file) = to {
+        log.with_ansi(false).with_writer(file).init();
+    }
 }
 
 pub(crate) fn note_running(tick: u64, host: crate::net::Host) {
