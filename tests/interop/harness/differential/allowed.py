@@ -98,7 +98,8 @@ ALLOWED = (
         "`x-consumer-timeout`",
         "There is no default without `--amqp-consumer-timeout`. When it passes, the message is delivered "
         "again, the channel stays open, and a late ack is ignored, except that it refuses a transaction. "
-        "The consumer gets nothing more until it settles a delivery.",
+        "The consumer gets nothing more until it settles a delivery, and after `basic.recover` it may wait "
+        "up to 10 s longer.",
     ),
     Row(
         "Dead letters",
