@@ -137,9 +137,9 @@ ALLOWED = (
     ),
     Row(
         "Native use",
-        "A queue that was declared natively can be redeclared without arguments only, and a stream with "
-        "those that give its limits. The CLI calls the default exchange `amq.default`. The `amq.` exchanges "
-        "appear when they are first used.",
+        "A queue that was declared natively can be redeclared without arguments, or with `x-queue-type` "
+        "alone. A stream also takes the arguments that give its limits. The CLI calls the default exchange "
+        "`amq.default`. The `amq.` exchanges appear when they are first used.",
     ),
     Row(
         "Permissions",
