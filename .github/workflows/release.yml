@@ -1,4 +1,4 @@
-# Publishes a release for a tag vVERSION. docs/install.md describes the procedure.
+# Publishes a release for a tag vVERSION. docs/internals/releasing.md describes the procedure.
 name: release
 
 on:

@@ -252,7 +252,7 @@ pub(crate) struct Settings {
     #[arg(long, value_name = "DURATION")]
     pub(crate) drain_timeout: Option<Duration>,
     /// Write the applied commands to this file, as JSON lines, for fault injection: see
-    /// docs/audit-log.md [default: none]
+    /// docs/internals/audit-log.md [default: none]
     #[arg(long, value_name = "FILE", hide = true)]
     #[serde(deserialize_with = "path")]
     pub(crate) audit_file: Option<PathBuf>,

@@ -1,6 +1,6 @@
 //! Parses and merges the replicas' audit logs.
 //!
-//! Each replica logs every entry as it applies it. `docs/audit-log.md` describes the format; only the fields that
+//! Each replica logs every entry as it applies it. `docs/internals/audit-log.md` describes the format; only the fields that
 //! checkers need are parsed. [`Audit`] merges the logs of all replicas. All copies of an entry must be equal,
 //! whether they come from different replicas or from one that applied the entry again after a restart.
 //!
@@ -126,7 +126,7 @@ pub struct Request {
 /// The fields of the requests for schedules.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
-#[allow(missing_docs)] // as in `docs/audit-log.md`
+#[allow(missing_docs)] // as in `docs/internals/audit-log.md`
 pub struct ScheduleFields {
     #[serde(rename = "schedule")]
     pub name: String,

@@ -1,7 +1,7 @@
 //! A naive broker model that tracks each message through the audit log.
 //!
 //! [`Replay`] reads the log once and records, for every event, the message's state before and after. It follows
-//! `docs/semantics.md` and `docs/audit-log.md`, shares no code with the broker, and has no timers, dispatch or
+//! `docs/semantics.md` and `docs/internals/audit-log.md`, shares no code with the broker, and has no timers, dispatch or
 //! routing. It accepts every event, even an impossible one; the checkers in [`check::replay`](crate::check::replay)
 //! report those.
 //!

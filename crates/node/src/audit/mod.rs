@@ -4,7 +4,7 @@
 //! Each entry is recorded when it is applied, before its proposer gets the response: its index, term and
 //! cluster time, the resulting state hash, each request with its id and outcome, and the message events.
 //! Entries that are replayed after a restart are recorded again, so that a checker can compare both records.
-//! `docs/audit-log.md` has the format.
+//! `docs/internals/audit-log.md` has the format.
 //!
 //! The audit log is meant for fault-injection tests. It is off by default
 //! ([`Config::audit`](crate::Config::audit)), and nothing is encoded while it is off. After a write error the
