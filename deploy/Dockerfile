@@ -1,5 +1,5 @@
 # The default target is a node of a cluster. `--target rabbitmq` is a single node that replaces
-# RabbitMQ's image in tests and compose files; see docs/rabbitmq.md.
+# RabbitMQ's image in tests and compose files; see docs/rabbitmq-image.md.
 #
 # There are two ways to get the binary:
 #

@@ -161,7 +161,7 @@ spec:
             timeoutSeconds: 2
             failureThreshold: 3
           # The controller deletes a pod even if one with a lower ordinal is down. This hook keeps the node running until it
-          # is safe to stop. It is a copy of helm/files/pre-stop.sh; see docs/install.md.
+          # is safe to stop. It is a copy of helm/files/pre-stop.sh; see docs/deployment.md.
           lifecycle:
             preStop:
               exec:

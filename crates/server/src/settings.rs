@@ -184,7 +184,7 @@ pub(crate) struct Settings {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub(crate) standalone: Option<bool>,
     /// With standalone: read RabbitMQ's configuration files and RABBITMQ_ variables, and create its default user at
-    /// the first start; see docs/rabbitmq.md [default: false]
+    /// the first start; see docs/rabbitmq-image.md [default: false]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub(crate) rabbitmq_defaults: Option<bool>,
     /// At this node's first start, before it serves a client: unless logins are on, add this administrator with the

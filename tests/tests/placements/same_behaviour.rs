@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 
 const VARIABLE: &str = "QUORATE_PARTITIONS";
 
-/// The tests that need a difference of docs/guarantees.md: its number there, the fewest partitions that have it, and the test.
+/// The tests that need a difference of docs/scaling.md: its number there, the fewest partitions that have it, and the test.
 const DIFFERENCES: &[(u32, u32, &str)] = &[
     (
         2,

@@ -109,7 +109,7 @@ pub(crate) fn translate(
     // A later start goes on, because its messages would be unreachable otherwise.
     if first_user::is_first_start(&data) && !unsafe_to_ignore.is_empty() {
         return Err(format!(
-            "the first start is refused, because these settings of RabbitMQ cannot be honoured; remove them, or see docs/rabbitmq.md:\n  {}",
+            "the first start is refused, because these settings of RabbitMQ cannot be honoured; remove them, or see docs/rabbitmq-image.md:\n  {}",
             unsafe_to_ignore.join("\n  ")
         ));
     }

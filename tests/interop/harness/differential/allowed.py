@@ -154,7 +154,7 @@ ALLOWED = (
     Row(
         "Not supported",
         "AMQP 1.0, RabbitMQ's stream protocol and super streams, `channel.flow` off, other exchange types, "
-        "`rabbitmqctl` outside [the RabbitMQ image](rabbitmq.md#commands), and the plugins' "
+        "`rabbitmqctl` outside [the RabbitMQ image](rabbitmq-image.md#commands), and the plugins' "
         "paths of the [management API](management-api.md). "
         "`connection.update-secret` renews only the "
         "[token of an identity provider](identity-providers.md#renewal-and-expiry).",
@@ -163,7 +163,7 @@ ALLOWED = (
 )
 
 
-# By their numbers in the list of docs/guarantees.md. Without a placement, no error has these texts.
+# By their numbers in the list of docs/scaling.md. Without a placement, no error has these texts.
 PLACED = (
     Row("Placed queues, 2", "", [matchers.refused_with("cannot span partitions or placements")]),
     Row("Placed queues, 11", "", [matchers.refused_with("partitions, and cannot have a single active")]),

@@ -9,7 +9,7 @@ use super::{Failure, Result, ctl, read_definitions, unsupported};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The commands of rabbitmqadmin that Quorate has; docs/rabbitmq.md lists them
+/// The commands of rabbitmqadmin that Quorate has; docs/rabbitmq-image.md lists them
 #[derive(Parser)]
 struct Arguments {
     #[arg(value_name = "ARGUMENTS", required = true)]

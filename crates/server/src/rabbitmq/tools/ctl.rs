@@ -60,7 +60,7 @@ const COMMANDS: &[(&str, &str, Action, &str)] = &[
 /// How often a node that stops is looked for.
 const POLL_EVERY: Duration = Duration::from_millis(50);
 
-/// The commands of rabbitmqctl that Quorate has; docs/rabbitmq.md lists them
+/// The commands of rabbitmqctl that Quorate has; docs/rabbitmq-image.md lists them
 #[derive(Parser)]
 #[command(args_override_self = true)]
 pub(super) struct Arguments {

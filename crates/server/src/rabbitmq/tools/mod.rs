@@ -140,7 +140,7 @@ fn plugins(arguments: &[String]) -> Result {
 
 fn unsupported(command: &str) -> Failure {
     Failure::Usage(format!(
-        "this is Quorate, which has no command '{command}'; see docs/rabbitmq.md and `quorate --help`"
+        "this is Quorate, which has no command '{command}'; see docs/rabbitmq-image.md and `quorate --help`"
     ))
 }
 
