@@ -37,10 +37,11 @@ ALLOWED = (
     ),
     Row(
         "Quorum queues",
-        "Length limits, exclusive consumers, consumer counts, channel prefetch, the order of requeued "
-        "messages, `reject-publish-dlx`, the choice among single active consumers of equal priority, and "
-        "`redelivered` on dead letters are those of classic queues. A purge does not restart the turns of "
-        "the two priorities. A displaced single active consumer continues at once if its successor leaves.",
+        "They behave like classic queues in these points: length limits, `reject-publish-dlx`, channel "
+        "prefetch, the order of requeued messages, exclusive consumers, consumer counts, and `redelivered` "
+        "on dead letters. Among single active consumers of equal priority, they also choose as classic "
+        "queues do.<br>The two priorities take turns, and a purge does not restart those turns.<br>If a "
+        "consumer displaces the single active one and then leaves, the displaced one continues at once.",
         [
             matchers.exclusive_consumer_of_quorum_queue,
             matchers.quorum_queue_over_its_limit,
@@ -103,10 +104,12 @@ ALLOWED = (
     ),
     Row(
         "Dead letters",
-        "As in RabbitMQ 3, a published `x-death` is continued, and `x-dead-letter-routing-key` removes `CC`."
-        " A dead letter waits in its queue while one of its targets is full. Those that arrive together with "
-        "other messages may be in another order, so a length limit may drop another one. A key that is also "
-        "in `BCC` keeps its place in the `routing-keys` of `x-death`.",
+        "A dead letter waits in its queue while one of its targets is full.<br>If dead letters and other "
+        "messages reach a queue at the same time, their order may differ from RabbitMQ's. A length limit may "
+        "then drop another message.<br>Two rules are those of RabbitMQ 3: the broker adds to an `x-death` "
+        "header that the publisher has set, and `x-dead-letter-routing-key` removes `CC`.<br>RabbitMQ takes a "
+        "key that is also in `BCC` out of its place in the `routing-keys` of `x-death`, and Quorate does "
+        "not.",
         [
             matchers.dead_letter_waits,
             matchers.dead_letters_in_other_order,
