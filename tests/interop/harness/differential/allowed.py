@@ -107,8 +107,8 @@ ALLOWED = (
         "A dead letter waits in its queue while one of its targets is full.<br>If dead letters and other "
         "messages reach a queue at the same time, their order may differ from RabbitMQ's. A length limit may "
         "then drop another message.<br>Two rules are those of RabbitMQ 3: the broker adds to an `x-death` "
-        "header that the publisher has set, and `x-dead-letter-routing-key` removes `CC`.<br>RabbitMQ takes a "
-        "key that is also in `BCC` out of its place in the `routing-keys` of `x-death`, and Quorate does "
+        "header that the publisher has set, and `x-dead-letter-routing-key` removes `CC`.<br>RabbitMQ takes "
+        "a key that is also in `BCC` out of its place in the `routing-keys` of `x-death`, and Quorate does "
         "not.",
         [
             matchers.dead_letter_waits,
