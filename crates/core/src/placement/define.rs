@@ -277,6 +277,11 @@ impl Broker {
                 let settings = Settings {
                     keys_kept_from: None,
                     share: None,
+                    // A source may have its own start of the pause.
+                    seal: queue.head.settings.seal.map(|own| Seal {
+                        began_at: it.settings.seal.map_or(own.began_at, |wanted| wanted.began_at),
+                        ..own
+                    }),
                     ..Settings::clone(&queue.head.settings)
                 };
                 (&queue.head.name, queue.head.paused, &settings) != (&it.name, it.paused, &it.settings)

@@ -48,7 +48,7 @@ pub struct Moves {
     holders: BTreeSet<(SessionId, ShardId)>,
     /// The queues that have lately left this group, and when.
     pub(super) departed: Departures,
-    /// A queue of this group has been sealed. Until then no command is checked against a move.
+    /// A queue or an exchange of this group has been sealed. Until then no command is checked against a move.
     pub(super) has_sealed: bool,
 }
 
@@ -474,6 +474,8 @@ impl Broker {
             },
         );
         self.moves.current = Some(current);
+        // The move may have only exchanges.
+        self.moves.has_sealed |= self.version >= MachineVersion::V6;
         for node in members {
             self.revise(self.placement_of_node(node).cloned().as_ref(), node);
             if let Node::Queue(id) = node {

@@ -217,6 +217,16 @@ fn an_exchange_without_queues_keeps_its_counts() {
 }
 
 #[test]
+fn a_bind_waits_for_a_move_that_has_only_exchanges() {
+    let mut cluster = Cluster::new();
+    cluster.root().declare("jobs", placed("one", patch!()));
+    cluster.root().run(declare_exchange("x", placed_exchange("one")));
+    cluster.move_exchange("three");
+    let outcome = cluster.root().outcome(Command::Bind(binding("x", "jobs", "")));
+    assert!(matches!(outcome, Err(Rejection::Moving(_))), "{outcome:?}");
+}
+
+#[test]
 fn groups_keep_their_turns() {
     let order_of_deliveries = |moves: bool| {
         let mut cluster = with_jobs(patch!());
