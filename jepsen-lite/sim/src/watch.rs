@@ -389,7 +389,8 @@ impl Watch {
             }
         }
         shared.disks_checked += 1;
-        if (holders + excused) * 2 <= voters.len() && committed > 0 {
+        // Every majority must include a holder, so half of an even number is enough. The last voter may be newer than the entry.
+        if (holders + excused) * 2 < voters.len() && committed > 0 {
             shared.violated(
                 "I19",
                 format!(
