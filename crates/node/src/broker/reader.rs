@@ -40,6 +40,14 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// it. Without this limit, each step of another client's request would wait for a page.
 const TIME_PER_MESSAGE: Duration = Duration::from_micros(8);
 
+/// A reader holds only what it passes on soon, because the rest can be read again. Its pages begin at this decoded size. Their size
+/// is multiplied by [`PAGE_FACTOR`] after a full page that took less than [`PAGE_TIME`], and divided after a slower one.
+const PAGE_BYTES_MIN: usize = 8 << 10;
+/// It holds any block.
+const PAGE_BYTES_MAX: usize = 2 << 20;
+const PAGE_FACTOR: usize = 4;
+const PAGE_TIME: Duration = Duration::from_millis(250);
+
 /// What to read.
 #[derive(Clone, Debug)]
 pub struct ReadOptions {
@@ -76,6 +84,10 @@ pub struct StreamReader {
     due: Option<Instant>,
     /// The [`applied_entries`] before the last page.
     applied: u64,
+    /// The decoded size of its next page.
+    page_bytes: usize,
+    /// When it got its last page, and whether that was full.
+    last_page: Option<(Instant, bool)>,
 }
 
 /// The next part of a stream. Its memory counts for the caller until it is dropped.
@@ -90,6 +102,7 @@ pub struct StreamPage {
     pub next_offset: u64,
     /// The stream at this read. The reader is at its end if `next_offset` is not below that of the extent.
     pub extent: Extent,
+    is_full: bool,
     _charge: Option<Charge>,
 }
 
@@ -123,6 +136,8 @@ impl Broker {
                 extent,
                 due: None,
                 applied: applied_entries(self.groups()),
+                page_bytes: PAGE_BYTES_MIN,
+                last_page: None,
             })
         })
     }
@@ -187,6 +202,7 @@ impl StreamReader {
     pub fn next_page(&mut self) -> BoxFuture<'_, Result<StreamPage, BrokerError>> {
         Box::pin(async move {
             self.listed.progress.reach(self.offset);
+            self.follow_pace();
             self.give_way().await;
             let page = loop {
                 match self.read().await {
@@ -197,9 +213,18 @@ impl StreamReader {
             let read = page.next_offset - page.missed.as_ref().map_or(self.offset, |it| it.end);
             self.due = (page.next_offset < page.extent.next_offset)
                 .then(|| Instant::now() + TIME_PER_MESSAGE * read.min(BLOCK_MESSAGES_MAX as u64) as u32);
-            self.offset = page.next_offset;
+            (self.offset, self.last_page) = (page.next_offset, Some((Instant::now(), page.is_full)));
             Ok(page)
         })
+    }
+
+    fn follow_pace(&mut self) {
+        let bytes = match self.last_page.take() {
+            Some((at, _)) if at.elapsed() >= PAGE_TIME => self.page_bytes / PAGE_FACTOR,
+            Some((_, true)) => self.page_bytes * PAGE_FACTOR,
+            _ => self.page_bytes,
+        };
+        self.page_bytes = bytes.clamp(PAGE_BYTES_MIN, PAGE_BYTES_MAX);
     }
 
     /// Pages in memory come without a wait, and would keep the thread from other clients.
@@ -219,6 +244,7 @@ impl StreamReader {
         let read = StreamRead {
             is_current: false,
             wait: CHECK_EVERY,
+            decoded_bytes_max: Some(self.page_bytes),
             ..StreamRead::page(self.id, Start::Offset(self.offset))
         };
         let mut page = requester.read_kept(&self.name, 0, read).await?;
@@ -234,6 +260,7 @@ impl StreamReader {
             messages: page.messages,
             next_offset,
             extent: page.extent,
+            is_full: page.is_cut,
             _charge: page.charge,
         })
     }

@@ -10,7 +10,7 @@ use quorate_core::Broker as State;
 use quorate_core::ids::{MessageId, Millis, QueueId, QueueName, ShardId};
 use quorate_core::limits::BLOCK_BYTES_MAX;
 use quorate_core::outcome::Rejection;
-use quorate_core::stream::{Chunk, Details, Extent, Slice, Start};
+use quorate_core::stream::{Chunk, Details, Extent, KeptMessage, Slice, Start};
 use quorate_raft::ContentError;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -25,6 +25,10 @@ use crate::wait;
 
 /// A page ends with the chunk that brings it to this many bytes, so it has one block.
 const PAGE_BYTES: usize = BLOCK_BYTES_MAX / 2;
+
+/// A node of a map of headers takes about this many bytes, and is about half full.
+const MAP_NODE_BYTES: usize = 544;
+const HEADERS_PER_NODE: usize = 6;
 
 /// The pause before a queue is looked for again that a group does not have, or no longer has.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -55,6 +59,9 @@ pub(crate) struct StreamRead {
     pub(crate) is_current: bool,
     /// How long to wait at the end of a stream, if the start is an offset.
     pub(crate) wait: Millis,
+    /// The page ends with the message that brings its decoded size to this many bytes. The node that asks applies it.
+    #[serde(skip)]
+    pub(crate) decoded_bytes_max: Option<usize>,
 }
 
 /// Messages whose offsets follow each other.
@@ -63,6 +70,8 @@ pub(crate) struct KeptPage {
     /// See [`Slice::from`].
     pub(crate) from: u64,
     pub(crate) messages: Vec<StreamMessage>,
+    /// Whether [`StreamRead::decoded_bytes_max`] has ended it.
+    pub(crate) is_cut: bool,
     /// The memory of the messages.
     pub(crate) charge: Option<Charge>,
 }
@@ -76,6 +85,30 @@ pub(crate) struct StoredSlice {
     charge: Option<Charge>,
 }
 
+impl StreamMessage {
+    fn of(kept: KeptMessage, is_copied: bool) -> Result<Self, BrokerError> {
+        let content = match is_copied {
+            true => Bytes::copy_from_slice(&kept.content),
+            false => kept.content,
+        };
+        Ok(Self {
+            offset: kept.offset,
+            id: kept.id,
+            details: kept.details,
+            content: Content::decode(&content)?,
+            content_bytes: content.len() as u32,
+        })
+    }
+
+    /// About the memory that it takes beside its stored content.
+    fn decoded_bytes(&self) -> usize {
+        let headers = &self.content.headers;
+        size_of::<Self>()
+            + self.content.headers_bytes()
+            + headers.len().div_ceil(HEADERS_PER_NODE) * MAP_NODE_BYTES
+    }
+}
+
 impl StreamRead {
     pub(crate) fn page(queue: QueueId, start: Start) -> Self {
         Self {
@@ -84,6 +117,7 @@ impl StreamRead {
             with_messages: true,
             is_current: true,
             wait: Millis(0),
+            decoded_bytes_max: None,
         }
     }
 
@@ -113,28 +147,37 @@ impl Requester {
             contents,
             mut charge,
         } = stored;
+        let stored_bytes = contents.iter().map(Bytes::len).sum();
         if charge.is_none() && !contents.is_empty() {
-            let bytes = contents.iter().map(Bytes::len).sum();
-            charge = Some(self.login.account().reserve(Use::Output, bytes).await);
+            charge = Some(self.login.account().reserve(Use::Output, stored_bytes).await);
         }
-        let mut messages = Vec::new();
+        let mut kept = Vec::new();
         for (chunk, content) in chunks.iter().zip(contents) {
-            let kept =
+            let messages =
                 (chunk.messages(shard, content)).map_err(|error| BrokerError::Internal(error.to_string()))?;
-            messages.reserve(kept.len());
-            for kept in kept.into_iter().filter(|it| it.offset >= from) {
-                messages.push(StreamMessage {
-                    offset: kept.offset,
-                    id: kept.id,
-                    details: kept.details,
-                    content: Content::decode(&kept.content)?,
-                    content_bytes: kept.content.len() as u32,
-                });
-            }
+            kept.extend(messages.into_iter().filter(|message| message.offset >= from));
+        }
+        let (count, mut room) = (kept.len(), read.decoded_bytes_max.unwrap_or(usize::MAX));
+        kept.retain(|message| {
+            let fits = room > 0;
+            room = room.saturating_sub(size_of::<StreamMessage>() + message.content.len());
+            fits
+        });
+        // A few messages must not keep their whole block in memory.
+        let kept_bytes: usize = kept.iter().map(|message| message.content.len()).sum();
+        let is_copied = 2 * kept_bytes < stored_bytes;
+        let messages = kept
+            .into_iter()
+            .map(|message| StreamMessage::of(message, is_copied));
+        let messages = messages.collect::<Result<Vec<_>, _>>()?;
+        if let Some(charge) = &mut charge {
+            let decoded_bytes: usize = messages.iter().map(StreamMessage::decoded_bytes).sum();
+            charge.set(decoded_bytes + if is_copied { kept_bytes } else { stored_bytes });
         }
         Ok(KeptPage {
             extent,
             from,
+            is_cut: messages.len() < count,
             messages,
             charge,
         })
