@@ -4,7 +4,7 @@
 //! previous lookup. In a plain tree, each of these lookups would get slower as the number of queues and sessions grows.
 
 use std::collections::BTreeMap;
-use std::ops::Index;
+use std::ops::{Index, RangeBounds};
 
 /// Behaves like a `BTreeMap<K, V>`: neither the storage order nor the cache is observable.
 #[derive(Debug)]
@@ -67,6 +67,12 @@ impl<K: Copy + Ord, V> CachedMap<K, V> {
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
         self.by_key.iter().map(|(key, row)| (key, &self.rows[*row].1))
+    }
+
+    pub(crate) fn range(&self, keys: impl RangeBounds<K>) -> impl Iterator<Item = (&K, &V)> {
+        self.by_key
+            .range(keys)
+            .map(|(key, row)| (key, &self.rows[*row].1))
     }
 
     pub(crate) fn keys(&self) -> impl Iterator<Item = &K> {

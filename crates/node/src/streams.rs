@@ -1,13 +1,15 @@
 //! The upkeep of streams and histories, in the root and in each shard.
 //!
-//! The leader packs loose messages into blocks. Any member whose disk gets close to its watermark halves the histories until it
-//! has space again, so that no history raises the alarm that refuses publishes.
+//! The leader packs loose messages into blocks, and earlier while its memory is short. A member whose disk gets close to its watermark
+//! trims the largest histories if that gives it the space that it lacks, so that no history raises the alarm that refuses publishes.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_core::Broker as State;
 use quorate_core::command::Command;
+use quorate_core::ids::QueueId;
 use quorate_core::stream::{Chunk, Run, encode_block};
 
 use crate::groups::Member;
@@ -30,11 +32,15 @@ const TRIM_EVERY: Duration = Duration::from_millis(500);
 /// After a trim, no history is packed for this long, because the member that is short of space may not be the leader.
 const PACK_PAUSE: Duration = Duration::from_secs(5);
 
+/// The pause after all streams were searched for runs that do not fill a block.
+const PARTIAL_RUNS_EVERY: Duration = Duration::from_millis(500);
+
 /// Runs until the member stops.
 pub(crate) async fn keep_streams(member: Member) {
     tokio::select! {
         biased;
         () = pack(&member) => {}
+        () = pack_partial_runs(&member) => {}
         () = shed_histories(&member) => {}
     }
 }
@@ -51,19 +57,43 @@ async fn pack(member: &Member) {
         let count_max = if is_disk_full { 0 } else { BLOCKS_AT_ONCE };
         let runs = consensus.with_state(|state| state.runs(after, count_max, with_histories));
         after = runs.last().map(|run| run.pack.queue);
-        let mut proposals = Vec::with_capacity(runs.len());
-        for run in &runs {
-            let Some(block) = read_block(member, run).await else {
-                break;
-            };
-            proposals.push(shard.propose_own_with(Command::Pack(run.pack), vec![block], PROPOSE_WITHIN));
-            tokio::task::yield_now().await;
-        }
-        // They are submitted in this order.
-        if !join_all(proposals).await.contains(&true) {
+        if !propose_blocks(member, &runs).await {
             tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
+}
+
+/// Many streams that are each smaller than a block would otherwise take memory for every message.
+async fn pack_partial_runs(member: &Member) {
+    let (shard, mut after) = (member.shard(), None);
+    let mut is_memory_short = shard.is_memory_short.subscribe();
+    while is_memory_short.wait_for(|is| *is).await.is_ok() {
+        let may_pack = shard.is_leading() && !*shard.is_disk_short.borrow();
+        let count_max = if may_pack { BLOCKS_AT_ONCE } else { 0 };
+        let runs = (member.consensus()).with_state(|state| state.partial_runs(after, count_max));
+        after = runs.last().map(|run| run.pack.queue);
+        if !propose_blocks(member, &runs).await {
+            tokio::time::sleep(PARTIAL_RUNS_EVERY).await;
+        }
+    }
+}
+
+/// Returns whether one was applied.
+async fn propose_blocks(member: &Member, runs: &[Run]) -> bool {
+    let mut proposals = Vec::with_capacity(runs.len());
+    for run in runs {
+        let Some(block) = read_block(member, run).await else {
+            break;
+        };
+        proposals.push((member.shard()).propose_own_with(
+            Command::Pack(run.pack),
+            vec![block],
+            PROPOSE_WITHIN,
+        ));
+        tokio::task::yield_now().await;
+    }
+    // They are submitted in this order.
+    join_all(proposals).await.contains(&true)
 }
 
 /// None if retention has removed a message meanwhile, or the node is failing.
@@ -96,11 +126,21 @@ async fn shed_while_short(member: &Member) {
     while *shard.is_disk_short.borrow() {
         let (is_trimmed, trims) = consensus.with_state(|state| {
             stored = stored.max(state.content_bytes());
-            // The trim of another member may be enough. The alarm of a standby refuses no publish.
+            // The trim of another member may be enough.
             let is_trimmed = last_trim.is_within(TRIM_EVERY);
-            let middles =
-                (state.history_middles()).take_while(|_| !is_trimmed && !member.groups().is_standby());
-            let trims = middles.map(|(name, before)| (name.clone(), before));
+            let excess = if is_trimmed {
+                0
+            } else {
+                shard.history_excess_bytes.load(Ordering::Relaxed)
+            };
+            let cuts = largest_first(state.history_sizes().collect(), excess).into_iter();
+            let trims = cuts.filter_map(|(id, bytes)| {
+                shard.trimmed_history_bytes.fetch_add(bytes, Ordering::Relaxed);
+                Some((
+                    state.name_of_queue(id)?.clone(),
+                    state.offset_after_bytes(id, bytes)?,
+                ))
+            });
             (is_trimmed, Vec::from_iter(trims))
         });
         if !trims.is_empty() && !std::mem::replace(&mut has_warned, true) {
@@ -120,5 +160,64 @@ async fn shed_while_short(member: &Member) {
             let _ = consensus.snapshot().await;
         }
         tokio::time::sleep(TRIM_EVERY).await;
+    }
+}
+
+/// How many bytes a node's histories must give up, of the `total` that they have. It aims at twice the watermark of free space, or else
+/// just above the watermark. It is 0 if the histories cannot give that, or are too small to free a file.
+pub(crate) fn history_excess(total: u64, free_bytes: u64, watermark: u64) -> u64 {
+    let aims = [
+        watermark.saturating_mul(2),
+        watermark.saturating_add(watermark / 4),
+    ];
+    let lacking = aims.into_iter().filter(|aim| *aim > free_bytes);
+    let mut needs = lacking.map(|aim| (aim - free_bytes).max(SNAPSHOT_FREED_BYTES));
+    needs.find(|need| *need <= total).unwrap_or(0)
+}
+
+/// Takes `excess` bytes from the largest histories, which end equally large. Returns the bytes to take from each.
+fn largest_first(mut sizes: Vec<(QueueId, u64)>, excess: u64) -> Vec<(QueueId, u64)> {
+    sizes.sort_by_key(|(_, bytes)| std::cmp::Reverse(*bytes));
+    let (mut sum, mut level) = (0, 0);
+    for (count, (_, bytes)) in (1..).zip(&sizes) {
+        sum += bytes;
+        level = sum.saturating_sub(excess) / count;
+        if sizes.get(count as usize).is_none_or(|(_, next)| *next <= level) {
+            break;
+        }
+    }
+    let larger = sizes.into_iter().take_while(|(_, bytes)| *bytes > level);
+    larger.map(|(id, bytes)| (id, bytes - level)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn histories_are_cut_only_if_that_gives_the_space_that_is_lacking() {
+        let excess = |total: u64, free: u64| history_excess(total << 20, free << 20, 1_000 << 20) >> 20;
+        assert_eq!(excess(5_000, 2_000), 0);
+        assert_eq!(excess(5_000, 1_900), 100);
+        assert_eq!(excess(5_000, 1_999), 8, "a smaller cut frees no file");
+        assert_eq!(excess(300, 1_400), 0, "the alarm is not close");
+        assert_eq!(excess(300, 1_100), 150);
+        assert_eq!(excess(300, 500), 0, "the alarm would stay");
+    }
+
+    #[test]
+    fn the_largest_histories_are_cut_first_and_only_as_far_as_needed() {
+        let cuts = |excess| {
+            let sizes = vec![(QueueId(1), 10), (QueueId(2), 100), (QueueId(3), 60)];
+            Vec::from_iter(
+                largest_first(sizes, excess)
+                    .into_iter()
+                    .map(|(id, bytes)| (id.0, bytes)),
+            )
+        };
+        assert_eq!(cuts(0), []);
+        assert_eq!(cuts(30), [(2, 30)]);
+        assert_eq!(cuts(60), [(2, 50), (3, 10)]);
+        assert_eq!(cuts(999), [(2, 100), (3, 60), (1, 10)]);
     }
 }

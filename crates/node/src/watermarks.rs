@@ -13,15 +13,17 @@ use std::sync::atomic::Ordering;
 
 use parking_lot::Mutex;
 use quorate_core::Broker as State;
+use quorate_core::stream::Chunk;
 use quorate_raft::{Alarm, Condition, DiskSpace};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::config::Config;
-use crate::groups::Groups;
+use crate::groups::{Groups, Member};
 use crate::net::Usage;
 use crate::shard::Shard;
 use crate::shard::alarm::{MEASURE_EVERY, SHORT_ALARM};
+use crate::streams::history_excess;
 
 /// A measurement is stuck once this many rounds have waited for it, which take 10 s. Rounds do not pass while the process is suspended.
 const STUCK_AFTER_ROUNDS: u32 = 50;
@@ -129,7 +131,11 @@ impl Watermarks {
             );
             let (disk, resident) = (space.last, usage.last);
             let members = Vec::from_iter(groups.replicas().into_iter().chain([groups.root_member()]));
-            let messages = || consensus.with_state(State::totals).queued() + groups.messages_in_replicas();
+            let memory_max = self.memory_max() as u64;
+            let messages = || {
+                let queued = consensus.with_state(State::totals).queued() + groups.messages_in_replicas();
+                queued + significant_chunks(&members, memory_max)
+            };
             let is_disk_short = disk.is_some_and(|disk| disk.free_bytes / 2 < self.disk_free_min(disk));
             let is_memory_short = resident > Some(self.memory_max() as u64 / 100 * MEMORY_PRESSURE_PERCENT);
             let memory = resident.and_then(|resident| {
@@ -140,6 +146,7 @@ impl Watermarks {
                 self.is_full_by_move = alarm.is_some() && is_moving && (self.is_full_by_move || !had_alarm);
                 alarm
             });
+            self.divide_history_excess(&groups, &members, disk.filter(|_| is_disk_short));
             let disk_alarm = disk.and_then(|disk| self.disk_alarm(disk));
             let levels = Levels {
                 resident_bytes: usage.current().unwrap_or(0),
@@ -188,8 +195,13 @@ impl Watermarks {
                     ..
                 } = &**member.shard();
                 consensus.set_pressure(is_disk_short, is_memory_short);
-                let known = &member.shard().is_disk_short;
-                known.send_if_modified(|known| std::mem::replace(known, is_disk_short) != is_disk_short);
+                let shard = member.shard();
+                for (known, is_short) in [
+                    (&shard.is_disk_short, is_disk_short),
+                    (&shard.is_memory_short, is_memory_short),
+                ] {
+                    known.send_if_modified(|known| std::mem::replace(known, is_short) != is_short);
+                }
                 consensus.set_alarm(alarm.clone());
                 let has_diverged = consensus.divergence().borrow().is_some();
                 consensus.set_condition(Condition {
@@ -205,6 +217,26 @@ impl Watermarks {
                 *alarm_since.lock() = consensus.alarm().map(|_| since);
             }
             tokio::time::sleep(MEASURE_EVERY).await;
+        }
+    }
+
+    /// Tells each member how much of its histories to remove, in proportion to their size. `short` is set while the disk is close to its
+    /// watermark. The alarm of a standby refuses no publish.
+    fn divide_history_excess(&self, groups: &Groups, members: &[Member], short: Option<DiskSpace>) {
+        let short = short.filter(|_| !groups.is_standby());
+        let size = |state: &State| state.history_sizes().map(|(_, bytes)| bytes).sum::<u64>();
+        let sizes = Vec::from_iter(
+            members
+                .iter()
+                .map(|member| short.map_or(0, |_| member.consensus().with_state(size))),
+        );
+        let total = sizes.iter().sum();
+        let excess = short.map_or(0, |disk| {
+            history_excess(total, disk.free_bytes, self.disk_free_min(disk))
+        });
+        for (member, size) in members.iter().zip(sizes) {
+            let share = u128::from(excess) * u128::from(size) / u128::from(total.max(1));
+            (member.shard().history_excess_bytes).store(share as u64, Ordering::Relaxed);
         }
     }
 
@@ -312,6 +344,17 @@ impl<T: Copy + Send + 'static> Measurement<T> {
 
     fn current(&self) -> Option<T> {
         self.last.filter(|_| !self.has_failed && !self.is_stuck())
+    }
+}
+
+/// The chunks of streams count as messages once they take a tenth of the watermark. Fewer are not why memory is short, and no
+/// consumer removes them, so they would keep an alarm from ending.
+fn significant_chunks(members: &[Member], memory_max: u64) -> u64 {
+    let of_member = |member: &Member| member.consensus().with_state(State::stream_chunks);
+    let chunks: u64 = members.iter().map(of_member).sum();
+    match chunks * size_of::<Chunk>() as u64 >= memory_max / 10 {
+        true => chunks,
+        false => 0,
     }
 }
 

@@ -10,7 +10,7 @@
 //! The file of a cluster with placements begins with `QUORATE BACKUP 2`, and has such a section of frames for each
 //! shard, and then the root's. The envelope in `Begin` names the shard.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::future::ready;
 use std::io::{self, BufReader, ErrorKind, Read};
@@ -19,9 +19,11 @@ use std::path::Path;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use futures_util::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use prost::Message as _;
-use quorate_core::ids::ShardId;
+use quorate_core::ids::{MessageId, ShardId};
+use quorate_core::stream::Chunk;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::snapshot_frame::Frame;
+use quorate_storage::{Content, LiveContent};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::codec;
@@ -113,8 +115,46 @@ impl Backup {
     }
 }
 
+/// The messages that were removed before a backup began. The volumes may still have their contents. By default, there are none.
+#[derive(Default)]
+pub(crate) struct Removed {
+    /// Of the entries up to this index, only `live` has contents that a message refers to.
+    index: Option<u64>,
+    live: Vec<LiveContent>,
+    /// The blocks whose first messages were trimmed, by their contents.
+    trimmed: BTreeMap<MessageId, Chunk>,
+}
+
+impl Removed {
+    /// Visits every message of the state, which must not be newer than the snapshot of the backup.
+    pub(crate) fn of(shared: &Shared) -> Self {
+        let (state, trimmed) = {
+            let broker = shared.broker.read();
+            (broker.snapshot(), broker.oldest_blocks().collect())
+        };
+        Self {
+            index: Some(state.index()),
+            live: snapshot::sorted_contents(&state),
+            trimmed,
+        }
+    }
+
+    /// A content without what was removed of it. None if that is all.
+    pub(crate) fn rest_of(&self, Content { index, number, bytes }: Content) -> Option<Bytes> {
+        let id_of = |(index, number, _): &LiveContent| (*index, *number);
+        if Some(index) <= self.index {
+            // Discarded: its place is not needed.
+            self.live.binary_search_by_key(&(index, number), id_of).ok()?;
+        }
+        Some(match self.trimmed.get(&MessageId { index, number }) {
+            Some(block) => block.erase_trimmed(bytes),
+            None => bytes,
+        })
+    }
+}
+
 /// Streams the snapshot on disk as a backup.
-pub(crate) fn of(shared: &Shared, shard: ShardId) -> io::Result<Backup> {
+pub(crate) fn of(shared: &Shared, shard: ShardId, removed: Removed) -> io::Result<Backup> {
     let current = snapshot::current(shared)?.ok_or_else(|| io::Error::other("there is no snapshot"))?;
     let begin = wire::SnapshotBegin {
         meta: codec::encode_snapshot_meta(&current.meta).into(),
@@ -124,7 +164,7 @@ pub(crate) fn of(shared: &Shared, shard: ShardId) -> io::Result<Backup> {
         }),
         ..wire::SnapshotBegin::default()
     };
-    let (frames, _) = snapshot::send(begin, current.snapshot);
+    let (frames, _) = snapshot::send(begin, current.snapshot, removed);
     let frames = stream::unfold(Some(frames), |frames| async {
         let mut frames = frames?;
         let Some(frame) = frames.next().await else {

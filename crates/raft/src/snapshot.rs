@@ -31,13 +31,15 @@ use openraft::RaftSnapshotBuilder;
 use quorate_core::ids::Timestamp;
 use quorate_core::{Broker, batch};
 use quorate_proto::internal as wire;
-use quorate_storage::{SnapshotInfo, SnapshotWriter, StorageError, Store};
+use quorate_storage::{LiveContent, SnapshotInfo, SnapshotWriter, StorageError, Store};
 use tokio::sync::{OwnedMutexGuard, mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use xxhash_rust::xxh3::Xxh3;
 
+pub(crate) use self::held::sorted_contents;
 use self::held::{Id, Recorder};
+use crate::backup::Removed;
 use crate::blocking;
 use crate::codec;
 use crate::duty_cycle::DutyCycle;
@@ -70,7 +72,7 @@ enum Keep {
     /// All were sent, and are in this volume and newer ones.
     VolumesFrom(u64),
     /// In ascending order.
-    These(Vec<Id>),
+    These(Vec<LiveContent>),
 }
 
 /// What the receiver of a snapshot knows from its first frame.
@@ -86,8 +88,8 @@ struct Transfer {
 
 /// The contents that a state refers to.
 struct Live {
-    /// Their ids, sorted.
-    ids: Vec<(u64, u32)>,
+    /// Sorted by id.
+    contents: Vec<LiveContent>,
     /// Their bytes, for each entry after the one that the last snapshot covered.
     bytes: BTreeMap<u64, u64>,
 }
@@ -101,7 +103,7 @@ impl Live {
             if id.index > covered {
                 *bytes.entry(id.index).or_default() += u64::from(len);
             }
-            ids.push((id.index, id.number));
+            ids.push((id.index, id.number, len));
             if ids.len() % STEP == 0 {
                 duty.step(0);
             }
@@ -109,7 +111,7 @@ impl Live {
         // Those of one queue are mostly in order, which this sort makes use of.
         ids.sort();
         ids.dedup();
-        Live { ids, bytes }
+        Live { contents: ids, bytes }
     }
 }
 
@@ -119,10 +121,11 @@ fn save_contents(store: &Store, live: &Live, covered: u64, duty: &mut DutyCycle<
     const READ_BYTES: usize = 4 << 20;
     /// Larger entries are read one by one. Those between the blocks of a stream are dead, and as large as the blocks together.
     const READ_AHEAD_ENTRY_BYTES_MAX: usize = 64 << 10;
-    let later = &live.ids[live.ids.partition_point(|(index, _)| *index <= covered)..];
+    let later = &live.contents[live.contents.partition_point(|(index, ..)| *index <= covered)..];
+    let later = Vec::from_iter(later.iter().map(|(index, number, _)| (*index, *number)));
     let ids = store
         .contents
-        .keep(&store.log, later, &live.bytes)
+        .keep(&store.log, &later, &live.bytes)
         .map_err(io::Error::other)?;
     let mut records = Vec::new().into_iter();
     let mut entry: Option<(u64, Bytes)> = None;
@@ -263,7 +266,7 @@ fn build(shared: &Shared, view: View) -> io::Result<Snapshot> {
 
     let dropped = store
         .contents
-        .retain(&live.ids, index)
+        .retain(&live.contents, index)
         .map_err(io::Error::other)?;
     if dropped > 0 {
         tracing::info!(index, volumes = dropped, "contents dropped");
@@ -352,10 +355,11 @@ const FRAME_BYTES: usize = 1 << 20;
 const FRAMES_AHEAD: usize = 4;
 
 /// Streams the frames of a snapshot with backpressure. Also returns a counter that advances with each frame
-/// and closes after the last.
+/// and closes after the last. A backup leaves out what is `removed`.
 pub(crate) fn send(
     begin: wire::SnapshotBegin,
     data: SnapshotData,
+    removed: Removed,
 ) -> (ReceiverStream<wire::SnapshotFrame>, watch::Receiver<u64>) {
     let (frames, stream) = mpsc::channel(FRAMES_AHEAD);
     let (moved, progress) = watch::channel(0);
@@ -364,7 +368,7 @@ pub(crate) fn send(
     };
     if store.log.blocks() {
         tokio::task::spawn_blocking(move || {
-            send_all(begin, &store, &info, &mut |frame| {
+            send_all(begin, &store, &info, &removed, &mut |frame| {
                 moved.send_modify(|count| *count += 1);
                 frames.blocking_send(frame).is_ok()
             });
@@ -372,7 +376,7 @@ pub(crate) fn send(
     } else {
         // A simulation has no thread that could block on the channel, so all frames are read at once.
         let mut all = Vec::new();
-        send_all(begin, &store, &info, &mut |frame| {
+        send_all(begin, &store, &info, &removed, &mut |frame| {
             all.push(frame);
             true
         });
@@ -391,14 +395,20 @@ pub(crate) fn send(
 /// Sends a frame. Returns false once the receiver is gone.
 type Put<'a> = &'a mut dyn FnMut(wire::SnapshotFrame) -> bool;
 
-fn send_all(begin: wire::SnapshotBegin, store: &Store, info: &SnapshotInfo, put: Put<'_>) {
-    if let Err(error) = read_all(begin, store, info, put) {
+fn send_all(begin: wire::SnapshotBegin, store: &Store, info: &SnapshotInfo, removed: &Removed, put: Put<'_>) {
+    if let Err(error) = read_all(begin, store, info, removed, put) {
         // The stream ends early, and the receiver refuses what it has.
         tracing::warn!(%error, "read a snapshot to send it");
     }
 }
 
-fn read_all(begin: wire::SnapshotBegin, store: &Store, info: &SnapshotInfo, put: Put<'_>) -> io::Result<()> {
+fn read_all(
+    begin: wire::SnapshotBegin,
+    store: &Store,
+    info: &SnapshotInfo,
+    removed: &Removed,
+    put: Put<'_>,
+) -> io::Result<()> {
     use wire::snapshot_frame::Frame;
     let meta = codec::decode_snapshot_meta(&begin.meta)?;
     let index = meta.last_log_id.map_or(0, |id| id.index);
@@ -442,10 +452,14 @@ fn read_all(begin: wire::SnapshotBegin, store: &Store, info: &SnapshotInfo, put:
         if content.index > index {
             break;
         }
+        let (index, number) = (content.index, content.number);
+        let Some(kept) = removed.rest_of(content) else {
+            continue;
+        };
         let content = wire::Content {
-            index: content.index,
-            number: content.number,
-            bytes: content.bytes,
+            index,
+            number,
+            bytes: kept,
         };
         checksums.content(&content);
         bytes += content.bytes.len();

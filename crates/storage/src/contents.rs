@@ -66,11 +66,17 @@ use crate::{Log, Options};
 /// Index of the log entry, and number within it.
 type Id = (u64, u32);
 
+/// The index, the number and the length of a live content.
+pub type LiveContent = (u64, u32, u32);
+
 /// Bytes that are written and flushed together, so that the final flush is short.
 const FLUSH_EVERY: u64 = 1 << 20;
-/// A volume is compacted if less than `1 / THIN` of its contents are live. It counts as small if it holds less than
-/// `1 / THIN` of the volume size in bytes.
-const THIN: u64 = 4;
+/// A volume is compacted if less than `1 / THIN` of its bytes are live, so the volumes take at most that multiple of the live bytes.
+const THIN: u64 = 2;
+/// A volume is small if it holds less than `1 / SMALL` of the volume size.
+const SMALL: u64 = 4;
+/// One [`Contents::retain`] copies at most this many times the volume size, because the next snapshot waits for it.
+const COPIED_VOLUMES_MAX: u64 = 16;
 /// Small sealed volumes are merged when there are more than this many.
 const SMALL_MAX: usize = 4;
 
@@ -411,56 +417,59 @@ impl Contents {
     // -------------------------------------------------------------- dropping
 
     /// Reclaims the space of contents that are not in `live`. Drops volumes with no live contents, and compacts mostly
-    /// dead ones, up to [`Options::contents_volume_bytes`] of live contents per call. Durable when it returns. Returns
+    /// dead ones, up to 16 times [`Options::contents_volume_bytes`] of live contents per call. Durable when it returns. Returns
     /// the number of volumes dropped.
     ///
-    /// `live` has the ids of all live contents of entries up to `index_max`, in ascending order. Volumes with contents
+    /// `live` has all live contents of entries up to `index_max`, in ascending order. Volumes with contents
     /// of later entries are skipped, so pass the index at which `live` was taken. Call this only once the image at that
     /// index is durable and current: a restart from an older image needs the dropped contents.
-    pub fn retain(&self, live: &[(u64, u32)], index_max: u64) -> Result<usize, StorageError> {
+    pub fn retain(&self, live: &[LiveContent], index_max: u64) -> Result<usize, StorageError> {
         let _writing = self.inner.writing.lock();
         let before = self.volumes();
         if let Some(newest) = before.last()
-            && LiveBytes::of(newest, live, index_max).is_some_and(|live_bytes| live_bytes.live == 0)
+            && LiveBytes::of(newest, live, index_max).is_some_and(|live_bytes| live_bytes.count == 0)
         {
             self.begin()?;
         }
         let newest = self.newest().number;
         let mut dead = BTreeSet::new();
         let (mut thin, mut small) = (Vec::new(), Vec::new());
-        for volume in &before {
-            let Some(live_bytes) = LiveBytes::of(volume, live, index_max) else {
+        for volume in before {
+            let Some(live_bytes) = LiveBytes::of(&volume, live, index_max) else {
                 continue;
             };
-            volume.note_live(live_bytes.bytes());
+            volume.note_live(live_bytes.bytes);
             if volume.number == newest {
                 continue;
             }
-            if live_bytes.live == 0 {
+            if live_bytes.count == 0 {
                 dead.insert(volume.number);
-            } else if live_bytes.live * THIN < live_bytes.summary.count {
-                thin.push((live_bytes, volume));
-            } else if live_bytes.summary.bytes * THIN < self.inner.volume_bytes {
-                small.push((live_bytes, volume));
+            } else if live_bytes.bytes * THIN < live_bytes.summary.bytes {
+                thin.push((live_bytes.bytes, volume));
+            } else if live_bytes.summary.bytes * SMALL < self.inner.volume_bytes {
+                small.push((live_bytes.bytes, volume));
             }
         }
         if small.len() > SMALL_MAX {
             thin.append(&mut small);
             thin.sort_by_key(|(_, volume)| volume.number);
         }
-        let mut room = self.inner.volume_bytes;
-        let mut rewritten = Vec::new();
-        for (live_bytes, volume) in thin {
-            let bytes = live_bytes.bytes();
-            if bytes > room && !rewritten.is_empty() {
-                break;
+        // Each step drops what it has copied, so it needs the space of only one volume.
+        let mut dropped = self.drop_volumes(|number| dead.contains(&number))?;
+        let mut thin = thin.into_iter().peekable();
+        for _ in 0..COPIED_VOLUMES_MAX {
+            let (mut copied, mut rewritten) = (0, Vec::new());
+            while let Some((bytes, volume)) =
+                thin.next_if(|(bytes, _)| rewritten.is_empty() || copied + bytes <= self.inner.volume_bytes)
+            {
+                copied += bytes;
+                rewritten.push(volume);
             }
-            room = room.saturating_sub(bytes);
-            rewritten.push(Arc::clone(volume));
+            self.rewrite(&rewritten, live)?;
+            let numbers = Vec::from_iter(rewritten.into_iter().map(|volume| volume.number));
+            dropped += self.drop_volumes(|number| numbers.contains(&number))?;
         }
-        self.rewrite(&rewritten, live)?;
-        dead.extend(rewritten.iter().map(|volume| volume.number));
-        self.drop_volumes(|number| dead.contains(&number))
+        Ok(dropped)
     }
 
     /// Durably drops all volumes older than `number`, and returns how many. Every live content must be in that volume
@@ -472,7 +481,7 @@ impl Contents {
 
     /// Durably copies the live contents of `volumes` to the newest volume, except those that a newer volume already
     /// has.
-    fn rewrite(&self, volumes: &[Arc<Volume>], live: &[Id]) -> Result<(), StorageError> {
+    fn rewrite(&self, volumes: &[Arc<Volume>], live: &[LiveContent]) -> Result<(), StorageError> {
         if volumes.is_empty() {
             return Ok(());
         }
@@ -497,7 +506,7 @@ impl Contents {
             loop {
                 match merge_iter.step().transpose()? {
                     Ok((number, content)) => {
-                        if live.binary_search(&content.id()).is_err() {
+                        if live.binary_search_by_key(&content.id(), id_of).is_err() {
                             continue;
                         }
                         match elsewhere(content.id(), number) {
@@ -582,27 +591,38 @@ impl Contents {
 /// An upper bound on the live part of a volume.
 struct LiveBytes {
     summary: VolumeSummary,
-    /// The number of live ids in the volume's range. Some may be stored elsewhere, but 0 means that nothing in it is
-    /// live.
-    live: u64,
+    /// The live contents in the volume's range. Some may be stored elsewhere, but 0 means that nothing in it is live.
+    count: u64,
+    /// Their bytes, up to those of the volume.
+    bytes: u64,
 }
 
 impl LiveBytes {
     /// `None` if the volume is empty or has contents of entries after `index_max`.
-    fn of(volume: &Volume, live: &[Id], index_max: u64) -> Option<LiveBytes> {
+    fn of(volume: &Volume, live: &[LiveContent], index_max: u64) -> Option<LiveBytes> {
         let summary = volume.summary();
         let (lowest, highest) = summary.ids.filter(|(_, highest)| highest.0 <= index_max)?;
-        let from = live.partition_point(|id| *id < lowest);
-        let to = live.partition_point(|id| *id <= highest);
-        let live = (to - from) as u64;
-        Some(LiveBytes { summary, live })
+        let from = live.partition_point(|content| id_of(content) < lowest);
+        let to = live.partition_point(|content| id_of(content) <= highest);
+        let mut bytes = 0;
+        // The range of a compacted volume can include most contents of the others.
+        for (_, _, len) in &live[from..to] {
+            bytes = summary.bytes.min(bytes + u64::from(*len));
+            if bytes == summary.bytes {
+                break;
+            }
+        }
+        let count = (to - from) as u64;
+        Some(LiveBytes {
+            summary,
+            count,
+            bytes,
+        })
     }
+}
 
-    /// Approximate live bytes.
-    fn bytes(&self) -> u64 {
-        let VolumeSummary { count, bytes, .. } = self.summary;
-        bytes / count.max(1) * self.live.min(count)
-    }
+fn id_of(&(index, number, _): &LiveContent) -> Id {
+    (index, number)
 }
 
 /// Merges several volumes into one sequence in id order, without duplicates.

@@ -98,7 +98,7 @@ mod snapshots;
 mod store;
 mod throttle;
 
-pub use contents::{Content, Contents, TransferProgress};
+pub use contents::{Content, Contents, LiveContent, TransferProgress};
 pub use data_dir::RESTORE_FILE;
 pub use error::{OpenError, StorageError};
 pub use files::DiskSpace;

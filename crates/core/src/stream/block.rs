@@ -59,6 +59,22 @@ pub fn encode_block(run: &Run, shard: ShardId, contents: &[Bytes]) -> Bytes {
 }
 
 impl Chunk {
+    /// The content of a block, with zeros in place of the messages that were trimmed. A damaged block stays as it is.
+    #[must_use]
+    pub fn erase_trimmed(&self, content: Bytes) -> Bytes {
+        let index = content
+            .strip_prefix(&PREFIX)
+            .map(postcard::take_from_bytes::<Index<'_>>);
+        let Some(Ok((index, bodies))) = index else {
+            return content;
+        };
+        let trimmed = index.messages.iter().rev().skip(self.count as usize);
+        let trimmed_bytes: usize = trimmed.map(|(_, bytes, _)| *bytes as usize).sum();
+        let (start, mut erased) = (content.len() - bodies.len(), content.to_vec());
+        erased[start..][..trimmed_bytes.min(bodies.len())].fill(0);
+        erased.into()
+    }
+
     /// The messages of a chunk of the group `shard`, given its content. Their contents are slices of that.
     ///
     /// # Errors

@@ -57,6 +57,29 @@ impl Broker {
         Vec::from_iter(streams.flat_map(|(id, stream)| stream.runs(id)).take(count_max))
     }
 
+    /// For a leader that is short of memory: up to `count_max` runs that do not fill a block, one of each stream from the one behind
+    /// `after`.
+    #[must_use]
+    pub fn partial_runs(&self, after: Option<QueueId>, count_max: usize) -> Vec<Run> {
+        let later = (after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+        let queues = self.queues.range(later).filter(|(_, queue)| !queue.is_sealed());
+        let runs = queues.filter_map(|(id, queue)| queue.stream.as_ref()?.long_run(*id, 0));
+        runs.take(count_max).collect()
+    }
+
+    /// The chunks of all streams, apart from histories. Each takes memory until it is packed or removed.
+    #[must_use]
+    pub fn stream_chunks(&self) -> u64 {
+        let queues = self
+            .queues
+            .values()
+            .filter(|queue| queue.head.settings.is_stream());
+        let streams = queues.filter_map(|queue| queue.stream.as_ref());
+        streams
+            .map(|stream| (stream.packed.count() + stream.loose.count()) as u64)
+            .sum()
+    }
+
     pub(crate) fn pack(&mut self, pack: Pack, mut contents: Contents<'_>) -> Outcome {
         let changed = || invalid("offset", "the stream has changed since it was read".to_owned());
         let (number, &[content_bytes]) = contents.next(1) else {
@@ -124,13 +147,20 @@ impl Stream {
     fn runs(&self, queue: QueueId) -> impl Iterator<Item = Run> {
         let mut taken = Tally::default();
         std::iter::from_fn(move || {
-            let run = fills_block(self.loose_tally.minus(taken)).then(|| self.run(taken.count))?;
-            let chunks = Some(Vec::from_iter(run.cloned())).filter(|it| it.len() >= BLOCK_MESSAGES_MIN)?;
-            taken = taken.plus(chunks.iter().map(Chunk::tally).sum());
-            let (offset, count) = (chunks[0].offset, chunks.len() as u32);
-            let pack = Pack { queue, offset, count };
-            Some(Run { pack, chunks })
+            let run =
+                fills_block(self.loose_tally.minus(taken)).then(|| self.long_run(queue, taken.count))??;
+            taken = taken.plus(run.chunks.iter().map(Chunk::tally).sum());
+            Some(run)
         })
+    }
+
+    /// The [run](Self::run), unless it is short.
+    fn long_run(&self, queue: QueueId, skipped: u64) -> Option<Run> {
+        self.run(skipped).nth(BLOCK_MESSAGES_MIN - 1)?;
+        let chunks = Vec::from_iter(self.run(skipped).cloned());
+        let (offset, count) = (chunks[0].offset, chunks.len() as u32);
+        let pack = Pack { queue, offset, count };
+        Some(Run { pack, chunks })
     }
 
     /// The run behind the oldest `skipped` loose messages. It has at least one message, if there is one.

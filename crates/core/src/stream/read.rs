@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Chunk, Stream};
 use crate::broker::Broker;
-use crate::ids::{QueueId, Timestamp};
+use crate::ids::{MessageId, QueueId, Timestamp};
 use crate::limits::BLOCK_MESSAGES_MAX;
 use crate::queue::Pages;
 
@@ -96,17 +96,32 @@ impl Broker {
         Some(self.readable_stream(id)?.map_or(0, |it| it.messages_from(offset)))
     }
 
-    /// Each history of this group that has messages, with an offset that halves it.
-    pub fn history_middles(&self) -> impl Iterator<Item = (&crate::ids::QueueName, u64)> {
+    /// The oldest chunk of each stream and history, if it is a block, by the key of its content. Only those can be trimmed in part.
+    pub fn oldest_blocks(&self) -> impl Iterator<Item = (MessageId, Chunk)> {
+        let oldest = self
+            .queues
+            .values()
+            .filter_map(|queue| queue.stream.as_ref()?.first());
+        (oldest.filter(|chunk| chunk.is_block()))
+            .filter_map(|block| Some((self.content_key(block.content.id)?, block.clone())))
+    }
+
+    /// The bytes of each history of this group that has messages.
+    pub fn history_sizes(&self) -> impl Iterator<Item = (QueueId, u64)> {
         let queues = self.queues.values().filter(|it| !it.head.settings.is_stream());
-        queues.filter_map(|queue| {
-            let stream = queue.stream.as_ref()?;
-            let middle = stream.first()?.ordinal + stream.tally.count / 2;
-            let chunk = stream
-                .chunks_from(|it| it.ordinal + u64::from(it.count) <= middle)
-                .next()?;
-            Some((&queue.head.name, chunk.end()))
-        })
+        let sizes = queues.filter_map(|queue| Some((queue.head.id, queue.stream.as_ref()?.tally.bytes)));
+        sizes.filter(|(_, bytes)| *bytes > 0)
+    }
+
+    /// The lowest offset before which a stream or a history has these bytes, or else its end.
+    #[must_use]
+    pub fn offset_after_bytes(&self, id: QueueId, bytes: u64) -> Option<u64> {
+        let (stream, mut sum) = (self.readable_stream(id)??, 0);
+        let last = stream.chunks().find(|chunk| {
+            sum += u64::from(chunk.bytes);
+            sum >= bytes
+        });
+        Some(last.map_or(stream.head.next_offset, Chunk::end))
     }
 
     /// The inner None is a queue that has never had a history.

@@ -2,6 +2,7 @@
 //! alike, so that a client can merge their lists.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_core::ids::{Millis, NodeId, ShardId, Timestamp};
@@ -67,6 +68,7 @@ pub(crate) async fn watch_cluster(broker: Broker, name: String) {
         now.report_changes(&before, &name, record);
         shards = report_shards(&broker, &now, shards, record);
         report_moves(&broker, &mut move_step, record);
+        report_trims(&broker, &name, record);
         before = now;
         let is_leader = status.role == quorate_raft::Role::Leader;
         for member in status
@@ -90,6 +92,21 @@ pub(crate) async fn watch_cluster(broker: Broker, name: String) {
         if let Ok(Err(_)) = tokio::time::timeout(CHECK_EVERY, leadership.changed()).await {
             return;
         }
+    }
+}
+
+fn report_trims(broker: &Broker, name: &str, report: impl Fn(EventKind, String)) {
+    let groups = broker.groups();
+    let members = groups.replicas().into_iter().chain([groups.root_member()]);
+    let bytes: u64 = members
+        .map(|member| member.shard().trimmed_history_bytes.swap(0, Ordering::Relaxed))
+        .sum();
+    if bytes > 0 {
+        let mebibytes = bytes.div_ceil(1 << 20);
+        let text = format!(
+            "node {name} is short of disk space, and removed the oldest {mebibytes} MiB of the largest histories"
+        );
+        report(EventKind::Alarm, text);
     }
 }
 

@@ -48,6 +48,7 @@ pub(crate) mod upgrade;
 pub(crate) mod work;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -88,6 +89,12 @@ pub(crate) struct Shard {
     pub(crate) alarm_since: parking_lot::Mutex<Option<Instant>>,
     /// Whether this node's free disk space is close to its watermark, or past it.
     pub(crate) is_disk_short: watch::Sender<bool>,
+    /// The same for its memory.
+    pub(crate) is_memory_short: watch::Sender<bool>,
+    /// What this group's histories must give up for this node's disk.
+    pub(crate) history_excess_bytes: AtomicU64,
+    /// What they have given up since the last event about it.
+    pub(crate) trimmed_history_bytes: AtomicU64,
     /// Held while a backup is read.
     pub(crate) backup: Arc<tokio::sync::Mutex<()>>,
     currency: Currency,
@@ -113,6 +120,9 @@ impl Shard {
             announced: watch::Sender::new(false),
             alarm_since: parking_lot::Mutex::default(),
             is_disk_short: watch::Sender::new(false),
+            is_memory_short: watch::Sender::new(false),
+            history_excess_bytes: AtomicU64::new(0),
+            trimmed_history_bytes: AtomicU64::new(0),
             backup: Arc::default(),
             currency: Currency::default(),
             outages: Outages::default(),

@@ -615,8 +615,11 @@ impl Consensus {
     #[inline(never)]
     pub fn backup(&self) -> BoxFuture<'_, Result<Backup, SnapshotError>> {
         Box::pin(async move {
+            let (shared, owned) = (&self.inner.shared, self.inner.shared.clone());
+            let removed = blocking::run(&shared.store.log, move || backup::Removed::of(&owned)).await;
+            let removed = removed.map_err(|error| SnapshotError(error.to_string()))?;
             self.snapshot().await?;
-            backup::of(&self.inner.shared, self.shard()).map_err(|error| SnapshotError(error.to_string()))
+            backup::of(shared, self.shard(), removed).map_err(|error| SnapshotError(error.to_string()))
         })
     }
 

@@ -40,6 +40,7 @@ use super::groups::Groups;
 use super::lazy_follower::{self, AckFeedback};
 use super::pool::{ChannelKind, Link, Pool};
 use super::{catch_up, commits, convert};
+use crate::backup::Removed;
 use crate::codec::{self, Malformed};
 use crate::contact::{Contact, SILENCE_MAX};
 use crate::election_hold::{ElectionHold, HELD, HOLD_MAX};
@@ -479,7 +480,7 @@ impl NetSnapshot<TypeConfig> for Peer {
             leaderships: self.network.state.history.lock().starts(),
         };
         // The frames are read from disk as fast as the other side takes them.
-        let (frames, mut progress) = snapshot::send(begin, snapshot.snapshot);
+        let (frames, mut progress) = snapshot::send(begin, snapshot.snapshot, Removed::default());
         let mut call = pin!(client.install_snapshot(frames));
         // The last frame is followed by the other node's flush and restore.
         let response = loop {

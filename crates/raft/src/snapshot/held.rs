@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 
 use quorate_core::Broker;
 use quorate_proto::internal as wire;
-use quorate_storage::TransferProgress;
+use quorate_storage::{LiveContent, TransferProgress};
 
 use crate::state_machine::Shared;
 
@@ -30,10 +30,8 @@ pub(super) fn first_needed(shared: &Shared, cluster: [u8; 16], index: u64) -> Id
 
 /// Checks that the contents of a received state that were left out are here, and returns the ids of all its contents in ascending
 /// order. Reading them would take as long as sending them, so this compares them with this node's state and its volumes' ranges.
-pub(super) fn check(shared: &Shared, received: &Broker, from: Id) -> io::Result<Vec<Id>> {
-    let mut live = Vec::from_iter(ids_of(&received.snapshot()));
-    live.sort();
-    live.dedup();
+pub(super) fn check(shared: &Shared, received: &Broker, from: Id) -> io::Result<Vec<LiveContent>> {
+    let live = sorted_contents(&received.snapshot());
 
     let base = shared.snapshot_index.load(Ordering::Acquire);
     let (own_index, own) = {
@@ -44,7 +42,8 @@ pub(super) fn check(shared: &Shared, received: &Broker, from: Id) -> io::Result<
     if own_index >= received.index() {
         return Ok(live);
     }
-    let left_out = &live[..live.partition_point(|id| *id < from)];
+    let ids = live.iter().map(|(index, number, _)| (*index, *number));
+    let left_out = &Vec::from_iter(ids.take_while(|id| *id < from));
     let saved = &left_out[..left_out.partition_point(|id| id.0 <= base)];
     let mut is_found = vec![false; saved.len()];
     for place in ids_of(&own).flat_map(|id| saved.binary_search(&id)) {
@@ -58,6 +57,14 @@ pub(super) fn check(shared: &Shared, received: &Broker, from: Id) -> io::Result<
             format!("content {index}-{number} was not sent, and is not here; the next transfer sends all"),
         )),
     }
+}
+
+/// The contents that a state refers to, by id.
+pub(crate) fn sorted_contents(state: &quorate_core::Snapshot) -> Vec<LiveContent> {
+    let mut live = Vec::from_iter(state.contents().map(|(id, len)| (id.index, id.number, len)));
+    live.sort_unstable();
+    live.dedup();
+    live
 }
 
 fn ids_of(state: &quorate_core::Snapshot) -> impl Iterator<Item = Id> {

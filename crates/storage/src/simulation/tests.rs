@@ -295,7 +295,10 @@ fn contents_survive_crashes_between_their_volumes() {
                 live.extend(put.clone().map(|index| (index, 0)));
                 next = put.end;
                 live.retain(|(index, _)| index % 9 == 0 || index + 15 > next);
-                let _ = store.contents.retain(&live, next - 1);
+                let sized = live
+                    .iter()
+                    .map(|&(index, number)| (index, number, content(index).len() as u32));
+                let _ = store.contents.retain(&Vec::from_iter(sized), next - 1);
             }
             disk.heal();
             disk.crash(Unflushed::Prefix {

@@ -27,6 +27,10 @@ fn options() -> Options {
     }
 }
 
+fn as_live(content: &Content) -> (u64, u32, u32) {
+    (content.index, content.number, content.bytes.len() as u32)
+}
+
 /// Options with volumes of `bytes` bytes.
 fn volumes_of(bytes: u64) -> Options {
     Options {
@@ -163,10 +167,7 @@ fn a_segment_of_the_log_is_kept_for_what_is_alive_in_it() {
 
     // What little is left of some is written again.
     let last: Vec<_> = live.iter().step_by(20).cloned().collect();
-    let ids: Vec<_> = last
-        .iter()
-        .map(|content| (content.index, content.number))
-        .collect();
+    let ids: Vec<_> = last.iter().map(as_live).collect();
     for _ in 0..20 {
         store.contents.retain(&ids, 70).unwrap();
     }
@@ -313,14 +314,14 @@ fn a_volume_goes_when_nothing_in_it_is_alive() {
     assert_eq!(volumes(dir.path()), (1..=10).collect::<Vec<_>>());
 
     // 31 is in the fourth, and later ones are of entries after 85.
-    let live: Vec<_> = (31..=85).map(|index| (index, 0)).collect();
+    let live: Vec<_> = (31..=85).map(|index| (index, 0, 1000)).collect();
     assert_eq!(store.contents.retain(&live, 85).unwrap(), 3);
     assert_eq!(volumes(dir.path()), (4..=10).collect::<Vec<_>>());
     assert_eq!(all(&store), written[30..]);
     assert_eq!(store.contents.get(30, 0, 1000).unwrap(), None);
     assert_eq!(store.contents.live_bytes(), 70_000);
 
-    let half: Vec<_> = (31..=80).step_by(2).map(|index| (index, 0)).collect();
+    let half: Vec<_> = (31..=80).step_by(2).map(|index| (index, 0, 1000)).collect();
     assert_eq!(store.contents.retain(&half, 80).unwrap(), 0);
     assert_eq!(
         store.contents.live_bytes(),
@@ -360,7 +361,7 @@ fn a_volume_in_which_little_is_alive_is_rewritten() {
     assert_eq!(volumes(dir.path()), (1..=10).collect::<Vec<_>>());
     // One in ten of the first five, all of the others.
     let is_live = |index: &u64| *index > 500 || index.is_multiple_of(10);
-    let live: Vec<_> = (1..=950).filter(is_live).map(|index| (index, 0)).collect();
+    let live: Vec<_> = (1..=950).filter(is_live).map(|index| (index, 0, 1000)).collect();
     let kept: Vec<_> = written
         .iter()
         .filter(|content| is_live(&content.index))
@@ -379,6 +380,22 @@ fn a_volume_in_which_little_is_alive_is_rewritten() {
 }
 
 #[test]
+fn many_tiny_contents_do_not_keep_the_volumes_of_dead_large_ones() {
+    let dir = tempdir().unwrap();
+    let store = Store::open(dir.path(), volumes_of(100_000)).unwrap();
+    let len = |index: u64| if index.is_multiple_of(20) { 10_000 } else { 4 };
+    let written: Vec<_> = (1..=2_000).map(|index| of_len(index, 0, len(index))).collect();
+    put(&store, &written);
+    let tiny = Vec::from_iter(written.into_iter().filter(|content| content.bytes.len() == 4));
+    let live = Vec::from_iter(tiny.iter().map(as_live));
+    store.contents.retain(&live, 2_000).unwrap();
+    let stored = all(&store);
+    assert!(tiny.iter().all(|content| stored.contains(content)));
+    let bytes: usize = stored.iter().map(|content| content.bytes.len()).sum();
+    assert!(bytes < 110_000, "{bytes} bytes, more than the newest volume");
+}
+
+#[test]
 fn small_volumes_are_put_together() {
     let (dir, store) = open();
     let written: Vec<_> = (1..=20).map(|index| of_len(index, 0, 1000)).collect();
@@ -386,7 +403,7 @@ fn small_volumes_are_put_together() {
         put(&store, &written[at..=at]);
     }
     assert_eq!(volumes(dir.path()).len(), 20);
-    let live: Vec<_> = (1..=20).map(|index| (index, 0)).collect();
+    let live: Vec<_> = (1..=20).map(|index| (index, 0, 1000)).collect();
     assert_eq!(store.contents.retain(&live, 20).unwrap(), 19);
     assert_eq!(volumes(dir.path()), [20], "the newest begins with the lowest");
     assert_eq!(all(&store), written);
@@ -615,7 +632,7 @@ fn model(seed: u64) {
                     .collect();
                 cover(&store, &later);
                 covered = next - 1;
-                let live: Vec<_> = live.iter().copied().collect();
+                let live: Vec<_> = live.iter().map(|id| as_live(&put_ever[id])).collect();
                 store.contents.retain(&live, covered).unwrap();
             }
             _ => {

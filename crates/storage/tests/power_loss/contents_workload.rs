@@ -158,7 +158,8 @@ pub(crate) fn work(store: &Store, facts: &Facts, ledger: &Arc<Ledger>, rng: &mut
                 live.remove(&(number, count));
                 let ids: Vec<_> = live
                     .iter()
-                    .flat_map(|(op, count)| (0..*count).map(|number| (*op, number)))
+                    .flat_map(|(op, count)| contents(*op, *count))
+                    .map(|(index, number, bytes)| (index, number, bytes.len() as u32))
                     .collect();
                 contents_of.retain(&ids, next).map(drop)
             }

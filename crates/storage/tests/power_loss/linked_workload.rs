@@ -114,6 +114,7 @@ fn round(store: &Store, forgotten: u64, covered: u64, end: u64, rng: &mut Rng) -
         store.log.purge_to(upto, "marker".into(), Box::new(drop));
         store.log.flush()?;
     }
-    let all: Vec<_> = live(forgotten + 1, upto).map(|index| (index, 0)).collect();
+    let all = live(forgotten + 1, upto).map(|index| (index, 0, content(index).len() as u32));
+    let all = Vec::from_iter(all);
     store.contents.retain(&all, upto).map(drop)
 }
