@@ -13,7 +13,7 @@ use crate::ids::{
     ClientId, ConsumerId, ExchangeName, Incarnation, Millis, NodeId, QueueId, QueueName, SessionId,
     Timestamp, VhostName,
 };
-use crate::limits::SESSION_LEASE;
+use crate::limits::{BINDINGS_MAX, EXCHANGES_MAX, QUEUES_MAX, SESSION_LEASE, SESSIONS_MAX};
 use crate::policy::{Policies, PolicyTable};
 use crate::queue::{Holder, Queue, Recipient};
 use crate::session::Consumer;
@@ -389,6 +389,17 @@ impl Broker {
         queues
             .map(|queue| queue.tallies.all().bytes + queue.stream.as_ref().map_or(0, |it| it.tally.bytes))
             .sum()
+    }
+
+    /// What clients can create up to a limit for the whole cluster: the name, the count and the limit of each.
+    #[must_use]
+    pub fn limited_counts(&self) -> [(&'static str, usize, usize); 4] {
+        [
+            ("queues", self.queues.len(), QUEUES_MAX),
+            ("exchanges", self.exchanges.by_id.len(), EXCHANGES_MAX),
+            ("bindings", self.exchanges.bindings, BINDINGS_MAX),
+            ("sessions", self.sessions.by_id.len(), SESSIONS_MAX),
+        ]
     }
 
     fn queue_view(&self, id: QueueId) -> QueueView {

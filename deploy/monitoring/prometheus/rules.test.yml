@@ -233,6 +233,18 @@ tests:
           - exp_labels: { severity: warning, instance: a, kind: issuer-unavailable }
             exp_annotations: { summary: "a cannot fetch the keys of an identity provider. Run `quorate cluster status`." }
 
+  - name: a limit that is nearly reached
+    interval: 1m
+    input_series:
+      - { series: 'quorate_node_finding{instance="a", kind="limit-near"}', values: 1x6 }
+    alert_rule_test:
+      - { alertname: QuorateLimitNear, eval_time: 4m }
+      - alertname: QuorateLimitNear
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: a, kind: limit-near }
+            exp_annotations: { summary: "The cluster of a is close to a limit. Run `quorate cluster status`." }
+
   - name: a superseded copy, until it is deleted
     interval: 1m
     input_series:

@@ -185,6 +185,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot use its new TLS files. Correct them before it restarts."
 
+      - alert: QuorateLimitNear
+        expr: quorate_node_finding{kind="limit-near"} == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The cluster of {{ $labels.instance }} is close to a limit. Run `quorate cluster status`."
+
       - alert: QuorateIssuerUnavailable
         expr: quorate_node_finding{kind="issuer-unavailable"} == 1
         for: 5m

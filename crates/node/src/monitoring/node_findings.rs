@@ -50,6 +50,8 @@ pub enum NodeFindingKind {
     IssuerUnavailable,
     /// Its disk is close to its watermark, so it removes the histories of queues.
     HistoryTrimmed,
+    /// The cluster has nine tenths of the most queues, exchanges, bindings or sessions that it may have.
+    LimitNear,
 }
 
 /// Something that an operator should repair on a node.
@@ -78,6 +80,7 @@ impl NodeFindingKind {
             Self::SupersededCopy => "superseded-copy",
             Self::IssuerUnavailable => "issuer-unavailable",
             Self::HistoryTrimmed => "history-trimmed",
+            Self::LimitNear => "limit-near",
         }
     }
 
@@ -108,6 +111,9 @@ impl NodeFindingKind {
                 "repair the provider or the issuer's settings soon: until then, no new key logs in, and no stored key is withdrawn"
             }
             Self::HistoryTrimmed => "add disk space, or lower keep_bytes or disk-free-min",
+            Self::LimitNear => {
+                "delete those that are unused, and let clients declare temporary ones as auto-delete"
+            }
             Self::DroppedLogLines => {
                 "check the program or the disk that takes its standard error, or log less"
             }
@@ -136,6 +142,7 @@ pub fn node_findings(broker: &Broker) -> Vec<NodeFinding> {
         (NodeFindingKind::DroppedLogLines, dropped_lines()),
         (NodeFindingKind::IssuerUnavailable, unavailable_issuers(broker)),
         (NodeFindingKind::HistoryTrimmed, trimmed_histories(broker)),
+        (NodeFindingKind::LimitNear, near_limits(broker)),
         (
             NodeFindingKind::SupersededCopy,
             broker.groups().superseded_copies(),
@@ -164,9 +171,17 @@ fn trimmed_histories(broker: &Broker) -> Option<String> {
     let has_history = |state: &State| state.probes(None).any(|queue| queue.settings().keeps_history());
     let is_short = *broker.root().is_disk_short.borrow() && !broker.groups().is_standby();
     (is_short && broker.groups().look_at_root(has_history)).then(|| {
-        "has less than twice disk-free-min to spare, and removes the acked messages that queues keep"
+        "has less than twice disk-free-min to spare, and removes the acked messages that queues keep if that gives it enough space"
             .to_owned()
     })
+}
+
+/// The limits are those of the cluster, so only the leader reports them.
+fn near_limits(broker: &Broker) -> Option<String> {
+    let counts = broker.groups().look_at_root(State::limited_counts).into_iter();
+    let near = counts.filter(|(_, count, max)| broker.root().is_leading() && count * 10 >= max * 9);
+    let each = Vec::from_iter(near.map(|(things, count, max)| format!("{count} of at most {max} {things}")));
+    (!each.is_empty()).then(|| format!("leads a cluster that has {}", each.join(" and ")))
 }
 
 fn stuck_disk(broker: &Broker) -> Option<String> {
