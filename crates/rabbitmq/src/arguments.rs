@@ -79,6 +79,22 @@ pub fn declare(
     default_type: Option<QueueType>,
     existing: Option<&Settings>,
 ) -> Result<SettingsPatch> {
+    let patch = import(vhost, table, flags, default_type, existing)?;
+    if existing.is_none() && patch.max_age.is_none() && table.contains_key(MAX_AGE) {
+        let problem = "only a stream has it; use x-message-ttl, or declare a stream with x-queue-type";
+        return Err(invalid(MAX_AGE, problem));
+    }
+    Ok(patch)
+}
+
+/// [`declare`] for a file of definitions. That may have `x-max-age` on any queue, and its import names the argument as ignored.
+pub(crate) fn import(
+    vhost: &VhostName,
+    table: &FieldTable,
+    flags: QueueFlags,
+    default_type: Option<QueueType>,
+    existing: Option<&Settings>,
+) -> Result<SettingsPatch> {
     let is_stream = asked_type(table, flags, default_type) == Some(QueueType::Stream);
     let unfit = [
         (flags.auto_delete, "auto-delete"),

@@ -248,7 +248,7 @@ impl Planner {
             None => self.topology.vhosts[&vhost].default_queue_type,
         };
         let stream = self.topology.queues.get(&name).filter(|it| it.is_stream());
-        let mut patch = arguments::declare(
+        let mut patch = arguments::import(
             &vhost,
             &field_table(&queue.arguments),
             flags,
