@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use anyhow::{Context, Result, bail, ensure};
+use futures_util::StreamExt as _;
 use quorate_client::{Client, Message, StreamItem, StreamReader, StreamStart};
 use quorate_test_cluster::Cluster;
 use quorate_tests::converge::Hashes;
@@ -131,8 +132,15 @@ async fn an_idle_stream_shrinks_by_age_and_a_full_one_is_no_finding() -> Result<
     let client = cluster.client().await?;
     run(&cluster, "queue declare events --type stream --max-bytes 300KiB")?.exits(0)?;
     publish(&client, "events", 0..200).await?;
-    let info = client.stream_info("events").await?;
-    assert!((300 << 10..556 << 10).contains(&info.bytes), "{info:?}");
+    let is_retained = async || {
+        client
+            .stream_info("events")
+            .await
+            .ok()
+            .filter(|it| it.bytes < 556 << 10)
+    };
+    let info = cluster.wait_until("retention", is_retained).await?;
+    assert!(info.bytes >= 300 << 10, "{info:?}");
     assert!(client.findings().await?.findings.is_empty());
     let (_, metrics) = cluster.http(0, "/metrics").await?;
     assert!(metrics.contains(&format!(
@@ -155,7 +163,7 @@ async fn an_idle_stream_shrinks_by_age_and_a_full_one_is_no_finding() -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_close_to_its_disk_watermark_removes_histories_and_takes_publishes() -> Result<()> {
+async fn a_node_close_to_its_disk_watermark_keeps_a_history_that_would_free_nothing() -> Result<()> {
     let mut cluster = Cluster::start(1).await?;
     let client = cluster.client().await?;
     run(&cluster, "queue declare events --type stream")?.exits(0)?;
@@ -173,14 +181,6 @@ async fn a_node_close_to_its_disk_watermark_removes_histories_and_takes_publishe
         .disk_free_bytes;
     cluster.set_setting(0, "disk-free-min", format!("{}MiB", (free >> 20) * 7 / 10));
     harm::restart_all(&mut cluster).await?;
-    let is_empty = async || {
-        client
-            .stream_info("jobs")
-            .await
-            .ok()
-            .filter(|it| it.messages == 0)
-    };
-    cluster.wait_until("the history to be removed", is_empty).await?;
     publish(&client, "jobs", 0..1).await?;
     expect(&mut open(&client, StreamStart::First).await?, 0, 0..100).await?;
     let has_finding = async || {
@@ -191,5 +191,64 @@ async fn a_node_close_to_its_disk_watermark_removes_histories_and_takes_publishe
         );
         Ok(())
     };
-    cluster.wait_until_ok("the finding", has_finding).await
+    cluster.wait_until_ok("the finding", has_finding).await?;
+    assert_eq!(client.stream_info("jobs").await?.messages, 100);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_has_no_body_of_a_deleted_stream_or_of_a_trimmed_block() -> Result<()> {
+    let (cluster, folder) = (Cluster::start(1).await?, tempfile::tempdir()?);
+    let client = cluster.client().await?;
+    for (name, numbers) in [("deleted", 1_000..1_010), ("events", 2_000..2_080)] {
+        run(&cluster, &format!("queue declare {name} --type stream"))?.exits(0)?;
+        publish(&client, name, numbers).await?;
+    }
+    let file = folder.path().join("backup");
+    for command in [
+        "cluster snapshot",
+        "queue delete deleted",
+        "queue trim events --before 10",
+    ] {
+        run(&cluster, command)?.exits(0)?;
+    }
+    run(&cluster, &format!("cluster backup {}", file.display()))?.exits(0)?;
+    let backup = String::from_utf8_lossy(&std::fs::read(file)?).into_owned();
+    let has = |number: &u64| backup.contains(&body(*number));
+    assert_eq!(
+        Vec::from_iter([1_000, 1_009, 2_000, 2_009, 2_010, 2_079].into_iter().filter(has)),
+        [2_010, 2_079]
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replay_into_partitions_has_full_batches_and_can_be_repeated_under_its_key() -> Result<()> {
+    let cluster = Cluster::start(1).await?;
+    let client = crate::placements::place(&cluster, "spread", 3).await?;
+    run(&cluster, "queue declare events --type stream")?.exits(0)?;
+    let messages = (0..300).map(|number| Message::new("").group(format!("customer-{}", number % 50)));
+    client.publish_all("events", messages).await?;
+    let replay = || client.replay("events").to("spread");
+    let first = replay().progress().next().await.context("no first call")?;
+    let cursor = first.cursor.context("no cursor")?;
+    for _ in 0..2 {
+        let batches = replay().resume(&cursor).idempotency_key(7).progress();
+        let batches: Vec<_> = batches.collect().await;
+        assert_eq!((batches.len(), batches[2].replayed), (3, 300));
+        assert_eq!(client.describe_queue("spread").await?.counts.ready, 300);
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_as_large_as_its_quota_refuses_no_publish() -> Result<()> {
+    let cluster = Cluster::start(1).await?;
+    let client = cluster.client().await?;
+    run(&cluster, "quota set vhost / --bytes 100KiB")?.exits(0)?;
+    run(&cluster, "queue declare events --type stream --max-bytes 100KiB")?.exits(0)?;
+    for first in (0..50).step_by(5) {
+        publish(&client, "events", first..first + 5).await?;
+    }
+    Ok(())
 }

@@ -42,6 +42,8 @@ pub(crate) struct Limits {
     pub(crate) attempt: Duration,
     /// Whether the call is a long poll.
     pub(crate) waits: bool,
+    /// The call's request id, if its caller has chosen one.
+    pub(crate) id: Option<RequestId>,
 }
 
 impl Caller {
@@ -119,6 +121,7 @@ impl Caller {
 
     async fn pending_request(&self, effect: Effect, limits: Limits) -> Result<Option<PendingRequest>> {
         match effect {
+            Effect::Repeatable if let Some(id) = limits.id => Ok(Some(PendingRequest::chosen(id))),
             Effect::Repeatable => match timeout_at(limits.deadline, self.ids(limits).begin()).await {
                 Ok(pending_request) => Ok(Some(pending_request)),
                 Err(_) => {
@@ -285,6 +288,7 @@ impl Caller {
             unseen_transfer: Duration::ZERO,
             attempt: self.config.attempt_timeout(),
             waits: false,
+            id: None,
         }
     }
 }

@@ -159,8 +159,8 @@ impl Client {
     }
 
     /// Makes a call for which the nodes copy messages. The client cannot know their size, so a base timeout allows for the largest.
-    pub(crate) async fn call_copying<C: Call>(&self, call: C) -> Result<C::Answer> {
-        let mut limits = self.limits();
+    pub(crate) async fn call_copying<C: Call>(&self, call: C, id: Option<RequestId>) -> Result<C::Answer> {
+        let mut limits = Limits { id, ..self.limits() };
         if limits.is_extended {
             limits.unseen_transfer = transfer_time(PUBLISH_BYTES_MAX as u64);
         }

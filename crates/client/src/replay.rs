@@ -13,6 +13,7 @@ use crate::error::{Error, Refusal, Result};
 use crate::filter::MessageFilter;
 use crate::message::given;
 use crate::reason::Reason;
+use crate::request_id::RequestId;
 
 /// The pause before a batch is sent again that its target had no room for.
 const FULL_PAUSE: Duration = Duration::from_millis(200);
@@ -26,6 +27,8 @@ pub struct Replay {
     client: Client,
     request: v1::ReplayRequest,
     pace: Pace,
+    /// Of the next call that publishes, if the caller has chosen the client id.
+    next_id: Option<RequestId>,
 }
 
 /// What a replay has done so far.
@@ -90,6 +93,7 @@ impl Client {
                 ..Default::default()
             },
             pace: Pace::default(),
+            next_id: None,
         }
     }
 }
@@ -128,6 +132,16 @@ impl Replay {
     /// Continues at the [cursor](Replayed::cursor) of an earlier replay. Give it the same target and filter; only the times are in the cursor.
     pub fn resume(mut self, cursor: impl Into<String>) -> Self {
         self.request.cursor = cursor.into();
+        self
+    }
+
+    /// Makes a [resumed](Self::resume) replay safe to repeat, as after a lost answer. A repeat with the same key, cursor and options
+    /// publishes nothing again, for ten minutes. Choose a random key for each cursor, and make at most a thousand batches with it.
+    pub fn idempotency_key(mut self, key: u64) -> Self {
+        self.next_id = Some(RequestId {
+            client: key.max(1),
+            sequence: 1,
+        });
         self
     }
 
@@ -195,17 +209,29 @@ impl Run {
             client,
             request,
             pace,
-        } = &self.replay;
+            next_id,
+        } = &mut self.replay;
         let size = pace.batch_max(self.done.replayed).min(self.room);
         if self.is_over || size == 0 {
             return false;
         }
-        let call = client.call_copying(v1::ReplayRequest {
+        let request = v1::ReplayRequest {
             cursor: self.done.cursor.clone().unwrap_or_default(),
             max_messages: u32::try_from(size).unwrap_or(u32::MAX),
             ..request.clone()
-        });
-        let answer = self.shutdown.run_batch(self.due, call).await;
+        };
+        let answer = self
+            .shutdown
+            .run_batch(self.due, client.call_copying(request, *next_id))
+            .await;
+        // A repeat gets the same outcomes under the same ids, so only an outcome that the broker remembers uses one up.
+        let is_remembered = match &answer {
+            Ok(answer) => answer.replayed > 0,
+            Err(error) => error.reason() == Some(Reason::QueueFull),
+        };
+        next_id
+            .iter_mut()
+            .for_each(|id| id.sequence += u64::from(is_remembered));
         let (now, done) = (Instant::now(), &mut self.done);
         done.waits_for = None;
         match answer {

@@ -153,6 +153,19 @@ impl Series {
 }
 
 impl PendingRequest {
+    /// A request under an id that its caller has chosen. The broker keeps the outcomes of all requests of that client id.
+    pub(crate) fn chosen(RequestId { client, sequence }: RequestId) -> Self {
+        let progress = Mutex::new(Progress {
+            last: sequence,
+            unanswered: [1].into(),
+        });
+        Self {
+            series: Arc::new(Series { client, progress }),
+            sequence,
+            room: None,
+        }
+    }
+
     /// Returns the wire id: the same client and sequence on every attempt, with the current oldest unanswered
     /// sequence.
     pub(crate) fn id(&self) -> v1::RequestId {

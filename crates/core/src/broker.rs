@@ -265,7 +265,11 @@ impl Broker {
 
     fn upgrade_to(&mut self, to: MachineVersion) {
         let reaches_v4 = self.version < MachineVersion::V4 && to >= MachineVersion::V4;
+        let reaches_v6 = self.version < MachineVersion::V6 && to >= MachineVersion::V6;
         self.version = self.version.max(to);
+        if reaches_v6 {
+            self.upgrade_streams();
+        }
         if reaches_v4 {
             self.exchanges.header_generation = 0;
             self.add_delay_queues();

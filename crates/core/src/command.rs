@@ -19,6 +19,7 @@ pub use crate::setting_value::{Given, Literal};
 pub use crate::settings::{
     DelayedRetry, DelayedReturns, ExchangeSettings, ExchangeSettingsPatch, Settings, SettingsPatch,
 };
+use crate::stream::Letter;
 pub use crate::subject::Subject;
 use crate::version::MachineVersion;
 
@@ -469,6 +470,15 @@ pub enum Target {
     /// As `Import`, for messages that a node has read from a [stream](crate::stream) or a history. No client supplies their
     /// contents, so it needs only the permission to write.
     Replay(QueueName),
+    /// As `Replay`, with what the messages had besides their contents. From machine version 6 on.
+    Replayed {
+        /// The queue that gets them.
+        queue: QueueName,
+        /// The queue that has kept them. If that is the same queue, its history does not keep them again.
+        source: QueueId,
+        /// How they had come as dead letters, by their places in the publish.
+        letters: BTreeMap<u32, Letter>,
+    },
 }
 
 impl Target {
@@ -476,7 +486,7 @@ impl Target {
     #[must_use]
     pub fn exchange(&self) -> Option<&ExchangeName> {
         match self {
-            Self::Queue(_) | Self::Import(_) | Self::Replay(_) => None,
+            Self::Queue(_) | Self::Import(_) | Self::Replay(_) | Self::Replayed { .. } => None,
             Self::Exchange { name, .. } | Self::ExchangeWithKeys { name, .. } => Some(name),
         }
     }
@@ -485,7 +495,10 @@ impl Target {
     #[must_use]
     pub fn vhost(&self) -> &str {
         match self {
-            Self::Queue(name) | Self::Import(name) | Self::Replay(name) => name.vhost(),
+            Self::Queue(name)
+            | Self::Import(name)
+            | Self::Replay(name)
+            | Self::Replayed { queue: name, .. } => name.vhost(),
             Self::Exchange { name, .. } | Self::ExchangeWithKeys { name, .. } => name.vhost(),
         }
     }
@@ -495,7 +508,11 @@ impl Target {
     pub fn extra_keys(&self) -> Option<&[String]> {
         match self {
             Self::ExchangeWithKeys { extra_keys, .. } => Some(extra_keys),
-            Self::Queue(_) | Self::Import(_) | Self::Replay(_) | Self::Exchange { .. } => None,
+            Self::Queue(_)
+            | Self::Import(_)
+            | Self::Replay(_)
+            | Self::Replayed { .. }
+            | Self::Exchange { .. } => None,
         }
     }
 }

@@ -121,7 +121,7 @@ impl Broker {
         {
             consumer.quantum.acked(held, consumer.in_flight == 0);
         }
-        match held.is_some() && self.held(queue).head.settings.keeps_history() {
+        match held.is_some() && self.held(queue).head.settings.keeps_history() && !record.is_replayed() {
             true => self.append_to_stream(queue, record),
             false => self.drop_content(record.content()),
         }
@@ -158,7 +158,7 @@ impl Broker {
         self.count_bytes(id, Tally::of(&record).bytes.cast_signed());
         let queue = self.held_mut(id);
         record.group = queue.join_group(group);
-        record.clear_suspicion();
+        record.leave_queue();
         let has_arrived = record.arrived().is_some();
         let position = queue.append(record);
         if has_arrived {

@@ -288,3 +288,7 @@ pub const BLOCK_MESSAGES_MIN: usize = 32;
 pub const CHUNKS_REMOVED_PER_ENTRY_MAX: usize = 16_384;
 /// Chunks expire at multiples of this, so that an idle stream needs few entries.
 pub const RETENTION_SWEEP: Millis = Millis(1_000);
+/// From machine version 6 on, a stream keeps a message beyond its `max_bytes` for this long, so that a waiting reader gets it.
+pub const RETENTION_GRACE: Millis = Millis(1_000);
+/// The most bytes that a stream keeps for that reason. It is about the largest publish.
+pub const RETENTION_GRACE_BYTES: u64 = 16 * 1024 * 1024;

@@ -22,6 +22,7 @@ use crate::ids::{ExchangeName, MessageId, QueueId, QueueName, Timestamp};
 use crate::limits;
 use crate::outcome::{Duplicate, Outcome, Published, Rejection, Reply};
 use crate::queue::{Extra, Record, State, Tally, check_label, check_span, invalid};
+use crate::stream::Letter;
 use crate::version::MachineVersion;
 
 /// A validated publish, with the destination of every message.
@@ -49,8 +50,10 @@ pub(crate) struct Plan<'a> {
     pub(crate) dedup_hits: DedupHits,
     /// The full queues, which dead-letter these messages at once.
     overflowing: BTreeSet<QueueId>,
-    /// Its target is [`Target::Import`] or [`Target::Replay`].
+    /// Its target is that of an import or a replay.
     is_import: bool,
+    /// Of [`Target::Replayed`].
+    replay: Option<(QueueId, &'a BTreeMap<u32, Letter>)>,
 }
 
 /// Where the messages of a plan go.
@@ -202,10 +205,20 @@ impl Broker {
             duplicates: Vec::new(),
             dedup_hits: DedupHits::default(),
             overflowing: BTreeSet::new(),
-            is_import: matches!(publish.target, Target::Import(_) | Target::Replay(_)),
+            is_import: matches!(
+                publish.target,
+                Target::Import(_) | Target::Replay(_) | Target::Replayed { .. }
+            ),
+            replay: match &publish.target {
+                Target::Replayed { source, letters, .. } => Some((*source, letters)),
+                _ => None,
+            },
         };
         match &publish.target {
-            Target::Queue(name) | Target::Import(name) | Target::Replay(name) => {
+            Target::Queue(name)
+            | Target::Import(name)
+            | Target::Replay(name)
+            | Target::Replayed { queue: name, .. } => {
                 let queue = self.queue_id(name)?;
                 self.check_not_delayed(queue, &publish.messages)?;
                 plan.routes = Routes::One(queue);
@@ -350,6 +363,9 @@ impl Broker {
             if addressed && !plan.extra_keys.is_empty() {
                 record.history_mut().extra_keys = plan.extra_keys.to_vec();
             }
+            if let Some(letter) = plan.replay.and_then(|(_, letters)| letters.get(&place)) {
+                letter.give_to(&mut record, self.wall_offset);
+            }
             if copies.is_shared(place) {
                 record.shared = true;
                 self.shared.count(record.content());
@@ -368,6 +384,9 @@ impl Broker {
             };
             self.tell(queue, record.id, published);
             let position = self.insert(queue, record, message.group());
+            if plan.replay.is_some_and(|(source, _)| source == queue) {
+                self.mark_replayed(queue, position);
+            }
             if has_exchange && !addressed && !plan.is_import {
                 let fields = copies.fields(self, plan, place);
                 self.keep_fields(queue, position, &fields);

@@ -180,6 +180,11 @@ impl Broker {
         let mut totals = BTreeMap::new();
         for (queue, more) in needs.filter(|(_, more)| more.count > 0) {
             let head = &self.held(queue).head;
+            // A stream counts only up to its own limit, because its retention removes the rest.
+            let room = (self.held(queue).stream_room()).filter(|_| self.version >= MachineVersion::V6);
+            if room == Some(0) {
+                continue;
+            }
             for owner in QuotaOwner::of_queue(&head.name, &head.settings) {
                 let Some(max) = self.quotas().get(&owner).and_then(|quota| quota.bytes) else {
                     continue;
@@ -189,7 +194,7 @@ impl Broker {
                     let used = held.of(&owner) - ignored + reservations.quota_bytes.of(&owner);
                     used.max(0).cast_unsigned() + self.schedule_bytes(&owner)
                 });
-                *total += more.bytes;
+                *total += more.bytes.min(room.unwrap_or(u64::MAX));
                 if *total > max {
                     let limit = format!("the quota of {owner} is {max} bytes");
                     return Err(Rejection::QueueFull {

@@ -166,6 +166,9 @@ impl Command {
             }
             Self::ChangeShard(ShardChange::Import(import)) if import.needs_v6() => MachineVersion::V6,
             Self::ChangeShard(ShardChange::RouteLetters(_)) => MachineVersion::V6,
+            _ if (self.publishes().iter()).any(|it| matches!(it.target, Target::Replayed { .. })) => {
+                MachineVersion::V6
+            }
             Self::ChangePlacement(change)
                 if matches!(
                     **change,

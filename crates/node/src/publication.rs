@@ -122,7 +122,10 @@ impl<'a> Encoder<'a> {
             self.messages_max,
         )?;
         let exchange = target.exchange().map(ToString::to_string).unwrap_or_default();
-        let is_import = matches!(target, Target::Import(_) | Target::Replay(_));
+        let is_import = matches!(
+            target,
+            Target::Import(_) | Target::Replay(_) | Target::Replayed { .. }
+        );
         let with_headers =
             !is_import && !matches!(&target, Target::Queue(name) if !self.routed.contains(name));
         self.contents.reserve(messages.len());

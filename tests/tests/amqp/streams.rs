@@ -287,7 +287,15 @@ async fn a_stream_has_one_limit_on_its_bytes(
         }
         anyhow::Ok(client.stream_info("sized").await?.messages)
     };
-    assert_eq!(kept_after_two().await?, 1);
+    kept_after_two().await?;
+    let has_one = async || {
+        client
+            .stream_info("sized")
+            .await
+            .ok()
+            .filter(|info| info.messages == 1)
+    };
+    cluster.nodes.wait_until("retention", has_one).await?;
     client.update_queue("sized").max_bytes(1 << 20).send().await?;
     declare(&channel, "sized", arguments).await?;
     assert_eq!(kept_after_two().await?, 3);

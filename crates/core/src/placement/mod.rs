@@ -195,16 +195,22 @@ impl Placements {
 /// In the dedup id of a consumer's retry, this separates the id of the first attempt from a description of the retry.
 pub const ATTEMPT_SEPARATOR: &str = "#quorate-attempt:";
 
+/// Which of `count` partitions has a group, a dedup id or a publisher. Stored messages depend on this function, so it never changes.
+/// All [attempts](ATTEMPT_SEPARATOR) of a message share a partition, so that a transaction can ack one and publish the next.
+#[must_use]
+pub fn partition_of_key(key: &[u8], count: usize) -> usize {
+    let separator = ATTEMPT_SEPARATOR.as_bytes();
+    let end = key
+        .windows(separator.len())
+        .position(|window| window == separator);
+    (xxh3_64(&key[..end.unwrap_or(key.len())]) % count as u64) as usize
+}
+
 impl Placement {
-    /// The shard of a group, a dedup id or a publisher. Stored messages depend on this function, so it never changes. All
-    /// [attempts](ATTEMPT_SEPARATOR) of a message share a shard, so that a transaction can ack one and publish the next.
+    /// The shard of [that partition](partition_of_key).
     #[must_use]
     pub fn shard_of_key(&self, key: &[u8]) -> ShardId {
-        let separator = ATTEMPT_SEPARATOR.as_bytes();
-        let end = key
-            .windows(separator.len())
-            .position(|window| window == separator);
-        self.shard_of_number(xxh3_64(&key[..end.unwrap_or(key.len())]))
+        self.shards[partition_of_key(key, self.shards.len())]
     }
 
     /// Consecutive numbers take the partitions in turn.

@@ -59,9 +59,10 @@ impl Broker {
     pub fn move_of_target(&self, target: &Target, routing_key: &str) -> Option<u64> {
         let current = self.moves.current.as_ref()?;
         let destination = match target {
-            Target::Queue(name) | Target::Import(name) | Target::Replay(name) => {
-                Destination::Queue(name.clone())
-            }
+            Target::Queue(name)
+            | Target::Import(name)
+            | Target::Replay(name)
+            | Target::Replayed { queue: name, .. } => Destination::Queue(name.clone()),
             Target::Exchange { name, .. } | Target::ExchangeWithKeys { name, .. } => match name.as_str() {
                 DEFAULT_EXCHANGE => Destination::Queue(QueueName::join(name.vhost(), routing_key).ok()?),
                 _ => Destination::Exchange(name.clone()),

@@ -54,8 +54,8 @@ enum Piece {
     Bucket(QueueId, Box<CopiedBucket>),
     /// From machine version 6 on. Those of a queue come in the order of their turns.
     Consumer(QueueId, CopiedConsumer),
-    /// From machine version 6 on. It follows its message, in the same page.
-    Suspect(QueueId, MessageId, Suspect),
+    /// From machine version 6 on: a message's suspicion, and whether it was replayed. It follows its message, in the same page.
+    Marks(QueueId, MessageId, Option<Suspect>, bool),
     /// From machine version 6 on: a group's name, and how far its next turn is ahead of the queue's virtual time.
     Turn(QueueId, Arc<str>, u64),
 }
@@ -217,7 +217,7 @@ impl Import {
         self.items.iter().any(|Item(piece)| {
             matches!(
                 piece,
-                Piece::Bucket(..) | Piece::Consumer(..) | Piece::Suspect(..) | Piece::Turn(..)
+                Piece::Bucket(..) | Piece::Consumer(..) | Piece::Marks(..) | Piece::Turn(..)
             )
         })
     }
@@ -234,7 +234,7 @@ impl Broker {
         let (mut page, mut bytes) = (Export::default(), 0);
         for (cursor, mut piece) in self.pieces(copy, from) {
             let is_full = bytes >= PAGE_BYTES || page.items.len() >= PAGE_ITEMS_MAX;
-            if is_full && !matches!(piece, Piece::Suspect(..)) {
+            if is_full && !matches!(piece, Piece::Marks(..)) {
                 page.next = Some(cursor);
                 break;
             }
@@ -378,9 +378,14 @@ impl Broker {
         if !is_v6 || self.is_one_of_several() {
             message.record.forget_redrive();
         }
-        let suspect = record.suspect().filter(|_| is_v6);
-        std::iter::once(Piece::Message(id, Box::new(message)))
-            .chain(suspect.map(|suspect| Piece::Suspect(id, record.id, suspect)))
+        let (suspect, is_replayed) = (record.suspect(), record.is_replayed());
+        let marks = (is_v6 && (suspect.is_some() || is_replayed)).then_some(Piece::Marks(
+            id,
+            record.id,
+            suspect,
+            is_replayed,
+        ));
+        std::iter::once(Piece::Message(id, Box::new(message))).chain(marks)
     }
 
     /// A shard does not know which of its exchanges move. The target ignores the others.
@@ -493,12 +498,8 @@ impl Broker {
                 Piece::ExchangeDedupId(id, entry) => self.import_exchange_dedup_id(id, entry),
                 Piece::Bucket(id, bucket) => self.import_bucket(id, &bucket),
                 Piece::Consumer(id, consumer) => self.import_consumer(id, consumer),
-                Piece::Suspect(id, message, suspect) => {
-                    // Only one partition has the message.
-                    let position = self.held(id).with_id(message).next_back();
-                    if let Some(position) = position {
-                        self.suspect(id, position, suspect);
-                    }
+                Piece::Marks(id, message, suspect, is_replayed) => {
+                    self.import_marks(id, message, suspect, is_replayed)
                 }
                 Piece::Turn(id, group, lead) => self.held_mut(id).set_turn(&group, lead),
                 Piece::Request(id, reply) => self.import_request(id, reply.map(Ok)),
@@ -583,6 +584,25 @@ impl Broker {
         }
     }
 
+    /// Every partition gets them, and one has the message.
+    fn import_marks(
+        &mut self,
+        queue: QueueId,
+        message: MessageId,
+        suspect: Option<Suspect>,
+        is_replayed: bool,
+    ) {
+        let Some(position) = self.held(queue).with_id(message).next_back() else {
+            return;
+        };
+        if let Some(suspect) = suspect {
+            self.suspect(queue, position, suspect);
+        }
+        if is_replayed {
+            self.mark_replayed(queue, position);
+        }
+    }
+
     fn import_request(&mut self, id: RequestId, outcome: Option<Outcome>) {
         let (admission, given_up) = self.requests.admit(id, self.now);
         for (client, sequence) in given_up {
@@ -654,8 +674,9 @@ impl Message {
                 history,
                 // It refers to the source's log.
                 arrived,
-                // It has a piece of its own.
+                // These have a piece of their own.
                 suspect,
+                is_replayed,
                 // These stay in the record.
                 redrive: _,
                 dedup_id: _,
@@ -666,7 +687,7 @@ impl Message {
                 dead_letter: _,
                 deaths: _,
             } = extra;
-            (*arrived, *suspect) = (None, None);
+            (*arrived, *suspect, *is_replayed) = (None, None, false);
             history.take()
         });
         Self {
@@ -728,7 +749,7 @@ impl Piece {
             | Self::Chunk(id, _)
             | Self::Bucket(id, _)
             | Self::Consumer(id, _)
-            | Self::Suspect(id, ..)
+            | Self::Marks(id, ..)
             | Self::Turn(id, ..)
             | Self::StreamHead(id, _) => Some(*id),
             Self::ExchangeDedupId(..) | Self::Request(..) | Self::Forgotten(_) => None,
@@ -759,7 +780,7 @@ impl Piece {
                     timed_out.paused_until = timed_out.paused_until.map(time);
                 }
             }
-            Self::Suspect(_, message, _) => *message = id(*message),
+            Self::Marks(_, message, ..) => *message = id(*message),
             Self::Totals(..)
             | Self::StreamHead(..)
             | Self::Turn(..)

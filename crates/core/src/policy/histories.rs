@@ -6,10 +6,11 @@ use std::cmp::Reverse;
 use super::{ApplyTo, Compiled, Policies, Policy, PolicyId, PolicyTable, QueueType, Steps, Subject as _};
 use crate::broker::Broker;
 use crate::command::Settings;
-use crate::ids::{QueueName, VhostName};
+use crate::ids::{Millis, QueueName, VhostName};
 use crate::limits::PATTERN_STEPS_MAX;
 use crate::outcome::Rejection;
 use crate::queue::invalid;
+use crate::version::MachineVersion;
 
 const KEEP_ACKED: &str = "keep_acked_ms";
 
@@ -51,7 +52,7 @@ impl Broker {
             let declared = settings.declared();
             let (policies, used) = self.matching_in(&table, vhost, name.as_str(), &*declared);
             steps += used;
-            steps >= PATTERN_STEPS_MAX || declared.under(policies).keeps_less_than(settings)
+            steps >= PATTERN_STEPS_MAX || declared.under(policies, self.version).keeps_less_than(settings)
         });
         shortened.map(|(name, _)| name)
     }
@@ -71,7 +72,7 @@ impl Broker {
             let Some(old) = others[id.kind as usize].take() else {
                 continue;
             };
-            if !settings.keeps_history() || settings.declared().under(others).keeps_history() {
+            if !settings.keeps_history() || settings.declared().under(others, self.version).keeps_history() {
                 continue;
             }
             let wins = (Reverse(*priority), &id.name) < (Reverse(old.priority), &old.id.name);
@@ -85,6 +86,41 @@ impl Broker {
                     old.id
                 );
                 return Err(invalid(KEEP_ACKED, problem));
+            }
+        }
+        Ok(())
+    }
+
+    /// A policy skips a queue whose type lacks one of its keys. So one more key must not take away a retention that the policy gives.
+    pub(super) fn check_keys_keep_retention(&self, new: &Compiled) -> Result<(), Rejection> {
+        let (policy, vhost) = (&*new.policy, new.policy.id.vhost.as_str());
+        let Some(old) = self.policies.get(vhost, policy.id.kind, &policy.id.name) else {
+            return Ok(());
+        };
+        let lost_types = QueueType::ALL.map(|it| old.policy.fits(it) && !policy.fits(it));
+        if self.version < MachineVersion::V6 || !lost_types.contains(&true) {
+            return Ok(());
+        }
+        let mut steps_left = PATTERN_STEPS_MAX;
+        for (name, settings) in self.queues_that_keep(&policy.id.vhost) {
+            let Policies { regular, operator } = self.policies.applied(vhost, settings);
+            let mut others = [regular.as_deref(), operator.as_deref()];
+            let is_in_force = others[policy.id.kind as usize]
+                .take()
+                .is_some_and(|it| it.id == policy.id);
+            let is_removal = policy.queue.keep_acked == Some(Millis(0)) && !settings.is_stream();
+            if is_in_force
+                && !is_removal
+                && !policy.fits(settings.type_of_queue())
+                && (settings.declared().under(others, self.version)).keeps_less_than(settings)
+                && (new.pattern.is_match_within(name.as_str(), &mut steps_left) || steps_left == 0)
+            {
+                let problem = format!(
+                    "queue {name} would lose kept messages, because a {} queue lacks one of these keys, and the policy would \
+                     skip it; leave that key out, or first give the queue a policy of its own",
+                    settings.type_of_queue().name()
+                );
+                return Err(invalid("definition", problem));
             }
         }
         Ok(())

@@ -68,7 +68,7 @@ impl Broker {
         let check_with = |policy: Option<&Compiled>| {
             let mut policies = applied;
             policies[id.kind as usize] = policy.map(|it| &*it.policy);
-            check(&declared.under(policies))
+            check(&declared.under(policies, self.version))
         };
         // Another policy can win only if the one in force changes, or if a sweep has yet to find it.
         let in_force = applied[id.kind as usize].map(|it| &it.id);

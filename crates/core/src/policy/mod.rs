@@ -139,7 +139,7 @@ impl Broker {
     pub(crate) fn under_policies<S: Subject>(&self, vhost: &str, name: &str, declared: S) -> S {
         match self.matching_policies(vhost, name, &declared).0 {
             [None, None] => declared,
-            policies => declared.under(policies),
+            policies => declared.under(policies, self.version),
         }
     }
 
@@ -206,6 +206,7 @@ impl Broker {
         self.check_partitioned_queues(&compiled)?;
         self.check_links_after(&policy.id, Some(&compiled))?;
         self.check_histories_stay(&compiled)?;
+        self.check_keys_keep_retention(&compiled)?;
         let is_new = self.policies.insert_compiled(compiled);
         self.policies.start_sweep(&policy.id);
         Ok(Reply::Created(is_new))
@@ -242,7 +243,8 @@ impl Broker {
         let mut steps = Steps::under(self.version);
         for name in self.placement_index.placed_queues_in(&policy.id.vhost) {
             let settings = &*self.held(self.names[name]).head.settings;
-            if let Err(rejection) = self.check_partitions(name, &settings.declared().under(policies))
+            if let Err(rejection) =
+                self.check_partitions(name, &settings.declared().under(policies, self.version))
                 && compiled.matches(name.as_str(), settings, &mut steps)
             {
                 return Err(rejection);

@@ -1,6 +1,6 @@
 //! Combines declared settings, a policy and an operator policy, as RabbitMQ does.
 //!
-//! - Of a limit, the smallest value applies.
+//! - Of a limit, the smallest value applies. From machine version 6 on, a regular policy replaces a stream's own retention.
 //! - The overflow of a classic queue is the declared one, and that of a quorum queue is the policy's.
 //! - For any other setting, the operator policy goes before the declared value, and that before the regular policy.
 //!
@@ -16,6 +16,7 @@ use crate::command::{
 };
 use crate::ids::PolicyName;
 use crate::rate_limit::{Rate, RateLimit};
+use crate::version::MachineVersion;
 
 /// What policies have changed in some settings. Persisted with those.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,7 +49,7 @@ pub(crate) trait Subject {
     /// The policy of this kind that was applied.
     fn policy(&self, kind: PolicyKind) -> Option<&PolicyName>;
     /// These declared settings under a regular policy and an operator policy.
-    fn under(&self, policies: [Option<&Policy>; 2]) -> Self;
+    fn under(&self, policies: [Option<&Policy>; 2], version: MachineVersion) -> Self;
 }
 
 macro_rules! subject {
@@ -104,10 +105,10 @@ macro_rules! subject {
                 self.overrides.as_ref()?.policies[kind as usize].as_ref()
             }
 
-            fn under(&self, policies: [Option<&Policy>; 2]) -> Self {
+            fn under(&self, policies: [Option<&Policy>; 2], version: MachineVersion) -> Self {
                 let (mut settings, mut overridden, mut by_operator) = (self.clone(), Vec::new(), Vec::new());
                 for policy in policies.into_iter().flatten() {
-                    let patch = self.taken_from(policy, &settings);
+                    let patch = self.taken_from(policy, &settings, version);
                     overridden.extend(patch.names());
                     if policy.id.kind == PolicyKind::Operator {
                         by_operator.extend(patch.names().map(str::to_owned));
@@ -181,14 +182,16 @@ impl Settings {
     }
 
     /// The part of a policy that takes effect. `self` is declared, and `current` includes the policies before this one.
-    fn taken_from(&self, policy: &Policy, current: &Self) -> SettingsPatch {
+    fn taken_from(&self, policy: &Policy, current: &Self, version: MachineVersion) -> SettingsPatch {
         let given = match self.is_stream() {
             true => Cow::Owned(policy.stream_patch()),
             false => Cow::Borrowed(&policy.queue),
         };
         let (declared, asked) = (self.declared_names(), current.patched(&given));
         let is_operator = policy.id.kind == PolicyKind::Operator;
+        let replaces_retention = self.is_stream() && !is_operator && version >= MachineVersion::V6;
         let wins = |name: &&str| match (*name, asked.limit(name)) {
+            ("max_age_ms" | "max_bytes", _) if replaces_retention => true,
             ("rate_burst", _) if loosens(current.queue_limit(), asked.queue_limit()) => false,
             ("group_rate_burst", _) if loosens(current.group_limit(), asked.group_limit()) => false,
             (_, limit @ Some(_)) => limit < current.limit(name) || !is_operator && !declared.contains(name),
@@ -264,7 +267,7 @@ impl ExchangeSettings {
         self.names_differing_from(&Self::default())
     }
 
-    fn taken_from(&self, policy: &Policy, current: &Self) -> ExchangeSettingsPatch {
+    fn taken_from(&self, policy: &Policy, current: &Self, _: MachineVersion) -> ExchangeSettingsPatch {
         let declared = self.declared_names();
         let wins = |name: &&str| policy.id.kind == PolicyKind::Operator || !declared.contains(name);
         current

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{PolicyId, PolicyKind, PolicyTable, Steps, Subject};
 use crate::broker::Broker;
-use crate::ids::{ExchangeName, PolicyName, QueueName, VhostName};
+use crate::ids::{ExchangeName, PolicyName, QueueId, QueueName, VhostName};
 use crate::limits::POLICY_WORK_PER_ENTRY;
 use crate::version::MachineVersion;
 
@@ -35,6 +35,14 @@ pub(crate) struct Sweep {
 }
 
 impl Broker {
+    /// Applies the regular policy of a queue again, in later entries.
+    pub(crate) fn apply_policy_again(&mut self, queue: QueueId) {
+        let head = &self.held(queue).head;
+        if let Some(policy) = self.policies.applied(head.name.vhost(), &*head.settings).regular {
+            self.policies.start_sweep(&policy.id);
+        }
+    }
+
     /// Whether the changes of policies up to this log index apply to all queues and exchanges of a vhost.
     #[must_use]
     pub fn has_applied_policies(&self, vhost: &VhostName, index: u64) -> bool {

@@ -120,6 +120,9 @@ pub(crate) struct Extra {
     /// Set while it is a [suspect](crate::poison). Persisted by itself.
     #[serde(skip)]
     pub(crate) suspect: Option<Box<Suspect>>,
+    /// It was replayed from the history of its own queue, so its ack does not enter that history. Persisted by itself.
+    #[serde(skip)]
+    pub(crate) is_replayed: bool,
 }
 
 impl Record {
@@ -171,6 +174,18 @@ impl Record {
     /// None unless it is a [suspect](crate::poison).
     pub(crate) fn suspect(&self) -> Option<Suspect> {
         self.extra.as_ref()?.suspect.as_deref().copied()
+    }
+
+    pub(crate) fn is_replayed(&self) -> bool {
+        self.extra.as_ref().is_some_and(|extra| extra.is_replayed)
+    }
+
+    /// Forgets what holds only in the queue that it has left.
+    pub(crate) fn leave_queue(&mut self) {
+        if let Some(extra) = &mut self.extra {
+            extra.is_replayed = false;
+        }
+        self.clear_suspicion();
     }
 
     pub(crate) fn clear_suspicion(&mut self) {

@@ -230,7 +230,7 @@ impl Broker {
         self.check_scope(name.vhost(), &[Some(target.vhost())])?;
         match target {
             Target::Queue(queue) => self.queue_id(queue).map(drop),
-            Target::Import(_) | Target::Replay(_) => {
+            Target::Import(_) | Target::Replay(_) | Target::Replayed { .. } => {
                 Err(invalid("queue", "a schedule does not import".to_owned()))
             }
             Target::Exchange { name, .. } | Target::ExchangeWithKeys { name, .. } => {

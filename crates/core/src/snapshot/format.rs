@@ -191,6 +191,8 @@ pub(super) enum Frame<'a> {
     AwaitedConsumers(Cow<'a, AwaitedConsumers>),
     /// Of the queue before it.
     TtlExtensions(Cow<'a, [TtlExtension]>),
+    /// The position of a replayed message of the queue before it.
+    Replayed(u64),
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

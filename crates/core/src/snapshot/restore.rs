@@ -363,6 +363,10 @@ impl Restoring {
                 let record = self.queue().and_then(|queue| queue.records.get_mut(position));
                 record.is_some_and(|record| record.extra_mut().suspect.replace(Box::new(suspect)).is_none())
             }
+            Frame::Replayed(position) => {
+                let record = self.queue().and_then(|queue| queue.records.get_mut(position));
+                record.is_some_and(|record| !std::mem::replace(&mut record.extra_mut().is_replayed, true))
+            }
             Frame::SuspectsWait(wait) => self
                 .queue()
                 .is_some_and(|queue| queue.suspects_wait.replace(wait).is_none()),

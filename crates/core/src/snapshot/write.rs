@@ -74,6 +74,9 @@ impl Snapshot {
                     if let Some(in_token) = record.lease().and_then(|lease| lease.token_position) {
                         writer.frame(&Frame::TokenPosition(position, in_token))?;
                     }
+                    if record.is_replayed() {
+                        writer.frame(&Frame::Replayed(position))?;
+                    }
                     if let Some(suspect) = record.suspect() {
                         writer.frame(&Frame::Suspect(position, suspect))?;
                     }

@@ -35,6 +35,7 @@ use crate::effect::DeadLetter;
 use crate::history::History;
 use crate::ids::{MessageId, QueueId, Timestamp};
 use crate::queue::{Page, Pages, Queue, Record, Tally};
+use crate::wall_time::WallOffset;
 
 /// The stream or the history of a queue. `head`, `packed` and `loose` are its state, and the rest are indexes.
 ///
@@ -104,6 +105,26 @@ pub struct Letter {
     pub history: Option<History>,
 }
 
+impl Letter {
+    fn with_times(mut self, convert: impl Fn(Timestamp) -> Timestamp) -> Self {
+        let deaths = self.history.iter_mut().flat_map(|it| &mut it.deaths);
+        for at in deaths
+            .map(|death| &mut death.at)
+            .chain([&mut self.dead_letter.at])
+        {
+            *at = convert(*at);
+        }
+        self
+    }
+
+    /// Makes a replayed message the dead letter that its original was.
+    pub(crate) fn give_to(&self, record: &mut Record, offset: WallOffset) {
+        let Self { dead_letter, history } = self.clone().with_times(|at| offset.to_cluster(at));
+        let extra = record.extra_mut();
+        (extra.dead_letter, extra.history) = (Some(dead_letter), history.map(Box::new));
+    }
+}
+
 impl Chunk {
     /// The offset of its first message.
     #[must_use]
@@ -140,12 +161,8 @@ impl Broker {
         let wall = |time| self.wall_offset.to_wall(time);
         let content = record.content();
         let letter = record.extra.and_then(|extra| {
-            let (mut dead_letter, mut history) = (extra.dead_letter?, extra.history.map(|it| *it));
-            let deaths = history.iter_mut().flat_map(|it| &mut it.deaths);
-            for at in deaths.map(|death| &mut death.at).chain([&mut dead_letter.at]) {
-                *at = wall(*at);
-            }
-            Some(Box::new(Letter { dead_letter, history }))
+            let (dead_letter, history) = (extra.dead_letter?, extra.history.map(|it| *it));
+            Some(Box::new(Letter { dead_letter, history }.with_times(wall)))
         });
         let details = Details {
             entered_at: wall(self.now),
@@ -163,6 +180,13 @@ impl Broker {
             details: Some(details),
         };
         self.append_chunk(id, chunk);
+    }
+
+    /// Notes that the history of a queue has the original of the message at this position. A stream has no such record.
+    pub(crate) fn mark_replayed(&mut self, id: QueueId, position: u64) {
+        if let Some(record) = self.held_mut(id).records.get_mut(position) {
+            record.extra_mut().is_replayed = true;
+        }
     }
 
     /// Appends a chunk that a move brings. A stream keeps its offsets, and the histories of several partitions become one.

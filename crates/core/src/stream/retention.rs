@@ -1,16 +1,17 @@
 //! Retention: removes the oldest chunks of a stream, a limited number in each entry.
 //!
 //! The limits on age and size are what a stream keeps at least. A chunk goes when its newest message is too old, or when the
-//! later chunks alone reach the size. A trim is exact.
+//! later chunks alone reach the size and waiting readers have had a moment to get it. A trim is exact.
 
 use super::{Chunk, Stream};
 use crate::broker::Broker;
 use crate::command::Settings;
 use crate::deadlines::Due;
 use crate::ids::{Millis, QueueId, QueueName, Timestamp};
-use crate::limits::{CHUNKS_REMOVED_PER_ENTRY_MAX, RETENTION_SWEEP};
+use crate::limits::{CHUNKS_REMOVED_PER_ENTRY_MAX, RETENTION_GRACE, RETENTION_GRACE_BYTES, RETENTION_SWEEP};
 use crate::outcome::{Outcome, Rejection, RemovalReason, Reply};
 use crate::queue::{Queue, Tally};
+use crate::version::MachineVersion;
 
 /// The deadline of work that an entry has left for the next.
 const OVERDUE: Timestamp = Timestamp(0);
@@ -36,6 +37,12 @@ impl Broker {
         Ok(Reply::Purged { count })
     }
 
+    /// Whether this group has a stream of that name that removes a message for each that it takes.
+    #[must_use]
+    pub fn is_stream_at_its_limit(&self, name: &QueueName) -> bool {
+        self.names.get(name).and_then(|id| self.held(*id).stream_room()) == Some(0)
+    }
+
     /// After a change of a queue: applies the retention of its stream, if it has one, and updates the indexes.
     #[inline]
     pub(crate) fn follow_stream(&mut self, id: QueueId) {
@@ -51,7 +58,7 @@ impl Broker {
         }
         while self.removed_chunks < CHUNKS_REMOVED_PER_ENTRY_MAX
             && !self.held(id).is_sealed()
-            && let Some((at, removal)) = self.held(id).next_removal()
+            && let Some((at, removal)) = self.held(id).next_removal(self.version)
             && at <= self.now
         {
             let (tally, chunk) = self.stream_mut(id).remove_oldest(removal);
@@ -82,7 +89,7 @@ impl Broker {
 
     /// Enters a stream into the deadlines, and among those that wait for a block.
     pub(crate) fn index_stream(&mut self, id: QueueId) {
-        let deadline = self.held(id).retention_deadline();
+        let deadline = self.held(id).retention_deadline(self.version);
         let stream = self.stream_mut(id);
         let before = std::mem::replace(&mut stream.deadline, deadline);
         match stream.is_packable() {
@@ -111,23 +118,36 @@ impl Broker {
 }
 
 impl Queue {
-    pub(crate) fn retention_deadline(&self) -> Option<Timestamp> {
-        Some(self.next_removal()?.0)
+    pub(crate) fn retention_deadline(&self, version: MachineVersion) -> Option<Timestamp> {
+        Some(self.next_removal(version)?.0)
     }
 
     /// When the oldest chunk goes, and how that counts.
-    fn next_removal(&self) -> Option<(Timestamp, RemovalReason)> {
-        let stream = self.stream.as_ref()?;
-        let (first, (age_max, bytes_max)) = (stream.first()?, self.head.settings.retention());
-        let later = stream.tally.minus(first.tally());
+    fn next_removal(&self, version: MachineVersion) -> Option<(Timestamp, RemovalReason)> {
+        let (stream, settings) = (self.stream.as_ref()?, &self.head.settings);
+        let (first, (age_max, bytes_max)) = (stream.first()?, settings.retention());
         if first.offset < stream.head.trimmed_before {
-            Some((OVERDUE, RemovalReason::Deleted))
-        } else if later.count > 0 && bytes_max.is_some_and(|max| later.bytes >= max) {
-            Some((OVERDUE, RemovalReason::Dropped))
-        } else {
-            let at = first.at.after(age_max?).rounded_up(RETENTION_SWEEP);
-            Some((at, RemovalReason::Expired))
+            return Some((OVERDUE, RemovalReason::Deleted));
         }
+        let later = stream.tally.minus(first.tally());
+        let has_grace = version >= MachineVersion::V6 && settings.is_stream();
+        match bytes_max.and_then(|max| later.bytes.checked_sub(max)) {
+            Some(excess) if later.count > 0 && has_grace && excess < RETENTION_GRACE_BYTES => {
+                Some((first.at.after(RETENTION_GRACE), RemovalReason::Dropped))
+            }
+            Some(_) if later.count > 0 => Some((OVERDUE, RemovalReason::Dropped)),
+            _ => {
+                let at = first.at.after(age_max?).rounded_up(RETENTION_SWEEP);
+                Some((at, RemovalReason::Expired))
+            }
+        }
+    }
+
+    /// The bytes by which a stream may still grow before its retention makes room. None without such a limit.
+    pub(crate) fn stream_room(&self) -> Option<u64> {
+        let settings = &self.head.settings;
+        let max = settings.retention().1.filter(|_| settings.is_stream())?;
+        Some(max.saturating_sub(self.streamed().bytes))
     }
 }
 

@@ -4,9 +4,14 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_core::command::{Command, NewMessage, Operation, Publish, Selector, SettingsPatch, Verdict};
+use quorate_core::command::{
+    Command, NewMessage, Operation, Publish, Selector, SettingsPatch, Target, Verdict,
+};
 use quorate_core::ids::{MessageId, Millis, ShardId, Timestamp};
-use quorate_core::limits::{BLOCK_MESSAGES_MAX, CHUNKS_REMOVED_PER_ENTRY_MAX, PUBLISH_MESSAGES_MAX};
+use quorate_core::limits::{
+    BLOCK_MESSAGES_MAX, CHUNKS_REMOVED_PER_ENTRY_MAX, PUBLISH_MESSAGES_MAX, RETENTION_GRACE,
+    RETENTION_GRACE_BYTES,
+};
 use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::placement::ShardChange;
 use quorate_core::policy::{Policy, QueueType};
@@ -30,6 +35,11 @@ impl Log {
         let contents = self.next_contents(count, bytes);
         let applied = self.apply_with(Command::Publish(publish), &contents);
         assert!(applied.outcomes[0].is_ok(), "{:?}", applied.outcomes);
+    }
+
+    fn pass_grace(&mut self) {
+        self.now += RETENTION_GRACE.0;
+        self.run(Command::Tick);
     }
 
     /// Contents for the next entry.
@@ -274,6 +284,7 @@ fn a_policy_applies_to_a_stream_only_if_a_stream_has_all_its_keys() {
         unsupported_by: vec![QueueType::Classic, QueueType::Quorum],
         ..policy("streams", "", patch!(ready_bytes_max: Some(200)))
     });
+    log.pass_grace();
     assert_eq!(offsets(&log, "events"), [1, 2]);
     assert_eq!(["events", "jobs"].map(|it| log.settings(it).length_max), [0, 1]);
     log.now += 5_000;
@@ -285,7 +296,7 @@ fn a_policy_applies_to_a_stream_only_if_a_stream_has_all_its_keys() {
 fn either_byte_limit_of_a_policy_becomes_the_one_limit_of_a_stream() {
     let mut log = Log::new();
     log.declare("events", stream(patch!(bytes_max: 500)));
-    for (bytes_max, ready_bytes_max, expected) in [(0, 200, 200), (100, 200, 100), (0, 0, 1), (0, 900, 500)] {
+    for (bytes_max, ready_bytes_max, expected) in [(0, 200, 200), (100, 200, 100), (0, 0, 1), (0, 900, 900)] {
         let limits = patch!(bytes_max: bytes_max, ready_bytes_max: Some(ready_bytes_max));
         log.set(policy("all", "", limits));
         let settings = log.settings("events");
@@ -309,6 +320,7 @@ fn a_history_in_a_shared_policy_leaves_streams_their_retention() {
         ..with_history()
     };
     log.set(policy("all", "", shared));
+    log.pass_grace();
     assert_eq!(offsets(&log, "events"), [1, 2]);
     assert!(!log.settings("events").keeps_history());
 
@@ -321,6 +333,84 @@ fn a_history_in_a_shared_policy_leaves_streams_their_retention() {
         matches!(refused, Err(Rejection::InvalidArgument { .. })),
         "{refused:?}"
     );
+}
+
+#[test]
+fn a_policy_raises_the_retention_of_a_stream_once_the_version_is_6() {
+    let mut log = Log::at(MachineVersion::V5);
+    log.declare("events", stream(patch!(bytes_max: 500, max_age: Millis(1_000))));
+    log.set(policy("all", "", patch!(bytes_max: 900, max_age: Millis(9_000))));
+    let retention = |log: &Log| (log.settings("events").bytes_max, log.settings("events").max_age.0);
+    assert_eq!(retention(&log), (500, 1_000));
+    log.run(Command::Upgrade {
+        to: MachineVersion::V6,
+    });
+    log.run(Command::Tick);
+    assert_eq!(retention(&log), (900, 9_000));
+}
+
+#[test]
+fn one_more_key_does_not_take_a_policy_from_the_queues_that_keep_messages_by_it() {
+    for (settings, kept, unsupported_by) in [
+        (
+            patch!(queue_type: QueueType::Classic),
+            with_history(),
+            QueueType::Classic,
+        ),
+        (
+            stream(patch!(bytes_max: 500)),
+            patch!(bytes_max: 900),
+            QueueType::Quorum,
+        ),
+    ] {
+        let mut log = Log::new();
+        log.declare("jobs", settings);
+        log.set(policy("kept", "^jobs$", kept.clone()));
+        let mut set = |pattern| {
+            log.outcome(Command::SetPolicy(Box::new(Policy {
+                unsupported_by: vec![unsupported_by],
+                ..policy("kept", pattern, kept.clone())
+            })))
+        };
+        let refused = set("^jobs$");
+        assert!(
+            matches!(refused, Err(Rejection::InvalidArgument { .. })),
+            "{refused:?}"
+        );
+        set("^others$").expect("another pattern is a documented way to end it");
+    }
+}
+
+#[test]
+fn a_stream_keeps_only_so_many_bytes_for_its_waiting_readers() {
+    let mut log = Log::new();
+    log.declare("events", stream(patch!(bytes_max: 1)));
+    log.append("events", 24, 1 << 20);
+    assert_eq!(log.extent("events").bytes, RETENTION_GRACE_BYTES + (1 << 20));
+    log.pass_grace();
+    assert_eq!(log.extent("events").messages, 1);
+}
+
+#[test]
+fn a_history_does_not_keep_the_replays_of_its_own_messages() {
+    let mut log = Log::new();
+    log.declare("jobs", with_history());
+    log.declare("again", with_history());
+    let source = log.broker.queue_named(&queue("jobs")).unwrap();
+    for (name, kept) in [("jobs", 0), ("again", 1)] {
+        let (queue, letters) = (queue(name), BTreeMap::new());
+        let target = Target::Replayed {
+            queue,
+            source,
+            letters,
+        };
+        let messages = vec![NewMessage::default()];
+        log.run(Command::Publish(Publish { target, messages }));
+        log.broker = support::restored(&log.broker);
+        let leased = log.get(name).unwrap();
+        log.settle(&[leased], &Verdict::Ack);
+        assert_eq!(log.extent(name).messages, kept, "{name}");
+    }
 }
 
 #[test]

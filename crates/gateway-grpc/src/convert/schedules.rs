@@ -80,7 +80,10 @@ pub(crate) fn schedule_info(view: ScheduleView) -> v1::ScheduleInfo {
         Timing::Cron { expression, zone } => (wire.cron, wire.zone) = (expression, zone),
     }
     match &schedule.definition.publish.target {
-        Target::Queue(name) | Target::Import(name) | Target::Replay(name) => wire.queue = name.to_string(),
+        Target::Queue(name)
+        | Target::Import(name)
+        | Target::Replay(name)
+        | Target::Replayed { queue: name, .. } => wire.queue = name.to_string(),
         Target::Exchange { name, mandatory } => {
             (wire.exchange, wire.mandatory) = (name.to_string(), *mandatory);
         }

@@ -217,7 +217,7 @@ fn keep_content_type(headers: &HeaderMap, content: &mut Content) -> Result<()> {
 }
 
 /// The standard has the key in quotes, and most clients leave them out.
-fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>> {
+pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>> {
     let Some(key) = headers.get("idempotency-key") else {
         return Ok(None);
     };

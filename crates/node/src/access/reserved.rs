@@ -109,7 +109,10 @@ impl Rights<'_> {
                 ..
             } => check(queue),
             _ => (authorized_publishes(command).iter()).try_for_each(|publish| match &publish.target {
-                Target::Queue(queue) | Target::Import(queue) | Target::Replay(queue) => check(queue),
+                Target::Queue(queue)
+                | Target::Import(queue)
+                | Target::Replay(queue)
+                | Target::Replayed { queue, .. } => check(queue),
                 _ => Ok(()),
             }),
         }

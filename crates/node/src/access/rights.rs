@@ -393,7 +393,7 @@ impl Rights<'_> {
 
     fn publish(&self, publish: &Publish) -> Checked {
         match &publish.target {
-            Target::Queue(queue) | Target::Replay(queue) => {
+            Target::Queue(queue) | Target::Replay(queue) | Target::Replayed { queue, .. } => {
                 self.write_to_queue(queue.vhost(), queue.as_str())
             }
             // It may claim any exchange and any `user_id`.

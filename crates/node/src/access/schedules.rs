@@ -79,7 +79,10 @@ impl Rights<'_> {
                     })
                 })
             }
-            Target::Queue(queue) | Target::Import(queue) | Target::Replay(queue) => self.check(action, queue),
+            Target::Queue(queue)
+            | Target::Import(queue)
+            | Target::Replay(queue)
+            | Target::Replayed { queue, .. } => self.check(action, queue),
             Target::Exchange { name, .. } | Target::ExchangeWithKeys { name, .. } => {
                 let may = |action| self.topic(action, name, publish.routing_keys()).is_ok();
                 let has_keys = || match action {

@@ -402,7 +402,10 @@ fn ms(span: Option<Millis>) -> Option<u64> {
 
 fn target(target: &Target) -> Object {
     match target {
-        Target::Queue(name) | Target::Import(name) | Target::Replay(name) => object! { queue: text(name) },
+        Target::Queue(name)
+        | Target::Import(name)
+        | Target::Replay(name)
+        | Target::Replayed { queue: name, .. } => object! { queue: text(name) },
         Target::Exchange { name, .. } | Target::ExchangeWithKeys { name, .. } => {
             object! { exchange: text(name) }
         }

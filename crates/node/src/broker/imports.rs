@@ -37,7 +37,7 @@ impl ImportLocks {
 
 /// The queue of an import or a replay, if it has several partitions and drops its oldest messages when it is full.
 pub(super) fn queue_that_drops(groups: &Groups, target: &Target) -> Option<QueueView> {
-    let (Target::Import(name) | Target::Replay(name)) = target else {
+    let (Target::Import(name) | Target::Replay(name) | Target::Replayed { queue: name, .. }) = target else {
         return None;
     };
     let queue = groups.look_at_root(|state| state.queue(name))?;

@@ -9,10 +9,12 @@ use std::fmt;
 use std::str::FromStr;
 
 use futures_util::future::BoxFuture;
+use quorate_core::MachineVersion;
 use quorate_core::browse::Filter;
 use quorate_core::command::Target;
 use quorate_core::ids::{QueueId, QueueName, RequestId, ShardId, Timestamp};
 use quorate_core::outcome::Rejection;
+use quorate_core::placement::partition_of_key;
 use quorate_core::stream::Start;
 
 use super::Broker;
@@ -75,7 +77,8 @@ pub struct ReplayCursor {
     arrival: u64,
     /// The wall times of its filter, or 0. They are here so that a relative time does not move with a continued replay.
     times: [u64; 2],
-    /// The next offset and the end in each partition.
+    /// The next offset and the end in each partition. A target with several partitions repeats that list for each of them: such a *pass*
+    /// selects only the messages of one, so that each publish is a full batch.
     partitions: Vec<[u64; 2]>,
 }
 
@@ -144,12 +147,13 @@ impl Broker {
                 self.groups().known_groups_of(name),
                 (cursor.queue, cursor.arrival),
             );
-            let check = |partitions| match known == (queue, arrival()) && partitions == shards.len() {
-                true => Ok(()),
-                false => Err(invalid_cursor(
-                    "its queue is another one, or has moved since; start the replay again",
-                )),
-            };
+            let check =
+                |partitions: usize| match known == (queue, arrival()) && partitions % shards.len() == 0 {
+                    true => Ok(()),
+                    false => Err(invalid_cursor(
+                        "its queue is another one, or has moved since; start the replay again",
+                    )),
+                };
             check(cursor.partitions.len())?;
             let (messages, has_missed) = kept.next_messages(&replay, &shards, &mut cursor).await?;
             check(cursor.partitions.len())?;
@@ -162,10 +166,8 @@ impl Broker {
             // Nothing may fail after the publish, or the call would count as refused.
             let replayed = kept.with_cursor(name, cursor, replayed).await?;
             if !replay.is_dry_run && !messages.is_empty() {
-                let (target, messages) = (
-                    Target::Replay(to.clone()),
-                    messages.into_iter().map(republication).collect(),
-                );
+                let target = kept.replay_target(to, queue, &messages);
+                let messages = messages.into_iter().map(republication).collect();
                 let (_, published) = self.publish(Publish { id, target, messages }).await?;
                 // This is a retry, and its first attempt had other messages, because the target had other partitions.
                 if published.ids.len() as u64 != replayed.messages {
@@ -184,6 +186,23 @@ impl Broker {
 }
 
 impl Kept<'_> {
+    fn has_version_6(&self) -> bool {
+        self.groups().root().machine_version() >= MachineVersion::V6
+    }
+
+    fn replay_target(&self, to: &QueueName, source: QueueId, messages: &[StreamMessage]) -> Target {
+        let letters = (0..).zip(messages);
+        let letters = letters.filter_map(|(place, message)| Some((place, *message.details.letter.clone()?)));
+        match self.has_version_6() {
+            true => Target::Replayed {
+                queue: to.clone(),
+                source,
+                letters: letters.collect(),
+            },
+            false => Target::Replay(to.clone()),
+        }
+    }
+
     /// The times of a filter, as a cursor has them.
     fn wall_times(&self, filter: &Filter) -> [u64; 2] {
         [filter.published_from, filter.published_before].map(|at| self.groups().wall_offset().show(at))
@@ -200,6 +219,16 @@ impl Kept<'_> {
         for partition in 0..self.groups().known_groups_of(&replay.queue).len() {
             let (offset, extent) = seek(self.requester, (&replay.queue, queue), partition, start).await?;
             partitions.push([offset, extent.next_offset]);
+        }
+        // The groups of a queue in the same placement are in their partitions already. Earlier releases know only one pass.
+        let targets = self
+            .groups()
+            .known_groups_of(replay.to.as_ref().unwrap_or(&replay.queue));
+        if targets != self.groups().known_groups_of(&replay.queue)
+            && !replay.is_dry_run
+            && self.has_version_6()
+        {
+            partitions = partitions.repeat(targets.len());
         }
         Ok(ReplayCursor {
             selection: replay.selection(),
@@ -225,9 +254,20 @@ impl Kept<'_> {
             published_before,
             ..replay.filter.clone()
         };
-        let mut partitions = Partition::all(shards).zip(&mut cursor.partitions);
-        let Some((partition, [next, end])) = partitions.find(|(_, [next, end])| next < end) else {
+        // The pass that is furthest behind goes next, so that retention does not overtake the later ones.
+        let passes = cursor.partitions.len() / shards.len();
+        let sources = Vec::from_iter(Partition::all(shards));
+        let unfinished = (cursor.partitions.iter_mut().enumerate()).filter(|(_, [next, end])| next < end);
+        let Some((place, [next, end])) =
+            unfinished.min_by_key(|(place, [next, _])| (place % shards.len(), *next))
+        else {
             return Ok((Vec::new(), false));
+        };
+        let (partition, pass) = (sources[place % shards.len()], place / shards.len());
+        // It does not depend on the target, which may move between two calls.
+        let is_of_pass = |message: &StreamMessage| match message.content.group.as_bytes() {
+            [] => pass == 0,
+            group => partition_of_key(group, passes) == pass,
         };
         let to = replay.to.as_ref().unwrap_or(&replay.queue);
         let placement = self
@@ -249,14 +289,16 @@ impl Kept<'_> {
                 return Ok((selected, has_missed));
             }
             for message in page.messages {
-                if self.selects(&filter, &replay.headers, partition, &message) {
+                if is_of_pass(&message) && self.selects(&filter, &replay.headers, partition, &message) {
                     // No publish spans two partitions.
                     let group = Some(message.content.group.as_bytes()).filter(|it| !it.is_empty());
                     let shard = placement
                         .as_ref()
                         .zip(group)
                         .map(|(it, key)| it.shard_of_key(key));
-                    bytes += message.content_bytes as usize;
+                    let letter = message.details.letter.as_ref();
+                    bytes += message.content_bytes as usize
+                        + letter.map_or(0, |letter| wire::encode(letter).len());
                     let fits =
                         bytes <= PUBLISH_BYTES_MAX && shard.is_none_or(|it| *target.get_or_insert(it) == it);
                     if !fits && !selected.is_empty() && !replay.is_dry_run {
@@ -279,19 +321,24 @@ impl Kept<'_> {
         cursor: ReplayCursor,
         mut replayed: Replayed,
     ) -> Result<Replayed, BrokerError> {
-        let mut has_more = false;
-        for (partition, offsets) in cursor
-            .partitions
-            .iter()
-            .enumerate()
-            .filter(|(_, [next, end])| next < end)
-        {
-            let lags = self
-                .requester
-                .stream_lags((name, cursor.queue), partition, offsets.to_vec())
-                .await?;
-            replayed.remaining += lags[0].saturating_sub(lags[1]);
-            has_more = true;
+        let (sources, mut has_more) = (self.groups().known_groups_of(name).len(), false);
+        let passes = (cursor.partitions.len() / sources).max(1) as u64;
+        for partition in 0..sources {
+            let of_passes = cursor.partitions.iter().skip(partition).step_by(sources);
+            let offsets = Vec::from_iter(of_passes.filter(|[next, end]| next < end).flatten().copied());
+            if !offsets.is_empty() {
+                let lags = self
+                    .requester
+                    .stream_lags((name, cursor.queue), partition, offsets)
+                    .await?;
+                let unread = lags
+                    .as_chunks()
+                    .0
+                    .iter()
+                    .map(|[from_next, from_end]| from_next.saturating_sub(*from_end));
+                replayed.remaining += unread.sum::<u64>().div_ceil(passes);
+                has_more = true;
+            }
         }
         replayed.next = has_more.then_some(cursor);
         Ok(replayed)

@@ -91,34 +91,31 @@ impl Member {
         {
             return Ok(());
         }
-        self.groups.look_at_root(|state| {
-            for queue in command
-                .publishes()
-                .iter()
-                .flat_map(|publish| destinations(state, publish))
-            {
-                let mut owners = state
-                    .settings(&queue)
-                    .into_iter()
-                    .flat_map(|it| QuotaOwner::of_queue(&queue, it));
-                if let Some((owner, max)) = owners.find_map(|owner| full.iter().find(|(of, _)| *of == owner))
-                {
-                    let limit = format!("the quota of {owner} is {max} bytes");
-                    return Err(Rejection::QueueFull {
-                        queue: queue.clone(),
-                        limit,
-                    }
-                    .into());
-                }
-            }
-            Ok(())
-        })
+        let refused = self.groups.look_at_root(|state| {
+            let queues = (command.publishes().iter()).flat_map(|publish| destinations(state, publish));
+            Vec::from_iter(queues.filter_map(|queue| {
+                let mut owners = QuotaOwner::of_queue(&queue, state.settings(&queue)?);
+                let (owner, max) = owners.find_map(|owner| full.iter().find(|(of, _)| *of == owner))?;
+                drop(owners);
+                Some((queue, format!("the quota of {owner} is {max} bytes")))
+            }))
+        });
+        let grows = |(queue, _): &(QueueName, String)| {
+            !(self.consensus()).with_state(|state| state.is_stream_at_its_limit(queue))
+        };
+        match refused.into_iter().find(grows) {
+            Some((queue, limit)) => Err(Rejection::QueueFull { queue, limit }.into()),
+            None => Ok(()),
+        }
     }
 }
 
 fn destinations(state: &State, publish: &Publish) -> Vec<QueueName> {
     let name = match &publish.target {
-        Target::Queue(queue) | Target::Import(queue) | Target::Replay(queue) => return vec![queue.clone()],
+        Target::Queue(queue)
+        | Target::Import(queue)
+        | Target::Replay(queue)
+        | Target::Replayed { queue, .. } => return vec![queue.clone()],
         Target::Exchange { name, .. } | Target::ExchangeWithKeys { name, .. } => name,
     };
     let routes = publish.messages.iter().filter_map(|message| {

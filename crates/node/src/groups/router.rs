@@ -293,9 +293,10 @@ impl<'a> Route<'a> {
         mut routing_keys: impl Iterator<Item = &'k str>,
     ) -> Result<(), Rejection> {
         match target {
-            Target::Queue(queue) | Target::Import(queue) | Target::Replay(queue) => {
-                self.add_queue(state, queue)
-            }
+            Target::Queue(queue)
+            | Target::Import(queue)
+            | Target::Replay(queue)
+            | Target::Replayed { queue, .. } => self.add_queue(state, queue),
             Target::Exchange { name, .. } | Target::ExchangeWithKeys { name, .. } => {
                 if name.as_str() == DEFAULT_EXCHANGE {
                     let add =

@@ -4,13 +4,16 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::Path;
+use axum::http::HeaderMap;
 use futures_util::StreamExt as _;
 use quorate_client::{Error, Replay, Replayed};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep_until};
 use utoipa::ToSchema;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::filter::Filter;
+use crate::api::publish::idempotency_key;
 use crate::api::{Answer, Routes, routes};
 use crate::caller::Caller;
 use crate::input::{Input, With as _};
@@ -52,10 +55,14 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Publish the messages of a history or a stream again, for about a second. Repeat it with the answer's `cursor` until that is null.
-#[utoipa::path(post, path = "/api/v1/queues/{queue}/replay", request_body = ReplayInput)]
+#[utoipa::path(
+    post, path = "/api/v1/queues/{queue}/replay", request_body = ReplayInput,
+    params(("Idempotency-Key" = Option<String>, Header, description = "A repeated step with the same key and cursor publishes nothing twice.")),
+)]
 async fn replay(
     Caller(client): Caller,
     Path(queue): Path<String>,
+    headers: HeaderMap,
     Input(input): Input<ReplayInput>,
 ) -> Answer<ReplayStep> {
     for (field, is_empty) in [
@@ -70,6 +77,8 @@ async fn replay(
         }
     }
     let (is_first, start) = (input.cursor.is_none(), Instant::now());
+    let key = idempotency_key(&headers)?.zip(input.cursor.as_ref());
+    let key = key.map(|(key, cursor)| xxh3_64(format!("{key} {cursor}").as_bytes()));
     let mut progress = client
         .replay(queue)
         .filter(input.filter.unwrap_or_default().checked()?.into())
@@ -77,6 +86,7 @@ async fn replay(
         .with(input.max, Replay::max)
         .with(input.rate, Replay::rate)
         .with(input.cursor, Replay::resume)
+        .with(key, Replay::idempotency_key)
         .with_flag(input.dry_run, Replay::dry_run)
         .progress();
     let mut done = Replayed::default();

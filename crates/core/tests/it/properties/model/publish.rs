@@ -145,7 +145,10 @@ impl Model {
                 (None, vec![vec![queue]; messages.len()])
             }
             Target::Exchange { name, .. } => (Some(name), self.route_all(name, messages, false)?),
-            Target::ExchangeWithKeys { .. } | Target::Import(_) | Target::Replay(_) => {
+            Target::ExchangeWithKeys { .. }
+            | Target::Import(_)
+            | Target::Replay(_)
+            | Target::Replayed { .. } => {
                 unreachable!("random logs have none")
             }
         };

@@ -122,7 +122,10 @@ impl Model {
             return Err(invalid());
         }
         match &publish.target {
-            Target::Queue(name) | Target::Import(name) | Target::Replay(name) => self.queue(name).map(drop),
+            Target::Queue(name)
+            | Target::Import(name)
+            | Target::Replay(name)
+            | Target::Replayed { queue: name, .. } => self.queue(name).map(drop),
             Target::Exchange { name, .. } | Target::ExchangeWithKeys { name, .. } => {
                 self.exchange(name).map(drop)
             }

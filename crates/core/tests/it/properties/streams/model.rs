@@ -82,7 +82,10 @@ impl Model {
             _ => {}
         }
         for (id, stream) in &mut self.streams {
-            stream.retain(broker.settings(broker.name_of_queue(*id).unwrap()).unwrap(), now);
+            let settings = broker.settings(broker.name_of_queue(*id).unwrap()).unwrap();
+            let has_grace =
+                settings.is_stream() && broker.machine_version() >= quorate_core::MachineVersion::V6;
+            stream.retain(settings, now, if has_grace { 1_000 } else { 0 });
         }
     }
 
@@ -210,17 +213,19 @@ impl Stream {
         self.units.insert(first, block);
     }
 
-    fn retain(&mut self, settings: &Settings, now: u64) {
+    fn retain(&mut self, settings: &Settings, now: u64, grace_ms: u64) {
         let (age_max, bytes_max) = match settings.is_stream() {
             true => (settings.max_age.0, settings.bytes_max),
             false if settings.keep_acked.0 == 0 => return self.units.clear(),
             false => (settings.keep_acked.0, settings.keep_bytes),
         };
         while let Some(oldest) = self.units.first() {
-            let expires_at =
-                (oldest.messages.last().unwrap().entered_at + age_max).next_multiple_of(SWEEP_MS);
+            let entered_at = oldest.messages.last().unwrap().entered_at;
+            let expires_at = (entered_at + age_max).next_multiple_of(SWEEP_MS);
+            let is_too_large = bytes_max > 0 && self.bytes() - oldest.bytes >= bytes_max;
             let reason = match () {
-                () if bytes_max > 0 && self.bytes() - oldest.bytes >= bytes_max => RemovalReason::Dropped,
+                () if is_too_large && grace_ms > 0 && now < entered_at + grace_ms => return,
+                () if is_too_large => RemovalReason::Dropped,
                 () if age_max > 0 && expires_at <= now => RemovalReason::Expired,
                 () => return,
             };
