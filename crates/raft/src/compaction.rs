@@ -6,9 +6,8 @@
 //! With sled that threshold is 128 MiB, because its file stays at about twice the log's peak size until the
 //! next start.
 //!
-//! The disk space of message contents is reclaimed only after a snapshot. So a snapshot is due earlier when
-//! most stored contents are dead, for example when a deep queue was emptied and the log may not grow for a
-//! while.
+//! The disk space of message contents is reclaimed only after a snapshot. So a snapshot is also due when
+//! the stored contents exceed twice the live ones, whether or not the log grows.
 //!
 //! Close to a watermark a node keeps little log, because the log takes disk space and, in sled, memory.
 //!
@@ -53,12 +52,11 @@ const IMAGES: u64 = 32;
 const REPLAYED_BYTES: u64 = 512 << 20;
 /// The same threshold in bytes for a log in sled.
 const REPLAYED_BYTES_SLED: u64 = 128 << 20;
-/// A snapshot to reclaim disk space needs the log to have grown by the usual threshold divided by this, or
-/// the live contents to have halved since the last one. The amount of dead contents is only an estimate, and
-/// this prevents repeated useless snapshots.
-const EARLIER: u64 = 64;
-/// Up to this many bytes of dead contents are not worth a snapshot.
-const DEAD_BYTES: u64 = 64 << 20;
+/// An [excess](excess_bytes) of this many bytes is worth a snapshot at once.
+const EXCESS_BYTES: u64 = 64 << 20;
+/// A smaller one is worth a snapshot after [`RECLAIM_EVERY`], if it is above this many bytes and the size of the image.
+const EXCESS_BYTES_MIN: u64 = 4 << 20;
+const RECLAIM_EVERY: Duration = Duration::from_secs(10);
 /// The directory is measured this often.
 const MEASURE_EVERY: Duration = Duration::from_secs(5);
 
@@ -73,6 +71,8 @@ pub(crate) async fn run(cluster: Membership, config: Config) {
     };
     let mut purged_for = (0, false);
     let mut written_at = Instant::now();
+    // The excess that the last snapshot could not lower, such as contents that a crash has left in two volumes.
+    let mut lasting_excess = 0;
     let mut is_format_raised = false;
     loop {
         // An alarm may begin, or a follower catch up, while nothing is applied.
@@ -94,11 +94,16 @@ pub(crate) async fn run(cluster: Membership, config: Config) {
         let config = if is_under_pressure { &reduced } else { &config };
         let is_disk_low = shared.alarm.lock().as_ref().is_some_and(|alarm| alarm.disk);
         let is_urgent = is_disk_low && written_at.elapsed() >= WRITE_WHEN_LOW && frees_something(&shared);
-        if is_urgent || is_due(&shared, config) {
+        let (stored, excess) = (shared.store.contents.stored_bytes(), excess_bytes(&shared));
+        lasting_excess = lasting_excess.min(excess);
+        let gives_space_back = excess - lasting_excess > excess_bytes_max(&shared, config, written_at);
+        if is_urgent || gives_space_back || is_due(&shared, config) {
             if write(&raft, &shared).await.is_err() {
                 return;
             }
             written_at = Instant::now();
+            let is_futile = gives_space_back && shared.store.contents.stored_bytes() >= stored;
+            lasting_excess = if is_futile { excess } else { 0 };
         }
         // openraft learns of a snapshot a moment after it is written, and until then ignores a purge behind it.
         let index = raft
@@ -191,23 +196,25 @@ fn is_due(shared: &Shared, config: &Config) -> bool {
         LogEngine::Segments => REPLAYED_BYTES,
     };
     let paid = (IMAGES * image).min(image.max(replayed.min(config.replay_bytes_max)));
-    let (log, enough) = (
-        shared.store.log.log_bytes(index + 1),
-        config.snapshot_log_bytes.max(paid),
-    );
-    log > enough || gives_space_back(shared, config, log > enough / EARLIER)
+    shared.store.log.log_bytes(index + 1) > config.snapshot_log_bytes.max(paid)
 }
 
-/// Whether dead contents exceed the live ones and the minimum, and may have died since the last snapshot.
-fn gives_space_back(shared: &Shared, config: &Config, log_has_grown: bool) -> bool {
-    let kept = shared.store.contents.live_bytes();
-    let matters = DEAD_BYTES.min(config.snapshot_log_bytes);
-    if kept <= matters {
-        return false;
+/// The stored contents beyond twice the live ones.
+fn excess_bytes(shared: &Shared) -> u64 {
+    match shared.store.contents.stored_bytes() {
+        // Counting the live ones walks through all queues.
+        ..EXCESS_BYTES_MIN => 0,
+        stored => stored.saturating_sub(2 * shared.broker.read().content_bytes()),
     }
-    let alive = shared.broker.read().content_bytes();
-    let has_halved = 2 * alive < shared.snapshot_content_bytes.load(Ordering::Acquire);
-    (log_has_grown || has_halved) && kept - alive.min(kept) > matters.max(alive)
+}
+
+fn excess_bytes_max(shared: &Shared, config: &Config, written_at: Instant) -> u64 {
+    let at_once = EXCESS_BYTES.min(config.snapshot_log_bytes);
+    let image = shared.store.snapshots.current().map_or(0, |image| image.bytes);
+    match written_at.elapsed() >= RECLAIM_EVERY {
+        true => at_once.min(image.max(EXCESS_BYTES_MIN)),
+        false => at_once,
+    }
 }
 
 /// Writes a snapshot that includes at least everything applied so far, and returns its index.

@@ -264,12 +264,12 @@ fn build(shared: &Shared, view: View) -> io::Result<Snapshot> {
         .store(content_bytes, Ordering::Release);
     tracing::info!(index, bytes = info.bytes, took = ?started.elapsed(), "snapshot written");
 
-    let dropped = store
-        .contents
-        .retain(&live.contents, index)
-        .map_err(io::Error::other)?;
-    if dropped > 0 {
+    // One call does a limited part. Without new entries no later snapshot would do the rest.
+    while let dropped @ 1.. = (store.contents.retain(&live.contents, index)).map_err(io::Error::other)? {
         tracing::info!(index, volumes = dropped, "contents dropped");
+        if store.log.last_index() > Some(index) {
+            break;
+        }
     }
     Ok(Snapshot {
         meta,

@@ -34,6 +34,7 @@
 mod index;
 mod linked_segments;
 mod list;
+mod live_bytes;
 mod progress;
 mod run;
 mod volume;
@@ -48,11 +49,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use self::live_bytes::{LiveBytes, OwnRanges, id_of};
 pub use self::progress::TransferProgress;
 use self::run::Packer;
 #[cfg(feature = "simulation")]
 pub(crate) use self::volume::PARTS;
-use self::volume::{Cursor, Found, Volume, VolumeSummary};
+use self::volume::{Cursor, Found, Volume};
 use self::volume_cache::VolumeCache;
 use self::volume_set::VolumeSet;
 use crate::backend::Backend;
@@ -73,6 +75,8 @@ pub type LiveContent = (u64, u32, u32);
 const FLUSH_EVERY: u64 = 1 << 20;
 /// A volume is compacted if less than `1 / THIN` of its bytes are live, so the volumes take at most that multiple of the live bytes.
 const THIN: u64 = 2;
+/// The newest volume is compacted only from this size on, because that begins another one.
+const NEWEST_COMPACTED_BYTES_MIN: u64 = 2 << 20;
 /// A volume is small if it holds less than `1 / SMALL` of the volume size.
 const SMALL: u64 = 4;
 /// One [`Contents::retain`] copies at most this many times the volume size, because the next snapshot waits for it.
@@ -117,7 +121,7 @@ struct Inner {
     volumes: Mutex<VolumeSet>,
     volume_cache: Arc<VolumeCache>,
     /// Held while adding contents, or starting or dropping a volume. Taken before the other locks.
-    writing: Mutex<()>,
+    writing: Mutex<OwnRanges>,
     flushes: Mutex<Flushes>,
     failure: Arc<Failure>,
     bytes_per_second: Option<u64>,
@@ -231,7 +235,7 @@ impl Contents {
                 dir,
                 volumes: Mutex::new(VolumeSet::new(volumes)),
                 volume_cache,
-                writing: Mutex::new(()),
+                writing: Mutex::default(),
                 flushes: Mutex::new(Flushes {
                     sequence,
                     flush_marker,
@@ -414,6 +418,12 @@ impl Contents {
         self.volumes().iter().map(|volume| volume.live_bytes()).sum()
     }
 
+    /// Bytes of all contents in the volumes, live or dead.
+    #[must_use]
+    pub fn stored_bytes(&self) -> u64 {
+        self.volumes().iter().map(|volume| volume.summary().bytes).sum()
+    }
+
     // -------------------------------------------------------------- dropping
 
     /// Reclaims the space of contents that are not in `live`. Drops volumes with no live contents, and compacts mostly
@@ -424,10 +434,19 @@ impl Contents {
     /// of later entries are skipped, so pass the index at which `live` was taken. Call this only once the image at that
     /// index is durable and current: a restart from an older image needs the dropped contents.
     pub fn retain(&self, live: &[LiveContent], index_max: u64) -> Result<usize, StorageError> {
-        let _writing = self.inner.writing.lock();
+        let mut own_ranges = self.inner.writing.lock();
         let before = self.volumes();
+        let live_bytes: u64 = live.iter().map(|(_, _, len)| u64::from(*len)).sum();
+        if self.stored_bytes() > THIN * live_bytes {
+            own_ranges.read_overlapping(&before, live, index_max)?;
+        }
+        let is_spent = |newest: LiveBytes| {
+            newest.count == 0 || newest.is_thin() && newest.summary.bytes >= NEWEST_COMPACTED_BYTES_MIN
+        };
         if let Some(newest) = before.last()
-            && LiveBytes::of(newest, live, index_max).is_some_and(|live_bytes| live_bytes.count == 0)
+            && own_ranges
+                .live_bytes(newest, live, index_max)
+                .is_some_and(is_spent)
         {
             self.begin()?;
         }
@@ -435,7 +454,7 @@ impl Contents {
         let mut dead = BTreeSet::new();
         let (mut thin, mut small) = (Vec::new(), Vec::new());
         for volume in before {
-            let Some(live_bytes) = LiveBytes::of(&volume, live, index_max) else {
+            let Some(live_bytes) = own_ranges.live_bytes(&volume, live, index_max) else {
                 continue;
             };
             volume.note_live(live_bytes.bytes);
@@ -444,7 +463,7 @@ impl Contents {
             }
             if live_bytes.count == 0 {
                 dead.insert(volume.number);
-            } else if live_bytes.bytes * THIN < live_bytes.summary.bytes {
+            } else if live_bytes.is_thin() {
                 thin.push((live_bytes.bytes, volume));
             } else if live_bytes.summary.bytes * SMALL < self.inner.volume_bytes {
                 small.push((live_bytes.bytes, volume));
@@ -586,43 +605,6 @@ impl Contents {
             Some(step.map(|(_, content)| content))
         })
     }
-}
-
-/// An upper bound on the live part of a volume.
-struct LiveBytes {
-    summary: VolumeSummary,
-    /// The live contents in the volume's range. Some may be stored elsewhere, but 0 means that nothing in it is live.
-    count: u64,
-    /// Their bytes, up to those of the volume.
-    bytes: u64,
-}
-
-impl LiveBytes {
-    /// `None` if the volume is empty or has contents of entries after `index_max`.
-    fn of(volume: &Volume, live: &[LiveContent], index_max: u64) -> Option<LiveBytes> {
-        let summary = volume.summary();
-        let (lowest, highest) = summary.ids.filter(|(_, highest)| highest.0 <= index_max)?;
-        let from = live.partition_point(|content| id_of(content) < lowest);
-        let to = live.partition_point(|content| id_of(content) <= highest);
-        let mut bytes = 0;
-        // The range of a compacted volume can include most contents of the others.
-        for (_, _, len) in &live[from..to] {
-            bytes = summary.bytes.min(bytes + u64::from(*len));
-            if bytes == summary.bytes {
-                break;
-            }
-        }
-        let count = (to - from) as u64;
-        Some(LiveBytes {
-            summary,
-            count,
-            bytes,
-        })
-    }
-}
-
-fn id_of(&(index, number, _): &LiveContent) -> Id {
-    (index, number)
 }
 
 /// Merges several volumes into one sequence in id order, without duplicates.

@@ -396,6 +396,25 @@ fn many_tiny_contents_do_not_keep_the_volumes_of_dead_large_ones() {
 }
 
 #[test]
+fn a_compacted_volume_goes_although_live_contents_of_others_lie_in_its_range() {
+    let dir = tempdir().unwrap();
+    let store = Store::open(dir.path(), volumes_of(100_000)).unwrap();
+    let written: Vec<_> = (1..=1_100).map(|index| of_len(index, 0, 1000)).collect();
+    // As compactions leave them: each of ten volumes spans nearly all ids.
+    for rest in 0..11 {
+        let of_volume = written.iter().filter(|content| content.index % 11 == rest);
+        put(&store, &Vec::from_iter(of_volume.cloned()));
+    }
+    let kept = Vec::from_iter(written.into_iter().filter(|content| content.index % 11 >= 9));
+    store
+        .contents
+        .retain(&Vec::from_iter(kept.iter().map(as_live)), 1_100)
+        .unwrap();
+    assert_eq!(all(&store), kept);
+    assert_eq!(store.contents.stored_bytes(), 200_000);
+}
+
+#[test]
 fn small_volumes_are_put_together() {
     let (dir, store) = open();
     let written: Vec<_> = (1..=20).map(|index| of_len(index, 0, 1000)).collect();
