@@ -379,8 +379,11 @@ fn of_all_logs(run: &Run) -> [Finding; 2] {
 
 /// I50 to I52.
 fn of_mixed_features(run: &Run) -> Vec<Finding> {
-    let mixed = mixed::Mixed::of(run);
+    let (mixed, streams) = (mixed::Mixed::of(run), streams::Streams::of(run));
     let checks = [
+        ("I46", "readers agree", streams.offsets_have_one_message()),
+        ("I47", "readers skip nothing", streams.readers_skip_nothing()),
+        ("I47", "gaps are true", streams.gaps_are_true()),
         (
             "I50",
             "publishes follow their routes",

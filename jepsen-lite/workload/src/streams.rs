@@ -37,6 +37,7 @@ use crate::operator::once_upgraded;
 use crate::parameters::Parameters;
 use crate::participant::{Pace, Participant};
 use crate::placed;
+use crate::recorder::Recorder;
 use crate::workload::Workload;
 
 /// The name of the workload, and of its placement.
@@ -62,6 +63,17 @@ const BATCH: u32 = 6;
 const PAUSE: Duration = Duration::from_millis(50);
 /// How long the healed cluster may take for a last publish and a full read.
 const LIMIT: Duration = Duration::from_secs(60);
+
+/// How far and how fast a reader reads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Extent {
+    /// To the end that the stream has when the reader opens.
+    Full,
+    /// Until it is dropped.
+    Following,
+    /// The same, with this pause after each message.
+    Slowly(Duration),
+}
 
 /// See the module.
 #[derive(Clone, Debug)]
@@ -183,8 +195,14 @@ impl Workload for Streams {
                     while !self.publish(caretaker, &native, stream).await {
                         sleep(PAUSE).await;
                     }
-                    while let Err(error) =
-                        read(caretaker, &native.0, stream, &mut StreamStart::First, true).await
+                    while let Err(error) = read(
+                        (caretaker.recorder(), caretaker.process()),
+                        &native.0,
+                        stream,
+                        &mut StreamStart::First,
+                        Extent::Full,
+                    )
+                    .await
                     {
                         failure = Some(error);
                         sleep(PAUSE).await;
@@ -212,7 +230,7 @@ async fn keep_reading(me: Participant) {
         tokio::select! {
             biased;
             () = me.rest(span) => {}
-            _ = read(&me, &client, stream, &mut start, false) => {}
+            _ = read((me.recorder(), me.process()), &client, stream, &mut start, Extent::Following) => {}
         }
         me.rest(if is_slow { Duration::from_secs(5) } else { PAUSE })
             .await;
@@ -227,23 +245,28 @@ async fn keep_reading(me: Participant) {
 }
 
 /// Records the steps of one reader, and keeps `start` where the next one would continue.
-async fn read(
-    me: &Participant,
+pub(crate) async fn read(
+    (recorder, process): (&Recorder, u32),
     client: &Client,
     stream: &str,
     start: &mut StreamStart,
-    is_full: bool,
+    extent: Extent,
 ) -> Result<(), Error> {
-    let (recorder, options) = (me.recorder(), client.read_stream(stream).from(*start));
+    let options = client.read_stream(stream).from(*start);
     let (number, asked_at) = (recorder.number(), recorder.now());
-    let mut reader = if is_full { options.until_end() } else { options }.open().await?;
+    let mut reader = if extent == Extent::Full {
+        options.until_end()
+    } else {
+        options
+    }
+    .open()
+    .await?;
     let record = |at, offset, item| {
-        let (process, queue) = (me.process(), stream.to_owned());
         recorder.reader_step(ReaderStep {
             process,
             reader: number,
             at,
-            queue,
+            queue: stream.to_owned(),
             offset,
             item,
         });
@@ -264,6 +287,9 @@ async fn read(
             Err(error) => return Err(error),
         }
         *start = StreamStart::Offset(reader.offset());
+        if let Extent::Slowly(pause) = extent {
+            sleep(pause).await;
+        }
     }
     record(recorder.now(), reader.offset(), Item::End);
     Ok(())

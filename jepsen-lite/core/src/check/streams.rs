@@ -17,6 +17,8 @@ use crate::schedule::{Fault, Runbook};
 /// The stream that has no retention, and that nobody trims.
 pub const UNLIMITED: &str = "unlimited";
 
+const SAME_MESSAGE: &str = "every reader gets the same message at an offset";
+
 /// The steps of a run's readers, with its publishes.
 #[derive(Debug)]
 pub struct Streams<'a> {
@@ -96,14 +98,23 @@ impl<'a> Streams<'a> {
         }
     }
 
-    /// An offset has one message, which was published to that stream and not refused, and has the id of its confirm.
+    /// An offset has one message.
     #[must_use]
-    pub fn readers_agree(&self) -> Checked {
-        let mut finding = Finding::new("every reader gets the same message at an offset");
+    pub fn offsets_have_one_message(&self) -> Checked {
+        let mut finding = Finding::new(SAME_MESSAGE);
         for ((stream, offset), found) in &self.offsets {
             if found.len() > 1 && !self.is_reused(found) {
                 finding.add(format!("offset {offset} of {stream} has {found:?}"));
             }
+        }
+        (self.offsets.len() as u64, finding.0)
+    }
+
+    /// An offset has one message, which was published to that stream and not refused, and has the id of its confirm.
+    #[must_use]
+    pub fn readers_agree(&self) -> Checked {
+        let mut finding = Finding(self.offsets_have_one_message().1, SAME_MESSAGE);
+        for ((stream, offset), found) in &self.offsets {
             for reading in found {
                 let publish = reading.key.and_then(|key| self.publishes.get(&key));
                 let is_published = publish.is_some_and(|it| match it.outcome {

@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use jepsen_lite_core::body;
-use jepsen_lite_core::history::{Item, MessageId, ReaderStep};
-use quorate_client::{Client, Reason, StreamItem, StreamStart};
+use quorate_client::{Client, Reason, StreamStart};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::operator::{POLICIES, SCHEDULE};
@@ -13,6 +11,7 @@ use super::plan::{ROOT, WORK_QUEUES};
 use super::{Feature, Mixed, PAUSE};
 use crate::access::Access;
 use crate::participant::Participant;
+use crate::streams::{self, Extent};
 
 /// How long the healed cluster may take for each part of the ending. The sessions of a node that has failed end after 10 s.
 const LIMIT: Duration = Duration::from_secs(40);
@@ -107,32 +106,8 @@ impl Mixed {
     pub(super) async fn read_streams(&self, access: &Access, limit: Duration) -> Result<()> {
         let recorder = self.shared().recorder.clone().context("nothing was declared")?;
         for stream in self.plan.queues.iter().filter(|queue| queue.is_stream()) {
-            let read = async {
-                let mut reader = access
-                    .client(limit)
-                    .read_stream(stream.name)
-                    .from(StreamStart::First)
-                    .until_end()
-                    .open()
-                    .await?;
-                while let Some(item) = reader.next().await {
-                    let StreamItem::Message(message) = item? else {
-                        continue;
-                    };
-                    recorder.reader_step(ReaderStep {
-                        process: 0,
-                        reader: 0,
-                        at: recorder.now(),
-                        queue: stream.name.to_owned(),
-                        offset: message.offset,
-                        item: Item::Message {
-                            id: MessageId::of(&message.message_id),
-                            key: body::key(&message.body),
-                        },
-                    });
-                }
-                anyhow::Ok(())
-            };
+            let (client, mut start) = (access.client(limit), StreamStart::First);
+            let read = streams::read((&recorder, 0), &client, stream.name, &mut start, Extent::Full);
             timeout(limit, Box::pin(read))
                 .await?
                 .with_context(|| format!("read {}", stream.name))?;

@@ -101,6 +101,8 @@ features! {
     Interventions "interventions",
     /// Changes of vhosts, users and replicas.
     Administration "administration",
+    /// Readers of the stream that fall behind.
+    SlowReaders "slow_readers",
 }
 
 impl Feature {

@@ -61,6 +61,7 @@ const PUBLISHER: &str = "publisher";
 const NATIVE_PUBLISHER: &str = "native publisher";
 const WORKER: &str = "worker";
 const NATIVE_WORKER: &str = "native worker";
+const SLOW_READER: &str = "slow reader";
 const BINDER: &str = "binder";
 const MOVER: &str = "mover";
 const OPERATOR: &str = "operator";
@@ -194,6 +195,11 @@ impl Workload for Mixed {
             (OBSERVER, Side::Publisher, 1),
             (WORKER, Side::Worker, 3),
             (NATIVE_WORKER, Side::Worker, one_with(Feature::NativeClients)),
+            (
+                SLOW_READER,
+                Side::Worker,
+                2 * one_with(Feature::Streams).min(one_with(Feature::SlowReaders)),
+            ),
         ];
         let posts = roles.into_iter().flat_map(|(role, side, count)| {
             (0..count).map(move |place| Post {
@@ -215,6 +221,7 @@ impl Workload for Mixed {
             NATIVE_PUBLISHER => Box::pin(this.keep_publishing_natively(me)),
             WORKER => Box::pin(this.keep_working(me)),
             NATIVE_WORKER => Box::pin(this.keep_working_natively(me)),
+            SLOW_READER => Box::pin(this.keep_reading_slowly(me)),
             BINDER => Box::pin(this.keep_binding(me)),
             MOVER => Box::pin(this.keep_moving(me)),
             OPERATOR => Box::pin(this.keep_operating(me)),

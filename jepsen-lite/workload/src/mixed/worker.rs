@@ -1,4 +1,4 @@
-//! Workers: AMQP consumers with every way to settle a delivery and to end, and a worker of the native API.
+//! Workers: AMQP consumers with every way to settle a delivery and to end, and a worker and a reader of the native API.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,6 +7,7 @@ use amq_protocol::protocol::AMQPClass;
 use amq_protocol::protocol::basic::{self, AMQPMethod as Basic};
 use futures_util::future::join_all;
 use jepsen_lite_core::history::{Act, SettleKind};
+use quorate_client::StreamStart;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
@@ -21,6 +22,7 @@ use super::{Feature, Mixed, PAUSE, note};
 use crate::native::Native;
 use crate::participant::{Held, InFlightGuard, Participant};
 use crate::protocol::{Consuming as _, Protocol as _, Settlement, Transacting};
+use crate::streams::{self, Extent};
 
 /// The channels of one connection that consume at a time.
 const CHANNELS: usize = 3;
@@ -132,6 +134,22 @@ impl Mixed {
         }
         let planned = Vec::from_iter(self.plan.queues.iter().filter(|queue| queue.is_consumed()));
         planned.choose(rng).expect("there are some").name.to_owned()
+    }
+
+    /// Falls behind, so that moves, trims and blocks meet a reader in the middle of a page.
+    pub(super) async fn keep_reading_slowly(self, me: Participant) {
+        let (Native(client), mut rng) = (me.connect_near(me.post().place as usize), me.rng());
+        let mut start = StreamStart::First;
+        while me.is_running() {
+            me.go_on().await;
+            let extent = Extent::Slowly(Duration::from_millis(rng.random_range(20..400)));
+            tokio::select! {
+                biased;
+                () = me.rest(Duration::from_millis(rng.random_range(500..6_000))) => {}
+                _ = streams::read((me.recorder(), me.process()), &client, STREAM, &mut start, extent) => {}
+            }
+            me.rest(PAUSE).await;
+        }
     }
 
     pub(super) async fn keep_working_natively(self, me: Participant) {

@@ -295,7 +295,13 @@ impl<'a> Mixed<'a> {
         let history = &self.run.history;
         let is_drained = history.marks.iter().any(|mark| mark.name == Mark::DRAINED);
         let mut kept = BTreeMap::<_, usize>::new();
-        for step in &history.reader_steps {
+        let ends = history.reader_steps.iter().filter(|step| step.item == Item::End);
+        let full_reads = BTreeSet::from_iter(ends.map(|step| step.reader));
+        for step in history
+            .reader_steps
+            .iter()
+            .filter(|step| full_reads.contains(&step.reader))
+        {
             if let Item::Message { id, key } = step.item {
                 let subject = key
                     .filter(|key| self.attempts.contains_key(key))
