@@ -252,3 +252,104 @@ async fn a_stream_as_large_as_its_quota_refuses_no_publish() -> Result<()> {
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_way_to_remove_a_history_says_how_many_messages_went() -> Result<()> {
+    let cluster = Cluster::start(1).await?;
+    let say = |line: &str| anyhow::Ok(run(&cluster, line)?.exits(0)?.output);
+    say("placement create spread --partitions 2")?;
+    say("placement create other")?;
+    for placement in ["root", "spread"] {
+        for (line, expected) in [
+            ("queue update jobs --keep-acked 0", "with 7 acked messages"),
+            ("queue purge jobs", "with 7 acked messages"),
+            ("queue trim jobs --all", "7 messages trimmed"),
+            (
+                "policy clear kept",
+                "with 7 acked messages, because policy kept no longer applies",
+            ),
+            ("placement move jobs --to other --dry-run", " 7 "),
+            ("queue delete jobs", "with 7 messages"),
+        ] {
+            let history = "--keep-acked 1h --keep-bytes 1GiB";
+            say(&format!("queue declare jobs --placement {placement}"))?;
+            say(&match line.starts_with("policy") {
+                true => format!("policy set kept ^jobs$ {history}"),
+                false => format!("queue update jobs {history}"),
+            })?;
+            say("publish jobs --count 7")?;
+            consume(&cluster, "jobs")?;
+            let said = say(line)?;
+            ensure!(said.contains(expected), "{line} in {placement}: {said}");
+            run(&cluster, "queue delete jobs")?;
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_policy_that_displaces_a_retention_or_a_dead_letter_target_says_so() -> Result<()> {
+    let cluster = Cluster::start(1).await?;
+    let say = |line: &str| anyhow::Ok(run(&cluster, line)?.exits(0)?.output);
+    say("queue declare jobs")?;
+    say("queue declare events --type stream")?;
+    say("policy set dlx ^jobs$ dead-letter-exchange=failures")?;
+    say("policy set week ^events$ max-age=7D")?;
+    let said = say("policy set size .* max-length-bytes=1000000 --priority 1")?;
+    for expected in [
+        "Queue events has a shorter retention, because policy size takes the place of policy week.",
+        "queue jobs no longer go to exchange failures, because policy size takes the place of policy dlx.",
+    ] {
+        ensure!(said.contains(expected), "{said}");
+    }
+    assert_eq!(
+        say("policy set size .* max-length-bytes=2000000 --priority 1")?,
+        "policy size replaced\n"
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_trim_beyond_the_end_is_refused() -> Result<()> {
+    let cluster = Cluster::start(1).await?;
+    let client = cluster.client().await?;
+    run(&cluster, "queue declare events --type stream")?.exits(0)?;
+    publish(&client, "events", 0..5).await?;
+    let refused = client
+        .trim_stream("events", StreamStart::Offset(6))
+        .await
+        .unwrap_err();
+    assert!(refused.to_string().contains("all 5 messages"), "{refused}");
+    assert_eq!(
+        client.trim_stream("events", StreamStart::Offset(5)).await?.count,
+        5
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_disk_space_of_removed_messages_comes_back_without_traffic() -> Result<()> {
+    let cluster = Cluster::start(1).await?;
+    let client = cluster.client().await?;
+    for queue in ["removed", "kept"] {
+        client.declare_queue(queue).send().await?;
+    }
+    for round in 0..20 {
+        publish(&client, "removed", 0..100).await?;
+        publish(&client, "kept", round..round + 1).await?;
+    }
+    client.cluster().snapshot(&cluster.endpoint(0)).await?;
+    let contents = cluster.node_dir(0).join("data/contents");
+    let has_bytes = |range: Range<u64>| {
+        let bytes = quorate_test_cluster::bytes_below(&contents);
+        ensure!(range.contains(&bytes), "{bytes} bytes");
+        Ok(())
+    };
+    has_bytes(13 << 20..u64::MAX)?;
+    client.purge_queue("removed").send().await?;
+    cluster
+        .wait_until_ok("the space", async || has_bytes(0..2 << 20))
+        .await?;
+    assert_eq!(consume(&cluster, "kept")?, Vec::from_iter((0..20).map(body)));
+    Ok(())
+}

@@ -7,6 +7,7 @@ use serde_json::{Map, Value, json};
 use crate::exit::Failure;
 use crate::json;
 use crate::options::{Context, Options};
+use crate::queue::show_change;
 use crate::queue_settings::SettingsArgs;
 use crate::table::{Align, indented, pairs};
 use crate::values::{duration, size};
@@ -86,13 +87,12 @@ async fn set(args: SetArgs, context: &Context) -> Result<(), Failure> {
         definition(args.definition, &args.settings.0)?,
     );
     let policy = policy.kind(kind).apply_to(args.apply_to).priority(args.priority);
-    let set = context.client.set_policy(policy).await?;
+    let set = context.client.set_policy(policy);
+    let (set, effects) = context.client.with_side_effects(None, set).await?;
     let about = json!({ "policy": name, "operator": args.operator, "created": set.created });
     let done = if set.created { "created" } else { "replaced" };
-    context.output.show(
-        || json::with_commit(about, &set.commit),
-        || format!("{} {name} {done}\n", kind_text(kind)),
-    )
+    let text = format!("{} {name} {done}\n", kind_text(kind));
+    show_change(json::with_commit(about, &set.commit), text, &effects, context)
 }
 
 fn definition_part(text: &str) -> Result<Definition, String> {
@@ -136,7 +136,8 @@ fn with_units(key: String, value: Value) -> Result<(String, Value), String> {
 
 async fn clear(name: &str, is_operator: bool, context: &Context) -> Result<(), Failure> {
     let kind = PolicyKind::operator_if(is_operator);
-    let cleared = context.client.clear_policy(name, kind).await?;
+    let clear = context.client.clear_policy(name, kind);
+    let (cleared, effects) = context.client.with_side_effects(None, clear).await?;
     if !cleared.existed {
         return Err(Failure::NotFound {
             message: format!("there is no {} {name}", kind_text(kind)),
@@ -145,10 +146,8 @@ async fn clear(name: &str, is_operator: bool, context: &Context) -> Result<(), F
         });
     }
     let about = json!({ "policy": name, "operator": is_operator, "existed": true });
-    context.output.show(
-        || json::with_commit(about, &cleared.commit),
-        || format!("{} {name} cleared\n", kind_text(kind)),
-    )
+    let text = format!("{} {name} cleared\n", kind_text(kind));
+    show_change(json::with_commit(about, &cleared.commit), text, &effects, context)
 }
 
 async fn list(context: &Context) -> Result<(), Failure> {

@@ -7,8 +7,9 @@ use futures_util::StreamExt as _;
 use quorate_client::monitoring::QueueActivity;
 use quorate_client::{
     Commit, Explanation, ListedQueue, MessageState, Partial, QueueDetails, QueueInfo, SettingValues,
+    SideEffect,
 };
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::body::escaped;
 use crate::cluster::history::{HistoryArgs, history};
@@ -490,7 +491,8 @@ async fn update(queue: &str, settings: SettingValues, context: &Context) -> Resu
         .client
         .update_queue(queue)
         .setting_values(settings.clone());
-    let commit = call.send().await.map_err(Failure::of_queue(queue))?;
+    let updated = context.client.with_side_effects(Some(queue), call.send()).await;
+    let (commit, effects) = updated.map_err(Failure::of_queue(queue))?;
     // The update is done, so a failure of this read must not fail the command.
     let details = context.client.queue_details(queue).await;
     let lacks_history = details.as_ref().is_ok_and(|it| !it.settings.keeps_history());
@@ -509,10 +511,8 @@ async fn update(queue: &str, settings: SettingValues, context: &Context) -> Resu
             setting.flag
         ))
     });
-    context.output.show(
-        || json::with_commit(about, &commit),
-        || format!("queue {queue} updated\n{}{history}", notes.collect::<String>()),
-    )
+    let text = format!("queue {queue} updated\n{}{history}", notes.collect::<String>());
+    show_change(json::with_commit(about, &commit), text, &effects, context)
 }
 
 async fn pause(queue: &str, paused: bool, context: &Context) -> Result<(), Failure> {
@@ -531,27 +531,33 @@ fn changed(queue: &str, what: &str, commit: &Commit, context: &Context) -> Resul
 }
 
 async fn purge(queue: &str, states: Vec<MessageState>, context: &Context) -> Result<(), Failure> {
-    let has_ready = states.contains(&MessageState::Ready);
     let call = context.client.purge_queue(queue).states(states);
-    let purged = call.send().await.map_err(Failure::of_queue(queue))?;
+    let purged = context.client.with_side_effects(Some(queue), call.send()).await;
+    let (purged, effects) = purged.map_err(Failure::of_queue(queue))?;
     let mut about = json!({ "queue": queue, "purged": purged.count });
-    let mut text = format!("{} removed from queue {queue}\n", messages(purged.count));
-    // The purge of a user who may not trim the history leaves it. A failure of this read must not fail the command.
-    let is_emptied = async || {
-        let history = context.client.stream_info(queue).await;
-        history.is_ok_and(|history| {
-            history
-                .oldest_at_ms
-                .is_none_or(|at| at > purged.commit.cluster_time_ms)
-        })
-    };
-    if has_ready && is_emptied().await {
+    if effects.iter().any(|effect| effect.kind == "history-removed") {
         about["history_emptied"] = true.into();
-        text.push_str("its history of acked messages was emptied too\n");
     }
-    context
-        .output
-        .show(|| json::with_commit(about, &purged.commit), || text)
+    let text = format!("{} removed from queue {queue}\n", messages(purged.count));
+    show_change(json::with_commit(about, &purged.commit), text, &effects, context)
+}
+
+/// Shows the result of a change, and after it each of its side effects.
+pub(crate) fn show_change(
+    mut about: Value,
+    mut text: String,
+    effects: &[SideEffect],
+    context: &Context,
+) -> Result<(), Failure> {
+    if !effects.is_empty() {
+        about["side_effects"] = json!(effects);
+    }
+    text.extend(
+        effects
+            .iter()
+            .map(|effect| escaped(effect.message.as_bytes()) + "\n"),
+    );
+    context.output.show(|| about, || text)
 }
 
 async fn delete(queue: &str, if_empty: bool, if_unused: bool, context: &Context) -> Result<(), Failure> {

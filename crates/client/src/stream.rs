@@ -125,7 +125,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// As for [`stream_info`](Self::stream_info), and [`Unknown`](crate::Error::Unknown).
+    /// As for [`stream_info`](Self::stream_info), `INVALID_ARGUMENT` for an offset beyond the end, and [`Unknown`](crate::Error::Unknown).
     pub async fn trim_stream(&self, queue: impl Into<String>, before: StreamStart) -> Result<Removed> {
         let request = v1::TrimStreamRequest {
             request_id: None,

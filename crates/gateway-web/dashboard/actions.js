@@ -14,7 +14,18 @@ import { alert, button, formValues, input, note } from "./widgets.js";
  * @property {string} submit The text of the button.
  * @property {boolean} [isDestructive]
  * @property {(values: Record<string, string>) => Promise<import("./dom.js").Child[]>} run Returns the notice.
+ *
+ * @typedef {{ side_effects?: { message: string }[] }} Changed
  */
+
+/**
+ * What else a change has done, for its notice.
+ * @param {Changed} done
+ * @returns {string}
+ */
+export function sideEffects({ side_effects = [] }) {
+  return side_effects.map(({ message }) => ` ${message}`).join("");
+}
 
 /**
  * Opens a dialog, unless the user has left the view or another dialog is open. It stays open with the error if the

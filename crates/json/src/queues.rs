@@ -69,7 +69,7 @@ pub struct Deleted {
     /// Its log entry.
     #[serde(flatten)]
     pub position: crate::Position,
-    /// The number of messages that it held.
+    /// The number of messages that it held, with those in histories.
     pub deleted: u64,
     /// Present if that number is not current. It is then at least 1.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -11,11 +11,13 @@ use futures_util::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use quorate_core::browse::{ExchangeView, Obstacle};
 use quorate_core::ids::{ExchangeName, Millis, NodeId, QueueId, QueueName, SessionId, ShardId, Timestamp};
+use quorate_core::stream::Start;
 use quorate_core::{ConsumerView, LeaseHolders, Partial, QueueCounts, QueueView};
 use tokio::time::Instant;
 
+use crate::error::BrokerError;
 use crate::groups::Groups;
-use crate::requests::{QueueSummary, Requester, Scope, ShardSummary};
+use crate::requests::{QueueSummary, Requester, Scope, ShardSummary, StreamRead};
 use crate::shard::stats::{Dropped, QueueFinding, Rates, SAMPLE_DELAY, Traffic};
 use crate::wait;
 
@@ -141,6 +143,20 @@ impl Summaries {
     pub(crate) async fn completed(&self, mut queue: QueueView) -> QueueView {
         self.complete_queues(std::slice::from_mut(&mut queue)).await;
         queue
+    }
+
+    /// The messages and the bytes of a queue's history, which its counts leave out.
+    pub(crate) async fn history_size(&self, queue: &QueueView) -> Result<(u64, u64), BrokerError> {
+        let (mut messages, mut bytes) = (0, 0);
+        let read = StreamRead {
+            is_current: false,
+            ..StreamRead::seek(queue.id, Start::First)
+        };
+        for partition in 0..self.groups().known_groups_of(&queue.name).len() {
+            let extent = self.node.read_kept(&queue.name, partition, read).await?.extent;
+            (messages, bytes) = (messages + extent.messages, bytes + extent.bytes);
+        }
+        Ok((messages, bytes))
     }
 
     /// Adds what was last read of a queue's partitions to the root's view.

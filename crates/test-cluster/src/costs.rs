@@ -31,7 +31,9 @@ impl Cluster {
 }
 
 /// Files may go away meanwhile.
-fn bytes_below(directory: &Path) -> u64 {
+/// Bytes of all files in a folder, at any depth.
+#[must_use]
+pub fn bytes_below(directory: &Path) -> u64 {
     let Ok(entries) = fs::read_dir(directory) else {
         return 0;
     };

@@ -50,6 +50,7 @@ mod wait;
 
 pub use binary::{find as find_binary, find_example};
 pub use builder::{AddressTaken, Builder};
+pub use costs::bytes_below;
 pub use ports::{Ports, free_port};
 pub use process::Signaller;
 pub use threads::{THREADS_VARIABLE, threads_of};

@@ -1,6 +1,6 @@
 // The policies of a vhost, and the labels that show them on a queue or an exchange.
 
-import { ask, errorText } from "../actions.js";
+import { ask, errorText, sideEffects } from "../actions.js";
 import { get, request } from "../api.js";
 import { h } from "../dom.js";
 import { badge, button, link, note, section, table } from "../widgets.js";
@@ -128,8 +128,8 @@ function edit(view, operator, old) {
     submit: "Save",
     run: async ({ name, pattern, apply_to, priority, definition }) => {
       const policy = { pattern, apply_to, priority: Number(priority), definition: parseDefinition(definition) };
-      await request(view, "PUT", ["policies", old?.name ?? name.trim()], { operator }, policy);
-      return [`The ${kindText(operator)} is saved.`];
+      const done = await request(view, "PUT", ["policies", old?.name ?? name.trim()], { operator }, policy);
+      return [`The ${kindText(operator)} is saved.`, sideEffects(done)];
     },
   });
 }
@@ -157,8 +157,9 @@ function clear(view, { name, operator }) {
     submit: "Clear",
     isDestructive: true,
     run: () =>
-      request(view, "DELETE", ["policies", name], { operator }).then(() => [
+      request(view, "DELETE", ["policies", name], { operator }).then((done) => [
         `Cleared the ${kindText(operator)} ${name}.`,
+        sideEffects(done),
       ]),
   });
 }

@@ -1,6 +1,6 @@
 // One queue: its actions, its tabs, and the summary with depth, consumers and settings.
 
-import { ask, perform, sentence } from "../actions.js";
+import { ask, perform, sentence, sideEffects } from "../actions.js";
 import { get, request } from "../api.js";
 import { charts } from "../chart.js";
 import { h } from "../dom.js";
@@ -196,9 +196,9 @@ function purge(view, { name, counts, partial, settings }) {
     submit: "Purge",
     isDestructive: true,
     run: async ({ choice }) => {
-      /** @type {{ purged: number }} */
-      const { purged } = await request(view, "POST", ["queues", name, "purge"], {}, { states: choices.get(choice) });
-      return [`Purged ${count(purged, "message")}.`];
+      /** @type {{ purged: number } & import("../actions.js").Changed} */
+      const done = await request(view, "POST", ["queues", name, "purge"], {}, { states: choices.get(choice) });
+      return [`Purged ${count(done.purged, "message")}.`, sideEffects(done)];
     },
   });
 }

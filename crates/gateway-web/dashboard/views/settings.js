@@ -1,6 +1,6 @@
 // The settings of a queue, and the dialog that edits them.
 
-import { ask } from "../actions.js";
+import { ask, sideEffects } from "../actions.js";
 import { request } from "../api.js";
 import { h } from "../dom.js";
 import { count, duration, parseCount, parseDuration, parsePairs, parseSize } from "../format.js";
@@ -141,12 +141,12 @@ export function editSettings(view, queue) {
       // Only the changed ones are sent, so that a concurrent change of another setting is kept.
       const changed = fields.filter(([name, , { show }]) => values[name] !== show(settings[name]));
       const patch = Object.fromEntries(changed.map(([name, , { parse }]) => [name, parse(values[name])]));
-      /** @type {{ overridden: Record<string, import("../types.js").Source> }} */
-      const { overridden } = await request(view, "PATCH", ["queues", queue.name], {}, patch);
+      /** @type {{ overridden: Record<string, import("../types.js").Source> } & import("../actions.js").Changed} */
+      const { overridden, ...done } = await request(view, "PATCH", ["queues", queue.name], {}, patch);
       const notes = fields.map(
         ([name, label]) => name in overridden && ` The ${sourceText(queue, overridden[name])} overrides "${label}".`,
       );
-      return ["The settings are saved.", ...notes];
+      return ["The settings are saved.", ...notes, sideEffects(done)];
     },
   });
 }

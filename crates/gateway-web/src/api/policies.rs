@@ -2,7 +2,7 @@
 
 use axum::Json;
 use axum::extract::Path;
-use quorate_client::{Policy, PolicyKind};
+use quorate_client::{Policy, PolicyKind, SideEffect};
 use quorate_json::{self as json, Position};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -54,6 +54,10 @@ struct PolicySet {
     operator: bool,
     /// The policy's name.
     policy: String,
+    /// What the change has done to kept messages and dead-letter targets. Present if there is any.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    side_effects: Vec<SideEffect>,
 }
 
 /// The result of removing a policy.
@@ -67,6 +71,10 @@ struct PolicyCleared {
     operator: bool,
     /// The policy's name.
     policy: String,
+    /// What the change has done to kept messages and dead-letter targets. Present if there is any.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    side_effects: Vec<SideEffect>,
 }
 
 pub(super) fn routes() -> Routes {
@@ -94,12 +102,13 @@ async fn set_policy(
         .kind(PolicyKind::operator_if(operator))
         .with(input.apply_to, Policy::apply_to)
         .priority(input.priority);
-    let set = client.set_policy(policy).await?;
+    let (set, side_effects) = client.with_side_effects(None, client.set_policy(policy)).await?;
     Ok(Json(PolicySet {
         position: set.commit,
         created: set.created,
         operator,
         policy: name,
+        side_effects,
     }))
 }
 
@@ -110,13 +119,13 @@ async fn clear_policy(
     Path(name): Path<String>,
     Query(Kind { operator }): Query<Kind>,
 ) -> Answer<PolicyCleared> {
-    let cleared = client
-        .clear_policy(&name, PolicyKind::operator_if(operator))
-        .await?;
+    let clear = client.clear_policy(&name, PolicyKind::operator_if(operator));
+    let (cleared, side_effects) = client.with_side_effects(None, clear).await?;
     Ok(Json(PolicyCleared {
         position: cleared.commit,
         existed: cleared.existed,
         operator,
         policy: name,
+        side_effects,
     }))
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use axum::Json;
 use axum::extract::Path;
 use futures_util::TryStreamExt as _;
-use quorate_client::{DeleteQueue, MessageState};
+use quorate_client::{DeleteQueue, MessageState, SideEffect};
 use quorate_json::{self as json, Position};
 use serde::{Deserialize, Serialize};
 use serde_json::value::{RawValue, to_raw_value};
@@ -62,6 +62,10 @@ struct QueueUpdated {
     overridden: BTreeMap<&'static str, &'static str>,
     /// The queue's name.
     queue: String,
+    /// What the change has done to kept messages and dead-letter targets. Present if there is any.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    side_effects: Vec<SideEffect>,
 }
 
 /// The result of a delete.
@@ -91,6 +95,10 @@ struct QueuePurged {
     purged: u64,
     /// The queue's name.
     queue: String,
+    /// What the change has done to kept messages and dead-letter targets. Present if there is any.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    side_effects: Vec<SideEffect>,
 }
 
 pub(super) fn routes() -> Routes {
@@ -148,11 +156,8 @@ async fn update_queue(
     Path(queue): Path<String>,
     Input(settings): Input<QueueSettingsInput>,
 ) -> Answer<QueueUpdated> {
-    let commit = client
-        .update_queue(&queue)
-        .setting_values(settings.0.clone())
-        .send()
-        .await?;
+    let update = client.update_queue(&queue).setting_values(settings.0.clone());
+    let (commit, side_effects) = client.with_side_effects(Some(&queue), update.send()).await?;
     // Discarded: the update is done, and its answer then only lacks a hint.
     let details = client.queue_details(&queue).await.unwrap_or_default();
     let overridden = json::overridden(&details.overridden(&settings.0));
@@ -160,6 +165,7 @@ async fn update_queue(
         position: commit,
         overridden,
         queue,
+        side_effects,
     }))
 }
 
@@ -232,10 +238,12 @@ async fn purge_queue(
             .collect::<Result<_, _>>()?,
         None => vec![MessageState::Ready, MessageState::Delayed],
     };
-    let purged = client.purge_queue(&queue).states(states).send().await?;
+    let purge = client.purge_queue(&queue).states(states);
+    let (purged, side_effects) = client.with_side_effects(Some(&queue), purge.send()).await?;
     Ok(Json(QueuePurged {
         position: purged.commit,
         purged: purged.count,
         queue,
+        side_effects,
     }))
 }

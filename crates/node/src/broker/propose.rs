@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use quorate_core::command::{Command, LettersOf, Subject};
+use quorate_core::command::{Command, LettersOf, Settings, Subject};
 use quorate_core::ids::RequestId;
 use quorate_core::outcome::Reply;
-use quorate_core::{Partial, QueueCounts};
+use quorate_core::{Partial, QueueView};
 
 use super::Broker;
 use crate::error::{BrokerError, unexpected};
@@ -68,7 +68,7 @@ impl Broker {
                     self.root().confirm_refusal().await?;
                     return Err(moving.into());
                 }
-                let (placed, partial) = self.count_placed(&command).await?;
+                let (placed, partial) = self.count_placed_and_acked(&command).await?;
                 let propose = async { self.requester.propose_once(id, command.clone(), Vec::new()).await };
                 let answer = match &if_empty {
                     Some(asked) => Box::pin(self.requester.when_empty(asked, propose)).await?,
@@ -97,29 +97,40 @@ impl Broker {
         }
     }
 
-    /// The messages that the delete of a queue or a vhost would remove from shards. Authorizes it before it reads any.
-    async fn count_placed(&self, delete: &Command) -> Result<(u64, Option<Partial>), BrokerError> {
+    /// The messages that the delete of a queue or a vhost would remove from shards and histories, which the root's reply leaves out.
+    /// Authorizes it before it reads any.
+    async fn count_placed_and_acked(&self, delete: &Command) -> Result<(u64, Option<Partial>), BrokerError> {
+        // AMQP's count is that of RabbitMQ.
+        let is_amqp = matches!(delete, Command::DeleteQueueIgnoringLeases { .. });
+        let has_acked = |settings: &Settings| settings.keeps_history() && !is_amqp;
         let mut queues = self.groups().look_at_root(|state| {
             let names = match (delete, delete.subject()) {
                 (Command::DeleteVhost { name, .. }, _) => state.queue_names_in(name, None).collect(),
                 (_, Subject::Queue(name)) => vec![name],
                 _ => Vec::new(),
             };
-            let placed = names
+            let is_wanted = |settings: &Settings| settings.placement.is_some() || has_acked(settings);
+            let wanted = names
                 .into_iter()
-                .filter(|name| state.placement_of_queue(name).is_some());
-            Vec::from_iter(placed.filter_map(|name| state.queue(name)))
+                .filter(|name| state.settings(name).is_some_and(is_wanted));
+            Vec::from_iter(wanted.filter_map(|name| state.queue(name)))
         });
         if !queues.is_empty() {
             self.requester.check_before_forwarding(delete).await?;
             self.services.summaries.complete_queues(&mut queues).await;
         }
-        let count = |it: &QueueCounts| match delete {
-            Command::DeleteQueueIgnoringLeases { .. } => stored(it) - it.leased - it.dead_letter_backlog,
-            _ => stored(it),
-        };
-        let partial = queues.iter().filter_map(|it| it.partial).max();
-        let count = queues.iter().map(|it| count(&it.counts)).sum();
+        let (mut count, mut partial) = (0, queues.iter().filter_map(|queue| queue.partial).max());
+        for queue @ QueueView { counts, settings, .. } in &queues {
+            if settings.placement.is_some() {
+                count += stored(counts) - u64::from(is_amqp) * (counts.leased + counts.dead_letter_backlog);
+            }
+            if has_acked(settings) && partial.is_none() {
+                match self.services.summaries.history_size(queue).await {
+                    Ok((acked, _)) => count += acked,
+                    Err(_) => partial = Some(Partial::Incomplete),
+                }
+            }
+        }
         Ok((nonzero_if_partial(count, partial), partial))
     }
 }

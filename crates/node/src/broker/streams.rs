@@ -4,7 +4,7 @@ use futures_util::future::BoxFuture;
 use quorate_core::command::{Command, Settings};
 use quorate_core::ids::{QueueId, QueueName, RequestId, Timestamp};
 use quorate_core::outcome::{Rejection, Reply};
-use quorate_core::stream::Start;
+use quorate_core::stream::{Extent, Start};
 
 use super::Broker;
 use super::kept::Kept;
@@ -83,7 +83,27 @@ impl Broker {
         check_keeps(&name, &settings)?;
         let before = match before {
             Start::Next => u64::MAX,
-            _ if settings.is_stream() => seek(&self.requester, (&name, queue), 0, before).await?.0,
+            _ if settings.is_stream() => {
+                let (
+                    offset,
+                    Extent {
+                        next_offset,
+                        messages,
+                        ..
+                    },
+                ) = seek(&self.requester, (&name, queue), 0, before).await?;
+                if offset > next_offset && offset != u64::MAX {
+                    let problem = format!(
+                        "offset {offset} is beyond the end of stream {name}, whose next offset is {next_offset}; to remove all \
+                         {messages} messages, trim before `next`, or with --all"
+                    );
+                    return Err(BrokerError::Invalid {
+                        field: "before",
+                        problem,
+                    });
+                }
+                offset
+            }
             _ => {
                 let problem =
                     "is no stream, so its history can only be trimmed as a whole, or by lower limits"

@@ -7,13 +7,12 @@ use quorate_core::ids::{Millis, PlacementName, ShardId, VhostName};
 use quorate_core::limits::MOVED_LEASES_MAX;
 use quorate_core::outcome::Rejection;
 use quorate_core::placement::{MovePlan, Selection};
-use quorate_core::stream::Start;
 use quorate_core::{Broker as State, QueueView};
 
 use super::Mover;
 use super::mover::too_many_leases;
 use crate::error::BrokerError;
-use crate::requests::{StreamRead, stored};
+use crate::requests::stored;
 
 /// The rates and the fixed time of an estimate. They are those of slow machines, so that a pause is rarely longer.
 const MESSAGES_PER_MS: u64 = 50;
@@ -45,7 +44,7 @@ pub struct MoveMember {
     pub name: Destination,
     /// None is the root.
     pub from: Option<PlacementName>,
-    /// In any state. 0 for an exchange.
+    /// In any state, with its history. 0 for an exchange.
     pub messages: u64,
     /// Of those messages.
     pub bytes: u64,
@@ -83,13 +82,23 @@ impl Mover {
                 "the messages cannot be counted, because a partition does not answer; try again, and see `quorate cluster status`",
             ));
         }
-        let of_queues = queues.iter().map(|queue| MoveMember {
-            name: Destination::Queue(queue.name.clone()),
-            from: queue.settings.placement.clone(),
-            messages: stored(&queue.counts),
-            bytes: queue.counts.bytes,
-            leased: queue.counts.leased,
-        });
+        // A stream or a history is copied in blocks, so only its bytes take time.
+        let (mut of_queues, mut records) = (Vec::new(), 0);
+        for queue in &queues {
+            let (acked, acked_bytes) = match queue.settings.keeps_history() {
+                true => self.summaries.history_size(queue).await?,
+                false => (0, 0),
+            };
+            check_history_fits(queue, acked_bytes, targets.len())?;
+            records += stored(&queue.counts) * u64::from(!queue.settings.is_stream());
+            of_queues.push(MoveMember {
+                name: Destination::Queue(queue.name.clone()),
+                from: queue.settings.placement.clone(),
+                messages: stored(&queue.counts) + acked,
+                bytes: queue.counts.bytes + acked_bytes,
+                leased: queue.counts.leased,
+            });
+        }
         let exchanges = plan
             .members
             .iter()
@@ -101,23 +110,13 @@ impl Mover {
             bytes: 0,
             leased: 0,
         });
-        let mut members = Vec::from_iter(of_queues.chain(of_exchanges));
+        let mut members = Vec::from_iter(of_queues.into_iter().chain(of_exchanges));
         members.sort_by(|one, other| one.name.cmp(&other.name));
         let sum = |of: fn(&MoveMember) -> u64| members.iter().map(of).sum::<u64>();
         if sum(|it| it.leased) > MOVED_LEASES_MAX as u64 {
             return Err(Rejection::LimitExceeded(too_many_leases()).into());
         }
-        let mut history_bytes = 0;
-        for queue in queues.iter().filter(|it| it.settings.keeps_history()) {
-            let bytes = self.history_bytes(queue).await?;
-            check_history_fits(queue, bytes, targets.len())?;
-            history_bytes += bytes;
-        }
-        // A stream or a history is copied in blocks.
-        let streams = queues.iter().filter(|it| it.settings.is_stream());
-        let messages = sum(|it| it.messages) - streams.map(|it| it.counts.ready).sum::<u64>();
-        let bytes = sum(|it| it.bytes) + history_bytes;
-        let copy_ms = messages / MESSAGES_PER_MS + bytes / BYTES_PER_MS;
+        let copy_ms = records / MESSAGES_PER_MS + sum(|it| it.bytes) / BYTES_PER_MS;
         Ok(MoveView {
             id: None,
             estimated_pause: Millis(if queues.is_empty() {
@@ -128,17 +127,6 @@ impl Mover {
             changes: changes(vhost, selection, plan, &queues, targets.len()),
             members,
         })
-    }
-
-    /// The counts of a queue leave these out.
-    async fn history_bytes(&self, queue: &QueueView) -> Result<u64, BrokerError> {
-        let mut bytes = 0;
-        for partition in 0..self.groups().known_groups_of(&queue.name).len() {
-            let read = StreamRead::seek(queue.id, Start::First);
-            let page = self.node.read_kept(&queue.name, partition, read).await?;
-            bytes += page.extent.bytes;
-        }
-        Ok(bytes)
     }
 }
 
