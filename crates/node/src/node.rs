@@ -156,6 +156,9 @@ impl Node {
                 )),
                 tokio::spawn(monitoring::watch_cluster(broker.clone(), config.name)),
                 spawn(&services, |it| async move { it.sample_activity().await }),
+                spawn(&services, |services| async move {
+                    services.readers.measure_lags(&services.groups).await;
+                }),
                 tokio::spawn(watermarks.watch(groups, services.levels.clone())),
             ]);
         }

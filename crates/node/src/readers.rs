@@ -1,14 +1,21 @@
-//! The readers of streams on this node, for listings. No other node and no log entry knows their offsets.
+//! The readers of streams on this node, for listings and metrics. No other node and no log entry knows their offsets.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_core::ids::{NodeId, QueueId};
 use quorate_core::limits::CONSUMERS_PER_QUEUE_MAX;
 use quorate_core::outcome::Rejection;
 use serde::{Deserialize, Serialize};
+
+use crate::groups::Groups;
+use crate::requests::Requester;
+
+/// The pause between two measurements of all lags.
+const MEASURE_LAGS_EVERY: Duration = Duration::from_secs(2);
 
 /// Most readers on one node. Each has a task, and may hold a page.
 const READERS_MAX: usize = 100_000;
@@ -38,6 +45,8 @@ struct Table {
     by_queue: BTreeMap<QueueId, BTreeMap<u64, (String, ReaderProgress)>>,
     count: usize,
     last_number: u64,
+    /// For each stream with readers: the largest lag, as last measured.
+    lags: BTreeMap<QueueId, u64>,
 }
 
 /// Lists a reader until it is dropped.
@@ -79,6 +88,62 @@ impl Readers {
             number,
             progress,
         })
+    }
+
+    /// The name, the count and the limit of all readers, and of the readers of the stream that has the most.
+    pub(crate) fn limited_counts(&self) -> [(&'static str, usize, usize); 2] {
+        let table = self.0.lock();
+        let most = table.by_queue.values().map(BTreeMap::len).max().unwrap_or(0);
+        [
+            ("readers", table.count, READERS_MAX),
+            ("readers of one stream", most, CONSUMERS_PER_QUEUE_MAX),
+        ]
+    }
+
+    /// The number of a stream's readers, and their largest lag if that is known.
+    pub(crate) fn count_and_lag(&self, queue: QueueId) -> (usize, Option<u64>) {
+        let table = self.0.lock();
+        let readers = table.by_queue.get(&queue);
+        (
+            readers.map_or(0, BTreeMap::len),
+            readers.and(table.lags.get(&queue).copied()),
+        )
+    }
+
+    /// Measures the lags of the streams that have readers, one at a time and forever.
+    pub(crate) async fn measure_lags(&self, groups: &Groups) {
+        let node = Requester::of_node(groups);
+        loop {
+            tokio::time::sleep(MEASURE_LAGS_EVERY).await;
+            let (streams, mut lags) = (
+                Vec::from_iter(self.0.lock().by_queue.keys().copied()),
+                BTreeMap::new(),
+            );
+            let mut silent = BTreeSet::new();
+            for id in streams {
+                let Some(name) = groups.look_at_root(|state| state.name_of_queue(id).cloned()) else {
+                    continue;
+                };
+                let shards = groups.known_groups_of(&name);
+                let (Some(offset), false) = (self.lowest_offset(id), silent.contains(&shards)) else {
+                    continue;
+                };
+                match node.stream_lags((&name, id), 0, vec![offset]).await {
+                    Ok(measured) => lags.extend(measured.into_iter().map(|lag| (id, lag))),
+                    // The lags in that Raft group are unknown, and have no series.
+                    Err(_) => drop(silent.insert(shards)),
+                }
+            }
+            self.0.lock().lags = lags;
+        }
+    }
+
+    fn lowest_offset(&self, queue: QueueId) -> Option<u64> {
+        let table = self.0.lock();
+        let readers = table.by_queue.get(&queue)?.values();
+        readers
+            .map(|(_, progress)| progress.0.load(Ordering::Relaxed))
+            .min()
     }
 
     /// Oldest first, and without their lags. `node` is this one.

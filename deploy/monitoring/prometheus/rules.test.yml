@@ -233,6 +233,19 @@ tests:
           - exp_labels: { severity: warning, instance: a, kind: issuer-unavailable }
             exp_annotations: { summary: "a cannot fetch the keys of an identity provider. Run `quorate cluster status`." }
 
+  - name: a reader that stays behind, but not one that catches up
+    interval: 1m
+    input_series:
+      - { series: 'quorate_queue_reader_lag_messages{instance="a", queue="events"}', values: 2000+10x15 }
+      - { series: 'quorate_queue_reader_lag_messages{instance="a", queue="replayed"}', values: 90000-100x15 }
+    alert_rule_test:
+      - { alertname: QuorateReaderBehind, eval_time: 9m }
+      - alertname: QuorateReaderBehind
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: a, queue: events }
+            exp_annotations: { summary: "A reader of stream events in vhost / does not catch up. Run `quorate queue show`." }
+
   - name: a limit that is nearly reached
     interval: 1m
     input_series:

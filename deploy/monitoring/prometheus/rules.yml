@@ -272,6 +272,15 @@ groups:
             Queue {{ $labels.queue }} in vhost {{ or $labels.vhost "/" }}
             has a consumer that acks nothing. Run `quorate queue explain`.
 
+      - alert: QuorateReaderBehind
+        expr: quorate_queue_reader_lag_messages > 1000 and delta(quorate_queue_reader_lag_messages[5m]) >= 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: >-
+            A reader of stream {{ $labels.queue }} in vhost {{ or $labels.vhost "/" }}
+            does not catch up. Run `quorate queue show`.
+
       - alert: QuorateQueuePaused
         expr: max_over_time(quorate:queue_finding{kind="paused"}[30s])
         for: 15m

@@ -358,3 +358,22 @@ async fn a_reader_goes_on_through_a_leader_kill(cluster: &mut AmqpCluster) -> Re
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_lag_of_a_reader_that_has_stopped_is_a_metric() -> Result<()> {
+    let cluster = AmqpCluster::start(1).await?;
+    let (_connection, channel) = cluster.channel(0).await?;
+    declare(&channel, "events", table([("x-queue-type", text("stream"))])).await?;
+    channel.basic_qos(2, Default::default()).await?;
+    let _reader = super::consume(&channel, "events").await?;
+    crate::streams::publish(&cluster.nodes.client().await?, "events", 0..12).await?;
+    let has_lag = async || {
+        let (_, metrics) = cluster.nodes.http(0, "/metrics").await.ok()?;
+        let lines = [
+            r#"reader_lag_messages{queue="events"} 10"#,
+            r#"readers{queue="events"} 1"#,
+        ];
+        lines.iter().all(|line| metrics.contains(line)).then_some(())
+    };
+    cluster.nodes.wait_until("the lag", has_lag).await
+}

@@ -49,6 +49,9 @@ pub(super) fn collect(broker: &Broker, families: &mut Families) {
         }
         state(&queue, demand, now, families);
         limits(&queue, &reached, families);
+        if queue.settings.is_stream() {
+            readers(broker, &queue, families);
+        }
         let counts = queues
             .remove(&queue.id)
             .map(|(_, counts)| counts)
@@ -281,6 +284,18 @@ fn state(queue: &QueueView, demand: Demand, now: Timestamp, families: &mut Famil
         ("moved", counts.moved),
     ] {
         families.count(metric::QUEUE_LEFT, &with(&labels, ("reason", reason)), count);
+    }
+}
+
+/// The readers of a stream on this node.
+fn readers(broker: &Broker, queue: &QueueView, families: &mut Families) {
+    let ((count, lag), labels) = (
+        broker.services().readers.count_and_lag(queue.id),
+        queue_labels(&queue.name),
+    );
+    families.count(metric::QUEUE_READERS, &labels, count as u64);
+    if let Some(lag) = lag {
+        families.count(metric::QUEUE_READER_LAG, &labels, lag);
     }
 }
 

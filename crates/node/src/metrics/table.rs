@@ -164,6 +164,10 @@ metrics! {
         "The deliveries that a rate limit allows at once.";
     QUEUE_RATE_LIMIT = Gauge "quorate_queue_rate_limit_per_second":
         "The rate limit of a queue, or of each of its groups, in deliveries per second.";
+    QUEUE_READER_LAG = Gauge "quorate_queue_reader_lag_messages":
+        "Messages that the slowest reader of a stream on this node has still to read.";
+    QUEUE_READERS = Gauge "quorate_queue_readers":
+        "Readers of a stream on this node.";
     QUEUE_REDELIVERED = Counter "quorate_queue_redelivered_total":
         "Redeliveries: leases of messages that were leased before.";
     QUEUE_RETURNED = Counter "quorate_queue_returned_total":
