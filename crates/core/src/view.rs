@@ -5,15 +5,16 @@ use std::ops::Bound;
 
 use serde::{Deserialize, Serialize};
 
+use crate::access::User;
 use crate::broker::Broker;
 use crate::browse::ExchangeView;
-use crate::command::{ExchangeKind, ExchangeSettings, Settings};
+use crate::command::{Binding, ExchangeKind, ExchangeSettings, Settings};
 use crate::exchange::Exchange;
 use crate::ids::{
     ClientId, ConsumerId, ExchangeName, Incarnation, Millis, NodeId, QueueId, QueueName, SessionId,
     Timestamp, VhostName,
 };
-use crate::limits::{BINDINGS_MAX, EXCHANGES_MAX, QUEUES_MAX, SESSION_LEASE, SESSIONS_MAX};
+use crate::limits::{self, SESSION_LEASE};
 use crate::policy::{Policies, PolicyTable};
 use crate::queue::{Holder, Queue, Recipient};
 use crate::session::Consumer;
@@ -391,15 +392,62 @@ impl Broker {
             .sum()
     }
 
-    /// What clients can create up to a limit for the whole cluster: the name, the count and the limit of each.
+    /// What clients can create up to a limit for the whole cluster: the name, the count and the limit of each. Walks through the users.
     #[must_use]
-    pub fn limited_counts(&self) -> [(&'static str, usize, usize); 4] {
+    pub fn limited_counts(&self) -> [(&'static str, usize, usize); 14] {
+        let of_users = |count: fn(&User) -> usize| self.users().values().map(|user| count(user)).sum();
+        let [queues, exchanges, bindings, schedules, policies] = self.definition_counts();
         [
-            ("queues", self.queues.len(), QUEUES_MAX),
-            ("exchanges", self.exchanges.by_id.len(), EXCHANGES_MAX),
-            ("bindings", self.exchanges.bindings, BINDINGS_MAX),
-            ("sessions", self.sessions.by_id.len(), SESSIONS_MAX),
+            ("queues", queues, limits::QUEUES_MAX),
+            ("exchanges", exchanges, limits::EXCHANGES_MAX),
+            ("bindings", bindings, limits::BINDINGS_MAX),
+            ("schedules", schedules, limits::SCHEDULES_MAX),
+            ("policies", policies, limits::POLICIES_MAX),
+            ("sessions", self.sessions.by_id.len(), limits::SESSIONS_MAX),
+            (
+                "waiting lease calls",
+                self.waiters.by_request.len(),
+                limits::WAITERS_MAX,
+            ),
+            ("vhosts", self.access.vhosts.len(), limits::VHOSTS_MAX),
+            ("users", self.users().len(), limits::USERS_MAX),
+            (
+                "permissions",
+                of_users(|user| user.permissions.len()),
+                limits::PERMISSIONS_MAX,
+            ),
+            (
+                "topic permissions",
+                of_users(|user| user.topic_permissions.len()),
+                limits::PERMISSIONS_MAX,
+            ),
+            ("API tokens", self.api_tokens().len(), limits::API_TOKENS_MAX),
+            (
+                "global parameters",
+                self.parameters().len(),
+                limits::PARAMETERS_MAX,
+            ),
+            ("issuers", self.access.issuers.len(), limits::ISSUERS_MAX),
         ]
+    }
+
+    /// The numbers of queues, exchanges, bindings, schedules and policies.
+    #[must_use]
+    pub fn definition_counts(&self) -> [usize; 5] {
+        [
+            self.queues.len(),
+            self.exchanges.by_id.len(),
+            self.exchanges.bindings,
+            self.schedules.by_name.len(),
+            self.policies.len(),
+        ]
+    }
+
+    /// Whether this binding exists.
+    #[must_use]
+    pub fn has_binding(&self, binding: &Binding) -> bool {
+        (self.exchanges.id(&binding.source))
+            .is_ok_and(|source| self.exchanges.held(source).bindings.contains(binding))
     }
 
     fn queue_view(&self, id: QueueId) -> QueueView {

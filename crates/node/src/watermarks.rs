@@ -2,7 +2,8 @@
 //!
 //! Each Raft group decides by itself. Its members hold the same messages, so all would run out together. While its leader has an alarm, or no majority is
 //! without one, publishes are refused; everything that removes messages goes on, and the alarm ends by itself.
-//! Before a watermark is reached, the node releases its log, shrinks its caches, and trims the histories of queues.
+//! Before a watermark is reached, the node releases its log, shrinks its caches, trims the histories of queues, and
+//! [limits](crate::net::growth) what else clients may add.
 //!
 //! A measurement that hangs or fails neither raises nor ends an alarm, and does not stop the other measurement.
 
@@ -21,6 +22,7 @@ use tokio::time::Instant;
 use crate::config::Config;
 use crate::groups::{Groups, Member};
 use crate::net::Usage;
+use crate::net::growth::Kind;
 use crate::shard::Shard;
 use crate::shard::alarm::{MEASURE_EVERY, SHORT_ALARM};
 use crate::streams::history_excess;
@@ -138,6 +140,7 @@ impl Watermarks {
             };
             let is_disk_short = disk.is_some_and(|disk| disk.free_bytes / 2 < self.disk_free_min(disk));
             let is_memory_short = resident > Some(self.memory_max() as u64 / 100 * MEMORY_PRESSURE_PERCENT);
+            limit_growth(&groups, is_memory_short, self.memory_max());
             let memory = resident.and_then(|resident| {
                 let had_alarm = self.has_memory_alarm();
                 let is_moving = resident > self.memory_max() as u64 / 2 && groups.current_move().is_some();
@@ -345,6 +348,23 @@ impl<T: Copy + Send + 'static> Measurement<T> {
     fn current(&self) -> Option<T> {
         self.last.filter(|_| !self.has_failed && !self.is_stuck())
     }
+}
+
+fn limit_growth(groups: &Groups, is_memory_short: bool, memory_max: usize) {
+    let kinds = [
+        Kind::Queues,
+        Kind::Exchanges,
+        Kind::Bindings,
+        Kind::Schedules,
+        Kind::Policies,
+    ];
+    for (kind, count) in kinds
+        .into_iter()
+        .zip(groups.look_at_root(State::definition_counts))
+    {
+        groups.growth().set_count(kind, count);
+    }
+    groups.growth().follow_memory(is_memory_short, memory_max);
 }
 
 /// The chunks of streams count as messages once they take a tenth of the watermark. Fewer are not why memory is short, and no

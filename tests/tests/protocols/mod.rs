@@ -1,6 +1,8 @@
 //! HTTP, the line protocol, Redis and ZeroMQ against real nodes. `tests/interop` runs their usual clients.
 
 mod access;
+#[cfg(target_os = "linux")]
+mod budgets;
 mod connections;
 mod crossing;
 mod definitions;

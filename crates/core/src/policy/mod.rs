@@ -195,11 +195,7 @@ impl Broker {
         match self.policies.get(vhost.as_str(), *kind, name) {
             Some(known) if *known.policy == *policy => return Ok(Reply::Created(false)),
             Some(_) => {}
-            None => check_count(
-                self.policies.by_vhost.values().map(BTreeMap::len).sum(),
-                POLICIES_MAX,
-                "policies",
-            )?,
+            None => check_count(self.policies.len(), POLICIES_MAX, "policies")?,
         }
         let compiled = Compiled::new(policy.clone())?;
         self.check_pattern_states(&compiled)?;
@@ -278,6 +274,10 @@ impl PolicyTable {
             .values()
             .flat_map(BTreeMap::values)
             .map(|compiled| &compiled.policy)
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.by_vhost.values().map(BTreeMap::len).sum()
     }
 
     /// Returns false if it replaces one.

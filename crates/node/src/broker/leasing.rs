@@ -17,6 +17,7 @@ use crate::config::check_count;
 use crate::content::Content;
 use crate::error::{BrokerError, unexpected};
 use crate::groups::Order;
+use crate::net::growth::Kind;
 use crate::net::memory::Use;
 use crate::position::{Answered, Position};
 use crate::requests::{LeaseOptions, Leases, warn_unreadable};
@@ -34,6 +35,8 @@ impl Broker {
                     problem,
                 });
             }
+            let waits = options.wait > Millis(0);
+            let _counted = (waits.then(|| self.groups().growth().add(Kind::WaitingLeases))).transpose()?;
             let began = Instant::now();
             let lease = || self.lease_following_queue(id, &options, began);
             let (position, leases) = self.groups().across_moves(lease).await?;

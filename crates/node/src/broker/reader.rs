@@ -20,6 +20,7 @@ use crate::caller::Route;
 use crate::content::Content;
 use crate::error::{BrokerError, Class};
 use crate::groups::Groups;
+use crate::net::growth::{Counted, Kind};
 use crate::net::memory::Charge;
 use crate::readers::{ListedReader, ReaderProgress};
 use crate::requests::{Requester, StreamMessage, StreamRead};
@@ -88,6 +89,7 @@ pub struct StreamReader {
     page_bytes: usize,
     /// When it got its last page, and whether that was full.
     last_page: Option<(Instant, bool)>,
+    _counted: Counted,
 }
 
 /// The next part of a stream. Its memory counts for the caller until it is dropped.
@@ -127,6 +129,7 @@ impl Broker {
             }
             let (offset, extent) = seek(&requester, (&name, id), 0, options.start).await?;
             Ok(StreamReader {
+                _counted: self.groups().growth().add(Kind::Readers)?,
                 listed: self.services.readers.add(id, options.name, offset)?,
                 requester,
                 name,

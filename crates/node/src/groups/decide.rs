@@ -5,11 +5,13 @@ use std::sync::Arc;
 use quorate_core::Broker as State;
 use quorate_core::command::{Command, Verdict};
 use quorate_core::ids::RequestId;
+use quorate_core::schedule::ScheduleChange;
 use tokio::time::Instant;
 
 use super::member::Member;
 use crate::caller::Caller;
 use crate::error::BrokerError;
+use crate::net::growth::Kind;
 use crate::shard::batcher::{Committed, Proposal};
 use crate::shard::forward::{Decided, Submission};
 
@@ -100,9 +102,39 @@ impl Member {
                     },
                 );
             let checked = checked.and_then(|()| self.check_byte_quotas(request.id, &request.command));
+            let checked = checked.and_then(|()| self.check_growth(&request.command));
             refused.extend(checked.err().map(|error| (ordinal, error)));
         }
         refused
+    }
+
+    /// On the root's leader: refuses a new definition that this node has [no memory](crate::net::growth) for.
+    pub(crate) fn check_growth(&self, command: &Command) -> Result<(), BrokerError> {
+        let growth = self.groups.growth();
+        if !growth.is_limited() {
+            return Ok(());
+        }
+        let new = self.groups.look_at_root(|state| match command {
+            Command::DeclareQueue { name, .. } if state.queue_named(name).is_none() => Some(Kind::Queues),
+            Command::DeclareExchange { name, .. } if state.exchange_settings(name).is_none() => {
+                Some(Kind::Exchanges)
+            }
+            Command::Bind(binding) | Command::BindAsDeclared { binding, .. }
+                if !state.has_binding(binding) =>
+            {
+                Some(Kind::Bindings)
+            }
+            Command::ChangeSchedule { name, change }
+                if matches!(**change, ScheduleChange::Set { .. }) && state.schedule(name).is_err() =>
+            {
+                Some(Kind::Schedules)
+            }
+            Command::SetPolicy(policy) if state.policies().all(|known| known.id != policy.id) => {
+                Some(Kind::Policies)
+            }
+            _ => None,
+        });
+        Ok(new.map_or(Ok(()), |kind| growth.check(kind))?)
     }
 
     /// The alarm that blocks publishes, if any. Under an alarm, this waits until all earlier publishes are

@@ -79,6 +79,7 @@ pub use self::superseded::{SUPERSEDED_PREFIX, UNUSED_PREFIX};
 pub(crate) use self::thread::Thread;
 use crate::access::Access;
 use crate::config::Limits;
+use crate::net::growth::Growth;
 use crate::net::socket::Sockets;
 use crate::shard::Shard;
 
@@ -143,6 +144,10 @@ impl Groups {
 
     pub(crate) fn access(&self) -> &Arc<Access> {
         &self.0.access
+    }
+
+    pub(crate) fn growth(&self) -> &Arc<Growth> {
+        &self.sockets().growth
     }
 
     pub(crate) fn sockets(&self) -> &Arc<Sockets> {

@@ -50,7 +50,7 @@ pub enum NodeFindingKind {
     IssuerUnavailable,
     /// Its disk is close to its watermark, so it removes the histories of queues.
     HistoryTrimmed,
-    /// The cluster has nine tenths of the most queues, exchanges, bindings or sessions that it may have.
+    /// The cluster or the node has nine tenths of the most things of a kind that it may have, or lacks the memory for more.
     LimitNear,
 }
 
@@ -112,7 +112,7 @@ impl NodeFindingKind {
             }
             Self::HistoryTrimmed => "add disk space, or lower keep_bytes or disk-free-min",
             Self::LimitNear => {
-                "delete those that are unused, and let clients declare temporary ones as auto-delete"
+                "remove unused ones, let clients declare temporary ones as auto-delete, or add memory if that is short"
             }
             Self::DroppedLogLines => {
                 "check the program or the disk that takes its standard error, or log less"
@@ -176,12 +176,21 @@ fn trimmed_histories(broker: &Broker) -> Option<String> {
     })
 }
 
-/// The limits are those of the cluster, so only the leader reports them.
+/// Only the leader reports the limits of the cluster.
 fn near_limits(broker: &Broker) -> Option<String> {
-    let counts = broker.groups().look_at_root(State::limited_counts).into_iter();
-    let near = counts.filter(|(_, count, max)| broker.root().is_leading() && count * 10 >= max * 9);
-    let each = Vec::from_iter(near.map(|(things, count, max)| format!("{count} of at most {max} {things}")));
-    (!each.is_empty()).then(|| format!("leads a cluster that has {}", each.join(" and ")))
+    let mut counts = Vec::from(broker.services().readers.limited_counts());
+    for (free, max) in &*broker.sockets().connection_limits.lock() {
+        counts.push(("connections", max - free.available_permits(), *max));
+    }
+    if broker.root().is_leading() {
+        counts.extend(broker.groups().look_at_root(State::limited_counts));
+    }
+    let near = counts.into_iter().filter(|(_, count, max)| count * 10 >= max * 9);
+    let near = near.map(|(things, count, max)| format!("{count} of at most {max} {things}"));
+    let refused = broker.groups().growth().refused_kinds();
+    let refused = refused.map(|(things, count)| format!("{count} {things}, and no memory for more"));
+    let each = Vec::from_iter(near.chain(refused));
+    (!each.is_empty()).then(|| format!("counts {}", each.join("; ")))
 }
 
 fn stuck_disk(broker: &Broker) -> Option<String> {

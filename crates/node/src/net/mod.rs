@@ -5,10 +5,12 @@
 //! | [`listener`], [`tls`] | accept connections, with a connection limit and TLS |
 //! | [`socket`], [`memory`] | the login deadline, liveness and memory budget of every client's socket |
 //! | `decoding` | upper bounds of the memory of decoded requests |
+//! | `growth` | limits new queues, connections and the like while memory is short |
 //! | `stalls` | detects pauses of this process |
 //! | `usage` | the processor time and memory of this process |
 
 mod decoding;
+pub(crate) mod growth;
 pub mod listener;
 pub mod memory;
 pub mod socket;

@@ -34,6 +34,7 @@ use crate::channels::{Mailbox, Stats};
 use crate::config::BODY_BYTES_MAX;
 use crate::connection::Connection;
 use crate::error::BrokerError;
+use crate::net::growth;
 use crate::registry::{Availability, Client};
 use crate::wait;
 
@@ -124,6 +125,7 @@ impl PubSub {
         if self.subscribed(kind).contains(name) {
             return Ok(());
         }
+        self.broker.groups().growth().check(growth::Kind::Subscriptions)?;
         let name = Bytes::copy_from_slice(name);
         let count = self.subscription_count();
         let (subscriptions, vhost) = (&self.broker.services().subscriptions, &self.client().vhost);
@@ -135,6 +137,7 @@ impl PubSub {
         }
         self.subscribed[kind as usize].insert(name);
         self.stats().subscriptions.fetch_add(1, Relaxed);
+        self.count_subscriptions();
         self.stats().subscribers.fetch_add(u64::from(count == 0), Relaxed);
         Ok(())
     }
@@ -143,6 +146,7 @@ impl PubSub {
     pub fn unsubscribe(&mut self, kind: Kind, name: &[u8]) {
         if self.subscribed[kind as usize].remove(name) {
             self.stats().subscriptions.fetch_sub(1, Relaxed);
+            self.count_subscriptions();
             self.stats()
                 .subscribers
                 .fetch_sub(u64::from(self.subscription_count() == 0), Relaxed);
@@ -206,6 +210,11 @@ impl PubSub {
         self.subscribed.iter().map(BTreeSet::len).sum()
     }
 
+    fn count_subscriptions(&self) {
+        let count = self.stats().subscriptions.load(Relaxed) as usize;
+        (self.broker.groups().growth()).set_count(growth::Kind::Subscriptions, count);
+    }
+
     fn stats(&self) -> &Stats {
         &self.broker.services().subscriptions.stats
     }
@@ -216,6 +225,7 @@ impl Drop for PubSub {
         let (stats, count) = (self.stats(), self.subscription_count());
         stats.subscriptions.fetch_sub(count as u64, Relaxed);
         stats.subscribers.fetch_sub(u64::from(count > 0), Relaxed);
+        self.count_subscriptions();
         if self.mailbox.take(Amount::Nothing).is_err() {
             stats.slow_subscribers.fetch_add(1, Relaxed);
         }

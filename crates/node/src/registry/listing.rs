@@ -190,7 +190,7 @@ impl Entry {
         if with_details {
             info.channel_details = channels
                 .iter()
-                .map(|(number, status)| status.info(*number))
+                .map(|(number, (status, _))| status.info(*number))
                 .collect();
         } else {
             info.handshake.client_properties = String::new();

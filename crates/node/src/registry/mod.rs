@@ -27,6 +27,7 @@ use crate::access::Login;
 use crate::error::{BrokerError, Reason};
 use crate::events::EventLog;
 use crate::groups::{Groups, Publisher};
+use crate::net::growth::{Counted, Kind};
 use crate::shard::stats::activity::{Count, Samples};
 
 const CHECK_EVERY: Duration = Duration::from_millis(200);
@@ -87,7 +88,7 @@ pub(super) struct Entry {
     pub(super) client: Client,
     pub(super) connected_at: Timestamp,
     pub(super) handshake: OnceLock<Handshake>,
-    pub(super) channels: Mutex<BTreeMap<u16, Arc<ChannelStatus>>>,
+    pub(super) channels: Mutex<BTreeMap<u16, (Arc<ChannelStatus>, Counted)>>,
     pub(super) session: Mutex<Option<SessionId>>,
     pub(super) availability: watch::Sender<Availability>,
     pub(super) publisher: Publisher,
@@ -177,8 +178,13 @@ impl Registry {
                 return Err(owner.exceeded(max, "channels on one node").into());
             }
         }
+        let (status, counted) = (
+            Arc::<ChannelStatus>::default(),
+            entry.groups().growth().add(Kind::Channels)?,
+        );
         entry.groups().counter().add(Count::ChannelsOpened, 1);
-        Ok(entry.channels.lock().entry(number).or_default().clone())
+        entry.channels.lock().insert(number, (status.clone(), counted));
+        Ok(status)
     }
 
     /// Samples the traffic of every connection, for its rates.

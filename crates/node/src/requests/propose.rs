@@ -297,6 +297,7 @@ impl Requester {
         let command = self.login.complete_declare(command);
         let id = id.map(|id| self.login.scoped_request(id));
         self.member.check_byte_quotas(id, &command)?;
+        self.member.check_growth(&command)?;
         Ok(Request { id, command })
     }
 

@@ -52,6 +52,7 @@ use crate::access::Login;
 use crate::caller::Route;
 use crate::error::BrokerError;
 use crate::groups::SHARD_WITHIN;
+use crate::net::growth::{Counted, Kind};
 use crate::position::{Answered, Position};
 use crate::requests::Requester;
 pub use crate::shard::outbox::Event;
@@ -142,6 +143,7 @@ pub(crate) struct Consumer {
     prefetch: watch::Sender<u32>,
     /// Watches the prefetch and gives it to those groups. None while its queue has never been outside the root.
     task: Option<Task>,
+    _counted: Counted,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -240,6 +242,10 @@ impl Session {
         let (session_id, requester) = with(session, |it| (it.id, it.requester.clone()));
         with(session, |it| it.login.check_expiry())?;
         let (id, queue) = (asked.consumer, asked.queue.clone());
+        let counted = match with(session, |it| it.is_resumed || it.consumers.contains_key(&id)) {
+            true => requester.groups().growth().count(Kind::Consumers),
+            false => requester.groups().growth().add(Kind::Consumers)?,
+        };
         let groups = requester.groups().groups_of(&queue).await;
         with(session, |it| match it.shared_credits.contains_key(&id.group()) {
             true => it.check_shared_credit(id.group(), &groups),
@@ -262,7 +268,8 @@ impl Session {
         let (position, _) = requester
             .propose_in_its_groups(None, asked.command(session_id, asked.credit), Vec::new())
             .await?;
-        if let Some((first, after, subscribed)) = with(session, |it| it.add_consumer(asked, before)) {
+        if let Some((first, after, subscribed)) = with(session, |it| it.add_consumer(asked, before, counted))
+        {
             let subscribed = tokio::time::timeout_at(requester.shard().deadline(), subscribed).await;
             let subscribed = subscribed.ok().and_then(Result::ok);
             // If its queue has moved just now, the consumer follows it.
@@ -285,6 +292,7 @@ impl Session {
         &mut self,
         asked: Subscription,
         before: Option<u64>,
+        counted: Counted,
     ) -> Option<(ShardId, Option<u64>, Subscribed)> {
         let located = self
             .requester
@@ -300,6 +308,7 @@ impl Session {
             shards,
             passed,
             task: None,
+            _counted: counted,
         };
         self.consumers.insert(id, consumer);
         if first == ShardId::ROOT && before != after {

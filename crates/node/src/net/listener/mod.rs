@@ -21,6 +21,7 @@ use tokio::time::Instant;
 pub use self::peers::PeerTransport;
 pub use self::proxy::Proxies;
 use self::stream::Accepted;
+use crate::net::growth::Kind;
 use crate::net::socket::{Origin, Socket, Sockets};
 use crate::net::tls::{Port, Tls};
 use crate::wait;
@@ -157,6 +158,13 @@ impl Listener {
             is_tls,
         });
         sockets.listeners.lock().extend(info);
+        let mut limits = sockets.connection_limits.lock();
+        if limits.iter().all(|(free, _)| !Arc::ptr_eq(free, &self.free)) {
+            limits.push((
+                self.free.clone(),
+                self.connections_max.min(Semaphore::MAX_PERMITS),
+            ));
+        }
         if let Some((tls, _)) = &self.tls {
             sockets.tls.get_or_init(|| tls.clone());
         }
@@ -177,7 +185,16 @@ impl Listener {
         protocol: &'static str,
     ) -> BoxFuture<'a, Socket> {
         Box::pin(async move {
-            let (accepted, address) = self.accept().await;
+            let (accepted, address) = loop {
+                let accepted = self.accept().await;
+                match sockets.growth.check(Kind::Connections) {
+                    // Health checks and metrics must get through, and few connections speak HTTP.
+                    Err(limit) if protocol != "http" => {
+                        self.warn(None, format!("closing new connections ({limit})"))
+                    }
+                    _ => break accepted,
+                }
+            };
             let (certificate_name, probe) = (accepted.certificate_name.clone(), accepted.probe.clone());
             sockets.admit_from(
                 Connection::new(accepted),

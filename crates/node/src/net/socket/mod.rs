@@ -48,6 +48,7 @@ pub use self::supervisor::Sockets;
 pub(crate) use self::tcp::{Tcp, TcpProbe};
 pub use self::unsent::{Progress, SEND_WITHIN, Unsent};
 use crate::error::BrokerError;
+use crate::net::growth::{Counted, Kind};
 use crate::net::memory::{ALLOWANCE_BYTES, Account, Charge, Use};
 
 /// How long a socket may stay without a login while authentication is enabled.
@@ -87,6 +88,7 @@ pub struct SocketInfo {
 pub struct Socket {
     io: Connection,
     control: Arc<Control>,
+    _counted: Counted,
 }
 
 /// A session, and its user unless that is anonymous.
@@ -166,7 +168,11 @@ impl Sockets {
             tcp,
         });
         self.add(&control);
-        Socket { io, control }
+        Socket {
+            io,
+            control,
+            _counted: self.growth.count(Kind::Connections),
+        }
     }
 }
 

@@ -10,10 +10,12 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::{CLOSED_BY_OPERATOR, Control, LOGIN_WITHIN, Origin, tcp};
 use crate::error::BrokerError;
+use crate::net::growth::Growth;
 use crate::net::listener::ListenerInfo;
 use crate::net::memory::{ALLOWANCE_BYTES, Budget, Holding};
 use crate::net::stalls::Stalls;
@@ -49,6 +51,7 @@ const UNANSWERED_UNTIL: Duration = Duration::from_secs(600);
 /// What the listeners and client sockets of a node share.
 pub struct Sockets {
     pub(crate) memory: Arc<Budget>,
+    pub(crate) growth: Arc<Growth>,
     pub(crate) stalls: Stalls,
     /// Set while a memory alarm of this node does not end by itself.
     pub(crate) has_memory_alarm: AtomicBool,
@@ -57,6 +60,8 @@ pub struct Sockets {
     /// Those that were [announced](crate::listener::Listener::announce), and their certificates.
     pub(crate) listeners: Mutex<Vec<ListenerInfo>>,
     pub(crate) tls: OnceLock<Tls>,
+    /// For each limit that those listeners share: the permits that are left, and their number in all.
+    pub(crate) connection_limits: Mutex<Vec<(Arc<Semaphore>, usize)>>,
     requires_login: Box<dyn Fn() -> bool + Send + Sync>,
     /// The sockets that the supervisor has not seen yet.
     added: Mutex<Vec<Watched>>,
@@ -95,11 +100,13 @@ impl Sockets {
     pub(crate) fn new(memory_bytes: usize, requires_login: Box<dyn Fn() -> bool + Send + Sync>) -> Arc<Self> {
         Arc::new(Self {
             memory: Budget::new(memory_bytes),
+            growth: Growth::new(),
             stalls: Stalls::new(),
             has_memory_alarm: AtomicBool::new(false),
             spill_space: Mutex::default(),
             listeners: Mutex::default(),
             tls: OnceLock::new(),
+            connection_limits: Mutex::default(),
             requires_login,
             added: Mutex::default(),
         })
