@@ -13,15 +13,13 @@ use quorate_core::ids::QueueId;
 use quorate_core::stream::{Chunk, Run, encode_block};
 
 use crate::groups::Member;
+use crate::watermarks::SNAPSHOT_FREED_BYTES;
 
 /// The blocks that are in flight at a time. They hold more messages than the entries of one round.
 const BLOCKS_AT_ONCE: usize = 16;
 
 /// The histories that are trimmed at a time.
 const TRIMS_AT_ONCE: usize = 256;
-
-/// A trim that frees this many bytes is worth the snapshot that gives them back.
-const SNAPSHOT_FREED_BYTES: u64 = 8 << 20;
 
 const PROPOSE_WITHIN: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -163,18 +161,6 @@ async fn shed_while_short(member: &Member) {
     }
 }
 
-/// How many bytes a node's histories must give up, of the `total` that they have. It aims at twice the watermark of free space, or else
-/// just above the watermark. It is 0 if the histories cannot give that, or are too small to free a file.
-pub(crate) fn history_excess(total: u64, free_bytes: u64, watermark: u64) -> u64 {
-    let aims = [
-        watermark.saturating_mul(2),
-        watermark.saturating_add(watermark / 4),
-    ];
-    let lacking = aims.into_iter().filter(|aim| *aim > free_bytes);
-    let mut needs = lacking.map(|aim| (aim - free_bytes).max(SNAPSHOT_FREED_BYTES));
-    needs.find(|need| *need <= total).unwrap_or(0)
-}
-
 /// Takes `excess` bytes from the largest histories, which end equally large. Returns the bytes to take from each.
 fn largest_first(mut sizes: Vec<(QueueId, u64)>, excess: u64) -> Vec<(QueueId, u64)> {
     sizes.sort_by_key(|(_, bytes)| std::cmp::Reverse(*bytes));
@@ -193,17 +179,6 @@ fn largest_first(mut sizes: Vec<(QueueId, u64)>, excess: u64) -> Vec<(QueueId, u
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn histories_are_cut_only_if_that_gives_the_space_that_is_lacking() {
-        let excess = |total: u64, free: u64| history_excess(total << 20, free << 20, 1_000 << 20) >> 20;
-        assert_eq!(excess(5_000, 2_000), 0);
-        assert_eq!(excess(5_000, 1_900), 100);
-        assert_eq!(excess(5_000, 1_999), 8, "a smaller cut frees no file");
-        assert_eq!(excess(300, 1_400), 0, "the alarm is not close");
-        assert_eq!(excess(300, 1_100), 150);
-        assert_eq!(excess(300, 500), 0, "the alarm would stay");
-    }
 
     #[test]
     fn the_largest_histories_are_cut_first_and_only_as_far_as_needed() {

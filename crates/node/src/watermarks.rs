@@ -25,7 +25,6 @@ use crate::net::Usage;
 use crate::net::growth::Kind;
 use crate::shard::Shard;
 use crate::shard::alarm::{MEASURE_EVERY, SHORT_ALARM};
-use crate::streams::history_excess;
 
 /// A measurement is stuck once this many rounds have waited for it, which take 10 s. Rounds do not pass while the process is suspended.
 const STUCK_AFTER_ROUNDS: u32 = 50;
@@ -41,6 +40,9 @@ const HYSTERESIS_PERCENT: u64 = 5;
 
 /// Memory is short from this share of its watermark on.
 const MEMORY_PRESSURE_PERCENT: u64 = 80;
+
+/// A trim that frees this many bytes is worth the snapshot that gives them back.
+pub(crate) const SNAPSHOT_FREED_BYTES: u64 = 8 << 20;
 
 const DIVERGED: &str = "has diverged";
 
@@ -409,11 +411,34 @@ pub fn memory_limit() -> Option<u64> {
     limits.chain([machine]).min()
 }
 
+/// How many bytes a node's histories must give up, of the `total` that they have. It aims at twice the watermark of free space, or else
+/// just above the watermark. It is 0 if the histories cannot give that, or are too small to free a file.
+fn history_excess(total: u64, free_bytes: u64, watermark: u64) -> u64 {
+    let aims = [
+        watermark.saturating_mul(2),
+        watermark.saturating_add(watermark / 4),
+    ];
+    let lacking = aims.into_iter().filter(|aim| *aim > free_bytes);
+    let mut needs = lacking.map(|aim| (aim - free_bytes).max(SNAPSHOT_FREED_BYTES));
+    needs.find(|need| *need <= total).unwrap_or(0)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn histories_are_cut_only_if_that_gives_the_space_that_is_lacking() {
+        let excess = |total: u64, free: u64| history_excess(total << 20, free << 20, 1_000 << 20) >> 20;
+        assert_eq!(excess(5_000, 2_000), 0);
+        assert_eq!(excess(5_000, 1_900), 100);
+        assert_eq!(excess(5_000, 1_999), 8, "a smaller cut frees no file");
+        assert_eq!(excess(300, 1_400), 0, "the alarm is not close");
+        assert_eq!(excess(300, 1_100), 150);
+        assert_eq!(excess(300, 500), 0, "the alarm would stay");
+    }
 
     #[tokio::test]
     async fn a_measurement_that_hangs_or_fails_is_unknown_and_is_not_started_twice() {

@@ -183,7 +183,7 @@ async fn every_metric_is_there_and_says_what_happened() {
         // Only a cluster with shards and standbys has their metrics.
         .filter(|name| !said.contains(name) && !name.starts_with("quorate_shard_"))
         .filter(|name| !name.starts_with("quorate_standby_"))
-        // Other tests check these, which need a finding, a placement, a survey of the peers, TLS or a shard's outage.
+        // Other tests check these, which need a finding, a placement, a reader, a survey of the peers, TLS or a shard's outage.
         .filter(|name| {
             let conditional = [
                 "node_finding",
@@ -193,6 +193,7 @@ async fn every_metric_is_there_and_says_what_happened() {
                 "certificate_expiry_seconds",
                 "partial_age_seconds",
                 "move_paused_seconds",
+                "reader_lag_messages",
             ];
             !conditional.iter().any(|end| name.ends_with(end))
         })

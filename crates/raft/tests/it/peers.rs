@@ -93,13 +93,14 @@ async fn strangers_are_refused_and_change_nothing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_quorum_of_clocks_is_near_this_one() {
+    let wall = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64;
+    // An estimate is behind by the time that the leader's message took to arrive, and is rounded to milliseconds.
+    let started = wall();
     let mut cluster = Cluster::running(3, |_| {}).await;
     cluster.propose(&[declare()]).await;
     let leader = cluster.leader().await;
-    let wall = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64;
-    let before = wall();
     let sampled = cluster.places[leader].node().sample_time(None).await.unwrap();
-    assert!((before..=wall()).contains(&sampled.0));
+    assert!((started..=wall() + 1).contains(&sampled.0));
 
     // One of three is no quorum.
     for other in (0..3).filter(|at| *at != leader) {

@@ -64,9 +64,11 @@ async fn every_row_can_make_its_things() -> Result<()> {
     let scene = Scene::start().await?;
     for row in rows::ROWS {
         scene.prepare().await?;
+        let mut held = Vec::new();
         for number in 0..FEW.min(row.count) {
-            (row.make)(&scene, number).await.context(row.name)?;
+            held.push((row.make)(&scene, number).await.context(row.name)?);
         }
+        drop(held);
         scene.remove_vhost().await?;
     }
     Ok(())
