@@ -72,7 +72,7 @@ pub struct QueueActivity {
     pub out_per_second: f64,
     /// How long the backlog lasts at these rates. `None` if there is none, or the queue does not shrink.
     pub time_to_drain: Option<Duration>,
-    /// When the next message to be leased became due, in cluster time.
+    /// When the ready message that has waited longest became due, in cluster time.
     pub oldest_ready_due_at_ms: Option<u64>,
     /// When the message that has been leased the longest became due.
     pub oldest_leased_due_at_ms: Option<u64>,

@@ -31,7 +31,7 @@ pub struct QueueInfo {
     pub counts: QueueCounts,
     /// Whether the queue is paused. A paused queue delivers no messages.
     pub paused: bool,
-    /// The publish time of the next message to be leased, in cluster time (milliseconds since the Unix
+    /// The publish time of the ready message that has waited longest, in cluster time (milliseconds since the Unix
     /// epoch). `None` if no message is ready.
     pub oldest_ready_published_at_ms: Option<u64>,
     /// The publish time of the message that has been leased the longest. `None` if no message is leased.

@@ -8,19 +8,37 @@ use crate::ids::{QueueId, Timestamp};
 use crate::queue::{Queue, Record};
 use crate::version::MachineVersion;
 
+/// The messages that become due in one such period share their entries in the index of ages, and count as older by position.
+const AGE_PERIOD_MS: u64 = 256;
+
+pub(crate) fn age_key(due_at: Timestamp) -> u64 {
+    due_at.0 / AGE_PERIOD_MS
+}
+
 impl Broker {
     /// Restarts the age of a message. Snapshots of older versions cannot store that.
     pub(crate) fn restart_age(&mut self, queue: QueueId, position: u64) {
         if self.version >= MachineVersion::V3 {
             let now = self.now;
-            let due_times = &mut self.held_mut(queue).due_times;
-            due_times.remove(position);
-            due_times.insert(position, now);
+            self.held_mut(queue).set_due_time(position, now);
         }
     }
 }
 
 impl Queue {
+    /// Sets when a message became due, whether or not it is in the indexes of its state.
+    pub(crate) fn set_due_time(&mut self, position: u64, at: Timestamp) {
+        let before = self
+            .records
+            .get(position)
+            .map(|record| self.due_at(position, record));
+        if before.is_some_and(|before| self.order.by_age.remove(age_key(before), position)) {
+            self.order.by_age.insert(age_key(at), position);
+        }
+        self.due_times.remove(position);
+        self.due_times.insert(position, at);
+    }
+
     /// When a ready or leased message last became due.
     #[inline]
     pub(crate) fn due_at(&self, position: u64, record: &Record) -> Timestamp {

@@ -122,7 +122,7 @@ impl<'a> QueueProbe<'a> {
 
     /// Its next ready message and the one that has been leased longest, each with the bytes of its content.
     pub fn heads(self) -> impl Iterator<Item = (MessageId, u32)> + use<'a> {
-        let heads = self.0.oldest_ready().into_iter().chain(self.0.oldest_leased());
+        let heads = self.0.first_ready().into_iter().chain(self.0.oldest_leased());
         heads.map(|(_, record)| (record.id, record.content_bytes))
     }
 
@@ -181,7 +181,7 @@ impl<'a> QueueProbe<'a> {
     /// back for a retry is none.
     #[must_use]
     pub fn dead_letters_at_ends(self) -> Option<[&'a DeadLetter; 2]> {
-        let (_, next) = self.0.oldest_ready()?;
+        let (_, next) = self.0.first_ready()?;
         let newest = self.0.records.get(self.0.head.next_position.saturating_sub(1));
         let newest = newest.filter(|record| record.state == State::Ready);
         let letter = |record: &'a Record| {
@@ -194,7 +194,7 @@ impl<'a> QueueProbe<'a> {
     /// Whether its next message has a TTL, of the queue or its own.
     #[must_use]
     pub fn starts_with_expiring(self) -> bool {
-        let next = self.0.oldest_ready();
+        let next = self.0.first_ready();
         next.is_some_and(|(_, record)| record.expires_at != Timestamp::NEVER)
     }
 

@@ -47,8 +47,7 @@ pub struct QueueView {
 /// The times of a queue's oldest messages. A format between nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, serde::Deserialize)]
 pub struct Oldest {
-    /// When the ready message was published that is leased next; if all of them wait for others of their groups, the one of the
-    /// lowest position.
+    /// When the ready message was published that has waited longest, whatever its priority or group.
     pub ready: Option<Timestamp>,
     /// When the message was published that has been leased for longest.
     pub leased: Option<Timestamp>,

@@ -577,8 +577,8 @@ impl Broker {
         self.tell(queue, record.id, Change::Arrived { from, removal });
         let position = self.insert(queue, record, &group);
         let queue = self.held_mut(queue);
-        queue.forget_due_time(position);
-        queue.due_times.insert(position, due_at);
+        queue.set_due_time(position, due_at);
+        queue.forget_delivery_time(position);
         if let Some(time) = delivery_time {
             queue.delivery_times.insert(position, time);
         }

@@ -22,6 +22,7 @@ use quorate_mutants::mutant;
 
 use super::{Head, Queue, Record, State, Tally};
 use crate::command::Settings;
+use crate::due_times::age_key;
 use crate::ids::{ConsumerId, Millis, Timestamp};
 use crate::limits::{HIGH_PRIORITY_MIN, OLDEST_EVERY};
 use crate::positions::Positions;
@@ -36,6 +37,8 @@ const NORMAL: u64 = 2;
 pub(crate) struct Order {
     /// The ready messages without a group, in the order in which they are leased: by the rank of their [`Place`].
     pub(crate) ready: Positions<u64>,
+    /// All ready messages, by the [period](age_key) in which they became due. Only their age is read from it.
+    pub(crate) by_age: Positions<u64>,
     /// The ready suspects, also those of groups, in the order in which they are leased.
     pub(super) suspects: BTreeSet<(Reverse<Option<u64>>, Place)>,
     /// The delayed messages, by when they are due.
@@ -178,6 +181,11 @@ impl Queue {
         let tally = self.tallies.of_mut(&record.state);
         *tally = tally.plus(Tally::of(record));
         self.order.enlist(position, record, &self.head);
+        if record.state == State::Ready {
+            self.order
+                .by_age
+                .insert(age_key(self.due_at(position, record)), position);
+        }
         if record.group != 0 {
             self.groups.enlist(position, record, &self.head);
         }
@@ -190,6 +198,11 @@ impl Queue {
         let tally = self.tallies.of_mut(&record.state);
         *tally = tally.minus(Tally::of(record));
         self.order.strike(position, record, &self.head);
+        if record.state == State::Ready {
+            self.order
+                .by_age
+                .remove(age_key(self.due_at(position, record)), position);
+        }
         if record.group != 0 {
             self.groups.strike(position, record, &self.head);
         }
@@ -233,13 +246,24 @@ impl Queue {
         let mut recounted = Order::default();
         for (position, record) in self.records.iter() {
             recounted.enlist(position, record, &self.head);
+            if record.state == State::Ready {
+                recounted
+                    .by_age
+                    .insert(age_key(self.due_at(position, record)), position);
+            }
         }
         recounted == self.order
     }
 
     /// The next message to deliver or, if none can be delivered, the first to evict.
-    pub(crate) fn oldest_ready(&self) -> Option<(u64, &Record)> {
+    pub(crate) fn first_ready(&self) -> Option<(u64, &Record)> {
         let position = self.first_droppable()?;
+        Some((position, self.records.get(position)?))
+    }
+
+    /// The ready message that has waited longest, whatever its priority or group.
+    pub(crate) fn oldest_ready(&self) -> Option<(u64, &Record)> {
+        let (_, position) = self.order.by_age.first()?;
         Some((position, self.records.get(position)?))
     }
 

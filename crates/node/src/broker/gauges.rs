@@ -118,7 +118,7 @@ impl Broker {
         })
     }
 
-    /// How well a queue's consumers keep up: 0 without one, and otherwise the share of the last second before its next message
+    /// How well a queue's consumers keep up: 0 without one, and otherwise the share of the last second before its oldest message
     /// began to wait. None while a partition does not answer.
     #[must_use]
     pub fn consumer_capacity(&self, queue: &QueueView) -> Option<f64> {

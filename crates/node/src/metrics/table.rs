@@ -153,7 +153,7 @@ metrics! {
     QUEUE_OLDEST_LEASED = Gauge "quorate_queue_oldest_leased_age_seconds":
         "Time since the message that has been leased longest became due.";
     QUEUE_OLDEST_READY = Gauge "quorate_queue_oldest_ready_age_seconds":
-        "Time since the next message to be leased became due.";
+        "Time since the ready message that has waited longest became due.";
     QUEUE_PARTIAL_AGE = Gauge "quorate_queue_partial_age_seconds":
         "Only while a partition of a queue does not answer: the age of its counts.";
     QUEUE_PAUSED = Gauge "quorate_queue_paused":

@@ -93,6 +93,8 @@ pub(crate) struct Message {
     grants: u32,
     granted_at: u64,
     published_at: u64,
+    /// Where its age starts.
+    due_at: u64,
     expires_at: u64,
     state: State,
     first_error: String,
@@ -344,6 +346,7 @@ impl Model {
                     }
                     State::Delayed(_) if self.messages[i].expires_at > self.now => {
                         self.messages[i].state = State::Ready;
+                        self.restart_age(i);
                     }
                     _ => self.expire(i),
                 }
@@ -722,6 +725,7 @@ impl Model {
                 granted_at: 0,
                 grants: 0,
                 published_at: self.now,
+                due_at: self.now,
                 expires_at: ttl.map_or(u64::MAX, |ttl| due + ttl),
                 state: if due > self.now {
                     State::Delayed(due)
@@ -747,6 +751,7 @@ impl Model {
         self.queues[q].entered += 1;
         self.join_group(queue, &message.group);
         self.messages.push(message);
+        self.restart_age(self.messages.len() - 1);
         self.messages.sort_by_key(|m| (m.queue, m.position));
     }
 

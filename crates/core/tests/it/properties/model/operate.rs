@@ -130,6 +130,7 @@ impl Model {
         } else {
             State::Ready
         };
+        self.restart_age(i);
         Ok(())
     }
 
@@ -180,6 +181,7 @@ impl Model {
         let i = self.find(message.queue, message.position);
         free.expires_at = self.life_from_now(message.queue);
         self.messages[i] = free;
+        self.restart_age(i);
         self.follow_backlogs();
         Ok(target_id)
     }

@@ -303,9 +303,18 @@ impl Model {
             .map(|(session, consumer)| format!("{}.{}", session.0, consumer.0))
     }
 
+    pub(super) fn restart_age(&mut self, i: usize) {
+        if self.version >= quorate_core::MachineVersion::V3 {
+            self.messages[i].due_at = self.now;
+        }
+    }
+
+    /// Messages that become due within 256 ms count as older by position.
     pub(crate) fn oldest_ready(&self, queue: &Queue) -> Option<Timestamp> {
-        let first = self.first_droppable(queue.id);
-        first.map(|i| Timestamp(self.messages[i].published_at))
+        let messages = self.in_queue(queue.id).map(|(_, message)| message);
+        let ready = messages.filter(|message| message.state == State::Ready);
+        let oldest = ready.min_by_key(|message| (message.due_at / 256, message.position));
+        oldest.map(|message| Timestamp(message.published_at))
     }
 
     pub(crate) fn oldest_leased(&self, queue: &Queue) -> Option<Timestamp> {
