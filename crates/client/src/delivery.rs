@@ -248,7 +248,7 @@ impl Delivery {
     }
 
     /// Reports a failed attempt. The message is redelivered according to the queue's backoff policy. The next
-    /// consumer sees `reason` (up to 1,024 bytes) as the [last error](Self::last_error).
+    /// consumer sees `reason` (shortened to 1,024 bytes) as the [last error](Self::last_error).
     pub fn nack(self, reason: impl Into<String>) -> SettleFuture {
         self.settle(Verdict::Nack {
             delay: None,

@@ -24,7 +24,7 @@ pub enum Verdict {
     Nack {
         /// The delay before redelivery. `None` uses the queue's backoff policy.
         delay: Option<Duration>,
-        /// Kept as the message's last error: up to 1,024 bytes.
+        /// Kept as the message's last error, shortened to 1,024 bytes.
         reason: String,
     },
     /// Returns the message to the queue without counting an attempt.

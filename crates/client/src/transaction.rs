@@ -101,7 +101,7 @@ impl<'a> Transaction<'a> {
     }
 
     /// Adds a nack. The message is redelivered after `delay`, or according to its queue's backoff policy if
-    /// it is `None`. The reason is limited to 1,024 bytes.
+    /// it is `None`. The broker shortens the reason to 1,024 bytes.
     pub fn nack(
         self,
         lease: impl Into<LeaseRef<'a>>,

@@ -14,6 +14,9 @@ use crate::outcome::{Outcome, Rejection, RemovalReason, Reply, Settled};
 use crate::queue::{Queue, Record, State, check_lease, check_span, invalid};
 use crate::version::MachineVersion;
 
+/// Stands for the middle of a shortened reason.
+const ELLIPSIS: &str = " … ";
+
 impl Broker {
     /// Each settlement succeeds or is rejected independently.
     pub(crate) fn settle(&mut self, settlements: &[Settlement]) -> Outcome {
@@ -122,6 +125,22 @@ impl Queue {
 }
 
 impl Verdict {
+    /// Cuts a reason that is too long in its middle. A stack trace names its error at one end or the other.
+    #[must_use]
+    pub fn shortened(mut self) -> Self {
+        if let Self::Nack { reason, .. } | Self::DeadLetter { reason } = &mut self
+            && reason.len() > REASON_BYTES_MAX
+        {
+            let half = (REASON_BYTES_MAX - ELLIPSIS.len()) / 2;
+            let (head, tail) = (
+                reason.floor_char_boundary(half),
+                reason.ceil_char_boundary(reason.len() - half),
+            );
+            *reason = [&reason[..head], ELLIPSIS, &reason[tail..]].concat();
+        }
+        self
+    }
+
     /// Every field is within its bounds.
     pub(crate) fn check(&self) -> Result<(), Rejection> {
         match self {

@@ -38,6 +38,7 @@ fn settlement(broker: &Broker, settlement: v1::Settlement) -> Result<Settlement,
             lease: nonzero(extend.lease_ms),
         },
     };
+    let verdict = verdict.shortened();
     Ok(Settlement { token, verdict })
 }
 

@@ -12,7 +12,7 @@ use quorate_node::connection::{Availability, Connection};
 use quorate_node::content::Content;
 use quorate_node::memory::Use;
 use quorate_node::session::{self, Event, Leases};
-use quorate_node::types::{ConsumerId, DeadLetter, Leased, Millis, REASON_BYTES_MAX, Settlement, Verdict};
+use quorate_node::types::{ConsumerId, DeadLetter, Leased, Millis, Settlement, Verdict};
 use quorate_node::{Broker, BrokerError};
 use quorate_rabbitmq::message::json_of_delivery;
 use serde::{Deserialize, Serialize};
@@ -302,7 +302,6 @@ impl Settle {
     pub(crate) async fn send(self, action: Action, broker: &Broker) -> Result<Settlements> {
         self.check(action)?;
         let (reason, delay, lease) = (self.reason, self.delay_ms.map(Millis), lease_of(self.lease_ms));
-        let reason_bytes = reason.len();
         let (verdict, done) = match action {
             Action::Ack => (Verdict::Ack, "acked"),
             Action::Nack => (Verdict::Nack { delay, reason }, "nacked"),
@@ -314,12 +313,13 @@ impl Settle {
         if tokens.is_empty() {
             return Err(Problem::invalid("give a token, or tokens"));
         }
-        // Each settlement has a copy of the reason.
-        if tokens.len() > MESSAGES_PER_REQUEST_MAX || reason_bytes > REASON_BYTES_MAX {
+        if tokens.len() > MESSAGES_PER_REQUEST_MAX {
             return Err(Problem::invalid(format_args!(
-                "at most {MESSAGES_PER_REQUEST_MAX} tokens, and a reason of at most {REASON_BYTES_MAX} bytes"
+                "at most {MESSAGES_PER_REQUEST_MAX} tokens"
             )));
         }
+        // Each settlement has a copy of the reason.
+        let verdict = verdict.shortened();
         let settlement = |token: &String| {
             Ok(Settlement {
                 token: broker.parse_token(token)?,
