@@ -32,7 +32,7 @@ pub struct ConsumeArgs {
     /// Maximum number of unsettled messages: 1 to 65,535 [default: 64; with --exec 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=CREDIT_MAX as i64))]
     prefetch: Option<u32>,
-    /// Stop after this many messages
+    /// Stop after this many messages, and lease no others
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
     /// Consumer priority: receive messages only while no consumer of a higher priority can take them [default: 0]
@@ -97,14 +97,22 @@ pub(crate) async fn run(args: ConsumeArgs, context: &Context) -> Result<(), Fail
     })
 }
 
-async fn open(args: &ConsumeArgs, context: &Context) -> Result<Consumer, Failure> {
-    let mut prefetch = args.prefetch.unwrap_or(if args.exec.is_some() { 1 } else { 64 });
-    // Prefetch no more than `--count`.
-    if let Some(count) = args.count.and_then(|count| u32::try_from(count).ok()) {
-        prefetch = prefetch.min(count);
+impl ConsumeArgs {
+    /// At most `--count`.
+    fn prefetch(&self) -> u32 {
+        let prefetch = self.prefetch.unwrap_or(if self.exec.is_some() { 1 } else { 64 });
+        let count = self.count.and_then(|count| u32::try_from(count).ok());
+        count.map_or(prefetch, |count| prefetch.min(count))
     }
+}
+
+async fn open(args: &ConsumeArgs, context: &Context) -> Result<Consumer, Failure> {
     let name = format!("quorate consume, process {}", std::process::id());
-    let consume = context.client.consume(&args.queue).prefetch(prefetch).name(name);
+    let consume = context
+        .client
+        .consume(&args.queue)
+        .prefetch(args.prefetch())
+        .name(name);
     // No bound: a command or a reader may take any time, and the leases end with this process.
     let mut consume = consume.auto_extend(Duration::MAX);
     if context.output.is_json() || args.exec.is_some() {
@@ -146,6 +154,7 @@ impl Session<'_> {
             };
             let Some(delivery) = next else { return Ok(()) };
             self.handled += 1;
+            self.limit_deliveries().await?;
             let last = match self.args.exec {
                 None => self.print(delivery, interrupts).await?,
                 Some(_) => self.execute(delivery, interrupts).await?,
@@ -153,6 +162,16 @@ impl Session<'_> {
             if last {
                 break;
             }
+        }
+        Ok(())
+    }
+
+    /// Each settlement lets the broker deliver one more message. So near the end of `--count`, the prefetch falls before each.
+    async fn limit_deliveries(&self) -> Result<(), Failure> {
+        let left = self.args.count.map(|count| count - self.handled);
+        let prefetch = u64::from(self.args.prefetch());
+        if let Some(left) = left.filter(|left| *left < prefetch) {
+            self.consumer.set_credit(left as u32).await?;
         }
         Ok(())
     }

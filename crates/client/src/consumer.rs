@@ -200,7 +200,7 @@ impl Consumer {
         std::future::poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }
 
-    /// Sets the prefetch: 0 (pause) to 65,535. Deliveries that were already sent still arrive.
+    /// Sets the prefetch: 0 (pause) to 65,535. Deliveries that were already sent still arrive. It takes effect before later settlements.
     ///
     /// # Errors
     ///

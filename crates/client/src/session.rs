@@ -366,6 +366,10 @@ impl Session {
                     if !self.settles.has_unsent() && self.settles.len() < SETTLES_UNDER_WAY =>
                 {
                     debug_assert!(count > 0, "this task holds a sender");
+                    // A credit that was set before these settlements is sent before them.
+                    while let Ok(Command::Credit(set)) = commands.try_recv() {
+                        self.open.credit = set;
+                    }
                     self.hear(taken.drain(..));
                 }
                 command = commands.recv(), if !*closing => {

@@ -7,7 +7,8 @@ use anyhow::{Context, Result};
 use quorate_test_cluster::Cluster;
 use quorate_tests::program;
 
-use super::{DONE, USAGE, many, one, shown};
+use super::{DONE, USAGE, many, one, shown, text};
+use crate::placements::{place, spread};
 
 /// A queue in which one failed attempt is the last.
 async fn with_jobs(lease: &str, publish: &str) -> Result<Cluster> {
@@ -156,4 +157,41 @@ async fn a_parent_may_wait_for_the_exit_before_it_reads() -> Result<()> {
         21
     );
     assert_left(&cluster, 20, 0).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_count_leases_no_other_message() -> Result<()> {
+    let cluster = Cluster::start(1).await?;
+    let client = place(&cluster, "placed", 3).await?;
+    client.declare_queue("plain").send().await?;
+    for queue in ["plain", "placed"] {
+        spread(&client, queue, 40).await?;
+        for flags in [
+            "--count 1",
+            "--count 5",
+            "--count 9 --prefetch 4",
+            "--count 2 --exec true",
+        ] {
+            shown(&cluster, &format!("consume {queue} {flags}"))?;
+        }
+        let rest = many(&cluster, &format!("consume {queue} --until-empty"))?;
+        assert_eq!(rest.len(), 23);
+        assert!(
+            rest.iter().all(|message| message["redelivered"] == false),
+            "{rest:?}"
+        );
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_nack_with_a_stack_trace_takes_effect() -> Result<()> {
+    let cluster = with_jobs("30s", "--count 1").await?;
+    let delivery = cluster.client().await?.lease("jobs").send().await?.remove(0);
+    delivery
+        .nack(format!("Traceback{}ValueError", "\n  at frame".repeat(2_000)))
+        .await?;
+    let dead = one(&cluster, "browse jobs --state dead")?;
+    assert!(text(&dead["last_error"])?.ends_with("ValueError"), "{dead}");
+    Ok(())
 }

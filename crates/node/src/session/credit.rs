@@ -49,6 +49,8 @@ pub(super) struct Consumer {
     pub(super) shards: Vec<ShardId>,
     /// The commands that add it to a shard, given its first credit. The last one alone adds it again.
     pub(super) commands: Box<dyn Fn(u32) -> Vec<Command> + Send>,
+    /// Gets the [prefetch that is in force](prefetch_in_force).
+    pub(super) granted: watch::Sender<u32>,
 }
 
 /// The consumer in one partition.
@@ -197,6 +199,7 @@ pub(super) async fn run(
                     submit(place, share, credit, vec![set]);
                 }
             }
+            consumer.granted.send_replace(prefetch_in_force(&shares, now));
             let is_waiting =
                 done.is_some() || shares.iter().any(|share| share.had_backlog || !share.is_led());
             is_waiting.then(|| now + if is_ample { TURN } else { TURN / 2 })
@@ -229,6 +232,15 @@ pub(super) async fn run(
 }
 
 impl Share {
+    fn credit_max(&self) -> u32 {
+        match self.step {
+            Step::Setting(credit) => credit.max(self.usage.credit),
+            Step::Set(credit, _) => credit,
+            Step::Known => self.usage.credit,
+            Step::Absent | Step::Refused => 0,
+        }
+    }
+
     /// Takes a host's report, unless it may be older than the last command.
     fn observe(&mut self, usage: Usage, index: u64, now: Instant) {
         match self.step {
@@ -268,6 +280,16 @@ impl Share {
     fn is_present(&self) -> bool {
         self.is_led() && (!matches!(self.step, Step::Absent | Step::Setting(0)) || self.turn_began.is_some())
     }
+}
+
+/// The most leases that the consumer can have after a further delivery.
+fn prefetch_in_force(shares: &[Share], now: Instant) -> u32 {
+    let all: u32 = shares.iter().map(|share| share.counted(now)).sum();
+    let delivering = shares
+        .iter()
+        .filter(|share| share.is_led() && share.credit_max() > 0);
+    let leases = delivering.map(|share| all - share.counted(now) + share.credit_max());
+    leases.max().unwrap_or(0)
 }
 
 /// Whether a partition has a backlog and no credit, or a lasting backlog while another has credit and no backlog.

@@ -132,6 +132,7 @@ pub struct Prefetch {
     consumer: ConsumerId,
     /// None if the session has no such consumer.
     value: Option<watch::Sender<u32>>,
+    granted: Option<watch::Receiver<u32>>,
 }
 
 /// A consumer of a session.
@@ -141,6 +142,8 @@ pub(crate) struct Consumer {
     pub(crate) shards: Vec<ShardId>,
     pub(crate) passed: Passed,
     prefetch: watch::Sender<u32>,
+    /// See [`credit::Consumer::granted`].
+    granted: watch::Sender<u32>,
     /// Watches the prefetch and gives it to those groups. None while its queue has never been outside the root.
     task: Option<Task>,
     _counted: Counted,
@@ -155,12 +158,15 @@ enum Ending {
 }
 
 impl Prefetch {
-    /// Sets it: 0 (paused) to 65,535.
+    /// Sets it: 0 (paused) to 65,535. A lower one is in force when this returns, so that a later ack brings no delivery beyond it.
     pub async fn set(&self, credit: u32) -> Result<(), BrokerError> {
         if let Some(command) = self.command(credit.min(CREDIT_MAX)) {
             self.requester
                 .propose_in_its_groups(None, command, Vec::new())
                 .await?;
+        } else if let Some(mut granted) = self.granted.clone() {
+            let is_in_force = async { granted.wait_for(|granted| *granted <= credit).await.map(drop) };
+            wait::at_most(SHARD_WITHIN, is_in_force).await;
         }
         Ok(())
     }
@@ -304,6 +310,7 @@ impl Session {
         passed.follow(arrival);
         let consumer = Consumer {
             prefetch: watch::Sender::new(asked.credit),
+            granted: watch::Sender::new(0),
             asked,
             shards,
             passed,
@@ -327,7 +334,7 @@ impl Session {
         if let Leases::Held { is_exclusive, .. } = &mut asked.leases {
             *is_exclusive = false;
         }
-        let (session, group) = (self.id, asked.consumer.group());
+        let (session, group, granted) = (self.id, asked.consumer.group(), consumer.granted.clone());
         let shared_credit = self
             .shared_credits
             .get(&group)
@@ -340,6 +347,7 @@ impl Session {
         let divided = credit::Consumer {
             id,
             shards,
+            granted,
             commands: Box::new(move |credit| {
                 let first = shared_credit.clone().into_iter();
                 first.chain([asked.command(session, credit)]).collect()
@@ -364,6 +372,10 @@ impl Session {
             session: self.id,
             consumer,
             value: self.consumers.get(&consumer).map(|it| it.prefetch.clone()),
+            granted: self
+                .consumers
+                .get(&consumer)
+                .map(|consumer| consumer.granted.subscribe()),
         }
     }
 
