@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{join, join_all, try_join_all};
+use futures_util::future::try_join_all;
 use quorate_core::command::Command;
 use quorate_core::ids::{Millis, SessionId, ShardId};
 use quorate_core::limits::MOVED_LEASES_MAX;
@@ -39,11 +39,8 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// How long a target may take to apply one import. The time for the contents in flight is added.
 const IMPORT_WITHIN: Duration = Duration::from_secs(10);
 
-/// How long a move waits for the standbys to have its copy.
-const STANDBYS_WITHIN: Duration = Duration::from_secs(60);
-
-/// A replica that still lags after this many checks, of a second each, is not waited for.
-const REPLICA_CHECKS_MAX: u32 = 3;
+/// How long a move waits for the members to have its copy.
+const MEMBERS_WITHIN: Duration = Duration::from_secs(60);
 
 /// The imports that are on their way while the next page is read.
 const IMPORTS_IN_FLIGHT_MAX: usize = 8;
@@ -208,8 +205,11 @@ impl Mover {
         }
         let ends = transfer.finish(copier.last_imports()).await?;
         if current.request.is_some() {
-            let replicas = join_all(ends.iter().map(|(shard, _)| self.wait_for_replicas(*shard)));
-            join(replicas, self.wait_for_standbys(&ends)).await.1?;
+            try_join_all(
+                ends.iter()
+                    .map(|(shard, index)| self.wait_for_members(*shard, *index)),
+            )
+            .await?;
         }
         self.conclude(copier, copy).await
     }
@@ -260,53 +260,57 @@ impl Mover {
         }
     }
 
-    /// Waits briefly until the running replicas of a target shard have the copy, because a recovery may continue from any of them.
-    async fn wait_for_replicas(&self, shard: ShardId) {
-        let record = self
-            .groups()
-            .look_at_placements(|all| all.shards.get(&shard).cloned());
-        let nodes = record.iter().flat_map(|it| &it.replicas).map(|it| it.node);
-        let nodes = Vec::from_iter(nodes.filter(|node| self.groups().report_of(*node).is_some()));
-        for _ in 0..REPLICA_CHECKS_MAX {
-            if self
-                .groups()
-                .root()
-                .consensus
-                .redundancy(shard, &nodes)
-                .await
-                .lagging
-                .is_empty()
-            {
-                return;
+    /// Waits until each standby, and each voter that runs, has a target up to this index. The switch makes them drop the source, so a
+    /// recovery from one that lacks the copy would lose the whole backlog.
+    async fn wait_for_members(&self, shard: ShardId, index: u64) -> Result<(), Failure> {
+        let began = Instant::now();
+        loop {
+            let mut lacking = self.groups().status().members;
+            lacking.retain(|member| self.lacks_entry(member, shard, index));
+            if shard != ShardId::ROOT && lacking.iter().any(|member| !member.standby) {
+                // A report may be a second old. The leader is asked too, because its index is the one to reach.
+                let record = self
+                    .groups()
+                    .look_at_placements(|all| all.shards.get(&shard).cloned());
+                let nodes = Vec::from_iter(
+                    record
+                        .iter()
+                        .flat_map(|record| &record.replicas)
+                        .map(|replica| replica.node),
+                );
+                let asked = self.groups().root().consensus.redundancy(shard, &nodes).await;
+                let has_majority = 2 * asked.caught_up.len() > asked.voters;
+                lacking.retain(|member| !(has_majority && asked.caught_up.contains(&member.node_id)));
             }
+            let Some(member) = lacking.first() else {
+                return Ok(());
+            };
+            let is_silent = member.standby && member.ack_age.unwrap_or(began.elapsed()) > IMPORT_WITHIN;
+            if is_silent || began.elapsed() > MEMBERS_WITHIN {
+                let role = if member.standby { "standby" } else { "node" };
+                return Err(Failure::Final(format!(
+                    "{role} {} has not received the copy; see `quorate cluster status`",
+                    member.name
+                )));
+            }
+            tokio::time::sleep(CHECK_EVERY / 10).await;
         }
     }
 
-    /// Waits until each standby has these groups up to these indexes. One that is promoted with the end of a move, and without its
-    /// copy, would lack the whole backlog.
-    async fn wait_for_standbys(&self, ends: &[(ShardId, u64)]) -> Result<(), Failure> {
-        let lacks = |standby: &MemberStatus, &(shard, index): &(ShardId, u64)| match shard {
-            ShardId::ROOT => standby.matched_index < Some(index),
-            _ => {
-                (self.groups().report_of(standby.node_id))
-                    .and_then(|it| Some(it.replicas.get(&shard)?.applied_index))
-                    < Some(index)
-            }
+    fn lacks_entry(&self, member: &MemberStatus, shard: ShardId, index: u64) -> bool {
+        let report = self.groups().report_of(member.node_id);
+        let replica = report.as_ref().and_then(|report| report.replicas.get(&shard));
+        let (is_running_voter, has) = match shard {
+            ShardId::ROOT => (
+                member.voter && !member.leader && report.is_some(),
+                member.matched_index,
+            ),
+            _ => (
+                replica.is_some_and(|replica| replica.is_voter),
+                replica.map(|replica| replica.applied_index),
+            ),
         };
-        let began = Instant::now();
-        while let Some(standby) = (self.groups().status().members.into_iter())
-            .find(|it| it.standby && ends.iter().any(|end| lacks(it, end)))
-        {
-            let is_silent = standby.ack_age.unwrap_or(began.elapsed()) > IMPORT_WITHIN;
-            if is_silent || began.elapsed() > STANDBYS_WITHIN {
-                return Err(Failure::Final(format!(
-                    "standby {} has not received the copy; see `quorate cluster status`",
-                    standby.name
-                )));
-            }
-            tokio::time::sleep(CHECK_EVERY / 5).await;
-        }
-        Ok(())
+        (member.standby || is_running_voter) && has < Some(index)
     }
 
     async fn wait_for_leaders(&self, groups: Vec<ShardId>) -> Result<(), Failure> {
