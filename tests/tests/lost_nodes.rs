@@ -9,10 +9,11 @@ use quorate_client::{Message, Policy};
 use quorate_test_cluster::Cluster;
 
 use crate::placements::{nodes_of, place, settled, spread};
+use crate::planned_steps::fill_disk;
 use crate::sites::{add_standby, run, status_with};
 use crate::streams;
 
-async fn ready_messages(cluster: &Cluster, queue: &str) -> Result<u64> {
+pub(crate) async fn ready_messages(cluster: &Cluster, queue: &str) -> Result<u64> {
     Ok(cluster.client().await?.describe_queue(queue).await?.counts.ready)
 }
 
@@ -136,7 +137,34 @@ async fn a_lost_site_continues_from_the_best_standby_and_its_later_messages_are_
         browsed.contains("tomorrow") && browsed.contains("reminder"),
         "{browsed}"
     );
-    status_with(&cluster, "Healthy").await?;
+    let status = status_with(&cluster, "with 2 voters, whose queues should have 3 replicas").await?;
+    assert!(
+        !status.contains("Healthy") && !status.contains("quorate salvage"),
+        "{status}"
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_recovery_gives_no_replica_to_a_survivor_without_room() -> Result<()> {
+    let mut cluster = Cluster::start(4).await?;
+    let client = place(&cluster, "jobs", 1).await?;
+    spread(&client, "jobs", 5).await?;
+    let replicas = nodes_of(&settled(&cluster).await?[0])?;
+    let spare = (0..4)
+        .find(|node| !replicas.contains(node))
+        .context("no spare node")?;
+    fill_disk(&mut cluster, spare).await?;
+    cluster.kill(replicas[0]).await?;
+    let recover = format!("cluster recover --lost node-{}", replicas[0]);
+    let warns = async || {
+        let plan = run(&cluster, &format!("{recover} --dry-run")).ok()?;
+        plan.output.contains("is left with 2 of 3 replicas").then_some(())
+    };
+    cluster.wait_until("the plan's warning", warns).await?;
+    run(&cluster, &format!("{recover} --yes"))?.exits(0)?;
+    status_with(&cluster, "for which no node has the disk space").await?;
+    client.publish("jobs", "after").await?;
     Ok(())
 }
 

@@ -36,6 +36,7 @@ mod released_data;
 mod requests;
 mod resume;
 mod routing;
+mod salvage;
 mod security;
 mod shared_connection;
 mod single_active;

@@ -1,12 +1,13 @@
-//! The check before a stop, a removal, a switch and a move, and the end of a move at its longest pause.
+//! The check before a stop, an addition, a removal, a switch and a move, and the end of a move at its longest pause.
 
 use anyhow::Result;
 use quorate_test_cluster::Cluster;
+use quorate_tests::program;
 
 use crate::placements::{place, settled, spread};
 use crate::sites::{add_standby, run, status_with};
 
-async fn fill_disk(cluster: &mut Cluster, node: usize) -> Result<()> {
+pub(crate) async fn fill_disk(cluster: &mut Cluster, node: usize) -> Result<()> {
     cluster.set_setting(node, "disk-free-min", "1000000GiB");
     cluster.terminate(node).await?;
     cluster.restart(node).await?;
@@ -69,5 +70,61 @@ async fn a_move_that_cannot_finish_is_undone_at_its_longest_pause() -> Result<()
         "{told:?}"
     );
     assert_eq!(client.lease("jobs").max(5).send().await?.len(), 5);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_is_added_only_with_a_name_of_its_own_and_if_publishes_go_on() -> Result<()> {
+    let mut cluster = Cluster::start(1).await?;
+    let node = cluster.start_spare().await?;
+    let add = format!("cluster add 127.0.0.1:{}", cluster.ports(node).peer);
+    cluster.set_setting(node, "name", "node-0");
+    cluster.terminate(node).await?;
+    cluster.restart(node).await?;
+    is_refused(&cluster, &add, "is called node-0 too").await?;
+
+    cluster.set_setting(node, "name", "node-1");
+    fill_disk(&mut cluster, node).await?;
+    is_refused(&cluster, &add, "would refuse publishes").await?;
+    run(&cluster, &format!("{add} --force"))?.exits(0)?;
+    let removal = run(&cluster, "cluster remove node-1")?.exits(0)?;
+    assert!(removal.error.contains("this leaves one voter"), "{removal:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_waiting_removal_is_cancelled() -> Result<()> {
+    let mut cluster = Cluster::start(4).await?;
+    place(&cluster, "jobs", 4).await?;
+    cluster.kill(3).await?;
+    // Its replicas wait for the node that is down.
+    run(&cluster, "cluster remove node-2 --force --timeout 6s")?.exits(3)?;
+    status_with(&cluster, "`quorate cluster remove node-2 --cancel`").await?;
+    run(&cluster, "cluster remove node-2 --cancel")?.exits(0)?;
+    cluster.restart(3).await?;
+    settled(&cluster).await?;
+    assert!(!status_with(&cluster, "Healthy").await?.contains("--cancel"));
+    assert_eq!(cluster.status(0).await?.members.len(), 4);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_shared_client_address_hides_no_dead_member() -> Result<()> {
+    let mut cluster = Cluster::start(1).await?;
+    let (standby, shared) = (cluster.start_spare().await?, cluster.ports(0).client);
+    cluster.set_setting(standby, "advertise-client", format!("127.0.0.1:{shared}"));
+    cluster.terminate(standby).await?;
+    cluster.restart(standby).await?;
+    run(
+        &cluster,
+        &format!("cluster add 127.0.0.1:{} --standby", cluster.ports(standby).peer),
+    )?
+    .exits(0)?;
+    cluster.kill(standby).await?;
+    let status = program::at(&cluster.endpoint(0), &["cluster", "status"])?.output;
+    assert!(
+        !status.contains("Healthy") && status.contains("node-1"),
+        "{status}"
+    );
     Ok(())
 }

@@ -54,6 +54,9 @@ enum ClusterCommand {
         /// Add it as a standby, which has all data, never votes and serves no clients
         #[arg(long)]
         standby: bool,
+        /// Skip the check that the nodes can serve all that is served now
+        #[arg(long)]
+        force: bool,
     },
     /// Make these members the voters and all others standbys, without losing a message, and wait until that is done
     #[command(after_help = "Example:\n  quorate cluster switch dr-1 dr-2 dr-3")]
@@ -76,6 +79,9 @@ enum ClusterCommand {
         /// Skip the check that the nodes can serve all that is served now
         #[arg(long)]
         force: bool,
+        /// Cancel a removal that waits for replicas to move; those that have moved stay where they are
+        #[arg(long, conflicts_with = "force")]
+        cancel: bool,
     },
     /// Continue without nodes that are lost for good, from the best surviving copy of each Raft group; this can lose confirmed messages
     #[command(
@@ -141,13 +147,17 @@ pub(crate) async fn run(args: ClusterArgs, context: &Context) -> Result<(), Fail
         ClusterCommand::Add {
             peer_address,
             standby,
-        } => add(&peer_address, standby, context).await,
+            force,
+        } => add(&peer_address, standby, force, context).await,
         ClusterCommand::Switch {
             nodes,
             force,
             no_wait,
         } => switch::run(&nodes, force, no_wait, context).await,
-        ClusterCommand::Remove { node, force } => remove(&node, force, context).await,
+        ClusterCommand::Remove {
+            node, cancel: true, ..
+        } => cancel_removal(&node, context).await,
+        ClusterCommand::Remove { node, force, .. } => remove(&node, force, context).await,
         ClusterCommand::Recover(args) => recover::run(args, context).await,
         ClusterCommand::SafeToStop { node, wait } => safe_to_stop::run(&node, wait, context).await,
         ClusterCommand::Rebalance { force, no_wait } => rebalance(force, no_wait, context).await,
@@ -172,8 +182,8 @@ pub(crate) async fn run(args: ClusterArgs, context: &Context) -> Result<(), Fail
     }
 }
 
-async fn add(peer_address: &str, is_standby: bool, context: &Context) -> Result<(), Failure> {
-    let cluster = context.patient_client(PATIENT).cluster();
+async fn add(peer_address: &str, is_standby: bool, force: bool, context: &Context) -> Result<(), Failure> {
+    let cluster = context.patient_client(PATIENT).cluster().force(force);
     let (node_id, role) = match is_standby {
         true => (cluster.add_standby(peer_address).await?, "standby"),
         false => (cluster.add(peer_address).await?, "voter"),
@@ -185,7 +195,18 @@ async fn add(peer_address: &str, is_standby: bool, context: &Context) -> Result<
 }
 
 async fn remove(node: &str, force: bool, context: &Context) -> Result<(), Failure> {
-    let node_id = resolve(node, context).await?;
+    let status = context.client.cluster().status().await?;
+    let node_id = find_member(node, &status)?;
+    let voters = Vec::from_iter(
+        status
+            .members
+            .iter()
+            .filter(|member| member.voter)
+            .map(|member| member.node_id),
+    );
+    if voters.contains(&node_id) {
+        warn_of_one_voter(voters.len() - 1);
+    }
     match context.client.cluster().force(force).remove(node_id).await {
         Err(unknown @ Error::Unknown { .. }) => await_removal(node_id, unknown, context).await?,
         result => result?,
@@ -194,6 +215,24 @@ async fn remove(node: &str, force: bool, context: &Context) -> Result<(), Failur
         || json!({ "node_id": node_id.to_string() }),
         || format!("node {node_id} removed\n"),
     )
+}
+
+async fn cancel_removal(node: &str, context: &Context) -> Result<(), Failure> {
+    let node_id = resolve(node, context).await?;
+    context.client.cluster().cancel_removal(node_id).await?;
+    context.output.show(
+        || json!({ "node_id": node_id.to_string() }),
+        || format!("node {node_id} stays a member; `quorate cluster rebalance` gives it replicas again\n"),
+    )
+}
+
+/// Before a step that leaves this many voters.
+fn warn_of_one_voter(voters: usize) {
+    if voters == 1 {
+        note!(
+            "quorate: warning: this leaves one voter, so the loss of that node can lose confirmed messages"
+        );
+    }
 }
 
 /// Waits while a node's replicas move. Fails with `unknown` if the node is a member and is not being drained.

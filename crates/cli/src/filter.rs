@@ -15,7 +15,7 @@ use crate::values::{duration, header};
 pub(crate) struct FilterArgs {
     /// Only messages published (in a history: acked) longer ago than this, by this machine's clock
     #[arg(long, value_name = "DURATION", value_parser = duration)]
-    older_than: Option<Duration>,
+    pub(crate) older_than: Option<Duration>,
     /// Only messages published (in a history: acked) no longer ago than this
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     pub(crate) newer_than: Option<Duration>,

@@ -72,6 +72,7 @@ mod queue;
 mod queue_settings;
 mod quota;
 mod read;
+mod reconcile;
 mod redrive;
 mod replay;
 mod settle;
@@ -98,6 +99,7 @@ use exit::Failure;
 pub use login::LoginOptions;
 use options::Context;
 pub use options::Options;
+pub use reconcile::Reconciliation;
 pub use values::endpoints;
 
 /// The commands, to be flattened into a program's own.
@@ -231,12 +233,13 @@ pub fn run(mut command: Command) -> LocalBoxFuture<'static, ExitCode> {
 /// Executes a command of the program that needs more than the client API. The command returns its output as JSON and as text.
 pub async fn run_external(
     options: &Options,
-    command: impl AsyncFnOnce(Client) -> quorate_client::Result<(serde_json::Value, String)>,
+    command: impl AsyncFnOnce(Client) -> quorate_client::Result<(serde_json::Value, String, Reconciliation)>,
 ) -> ExitCode {
     let run = async {
         let context = Context::new(options)?;
-        let (json, text) = command(context.client).await?;
-        context.output.show(|| json, || text)
+        let (json, text, counts) = command(context.client).await?;
+        context.output.show(|| json, || text)?;
+        counts.check()
     };
     run.await.map_or_else(
         |failure| failure.report(options.json, None),

@@ -5,15 +5,16 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use futures_util::Stream;
-use quorate_client::{Error, OperateResult, RedriveBatch};
+use quorate_client::{Error, MessageFilter, OperateResult, RedriveBatch};
 use serde_json::{Value, json};
 
-use crate::exit::{Class, Failure, quoted};
+use crate::exit::{Failure, quoted};
 use crate::filter::FilterArgs;
 use crate::hint::vhost_flag;
 use crate::interrupts::Interrupts;
 
 use crate::options::{Context, Options};
+use crate::reconcile::Reconciliation;
 use crate::values::{messages, rate};
 use crate::{json, placement};
 
@@ -96,7 +97,12 @@ pub(crate) async fn run(args: RedriveArgs, context: &Context) -> Result<(), Fail
         return undo(&queue, redrive, context).await;
     }
     let queue = args.queue.unwrap_or_default();
-    let mut redrive = context.client.redrive(&queue).filter(args.filter.filter());
+    let filter = args.filter.filter();
+    let selected = count_selected(&queue, &filter, args.max, context).await;
+    if let Err(error @ Error::Unreachable { .. }) = selected {
+        return Err(Failure::of_queue(&queue)(error));
+    }
+    let mut redrive = context.client.redrive(&queue).filter(filter);
     if let Some(to) = args.to {
         redrive = redrive.to(to);
     }
@@ -119,8 +125,24 @@ pub(crate) async fn run(args: RedriveArgs, context: &Context) -> Result<(), Fail
             refused: 0,
             ..
         } => Err(Failure::of_queue(&queue)(error)),
-        tally => tell(tally, &queue, context),
+        tally => tell(tally, selected, &queue, context),
     }
+}
+
+/// The queue's own count of the dead letters that the redrive should take.
+async fn count_selected(
+    queue: &str,
+    filter: &MessageFilter,
+    max: Option<u64>,
+    context: &Context,
+) -> Result<u64, Error> {
+    let (max, mut count, mut next) = (max.unwrap_or(u64::MAX), 0, Some(0));
+    while let Some(from) = next.filter(|_| count < max) {
+        let browse = context.client.browse(queue).filter(filter.clone()).from(from);
+        let page = browse.dead_letter_group_page().await?;
+        (count, next) = (count + page.total, page.next);
+    }
+    Ok(count.min(max))
 }
 
 /// Reads batches and prints progress until the redrive ends or is interrupted.
@@ -168,7 +190,7 @@ impl Tally {
 }
 
 /// Prints the result and the undo commands.
-fn tell(tally: Tally, queue: &str, context: &Context) -> Result<(), Failure> {
+fn tell(tally: Tally, selected: Result<u64, Error>, queue: &str, context: &Context) -> Result<(), Failure> {
     context
         .output
         .show(|| tally_json(&tally, queue), || tally_text(&tally, queue))?;
@@ -178,20 +200,32 @@ fn tell(tally: Tally, queue: &str, context: &Context) -> Result<(), Failure> {
     if tally.interrupted {
         return Err(Failure::Interrupted);
     }
-    check_refused(tally.refused)
+    let mut counts = with_refused(tally.refused);
+    counts.accepted = tally.redriven;
+    match selected {
+        Ok(count) => counts.source = count,
+        Err(error) => counts.lack_count(&format!(
+            "the dead letters could not be counted before the redrive: {error}"
+        )),
+    }
+    counts.miss(
+        counts.unexplained(),
+        "expired, or went to another client, before the redrive reached them",
+    );
+    counts.check()
 }
 
-fn check_refused(refused: u64) -> Result<(), Failure> {
-    if refused == 0 {
-        return Ok(());
-    }
-    Err(Failure::Partly {
-        class: Class::Refused,
-        message: match refused {
-            1 => "1 message was refused and not moved".to_owned(),
-            count => format!("{count} messages were refused and not moved"),
+fn with_refused(refused: u64) -> Reconciliation {
+    let mut counts = Reconciliation::default();
+    counts.miss(
+        refused,
+        if refused == 1 {
+            "was refused and not moved"
+        } else {
+            "were refused and not moved"
         },
-    })
+    );
+    counts
 }
 
 fn tally_json(tally: &Tally, queue: &str) -> Value {
@@ -245,7 +279,7 @@ async fn undo(queue: &str, redrive: u64, context: &Context) -> Result<(), Failur
         .show(|| json::Undone::new(queue, redrive, &report), text)?;
     match report.stopped {
         Some(error) => Err(Failure::of_queue(queue)(error)),
-        None => check_refused(report.refused),
+        None => with_refused(report.refused).check(),
     }
 }
 

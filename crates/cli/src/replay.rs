@@ -7,11 +7,12 @@ use clap::builder::NonEmptyStringValueParser;
 use quorate_client::{Reason, Replay, Replayed};
 use serde_json::{Value, json};
 
-use crate::exit::{Class, Failure, quoted};
+use crate::exit::{Failure, quoted};
 use crate::filter::FilterArgs;
 use crate::interrupts::Interrupts;
 use crate::json;
 use crate::options::{Context, Options};
+use crate::reconcile::Reconciliation;
 use crate::redrive::PROGRESS_PAUSE;
 use crate::timestamp::{at, ms_ago, now_ms};
 use crate::values::{bytes, messages, rate, span};
@@ -39,7 +40,7 @@ pub struct ReplayArgs {
     /// Only count the messages
     #[arg(long)]
     dry_run: bool,
-    /// Continue at the cursor that an earlier replay has printed. Give the same target and filters; the times stay those of its start
+    /// Continue at the cursor that an earlier replay has printed. Give the same target and filters, without the times: the cursor has them
     #[arg(long = "continue", value_name = "CURSOR", value_parser = NonEmptyStringValueParser::new())]
     cursor: Option<String>,
     #[command(flatten)]
@@ -48,6 +49,9 @@ pub struct ReplayArgs {
 
 /// The options whose values are not printed.
 const SECRETS: [&str; 2] = ["--password", "--api-token"];
+
+/// The options that a cursor replaces.
+const IN_CURSOR: [&str; 3] = ["--continue", "--newer-than", "--older-than"];
 
 /// A replay that runs.
 struct Report<'a> {
@@ -66,6 +70,12 @@ pub(crate) async fn run(args: ReplayArgs, context: &Context) -> Result<(), Failu
         warnings: Vec::new(),
     };
     report.done.cursor.clone_from(&args.cursor);
+    if args.cursor.is_some() && (args.filter.newer_than.is_some() || args.filter.older_than.is_some()) {
+        report.warn(
+            "a continued replay keeps the times of its start, so the times given now have no effect"
+                .to_owned(),
+        );
+    }
     report.check_reach().await?;
     let result = report.follow().await.and_then(|()| report.check_complete());
     // An error before the broker's first answer is the whole result.
@@ -191,15 +201,14 @@ impl Report<'_> {
 
     /// Fails if the replay has skipped removed messages, so that a script does not take it for complete.
     fn check_complete(&self) -> Result<(), Failure> {
-        if !self.done.has_missed || self.args.dry_run {
-            return Ok(());
+        // The broker has compared each batch that it read with what the target accepted.
+        let mut counts = Reconciliation::default();
+        if self.done.has_missed && !self.args.dry_run {
+            counts.lack_count(
+                "the replay lacks the messages that were removed; starting it again does not bring them back",
+            );
         }
-        Err(Failure::Partly {
-            class: Class::Refused,
-            message:
-                "the replay lacks the messages that were removed; starting it again does not bring them back"
-                    .to_owned(),
-        })
+        counts.check()
     }
 
     fn warn(&mut self, warning: String) {
@@ -253,11 +262,11 @@ fn continuation(mut words: impl Iterator<Item = String>, options: &Options, curs
         let option = name(&word);
         if word == "--" {
             last.extend(std::iter::once(word).chain(&mut words));
-        } else if option == "--continue" || SECRETS.contains(&option.as_str()) {
+        } else if IN_CURSOR.contains(&option.as_str()) || SECRETS.contains(&option.as_str()) {
             if option == word {
                 words.next();
             }
-            if option != "--continue" {
+            if SECRETS.contains(&option.as_str()) {
                 comment = format!("  # and give {option} again");
             }
         } else {
@@ -289,7 +298,7 @@ mod tests {
     #[test]
     fn the_command_that_continues_has_one_cursor_and_no_secret() {
         let options = Program::parse_from(["quorate", "--endpoint", "a:1", "--vhost", "my shop"]).options;
-        let words = "replay|--endpoint|a:1|--continue=1|--password|s3cret|--error||--header|a=$(b)|--|-jobs";
+        let words = "replay|--endpoint|a:1|--continue=1|--newer-than|2h|--password|s3cret|--error||--header|a=$(b)|--|-jobs";
         assert_eq!(
             continuation(words.split('|').map(str::to_owned), &options, "2"),
             r"quorate replay --endpoint a:1 --error '' --header 'a=$(b)' '--vhost=my shop' --continue 2 -- -jobs  # and give --password again"

@@ -53,8 +53,9 @@ pub(crate) async fn run(details: bool, context: &Context) -> Result<(), Failure>
     let draining = placements.iter().flat_map(|all| &all.draining_node_ids);
     for member in draining.filter_map(|id| members(&answers).find(|it| it.node_id == *id)) {
         let text = format!(
-            "Node {} is removed once its replicas have moved, which waits for zones that are down.",
-            member.name
+            "Node {} is removed once its replicas have moved, which waits for zones that are down. `quorate cluster remove {} --cancel` keeps it.",
+            member.name,
+            quoted(&member.name)
         );
         queues = format!("\n{}\n{queues}", escaped_line(&text));
     }
@@ -157,7 +158,7 @@ pub(crate) async fn answers(context: &Context) -> Result<Answers, Failure> {
             members
                 .iter()
                 .flat_map(|status| &status.members)
-                .any(|member| member.client_address == address)
+                .any(|member| has_address(member, address))
         };
         let silent_strangers: Vec<_> = answers
             .iter()
@@ -267,6 +268,11 @@ fn members(answers: &Answers) -> impl Iterator<Item = &Member> {
     answering(answers).flat_map(|(_, node)| &node.members)
 }
 
+/// A member that cannot be asked at its client address is listed by its peer address.
+fn has_address(member: &Member, address: &str) -> bool {
+    member.client_address == address || member.peer_address == address
+}
+
 /// The member that answered from an address, or else the one that is registered there.
 fn member_at<'a>(
     answers: &'a Answers,
@@ -274,7 +280,7 @@ fn member_at<'a>(
     answer: &Result<NodeDetails, Error>,
 ) -> Option<&'a Member> {
     members(answers).find(|member| {
-        answer.as_ref().map_or(member.client_address == address, |node| {
+        answer.as_ref().map_or(has_address(member, address), |node| {
             member.node_id == node.node_id
         })
     })

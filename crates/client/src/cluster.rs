@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use crate::client::Client;
 use crate::config::{ANSWER_MAX, BUSY_ANSWER_WITHIN, bare};
-use crate::error::Result;
+use crate::error::{CallTarget, Error, Result};
 use crate::message::given;
 use crate::sites::{Standby, ZoneRisk};
 use crate::wire::from_wire;
@@ -122,8 +122,8 @@ impl NodeDetails {
 #[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct NodeFinding {
     /// `stalled`, `stuck-disk`, `broken-link`, `repeated-elections`, `slow-disk`, `clock-offset`, `certificate-expiry`,
-    /// `certificate-refused`, `dropped-log-lines`, `superseded-copy`, `issuer-unavailable`, `history-trimmed` or `limit-near`.
-    /// Later releases may add kinds.
+    /// `certificate-refused`, `dropped-log-lines`, `superseded-copy`, `issuer-unavailable`, `history-trimmed`, `limit-near`
+    /// or `too-few-voters`. Later releases may add kinds.
     pub kind: String,
     /// What is wrong, as the words that follow the node's name.
     pub problem: String,
@@ -303,6 +303,8 @@ impl Cluster {
             }
             let more = self.ask(&asked[answers.len()..], limit).await;
             answers.extend(more);
+            let hidden = hidden_members(&answers);
+            answers.extend(hidden);
             answers
         })
     }
@@ -327,6 +329,7 @@ impl Cluster {
     /// arrives. After an unknown outcome, check [`status`](Self::status).
     pub async fn add(&self, peer_address: impl Into<String>) -> Result<u64> {
         let request = v1::AddNodeRequest {
+            force: self.is_forced,
             peer_address: peer_address.into(),
         };
         let answer = self.client.call_slow(request).await?;
@@ -350,6 +353,16 @@ impl Cluster {
         };
         self.client.call_slow(request).await?;
         Ok(())
+    }
+
+    /// Cancels the removal of a member that waits for its replicas to move. Those that have moved stay where they are.
+    ///
+    /// # Errors
+    ///
+    /// [`Refused`](crate::Error::Refused) if the node is no longer a member. [`Unknown`](crate::Error::Unknown) or
+    /// [`Unreachable`](crate::Error::Unreachable) if no response arrives.
+    pub async fn cancel_removal(&self, node_id: u64) -> Result<()> {
+        self.client.call(v1::KeepNodeRequest { node_id }).await.map(drop)
     }
 
     /// Returns the Raft groups on a member that would have no caught-up majority without it, or would refuse publishes. The
@@ -459,4 +472,35 @@ from_wire! {
     UsageResponse => Usage { cpu = cpu_ms, written_bytes, resident_bytes, resident_peak_bytes }
     Member => Member { node_id, name, client_address, peer_address, voter, matched_index, leader }
     NodeAddress => NodeAddress { node_id, client_address }
+}
+
+/// The members at whose advertised address another member answers, as behind a load balancer. Each is listed by its peer address.
+fn hidden_members(answers: &[(String, Result<NodeDetails>)]) -> Vec<(String, Result<NodeDetails>)> {
+    let answering = answers
+        .iter()
+        .filter_map(|(address, answer)| Some((address, answer.as_ref().ok()?)));
+    let latest = answering
+        .clone()
+        .max_by_key(|(_, node)| (node.last_log_term, node.last_log_index));
+    let members = latest.map_or(&[][..], |(_, node)| &node.members);
+    let silent = members
+        .iter()
+        .filter(|member| answering.clone().all(|(_, node)| node.node_id != member.node_id));
+    let hidden = silent.filter_map(|member| {
+        let (_, node) = answering.clone().find(|(address, _)| bare(address) == bare(&member.client_address))?;
+        // A member with the same peer address is its replacement.
+        let other = members.iter().find(|other| other.node_id == node.node_id && other.peer_address != member.peer_address)?;
+        let cause = format!(
+            "node {} cannot be asked, because its advertised address {} leads to node {}; it may be down. Advertise an address of \
+             its own, or add one to the endpoints",
+            member.name, member.client_address, other.name
+        );
+        let error = Error::Unreachable {
+            who: CallTarget::Any,
+            cause,
+            request_id: None,
+        };
+        Some((member.peer_address.clone(), Err(error)))
+    });
+    hidden.collect()
 }

@@ -168,6 +168,7 @@ methods! {
     AddStandbyRequest => AddStandbyResponse, "add standby", Idempotent;
     SwitchVotersRequest => SwitchVotersResponse, "switch voters", Idempotent;
     RemoveNodeRequest => RemoveNodeResponse, "remove node", Once;
+    KeepNodeRequest => KeepNodeResponse, "cancel removal", Idempotent;
     SafeToStopRequest => SafeToStopResponse, "safe to stop", None;
     TransferLeaderRequest => TransferLeaderResponse, "transfer leader", Once;
     SnapshotRequest => SnapshotResponse, "snapshot", None;

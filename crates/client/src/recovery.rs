@@ -14,7 +14,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use quorate_proto::v1;
 #[doc(hidden)]
-pub use quorate_proto::v1::{Fork, ListForksResponse, SalvageRequest, SalvagedMessage};
+pub use quorate_proto::v1::{Fork, ListForksResponse, SalvageRequest, SalvageResponse, SalvagedMessage};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, NodeDetails};
@@ -45,6 +45,8 @@ pub struct RecoveryPlan {
     pub standbys: Vec<RecoveryNode>,
     /// The Raft groups that have no majority. The others lose nothing.
     pub groups: Vec<GroupRecovery>,
+    /// In sentences: the losses that `groups` does not show, and the redundancy that the cluster lacks afterwards.
+    pub warnings: Vec<String>,
 }
 
 /// A member in a [`RecoveryPlan`].
@@ -95,7 +97,8 @@ impl Cluster {
     }
 
     /// Carries out a plan, and calls `waiting` with each new thing that it waits for. **This can lose confirmed messages**, as the
-    /// plan says. It returns when the lost members are removed, and all groups have as many replicas as the survivors allow.
+    /// plan says. It returns when the lost members are removed, and all groups have as many replicas as the survivors have
+    /// space for.
     ///
     /// # Errors
     ///
@@ -113,8 +116,8 @@ impl Cluster {
 
     /// For `quorate salvage`.
     #[doc(hidden)]
-    pub async fn salvage(&self, request: SalvageRequest) -> Result<()> {
-        self.client.call_slow(request).await.map(drop)
+    pub async fn salvage(&self, request: SalvageRequest) -> Result<SalvageResponse> {
+        self.client.call_slow(request).await
     }
 
     #[inline(never)]
@@ -277,7 +280,7 @@ fn field_of(error: &Error) -> Option<&str> {
 }
 
 from_wire! {
-    RecoverClusterResponse => RecoveryPlan { lost, voters, standbys, groups }
+    RecoverClusterResponse => RecoveryPlan { lost, voters, standbys, groups, warnings }
     RecoveryNode => RecoveryNode { node_id, name }
     GroupRecovery => GroupRecovery { shard, placement, source, last_index, applied_at_ms }
 }

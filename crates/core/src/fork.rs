@@ -3,7 +3,7 @@
 //! A recovered group has a new cluster id. A copy with the old id may have later entries, whose messages an operator can salvage.
 //! The group records its own [`Fork`]s, and the root those of all groups.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -57,6 +57,8 @@ pub struct StoredMessage {
     pub due_at: Option<Timestamp>,
     /// The end of its TTL, in wall time.
     pub expires_at: Option<Timestamp>,
+    /// When its queue forgets its dedup id, in wall time. None if the queue does not remember one for it.
+    pub dedup_until: Option<Timestamp>,
     /// Where its content is in a block of a stream, if it is in one.
     pub part: Option<Range<u32>>,
 }
@@ -189,14 +191,20 @@ impl Broker {
         let mut messages = Vec::new();
         for queue in self.salvaged_queues() {
             let stored = |content| self.stored_after(last_shared, queue, content);
+            let (window, mut dedup_ids) = (queue.head.settings.dedup_window, BTreeSet::new());
             messages.extend(queue.records.iter().filter_map(|(position, record)| {
+                let stored = stored(record.content())?;
+                // Dead letters and moved messages have passed no deduplication here, and a full window forgets ids early.
+                let dedup_id = record.dedup_id().filter(|_| record.arrived().is_none());
+                let is_first = dedup_id.is_some_and(|id| dedup_ids.insert(id));
                 Some(StoredMessage {
+                    dedup_until: wall(record.published_at.after(window)).filter(|_| is_first),
                     due_at: match record.state {
                         State::Delayed { until } => wall(until),
                         _ => None,
                     },
                     expires_at: wall(self.expiry_of(queue.head.id, position, record)),
-                    ..stored(record.content())?
+                    ..stored
                 })
             }));
             let single = queue
@@ -206,6 +214,21 @@ impl Broker {
         }
         messages.sort_by_key(|message| message.key);
         messages
+    }
+
+    /// The number of messages after the fork that are left out because their queues end with their connections.
+    #[must_use]
+    pub fn exclusive_messages_after(&self, fork: Option<&Fork>) -> u64 {
+        let last_shared = self.last_shared(fork);
+        let exclusive = self
+            .queues
+            .values()
+            .filter(|queue| queue.head.settings.owner.is_some());
+        let records =
+            exclusive.flat_map(|queue| queue.records.iter().map(move |(_, record)| (queue, record)));
+        let after =
+            records.filter_map(|(queue, record)| self.stored_after(last_shared, queue, record.content()));
+        after.count() as u64
     }
 
     /// The blocks of streams that may have further such messages.
@@ -253,6 +276,7 @@ impl Broker {
             destination: destination(&queue.head),
             due_at: None,
             expires_at: None,
+            dedup_until: None,
             part: None,
         })
     }

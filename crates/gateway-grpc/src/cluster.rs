@@ -132,9 +132,9 @@ impl v1::cluster_server::Cluster for Service {
 
     async fn add_node(&self, request: Request<v1::AddNodeRequest>) -> Answer<v1::AddNodeResponse> {
         let (addresses, broker) = (Addresses::of(&request), Caller::broker(&request)?);
-        let address = request.into_inner().peer_address;
+        let v1::AddNodeRequest { peer_address, force } = request.into_inner();
         let node = broker
-            .add_node(&address)
+            .add_node(&peer_address, force)
             .await
             .map_err(|error| error::status(&error, &addresses))?
             .map_err(|error| error::membership(&error, &addresses))?;
@@ -173,6 +173,14 @@ impl v1::cluster_server::Cluster for Service {
             .map_err(|error| error::status(&error, &addresses))?
             .map_err(|error| error::membership(&error, &addresses))?;
         Ok(Response::new(v1::RemoveNodeResponse {}))
+    }
+
+    async fn keep_node(&self, request: Request<v1::KeepNodeRequest>) -> Answer<v1::KeepNodeResponse> {
+        self.answer_without_vhost(request, |broker, request| async move {
+            broker.keep_node(NodeId(request.node_id)).await?;
+            Ok(v1::KeepNodeResponse {})
+        })
+        .await
     }
 
     async fn safe_to_stop(&self, request: Request<v1::SafeToStopRequest>) -> Answer<v1::SafeToStopResponse> {

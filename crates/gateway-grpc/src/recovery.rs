@@ -1,6 +1,6 @@
 //! RPCs for the recovery from lost nodes, and for the salvage of superseded copies.
 
-use quorate_node::broker::{GroupRecovery, RecoveryOptions, SalvagedMessage};
+use quorate_node::broker::{GroupRecovery, RecoveryOptions, Salvaged, SalvagedMessage};
 use quorate_node::config::MESSAGES_PER_REQUEST_MAX;
 use quorate_node::types::{
     Destination, Fork, MemberStatus, Millis, NodeId, Role, ShardId, Timestamp, VhostName,
@@ -34,6 +34,7 @@ pub(crate) async fn recover(
         voters: nodes(view.voters),
         standbys: nodes(view.standbys),
         groups: view.groups.into_iter().map(group).collect(),
+        warnings: view.warnings,
         waiting_for: view.waiting_for.unwrap_or_default(),
     })
 }
@@ -65,11 +66,18 @@ pub(crate) async fn salvage(broker: Broker, request: v1::SalvageRequest) -> Answ
     let node = (request.node_id != 0).then_some(NodeId(request.node_id));
     let previous = request.previous_fork.map(fork).transpose()?;
     let fork = request.fork.map(fork).transpose()?;
-    match request.dry_run {
-        true => broker.check_salvage(&messages).await?,
+    let salvaged = match request.dry_run {
+        true => broker
+            .check_salvage(&messages)
+            .await
+            .map(|()| Salvaged::default())?,
         false => broker.salvage(messages, fork, previous, node).await?,
-    }
-    Ok(v1::SalvageResponse {})
+    };
+    Ok(v1::SalvageResponse {
+        accepted: Some(salvaged.accepted),
+        duplicates: salvaged.duplicates,
+        unroutable: salvaged.unroutable,
+    })
 }
 
 fn node(member: MemberStatus) -> v1::RecoveryNode {
@@ -111,5 +119,6 @@ fn message(message: v1::SalvagedMessage) -> Answer<SalvagedMessage> {
         content: message.content,
         deliver_at: Timestamp(message.deliver_at_ms),
         ttl: Millis(message.ttl_ms),
+        skips_dedup: message.skips_dedup,
     })
 }

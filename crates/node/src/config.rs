@@ -41,6 +41,8 @@ pub(crate) const BATCHES_MAX: usize = 4;
 pub struct Config {
     /// Shown in status and logs; free text.
     pub name: String,
+    /// No setting has named the node, so `name` is that of its host.
+    pub has_default_name: bool,
     /// The directory for all of the node's data.
     pub data_dir: PathBuf,
     /// The log engine of a new data directory; `None` is sled. An existing directory keeps its engine.
@@ -201,6 +203,7 @@ impl Default for Config {
             client_advertise: "127.0.0.1:7400".to_owned(),
             peers: Vec::new(),
             is_standalone: false,
+            has_default_name: false,
             auto_join: false,
             requires_login: false,
             zone: None,

@@ -25,6 +25,9 @@ use crate::shard::{Shard, liveness, stats};
 use crate::watermarks::{Watermarks, memory_limit};
 use crate::{monitoring, peer_service};
 
+/// A node expects this many voters, unless its settings list fewer peers.
+const VOTERS_TO_SURVIVE_A_LOSS: usize = 3;
+
 /// A running node. Dropping it does not stop it; see [`drain`](Self::drain).
 pub struct Node {
     broker: Broker,
@@ -46,6 +49,10 @@ impl Node {
         let extra = tonic::service::Routes::new(peer_service::Service(forwarded.clone()).into_server());
         let watermarks = Watermarks::new(&config);
         let settings = config.clone();
+        let voters_wanted = match config.peers.len() {
+            0 => VOTERS_TO_SURVIVE_A_LOSS,
+            listed => listed.min(VOTERS_TO_SURVIVE_A_LOSS),
+        };
         let mut raft = quorate_raft::Config {
             recovery: config.recovery,
             data_dir: config.data_dir,
@@ -55,6 +62,7 @@ impl Node {
             name: config.name.clone(),
             peers: config.peers,
             is_standalone: config.is_standalone,
+            has_default_name: config.has_default_name,
             auto_join: config.auto_join,
             requires_login: config.requires_login,
             peer_dial: config.peer_dial,
@@ -99,7 +107,12 @@ impl Node {
         limits.fit(watermarks.memory_max(), machine.unwrap_or(usize::MAX));
         let root = Shard::start(consensus, observers, &limits);
         let groups = Groups::new(root.clone(), pipeline, limits);
-        let services = Arc::new(Services::new(groups.clone(), subscriptions, config.zone));
+        let services = Arc::new(Services::new(
+            groups.clone(),
+            subscriptions,
+            config.zone,
+            voters_wanted,
+        ));
         let broker = Broker::new(services.clone());
         let replicas = match Replicas::new(groups.clone(), &settings, has_resources).await {
             Ok(replicas) => replicas,

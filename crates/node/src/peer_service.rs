@@ -21,6 +21,7 @@ use crate::groups::wire::{decode, encode, message};
 use crate::requests::serve_query;
 use crate::session::host_session;
 use crate::shard::forward::{CALL_BYTES_MAX, wire};
+use crate::step_check::Step;
 
 /// A forwarded batch of up to this many bytes is latency-sensitive, so its sender gets prompt replication.
 const PROMPT_BYTES_MAX: usize = 16 * 1024;
@@ -203,6 +204,16 @@ impl Forward for Service {
         let queue = decode(&request.get_ref().payload).map_err(|error| malformed(&error))?;
         let readers = self.services()?.readers.of(queue, member.groups().node_id());
         Ok(Response::new(message(encode(&readers))))
+    }
+
+    async fn critical_groups(
+        &self,
+        request: GrpcRequest<ShardMessage>,
+    ) -> Result<Response<ShardMessage>, Status> {
+        self.admit(request.get_ref().envelope.as_ref())?;
+        let node = decode(&request.get_ref().payload).map_err(|error| malformed(&error))?;
+        let (groups, _) = Step::Stop(node).examine(&self.services()?.placements).await;
+        Ok(Response::new(message(encode(&groups))))
     }
 
     type HostSessionStream = BoxStream<'static, Result<ShardMessage, Status>>;

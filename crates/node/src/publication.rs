@@ -26,6 +26,8 @@ pub struct Publication {
     pub ttl: Millis,
     /// The values that exchanges route by instead of, or beside, the text of the headers.
     pub typed_headers: BTreeMap<String, String>,
+    /// Its dedup id is only shown to consumers, and drops neither this message nor a later one.
+    pub skips_dedup: bool,
 }
 
 /// A publish with its request id.
@@ -158,6 +160,9 @@ impl<'a> Encoder<'a> {
                 .get_or_insert_default()
                 .headers
                 .extend(publication.typed_headers);
+        }
+        if let Some(fields) = routing_fields.as_mut().filter(|_| publication.skips_dedup) {
+            fields.dedup_id.clear();
         }
         let priority = publication.content.priority;
         self.bytes += publication.content.body.len() + publication.content.headers_bytes();

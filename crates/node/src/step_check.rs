@@ -10,6 +10,7 @@ use futures_util::future::{BoxFuture, join, join_all};
 use quorate_core::ids::{NodeId, ShardId};
 use quorate_core::placement::Placements;
 use quorate_raft::{MemberStatus, Redundancy};
+use serde::{Deserialize, Serialize};
 
 use crate::groups::Groups;
 use crate::placed::PlacementController;
@@ -22,8 +23,8 @@ const MOVED_MESSAGE_MEMORY_BYTES: u64 = 320;
 /// A refusal names at most this many problems.
 const PROBLEMS_NAMED_MAX: usize = 4;
 
-/// A Raft group that would stop serving, or stop taking publishes.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// A Raft group that would stop serving, or stop taking publishes. A format between nodes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CriticalGroup {
     /// The root or a shard.
     pub shard: ShardId,
@@ -34,6 +35,8 @@ pub struct CriticalGroup {
 /// What an operator plans.
 pub(crate) enum Step {
     Stop(NodeId),
+    /// Of a learner that has caught up, in place of the members that had its address.
+    Promote(NodeId),
     Remove(NodeId),
     /// To these voters.
     Switch(BTreeSet<NodeId>),
@@ -55,15 +58,25 @@ struct Change {
 
 /// What a node needs for the messages that a step brings it.
 #[derive(Clone, Copy, Default)]
-struct Need {
-    memory_bytes: u64,
-    disk_bytes: u64,
+pub(crate) struct Need {
+    pub(crate) memory_bytes: u64,
+    pub(crate) disk_bytes: u64,
 }
 
 /// The members, as they have answered for the root.
 struct Nodes {
     members: Vec<MemberStatus>,
     root: Redundancy,
+}
+
+impl Need {
+    /// For a new replica with these messages and their bytes. Its log and its snapshots take a quarter more.
+    pub(crate) fn of_replica((messages, bytes): (u64, u64)) -> Self {
+        Self {
+            memory_bytes: messages * MESSAGE_MEMORY_BYTES,
+            disk_bytes: bytes + bytes / 4,
+        }
+    }
 }
 
 impl Step {
@@ -148,6 +161,16 @@ impl Step {
                     .map(|(shard, nodes)| (*shard, without(nodes, node)))
                     .collect()
             }
+            Step::Promote(node) => {
+                let new = members.iter().find(|member| member.node_id == *node);
+                let stays =
+                    |member: &&MemberStatus| new.is_none_or(|new| new.peer_address != member.peer_address);
+                let others = members.iter().filter(|member| member.voter).filter(stays);
+                BTreeMap::from([(
+                    ShardId::ROOT,
+                    others.map(|member| member.node_id).chain([*node]).collect(),
+                )])
+            }
             Step::Remove(node) if controller.groups().active_nodes().contains(node) => {
                 with_voters(without(&controller.groups().active_nodes(), node), false)
             }
@@ -192,9 +215,9 @@ impl Step {
                     )
                 }
                 _ => {
-                    let (messages, bytes) = groups.held_by(*shard).unwrap_or_default();
+                    let need = Need::of_replica(groups.held_by(*shard));
                     let added = after.iter().copied().filter(|node| !holders.contains(node));
-                    (added.collect(), messages * MESSAGE_MEMORY_BYTES, bytes)
+                    (added.collect(), need.memory_bytes, need.disk_bytes)
                 }
             };
             for node in nodes {

@@ -10,7 +10,7 @@
 //! The file of a cluster with placements begins with `QUORATE BACKUP 2`, and has such a section of frames for each
 //! shard, and then the root's. The envelope in `Begin` names the shard.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::future::ready;
 use std::io::{self, BufReader, ErrorKind, Read};
@@ -72,23 +72,8 @@ impl Backup {
         while sections.last().is_none_or(|it| it.shard != ShardId::ROOT) {
             let (shard, begin) = reader.begin()?;
             let meta = codec::decode_snapshot_meta(&begin.meta).map_err(|error| error.to_string())?;
-            let mut stored = BTreeSet::new();
-            let note = |contents: Vec<wire::Content>| {
-                stored.extend(contents.iter().map(|it| (it.index, it.number)));
-                Ok(())
-            };
-            let state = snapshot::read_frames(|| reader.next_in_section(), |_| Ok(()), note);
+            let state = snapshot::read_backup(|| reader.next_in_section(), shard, |_| Ok(()));
             let state = state.map_err(|error| reader.problem.take().unwrap_or(error.to_string()))?;
-            let view = state.snapshot();
-            if let Some((id, _)) = view
-                .contents()
-                .find(|(id, _)| !stored.contains(&(id.index, id.number)))
-            {
-                return Err(format!(
-                    "the content of message {} is missing; use another backup",
-                    id.in_shard(shard)
-                ));
-            }
             let counts = state.totals().counts;
             let ready = state.placements().shards.iter().filter(|(_, it)| it.is_ready);
             let lacks = ready

@@ -31,6 +31,8 @@ pub struct Config {
     pub client_address: String,
     /// A human-readable name.
     pub name: String,
+    /// No setting has named the node, so `name` is that of its host.
+    pub has_default_name: bool,
     /// `host:port` of the peer listeners of all initial members, with or without this node's own. A member
     /// probes them for other members that do not respond at their known addresses. If empty, the node waits
     /// to be added to an existing cluster.
@@ -98,6 +100,7 @@ impl Default for Config {
             name: String::new(),
             peers: Vec::new(),
             is_standalone: false,
+            has_default_name: false,
             auto_join: false,
             requires_login: false,
             peer_dial: BTreeMap::new(),

@@ -61,6 +61,8 @@ pub(crate) struct Membership {
     pub(crate) contact: Arc<Contact>,
     /// See [`Config::requires_login`](crate::Config::requires_login).
     pub(crate) requires_login: bool,
+    /// See [`Config::has_default_name`](crate::Config::has_default_name).
+    pub(crate) has_default_name: bool,
 }
 
 impl Membership {
@@ -249,9 +251,21 @@ impl Membership {
             .map(|(old, _)| *old)
             .collect();
 
+        // Unnamed nodes on one machine all have its host name.
+        let is_host_name = self.has_default_name && node.name == self.identity.member.name;
+        let namesake = (known.iter()).find(|(old, member)| {
+            member.name == node.name && **old != id && !replaced.contains(old) && !is_host_name
+        });
+
         let standbys = self.standbys();
         match joining {
             _ if self.identity.shard != ShardId::ROOT => {}
+            _ if let Some((old, member)) = namesake.filter(|_| !known.contains_key(&id)) => {
+                return refused(format!(
+                    "node {old} at {} is called {} too; start the new node with another --name, or remove that member first",
+                    member.peer_address, node.name
+                ));
+            }
             Joining::Standby if !replaced.is_disjoint(&voters) => {
                 return refused(format!(
                     "a voter had the address {address}; replace it with `quorate cluster add` without --standby, or remove it first"

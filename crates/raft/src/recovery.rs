@@ -282,8 +282,8 @@ impl Stopped {
         let term = last.leader_id.term + 1;
         self.save_vote(term).await?;
         self.draw_cluster_id().await?;
-        let state = Arc::clone(&self.state);
-        let import = move || snapshot::import(&state, &saved, || reader.next_in_section());
+        let (state, shard) = (Arc::clone(&self.state), self.identity.shard);
+        let import = move || snapshot::import(&state, shard, &saved, || reader.next_in_section());
         let imported = blocking::run(&self.store.log, import)
             .await
             .map_err(io::Error::from)?;

@@ -28,7 +28,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use openraft::EntryPayload;
 use openraft::RaftSnapshotBuilder;
-use quorate_core::ids::Timestamp;
+use quorate_core::ids::{ShardId, Timestamp};
 use quorate_core::{Broker, batch};
 use quorate_proto::internal as wire;
 use quorate_storage::{LiveContent, SnapshotInfo, SnapshotWriter, StorageError, Store};
@@ -676,16 +676,48 @@ impl Receiver {
 /// kept, so the data counts only from the next snapshot on.
 pub(crate) fn import(
     shared: &Shared,
+    shard: ShardId,
     meta: &SnapshotMeta,
     next: impl FnMut() -> Option<wire::snapshot_frame::Frame>,
 ) -> io::Result<()> {
     let store = &shared.store;
     let volume = store.contents.begin_volume().map_err(io::Error::other)?;
-    let broker = read_frames(next, |_| Ok(()), |contents| store_contents(store, contents))?;
+    let broker = read_backup(next, shard, |contents| store_contents(store, contents))?;
     store.contents.flush().map_err(io::Error::other)?;
     store.contents.drop_before(volume).map_err(io::Error::other)?;
+    let messages = broker.totals().queued() + broker.totals().streamed;
+    tracing::info!(%shard, messages, "restored every message of the backup, each with its body");
     shared.replace(broker, meta);
     Ok(())
+}
+
+/// Builds the state of one section of a backup, and passes its contents on. Fails if a message of that state lacks its content.
+pub(crate) fn read_backup(
+    next: impl FnMut() -> Option<wire::snapshot_frame::Frame>,
+    shard: ShardId,
+    mut store: impl FnMut(Vec<wire::Content>) -> io::Result<()>,
+) -> io::Result<Broker> {
+    let mut stored = Vec::new();
+    let note = |contents: Vec<wire::Content>| {
+        stored.extend(contents.iter().map(|content| (content.index, content.number)));
+        store(contents)
+    };
+    let state = read_frames(next, |_| Ok(()), note)?;
+    stored.sort_unstable();
+    let view = state.snapshot();
+    let missing = view
+        .contents()
+        .find(|(id, _)| stored.binary_search(&(id.index, id.number)).is_err());
+    match missing {
+        None => Ok(state),
+        Some((id, _)) => Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            format!(
+                "the content of message {} is missing; use another backup",
+                id.in_shard(shard)
+            ),
+        )),
+    }
 }
 
 /// Writes frames as they come, and builds the state that they describe.

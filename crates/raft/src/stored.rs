@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_core::Broker;
 use quorate_core::ids::{MessageId, NodeId};
-use quorate_storage::Journal;
+use quorate_storage::{Journal, WorkingCopy};
 
 use crate::config::Config;
 use crate::consensus::open_store;
@@ -26,17 +26,19 @@ pub struct StoredGroup {
     pub id: NodeId,
     state: Arc<Shared>,
     contents: Arc<Reader>,
+    _copy: WorkingCopy,
 }
 
 struct Unobserved;
 
 impl StoredGroup {
-    /// Opens a directory that holds a store. Its log and its state stay as they are.
+    /// Opens a directory that holds a store, and writes nothing to it. It works in `scratch`, a new directory that the caller removes.
     #[inline(never)]
     #[must_use]
-    pub fn open(dir: PathBuf) -> BoxFuture<'static, Result<Self, StartError>> {
+    pub fn open(dir: PathBuf, scratch: PathBuf) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(async move {
-            let store = Arc::new(open_store(dir, Config::default().storage).await?);
+            let copy = WorkingCopy::create(&dir, &scratch).map_err(StartError::Open)?;
+            let store = Arc::new(open_store(scratch, Config::default().storage).await?);
             let identity = store.identity();
             let mut machine = StateMachine::new(identity.node_id, Arc::clone(&store), Arc::new(Unobserved));
             let last = recovery::replay(&mut machine).await;
@@ -50,6 +52,7 @@ impl StoredGroup {
                 id: NodeId(identity.node_id),
                 state: machine.shared(),
                 contents: Reader::new(store, Waits::default(), move || last.index),
+                _copy: copy,
             })
         })
     }

@@ -280,6 +280,7 @@ impl Config {
         let mut node = quorate_node::Config {
             machine_version_max,
             name: known(settings.name.clone(), "name")?,
+            has_default_name: settings.name == Some(host_name()),
             data_dir: known(settings.data.clone(), "data")?,
             log_engine: settings.log_engine.map(Into::into),
             peer_listen: SocketAddr::new(bind, peer_port),

@@ -9,15 +9,19 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::Args;
-use quorate_client::recovery::{self as wire, SalvageRequest, SalvagedMessage};
+use quorate_cli::Reconciliation;
+use quorate_client::recovery::{self as wire, SalvageRequest, SalvageResponse, SalvagedMessage};
 use quorate_client::{Client, Cluster, Error, Result};
 use quorate_node::types::{Destination, Fork, MessageId, StoredMessage, Timestamp};
 use quorate_node::{OpenError, SUPERSEDED_PREFIX, StartError, StoredGroup, UNUSED_PREFIX};
 use serde::Serialize;
+use tempfile::TempDir;
 
 /// The limits of one request. A single message may be larger.
 const REQUEST_MESSAGES_MAX: usize = 1_000;
 const REQUEST_BYTES_MAX: u64 = 8 << 20;
+
+const IN_USE: &str = "a running node uses it";
 
 /// Arguments of `salvage`.
 #[derive(Debug, Args)]
@@ -26,7 +30,7 @@ const REQUEST_BYTES_MAX: u64 = 8 << 20;
 )]
 pub(crate) struct SalvageArgs {
     /// The data directory of a former node, or a directory that `quorate cluster status` names. Of a running node, only the
-    /// superseded copies are read
+    /// superseded and unused copies are read. Nothing is written to it; its log and snapshot are copied to TMPDIR
     #[arg(value_name = "DIRECTORY")]
     dir: PathBuf,
     /// Count the messages, and publish none
@@ -62,14 +66,26 @@ struct Salvage<'a> {
     args: &'a SalvageArgs,
     cluster: Cluster,
     found: Vec<Found>,
+    counts: Reconciliation,
 }
 
-/// Returns the output as JSON and as text.
-pub(crate) async fn run(args: &SalvageArgs, client: Client) -> Result<(serde_json::Value, String)> {
+/// A group's directory, and the working copy that it is read from.
+struct Opened {
+    group: StoredGroup,
+    /// Dropped last.
+    _scratch: TempDir,
+}
+
+/// Returns the output as JSON and as text, and the counts at both ends.
+pub(crate) async fn run(
+    args: &SalvageArgs,
+    client: Client,
+) -> Result<(serde_json::Value, String, Reconciliation)> {
     let mut salvage = Salvage {
         args,
         cluster: client.cluster(),
         found: Vec::new(),
+        counts: Reconciliation::default(),
     };
     let is_running = salvage.read_all().await.map_err(|error| {
         match salvage.found.iter().any(|it| it.messages > 0) && !args.dry_run {
@@ -77,7 +93,7 @@ pub(crate) async fn run(args: &SalvageArgs, client: Client) -> Result<(serde_jso
             false => error,
         }
     })?;
-    let messages: usize = salvage.found.iter().map(|it| it.messages).sum();
+    let (counts, messages) = (salvage.counts.clone(), salvage.counts.accepted);
     let mut text = String::new();
     for found in salvage.found.iter().filter(|it| it.messages > 0) {
         let which = if found.whole {
@@ -91,17 +107,19 @@ pub(crate) async fn run(args: &SalvageArgs, client: Client) -> Result<(serde_jso
             found.messages
         );
     }
+    text += &counts.skipped_text();
     text += &match (args.dry_run, is_running) {
         (true, _) => format!("would publish {messages} messages\n"),
+        _ if !counts.is_complete() => format!("published {messages} messages; keep the directory\n"),
         (false, true) => format!(
-            "published {messages} messages; delete only shards/{SUPERSEDED_PREFIX}* of this running node\n"
+            "published {messages} messages; delete only shards/{SUPERSEDED_PREFIX}* and shards/{UNUSED_PREFIX}* of this running node\n"
         ),
         (false, false) => {
             format!("published {messages} messages; the directory has no others that the cluster lacks\n")
         }
     };
-    let json = serde_json::json!({ "dry_run": args.dry_run, "messages": messages, "copies": salvage.found });
-    Ok((json, text))
+    let json = serde_json::json!({ "dry_run": args.dry_run, "messages": messages, "copies": salvage.found, "counts": counts });
+    Ok((json, text, counts))
 }
 
 impl Salvage<'_> {
@@ -115,23 +133,29 @@ impl Salvage<'_> {
             ));
         }
         let (mut shards, mut node_id) = (shard_dirs(dir)?, 0);
-        let is_related = match StoredGroup::open(dir.clone()).await {
-            Err(StartError::Open(OpenError::Locked { .. })) if !is_shard_dir(dir) => {
-                shards.retain(|it| has_prefix(it, SUPERSEDED_PREFIX));
+        let is_related = match open(dir).await? {
+            None if is_shard_dir(dir) => return Err(unreadable(dir, IN_USE)),
+            None => {
+                shards.retain(|path| has_prefix(path, SUPERSEDED_PREFIX) || has_prefix(path, UNUSED_PREFIX));
                 None
             }
-            Err(error) => return Err(unreadable(dir, error)),
-            Ok(group) => {
-                node_id = if is_shard_dir(dir) { 0 } else { group.id.0 };
-                Some(self.read(dir, &group, false).await?)
+            Some(opened) => {
+                node_id = if is_shard_dir(dir) { 0 } else { opened.group.id.0 };
+                Some(self.read(dir, &opened.group, false).await?)
             }
         };
         for path in shards {
-            let group = StoredGroup::open(path.clone()).await;
-            let group = group.map_err(|error| unreadable(&path, error))?;
-            self.read(&path, &group, is_related == Some(true)).await?;
+            // One that an operator has copied here may be another cluster's.
+            let is_related = is_related == Some(true) && !has_prefix(&path, UNUSED_PREFIX);
+            match open(&path)
+                .await
+                .and_then(|opened| opened.ok_or_else(|| unreadable(&path, IN_USE)))
+            {
+                Ok(opened) => drop(self.read(&path, &opened.group, is_related).await?),
+                Err(error) => self.counts.lack_count(&error.to_string()),
+            }
         }
-        if node_id != 0 && !self.args.dry_run {
+        if node_id != 0 && !self.args.dry_run && self.counts.is_complete() {
             let request = SalvageRequest {
                 node_id,
                 ..SalvageRequest::default()
@@ -165,7 +189,11 @@ impl Salvage<'_> {
                 }
                 Relation::Unknown => {
                     let problem = "no recovery of this cluster has superseded it; check --endpoint, or publish all its messages with --all";
-                    return Err(unreadable(path, problem));
+                    if path == self.args.dir || !has_prefix(path, UNUSED_PREFIX) {
+                        return Err(unreadable(path, problem));
+                    }
+                    self.counts.lack_count(&format!("{}: {problem}", path.display()));
+                    return Ok(false);
                 }
             };
             found.whole |= fork.is_none();
@@ -220,7 +248,7 @@ impl Salvage<'_> {
 
     /// Counts the messages in `found` once they are published, or in a dry run.
     async fn publish_after(
-        &self,
+        &mut self,
         group: &StoredGroup,
         cluster_id: [u8; 16],
         after: Option<Fork>,
@@ -232,21 +260,62 @@ impl Salvage<'_> {
         let mut left = &all[..];
         loop {
             let part = left.split_off(..request_length(left)).unwrap_or_default();
-            if !self.args.dry_run {
+            if self.args.dry_run {
+                self.counts.accepted += part.len() as u64;
+            } else {
                 let (term, index) =
                     (left.first()).map_or((group.end.term, group.end.index), |next| (0, next.entry - 1));
                 let fork = group.with_state(|state| state.fork_at(cluster_id, term, index));
-                self.cluster
+                let answer = self
+                    .cluster
                     .salvage(request(group, part, fork, previous).await?)
                     .await?;
+                self.count(answer, part.len() as u64);
                 previous = Some(previous.map_or(fork, |it| it.later(fork)));
             }
+            self.counts.source += part.len() as u64;
             found.messages += part.len();
             found.bytes += part.iter().map(StoredMessage::own_bytes).sum::<u64>();
             if left.is_empty() {
+                let exclusive = group.with_state(|state| state.exclusive_messages_after(after.as_ref()));
+                self.counts.source += exclusive;
+                self.counts
+                    .skip(exclusive, "skipped: an exclusive queue ends with its connection");
                 return Ok(());
             }
         }
+    }
+
+    fn count(&mut self, answer: SalvageResponse, sent: u64) {
+        let counts = &mut self.counts;
+        counts.accepted += answer.accepted.unwrap_or(sent);
+        counts.skip(
+            answer.duplicates,
+            "skipped: the cluster got the same dedup id within its window",
+        );
+        counts.miss(
+            answer.unroutable,
+            "had no route in the exchange that delayed them",
+        );
+        if answer.accepted.is_none() && sent > 0 {
+            counts.lack_count("the leader runs release 0.5.0, which does not count the messages that it drops as duplicates");
+        }
+    }
+}
+
+/// None if a node runs in the directory.
+async fn open(dir: &Path) -> Result<Option<Opened>> {
+    let failed = |error: &dyn std::fmt::Display| {
+        unreadable(dir, format_args!("{error}; it is read from a copy in TMPDIR"))
+    };
+    let scratch = TempDir::with_prefix("quorate-salvage-").map_err(|error| failed(&error))?;
+    match StoredGroup::open(dir.to_owned(), scratch.path().join("copy")).await {
+        Ok(group) => Ok(Some(Opened {
+            group,
+            _scratch: scratch,
+        })),
+        Err(StartError::Open(OpenError::Locked { .. })) => Ok(None),
+        Err(error) => Err(failed(&error)),
     }
 }
 
@@ -311,6 +380,8 @@ async fn request(
         let due_at = stored.due_at.filter(|at| *at > now);
         messages.push(SalvagedMessage {
             content,
+            // Only within its window can a message of the cluster with the same id be a retry of this one.
+            skips_dedup: stored.dedup_until.is_none_or(|until| until <= now),
             deliver_at_ms: due_at.map_or(0, |at| at.0),
             // An expired message gets the shortest TTL, so that its queue dead-letters it.
             ttl_ms: stored
@@ -346,7 +417,7 @@ fn addressed_to(destination: &Destination) -> SalvagedMessage {
     }
 }
 
-/// The stores in `shards/`, by name. One that an operator has copied there may be another cluster's, and is left out.
+/// The stores in `shards/`, by name.
 fn shard_dirs(data: &Path) -> Result<Vec<PathBuf>> {
     let dir = data.join("shards");
     if !dir.exists() {
@@ -357,7 +428,6 @@ fn shard_dirs(data: &Path) -> Result<Vec<PathBuf>> {
         .and_then(|all| all.map(|it| Ok(it?.path())).collect());
     let mut paths: Vec<PathBuf> = paths.map_err(|error| unreadable(&dir, error))?;
     paths.retain(|it| it.join("IDENTITY").is_file() && it.extension().is_none_or(|end| end != "deleted"));
-    paths.retain(|it| !has_prefix(it, UNUSED_PREFIX));
     paths.sort();
     Ok(paths)
 }

@@ -54,6 +54,7 @@ pub use self::progress::TransferProgress;
 use self::run::Packer;
 #[cfg(feature = "simulation")]
 pub(crate) use self::volume::PARTS;
+pub(crate) use self::volume::sealed_data;
 use self::volume::{Cursor, Found, Volume};
 use self::volume_cache::VolumeCache;
 use self::volume_set::VolumeSet;

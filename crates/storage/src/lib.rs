@@ -97,6 +97,7 @@ mod sled_log;
 mod snapshots;
 mod store;
 mod throttle;
+mod working_copy;
 
 pub use contents::{Content, Contents, LiveContent, TransferProgress};
 pub use data_dir::RESTORE_FILE;
@@ -109,3 +110,4 @@ pub use panics::panic_is_caught;
 pub use shard_dirs::ShardDirs;
 pub use snapshots::{SnapshotInfo, SnapshotReader, SnapshotWriter, Snapshots};
 pub use store::{DiskUse, Identity, Store};
+pub use working_copy::WorkingCopy;

@@ -246,6 +246,18 @@ tests:
           - exp_labels: { severity: warning, instance: a, queue: events }
             exp_annotations: { summary: "A reader of stream events in vhost / does not catch up. Run `quorate queue show`." }
 
+  - name: too few voters, for longer than a replacement takes
+    interval: 1m
+    input_series:
+      - { series: 'quorate_node_finding{instance="a", kind="too-few-voters"}', values: 1x16 }
+    alert_rule_test:
+      - { alertname: QuorateTooFewVoters, eval_time: 14m }
+      - alertname: QuorateTooFewVoters
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: a, kind: too-few-voters }
+            exp_annotations: { summary: "The cluster of a has too few voters. Run `quorate cluster status`." }
+
   - name: a limit that is nearly reached
     interval: 1m
     input_series:
@@ -304,7 +316,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, queue: jobs }
             exp_annotations:
-              summary: The next message of queue jobs in vhost / is more than 10 minutes old. Run `quorate queue explain`.
+              summary: The oldest message of queue jobs in vhost / is more than 10 minutes old. Run `quorate queue explain`.
       - { alertname: QuorateOldMessage, eval_time: 9m }
 
   # b takes over at 2m. `few` would fire if the nodes were summed; `old` has many dead letters, but no new ones.
@@ -456,7 +468,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, queue: jobs }
             exp_annotations:
-              summary: The next message of queue jobs in vhost / is more than 10 minutes old. Run `quorate queue explain`.
+              summary: The oldest message of queue jobs in vhost / is more than 10 minutes old. Run `quorate queue explain`.
       - alertname: QuorateDeadLettersGrowing
         eval_time: 6m
         exp_alerts:

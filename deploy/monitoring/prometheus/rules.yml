@@ -192,6 +192,13 @@ groups:
         annotations:
           summary: "The cluster of {{ $labels.instance }} is close to a limit. Run `quorate cluster status`."
 
+      - alert: QuorateTooFewVoters
+        expr: quorate_node_finding{kind="too-few-voters"} == 1
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The cluster of {{ $labels.instance }} has too few voters. Run `quorate cluster status`."
+
       - alert: QuorateIssuerUnavailable
         expr: quorate_node_finding{kind="issuer-unavailable"} == 1
         for: 5m
@@ -238,7 +245,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: >-
-            The next message of queue {{ $labels.queue }} in vhost {{ or $labels.vhost "/" }} is more than
+            The oldest message of queue {{ $labels.queue }} in vhost {{ or $labels.vhost "/" }} is more than
             10 minutes old. Run `quorate queue explain`.
 
       - alert: QuorateDeadLettersGrowing

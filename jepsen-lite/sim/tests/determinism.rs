@@ -193,6 +193,10 @@ impl Forward for Echo {
         Err(Status::unimplemented("this test only proposes"))
     }
 
+    async fn critical_groups(&self, _: Request<ShardMessage>) -> Result<Response<ShardMessage>, Status> {
+        Err(Status::unimplemented("this test only proposes"))
+    }
+
     type HostSessionStream = tonic::Streaming<ShardMessage>;
 
     async fn host_session(

@@ -133,7 +133,7 @@ async fn acked_messages_are_browsed_traced_and_replayed_once() -> Result<()> {
     assert_eq!((counts.ready, counts.published), (70, 70));
 
     let cursor = one(&cluster, "replay jobs --dry-run --max 1")?["cursor"].take();
-    ensure!(one(&cluster, "queue trim jobs --all")?["trimmed"] == MESSAGES * 3 / 2);
+    ensure!(one(&cluster, "queue trim jobs --all")?["trimmed"] == MESSAGES);
     let late = run(
         &cluster,
         &["replay", "jobs", "--json", "--continue", text(&cursor)?],
@@ -175,4 +175,23 @@ fn interrupt(cluster: &Cluster, line: &str) -> Result<Value> {
     }
     assert_eq!(replay.wait()?.code(), Some(130));
     Ok(last)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_continued_replay_says_that_it_ignores_new_times() -> Result<()> {
+    let cluster = Cluster::start(1).await?;
+    one(&cluster, "queue declare jobs --keep-acked 1h --keep-bytes 1MiB")?;
+    shown(&cluster, "publish jobs --count 4")?;
+    shown(&cluster, "consume jobs --until-empty")?;
+    let last_of = |line: &str| many(&cluster, line)?.pop().context("it has printed nothing");
+    let first = last_of("replay jobs --newer-than 2h --max 1")?;
+    let rest = last_of(&format!(
+        "replay jobs --newer-than 1ms --continue {}",
+        text(&first["cursor"])?
+    ))?;
+    ensure!(
+        rest["replayed"] == 3 && rest["warnings"].to_string().contains("have no effect"),
+        "{rest}"
+    );
+    Ok(())
 }

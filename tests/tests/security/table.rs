@@ -215,6 +215,7 @@ fn rpcs(channel: &Channel, authorization: Option<String>, token: &str) -> Vec<Ro
         "a" cluster.add_standby AddStandbyRequest {};
         "a" cluster.switch_voters SwitchVotersRequest {};
         "a" cluster.remove_node RemoveNodeRequest { node_id: 1_u64 };
+        "a" cluster.keep_node KeepNodeRequest { node_id: 1_u64 };
         "a" cluster.transfer_leader TransferLeaderRequest { to: 1_u64 };
         "a" cluster.snapshot SnapshotRequest {};
         "a" cluster.backup BackupRequest { skip_unavailable: false };

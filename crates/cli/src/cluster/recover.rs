@@ -47,7 +47,11 @@ pub(super) async fn run(args: RecoverArgs, context: &Context) -> Result<(), Fail
             },
             error => error.into(),
         })?;
-    let text = plan_text(&plan, names.len());
+    let warnings = plan
+        .warnings
+        .iter()
+        .map(|warning| format!("\n{}\n", escaped_line(warning)));
+    let text = plan_text(&plan, names.len()) + &wrapped(&String::from_iter(warnings));
     let show = |is_done: bool, text: String| {
         let (base, more) = (&plan, Some(json!({ "done": is_done })));
         context.output.show(|| Extended { base, more }, || text)

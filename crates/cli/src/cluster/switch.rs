@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use super::{PATIENT, find_member};
+use super::{PATIENT, find_member, warn_of_one_voter};
 use crate::body::escaped_line;
 use crate::exit::{Class, Failure};
 use crate::options::Context;
@@ -24,6 +24,7 @@ pub(super) async fn run(
     );
     let ids = names.iter().map(|node| find_member(node, &status));
     let ids = ids.collect::<Result<Vec<_>, _>>()?;
+    warn_of_one_voter(ids.len());
     cluster.switch(ids.iter().copied()).await?;
     let (began, limit) = (Instant::now(), context.timeout.unwrap_or(PATIENT));
     if !no_wait {

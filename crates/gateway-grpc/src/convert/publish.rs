@@ -64,6 +64,7 @@ pub(super) fn publication(message: v1::OutgoingMessage) -> Result<Publication, B
     let priority = Publication::priority(message.priority)?;
     Ok(Publication {
         typed_headers: Default::default(),
+        skips_dedup: false,
         content: Content {
             extra_keys: Vec::new(),
             amqp_properties: bytes::Bytes::new(),

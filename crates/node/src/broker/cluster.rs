@@ -1,5 +1,7 @@
 //! Cluster status, membership changes, snapshots and backups.
 
+use std::time::Duration;
+
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use quorate_core::access::Role;
@@ -12,7 +14,11 @@ use crate::access::MembershipChange;
 use crate::config::Limits;
 use crate::error::BrokerError;
 use crate::events::ClusterEvent;
+use crate::groups::wire;
 use crate::step_check::{CriticalGroup, Step};
+
+/// The check waits for nodes that do not answer, and for replicas to catch up.
+const LEADER_CHECKS_WITHIN: Duration = Duration::from_secs(8);
 
 impl Broker {
     /// This node's events, oldest first. Without the role `monitor`, it leaves out the connections of other users.
@@ -24,7 +30,7 @@ impl Broker {
     }
 
     /// The Raft groups on a member that would stop serving or taking publishes without it. It is safe to stop if there are none.
-    /// Any node serves it, also without a leader.
+    /// Any node serves it: with the leader's view, or without a leader with its own.
     #[inline(never)]
     pub fn critical_groups(&self, node: NodeId) -> BoxFuture<'_, Result<Vec<CriticalGroup>, BrokerError>> {
         Box::pin(async move {
@@ -37,8 +43,24 @@ impl Broker {
                     problem,
                 });
             }
-            Ok(Step::Stop(node).examine(&self.services.placements).await.0)
+            match self.ask_leader_for_critical_groups(node).await {
+                Some(groups) => Ok(groups),
+                None => Ok(Step::Stop(node).examine(&self.services.placements).await.0),
+            }
         })
+    }
+
+    /// A follower may have no link to a node that the leader works with. None if this node leads, or no leader answers.
+    async fn ask_leader_for_critical_groups(&self, node: NodeId) -> Option<Vec<CriticalGroup>> {
+        let leader = self.leadership().borrow().leader.as_ref()?.node_id;
+        let leader = Some(leader).filter(|leader| *leader != self.node_id())?;
+        // Discarded: this node's own view stands in, which counts a node that it cannot reach as down.
+        let (mut client, message) = self
+            .groups()
+            .call_node(leader, ShardId::ROOT, wire::encode(&node))
+            .ok()?;
+        let answer = tokio::time::timeout(LEADER_CHECKS_WITHIN, client.critical_groups(message)).await;
+        wire::decode(&answer.ok()?.ok()?.get_ref().payload).ok()
     }
 
     /// This node's view of itself and the cluster.
@@ -96,11 +118,19 @@ impl Broker {
     }
 
     /// Adds the node at a peer address to the cluster, and waits until the shards that lacked a replica have one again.
-    pub async fn add_node(&self, peer_address: &str) -> MembershipChange<NodeId> {
-        let (what, add) = (
-            format!("add the node at {peer_address}"),
-            self.root().consensus.add_node(peer_address),
-        );
+    /// Unless it is forced, the voters afterwards must be able to serve all that is served now.
+    pub async fn add_node(&self, peer_address: &str, is_forced: bool) -> MembershipChange<NodeId> {
+        let add = async {
+            if !is_forced {
+                let node = self.root().consensus.prepare_node(peer_address).await?;
+                let checked = Step::Promote(node).check(&self.services.placements).await;
+                checked.map_err(|problem| {
+                    MembershipError::Refused(format!("it stays a learner, because {problem}"))
+                })?;
+            }
+            self.root().consensus.add_node(peer_address).await
+        };
+        let what = format!("add the node at {peer_address}");
         let added = self.requester.login().change_members(&what, add).await?;
         if added.is_ok() {
             Box::pin(self.services.placements.wait_for_repairs()).await;
@@ -111,14 +141,12 @@ impl Broker {
     /// Removes a member. Unless it is forced, the others must be able to serve all that is served now.
     pub async fn remove_node(&self, node: NodeId, is_forced: bool) -> MembershipChange<()> {
         let remove = async {
-            let (active, is_leader) = (
-                self.groups().active_nodes(),
-                self.status().role == quorate_raft::Role::Leader,
-            );
+            let active = self.groups().active_nodes();
             let has_begun = self
                 .groups()
                 .look_at_placements(|all| all.draining.contains(&node));
-            if !is_forced && is_leader && !has_begun && active.len() > 1 && active.contains(&node) {
+            if !is_forced && !has_begun && active.len() > 1 && active.contains(&node) {
+                // It fails on a node that does not lead, so a node that becomes the leader meanwhile skips no check.
                 self.root().consensus.check_quorum_without(node).await?;
                 let checked = Step::Remove(node).check(&self.services.placements).await;
                 checked.map_err(MembershipError::Refused)?;
@@ -132,6 +160,11 @@ impl Broker {
             .login()
             .change_members(&format!("remove node {}", node.0), remove)
             .await
+    }
+
+    /// Cancels the removal of a member that waits for its replicas to move. Leader only.
+    pub async fn keep_node(&self, node: NodeId) -> Result<(), BrokerError> {
+        Box::pin(self.services.placements.keep_node(&self.requester, node)).await
     }
 
     /// Hands leadership over.

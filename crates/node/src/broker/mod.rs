@@ -85,7 +85,7 @@ pub use self::queues::Explanation;
 pub use self::reader::{
     FILTER_HEADER, FILTER_VALUES_MAX, ReadOptions, StreamFilter, StreamPage, StreamReader,
 };
-pub use self::recovery::SalvagedMessage;
+pub use self::recovery::{Salvaged, SalvagedMessage};
 pub use self::replay::{REPLAY_HEADER, Replay, ReplayCursor, Replayed};
 pub use self::schedules::{NewSchedule, ScheduleView};
 pub(crate) use self::services::Services;

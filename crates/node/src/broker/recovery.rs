@@ -112,7 +112,7 @@ impl Broker {
         fork: Option<Fork>,
         previous: Option<Fork>,
         node: Option<NodeId>,
-    ) -> BoxFuture<'_, Result<(), BrokerError>> {
+    ) -> BoxFuture<'_, Result<Salvaged, BrokerError>> {
         Box::pin(async move {
             let mut last_refusing = self.services.salvaging.lock().await;
             self.check_salvage(&messages).await?;
@@ -130,10 +130,13 @@ impl Broker {
                             .to_owned(),
                 });
             }
-            let (count, publishes, mut has_any) =
-                (messages.len(), publishes_of(self.groups(), messages)?, false);
+            let (count, publishes, mut salvaged) = (
+                messages.len(),
+                publishes_of(self.groups(), messages)?,
+                Salvaged::default(),
+            );
             let salvage = async {
-                self.publish_each(publishes, &mut last_refusing, &mut has_any)
+                self.publish_each(publishes, &mut last_refusing, &mut salvaged)
                     .await?;
                 let changes = (fork.map(SiteChange::RecordFork).into_iter())
                     .chain(node.map(SiteChange::RecordSalvaged));
@@ -142,12 +145,16 @@ impl Broker {
                 }
                 Ok(())
             };
-            let result = salvage.await.map_err(|error: BrokerError| match has_any {
-                true => BrokerError::Unknown(format!(
-                    "some of {count} messages are published, and then: {error}"
-                )),
-                false => error,
-            });
+            let result =
+                salvage
+                    .await
+                    .map(|()| salvaged)
+                    .map_err(|error: BrokerError| match salvaged.accepted > 0 {
+                        true => BrokerError::Unknown(format!(
+                            "some of {count} messages are published, and then: {error}"
+                        )),
+                        false => error,
+                    });
             self.audited(&format!("salvage {count} messages"), async { result })
                 .await
         })
@@ -159,7 +166,7 @@ impl Broker {
         &self,
         publishes: Vec<Publish>,
         last_refusing: &mut Option<Target>,
-        has_any: &mut bool,
+        salvaged: &mut Salvaged,
     ) -> Result<(), BrokerError> {
         let is_last = |it: &Publish, last: &Option<Target>| last.as_ref() == Some(&it.target);
         let (unlimited, mut limited): (Vec<_>, Vec<_>) = publishes.into_iter().partition(|it| {
@@ -173,7 +180,15 @@ impl Broker {
                     .map(async |it| (it.target.clone(), self.publish(it).await)),
             )
             .await;
-            *has_any |= results.iter().any(|(_, result)| result.is_ok());
+            for (_, published) in results.iter().filter_map(|(_, result)| result.as_ref().ok()) {
+                let (duplicates, unroutable) = (
+                    published.duplicates.len() as u64,
+                    published.unroutable.len() as u64,
+                );
+                salvaged.accepted += (published.ids.len() as u64).saturating_sub(duplicates + unroutable);
+                salvaged.duplicates += duplicates;
+                salvaged.unroutable += unroutable;
+            }
             for (target, result) in results {
                 result.inspect_err(|_| *last_refusing = Some(target))?;
             }
@@ -193,6 +208,19 @@ pub struct SalvagedMessage {
     pub deliver_at: Timestamp,
     /// See [`Publication::ttl`].
     pub ttl: Millis,
+    /// See [`Publication::skips_dedup`].
+    pub skips_dedup: bool,
+}
+
+/// What has become of the messages of a salvage request.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Salvaged {
+    /// They have entered a queue.
+    pub accepted: u64,
+    /// The cluster remembered their dedup ids.
+    pub duplicates: u64,
+    /// Their exchange had no route for them.
+    pub unroutable: u64,
 }
 
 /// One publish for each destination. In several partitions, one for each group or dedup id too, because no publish spans them.
@@ -221,6 +249,7 @@ fn publishes_of(groups: &Groups, messages: Vec<SalvagedMessage>) -> Result<Vec<P
                 content,
                 deliver_at: message.deliver_at,
                 ttl: message.ttl,
+                skips_dedup: message.skips_dedup,
                 ..Publication::default()
             });
     }

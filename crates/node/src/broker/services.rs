@@ -38,6 +38,8 @@ pub(crate) struct Services {
     pub(crate) subscriptions: Arc<Subscriptions>,
     pub(crate) peers: Peers,
     pub(crate) relays: Relays,
+    /// With fewer voters, the cluster lacks the redundancy that this node was set up for.
+    pub(crate) voters_wanted: usize,
     pub(super) turns: Turns,
     pub(super) pauses: Pauses,
     pub(super) head_timestamps: HeadTimestamps,
@@ -50,7 +52,12 @@ pub(crate) struct Services {
 
 impl Services {
     /// `zone` is from the node's settings.
-    pub(crate) fn new(groups: Groups, subscriptions: Arc<Subscriptions>, zone: Option<ZoneName>) -> Self {
+    pub(crate) fn new(
+        groups: Groups,
+        subscriptions: Arc<Subscriptions>,
+        zone: Option<ZoneName>,
+        voters_wanted: usize,
+    ) -> Self {
         let summaries = Arc::new(Summaries::new(&groups));
         let placements = Arc::new(PlacementController::new(groups.clone()));
         let events = Arc::<EventLog>::default();
@@ -64,6 +71,7 @@ impl Services {
             placements,
             events,
             subscriptions,
+            voters_wanted,
             readers: Arc::default(),
             levels: Arc::default(),
             peers: Peers::default(),

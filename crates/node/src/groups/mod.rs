@@ -71,7 +71,7 @@ pub(crate) use self::member::Member;
 pub use self::pipeline::{Order, Pending};
 pub(crate) use self::pipeline::{Pipeline, Place, Routing, SHARD_WITHIN, Sender, Submitter, is_unlimited};
 pub use self::publisher::Publisher;
-pub(crate) use self::reports::{Lags, NodeReport, describe_replica, send_reports};
+pub(crate) use self::reports::{Lags, NodeReport, Room, describe_replica, send_reports};
 pub(crate) use self::resend::until_applied;
 pub(crate) use self::router::Parts;
 use self::superseded::SupersededCopies;

@@ -11,7 +11,7 @@ use quorate_core::ids::{NodeId, ShardId};
 use quorate_core::placement::Replica;
 use quorate_core::quota::QuotaOwner;
 use quorate_mutants::mutant;
-use quorate_raft::{Lag, LeaderInfo, Leadership, Status};
+use quorate_raft::{Condition, Lag, LeaderInfo, Leadership, Status};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -67,16 +67,43 @@ pub(crate) struct NodeReport {
     lags: BTreeMap<ShardId, Lags>,
     #[serde(skip)]
     pub(crate) dirs: Dirs,
+    /// Encoded last, where release 0.5.0 ignores it.
+    #[serde(skip)]
+    pub(crate) room: Room,
+}
+
+/// The bytes that a node has up to its watermarks, where those are known.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Room {
+    pub(crate) memory_bytes: Option<u64>,
+    pub(crate) disk_bytes: Option<u64>,
+}
+
+impl From<&Condition> for Room {
+    fn from(condition: &Condition) -> Self {
+        Self {
+            memory_bytes: condition.spare_memory_bytes,
+            disk_bytes: condition.spare_disk_bytes,
+        }
+    }
 }
 
 impl NodeReport {
     fn encode(&self) -> Bytes {
-        wire::encode(&(self, &self.lags, &self.dirs))
+        wire::encode(&(self, &self.lags, &self.dirs, self.room))
     }
 
     fn decode(payload: &[u8]) -> Result<Self, BrokerError> {
-        let whole = wire::decode(payload).map(|(report, lags, dirs)| Self { lags, dirs, ..report });
-        whole.or_else(|_| wire::decode(payload))
+        let whole = wire::decode(payload).map(|(report, lags, dirs, room)| Self {
+            lags,
+            dirs,
+            room,
+            ..report
+        });
+        let without_room = || wire::decode(payload).map(|(report, lags, dirs)| Self { lags, dirs, ..report });
+        whole
+            .or_else(|_| without_room())
+            .or_else(|_| wire::decode(payload))
     }
 }
 
@@ -89,13 +116,14 @@ pub(crate) struct ReplicaReport {
     pub(crate) is_voter: bool,
     pub(crate) applied_index: u64,
     /// Of its definitions.
-    revision: u64,
+    pub(crate) revision: u64,
     pub(crate) disk_bytes: u64,
     pub(crate) diverged: Option<String>,
     pub(crate) messages: u64,
     /// Those of them that are not in streams. Only in this node's own reports.
     #[serde(skip)]
     queued: u64,
+    /// Of those messages, and of the histories.
     pub(crate) bytes: u64,
     /// The rest is set only by a leader.
     pub(crate) alarm: Option<String>,
@@ -240,7 +268,7 @@ impl Member {
         self.consensus().with_state(|state| {
             let totals = state.totals();
             (report.messages, report.queued) = (totals.queued() + totals.streamed, totals.queued());
-            (report.bytes, report.revision) = (totals.counts.bytes, state.defined_revision());
+            (report.bytes, report.revision) = (state.content_bytes(), state.defined_revision());
             let held = |(owner, _)| {
                 let bytes = state.bytes_held_by(&owner);
                 (owner, bytes)
@@ -286,6 +314,7 @@ impl Groups {
             replicas,
             lags: self.shards().reports.lags.lock().clone(),
             dirs: self.shards().reports.dirs.lock().clone(),
+            room: Room::from(&self.root().consensus.condition()),
         }
     }
 
@@ -419,10 +448,14 @@ impl Groups {
             })
     }
 
-    /// The messages of a shard and their bytes, if it has a leader.
-    pub(crate) fn held_by(&self, shard: ShardId) -> Option<(u64, u64)> {
-        self.leader_of(shard)
-            .map(|(_, report)| (report.messages, report.bytes))
+    /// The messages of a shard and their bytes, as its most advanced running replica has them.
+    pub(crate) fn held_by(&self, shard: ShardId) -> (u64, u64) {
+        let reports = self.shards().reports.unexpired();
+        let replicas = reports
+            .values()
+            .filter_map(|(_, report)| report.replicas.get(&shard));
+        let latest = replicas.max_by_key(|replica| replica.applied_index);
+        latest.map_or((0, 0), |replica| (replica.messages, replica.bytes))
     }
 
     /// The cluster ids in the directories of a shard's listed replicas, as far as their nodes report them.

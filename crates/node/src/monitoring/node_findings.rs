@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use quorate_core::Broker as State;
 use quorate_core::ids::{Millis, ShardId};
+use quorate_core::placement::ShardRecord;
 use quorate_raft::{CLOCK_TOLERANCE, ELECTIONS_WINDOW};
 
 use super::dropped_lines::dropped_log_lines;
@@ -52,6 +53,8 @@ pub enum NodeFindingKind {
     HistoryTrimmed,
     /// The cluster or the node has nine tenths of the most things of a kind that it may have, or lacks the memory for more.
     LimitNear,
+    /// It leads a cluster that has too few voters for the root or for a placement.
+    TooFewVoters,
 }
 
 /// Something that an operator should repair on a node.
@@ -81,6 +84,7 @@ impl NodeFindingKind {
             Self::IssuerUnavailable => "issuer-unavailable",
             Self::HistoryTrimmed => "history-trimmed",
             Self::LimitNear => "limit-near",
+            Self::TooFewVoters => "too-few-voters",
         }
     }
 
@@ -111,6 +115,7 @@ impl NodeFindingKind {
                 "repair the provider or the issuer's settings soon: until then, no new key logs in, and no stored key is withdrawn"
             }
             Self::HistoryTrimmed => "add disk space, or lower keep_bytes or disk-free-min",
+            Self::TooFewVoters => "start empty nodes, and run `quorate cluster add` for each",
             Self::LimitNear => {
                 "remove unused ones, let clients declare temporary ones as auto-delete, or add memory if that is short"
             }
@@ -143,6 +148,7 @@ pub fn node_findings(broker: &Broker) -> Vec<NodeFinding> {
         (NodeFindingKind::IssuerUnavailable, unavailable_issuers(broker)),
         (NodeFindingKind::HistoryTrimmed, trimmed_histories(broker)),
         (NodeFindingKind::LimitNear, near_limits(broker)),
+        (NodeFindingKind::TooFewVoters, too_few_voters(broker)),
         (
             NodeFindingKind::SupersededCopy,
             broker.groups().superseded_copies(),
@@ -191,6 +197,24 @@ fn near_limits(broker: &Broker) -> Option<String> {
     let refused = refused.map(|(things, count)| format!("{count} {things}, and no memory for more"));
     let each = Vec::from_iter(near.chain(refused));
     (!each.is_empty()).then(|| format!("counts {}", each.join("; ")))
+}
+
+/// A node that was set up to run alone has one replica of everything by design.
+fn too_few_voters(broker: &Broker) -> Option<String> {
+    let (voters, of_root) = (
+        broker.groups().active_nodes().len(),
+        broker.services().voters_wanted,
+    );
+    let of_shards = broker
+        .groups()
+        .look_at_placements(|all| all.shards.values().map(ShardRecord::replica_count).max());
+    let wanted = of_root.max(of_shards.filter(|_| voters > 1).unwrap_or(0));
+    (broker.root().is_leading() && voters < wanted).then(|| {
+        format!(
+            "leads a cluster with {}, whose queues should have {wanted} replicas",
+            count(voters as u64, "voter")
+        )
+    })
 }
 
 fn stuck_disk(broker: &Broker) -> Option<String> {

@@ -7,14 +7,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_core::MachineVersion;
+use quorate_core::access::Role;
 use quorate_core::command::Command;
 use quorate_core::ids::{NodeId, PlacementName, ShardId};
-use quorate_core::placement::{PlacementChange, Placements};
+use quorate_core::placement::{PlacementChange, Placements, ShardRecord};
 use quorate_raft::MembershipError;
 
 use super::PlacementController;
 use super::planner::Planner;
+use crate::error::BrokerError;
+use crate::groups::Room;
+use crate::requests::Requester;
 use crate::shard::COMMIT_WITHIN;
+use crate::step_check::Need;
 use crate::wait;
 
 const CHECK_EVERY: Duration = Duration::from_millis(500);
@@ -24,6 +29,9 @@ pub(crate) const WAIT_FOR_REPLICAS: Duration = Duration::from_secs(4);
 
 /// A new leader needs the reports of all nodes before it can tell that nothing is left to do.
 const FIRST_REPORTS: Duration = Duration::from_secs(2);
+
+/// Before a repair of at least this size, its node is asked for its room.
+const ASKED_NEED_BYTES_MIN: u64 = 1 << 20;
 
 impl PlacementController {
     pub(crate) async fn run(&self) {
@@ -121,12 +129,63 @@ impl PlacementController {
                 || self.groups.report_of(member.node_id).is_some()
         };
         let members = self.groups.root().consensus.status().members;
+        let rooms = self.rooms(members.iter().map(|member| member.node_id));
         let members = members.iter().filter(|it| active.contains(&it.node_id));
         let members = Vec::from_iter(members.map(|it| (it.node_id, is_up(it))));
         let zones = self.groups.look_at_root(|state| state.sites().zones.clone());
-        Planner::new(placements, &members, zones, |shard| {
-            self.groups.leader_of(shard).is_some()
+        Planner::new(placements, &members, zones, rooms, |shard| {
+            (self.groups.leader_of(shard).is_some(), self.need_of(shard))
         })
+    }
+
+    /// The shards for whose replicas these survivors lack room, each with the replicas that it keeps and that it should have.
+    pub(crate) fn left_without_room(&self, voters: &BTreeSet<NodeId>) -> Vec<(ShardId, usize, usize)> {
+        let mut placements = self.groups.look_at_placements(Placements::clone);
+        placements.draining.clear();
+        let members = Vec::from_iter(voters.iter().map(|node| (*node, true)));
+        let zones = self.groups.look_at_root(|state| state.sites().zones.clone());
+        let rooms = self.rooms(voters.iter().copied());
+        Planner::new(&placements, &members, zones, rooms, |shard| {
+            (true, self.need_of(shard))
+        })
+        .left_without_room()
+    }
+
+    fn rooms(&self, nodes: impl Iterator<Item = NodeId>) -> BTreeMap<NodeId, Room> {
+        let room_of = |node| self.groups.report_of(node).map(|report| report.room);
+        nodes
+            .map(|node| (node, room_of(node).unwrap_or_default()))
+            .collect()
+    }
+
+    fn need_of(&self, shard: ShardId) -> Need {
+        Need::of_replica(self.groups.held_by(shard))
+    }
+
+    /// Cancels the removal of a node, unless that has ended.
+    pub(crate) async fn keep_node(&self, operator: &Requester, node: NodeId) -> Result<(), BrokerError> {
+        let _deciding = self.deciding.lock().await;
+        operator.begin_read(false).await?.1.role(Role::Admin)?;
+        if self
+            .groups
+            .status()
+            .members
+            .iter()
+            .all(|member| member.node_id != node)
+        {
+            let problem = format!(
+                "node {} is not a member; if its removal has ended, empty its data directory and add it",
+                node.0
+            );
+            return Err(BrokerError::Invalid {
+                field: "node_id",
+                problem,
+            });
+        }
+        operator
+            .change_placement(None, PlacementChange::Drain(node, false))
+            .await
+            .map(drop)
     }
 
     pub(crate) fn moves_left(&self, placements: &Placements) -> usize {
@@ -200,7 +259,7 @@ impl PlacementController {
         match step {
             Some((shard, nodes)) => self.assign_if_answering(shard, nodes, &placements).await,
             None => {
-                let is_calm = |(shard, record): (&ShardId, &quorate_core::placement::ShardRecord)| {
+                let is_calm = |(shard, record): (&ShardId, &ShardRecord)| {
                     record.is_settled && self.groups.leader_of(*shard).is_some()
                 };
                 let is_done = placements.is_rebalancing && placements.shards.iter().all(is_calm);
@@ -221,10 +280,30 @@ impl PlacementController {
         let added = BTreeSet::from_iter(nodes.iter().copied().filter(|node| record.on(*node).is_none()));
         // Discarded: the change is planned again in the next round.
         let silent = self.groups.root().consensus.silent_among(&added).await.ok()?;
+        // The report of a node may be from before the last replica that it has got.
+        if self.need_of(shard).disk_bytes >= ASKED_NEED_BYTES_MIN && self.is_repair(record) {
+            let asked = self
+                .groups
+                .root()
+                .consensus
+                .redundancy(ShardId::ROOT, &Vec::from_iter(added))
+                .await;
+            let has_room = |condition| Room::from(condition).holds(self.need_of(shard));
+            asked.conditions.values().all(has_room).then_some(())?;
+        }
         let is_current = self
             .groups
             .look_at_placements(|all| all.shards.get(&shard) == Some(record));
         (silent.is_empty() && is_current && !record.is_recovering)
             .then_some(PlacementChange::Assign(shard, nodes))
+    }
+
+    /// Whether a shard has fewer replicas on members than it should.
+    fn is_repair(&self, record: &ShardRecord) -> bool {
+        let members = self.groups.status().members;
+        let kept = record
+            .wanted()
+            .filter(|replica| members.iter().any(|member| member.node_id == replica.node));
+        kept.count() < record.replica_count()
     }
 }

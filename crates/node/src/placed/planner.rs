@@ -2,11 +2,16 @@
 //!
 //! One rule holds for every choice: a replica goes to a zone that has the fewest replicas of its shard, and within those to the
 //! node with the least load. Nodes that are down count for the first part, so that the outage of a zone doubles up in no other.
+//!
+//! A replica that no operator has asked for, which repairs a loss, goes only to a node that has room for it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use quorate_core::ids::{NodeId, PlacementName, ShardId, ZoneName};
 use quorate_core::placement::Placements;
+
+use crate::groups::Room;
+use crate::step_check::Need;
 
 /// Nodes that can fail together.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,6 +38,17 @@ pub(super) struct Planner {
     up: BTreeSet<NodeId>,
     zones: BTreeMap<NodeId, ZoneName>,
     is_rebalancing: bool,
+    /// Of every member, also those that do not stay. A node without an entry is lost.
+    rooms: BTreeMap<NodeId, Room>,
+}
+
+/// Why a shard does not get the replica that it lacks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Obstacle {
+    /// It can go only to a zone that is down.
+    Zone,
+    /// No node that is up has the disk space and the memory.
+    Room,
 }
 
 struct Shard {
@@ -44,6 +60,8 @@ struct Shard {
     leaving: Vec<NodeId>,
     /// It has a leader, which every change needs.
     can_change: bool,
+    /// Of one more replica.
+    need: Need,
 }
 
 /// One replica goes to another node.
@@ -56,12 +74,13 @@ struct Move {
 }
 
 impl Planner {
-    /// Each member comes with whether it is up.
+    /// Each member comes with whether it is up. `describe` tells whether a shard has a leader, and what a replica of it needs.
     pub(super) fn new(
         placements: &Placements,
         members: &[(NodeId, bool)],
         zones: BTreeMap<NodeId, ZoneName>,
-        has_leader: impl Fn(ShardId) -> bool,
+        rooms: BTreeMap<NodeId, Room>,
+        describe: impl Fn(ShardId) -> (bool, Need),
     ) -> Self {
         let shards = placements.shards.iter().map(|(id, record)| {
             let nodes = |is_leaving| {
@@ -71,12 +90,14 @@ impl Planner {
                     .filter(move |it| it.is_leaving == is_leaving)
                     .map(|it| it.node)
             };
+            let (has_leader, need) = describe(*id);
             let shard = Shard {
+                need,
                 placement: record.placement.clone(),
                 nodes: nodes(false).collect(),
                 count: record.replica_count(),
                 leaving: nodes(true).collect(),
-                can_change: has_leader(*id) && !record.is_recovering,
+                can_change: has_leader && !record.is_recovering,
             };
             (*id, shard)
         });
@@ -92,6 +113,7 @@ impl Planner {
                 .collect(),
             zones,
             is_rebalancing: placements.is_rebalancing,
+            rooms,
         }
     }
 
@@ -158,6 +180,7 @@ impl Planner {
                 count,
                 leaving: Vec::new(),
                 can_change: false,
+                need: Need::default(),
             };
             self.shards.insert(id, shard);
         }
@@ -166,30 +189,37 @@ impl Planner {
 
     /// All steps that are possible now or after earlier ones, in order.
     pub(super) fn steps(mut self) -> impl Iterator<Item = Step> {
-        std::iter::from_fn(move || {
-            let rebalance = || {
-                self.is_rebalancing.then(|| {
-                    self.spread_zones()
-                        .or_else(|| self.even_replicas())
-                        .or_else(|| self.even_leaders())
-                })
-            };
-            let (id, nodes) = self.repair().or_else(|| rebalance()?)?;
-            let shard = self.shards.get_mut(&id)?;
-            shard.nodes.clone_from(&nodes);
-            shard.leaving.clear();
-            Some((id, nodes))
-        })
+        std::iter::from_fn(move || self.next_step())
+    }
+
+    fn next_step(&mut self) -> Option<Step> {
+        let rebalance = || {
+            self.is_rebalancing.then(|| {
+                self.spread_zones()
+                    .or_else(|| self.even_replicas())
+                    .or_else(|| self.even_leaders())
+            })
+        };
+        let (id, nodes) = self.repair().or_else(|| rebalance()?)?;
+        let shard = self.shards.get_mut(&id)?;
+        for added in nodes.iter().filter(|node| !shard.nodes.contains(node)) {
+            self.rooms.entry(*added).and_modify(|room| room.take(shard.need));
+        }
+        shard.nodes.clone_from(&nodes);
+        shard.leaving.clear();
+        Some((id, nodes))
     }
 
     /// Replaces a replica on a node that leaves or has left, or adds one that is missing. If the only other node is leaving the
     /// shard, the replica is dropped first: that move may be waiting for it, and the other node can return only afterwards.
     fn repair(&self) -> Option<Step> {
         self.changeable().find_map(|(id, shard)| {
-            let spare = self.best_spare(shard, &self.kept(shard));
+            let spare = self.spare_for_repair(shard);
             let mut nodes = shard.nodes.clone();
             let returning = shard.leaving.iter().filter(|node| self.staying.contains(node));
-            let can_drop = nodes.len() > 1 && nodes.len() + returning.count() > self.staying.len();
+            let has_no_successor = nodes.len() + returning.count() > self.staying.len()
+                || spare.is_none() && self.best_spare(shard, &self.kept(shard)).is_some();
+            let can_drop = nodes.len() > 1 && has_no_successor;
             match (nodes.iter().position(|node| !self.staying.contains(node)), spare) {
                 (Some(place), Some(spare)) => nodes[place] = spare,
                 (Some(place), None) if can_drop => drop(nodes.remove(place)),
@@ -200,15 +230,40 @@ impl Planner {
         })
     }
 
-    /// Whether a shard can get its next replica only in a zone that is down.
-    pub(super) fn waits_for_zone(&self, shard: ShardId) -> bool {
-        self.shards.get(&shard).is_some_and(|shard| {
-            let (kept, has_spare) = (
-                self.kept(shard),
-                self.spare_nodes(shard).any(|node| self.up.contains(&node)),
-            );
-            kept.len() < shard.count && has_spare && self.best_spare(shard, &kept).is_none()
-        })
+    /// An operator's step is checked before it begins, or is forced. So only the repair of a loss depends on room.
+    fn spare_for_repair(&self, shard: &Shard) -> Option<NodeId> {
+        let leaves = shard.nodes.iter().find(|node| !self.staying.contains(node));
+        let is_planned = leaves.is_some_and(|node| self.rooms.contains_key(node));
+        let has_room =
+            |node: &NodeId| is_planned || self.rooms.get(node).is_none_or(|room| room.holds(shard.need));
+        // A zone that is down is waited for, and one that is full is not.
+        self.best_spare(shard, &self.kept(shard))?;
+        self.best_spare_of(shard, &self.kept(shard), has_room)
+    }
+
+    /// None if the shard lacks no replica, can get one now, or has no node left to get it on.
+    pub(super) fn obstacle(&self, shard: ShardId) -> Option<Obstacle> {
+        let shard = self.shards.get(&shard)?;
+        let (kept, has_spare) = (
+            self.kept(shard),
+            self.spare_nodes(shard).any(|node| self.up.contains(&node)),
+        );
+        match (self.best_spare(shard, &kept), self.spare_for_repair(shard)) {
+            _ if kept.len() >= shard.count || !has_spare => None,
+            (None, _) => Some(Obstacle::Zone),
+            (Some(_), None) => Some(Obstacle::Room),
+            (Some(_), Some(_)) => None,
+        }
+    }
+
+    /// After all steps: the shards that lack room for a replica, each with the replicas that it has and that it should have.
+    pub(super) fn left_without_room(mut self) -> Vec<(ShardId, usize, usize)> {
+        while self.next_step().is_some() {}
+        let lacking = self
+            .shards
+            .iter()
+            .filter(|(id, _)| self.obstacle(**id) == Some(Obstacle::Room));
+        Vec::from_iter(lacking.map(|(id, shard)| (*id, self.kept(shard).len(), shard.count)))
     }
 
     /// Moves a replica to a zone that has fewer of its shard.
@@ -292,12 +347,21 @@ impl Planner {
 
     /// The node for a further replica beside `others`. None if all nodes of the best zones are down.
     fn best_spare(&self, shard: &Shard, others: &[NodeId]) -> Option<NodeId> {
+        self.best_spare_of(shard, others, |_| true)
+    }
+
+    fn best_spare_of(
+        &self,
+        shard: &Shard,
+        others: &[NodeId],
+        may_take: impl Fn(&NodeId) -> bool,
+    ) -> Option<NodeId> {
         let rank = |node: &NodeId| {
             let load = self.load(*node, &shard.placement);
             (self.sharing_zone(*node, others), !self.up.contains(node), load)
         };
         self.spare_nodes(shard)
-            .filter(|node| !others.contains(node))
+            .filter(|node| !others.contains(node) && may_take(node))
             .min_by_key(rank)
             .filter(|node| self.up.contains(node))
     }
@@ -334,6 +398,21 @@ impl Planner {
     }
 }
 
+impl Room {
+    /// A node that is past a watermark has no room, also for an empty replica.
+    pub(super) fn holds(&self, need: Need) -> bool {
+        self.memory_bytes.is_none_or(|bytes| bytes > need.memory_bytes)
+            && self.disk_bytes.is_none_or(|bytes| bytes > need.disk_bytes)
+    }
+
+    fn take(&mut self, need: Need) {
+        self.memory_bytes = self
+            .memory_bytes
+            .map(|bytes| bytes.saturating_sub(need.memory_bytes));
+        self.disk_bytes = self.disk_bytes.map(|bytes| bytes.saturating_sub(need.disk_bytes));
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -350,6 +429,7 @@ mod tests {
             staying,
             zones: BTreeMap::new(),
             is_rebalancing: true,
+            rooms: BTreeMap::new(),
         }
     }
 
@@ -360,6 +440,7 @@ mod tests {
             count: REPLICAS,
             leaving: Vec::new(),
             can_change: true,
+            need: Need::of_replica((0, 80)),
         };
         (1..).map(ShardId).zip(assigned.iter().map(shard)).collect()
     }
@@ -380,6 +461,32 @@ mod tests {
         shards.get_mut(&ShardId(1)).unwrap().leaving.push(leaving);
         let steps = Vec::from_iter(planner(0..3, shards).steps().map(|(_, nodes)| nodes));
         assert_eq!(steps, [vec![kept, new], vec![kept, new, leaving]]);
+    }
+
+    #[test]
+    fn lost_replicas_are_replaced_only_as_far_as_the_survivors_have_room() {
+        let shard = |nodes: [u64; 3]| (PlacementName::new("p").unwrap(), nodes.map(NodeId).to_vec());
+        let planner = || {
+            let room = |(node, bytes)| {
+                (
+                    NodeId(node),
+                    Room {
+                        memory_bytes: None,
+                        disk_bytes: Some(bytes),
+                    },
+                )
+            };
+            Planner {
+                rooms: [(0, 0), (1, 0), (2, 150)].map(room).into(),
+                is_rebalancing: false,
+                ..planner(0..3, shards_of(&[shard([0, 1, 8]), shard([0, 1, 9])]))
+            }
+        };
+        let steps = planner()
+            .steps()
+            .map(|(_, nodes)| Vec::from_iter(nodes.iter().map(|node| node.0)));
+        assert_eq!(Vec::from_iter(steps), [vec![0, 1, 2], vec![0, 1]]);
+        assert_eq!(planner().left_without_room(), [(ShardId(2), 2, 3)]);
     }
 
     /// Node `n` is in zone `n / 2`.
@@ -436,6 +543,7 @@ mod tests {
             count: REPLICAS,
             leaving: Vec::new(),
             can_change: false,
+            need: Need::default(),
         };
         for (down, expected) in [
             (&[][..], None),
@@ -475,7 +583,7 @@ mod tests {
         let shards = || shards_of(&[(PlacementName::new("p").unwrap(), [0, 2, 4].map(NodeId).to_vec())]);
         let mut one_removed = in_zones([0, 1, 2, 3, 5].into_iter(), shards());
         one_removed.up.remove(&NodeId(5));
-        assert!(one_removed.waits_for_zone(ShardId(1)));
+        assert_eq!(one_removed.obstacle(ShardId(1)), Some(Obstacle::Zone));
         assert_eq!(one_removed.repair(), None);
         let (_, nodes) = in_zones(0..4, shards()).repair().unwrap();
         assert_eq!(per_zone(&nodes), [0, 1, 2]);

@@ -6,6 +6,7 @@ use quorate_core::ids::{NodeId, ShardId};
 use quorate_core::placement::{Placements, ShardRecord};
 
 use super::PlacementController;
+use super::planner::Obstacle;
 
 /// A shard without a leader is waited for this long, and only while most of its voters run. It is twice the time of an
 /// election on the slowest disks that are supported.
@@ -44,14 +45,13 @@ impl PlacementController {
         self.find_shard(|shard, record| {
             running >= record.replica_count().min(active.len())
                 && self.lacks_replica(shard, record, &active)
-                && !self.waits_for_zone(shard)
+                && self.obstacle(shard).is_none()
         })
     }
 
-    /// Whether a shard can get its next replica only in a zone that is down.
-    pub(super) fn waits_for_zone(&self, shard: ShardId) -> bool {
+    pub(super) fn obstacle(&self, shard: ShardId) -> Option<Obstacle> {
         self.planner(&self.groups.look_at_placements(Placements::clone))
-            .waits_for_zone(shard)
+            .obstacle(shard)
     }
 
     /// Whether a shard has lost a replica with its node or its directory, or has fewer than the cluster's size allows, and

@@ -6,6 +6,7 @@ use quorate_core::placement::{Placements, Replica, ShardRecord};
 use quorate_raft::MemberStatus;
 
 use super::PlacementController;
+use super::planner::Obstacle;
 use super::recovery::recover_command;
 use crate::moves::RunningMove;
 
@@ -61,7 +62,7 @@ pub struct ShardView {
     pub standbys: Vec<ReplicaView>,
     /// In any state. Without a leader, as the most advanced running replica has them.
     pub messages: u64,
-    /// Of those messages.
+    /// Of those messages, and of the histories.
     pub bytes: u64,
 }
 
@@ -278,12 +279,16 @@ impl PlacementController {
                 (ShardState::Degraded, Some(("lacks a replica".to_owned(), repair)))
             }
             Some(_) if self.lacks_replica(shard, record, &self.groups.active_nodes()) => {
-                let (problem, repair) = match self.waits_for_zone(shard) {
-                    true => (
+                let (problem, repair) = match self.obstacle(shard) {
+                    Some(Obstacle::Room) => (
+                        "lacks a replica, for which no node has the disk space and the memory",
+                        "add a node or more of those, or drain its queues",
+                    ),
+                    Some(Obstacle::Zone) => (
                         "lacks a replica",
                         "start a node in the zone that is down, or remove that zone's nodes",
                     ),
-                    false => (
+                    None => (
                         "is getting a new replica",
                         "wait until it has one, and stop no node meanwhile",
                     ),

@@ -5,13 +5,15 @@
 //! 1. If the root has no majority, the survivor with the latest log restarts as a new cluster, which the others join.
 //! 2. The root's leader makes the survivors the voters, or leaves them standbys if a voter has survived.
 //! 3. It restarts each shard that has no majority from its latest log.
-//! 4. It removes the lost nodes, and the planner replaces their replicas.
+//! 4. It removes the lost nodes, and the planner replaces their replicas as far as the survivors have room.
 //!
 //! | file | purpose |
 //! | --- | --- |
 //! | `plan` | finds the lost nodes, the roles of the survivors, and the source of each group |
+//! | `warnings` | tells which moved queues may be lost whole, and which redundancy is missing afterwards |
 
 mod plan;
+mod warnings;
 
 use std::collections::BTreeSet;
 
@@ -54,6 +56,8 @@ pub struct RecoveryView {
     pub standbys: Vec<MemberStatus>,
     /// The groups that have no majority.
     pub groups: Vec<GroupRecovery>,
+    /// In sentences. Only in a dry run.
+    pub warnings: Vec<String>,
     /// None when the recovery is complete, and in a dry run.
     pub waiting_for: Option<String>,
 }
@@ -92,11 +96,12 @@ impl ClusterRecovery<'_> {
                 });
             }
         };
-        let waiting_for = match options.is_dry_run {
-            true => plan.check_is_known().map(|()| None)?,
-            false => self.take_recovery_step(&plan, &options).await?,
+        let (warnings, waiting_for) = match options.is_dry_run {
+            true => plan.check_is_known().map(|()| (self.warnings(&plan), None))?,
+            false => (Vec::new(), self.take_recovery_step(&plan, &options).await?),
         };
         Ok(RecoveryView {
+            warnings,
             waiting_for,
             ..plan.view(self.groups().node_id())
         })

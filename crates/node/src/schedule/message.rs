@@ -44,6 +44,7 @@ pub(crate) fn stored(definition: &Definition) -> Result<Publication, BrokerError
         deliver_at: message.deliver_at,
         ttl: message.ttl,
         typed_headers: message.routing_fields.unwrap_or_default().headers,
+        skips_dedup: false,
     })
 }
 

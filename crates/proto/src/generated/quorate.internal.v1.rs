@@ -2351,6 +2351,30 @@ pub mod forward_client {
                 .insert(GrpcMethod::new("quorate.internal.v1.Forward", "StreamReaders"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns the Raft groups that need a node, as the called node sees them. Release 0.5.0 and earlier do not have it.
+        pub async fn critical_groups(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ShardMessage>,
+        ) -> std::result::Result<tonic::Response<super::ShardMessage>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.internal.v1.Forward/CriticalGroups",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("quorate.internal.v1.Forward", "CriticalGroups"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -2472,6 +2496,11 @@ pub mod forward_server {
         ) -> std::result::Result<tonic::Response<super::ShardMessage>, tonic::Status>;
         /// Lists the readers of a stream on the called node. Release 0.4.0 and earlier do not have it.
         async fn stream_readers(
+            &self,
+            request: tonic::Request<super::ShardMessage>,
+        ) -> std::result::Result<tonic::Response<super::ShardMessage>, tonic::Status>;
+        /// Returns the Raft groups that need a node, as the called node sees them. Release 0.5.0 and earlier do not have it.
+        async fn critical_groups(
             &self,
             request: tonic::Request<super::ShardMessage>,
         ) -> std::result::Result<tonic::Response<super::ShardMessage>, tonic::Status>;
@@ -3112,6 +3141,49 @@ pub mod forward_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = StreamReadersSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.internal.v1.Forward/CriticalGroups" => {
+                    #[allow(non_camel_case_types)]
+                    struct CriticalGroupsSvc<T: Forward>(pub Arc<T>);
+                    impl<T: Forward> tonic::server::UnaryService<super::ShardMessage>
+                    for CriticalGroupsSvc<T> {
+                        type Response = super::ShardMessage;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ShardMessage>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Forward>::critical_groups(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CriticalGroupsSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -242,7 +242,7 @@ pub struct QueueInfo {
     pub counts: ::core::option::Option<QueueCounts>,
     #[prost(bool, tag = "5")]
     pub paused: bool,
-    /// The publish times, in cluster time, of the next message to be leased and of the message that has been
+    /// The publish times, in cluster time, of the ready message that has waited longest and of the message that has been
     /// leased the longest. 0 = no such message.
     #[prost(uint64, tag = "6")]
     pub oldest_ready_published_at_ms: u64,
@@ -909,7 +909,7 @@ pub struct Nack {
     /// The delay before redelivery. Unset = the queue's backoff policy.
     #[prost(uint64, optional, tag = "1")]
     pub delay_ms: ::core::option::Option<u64>,
-    /// Kept as the message's last error; up to 1,024 bytes.
+    /// Kept as the message's last error. Of more than 1,024 bytes, the middle is left out.
     #[prost(string, tag = "2")]
     pub reason: ::prost::alloc::string::String,
 }
@@ -4864,6 +4864,9 @@ pub struct RecoverClusterResponse {
     /// For people. Empty when the recovery is complete, and for a dry run.
     #[prost(string, tag = "6")]
     pub waiting_for: ::prost::alloc::string::String,
+    /// For people: the losses that `groups` does not show, and the redundancy that the cluster lacks afterwards.
+    #[prost(string, repeated, tag = "7")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecoveryNode {
@@ -4950,9 +4953,21 @@ pub struct SalvagedMessage {
     pub deliver_at_ms: u64,
     #[prost(uint64, tag = "6")]
     pub ttl_ms: u64,
+    /// Its dedup id is only shown to consumers, and drops no message.
+    #[prost(bool, tag = "7")]
+    pub skips_dedup: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SalvageResponse {}
+pub struct SalvageResponse {
+    /// The messages that have entered a queue. Unset by release 0.5.0, which counts nothing.
+    #[prost(uint64, optional, tag = "1")]
+    pub accepted: ::core::option::Option<u64>,
+    /// Those that were dropped for their dedup id, and those that their exchange had no route for.
+    #[prost(uint64, tag = "2")]
+    pub duplicates: u64,
+    #[prost(uint64, tag = "3")]
+    pub unroutable: u64,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MoveQueuesRequest {
     /// Empty is "/".
@@ -5339,6 +5354,9 @@ pub struct AddNodeRequest {
     /// host:port of the new node's peer listener.
     #[prost(string, tag = "1")]
     pub peer_address: ::prost::alloc::string::String,
+    /// Skips the check that the voters afterwards can serve all that is served now.
+    #[prost(bool, tag = "2")]
+    pub force: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AddNodeResponse {
@@ -5377,6 +5395,13 @@ pub struct RemoveNodeRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RemoveNodeResponse {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeepNodeRequest {
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeepNodeResponse {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SafeToStopRequest {
     #[prost(uint64, tag = "1")]
@@ -5703,6 +5728,31 @@ pub mod cluster_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("quorate.v1.Cluster", "RemoveNode"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Cancels the removal of a member that still has replicas. Those that have moved stay where they are. Leader only.
+        pub async fn keep_node(
+            &mut self,
+            request: impl tonic::IntoRequest<super::KeepNodeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::KeepNodeResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.v1.Cluster/KeepNode",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("quorate.v1.Cluster", "KeepNode"));
             self.inner.unary(req, path, codec).await
         }
         /// Checks whether every Raft group on a member keeps a caught-up majority without it, and takes publishes if it does
@@ -6207,6 +6257,14 @@ pub mod cluster_server {
             tonic::Response<super::RemoveNodeResponse>,
             tonic::Status,
         >;
+        /// Cancels the removal of a member that still has replicas. Those that have moved stay where they are. Leader only.
+        async fn keep_node(
+            &self,
+            request: tonic::Request<super::KeepNodeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::KeepNodeResponse>,
+            tonic::Status,
+        >;
         /// Checks whether every Raft group on a member keeps a caught-up majority without it, and takes publishes if it does
         /// now. Any node serves it, also without a leader.
         async fn safe_to_stop(
@@ -6636,6 +6694,49 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RemoveNodeSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.v1.Cluster/KeepNode" => {
+                    #[allow(non_camel_case_types)]
+                    struct KeepNodeSvc<T: Cluster>(pub Arc<T>);
+                    impl<T: Cluster> tonic::server::UnaryService<super::KeepNodeRequest>
+                    for KeepNodeSvc<T> {
+                        type Response = super::KeepNodeResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::KeepNodeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::keep_node(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = KeepNodeSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -8275,7 +8376,7 @@ pub struct QueueActivity {
     /// How long the backlog lasts at these rates. Unset if there is none, or the queue does not shrink.
     #[prost(uint64, optional, tag = "3")]
     pub drain_ms: ::core::option::Option<u64>,
-    /// When the next message to be leased, and the message that has been leased the longest, became due. 0 = none.
+    /// When the ready message that has waited longest, and the message that has been leased the longest, became due. 0 = none.
     #[prost(uint64, tag = "4")]
     pub oldest_ready_due_at_ms: u64,
     #[prost(uint64, tag = "5")]

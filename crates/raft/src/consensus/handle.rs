@@ -458,6 +458,12 @@ impl Consensus {
         *self.inner.shared.condition.lock() = condition;
     }
 
+    /// What was last [set](Self::set_condition).
+    #[must_use]
+    pub fn condition(&self) -> Condition {
+        self.inner.shared.condition.lock().clone()
+    }
+
     /// On the root: the former members that this node has heard from within a day.
     #[must_use]
     pub fn former_members(&self) -> Vec<FormerMember> {
@@ -529,6 +535,22 @@ impl Consensus {
     #[inline(never)]
     pub fn add_node<'a>(&'a self, peer_address: &'a str) -> BoxFuture<'a, Result<NodeId, MembershipError>> {
         Box::pin(self.inner.membership.add(peer_address, None))
+    }
+
+    /// The first half of [`add_node`](Self::add_node): it returns when the learner has caught up.
+    #[inline(never)]
+    pub fn prepare_node<'a>(
+        &'a self,
+        peer_address: &'a str,
+    ) -> BoxFuture<'a, Result<NodeId, MembershipError>> {
+        Box::pin(async move {
+            let (id, _) = self
+                .inner
+                .membership
+                .add_learner(peer_address, Joining::Voter(None))
+                .await?;
+            self.inner.membership.caught_up(id).await.map(|()| NodeId(id))
+        })
     }
 
     /// Adds the node at `peer_address` as a learner that stays one, in place of a learner that had this address. Leader only.

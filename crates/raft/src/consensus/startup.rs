@@ -230,6 +230,7 @@ impl Consensus {
             clock: config.clock.clone(),
             contact: Arc::clone(&contact),
             requires_login: is_root && config.requires_login,
+            has_default_name: config.has_default_name,
         };
         let check = health::Check::new(membership.clone(), progress.clone(), election_hold.clone());
         let service = PeerService {

@@ -52,6 +52,11 @@ const LAST: &str = "last";
 /// The file that marks a volume as sealed.
 const END: &str = "end";
 
+/// The file with the contents of the volume in `dir`, if that is a sealed volume. Reading the volume does not change that file.
+pub(crate) fn sealed_data(dir: &Path) -> Option<PathBuf> {
+    dir.join(END).is_file().then(|| segments::linked_path(dir))
+}
+
 /// A volume. Its directory exists at least until this is dropped.
 pub(super) struct Volume {
     pub(super) number: u64,

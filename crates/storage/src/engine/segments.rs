@@ -165,7 +165,7 @@ impl Segments {
         values: Vec<(Space, ValuePlace)>,
     ) -> Result<Self, OpenError> {
         let number = 1;
-        let (file, file_bytes) = open_file(&path_of(dir, number), false)?;
+        let (file, file_bytes) = open_sealed(&path_of(dir, number))?;
         let (mut places, mut live) = (vec![Vec::new(); spaces], 0);
         for (space, ValuePlace { key, at, len }) in values {
             if at.saturating_add(len.into()) > file_bytes {
@@ -636,6 +636,14 @@ fn open_file(path: &Path, create: bool) -> Result<(File, u64), StorageError> {
         Ok((file, len))
     };
     open().map_err(StorageError::io(format!("open {}", path.display())))
+}
+
+/// As [`open_file`], but only for reading if the file is [on a read-only disk](crate::WorkingCopy).
+fn open_sealed(path: &Path) -> Result<(File, u64), StorageError> {
+    open_file(path, false).or_else(|error| {
+        let opened = File::open(path).and_then(|file| Ok((file.metadata()?.len(), file)));
+        opened.map(|(len, file)| (file, len)).map_err(|_| error)
+    })
 }
 
 fn read(file: &File, dir: &Path, place: Place) -> Result<Bytes, StorageError> {

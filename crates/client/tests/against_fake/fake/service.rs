@@ -278,6 +278,10 @@ impl Cluster for Node {
         Err(Status::unavailable("broken off"))
     }
 
+    async fn keep_node(&self, request: Request<v1::KeepNodeRequest>) -> Answer<v1::KeepNodeResponse> {
+        self.reply(request)
+    }
+
     async fn remove_node(&self, _: Request<v1::RemoveNodeRequest>) -> Answer<v1::RemoveNodeResponse> {
         Ok(Response::new(v1::RemoveNodeResponse {}))
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::frame::{self, HEAD, Record};
-use super::{Place, RecoveryMode, SPARE, Segment, State, open_file, path_of};
+use super::{Place, RecoveryMode, SPARE, Segment, State, open_file, open_sealed, path_of};
 use crate::error::{OpenError, StorageError};
 use crate::files;
 
@@ -56,7 +56,10 @@ impl State {
             files::sync(&path)?;
             files::drop_cache(&path)?;
         }
-        let (file, file_bytes) = open_file(&path, false)?;
+        let (file, file_bytes) = match recovery_mode {
+            RecoveryMode::Disk => open_file(&path, false)?,
+            RecoveryMode::Cache => open_sealed(&path)?,
+        };
         let bytes = read_all(&file, file_bytes, &path)?;
         self.segments.push_back(Segment {
             number,
