@@ -225,7 +225,9 @@ async fn run(
         .notes
         .extend(unknown.map(|(key, _)| format!("the list {key} is ignored")));
     super::truncate(&mut report.notes);
-    report.notes.extend(super::differences::notes(&file));
+    report
+        .notes
+        .extend(super::differences::notes(&file, &import.planner));
     Ok(report)
 }
 
