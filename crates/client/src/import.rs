@@ -23,6 +23,12 @@ pub struct ImportedMessage {
     pub has_delivery_count: bool,
 }
 
+impl ImportedMessage {
+    /// The header that the broker adds to an imported message with the header `x-stream-offset`. Its value is `QUEUE@VHOST`. AMQP
+    /// consumers do not get it.
+    pub const IMPORTED_INTO: &'static str = "x-imported-into";
+}
+
 impl Client {
     /// Appends 1 to 4,096 messages to a queue, all or none. They are not routed, delayed or deduplicated. Needs the role `admin`, and
     /// the permission to publish to the queue.

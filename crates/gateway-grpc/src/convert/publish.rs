@@ -23,6 +23,7 @@ pub(crate) fn publish(vhost: &VhostName, request: v1::PublishRequest) -> Result<
 }
 
 pub(crate) fn import(vhost: &VhostName, request: v1::ImportMessagesRequest) -> Result<Publish, BrokerError> {
+    let queue = queue_name(vhost, &request.queue)?;
     let publication = |message: v1::ImportedMessage| {
         let content = Content {
             exchange: message.exchange,
@@ -31,12 +32,12 @@ pub(crate) fn import(vhost: &VhostName, request: v1::ImportMessagesRequest) -> R
             body: message.body,
             ..Content::default()
         };
-        imported(content, message.has_delivery_count)
+        imported(content, message.has_delivery_count, &queue)
             .map_err(|error| error.into_refusal(|problem| invalid("messages", problem)))
     };
     Ok(Publish {
         id: request_id(request.request_id)?,
-        target: Target::Import(queue_name(vhost, &request.queue)?),
+        target: Target::Import(queue.clone()),
         messages: (request.messages.into_iter().map(publication)).collect::<Result<_, _>>()?,
     })
 }

@@ -28,6 +28,8 @@ const DEDUP_ID: &str = "x-dedup-id";
 const DELIVERY_COUNT: &str = "x-delivery-count";
 /// RabbitMQ 4.3 sets it beside [`DELIVERY_COUNT`].
 const ACQUIRED_COUNT: &str = "x-acquired-count";
+/// `ImportedMessage::IMPORTED_INTO` of the client describes it.
+const IMPORTED_INTO: &str = "x-imported-into";
 const TRANSIENT: u8 = 1;
 const PERSISTENT: u8 = 2;
 
@@ -112,7 +114,9 @@ pub fn inbound(
 
 /// A message from a queue of another broker. `content` has its exchange, routing key, properties and body. That broker has
 /// routed, delayed and deduplicated it, so those headers have no effect.
-pub fn imported(mut content: Content, has_delivery_count: bool) -> Result<Publication> {
+///
+/// A message of a stream gets a header that names `queue`. It is not among the properties, so an AMQP client cannot forward it.
+pub fn imported(mut content: Content, has_delivery_count: bool, queue: &QueueName) -> Result<Publication> {
     if content.exchange.len() > u8::MAX.into() {
         return Err(Error::Invalid(
             "an exchange name has at most 255 bytes".to_owned(),
@@ -127,7 +131,13 @@ pub fn imported(mut content: Content, has_delivery_count: bool) -> Result<Public
         }
         content.amqp_properties = properties.encode();
     }
-    queued(content, &properties, &properties.headers()?)
+    let mut publication = queued(content, &properties, &properties.headers()?)?;
+    let headers = &mut publication.content.headers;
+    if headers.contains_key(OFFSET) {
+        let name = format!("{}@{}", queue.as_str(), queue.vhost());
+        headers.insert(IMPORTED_INTO.to_owned(), name);
+    }
+    Ok(publication)
 }
 
 /// Adds the effects that properties have in a queue.
@@ -519,7 +529,7 @@ mod tests {
                 amqp_properties,
                 ..Content::default()
             };
-            imported(content, has_delivery_count).unwrap()
+            imported(content, has_delivery_count, &QueueName::new("jobs").unwrap()).unwrap()
         };
         let count = (DELIVERY_COUNT, AMQPValue::LongLongInt(2));
         let all = encoded(&[(DELAY, string("20")), (DEDUP_ID, string("a")), count.clone()]);
@@ -532,6 +542,10 @@ mod tests {
             import(encoded(&[count]), true).content.amqp_properties,
             encoded(&[])
         );
+        let of_stream = encoded(&[(OFFSET, AMQPValue::LongLongInt(2))]);
+        let content = import(of_stream.clone(), false).content;
+        assert_eq!(content.headers[IMPORTED_INTO], "jobs@/");
+        assert_eq!(content.amqp_properties, of_stream);
     }
 
     #[test]
