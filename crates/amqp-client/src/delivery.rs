@@ -1,6 +1,7 @@
 //! A delivered message, with its names and properties as they were on the wire.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use amq_protocol::types::parsing::parse_value;
 use bytes::{Buf as _, Bytes};
@@ -16,6 +17,7 @@ const GET_OK: [u8; 4] = [0, 60, 0, 71];
 const HEADERS: usize = 2;
 const DELIVERY_MODE: usize = 3;
 const PRIORITY: usize = 4;
+const EXPIRATION: usize = 7;
 const MESSAGE_ID: usize = 8;
 const TIMESTAMP: usize = 9;
 const USER_ID: usize = 11;
@@ -55,6 +57,13 @@ impl Delivery {
     #[must_use]
     pub fn message_id(&self) -> Option<&[u8]> {
         self.properties.get(self.find(MESSAGE_ID)?)?.get(1..)
+    }
+
+    /// The property of that name: the message's own TTL.
+    #[must_use]
+    pub fn expiration(&self) -> Option<Duration> {
+        let text = self.properties.get(self.find(EXPIRATION)?)?.get(1..)?;
+        Some(Duration::from_millis(str::from_utf8(text).ok()?.parse().ok()?))
     }
 
     /// The header `x-delivery-count`, as RabbitMQ writes it. If another header contains one too, this is the largest.
@@ -149,6 +158,7 @@ mod tests {
             .with_content_type("text/plain".into())
             .with_headers(headers)
             .with_priority(3)
+            .with_expiration("1500".into())
             .with_message_id("m-1".into())
             .with_timestamp(9)
             .with_app_id("shop".into());
@@ -159,6 +169,7 @@ mod tests {
         };
         assert_eq!(of(&whole).message_id(), Some(&b"m-1"[..]));
         assert_eq!(of(&whole).delivery_count(), Some(7));
+        assert_eq!(of(&whole).expiration(), Some(Duration::from_millis(1500)));
         assert_eq!(of(&whole).properties_for("app"), whole);
         assert_eq!(of(&whole).properties_for("admin"), encoded(&anonymous));
         for cut in (0..40).map(|bytes| of(&whole[..bytes])) {

@@ -9,18 +9,24 @@
 //! | `source` | its management API, and its AMQP port |
 //! | `selection` | the queues and definitions that the options select |
 //! | `check` | what will not work here |
+//! | `changes` | what changes the order or the timing of messages |
 //! | `transfer` | runs the drains of all queues |
 //! | `drain` | moves the messages of one queue |
 //! | `reader` | takes and settles them on RabbitMQ |
+//! | `delays` | leaves waiting messages there until they are due |
 //! | `stream` | the progress and the offsets of the copy of a stream |
 //! | `pace` | how many it takes at a time |
+//! | `remainder` | what RabbitMQ still counts at the end |
 //! | `report` | the result |
 
 mod address;
+mod changes;
 mod check;
+mod delays;
 mod drain;
 mod pace;
 mod reader;
+mod remainder;
 mod report;
 mod selection;
 mod source;
@@ -49,7 +55,8 @@ const FAILED_FOR: Duration = Duration::from_secs(30);
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Without --vhost it moves all vhosts. Without --timeout it waits 30s for a broker that does not answer.
-It exits with 1 if a message stays on RabbitMQ or a definition is skipped, and is safe to run again.
+It exits with 1 if a message stays on RabbitMQ or cannot be counted, or a definition is skipped, and is safe to run again.
+Messages in delay queues stay on RabbitMQ until they are due, and --follow then moves them.
 Streams are copied: RabbitMQ keeps their messages, and the output says which offsets they have here.
 
 Examples:
@@ -70,13 +77,18 @@ pub struct MigrateArgs {
     /// Go on with new messages and new queues until Ctrl-C
     #[arg(long)]
     follow: bool,
+    /// Move the messages of this queue, or of those that match, although they seem to wait for their TTL. The TTL starts again here;
+    /// may be repeated
+    #[arg(long, value_name = "PATTERN")]
+    restart_ttl: Vec<QueuePattern>,
     /// Import no definitions, so that users and policies that were changed here stay as they are
     #[arg(long)]
     no_definitions: bool,
     /// Import the definitions, and move no messages
     #[arg(long, conflicts_with_all = ["no_definitions", "follow", "queue"])]
     no_messages: bool,
-    /// RabbitMQ's AMQP port, such as amqps://rabbit:5671, if it is mapped or behind a proxy [default: the port that RabbitMQ reports]
+    /// RabbitMQ's AMQP port, such as amqps://rabbit:5671, if it is mapped or behind a proxy. A login in it replaces that of --from
+    /// [default: the port that RabbitMQ reports]
     #[arg(long, value_name = "URL")]
     from_amqp: Option<Address>,
     /// The CA of RabbitMQ's certificates [default: the system's CAs]
@@ -99,6 +111,7 @@ pub(crate) async fn run(args: MigrateArgs, context: &Context) -> Result<(), Fail
     let root = in_vhost(&args.options, "/")?;
     let mut report = Report::new(&source.overview.rabbitmq_version, context.output, args.dry_run);
     check::broker(&selection, &queues, &mut report).await?;
+    changes::note_all(&selection, &queues, &mut report).await?;
     if args.no_definitions {
         // Like an import, it fails without the role `admin`.
         root.client.describe_access().await?;

@@ -4,6 +4,7 @@ import json
 import statistics
 import tempfile
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pika
@@ -27,6 +28,7 @@ def seconds(cluster: Cluster, tool: str, queue_type: str, queue: str) -> float:
     with (
         pika.BlockingConnection(pika.URLParameters(f"{amqp_url(PORT)}/?heartbeat=0")) as there,
         pika.BlockingConnection(pika.URLParameters(f"{leader.url}/?heartbeat=0")) as here,
+        ThreadPoolExecutor() as background,
     ):
         source, target = there.channel(), here.channel()
         for channel in (source, target):
@@ -36,13 +38,16 @@ def seconds(cluster: Cluster, tool: str, queue_type: str, queue: str) -> float:
         wait_for("the backlog", lambda: source.queue_declare(queue, True).method.message_count == MESSAGES)
         began = time.monotonic()
         if tool == "migrate":
-            cluster.cli("migrate", f"--from={HOST}:{management_port(PORT)}", f"--queue={queue}")
+            source_url = f"--from={HOST}:{management_port(PORT)}"
+            run = background.submit(cluster.cli, "migrate", source_url, f"--queue={queue}")
         else:
             ends = {"src-uri": "amqp://", "src-queue": queue, "dest-uri": leader.url, "dest-queue": queue}
             api.put(f"parameters/shovel/%2F/{queue}", value={**ends, "dest-predeclared": True})
         wait_for("the move", lambda: target.queue_declare(queue, True).method.message_count == MESSAGES, 600)
         took = time.monotonic() - began
-        if tool == "shovel":
+        if tool == "migrate":
+            run.result()
+        else:
             api.delete(f"parameters/shovel/%2F/{queue}")
         for channel in (source, target):
             channel.queue_delete(queue)

@@ -1,9 +1,11 @@
 """`quorate migrate` from RabbitMQ 4.2 and from Debian's. Each test has a vhost of its own on both brokers."""
 
+import gzip
 import json
 import os
 import signal
 import socket
+import struct
 import subprocess
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -23,8 +25,10 @@ from harness.process import Process, call, wait_for, wait_for_count
 
 PORT = 5772
 TLS_PORT = 5771
+STREAM_PORT = 5552
 FROM = f"http://guest:guest@{HOST}:{management_port(PORT)}"
 QUORUM: dict[str, Any] = {"x-queue-type": "quorum"}
+STREAM: dict[str, Any] = {"x-queue-type": "stream"}
 OVERSIZED = bytes(17 << 20)
 ROUND_MAX = 2000
 
@@ -112,7 +116,8 @@ def both(request: pytest.FixtureRequest) -> Iterator[Brokers]:
         ),
     ]
     prefix = rabbitmq.install() if request.param == "4.2" else rabbitmq.install_from_debian()
-    plugins = [rabbitmq.MANAGEMENT_PLUGIN, "rabbitmq_stomp"]
+    names = ("management", "stomp", "stream", "consistent_hash_exchange", "auth_backend_oauth2")
+    plugins = [f"rabbitmq_{name}" for name in names]
     with (
         rabbitmq.running_rabbitmq(prefix, logs, PORT, plugins, "\n".join([*config, ""])) as rabbit,
         running_cluster(logs) as cluster,
@@ -285,7 +290,7 @@ def test_follow_takes_new_messages_and_queues_until_it_is_stopped(brokers: Broke
             "an expiry", lambda: "clock" not in brokers.cluster.cli("queue", "list", "--vhost", brokers.vhost)
         )
         assert brokers.count_here("idle") == 1
-        process.stop(signal.SIGINT)
+        process.stop(signal.SIGINT, grace_s=60)
         assert process.status() == 0 and "moved 502 messages; left on RabbitMQ: 0" in process.output()
     assert brokers.bodies_here("old") == numbered(range(500))
 
@@ -304,6 +309,77 @@ def test_messages_that_a_consumer_holds_are_counted(brokers: Brokers) -> None:
     assert "left on RabbitMQ: 14" in output
     brokers.migrate()
     assert [brokers.count_here(queue) for queue in ("jobs", "single")] == [10, 10]
+
+
+def test_dead_letters_that_wait_for_their_target_are_counted(brokers: Brokers) -> None:
+    at_least_once = {"x-dead-letter-strategy": "at-least-once", "x-overflow": "reject-publish"}
+    brokers.fill(
+        "jobs", numbered(range(3)), QUORUM | at_least_once | {"x-dead-letter-exchange": "amq.direct"}
+    )
+    with brokers.there() as channel:
+        delivery, _, _ = channel.basic_get("jobs")
+        assert delivery and delivery.delivery_tag
+        channel.basic_reject(delivery.delivery_tag, requeue=False)
+    output = brokers.migrate(code=1)
+    assert "holds back 1 message" in output and "moved 2 messages; left on RabbitMQ: 1" in output
+
+
+def test_waiting_messages_expire_on_rabbitmq(brokers: Brokers) -> None:
+    to_work = {"dead-letter-exchange": "", "dead-letter-routing-key": "work"}
+    Management(PORT).put(f"policies/{brokers.vhost}/delay", pattern="^wait", definition=to_work)
+    brokers.fill("work", [])
+    with brokers.start("--follow") as process, brokers.there() as channel:
+        wait_for("the start", lambda: "following" in process.output())
+        channel.confirm_delivery()
+        for queue, arguments in (("wait-classic", None), ("wait-quorum", QUORUM | limit_of(2))):
+            channel.queue_declare(queue, durable=True, arguments=arguments)
+            channel.basic_publish("", queue, b"first")
+            channel.basic_publish("", queue, b"due", pika.BasicProperties(expiration="15000"))
+            channel.basic_publish("", queue, b"last")
+        brokers.fill("wait-ttl", [b"due"], {"x-message-ttl": 15_000})
+        wait_for("the expiry", lambda: brokers.count_here("work") == 3)
+        wait_for(
+            "the rest", lambda: brokers.count_here("wait-classic") + brokers.count_here("wait-quorum") == 4
+        )
+        process.stop(signal.SIGINT, grace_s=60)
+        assert process.status() == 0 and "has started again" not in process.output(), process.output()
+    with brokers.here() as channel:
+        reasons = [(it.headers or {})["x-first-death-reason"] for _, it, _ in take_all(channel, "work")]
+    assert reasons == ["expired"] * 3
+    assert brokers.bodies_here("wait-quorum") == [b"first", b"last"]
+
+
+def test_a_work_queue_with_a_ttl_is_told_from_a_delay_queue(brokers: Brokers) -> None:
+    for queue in ("consumed", "named"):
+        brokers.fill(queue, [b""], {"x-message-ttl": 600_000, "x-dead-letter-exchange": "amq.direct"})
+    assert "stay on RabbitMQ until they expire" in brokers.migrate("--dry-run")
+    output = brokers.migrate(code=1)
+    assert "--restart-ttl=named" in output and "left on RabbitMQ: 2" in output
+    with brokers.here() as channel:
+        channel.basic_consume("consumed", lambda *_: None)
+        assert brokers.migrate("--restart-ttl=named").count("the TTL of 1 message has started again") == 2
+
+
+def test_a_stream_is_counted_past_forwarded_and_compressed_messages(brokers: Brokers) -> None:
+    brokers.fill("events", [b"a", b"b"], STREAM)
+    brokers.migrate("--no-messages")
+    with brokers.here() as channel:
+        channel.confirm_delivery()
+        channel.basic_publish("", "events", b"b", pika.BasicProperties(headers={"x-stream-offset": 1}))
+    assert "moved 2 messages; left on RabbitMQ: 0" in brokers.migrate()
+    publish_compressed(brokers.vhost, "events", count=5)
+    assert "moved 0 messages; left on RabbitMQ: 5" in brokers.migrate(code=1)
+
+
+def test_the_login_of_the_amqp_url_is_used(brokers: Brokers) -> None:
+    brokers.fill("jobs", [b""])
+    api = Management(PORT)
+    api.put("users/mover", password="secret", tags="")
+    api.put(f"permissions/{brokers.vhost}/mover", configure=".*", write=".*", read=".*")
+    api.delete(f"permissions/{brokers.vhost}/guest")
+    assert "refuses the user 'mover'" in brokers.migrate(f"--from-amqp=mover:wrong@{HOST}:{PORT}", code=1)
+    brokers.migrate(f"--from-amqp=mover:secret@{HOST}:{PORT}")
+    assert brokers.count_here("jobs") == 1
 
 
 def test_a_stream_is_copied_once_and_its_offsets_are_reported(brokers: Brokers) -> None:
@@ -347,7 +423,9 @@ def test_a_stream_is_copied_once_and_its_offsets_are_reported(brokers: Brokers) 
 def test_a_dry_run_names_what_will_not_work_and_changes_nothing(brokers: Brokers) -> None:
     brokers.fill("jobs", numbered(range(10)), QUORUM)
     brokers.fill("large", [OVERSIZED])
-    brokers.fill("events", [], {"x-queue-type": "stream"})
+    brokers.fill("events", [], STREAM)
+    with brokers.there() as channel:
+        channel.exchange_declare("keys", "x-consistent-hash", durable=True)
     with socket.create_connection((HOST, 61613)) as stomp:
         stomp.sendall(
             b"CONNECT\naccept-version:1.2\nhost:%s\nlogin:guest\npasscode:guest\n\n\0"
@@ -358,6 +436,7 @@ def test_a_dry_run_names_what_will_not_work_and_changes_nothing(brokers: Brokers
         output = brokers.migrate("--dry-run", code=1)
     for finding in ("plugin rabbitmq_stomp", "is a stream", "a message above the limit of 16", "of disk"):
         assert finding in output
+    assert "'keys' in vhost" in output and "quorate issuer add" in output and "backend_oauth2" not in output
     assert brokers.vhost not in brokers.cluster.cli("vhost", "list")
     with brokers.there() as channel:
         assert [it.redelivered for it, _, _ in take_all(channel, "jobs")] == [False] * 10
@@ -379,6 +458,37 @@ def test_tls_and_logins_work_or_say_what_is_wrong(brokers: Brokers, monkeypatch:
     assert "belongs to the cluster" in brokers.migrate(quorate, code=4)
     brokers.migrate(source, ca, *identity)
     assert brokers.bodies_here("jobs") == [bytes(8 << 20)]
+
+
+def publish_compressed(vhost: str, stream: str, count: int) -> None:
+    """Publishes one batch with gzip, over RabbitMQ's stream protocol."""
+
+    def sized(size_format: str, value: bytes) -> bytes:
+        return struct.pack(size_format, len(value)) + value
+
+    with socket.create_connection((HOST, STREAM_PORT), 60) as wire, wire.makefile("rb") as replies:
+
+        def send(key: int, fields: bytes) -> None:
+            wire.sendall(sized(">I", struct.pack(">HH", key, 1) + fields))
+
+        def receive() -> bytes:
+            return replies.read(int.from_bytes(replies.read(4)))
+
+        def request(key: int, fields: bytes) -> None:
+            send(key, bytes(4) + fields)
+            assert receive()[8:10] == b"\0\1"
+
+        declare_publisher, publish, properties, authenticate, tune, open_vhost = 1, 2, 17, 19, 20, 21
+        request(properties, bytes(4))
+        request(authenticate, sized(">H", b"PLAIN") + sized(">I", b"\0guest\0guest"))
+        send(tune, receive()[4:])
+        request(open_vhost, sized(">H", vhost.encode()))
+        request(declare_publisher, bytes(3) + sized(">H", stream.encode()))
+        empty_amqp_1_0_message, batch_with_gzip = b"\0\x53\x75\xa0\0", 0x90
+        batch = sized(">I", empty_amqp_1_0_message) * count
+        head = struct.pack(">BIQBHI", 0, 1, 1, batch_with_gzip, count, len(batch))
+        send(publish, head + sized(">I", gzip.compress(batch)))
+        assert receive()[:2] == b"\0\3", "it is confirmed"
 
 
 def limit_of(attempts: int) -> dict[str, Any]:

@@ -95,7 +95,9 @@ def test_the_documented_move_and_the_way_back_lose_nothing(
     def script(step: str) -> list[str]:
         return ["bash", "-ec", re.sub(r"(?m)^quorate ", f'"{binary()}" ', step)]
 
-    check, copy, follow, last_run, export, start_shovel = map(script, documented_steps(cluster))
+    check, copy, follow, last_run, export, start_shovel, shovel_stream = map(
+        script, documented_steps(cluster)
+    )
     rabbit.rabbitmqctl(["import_definitions", write(logs, DEFINITIONS)])
     Management(RABBITMQ_PORT).put("permissions/shop/root", configure=".*", write=".*", read=".*")
     publish(RABBITMQ_PORT, BACKLOG)
@@ -114,18 +116,23 @@ def test_the_documented_move_and_the_way_back_lose_nothing(
         publish(survivor.amqp_port, ON_QUORATE)
         consume(channel, received, len(expected))
         channel.basic_ack(0, multiple=True)
-        following.stop(signal.SIGINT)
+        following.stop(signal.SIGINT, grace_s=60)
         assert following.status() == 0, following.output()
     assert sorted(received) == sorted(expected)
     assert "left on RabbitMQ: 0" in call(last_run, env)
 
     publish(survivor.amqp_port, ON_QUORATE)
+    call(script("quorate queue declare audit --type stream --vhost shop"), env)
+    call(script("quorate publish audit backlog --vhost shop"), env)
     call(export, env, logs)
     call(start_shovel, env)
     received.clear()
     with channel_to(RABBITMQ_PORT) as channel:
         consume(channel, received, len(ON_QUORATE))
     assert received == list(ON_QUORATE)
+    call(shovel_stream, env)
+    with channel_to(RABBITMQ_PORT) as channel:
+        wait_for("the stream's backlog", lambda: ready_count(channel, "audit") == 1)
 
 
 def test_quorate_imports_the_export_of_rabbitmq(rabbit: RabbitMq, cluster: Cluster, logs: Path) -> None:

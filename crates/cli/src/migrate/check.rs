@@ -9,16 +9,17 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use super::drain::{BODY_BYTES_MAX, Drain, Room};
-use super::in_vhost;
 use super::report::{Report, Row};
 use super::selection::{Queue, Selection};
 use super::source::describe;
+use super::{in_vhost, remainder};
 use crate::exit::{Class, Failure};
 use crate::options::{Context, Options};
 use crate::values::{bytes, messages};
 
 /// Plugins that Quorate has built in, and those that do nothing by themselves.
-const HARMLESS_PLUGINS: [&str; 8] = [
+const HARMLESS_PLUGINS: [&str; 9] = [
+    "oauth2_client",
     "rabbitmq_auth_mechanism_ssl",
     "rabbitmq_consistent_hash_exchange",
     "rabbitmq_delayed_message_exchange",
@@ -28,13 +29,19 @@ const HARMLESS_PLUGINS: [&str; 8] = [
     "rabbitmq_prometheus",
     "rabbitmq_web_dispatch",
 ];
+const OAUTH_PLUGIN: &str = "rabbitmq_auth_backend_oauth2";
+const OAUTH_NOTE: &str = "OAuth 2 is built in, but its settings are not among RabbitMQ's definitions; before its clients move, run \
+                          `quorate issuer add NAME --url ISSUER --audience RESOURCE_SERVER_ID` with the values of auth_oauth2.issuer \
+                          and auth_oauth2.resource_server_id, and check a token with `quorate issuer explain`";
+/// The reply code for a wrong login.
+const ACCESS_REFUSED: u16 = 403;
 /// The figures of docs/deployment.md: the bytes of memory for a message, and the factor from its size to its disk space.
 const MEMORY_BYTES_PER_MESSAGE: u64 = 200;
 const DISK_FACTOR: u64 = 2;
 /// RabbitMQ does not report the size of properties, so each message counts this many bytes more.
 const PROPERTIES_BYTES: u64 = 200;
 /// The counts in RabbitMQ's listing are up to this old: by default a queue reports them every 5 s, and they are collected every 5 s.
-const LISTING_AGE: Duration = Duration::from_secs(12);
+pub(super) const LISTING_AGE: Duration = Duration::from_secs(12);
 /// Queues that are looked at concurrently.
 const LOOKS: usize = 8;
 
@@ -44,7 +51,7 @@ pub(super) async fn broker(
     queues: &[Queue],
     report: &mut Report,
 ) -> Result<(), Failure> {
-    let source = selection.source;
+    let (source, user) = (selection.source, &selection.source.amqp_login.user);
     // Before this run has any.
     let connections: Vec<Value> = source
         .get("connections?columns=vhost,protocol,client_properties.product")
@@ -52,9 +59,24 @@ pub(super) async fn broker(
     for vhost in BTreeSet::from_iter(queues.iter().map(|queue| &queue.vhost)) {
         match source.connection(vhost).await {
             Ok(connection) => source.keep(vhost, connection),
+            Err(refusal)
+                if matches!(
+                    refusal.downcast_ref(),
+                    Some(Closed {
+                        code: ACCESS_REFUSED,
+                        ..
+                    })
+                ) =>
+            {
+                return Err(Failure::Partly {
+                    class: Class::Refused,
+                    message: format!(
+                        "RabbitMQ's AMQP port refuses the user '{user}'; --from-amqp takes a login for that port"
+                    ),
+                });
+            }
             Err(refusal) if refusal.is::<Closed>() => report.note(format!(
-                "the user '{}' needs permissions in the vhost '{vhost}' of RabbitMQ",
-                source.user
+                "the user '{user}' needs permissions in the vhost '{vhost}' of RabbitMQ"
             )),
             Err(error) => {
                 return Err(Failure::Partly {
@@ -92,20 +114,13 @@ pub(super) async fn broker(
     if plugins.clone().count() == 0 {
         report.note("RabbitMQ does not report its plugins".to_owned());
     }
-    for plugin in BTreeSet::from_iter(plugins.flatten().filter_map(Value::as_str)) {
-        if !HARMLESS_PLUGINS.contains(&plugin) {
+    let plugins = BTreeSet::from_iter(plugins.flatten().filter_map(Value::as_str));
+    let has_stream_protocol = plugins.iter().any(|it| it.starts_with("rabbitmq_stream"));
+    for plugin in plugins {
+        if plugin == OAUTH_PLUGIN {
+            report.note(OAUTH_NOTE.to_owned());
+        } else if !HARMLESS_PLUGINS.contains(&plugin) {
             report.note(format!("Quorate does not have the plugin {plugin}"));
-        }
-    }
-    for exchange in source
-        .get::<Vec<Value>>("exchanges?columns=vhost,name,type")
-        .await?
-    {
-        if exchange["type"] == "x-delayed-message" && selection.includes(&exchange) {
-            let name = &exchange["name"];
-            report.note(format!(
-                "messages that wait in the exchange {name} cannot be read; --follow moves each when it is due"
-            ));
         }
     }
     for queue in queues.iter().filter(|queue| queue.why_immovable().is_none()) {
@@ -125,6 +140,10 @@ pub(super) async fn broker(
             (
                 queue.is_stream(),
                 "is a stream: RabbitMQ keeps its messages, and their offsets and times may differ here",
+            ),
+            (
+                queue.is_stream() && has_stream_protocol,
+                "may have compressed batches or stored offsets of stream clients, which cannot be copied; a run counts them, and then exits with 1",
             ),
         ];
         for (_, risk) in risks.into_iter().filter(|(applies, _)| *applies) {
@@ -177,6 +196,9 @@ pub(super) async fn backlog(
         } else if size > body_bytes_max {
             report.note(format!("{label} has {}, and RabbitMQ does not report its largest message; one above {limit} would stay", bytes(size)));
         }
+        if let Some(count @ 1..) = queue.withheld_count() {
+            report.obstacle(format!("{label}: {}", remainder::withheld(count)));
+        }
         if let Some(room) = room.filter(|room| count > *room) {
             report.obstacle(format!(
                 "{label} has {}, and room for {room} here; the rest would wait",
@@ -209,11 +231,10 @@ async fn count(selection: &Selection<'_>, queues: Vec<Queue>) -> Result<Vec<Drai
         .buffered(LOOKS)
         .collect()
         .await;
-    let ready = |queue: &Queue| Some(queue.messages?.saturating_sub(queue.messages_unacknowledged?));
     let deadline = Instant::now() + LISTING_AGE;
     while looks
         .iter()
-        .any(|it| it.left.is_some() && it.left != ready(&it.queue))
+        .any(|it| it.left.is_some() && it.left != it.queue.messages_ready)
         && Instant::now() < deadline
     {
         sleep(Duration::from_secs(1)).await;

@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use anyhow::Context as _;
 use quorate_amqp_client::{Closed, Delivery};
 use quorate_client::{Client, ImportedMessage, Overflow, PUBLISH_MESSAGES_MAX, QueueDetails, Reason};
 use tokio::time::Instant;
 
+use super::delays::{self, Delays};
 use super::pace::Pace;
-use super::reader::{BATCH_BYTES, Reader, size};
+use super::reader::{BATCH_BYTES, Counts, Reader, size, stream_offset};
 use super::selection::Queue;
 use super::source::{Source, describe};
 use super::stream::StreamCopy;
@@ -35,10 +35,12 @@ pub(super) struct Drain {
     /// See [`Reader::copies`].
     pub(super) copies: BTreeMap<String, u64>,
     pub(super) problem: Option<Problem>,
-    /// Since when RabbitMQ may have more than a declare counts: the queue has consumers, a connection broke, or it is empty too soon.
+    /// Since when RabbitMQ may have more than a declare counts: it is a quorum queue, it has consumers, a connection broke, or it is
+    /// empty too soon.
     pub(super) in_doubt_since: Option<Instant>,
     /// Some for a stream. Its counts leave out the messages that are copied already.
     pub(super) stream: Option<StreamCopy>,
+    pub(super) delays: Delays,
     /// Some while it holds messages.
     reader: Option<Reader>,
     was_empty: bool,
@@ -84,7 +86,8 @@ pub(super) struct Room {
 impl Drain {
     pub(super) fn new(queue: Queue) -> Self {
         Self {
-            in_doubt_since: (queue.messages_unacknowledged > Some(0)).then(Instant::now),
+            in_doubt_since: (queue.is_quorum() || queue.messages_unacknowledged > Some(0)).then(Instant::now),
+            delays: Delays::of(&queue),
             stream: queue.is_stream().then(StreamCopy::default),
             queue,
             before: None,
@@ -146,6 +149,10 @@ impl Drain {
             (self.before, self.reader) = (self.left.map(|_| self.moved), None);
             return;
         }
+        // A dead letter may have begun to wait for its target at any time.
+        if self.queue.is_quorum() && self.queue.has_dead_letter_exchange() {
+            self.in_doubt_since = Some(Instant::now());
+        }
         let outcome = async {
             let reader = open(&mut self.reader, source, &self.queue).await?;
             reader.release(source, &self.queue).await?;
@@ -161,6 +168,16 @@ impl Drain {
         if let Some(reader) = self.reader.take_if(|reader| !reader.has_refused_at_limit()) {
             reader.connection.close().await;
         }
+    }
+
+    /// The offset of the oldest message that RabbitMQ delivers from a stream.
+    pub(super) async fn oldest_offset(&mut self, source: &Source) -> Result<Option<u64>, Problem> {
+        let outcome = async {
+            let reader = open(&mut self.reader, source, &self.queue).await?;
+            Ok(reader.look_at_stream(None).await?.map(|(offset, _)| offset))
+        };
+        let outcome = outcome.await;
+        self.after(source, outcome)
     }
 
     /// A queue with `x-expires` would be deleted here with its moved messages, while its consumers are still on RabbitMQ.
@@ -181,22 +198,7 @@ impl Drain {
         let (mut ready, began) = (None, Instant::now());
         if reader.is_between_rounds() {
             let counts = reader.counts().await?;
-            // Later counts of a quorum queue may include the consumer of the last round.
-            if self.before.is_none() && counts.consumers > 0 {
-                self.in_doubt_since.get_or_insert_with(Instant::now);
-            }
-            // A quorum queue without a leader reports no messages.
-            let expected = if self.before.is_none() {
-                self.queue.messages
-            } else {
-                self.goal.or(self.left)
-            };
-            if counts.ready == 0 && expected != Some(0) && !self.was_empty {
-                self.in_doubt_since = Some(Instant::now());
-            }
-            self.was_empty = counts.ready == 0;
-            self.before.get_or_insert(counts.ready);
-            self.goal.get_or_insert(counts.ready);
+            self.observe(counts);
             if counts.ready == 0 {
                 return Ok(false);
             }
@@ -207,9 +209,17 @@ impl Drain {
             }
             ready = Some(counts.ready);
         }
+        let reader = self.reader.as_mut().expect("it was opened");
         let details = beside(reader, client.queue_details(&self.queue.name)).await;
-        let room = Room::of(&details.map_err(Problem::here)?);
+        let details = details.map_err(Problem::here)?;
+        let (room, here) = (Room::of(&details), &details.info.counts);
+        if here.consumers + here.leased + here.acked > 0 {
+            self.delays.mark_consumed();
+        }
         if let Some(ready) = ready {
+            if self.delays.is_waiting() {
+                return Err(delays::waiting(&self.queue).into());
+            }
             if room.count == 0 {
                 return Err(Problem::full("its length limit is reached").into());
             }
@@ -235,6 +245,10 @@ impl Drain {
         let reader = self.reader.as_mut().expect("it was opened");
         reader.settle(source, &self.queue).await?;
         stored?;
+        if let Some(expiration) = reader.received.front().and_then(Delivery::expiration) {
+            self.return_waiting(source, expiration).await?;
+            return Err(delays::waiting(&self.queue).into());
+        }
         // A round of several batches is judged by its first.
         if ready.is_some() {
             self.pace
@@ -243,14 +257,55 @@ impl Drain {
         Ok(true)
     }
 
+    /// Takes in the count at the beginning of a round.
+    fn observe(&mut self, counts: Counts) {
+        // Later counts of a quorum queue may include the consumer of the last round.
+        if self.before.is_none() && counts.consumers > 0 {
+            self.in_doubt_since.get_or_insert_with(Instant::now);
+            self.delays.mark_consumed();
+        }
+        // A quorum queue without a leader reports no messages.
+        let expected = if self.before.is_none() {
+            self.queue.messages
+        } else {
+            self.goal.or(self.left)
+        };
+        if counts.ready == 0 && expected != Some(0) && !self.was_empty {
+            self.in_doubt_since = Some(Instant::now());
+        }
+        self.was_empty = counts.ready == 0;
+        self.delays.observe_ready(counts.ready);
+        self.before.get_or_insert(counts.ready);
+        self.goal.get_or_insert(counts.ready);
+    }
+
+    /// Returns the rest of the round, whose first message waits for its expiration. RabbitMQ expires no message that a client holds,
+    /// and keeps the place and the deadline of one that returns.
+    async fn return_waiting(&mut self, source: &Source, expiration: Duration) -> anyhow::Result<()> {
+        let reader = self.reader.as_mut().expect("it was opened");
+        reader.release(source, &self.queue).await?;
+        let ready = reader.counts().await?.ready + reader.held_count();
+        self.delays.mark_returned(expiration, ready);
+        (self.pace, self.in_doubt_since) = (Pace::new(), Some(Instant::now()));
+        if let Some(mut reader) = self.reader.take_if(|reader| !reader.has_refused_at_limit()) {
+            self.take_copies(&mut reader);
+            reader.connection.close().await;
+        }
+        Ok(())
+    }
+
     /// Copies the next batch of a stream. After a failure it holds nothing, and the next step finds out how far the copy has come.
     async fn try_stream_step(&mut self, source: &Source, client: &Client) -> anyhow::Result<bool> {
         let copy = self.stream.as_mut().expect("the queue is a stream");
         (copy.is_caught_up, copy.is_complete) = (false, false);
         if !std::mem::take(&mut copy.is_current) {
-            copy.scan(client, &self.queue.name).await.map_err(Problem::here)?;
+            copy.scan(client, &self.queue).await.map_err(Problem::here)?;
         }
         let reader = open(&mut self.reader, source, &self.queue).await?;
+        if copy.is_presumed {
+            let oldest = reader.look_at_stream(None).await?.map(|(offset, _)| offset);
+            copy.check_presumed(oldest, reader.look_at_stream(copy.last_offset()).await?.as_ref());
+        }
         let (is_first_batch, began) = (reader.is_between_rounds(), Instant::now());
         let asked = self.pace.round_max + 1;
         if is_first_batch {
@@ -263,15 +318,13 @@ impl Drain {
             reader.mark_stored(1);
         }
         let is_short = is_first_batch && count < asked.into() && reader.has_round_ended();
-        let last = reader
-            .received
-            .back()
-            .map(|it| (it.stream_offset(), it.body.clone()));
+        let taken = (reader.received.iter()).map(|it| Ok((stream_offset(it)?, it.body.clone())));
+        let taken = taken.collect::<anyhow::Result<Vec<_>>>()?;
         self.store(client, Room::OF_STREAM).await?;
         let copy = self.stream.as_mut().expect("the queue is a stream");
-        (copy.is_caught_up, copy.is_complete) = (is_short, is_short && last.is_none());
-        if let Some((offset, body)) = last {
-            copy.reach(offset.context("a delivery from the stream has no offset")?, body);
+        (copy.is_caught_up, copy.is_complete) = (is_short, is_short && taken.is_empty());
+        for (offset, body) in taken {
+            copy.reach(offset, body);
         }
         copy.is_current = true;
         let reader = self.reader.as_mut().expect("it was opened");
@@ -283,20 +336,25 @@ impl Drain {
         Ok(!copy.is_complete)
     }
 
-    /// Stores or refuses each received message.
+    /// Stores or refuses each received message, up to the first that waits for its expiration.
     async fn store(&mut self, client: &Client, mut room: Room) -> Result<(), Problem> {
         let reader = self.reader.as_mut().expect("it was opened");
         while let Some(first) = reader.received.front() {
+            let count_max = self.delays.movable_count(reader, self.batch_max);
+            if count_max == 0 {
+                break;
+            }
             let why_refused = match imported(first, &self.queue, &room) {
                 Err(why) => why,
                 Ok(_) => {
-                    let (batch, bytes) = batch(reader, &self.queue, &room, self.batch_max);
+                    let (batch, bytes) = batch(reader, &self.queue, &room, count_max);
                     let count = batch.len();
                     if count == 0 {
                         return Err(Problem::full("its byte limit is reached"));
                     }
                     let Err(error) = beside(reader, client.import_messages(&self.queue.name, batch)).await
                     else {
+                        self.delays.count_moved(reader.received.range(..count));
                         reader.mark_stored(count);
                         room.bytes -= bytes;
                         self.moved += count as u64;
@@ -324,13 +382,17 @@ impl Drain {
         Ok(())
     }
 
+    fn take_copies(&mut self, reader: &mut Reader) {
+        for (queue, count) in std::mem::take(&mut reader.copies) {
+            *self.copies.entry(queue).or_default() += count;
+        }
+    }
+
     /// Gives up the connection if it has failed or holds nothing.
     fn after<T>(&mut self, source: &Source, outcome: anyhow::Result<T>) -> Result<T, Problem> {
         let is_broken = outcome.as_ref().is_err_and(|error| !error.is::<Problem>());
         if let Some(mut reader) = self.reader.take() {
-            for (queue, count) in std::mem::take(&mut reader.copies) {
-                *self.copies.entry(queue).or_default() += count;
-            }
+            self.take_copies(&mut reader);
             match reader.is_between_rounds() && reader.held_count() == 0 {
                 true if is_broken => {}
                 true => source.keep(&self.queue.vhost, reader.connection),
@@ -407,7 +469,7 @@ fn imported(delivery: &Delivery, queue: &Queue, room: &Room) -> Result<ImportedM
     message.routing_key = text(&delivery.routing_key)?;
     message.amqp_properties = delivery.properties.clone();
     message.body = delivery.body.clone();
-    message.has_delivery_count = delivery.redelivered && queue.kind == "quorum";
+    message.has_delivery_count = delivery.redelivered && queue.is_quorum();
     Ok(message)
 }
 

@@ -19,6 +19,7 @@ use amq_protocol::protocol::basic::{self, AMQPMethod as Basic};
 use amq_protocol::protocol::{AMQPClass, confirm, queue, tx};
 use amq_protocol::types::{AMQPValue, FieldTable, ShortString};
 use anyhow::{Context as _, Result, bail};
+use bytes::Bytes;
 use quorate_amqp_client::{Connection, Delivery, REPLY_WITHIN, Received, STREAM_OFFSET};
 use tokio::time::timeout;
 
@@ -128,6 +129,19 @@ impl Reader {
         arguments.insert(STREAM_OFFSET.into(), offset);
         self.needs_end_mark = true;
         self.ask_for(count, arguments);
+    }
+
+    /// The offset and the body of a stream's first message from an offset on. It is a round of its own.
+    pub(super) async fn look_at_stream(&mut self, offset: Option<u64>) -> Result<Option<(u64, Bytes)>> {
+        self.begin_stream_round(1, offset);
+        while !self.has_round_ended() {
+            self.receive().await?;
+        }
+        let received = std::mem::take(&mut self.received);
+        let tags = Vec::from_iter(received.iter().map(|it| it.delivery_tag));
+        self.ack(&tags, false).await?;
+        let found = |it: &Delivery| Ok((stream_offset(it)?, it.body.clone()));
+        received.front().map(found).transpose()
     }
 
     fn ask_for(&mut self, count: u16, arguments: FieldTable) {
@@ -296,7 +310,7 @@ impl Reader {
     }
 
     /// Whether RabbitMQ would drop the message at its next return.
-    fn is_at_limit(&self, delivery: &Delivery) -> bool {
+    pub(super) fn is_at_limit(&self, delivery: &Delivery) -> bool {
         let returns = delivery.redelivered.then(|| delivery.delivery_count()).flatten();
         self.delivery_limit
             .is_some_and(|limit| returns.unwrap_or(0) >= limit)
@@ -350,7 +364,11 @@ async fn publish_copy(source: &Source, queue: &Queue, to: &str, original: &Deliv
         mandatory: true,
         ..basic::Publish::default()
     };
-    connection.publish_with(publish, &original.properties_for(&source.user), &original.body);
+    connection.publish_with(
+        publish,
+        &original.properties_for(&source.amqp_login.user),
+        &original.body,
+    );
     let is_stored = confirmed(&mut connection).await?;
     connection.close().await;
     Ok(is_stored)
@@ -367,6 +385,12 @@ async fn confirmed(connection: &mut Connection) -> Result<bool> {
 
 fn has_content(delivery: &Delivery) -> bool {
     !delivery.properties.is_empty()
+}
+
+pub(super) fn stream_offset(delivery: &Delivery) -> Result<u64> {
+    delivery
+        .stream_offset()
+        .context("a delivery from the stream has no offset")
 }
 
 pub(super) fn size(delivery: &Delivery) -> usize {

@@ -64,6 +64,10 @@ impl Report {
         }
     }
 
+    pub(super) fn is_dry_run(&self) -> bool {
+        self.is_dry_run
+    }
+
     /// A run shows it at once, because a run may be long.
     pub(super) fn note(&mut self, text: String) {
         if !self.notes.contains(&text) {
@@ -110,6 +114,10 @@ impl Report {
         self.rows.push(row);
     }
 
+    pub(super) fn has_row(&self, queue: &Queue) -> bool {
+        (self.rows.iter()).any(|it| it.vhost == queue.vhost && it.queue == queue.name)
+    }
+
     /// Reports the queues whose messages cannot be moved at all, and returns the others.
     pub(super) fn without_immovable(&mut self, mut queues: Vec<Queue>) -> Vec<Queue> {
         queues.retain(|queue| {
@@ -152,6 +160,20 @@ impl Report {
         }
         for note in drain.stream.iter().flat_map(StreamCopy::notes) {
             self.note(format!("{label}: {note}"));
+        }
+        if let count @ 1.. = drain.delays.restarted_count {
+            self.note(format!(
+                "{label}: the TTL of {} has started again here",
+                messages(count)
+            ));
+        }
+        // An auto-delete queue may have ended with its consumer here.
+        if drain.moved > 0 && on_quorate.is_none() && !drain.queue.auto_delete {
+            let text = format!(
+                "it accepted {}, but could not be counted here afterwards",
+                messages(drain.moved)
+            );
+            self.problem(Class::Refused, format!("{label}: {text}"));
         }
         if drain.may_have_lost {
             let text = "a connection broke while messages were at RabbitMQ's delivery limit, so RabbitMQ may have dropped or dead-lettered them";

@@ -10,9 +10,12 @@ use super::source::Source;
 use crate::exit::Failure;
 
 const QUEUES: &str = "queues?columns=vhost,name,type,exclusive,auto_delete,arguments,effective_policy_definition,\
-                      messages,messages_unacknowledged,message_bytes,consumers";
-const TOTALS: &str =
-    "queues?disable_stats=true&enable_queue_totals=true&columns=vhost,name,messages,messages_unacknowledged";
+                      messages,messages_ready,messages_unacknowledged,message_bytes,consumers";
+const TOTALS: &str = "queues?disable_stats=true&enable_queue_totals=true&\
+                      columns=vhost,name,type,messages,messages_ready,messages_unacknowledged";
+const POLICY_NAMES: &str = "queues?disable_stats=true&columns=vhost,name,policy";
+/// The keys of a policy that decide whether messages wait in a queue.
+const DELAY_KEYS: [&str; 2] = ["message-ttl", "dead-letter-exchange"];
 
 pub(super) struct Selection<'a> {
     args: &'a MigrateArgs,
@@ -38,7 +41,13 @@ pub(super) struct Queue {
     pub(super) auto_delete: bool,
     arguments: Value,
     effective_policy_definition: Value,
+    /// The name of its regular policy.
+    policy: Option<String>,
+    /// `--restart-ttl` selects it.
+    #[serde(skip)]
+    pub(super) restarts_ttl: bool,
     pub(super) messages: Option<u64>,
+    pub(super) messages_ready: Option<u64>,
     pub(super) messages_unacknowledged: Option<u64>,
     /// Of the bodies.
     pub(super) message_bytes: Option<u64>,
@@ -70,8 +79,61 @@ impl<'a> Selection<'a> {
     }
 
     pub(super) async fn queues(&self) -> Result<Vec<Queue>, Failure> {
-        self.source.read_policies().await?;
-        self.list(QUEUES).await
+        let policies = self.source.read_policies().await?;
+        let mut queues = self.list(QUEUES).await?;
+        for queue in &mut queues {
+            queue.restarts_ttl = self.args.restart_ttl.iter().any(|it| it.matches(queue));
+        }
+        self.add_delay_keys(&mut queues, policies).await?;
+        Ok(queues)
+    }
+
+    /// The listing lacks the keys of a queue's policy for the first seconds, but RabbitMQ has the policy's name at once.
+    async fn add_delay_keys(&self, queues: &mut [Queue], mut policies: Vec<Value>) -> Result<(), Failure> {
+        policies.retain(|it| DELAY_KEYS.iter().any(|key| !it["definition"][key].is_null()));
+        if policies.is_empty() {
+            return Ok(());
+        }
+        for named in self.list(POLICY_NAMES).await? {
+            let is_its =
+                |it: &&Value| it["vhost"] == named.vhost && it["name"].as_str() == named.policy.as_deref();
+            if let Some(policy) = policies.iter().find(is_its)
+                && let Ok(place) = queues.binary_search_by_key(&named.id(), Queue::id)
+            {
+                let effective = &mut queues[place].effective_policy_definition;
+                let mut keys = effective.as_object().cloned().unwrap_or_default();
+                for key in DELAY_KEYS {
+                    keys.entry(key)
+                        .or_insert_with(|| policy["definition"][key].clone());
+                }
+                *effective = keys.into();
+            }
+        }
+        Ok(())
+    }
+
+    /// The exchanges of the selected vhosts that may route to a selected queue. One of the delayed-message plugin
+    /// has the count `messages_delayed`.
+    pub(super) async fn exchanges(&self) -> Result<Vec<Value>, Failure> {
+        let path = "exchanges?columns=vhost,name,type,messages_delayed";
+        let mut exchanges: Vec<Value> = self.source.get(path).await?;
+        exchanges.retain(|it| self.includes(it));
+        if self.args.queue.is_empty() {
+            return Ok(exchanges);
+        }
+        let path = "bindings?columns=vhost,source,destination,destination_type";
+        let mut bindings: Vec<Value> = self.source.get(path).await?;
+        bindings.retain(|it| {
+            let queue = Queue {
+                name: it["destination"].as_str().unwrap_or_default().to_owned(),
+                ..Queue::default()
+            };
+            it["destination_type"] != "queue" || self.args.queue.iter().any(|it| it.matches(&queue))
+        });
+        exchanges.retain(|it| {
+            (bindings.iter()).any(|by| by["vhost"] == it["vhost"] && by["source"] == it["name"])
+        });
+        Ok(exchanges)
     }
 
     /// The queues with only their counts, which RabbitMQ reads past its statistics. Those of classic queues are current.
@@ -188,6 +250,34 @@ impl Queue {
         self.kind == "stream"
     }
 
+    pub(super) fn is_quorum(&self) -> bool {
+        self.kind == "quorum"
+    }
+
+    pub(super) fn has_ttl(&self) -> bool {
+        !self.is_stream() && self.limit("message-ttl").is_some()
+    }
+
+    pub(super) fn has_dead_letter_exchange(&self) -> bool {
+        let names = [
+            &self.arguments["x-dead-letter-exchange"],
+            &self.effective_policy_definition["dead-letter-exchange"],
+        ];
+        !self.is_stream() && names.into_iter().any(Value::is_string)
+    }
+
+    pub(super) fn has_single_active_consumer(&self) -> bool {
+        self.arguments["x-single-active-consumer"] == true
+    }
+
+    /// The messages that are neither ready nor delivered, such as dead letters that wait for their target.
+    pub(super) fn withheld_count(&self) -> Option<u64> {
+        Some(
+            self.messages?
+                .saturating_sub(self.messages_ready? + self.messages_unacknowledged?),
+        )
+    }
+
     /// Why its messages cannot be moved at all.
     pub(super) fn why_immovable(&self) -> Option<String> {
         match self.kind.as_str() {
@@ -216,7 +306,7 @@ impl Queue {
             .into_iter()
             .chain(source.delivery_limit_of_policies(&self.vhost, &self.name))
             .min();
-        limit.filter(|_| self.kind == "quorum")
+        limit.filter(|_| self.is_quorum())
     }
 }
 

@@ -33,8 +33,8 @@ const IDLE_CONNECTIONS_MAX: usize = 64;
 
 pub(super) struct Source {
     management: Url,
-    pub(super) user: String,
-    password: String,
+    management_login: Login,
+    pub(super) amqp_login: Login,
     tls: Connector,
     pub(super) overview: Overview,
     /// The candidates for AMQP. The first is the one that last accepted a connection.
@@ -43,6 +43,12 @@ pub(super) struct Source {
     delivery_limits: RefCell<Vec<(String, Option<Regex>, u64)>>,
     /// With their vhosts.
     idle: RefCell<VecDeque<(String, Connection)>>,
+}
+
+#[derive(Clone)]
+pub(super) struct Login {
+    pub(super) user: String,
+    password: String,
 }
 
 #[derive(Default, Deserialize)]
@@ -78,10 +84,11 @@ impl Source {
                 return Err(Failure::Usage(usage.to_owned()));
             }
         };
+        let management_login = Login { user, password };
         let mut this = Self {
             management,
-            user,
-            password,
+            amqp_login: management_login.for_amqp(amqp.as_ref())?,
+            management_login,
             tls: connector(args).map_err(Failure::Usage)?,
             overview: Overview::default(),
             amqp: RefCell::default(),
@@ -138,10 +145,10 @@ impl Source {
         self.management.has_tls && self.amqp.borrow().iter().any(|url| !url.has_tls)
     }
 
-    /// Reads the policies again. The listing of queues shows their effects only seconds later.
-    pub(super) async fn read_policies(&self) -> Result<(), Failure> {
-        let mut policies: Vec<Value> = self.get("policies").await?;
-        policies.extend(self.get::<Vec<Value>>("operator-policies").await?);
+    /// Reads the policies again. The listing of queues shows their effects only seconds later. Returns the regular policies.
+    pub(super) async fn read_policies(&self) -> Result<Vec<Value>, Failure> {
+        let policies: Vec<Value> = self.get("policies").await?;
+        let of_operator: Vec<Value> = self.get("operator-policies").await?;
         let limit = |policy: &Value| {
             let pattern = Regex::new(policy["pattern"].as_str()?).ok();
             Some((
@@ -151,8 +158,8 @@ impl Source {
             ))
         };
         self.delivery_limits
-            .replace(policies.iter().filter_map(limit).collect());
-        Ok(())
+            .replace(policies.iter().chain(&of_operator).filter_map(limit).collect());
+        Ok(policies)
     }
 
     /// The lowest delivery limit of the policies that may apply to a queue. One with an unknown kind of pattern may.
@@ -170,7 +177,7 @@ impl Source {
 
     /// Reads `/api/PATH`.
     pub(super) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
-        let (address, user) = (self.management.address(), &self.user);
+        let (address, user) = (self.management.address(), &self.management_login.user);
         let (status, body) = self.request(path).await.map_err(|error| Failure::Partly {
             class: Class::Unreachable,
             message: format!(
@@ -203,8 +210,8 @@ impl Source {
         let (mut sender, connection) = hyper::client::conn::http1::handshake(socket).await?;
         // It ends with the sender and the response.
         tokio::spawn(connection);
-        let login =
-            base64::engine::general_purpose::STANDARD.encode(format!("{}:{}", self.user, self.password));
+        let Login { user, password } = &self.management_login;
+        let login = base64::engine::general_purpose::STANDARD.encode(format!("{user}:{password}"));
         let request = Request::get(format!("{}/api/{path}", url.prefix))
             .header("host", address)
             .header("authorization", format!("Basic {login}"))
@@ -236,8 +243,8 @@ impl Source {
             let url = quorate_amqp_client::Url::new(
                 &candidate.host,
                 candidate.port,
-                &self.user,
-                &self.password,
+                &self.amqp_login.user,
+                &self.amqp_login.password,
                 vhost,
             );
             let options = quorate_amqp_client::Options {
@@ -279,6 +286,20 @@ impl Source {
         let idle = self.idle.take().into_iter();
         let closed = futures_util::future::join_all(idle.map(|(_, connection)| connection.close()));
         let _ = timeout(CONNECT_WITHIN, closed).await;
+    }
+}
+
+impl Login {
+    /// The login in the URL of `--from-amqp`, or else this one. Another user does not get this password.
+    fn for_amqp(&self, url: Option<&Url>) -> Result<Self, Failure> {
+        let user = url
+            .and_then(|it| it.user.clone())
+            .unwrap_or_else(|| self.user.clone());
+        let own = (user == self.user).then(|| self.password.clone());
+        let password = url.and_then(|it| it.password.clone()).or(own).ok_or_else(|| {
+            Failure::Usage("--from-amqp has another user than --from, so its URL needs a password".to_owned())
+        })?;
+        Ok(Self { user, password })
     }
 }
 

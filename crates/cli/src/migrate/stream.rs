@@ -1,12 +1,17 @@
 //! How far the copy of a stream has come, and how its offsets map.
 //!
 //! RabbitMQ delivers a message with its offset in a header, and the copy keeps that header. So the stream here is the only record of
-//! the progress, and a run that is killed repeats no message.
+//! the progress, and a run that is killed repeats no message. A client that forwards a message of another stream forwards that header
+//! too, so only a message that the broker has marked as imported into this stream is a copy for certain.
+
+use std::ops::Range;
 
 use bytes::Bytes;
 use quorate_amqp_client::{Delivery, STREAM_OFFSET};
-use quorate_client::{Client, StreamItem, StreamStart};
+use quorate_client::{Client, ImportedMessage, StreamItem, StreamStart};
 use serde::Serialize;
+
+use super::selection::Queue;
 
 /// The ranges of one stream that are reported.
 const RANGES_MAX: usize = 100;
@@ -15,6 +20,16 @@ const RANGES_MAX: usize = 100;
 pub(super) struct StreamCopy {
     /// The newest message that was copied or refused: its offset on RabbitMQ, and its body.
     last: Option<(u64, Bytes)>,
+    /// The offset on RabbitMQ of the oldest such message.
+    first: Option<u64>,
+    /// The offsets on RabbitMQ between `first` and `last` that have no such message.
+    gaps: Vec<Range<u64>>,
+    /// The copies have no mark, as those of release 0.5.0, and RabbitMQ has not confirmed them yet.
+    pub(super) is_presumed: bool,
+    /// Messages without a mark can no longer be copies: one with a mark was read, or the first read has ended.
+    needs_mark: bool,
+    /// The stream here had lost messages before this run.
+    has_removed: bool,
     /// The offset here up to which the stream was read. None before the first read.
     scanned: Option<u64>,
     /// Whether `last` is known. It is not after an import that may have succeeded.
@@ -39,24 +54,65 @@ pub(super) struct OffsetRange {
 
 impl StreamCopy {
     /// Reads the part of the stream here that is new since the last call.
-    pub(super) async fn scan(&mut self, client: &Client, queue: &str) -> quorate_client::Result<()> {
+    pub(super) async fn scan(&mut self, client: &Client, queue: &Queue) -> quorate_client::Result<()> {
+        let (is_first, own_mark) = (!self.needs_mark, format!("{}@{}", queue.name, queue.vhost));
         let start = self.scanned.map_or(StreamStart::First, StreamStart::Offset);
-        let read = client.read_stream(queue).from(start).name("quorate migrate");
+        let read = client
+            .read_stream(&queue.name)
+            .from(start)
+            .name("quorate migrate");
         let mut reader = read.until_end().open().await?;
         while let Some(item) = reader.next().await {
             if let StreamItem::Message(message) = item? {
                 self.scanned = Some(message.offset + 1);
-                if let Some(there) = message.headers.get(STREAM_OFFSET).and_then(|it| it.parse().ok()) {
-                    self.add_to_ranges(there, message.offset);
-                    self.reach(there, message.body);
+                let mark = message.headers.get(ImportedMessage::IMPORTED_INTO);
+                if let Some(there) = message.headers.get(STREAM_OFFSET).and_then(|it| it.parse().ok())
+                    && message.dead_letter.is_none()
+                    && mark.is_none_or(|mark| *mark == own_mark)
+                {
+                    self.add(there, message.offset, message.body, mark.is_some());
                 }
             }
         }
-        if self.last.is_none() {
-            let counts = client.queue_details(queue).await?.info.counts;
-            self.may_repeat = counts.published > counts.ready;
+        if is_first {
+            let counts = client.queue_details(&queue.name).await?.info.counts;
+            self.has_removed = counts.published > counts.ready;
+            self.may_repeat = self.has_removed && self.last.is_none();
         }
+        self.needs_mark = true;
         Ok(())
+    }
+
+    /// Adds a message here that has the offset `there` in its header.
+    fn add(&mut self, there: u64, here: u64, body: Bytes, is_marked: bool) {
+        if is_marked {
+            if self.is_presumed && self.last_offset() != there.checked_sub(1) {
+                self.forget();
+            }
+            self.needs_mark = true;
+        } else if self.needs_mark {
+            return;
+        }
+        self.is_presumed = !is_marked;
+        self.add_to_ranges(there, here);
+        self.reach(there, body);
+    }
+
+    /// Forgets the presumed copies, unless they begin with RabbitMQ's oldest message and end with one that it has or had. `found`
+    /// is RabbitMQ's first message from the last offset on.
+    pub(super) fn check_presumed(&mut self, oldest: Option<u64>, found: Option<&(u64, Bytes)>) {
+        let is_same = found == self.last.as_ref() && (self.has_removed || self.first <= oldest);
+        if !is_same && oldest <= self.last_offset() {
+            self.forget();
+            self.may_repeat = self.has_removed;
+        }
+        self.is_presumed = false;
+    }
+
+    fn forget(&mut self) {
+        (self.first, self.last, self.has_more_ranges) = (None, None, false);
+        self.gaps.clear();
+        self.ranges.clear();
     }
 
     fn add_to_ranges(&mut self, there: u64, here: u64) {
@@ -78,9 +134,28 @@ impl StreamCopy {
 
     /// Records that the message at this offset of RabbitMQ was copied or refused.
     pub(super) fn reach(&mut self, offset: u64, body: Bytes) {
-        if self.last.as_ref().is_none_or(|(last, _)| *last < offset) {
-            self.last = Some((offset, body));
+        match self.last_offset() {
+            Some(last) if offset <= last => return,
+            Some(last) if offset > last + 1 => self.gaps.push(last + 1..offset),
+            Some(_) => {}
+            None => self.first = Some(offset),
         }
+        self.last = Some((offset, body));
+    }
+
+    /// How many of RabbitMQ's entries have no copy. It counts `count`, and `oldest` is the offset of the first that it delivers.
+    /// Copies that were removed here before this run count as made.
+    pub(super) fn missing_count(&self, count: u64, oldest: Option<u64>) -> u64 {
+        let (Some(oldest), Some(first), Some(last)) = (oldest, self.first, self.last_offset()) else {
+            return count;
+        };
+        let before_first = Some(0..first).filter(|_| !self.has_removed);
+        let gaps = self.gaps.iter().chain(&before_first);
+        let skipped: u64 = gaps
+            .map(|gap| gap.end.saturating_sub(gap.start.max(oldest)))
+            .sum();
+        let copied = (last + 1).saturating_sub(oldest + skipped);
+        count.saturating_sub(copied).max(skipped)
     }
 
     /// The offset at which a round begins. It repeats the last message, to show that RabbitMQ still has the same stream.
@@ -98,7 +173,8 @@ impl StreamCopy {
             Some(same) if same == (Some(*offset), body) => Ok(true),
             _ => Err(format!(
                 "the stream here has a copy of offset {offset}, but RabbitMQ has no such message there; \
-                 if the stream was declared again on RabbitMQ, delete it here"
+                 if the stream was declared again on RabbitMQ, read what you need of the old one here, \
+                 delete it here, and run this command again without --no-definitions"
             )),
         }
     }
@@ -129,5 +205,47 @@ impl StreamCopy {
         let others = others.into_iter().filter(|(applies, _)| *applies);
         let ranges = self.ranges.iter().map(range);
         ranges.chain(others.map(|(_, note)| note.to_owned())).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A stream here, from the offset in each message's header and whether it has the mark.
+    fn scanned(messages: &[(u64, bool)]) -> StreamCopy {
+        let mut copy = StreamCopy::default();
+        for (here, (there, is_marked)) in (0..).zip(messages) {
+            copy.add(*there, here, Bytes::new(), *is_marked);
+        }
+        copy
+    }
+
+    #[test]
+    fn a_forwarded_message_is_no_copy() {
+        let copy = scanned(&[(40, false), (0, true), (1, true), (90, false)]);
+        assert_eq!((copy.first, copy.last_offset()), (Some(0), Some(1)));
+        for found in [None, Some((40, Bytes::from("other"))), Some((40, Bytes::new()))] {
+            let mut copy = scanned(&[(40, false)]);
+            copy.check_presumed(Some(0), found.as_ref());
+            assert_eq!(copy.last_offset(), None);
+        }
+    }
+
+    #[test]
+    fn a_copy_without_marks_is_continued() {
+        let mut copy = scanned(&[(0, false), (1, false)]);
+        copy.check_presumed(Some(0), Some(&(1, Bytes::new())));
+        assert_eq!(copy.last_offset(), Some(1));
+        assert_eq!(scanned(&[(0, false), (1, true)]).missing_count(2, Some(0)), 0);
+    }
+
+    #[test]
+    fn entries_without_a_copy_are_counted_wherever_they_are() {
+        assert_eq!(scanned(&[]).missing_count(500, None), 500);
+        let copy = scanned(&[(2, true), (8, true), (9, true)]);
+        assert_eq!(copy.missing_count(12, Some(2)), 9);
+        // RabbitMQ's retention has removed the gap.
+        assert_eq!(copy.missing_count(2, Some(8)), 0);
     }
 }

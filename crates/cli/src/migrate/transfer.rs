@@ -12,10 +12,11 @@ use quorate_client::Client;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep};
 
+use super::check::LISTING_AGE;
 use super::drain::{Drain, Problem, ProblemKind};
 use super::report::{Report, Row, tell};
 use super::selection::{Queue, Selection};
-use super::{FAILED_FOR, MigrateArgs, import, in_vhost};
+use super::{FAILED_FOR, MigrateArgs, import, in_vhost, remainder};
 use crate::exit::Failure;
 use crate::interrupts::Interrupts;
 use crate::options::Context;
@@ -88,11 +89,15 @@ impl<'a> Transfer<'a> {
                 true => self.follow(drains, report).await,
                 false => self.pass_until_empty(drains).await,
             };
+            let mut totals = Ok(Vec::new());
             if self.abandoned_for.borrow().is_none() {
-                self.count_unseen(&mut drains).await;
+                // First, because their messages go on to the queues.
+                remainder::report_delayed_exchanges(self.selection, report).await;
+                totals = self.count_remainder(&mut drains).await;
             }
             self.selection.source.close_idle().await;
             self.report(drains, report).await;
+            remainder::report_other_queues(totals, report);
         };
         tokio::select! {
             () = work => Ok(()),
@@ -203,9 +208,10 @@ impl<'a> Transfer<'a> {
             pause = (2 * pause).min(PAUSE_MAX + PAUSE_PER_QUEUE * self.queue_count.get());
         }
         let abandoned_for = self.finish(drain).await;
-        if drain.left != Some(0) {
-            drain.problem = drain.problem.take().or(abandoned_for);
-        }
+        drain.problem = match drain.left {
+            Some(0) => drain.problem.take().filter(|it| it.kind != ProblemKind::Blocked),
+            _ => drain.problem.take().or(abandoned_for),
+        };
         self.queue_count.update(|count| count - 1);
     }
 
@@ -270,42 +276,52 @@ impl<'a> Transfer<'a> {
         }
     }
 
-    /// Adds the messages that a declare does not count: those that clients hold, and all of a quorum queue without a leader.
-    async fn count_unseen(&self, drains: &mut [Drain]) {
-        // A quorum queue's totals are old, and may show messages that were moved since. They are worth waiting for only in doubt.
-        let is_quorum = |drain: &Drain| drain.queue.kind == "quorum";
-        let is_counted = |it: &&mut Drain| {
-            it.left.is_some() && it.stream.is_none() && (!is_quorum(it) || it.in_doubt_since.is_some())
-        };
-        let mut counted = Vec::from_iter(drains.iter_mut().filter(is_counted));
-        let since = counted
-            .iter()
-            .filter(|it| is_quorum(it))
-            .filter_map(|it| it.in_doubt_since)
+    /// Compares each drain with RabbitMQ's own count, which also has the messages that a declare does not count and a consumer does not
+    /// get. Returns the queues of that count.
+    async fn count_remainder(&self, drains: &mut [Drain]) -> Result<Vec<Queue>, Failure> {
+        let (mut streams, mut queues): (Vec<_>, Vec<_>) = (drains.iter_mut())
+            .filter(|it| it.left.is_some())
+            .partition(|it| it.stream.is_some());
+        streams.retain(|it| it.problem.is_none());
+        // Before the count, so that retention cannot leave the count with entries that were older.
+        let oldest = join_all(streams.iter_mut().map(async |drain| {
+            let _turn = self.turns.acquire().await;
+            drain.oldest_offset(self.selection.source).await
+        }))
+        .await;
+        let of_quorum = queues.iter().filter(|it| it.queue.is_quorum());
+        let current_at = (of_quorum.filter_map(|it| Some(it.in_doubt_since? + QUORUM_TOTALS_AGE)))
+            .chain(streams.first().map(|_| Instant::now() + LISTING_AGE))
             .max();
-        if let Some(since) = since {
+        if let Some(current_at) = current_at {
             self.tell("waiting for RabbitMQ's statistics, to count what is left there");
-            tokio::time::sleep_until(since + QUORUM_TOTALS_AGE).await;
+            tokio::time::sleep_until(current_at).await;
+        }
+        if !streams.is_empty() {
+            // Before the last pass, which then has copied each counted message that RabbitMQ delivers.
+            let listed = self.selection.queues().await;
+            join_all(streams.iter_mut().map(|drain| self.drain(drain))).await;
+            for (drain, oldest) in streams.into_iter().zip(oldest) {
+                remainder::compare_stream(drain, oldest, listed.as_deref());
+            }
         }
         let is_open = |it: &&mut &mut Drain| it.in_doubt_since.is_some() && it.is_unhindered();
-        join_all(counted.iter_mut().filter(is_open).map(|drain| self.drain(drain))).await;
-        let deadline = Instant::now() + since.map_or(PAUSE_MAX, |_| QUORUM_TOTALS_AGE);
-        let unseen = loop {
+        join_all(queues.iter_mut().filter(is_open).map(|drain| self.drain(drain))).await;
+        // A quorum queue's totals may show messages that were moved since.
+        let deadline = Instant::now() + current_at.map_or(PAUSE_MAX, |_| 2 * QUORUM_TOTALS_AGE);
+        loop {
             let totals = self.selection.totals().await;
-            let unseen = Vec::from_iter(counted.iter().map(|drain| match &totals {
-                Ok(totals) => unseen(drain, totals),
-                Err(failure) => Some((None, Problem::new(ProblemKind::Failed, failure.message()))),
-            }));
+            let unseen = Vec::from_iter(queues.iter().map(|it| remainder::unseen(it, totals.as_deref())));
             if unseen.iter().all(Option::is_none) || Instant::now() >= deadline {
-                break unseen;
+                for (drain, unseen) in queues.into_iter().zip(unseen) {
+                    if let Some((left, problem)) = unseen {
+                        drain.left = left;
+                        drain.problem.get_or_insert(problem);
+                    }
+                }
+                return totals;
             }
             sleep(PAUSE_MAX).await;
-        };
-        for (drain, unseen) in counted.into_iter().zip(unseen) {
-            if let Some((left, problem)) = unseen {
-                drain.left = left;
-                drain.problem.get_or_insert(problem);
-            }
         }
     }
 
@@ -314,7 +330,7 @@ impl<'a> Transfer<'a> {
         let with_count_here = async |mut drain: Drain| {
             let client = self.client(&drain.queue.vhost).ok().filter(|_| !is_abandoned);
             if let (Some(copy), Some(client)) = (&mut drain.stream, &client)
-                && let Err(error) = copy.scan(client, &drain.queue.name).await
+                && let Err(error) = copy.scan(client, &drain.queue).await
             {
                 let text = format!("its offsets here could not be read: {error}");
                 drain
@@ -380,26 +396,4 @@ impl<'a> Transfer<'a> {
     fn tell(&self, text: &str) {
         tell(self.root.output, text);
     }
-}
-
-/// The corrected count of what is left on RabbitMQ, and why it differs. None if RabbitMQ's totals agree with the drain's count.
-fn unseen(drain: &Drain, totals: &[Queue]) -> Option<(Option<u64>, Problem)> {
-    let listed = &totals[totals.binary_search_by_key(&drain.queue.id(), Queue::id).ok()?];
-    let left = drain.left?;
-    let (count, text) = match (listed.messages, listed.messages_unacknowledged) {
-        (_, Some(held @ 1..)) => (
-            Some(left + held),
-            format!("its consumers there hold {held}; stop them, and run this command again"),
-        ),
-        (Some(count), _) if count <= left => return None,
-        (Some(count), _) => (
-            Some(count),
-            "it has new messages, or no leader on RabbitMQ; run this command again".to_owned(),
-        ),
-        (None, _) => (
-            None,
-            "RabbitMQ does not report its messages; check that it runs there".to_owned(),
-        ),
-    };
-    Some((count, Problem::new(ProblemKind::Blocked, text)))
 }

@@ -56,7 +56,7 @@ ISSUERS = _suite(
 )
 OPENAPI = _suite("openapi", 2)
 PAGES = _suite("pages", 6, {"curl": "curl", "nc.openbsd": "netcat-openbsd", "redis-cli": "redis-tools"})
-MIGRATE = _suite("migrate", 26, download=lambda: (rabbitmq.install(), rabbitmq.install_from_debian()))
+MIGRATE = _suite("migrate", 36, download=lambda: (rabbitmq.install(), rabbitmq.install_from_debian()))
 MOVING_IN = _suite("moving-in", 4, download=rabbitmq.install)
 POLICIES = _suite("policies", 162, download=rabbitmq.install)
 TOOLS = _suite("tools", 4, download=lambda: (tools.rabbitmqadmin(), tools.ansible()))
