@@ -368,7 +368,21 @@ def test_a_stream_is_counted_past_forwarded_and_compressed_messages(brokers: Bro
         channel.basic_publish("", "events", b"b", pika.BasicProperties(headers={"x-stream-offset": 1}))
     assert "moved 2 messages; left on RabbitMQ: 0" in brokers.migrate()
     publish_compressed(brokers.vhost, "events", count=5)
-    assert "moved 0 messages; left on RabbitMQ: 5" in brokers.migrate(code=1)
+    if Management(PORT).get("overview")["rabbitmq_version"].startswith("3."):
+        assert "INTERNAL_ERROR" in brokers.migrate("--timeout=3s", code=4)
+    else:
+        assert "moved 0 messages; left on RabbitMQ: 5" in brokers.migrate(code=1)
+
+
+def test_the_segments_of_a_stream_are_no_missing_messages(brokers: Brokers) -> None:
+    limits = {"x-stream-max-segment-size-bytes": 5_000, "x-max-length-bytes": 20_000}
+    with brokers.there() as channel:
+        channel.confirm_delivery()
+        for count in range(30, 36):
+            channel.queue_declare(f"of-{count}", durable=True, arguments=STREAM | limits)
+            for _ in range(count):
+                channel.basic_publish("", f"of-{count}", bytes(1000))
+    brokers.migrate()
 
 
 def test_the_login_of_the_amqp_url_is_used(brokers: Brokers) -> None:
@@ -478,8 +492,10 @@ def publish_compressed(vhost: str, stream: str, count: int) -> None:
             send(key, bytes(4) + fields)
             assert receive()[8:10] == b"\0\1"
 
-        declare_publisher, publish, properties, authenticate, tune, open_vhost = 1, 2, 17, 19, 20, 21
+        declare_publisher, publish = 1, 2
+        properties, mechanisms, authenticate, tune, open_vhost = range(17, 22)
         request(properties, bytes(4))
+        request(mechanisms, b"")
         request(authenticate, sized(">H", b"PLAIN") + sized(">I", b"\0guest\0guest"))
         send(tune, receive()[4:])
         request(open_vhost, sized(">H", vhost.encode()))

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use super::drain::{BODY_BYTES_MAX, Drain, Room};
 use super::report::{Report, Row};
 use super::selection::{Queue, Selection};
-use super::source::describe;
+use super::source::{Source, describe};
 use super::{in_vhost, remainder};
 use crate::exit::{Class, Failure};
 use crate::options::{Context, Options};
@@ -109,20 +109,7 @@ pub(super) async fn broker(
             "Quorate does not serve {protocol}, which {count} of RabbitMQ's connections use"
         ));
     }
-    let nodes: Vec<Value> = source.get("nodes?columns=enabled_plugins").await?;
-    let plugins = nodes.iter().filter_map(|node| node["enabled_plugins"].as_array());
-    if plugins.clone().count() == 0 {
-        report.note("RabbitMQ does not report its plugins".to_owned());
-    }
-    let plugins = BTreeSet::from_iter(plugins.flatten().filter_map(Value::as_str));
-    let has_stream_protocol = plugins.iter().any(|it| it.starts_with("rabbitmq_stream"));
-    for plugin in plugins {
-        if plugin == OAUTH_PLUGIN {
-            report.note(OAUTH_NOTE.to_owned());
-        } else if !HARMLESS_PLUGINS.contains(&plugin) {
-            report.note(format!("Quorate does not have the plugin {plugin}"));
-        }
-    }
+    let has_stream_protocol = plugins(source, report).await?;
     for queue in queues.iter().filter(|queue| queue.why_immovable().is_none()) {
         let risks = [
             (
@@ -151,6 +138,25 @@ pub(super) async fn broker(
         }
     }
     Ok(())
+}
+
+/// Names the plugins that need attention. Returns whether one serves the stream protocol.
+async fn plugins(source: &Source, report: &mut Report) -> Result<bool, Failure> {
+    let nodes: Vec<Value> = source.get("nodes?columns=enabled_plugins").await?;
+    let plugins = nodes.iter().filter_map(|node| node["enabled_plugins"].as_array());
+    if plugins.clone().count() == 0 {
+        report.note("RabbitMQ does not report its plugins".to_owned());
+    }
+    let plugins = BTreeSet::from_iter(plugins.flatten().filter_map(Value::as_str));
+    let has_stream_protocol = plugins.iter().any(|it| it.starts_with("rabbitmq_stream"));
+    for plugin in plugins {
+        if plugin == OAUTH_PLUGIN {
+            report.note(OAUTH_NOTE.to_owned());
+        } else if !HARMLESS_PLUGINS.contains(&plugin) {
+            report.note(format!("Quorate does not have the plugin {plugin}"));
+        }
+    }
+    Ok(has_stream_protocol)
 }
 
 /// For a dry run: counts the messages, and compares them with the limits, the disks and the memory of this cluster.

@@ -49,20 +49,25 @@ pub(super) fn withheld(count: u64) -> String {
 
 /// Corrects the count of a stream whose copy seems complete. `oldest` is the first offset that RabbitMQ delivers.
 pub(super) fn compare_stream(drain: &mut Drain, oldest: Result<Option<u64>, Problem>, listing: Listing<'_>) {
-    let Some(copy) = drain.stream.as_ref().filter(|_| drain.left == Some(0)) else {
+    let Some(copy) = drain.stream.as_mut().filter(|_| drain.left == Some(0)) else {
         return;
     };
     let blocked = |text| Problem::new(ProblemKind::Blocked, text);
+    if let Ok(Some(oldest)) = oldest {
+        copy.observe_oldest(oldest);
+    }
     let missing = find(&drain.queue, listing).and_then(|listed| {
-        let count = listed.and_then(|it| it.messages);
-        Ok(copy.missing_count(count.ok_or_else(|| blocked(NOT_REPORTED.to_owned()))?, oldest?))
+        // RabbitMQ 3.10 does not report the segments. It does not skip a compressed batch either, but closes the connection.
+        let counts = listed.and_then(|it| Some((it.messages?, it.segments.unwrap_or(u64::MAX))));
+        let (count, segments) = counts.ok_or_else(|| blocked(NOT_REPORTED.to_owned()))?;
+        Ok(copy.missing_count(count, segments, oldest?))
     });
     (drain.left, drain.problem) = match missing {
         Ok(0) => return,
         Ok(count) => {
             let text = format!(
                 "{count} of the entries that RabbitMQ counts have no copy here; they are messages in compressed batches, which \
-                 RabbitMQ does not deliver over AMQP, offsets that stream clients have stored, messages above a limit, or messages \
+                 RabbitMQ does not deliver over AMQP, records of its own such as the offsets of stream clients, messages above a limit, or messages \
                  that came after the copy; keep the stream on RabbitMQ until you know which"
             );
             (Some(count), Some(blocked(text)))

@@ -10,7 +10,7 @@ use super::source::Source;
 use crate::exit::Failure;
 
 const QUEUES: &str = "queues?columns=vhost,name,type,exclusive,auto_delete,arguments,effective_policy_definition,\
-                      messages,messages_ready,messages_unacknowledged,message_bytes,consumers";
+                      messages,messages_ready,messages_unacknowledged,message_bytes,consumers,segments";
 const TOTALS: &str = "queues?disable_stats=true&enable_queue_totals=true&\
                       columns=vhost,name,type,messages,messages_ready,messages_unacknowledged";
 const POLICY_NAMES: &str = "queues?disable_stats=true&columns=vhost,name,policy";
@@ -52,6 +52,8 @@ pub(super) struct Queue {
     /// Of the bodies.
     pub(super) message_bytes: Option<u64>,
     pub(super) consumers: Option<u64>,
+    /// The files of a stream.
+    pub(super) segments: Option<u64>,
 }
 
 impl<'a> Selection<'a> {

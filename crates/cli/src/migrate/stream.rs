@@ -40,6 +40,8 @@ pub(super) struct StreamCopy {
     pub(super) is_complete: bool,
     /// The stream here had lost messages and had no copied one, so an earlier run may have copied those that are gone.
     may_repeat: bool,
+    /// RabbitMQ has removed entries that lie between two copies.
+    has_overrun: bool,
     pub(super) ranges: Vec<OffsetRange>,
     has_more_ranges: bool,
 }
@@ -143,19 +145,29 @@ impl StreamCopy {
         self.last = Some((offset, body));
     }
 
-    /// How many of RabbitMQ's entries have no copy. It counts `count`, and `oldest` is the offset of the first that it delivers.
-    /// Copies that were removed here before this run count as made.
-    pub(super) fn missing_count(&self, count: u64, oldest: Option<u64>) -> u64 {
+    /// How many of RabbitMQ's entries have no copy. It counts `count` in so many segments, and `oldest` is the offset of the first that
+    /// it delivers. Copies that were removed here before this run count as made.
+    pub(super) fn missing_count(&self, count: u64, segments: u64, oldest: Option<u64>) -> u64 {
         let (Some(oldest), Some(first), Some(last)) = (oldest, self.first, self.last_offset()) else {
             return count;
         };
         let before_first = Some(0..first).filter(|_| !self.has_removed);
         let gaps = self.gaps.iter().chain(&before_first);
-        let skipped: u64 = gaps
-            .map(|gap| gap.end.saturating_sub(gap.start.max(oldest)))
-            .sum();
-        let copied = (last + 1).saturating_sub(oldest + skipped);
-        count.saturating_sub(copied).max(skipped)
+        let inner = gaps.map(|gap| gap.end.saturating_sub(gap.start.max(oldest)));
+        let outer = count.saturating_sub((last + 1).saturating_sub(oldest));
+        let is_trimmed = oldest > 1;
+        let leading = outer.min(is_trimmed.into());
+        let lengths = inner.chain([leading, outer - leading]);
+        // Each segment but a stream's very first may begin with one entry of RabbitMQ's own.
+        let own_max = segments.saturating_sub((!is_trimmed).into());
+        let own = own_max.min(lengths.clone().filter(|length| *length == 1).count() as u64);
+        lengths.sum::<u64>() - own
+    }
+
+    /// Records the offset of the first entry that RabbitMQ still delivers.
+    pub(super) fn observe_oldest(&mut self, oldest: u64) {
+        let lengths = (self.gaps.iter()).map(|gap| gap.end.min(oldest).saturating_sub(gap.start));
+        self.has_overrun = lengths.max() > Some(1);
     }
 
     /// The offset at which a round begins. It repeats the last message, to show that RabbitMQ still has the same stream.
@@ -193,6 +205,10 @@ impl StreamCopy {
             }
         };
         let others = [
+            (
+                self.has_overrun,
+                "RabbitMQ's retention has removed entries that have no copy; their offsets lie between the ranges",
+            ),
             (
                 self.has_more_ranges,
                 "its offsets have more ranges than are listed; `quorate read` shows RabbitMQ's offset in the header x-stream-offset",
@@ -237,15 +253,25 @@ mod tests {
         let mut copy = scanned(&[(0, false), (1, false)]);
         copy.check_presumed(Some(0), Some(&(1, Bytes::new())));
         assert_eq!(copy.last_offset(), Some(1));
-        assert_eq!(scanned(&[(0, false), (1, true)]).missing_count(2, Some(0)), 0);
+        assert_eq!(scanned(&[(0, false), (1, true)]).missing_count(2, 1, Some(0)), 0);
     }
 
     #[test]
     fn entries_without_a_copy_are_counted_wherever_they_are() {
-        assert_eq!(scanned(&[]).missing_count(500, None), 500);
+        assert_eq!(scanned(&[]).missing_count(500, 1, None), 500);
         let copy = scanned(&[(2, true), (8, true), (9, true)]);
-        assert_eq!(copy.missing_count(12, Some(2)), 9);
+        assert_eq!(copy.missing_count(12, 1, Some(2)), 8);
         // RabbitMQ's retention has removed the gap.
-        assert_eq!(copy.missing_count(2, Some(8)), 0);
+        assert_eq!(copy.missing_count(2, 1, Some(8)), 0);
+    }
+
+    #[test]
+    fn the_first_entry_of_a_later_segment_is_not_missing() {
+        let copy = scanned(&[(0, true), (2, true), (4, true)]);
+        assert_eq!(copy.missing_count(5, 3, Some(0)), 0);
+        assert_eq!(copy.missing_count(5, 2, Some(0)), 1);
+        assert_eq!(copy.missing_count(4, 2, Some(2)), 0);
+        // The newest segment has no message yet.
+        assert_eq!(copy.missing_count(5, 3, Some(2)), 0);
     }
 }

@@ -17,6 +17,7 @@ def _suite(
     test_count: int,
     packages: dict[str, str] | None = None,
     download: Callable[[], object] | None = None,
+    timeout_s: int = 900,
 ) -> Suite:
     """The tests in test_NAME*.py. `packages` has the Debian package of each program that they need."""
 
@@ -32,7 +33,7 @@ def _suite(
         files = sorted(INTEROP.glob(f"project/test_{name.replace('-', '_')}*.py"))
         return run_pytest(context, [str(file) for file in files], env, test_timeout_s=600)
 
-    return Suite(name, name, test_count, timeout_s=900, prepare=prepare, run=run)
+    return Suite(name, name, test_count, timeout_s=timeout_s, prepare=prepare, run=run)
 
 
 def example_libraries() -> Path:
@@ -56,7 +57,9 @@ ISSUERS = _suite(
 )
 OPENAPI = _suite("openapi", 2)
 PAGES = _suite("pages", 6, {"curl": "curl", "nc.openbsd": "netcat-openbsd", "redis-cli": "redis-tools"})
-MIGRATE = _suite("migrate", 36, download=lambda: (rabbitmq.install(), rabbitmq.install_from_debian()))
+MIGRATE = _suite(
+    "migrate", 38, download=lambda: (rabbitmq.install(), rabbitmq.install_from_debian()), timeout_s=1500
+)
 MOVING_IN = _suite("moving-in", 4, download=rabbitmq.install)
 POLICIES = _suite("policies", 162, download=rabbitmq.install)
 TOOLS = _suite("tools", 4, download=lambda: (tools.rabbitmqadmin(), tools.ansible()))
