@@ -12,6 +12,7 @@ use crate::definitions::{DRY_RUN, report_text, skipped_count};
 use crate::exit::{Class, Failure};
 use crate::json;
 use crate::output::Output;
+use crate::reconcile::Reconciliation;
 use crate::table::{Align, table};
 use crate::values::messages;
 
@@ -223,7 +224,8 @@ impl Report {
         };
         self.output.show(to_json, || self.text())?;
         let message = match (self.class, self.is_dry_run) {
-            (Class::Ok, _) => return Ok(()),
+            (Class::Ok, true) => return Ok(()),
+            (Class::Ok, false) => return self.counts().check(),
             (_, true) => "some of RabbitMQ's setup will not work here",
             (_, false) => "the migration is not complete; it is safe to run it again",
         };
@@ -231,6 +233,19 @@ impl Report {
             class: self.class,
             message: message.to_owned(),
         })
+    }
+
+    /// The problems name most differences, each with its remedy. This comparison also finds one that has no problem.
+    fn counts(&self) -> Reconciliation {
+        let mut counts = Reconciliation::default();
+        for row in &self.rows {
+            counts.accepted += row.moved;
+            counts.source += row.moved + row.on_rabbitmq.unwrap_or(0);
+            if row.on_rabbitmq.is_none() {
+                counts.lack_count(&format!("queue '{}' could not be counted on RabbitMQ", row.queue));
+            }
+        }
+        counts
     }
 
     fn text(&self) -> String {
