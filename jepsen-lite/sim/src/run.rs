@@ -96,7 +96,7 @@ pub fn run(order: &RunSpec) -> Result<Summary> {
     let create_if_traced = |name| traced_in.map(|folder| create(folder, name)).transpose();
     write_log(
         create_if_traced("log.txt")?
-            .map(|log| log.into_inner())
+            .map(std::io::BufWriter::into_inner)
             .transpose()?,
     );
     let trace = Trace::new(create_if_traced("trace.txt")?.map(|lines| Box::new(lines) as _));

@@ -499,7 +499,7 @@ impl Broker {
                 Piece::Bucket(id, bucket) => self.import_bucket(id, &bucket),
                 Piece::Consumer(id, consumer) => self.import_consumer(id, consumer),
                 Piece::Marks(id, message, suspect, is_replayed) => {
-                    self.import_marks(id, message, suspect, is_replayed)
+                    self.import_marks(id, message, suspect, is_replayed);
                 }
                 Piece::Turn(id, group, lead) => self.held_mut(id).set_turn(&group, lead),
                 Piece::Request(id, reply) => self.import_request(id, reply.map(Ok)),

@@ -147,13 +147,14 @@ impl Broker {
                 self.groups().known_groups_of(name),
                 (cursor.queue, cursor.arrival),
             );
-            let check =
-                |partitions: usize| match known == (queue, arrival()) && partitions % shards.len() == 0 {
-                    true => Ok(()),
-                    false => Err(invalid_cursor(
-                        "its queue is another one, or has moved since; start the replay again",
-                    )),
-                };
+            let check = |partitions: usize| match known == (queue, arrival())
+                && partitions.is_multiple_of(shards.len())
+            {
+                true => Ok(()),
+                false => Err(invalid_cursor(
+                    "its queue is another one, or has moved since; start the replay again",
+                )),
+            };
             check(cursor.partitions.len())?;
             let (messages, has_missed) = kept.next_messages(&replay, &shards, &mut cursor).await?;
             check(cursor.partitions.len())?;

@@ -3,6 +3,8 @@
 //! For each [row](rows::ROWS), the node must stay within its memory or refuse the thing with a finding, serve another queue, and get its
 //! memory and disk space back. `QUORATE_BUDGET_ROWS` selects the rows whose names contain one of its comma-separated texts.
 
+#![expect(clippy::print_stdout, reason = "the long test reports each row")]
+
 mod limits_page;
 mod rows;
 

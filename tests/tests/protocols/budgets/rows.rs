@@ -240,7 +240,7 @@ async fn tiny_histories(scene: &Scene, number: usize) -> Result<()> {
         .await?;
     client.publish_all(&name, tiny(20)).await?;
     let deliveries = client.lease(&name).max(20).send().await?;
-    futures_util::future::try_join_all(deliveries.into_iter().map(|delivery| delivery.ack())).await?;
+    futures_util::future::try_join_all(deliveries.into_iter().map(quorate_client::Delivery::ack)).await?;
     Ok(())
 }
 
@@ -280,7 +280,7 @@ async fn batches_in_rate_limited_groups(scene: &Scene, number: usize) -> Result<
     client.publish_all("limited", messages).await?;
     for _ in 0..BATCH / 1_000 {
         let deliveries = client.lease("limited").max(1_000).send().await?;
-        futures_util::future::try_join_all(deliveries.into_iter().map(|delivery| delivery.ack())).await?;
+        futures_util::future::try_join_all(deliveries.into_iter().map(quorate_client::Delivery::ack)).await?;
     }
     Ok(())
 }

@@ -190,7 +190,7 @@ impl Listener {
                 match sockets.growth.check(Kind::Connections) {
                     // Health checks and metrics must get through, and few connections speak HTTP.
                     Err(limit) if protocol != "http" => {
-                        self.warn(None, format!("closing new connections ({limit})"))
+                        self.warn(None, format!("closing new connections ({limit})"));
                     }
                     _ => break accepted,
                 }
