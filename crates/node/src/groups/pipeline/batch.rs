@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_core::command::{Command, NewMessage, Publish, Settlement, Target, Verdict};
+use quorate_core::command::{Command, DEFAULT_EXCHANGE, NewMessage, Publish, Settlement, Target, Verdict};
 use quorate_core::ids::{MessageId, QueueName};
 use quorate_core::limits::{PUBLISH_MESSAGES_MAX, ROUTING_KEY_BYTES_MAX};
 use quorate_core::outcome::{Published, Reply};
@@ -126,6 +126,15 @@ impl Item {
         for waiter in std::iter::once(&mut self.waiter).chain(&mut self.merged) {
             waiter.buffered = None;
         }
+    }
+
+    /// The queues of a publish that names several through the default exchange. Unlike those of another exchange, they can move apart.
+    pub(super) fn unlinked_queues(&self) -> Option<Vec<String>> {
+        let (Command::Publish(publish) | Command::Offer(publish)) = self.command.as_ref()? else {
+            return None;
+        };
+        matches!(&publish.target, Target::ExchangeWithKeys { name, .. } if name.as_str() == DEFAULT_EXCHANGE)
+            .then(|| publish.routing_keys().map(str::to_owned).collect())
     }
 
     fn is_publish(&self) -> bool {

@@ -247,6 +247,7 @@ impl Pipeline {
             }
             // Connections that were woken together share the batch.
             tokio::task::yield_now().await;
+            batch.keeps_sources_apart = groups.has_placements();
             let (taken, has_more) = self.with_turns(|turns| {
                 (
                     turns.fill(&mut batch, groups.limits().entry_bytes),
@@ -256,7 +257,6 @@ impl Pipeline {
             if has_more {
                 self.ready.notify_one();
             }
-            batch.keeps_sources_apart = groups.has_placements();
             taken.into_iter().for_each(|item| batch.add(item, is_unlimited));
             if !batch.items.is_empty() {
                 for (source, mut hold) in slot.send(&mut batch).await {

@@ -44,6 +44,9 @@ pub(super) struct Turns {
 struct Queue {
     items: VecDeque<Item>,
     weight: usize,
+    /// The [queues](Item::unlinked_queues) of its last command in the current batch. A move of one of them refuses that command, so
+    /// only a command for the same queues may follow in the batch: any other could overtake it.
+    unlinked_queues: Option<Vec<String>>,
 }
 
 impl Source {
@@ -117,8 +120,13 @@ impl Turns {
             while let Some(item) = queue.items.pop_front_if(|item| {
                 let is_in_share =
                     taken.len() == before || batch.weight - weight_before + item.weight <= share;
-                is_in_share && batch.has_space_for(taken.len(), item, weight_max)
+                let may_follow =
+                    queue.unlinked_queues.is_none() || queue.unlinked_queues == item.unlinked_queues();
+                is_in_share && may_follow && batch.has_space_for(taken.len(), item, weight_max)
             }) {
+                if batch.keeps_sources_apart {
+                    queue.unlinked_queues = item.unlinked_queues();
+                }
                 queue.weight -= item.weight;
                 batch.weight += item.weight;
                 taken.push(item);
@@ -139,7 +147,10 @@ impl Turns {
         for source in sources.drain(..) {
             match self.queues.entry(source) {
                 Entry::Occupied(queue) if queue.get().items.is_empty() => drop(queue.remove()),
-                _ => self.ready.push_back(source),
+                queue => {
+                    queue.and_modify(|queue| queue.unlinked_queues = None);
+                    self.ready.push_back(source);
+                }
             }
         }
     }
@@ -178,8 +189,8 @@ impl Turns {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::command::Publish;
-    use quorate_core::ids::{QueueName, RequestId};
+    use quorate_core::command::{DEFAULT_EXCHANGE, Publish, Target};
+    use quorate_core::ids::{ExchangeName, QueueName, RequestId};
 
     use super::*;
     use crate::shard::batcher::Sequence;
@@ -246,6 +257,31 @@ mod tests {
         turns.release(&mut alone.sources);
         push(&mut turns, 2, &[1]);
         assert_eq!(next(&mut turns).1, [25, 25, 1]);
+    }
+
+    #[test]
+    fn no_publish_follows_in_the_batch_of_one_that_a_move_of_another_queue_can_refuse() {
+        let mut turns = Turns::default();
+        for (weight, copies) in [(1, "audit"), (2, "audit"), (3, "mails"), (4, "mails")] {
+            let (mut item, _) = Item::new(Source::Connection(SessionId(1)), weight);
+            let mut publish = Publish::to_queue(QueueName::new("jobs").unwrap(), Vec::new());
+            publish.target = Target::ExchangeWithKeys {
+                name: ExchangeName::new(DEFAULT_EXCHANGE).unwrap(),
+                extra_keys: vec![copies.to_owned()],
+            };
+            item.command = Some(Command::Offer(publish));
+            turns.push(item);
+        }
+        for expected in [[1, 2], [3, 4]] {
+            let mut batch = Batch {
+                keeps_sources_apart: true,
+                ..Batch::default()
+            };
+            let taken = turns.fill(&mut batch, 100);
+            assert_eq!(Vec::from_iter(taken.iter().map(|item| item.weight)), expected);
+            assert!(turns.fill(&mut batch, 100).is_empty());
+            turns.release(&mut batch.sources);
+        }
     }
 
     #[test]
