@@ -442,6 +442,12 @@ impl Broker {
         ]
     }
 
+    /// The groups of all queues that have no messages, and a rate-limit bucket that is refilling.
+    #[must_use]
+    pub fn empty_groups(&self) -> u64 {
+        self.queues.values().map(|queue| queue.groups.empty_count()).sum()
+    }
+
     /// Whether this binding exists.
     #[must_use]
     pub fn has_binding(&self, binding: &Binding) -> bool {

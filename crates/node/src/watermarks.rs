@@ -44,6 +44,9 @@ const MEMORY_PRESSURE_PERCENT: u64 = 80;
 /// A trim that frees this many bytes is worth the snapshot that gives them back.
 pub(crate) const SNAPSHOT_FREED_BYTES: u64 = 8 << 20;
 
+/// The memory of a group that has no messages and a bucket that refills.
+const EMPTY_GROUP_BYTES: u64 = 600;
+
 const DIVERGED: &str = "has diverged";
 
 const REMEDY: &str = "consume or purge messages, or add disk space or memory";
@@ -138,7 +141,13 @@ impl Watermarks {
             let memory_max = self.memory_max() as u64;
             let messages = || {
                 let queued = consensus.with_state(State::totals).queued() + groups.messages_in_replicas();
-                queued + significant_chunks(&members, memory_max)
+                let chunks = significant(
+                    &members,
+                    State::stream_chunks,
+                    size_of::<Chunk>() as u64,
+                    memory_max,
+                );
+                queued + chunks + significant(&members, State::empty_groups, EMPTY_GROUP_BYTES, memory_max)
             };
             let is_disk_short = disk.is_some_and(|disk| disk.free_bytes / 2 < self.disk_free_min(disk));
             let is_memory_short = resident > Some(self.memory_max() as u64 / 100 * MEMORY_PRESSURE_PERCENT);
@@ -369,14 +378,17 @@ fn limit_growth(groups: &Groups, is_memory_short: bool, memory_max: usize) {
     groups.growth().follow_memory(is_memory_short, memory_max);
 }
 
-/// The chunks of streams count as messages once they take a tenth of the watermark. Fewer are not why memory is short, and no
-/// consumer removes them, so they would keep an alarm from ending.
-fn significant_chunks(members: &[Member], memory_max: u64) -> u64 {
-    let of_member = |member: &Member| member.consensus().with_state(State::stream_chunks);
-    let chunks: u64 = members.iter().map(of_member).sum();
-    match chunks * size_of::<Chunk>() as u64 >= memory_max / 10 {
-        true => chunks,
-        false => 0,
+/// The chunks of streams and the empty groups of rate limits count as messages once they take a tenth of the watermark. Fewer are not
+/// why memory is short, and no consumer removes them, so they would keep an alarm from ending.
+fn significant(members: &[Member], count: fn(&State) -> u64, bytes_each: u64, memory_max: u64) -> u64 {
+    let count: u64 = members
+        .iter()
+        .map(|member| member.consensus().with_state(count))
+        .sum();
+    if count * bytes_each >= memory_max / 10 {
+        count
+    } else {
+        0
     }
 }
 

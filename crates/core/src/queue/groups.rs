@@ -105,6 +105,10 @@ impl Groups {
         self.indexes.is_empty()
     }
 
+    pub(crate) fn empty_count(&self) -> u64 {
+        self.idle
+    }
+
     /// The number of groups that have messages.
     pub(crate) fn count(&self) -> u64 {
         self.indexes.len() as u64 - self.idle

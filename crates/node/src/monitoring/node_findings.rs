@@ -191,11 +191,13 @@ fn near_limits(broker: &Broker) -> Option<String> {
     if broker.root().is_leading() {
         counts.extend(broker.groups().look_at_root(State::limited_counts));
     }
-    let near = counts.into_iter().filter(|(_, count, max)| count * 10 >= max * 9);
-    let near = near.map(|(things, count, max)| format!("{count} of at most {max} {things}"));
-    let refused = broker.groups().growth().refused_kinds();
-    let refused = refused.map(|(things, count)| format!("{count} {things}, and no memory for more"));
-    let each = Vec::from_iter(near.chain(refused));
+    let fixed = counts.into_iter().map(|count| (count, ""));
+    let in_shortage = broker.groups().growth().limited_counts();
+    let all = fixed.chain(in_shortage.map(|count| (count, ", while memory is short")));
+    let near = all.filter(|((_, count, max), _)| count * 10 >= max * 9);
+    let each = Vec::from_iter(
+        near.map(|((things, count, max), when)| format!("{count} of at most {max} {things}{when}")),
+    );
     (!each.is_empty()).then(|| format!("counts {}", each.join("; ")))
 }
 

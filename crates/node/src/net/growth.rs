@@ -76,9 +76,10 @@ impl Growth {
 
     /// Refuses one more of a kind that is at its ceiling.
     pub(crate) fn check(&self, kind: Kind) -> Result<(), Rejection> {
-        match self.0[kind as usize].count_at_ceiling() {
-            None => Ok(()),
-            Some(count) => Err(Rejection::LimitExceeded(format!(
+        let level = &self.0[kind as usize];
+        match level.count.load(Relaxed) {
+            count if count < level.ceiling.load(Relaxed) => Ok(()),
+            count => Err(Rejection::LimitExceeded(format!(
                 "{count} {}, while the node is short of memory; remove unused ones, drain the queues, or raise memory-max",
                 KINDS[kind as usize].0
             ))),
@@ -101,16 +102,12 @@ impl Growth {
         }
     }
 
-    /// The name and the count of each kind that is at its ceiling.
-    pub(crate) fn refused_kinds(&self) -> impl Iterator<Item = (&'static str, usize)> {
+    /// The name, the count and the ceiling of each kind, while memory is short.
+    pub(crate) fn limited_counts(&self) -> impl Iterator<Item = (&'static str, usize, usize)> {
         let levels = self.0.iter().zip(KINDS);
-        levels.filter_map(|(level, (name, _))| Some((*name, level.count_at_ceiling()?)))
-    }
-}
-
-impl Level {
-    fn count_at_ceiling(&self) -> Option<usize> {
-        Some(self.count.load(Relaxed)).filter(|count| *count >= self.ceiling.load(Relaxed))
+        let counts =
+            levels.map(|(level, (name, _))| (*name, level.count.load(Relaxed), level.ceiling.load(Relaxed)));
+        counts.filter(|(_, _, ceiling)| *ceiling != usize::MAX)
     }
 }
 
@@ -133,7 +130,11 @@ mod tests {
         let mut readers = add(Kind::Readers, 1_000);
         assert_eq!(readers.len(), 16);
         growth.follow_memory(true, 16 << 20);
-        assert_eq!(Vec::from_iter(growth.refused_kinds()), [("readers", 1_016)]);
+        assert!(
+            growth
+                .limited_counts()
+                .any(|kind| kind == ("readers", 1_016, 1_016))
+        );
         assert_eq!(add(Kind::Consumers, 1_000).len(), 64);
 
         readers.pop();

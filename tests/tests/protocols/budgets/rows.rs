@@ -255,7 +255,7 @@ async fn tiny_streams(scene: &Scene, number: usize) -> Result<()> {
         Binding::new(EXCHANGE, Destination::queue(name)),
     )
     .await?;
-    for _ in 0..if number == 999 { 100 } else { 0 } {
+    for _ in 0..if number == 999 { 300 } else { 0 } {
         client.publish_all(Target::exchange(EXCHANGE), tiny(20)).await?;
     }
     Ok(())
@@ -317,8 +317,13 @@ async fn clients_that_have_left(scene: &Scene, number: usize) -> Result<()> {
 
 async fn sets_of_waiting_leases(scene: &Scene, number: usize) -> Result<JoinSet<Result<()>>> {
     let mut waits = JoinSet::new();
+    let client = Client::builder()
+        .endpoints(scene.cluster().endpoints())
+        .vhost(VHOST)
+        .connect()
+        .await?;
     for _ in 0..WAITS {
-        let client = scene.client.clone();
+        let client = client.clone();
         waits.spawn(async move {
             loop {
                 client.lease(QUEUE).wait(Duration::from_mins(1)).send().await?;
