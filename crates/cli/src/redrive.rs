@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use futures_util::Stream;
-use quorate_client::{Error, MessageFilter, OperateResult, RedriveBatch};
+use quorate_client::{Error, MessageFilter, MessageInfo, MessageState, OperateResult, RedriveBatch};
 use serde_json::{Value, json};
 
 use crate::exit::{Failure, quoted};
@@ -102,6 +102,7 @@ pub(crate) async fn run(args: RedriveArgs, context: &Context) -> Result<(), Fail
     if let Err(error @ Error::Unreachable { .. }) = selected {
         return Err(Failure::of_queue(&queue)(error));
     }
+    warn_of_leased(&queue, &filter, context).await;
     let mut redrive = context.client.redrive(&queue).filter(filter);
     if let Some(to) = args.to {
         redrive = redrive.to(to);
@@ -143,6 +144,21 @@ async fn count_selected(
         (count, next) = (count + page.total, page.next);
     }
     Ok(count.min(max))
+}
+
+/// Their consumers decide what becomes of them. It counts one page, and an error here is also one of the redrive.
+async fn warn_of_leased(queue: &str, filter: &MessageFilter, context: &Context) {
+    let leased = context
+        .client
+        .browse(queue)
+        .filter(filter.clone().state(MessageState::Leased));
+    let Ok(page) = leased.page().await else { return };
+    let is_letter = |message: &&MessageInfo| message.lease.is_some() && message.dead_letter.is_some();
+    let count = page.messages.iter().filter(is_letter).count();
+    if count > 0 && !context.output.is_json() {
+        let more = if page.next.is_some() { " or more" } else { "" };
+        note!("quorate: warning: the redrive leaves out {count}{more} leased dead letters");
+    }
 }
 
 /// Reads batches and prints progress until the redrive ends or is interrupted.

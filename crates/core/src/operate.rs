@@ -225,7 +225,7 @@ impl Broker {
     fn redrive_in_place(&mut self, queue: QueueId, position: u64, found: Redrive) -> Result<(), Rejection> {
         let record = self.record(queue, position);
         let (id, tally) = (record.id, Tally::of(record));
-        self.check_capacity(queue, tally, &Reservations::default())?;
+        self.check_takes_arrival(queue, tally)?;
         self.evict_to_fit(queue, tally, &mut Evictions::default());
         let expires_at = self.life_end(queue, self.now, Millis(0));
         self.change(queue, position, |record| {
@@ -237,6 +237,15 @@ impl Broker {
         self.restart_age(queue, position);
         self.tell(queue, id, Change::Redriven);
         Ok(())
+    }
+
+    /// From version 6 on, a message that an operator moves evicts no other, which might be one that the same command has moved.
+    fn check_takes_arrival(&self, queue: QueueId, tally: Tally) -> Result<(), Rejection> {
+        self.check_capacity(queue, tally, &Reservations::default())?;
+        match self.version >= MachineVersion::V6 {
+            true => self.check_drops_nothing(queue, tally),
+            false => Ok(()),
+        }
     }
 
     fn undo_redrive(&mut self, queue: QueueId, position: u64, redrive: u64) -> Result<(), Rejection> {
@@ -297,7 +306,7 @@ impl Broker {
         let record = self.record(queue, position);
         let (id, tally) = (record.id, Tally::of(record));
         if live {
-            self.check_capacity(target, tally, &Reservations::default())?;
+            self.check_takes_arrival(target, tally)?;
         } else if self.version >= MachineVersion::V6 {
             self.check_takes_messages(target)?;
         }

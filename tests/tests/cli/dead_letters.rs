@@ -282,3 +282,27 @@ async fn machine_version_2_refuses_a_copy_that_it_cannot_name() -> Result<()> {
     assert_eq!(one(&cluster, "redrive failed")?["redriven"], 3);
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_redrive_drops_no_message_and_names_those_that_stay() -> Result<()> {
+    let cluster = Cluster::start(1).await?;
+    one(&cluster, "queue declare failed")?;
+    one(
+        &cluster,
+        "queue declare jobs --max-deliveries 1 --dead-letter failed",
+    )?;
+    one(&cluster, "queue declare ring --max-length 2 --overflow drop-head")?;
+    shown(&cluster, "publish jobs --count 6")?;
+    let client = cluster.client().await?;
+    for delivery in client.lease("jobs").max(6).send().await? {
+        delivery.nack("broken").await?;
+    }
+    let _held = client.lease("failed").send().await?;
+    let told = run(&cluster, &["redrive", "failed", "--to", "ring"])?.exits(REFUSED)?;
+    ensure!(told.error.contains("3 messages were refused"), "{told:?}");
+    ensure!(told.error.contains("leaves out 1 leased"), "{told:?}");
+    for (queue, ready) in [("ring", 2), ("failed", 3)] {
+        assert_eq!(client.describe_queue(queue).await?.counts.ready, ready);
+    }
+    Ok(())
+}

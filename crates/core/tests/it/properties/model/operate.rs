@@ -241,7 +241,14 @@ impl Model {
     }
 
     fn ensure_capacity(&self, queue: QueueId, bytes: u64) -> Result<(), Rejection> {
-        if self.fits(queue, 1, bytes) {
+        let settings = &self.queues[self.by_id(queue)].settings;
+        let live = self
+            .in_queue(queue)
+            .filter(|(_, message)| !matches!(message.state, State::Dead { .. }));
+        let sizes = Vec::from_iter(live.map(|(_, message)| u64::from(message.bytes)));
+        let evicts = (1..=sizes.len() as u64).contains(&settings.length_max)
+            || (1..sizes.iter().sum::<u64>() + bytes).contains(&settings.bytes_max);
+        if self.fits(queue, 1, bytes) && !(evicts && self.version >= quorate_core::MachineVersion::V6) {
             return Ok(());
         }
         Err(Rejection::QueueFull {

@@ -59,7 +59,7 @@ fn level(message: &Message, settings: &Settings) -> u64 {
 }
 
 impl Model {
-    fn in_queue(&self, queue: QueueId) -> impl Iterator<Item = (usize, &Message)> {
+    pub(super) fn in_queue(&self, queue: QueueId) -> impl Iterator<Item = (usize, &Message)> {
         let messages = self.messages.iter().enumerate();
         messages.filter(move |(_, message)| message.queue == queue)
     }
