@@ -109,3 +109,48 @@ async fn an_unused_copy_is_salvaged_or_fails_the_command() -> Result<()> {
     assert_eq!(ready_messages(&cluster, "placed").await?, 4);
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_shard_fails_the_command() -> Result<()> {
+    let (cluster, mut lost) = clusters("").await?;
+    spread(&place(&lost, "placed", 1).await?, "placed", 4).await?;
+    lost.kill(0).await?;
+    let replica = fs::read_dir(lost.node_dir(0).join("shards"))?.next();
+    fs::remove_file(replica.context("no shard")??.path().join("IDENTITY"))?;
+    let told = run(&cluster, &format!("salvage {} --all", lost.node_dir(0).display()))?.exits(1)?;
+    assert!(
+        told.error.contains("IDENTITY") && told.output.contains("keep the directory"),
+        "{told:?}"
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_due_message_without_a_route_is_salvaged_once_it_has_one() -> Result<()> {
+    let (cluster, mut lost) = clusters("").await?;
+    for cluster in [&cluster, &lost] {
+        let definitions = r#"{"exchanges": [{"name": "later", "vhost": "/", "type": "x-delayed-message", "durable": true,
+            "arguments": {"x-delayed-type": "direct"}}]}"#;
+        cluster
+            .client()
+            .await?
+            .import_definitions(definitions, false)
+            .await?;
+    }
+    run(&lost, "bind later jobs --key jobs")?.exits(0)?;
+    run(
+        &lost,
+        "publish --exchange later --routing-key jobs --body soon --delay 5s",
+    )?
+    .exits(0)?;
+    let due_at = SystemTime::now() + Duration::from_secs(5);
+    lost.kill(0).await?;
+    let is_due = async || due_at.elapsed().ok();
+    cluster.wait_until("the end of the delay", is_due).await?;
+    let salvage = format!("salvage {} --all", lost.node_dir(0).display());
+    run(&cluster, &salvage)?.exits(1)?;
+    run(&cluster, "bind later jobs --key jobs")?.exits(0)?;
+    run(&cluster, &salvage)?.exits(0)?;
+    assert_eq!(ready_messages(&cluster, "jobs").await?, 1);
+    Ok(())
+}

@@ -237,7 +237,12 @@ pub async fn run_external(
 ) -> ExitCode {
     let run = async {
         let context = Context::new(options)?;
-        let (json, text, counts) = command(context.client).await?;
+        // The command removes its temporary files when it is dropped.
+        let mut interrupts = interrupts::Interrupts::listen()?;
+        let (json, text, counts) = tokio::select! {
+            result = command(context.client) => result?,
+            () = interrupts.next() => return Err(Failure::Interrupted),
+        };
         context.output.show(|| json, || text)?;
         counts.check()
     };

@@ -76,7 +76,6 @@ pub(crate) async fn salvage(broker: Broker, request: v1::SalvageRequest) -> Answ
     Ok(v1::SalvageResponse {
         accepted: Some(salvaged.accepted),
         duplicates: salvaged.duplicates,
-        unroutable: salvaged.unroutable,
     })
 }
 

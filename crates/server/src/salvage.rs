@@ -278,7 +278,10 @@ impl Salvage<'_> {
             found.bytes += part.iter().map(StoredMessage::own_bytes).sum::<u64>();
             if left.is_empty() {
                 let exclusive = group.with_state(|state| state.exclusive_messages_after(after.as_ref()));
-                self.counts.source += exclusive;
+                let acked = group.with_state(|state| state.history_messages());
+                self.counts.source += exclusive + acked;
+                self.counts
+                    .skip(acked, "skipped: they were acked, and a history is not salvaged");
                 self.counts
                     .skip(exclusive, "skipped: an exclusive queue ends with its connection");
                 return Ok(());
@@ -292,10 +295,6 @@ impl Salvage<'_> {
         counts.skip(
             answer.duplicates,
             "skipped: the cluster got the same dedup id within its window",
-        );
-        counts.miss(
-            answer.unroutable,
-            "had no route in the exchange that delayed them",
         );
         if answer.accepted.is_none() && sent > 0 {
             counts.lack_count("the leader runs release 0.5.0, which does not count the messages that it drops as duplicates");
@@ -420,14 +419,17 @@ fn addressed_to(destination: &Destination) -> SalvagedMessage {
 /// The stores in `shards/`, by name.
 fn shard_dirs(data: &Path) -> Result<Vec<PathBuf>> {
     let dir = data.join("shards");
-    if !dir.exists() {
+    if dir.try_exists().is_ok_and(|exists| !exists) {
         return Ok(Vec::new());
     }
     let paths = dir
         .read_dir()
         .and_then(|all| all.map(|it| Ok(it?.path())).collect());
     let mut paths: Vec<PathBuf> = paths.map_err(|error| unreadable(&dir, error))?;
-    paths.retain(|it| it.join("IDENTITY").is_file() && it.extension().is_none_or(|end| end != "deleted"));
+    // One that is damaged or cannot be read stays, so that the command reports it.
+    let may_have = |path: &Path, file| path.join(file).try_exists().unwrap_or(!path.is_file());
+    paths.retain(|path| may_have(path, "IDENTITY") || may_have(path, "SHARD"));
+    paths.retain(|path| path.extension().is_none_or(|end| end != "deleted"));
     paths.sort();
     Ok(paths)
 }

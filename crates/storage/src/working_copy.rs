@@ -30,21 +30,22 @@ impl WorkingCopy {
         let lock = lock_shared(&original)?;
         let copy_all = || {
             fs::create_dir_all(&copy.journal)?;
+            // Without it, opening the copy could create an empty store.
+            copy_tree(&original.identity, &copy.identity)?;
             for (from, to) in [
-                (&original.identity, &copy.identity),
                 (&original.flush_marker, &copy.flush_marker),
                 (&original.contents_flush_marker, &copy.contents_flush_marker),
                 (&original.data, &copy.data),
             ] {
                 // Opening the copy reports what is missing.
-                if from.exists() {
+                if from.try_exists()? {
                     copy_tree(&from.canonicalize()?, to)?;
                 }
             }
             Ok(())
         };
         copy_all().map_err(StorageError::io(format!(
-            "copy its log and its snapshot to {}",
+            "copy its IDENTITY file, its log and its snapshot to {}",
             to.display()
         )))?;
         Ok(Self { _lock: lock })

@@ -67,6 +67,18 @@ impl Broker {
         runs.take(count_max).collect()
     }
 
+    /// The messages of all histories.
+    #[must_use]
+    pub fn history_messages(&self) -> u64 {
+        let queues = self
+            .queues
+            .values()
+            .filter(|queue| !queue.head.settings.is_stream());
+        queues
+            .filter_map(|queue| Some(queue.stream.as_ref()?.tally.count))
+            .sum()
+    }
+
     /// The chunks of all streams, apart from histories. Each takes memory until it is packed or removed.
     #[must_use]
     pub fn stream_chunks(&self) -> u64 {

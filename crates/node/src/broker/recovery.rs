@@ -181,13 +181,9 @@ impl Broker {
             )
             .await;
             for (_, published) in results.iter().filter_map(|(_, result)| result.as_ref().ok()) {
-                let (duplicates, unroutable) = (
-                    published.duplicates.len() as u64,
-                    published.unroutable.len() as u64,
-                );
-                salvaged.accepted += (published.ids.len() as u64).saturating_sub(duplicates + unroutable);
+                let duplicates = published.duplicates.len() as u64;
+                salvaged.accepted += (published.ids.len() as u64).saturating_sub(duplicates);
                 salvaged.duplicates += duplicates;
-                salvaged.unroutable += unroutable;
             }
             for (target, result) in results {
                 result.inspect_err(|_| *last_refusing = Some(target))?;
@@ -219,8 +215,6 @@ pub struct Salvaged {
     pub accepted: u64,
     /// The cluster remembered their dedup ids.
     pub duplicates: u64,
-    /// Their exchange had no route for them.
-    pub unroutable: u64,
 }
 
 /// One publish for each destination. In several partitions, one for each group or dedup id too, because no publish spans them.
@@ -259,7 +253,8 @@ fn publishes_of(groups: &Groups, messages: Vec<SalvagedMessage>) -> Result<Vec<P
             Destination::Queue(name) => Target::Import(name),
             Destination::Exchange(name) => Target::Exchange {
                 name,
-                mandatory: false,
+                // A refusal leaves the fork where it is, so the message can be salvaged once it has a route.
+                mandatory: true,
             },
         },
         messages,

@@ -4962,11 +4962,9 @@ pub struct SalvageResponse {
     /// The messages that have entered a queue. Unset by release 0.5.0, which counts nothing.
     #[prost(uint64, optional, tag = "1")]
     pub accepted: ::core::option::Option<u64>,
-    /// Those that were dropped for their dedup id, and those that their exchange had no route for.
+    /// Those that were dropped for their dedup id.
     #[prost(uint64, tag = "2")]
     pub duplicates: u64,
-    #[prost(uint64, tag = "3")]
-    pub unroutable: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MoveQueuesRequest {
