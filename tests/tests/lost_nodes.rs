@@ -149,7 +149,7 @@ async fn a_lost_site_continues_from_the_best_standby_and_its_later_messages_are_
 async fn a_recovery_gives_no_replica_to_a_survivor_without_room() -> Result<()> {
     let mut cluster = Cluster::start(4).await?;
     let client = place(&cluster, "jobs", 1).await?;
-    spread(&client, "jobs", 5).await?;
+    client.publish("jobs", vec![0; 2 << 20]).await?;
     let replicas = nodes_of(&settled(&cluster).await?[0])?;
     let spare = (0..4)
         .find(|node| !replicas.contains(node))
@@ -165,6 +165,8 @@ async fn a_recovery_gives_no_replica_to_a_survivor_without_room() -> Result<()> 
     run(&cluster, &format!("{recover} --yes"))?.exits(0)?;
     status_with(&cluster, "for which no node has the disk space").await?;
     client.publish("jobs", "after").await?;
+    // An operator may still give it one.
+    run(&cluster, &format!("cluster remove node-{} --force", replicas[1]))?.exits(0)?;
     Ok(())
 }
 

@@ -255,9 +255,13 @@ impl PlacementController {
         if is_moving {
             return None;
         }
-        let step = self.planner(&placements).steps().next();
+        let planner = self.planner(&placements);
+        let (needs_room, step) = (planner.repairs_loss_next(), planner.steps().next());
         match step {
-            Some((shard, nodes)) => self.assign_if_answering(shard, nodes, &placements).await,
+            Some((shard, nodes)) => {
+                self.assign_if_answering(shard, nodes, needs_room, &placements)
+                    .await
+            }
             None => {
                 let is_calm = |(shard, record): (&ShardId, &ShardRecord)| {
                     record.is_settled && self.groups.leader_of(*shard).is_some()
@@ -274,6 +278,7 @@ impl PlacementController {
         &self,
         shard: ShardId,
         nodes: Vec<NodeId>,
+        needs_room: bool,
         planned_from: &Placements,
     ) -> Option<PlacementChange> {
         let record = &planned_from.shards[&shard];
@@ -281,7 +286,7 @@ impl PlacementController {
         // Discarded: the change is planned again in the next round.
         let silent = self.groups.root().consensus.silent_among(&added).await.ok()?;
         // The report of a node may be from before the last replica that it has got.
-        if self.need_of(shard).disk_bytes >= ASKED_NEED_BYTES_MIN && self.is_repair(record) {
+        if needs_room && self.need_of(shard).disk_bytes >= ASKED_NEED_BYTES_MIN {
             let asked = self
                 .groups
                 .root()
@@ -296,14 +301,5 @@ impl PlacementController {
             .look_at_placements(|all| all.shards.get(&shard) == Some(record));
         (silent.is_empty() && is_current && !record.is_recovering)
             .then_some(PlacementChange::Assign(shard, nodes))
-    }
-
-    /// Whether a shard has fewer replicas on members than it should.
-    fn is_repair(&self, record: &ShardRecord) -> bool {
-        let members = self.groups.status().members;
-        let kept = record
-            .wanted()
-            .filter(|replica| members.iter().any(|member| member.node_id == replica.node));
-        kept.count() < record.replica_count()
     }
 }

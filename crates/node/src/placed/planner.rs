@@ -230,12 +230,22 @@ impl Planner {
         })
     }
 
-    /// An operator's step is checked before it begins, or is forced. So only the repair of a loss depends on room.
-    fn spare_for_repair(&self, shard: &Shard) -> Option<NodeId> {
+    /// Whether the next step is the repair of a loss, whose node must have room.
+    pub(super) fn repairs_loss_next(&self) -> bool {
+        self.repair()
+            .is_some_and(|(id, _)| !self.is_planned(&self.shards[&id]))
+    }
+
+    /// Whether an operator's step takes a replica away. Such a step is checked before it begins, or is forced.
+    fn is_planned(&self, shard: &Shard) -> bool {
         let leaves = shard.nodes.iter().find(|node| !self.staying.contains(node));
-        let is_planned = leaves.is_some_and(|node| self.rooms.contains_key(node));
-        let has_room =
-            |node: &NodeId| is_planned || self.rooms.get(node).is_none_or(|room| room.holds(shard.need));
+        leaves.is_some_and(|node| self.rooms.contains_key(node))
+    }
+
+    fn spare_for_repair(&self, shard: &Shard) -> Option<NodeId> {
+        let has_room = |node: &NodeId| {
+            self.is_planned(shard) || self.rooms.get(node).is_none_or(|room| room.holds(shard.need))
+        };
         // A zone that is down is waited for, and one that is full is not.
         self.best_spare(shard, &self.kept(shard))?;
         self.best_spare_of(shard, &self.kept(shard), has_room)
