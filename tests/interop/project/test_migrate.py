@@ -60,6 +60,10 @@ class Brokers:
         assert done.returncode == code, done.stdout + done.stderr
         return done.stdout + done.stderr
 
+    def quorate(self, *arguments: str) -> None:
+        options = [f"--endpoint={self.cluster.nodes[0].address}", f"--vhost={self.vhost}"]
+        subprocess.run([str(binary()), *arguments, *options], check=True, timeout=60)
+
     def start(self, *arguments: str) -> Process:
         return Process(self.command(*arguments), self.logs / f"{self.vhost}.log")
 
@@ -382,7 +386,20 @@ def test_the_segments_of_a_stream_are_no_missing_messages(brokers: Brokers) -> N
             channel.queue_declare(f"of-{count}", durable=True, arguments=STREAM | limits)
             for _ in range(count):
                 channel.basic_publish("", f"of-{count}", bytes(1000))
-    brokers.migrate()
+    brokers.migrate("--no-messages")
+    brokers.quorate("policy", "set", "all", "^of-", "max-length-bytes=1000000")
+    brokers.migrate("--no-definitions")
+
+
+def test_a_copy_that_retention_shortens_fails_the_run(brokers: Brokers) -> None:
+    brokers.fill("events", [bytes(10_000)] * 100, STREAM | {"x-max-length-bytes": 100_000})
+    assert "the copy may keep fewer" in brokers.migrate("--dry-run")
+    assert "retention here has already removed" in brokers.migrate(code=1)
+    brokers.quorate("queue", "delete", "events")
+    brokers.migrate("--no-messages")
+    brokers.quorate("queue", "update", "events", "--max-bytes=1GB")
+    brokers.migrate("--no-definitions")
+    assert brokers.count_here("events") == 100
 
 
 def test_the_login_of_the_amqp_url_is_used(brokers: Brokers) -> None:

@@ -15,6 +15,10 @@ const GENERAL: [&str; 2] = [
      here a message expires anywhere in its queue, not only at the head",
 ];
 
+/// How to copy a stream that has more messages on RabbitMQ than its retention keeps here.
+pub(super) const RAISE_RETENTION: &str = "run this command with --no-messages, raise the stream's max-bytes and max-age here, \
+     in its policy if that has them, and then run it with --no-definitions";
+
 pub(super) async fn note_all(
     selection: &Selection<'_>,
     queues: &[Queue],
@@ -26,9 +30,13 @@ pub(super) async fn note_all(
         }
     }
     for queue in queues.iter().filter(|queue| queue.why_immovable().is_none()) {
-        for change in [of_ttl(queue, report.is_dry_run()), of_consumers(queue)]
-            .into_iter()
-            .flatten()
+        for change in [
+            of_ttl(queue, report.is_dry_run()),
+            of_consumers(queue),
+            of_retention(queue).filter(|_| report.is_dry_run()),
+        ]
+        .into_iter()
+        .flatten()
         {
             report.note(format!("{} {change}", queue.label()));
         }
@@ -78,4 +86,13 @@ fn of_ttl(queue: &Queue, is_dry_run: bool) -> Option<String> {
 fn of_consumers(queue: &Queue) -> Option<String> {
     let change = "has a single active consumer on each broker; to keep its order, stop its consumers on RabbitMQ before you start them here";
     queue.has_single_active_consumer().then(|| change.to_owned())
+}
+
+fn of_retention(queue: &Queue) -> Option<String> {
+    queue.has_retention().then(|| {
+        format!(
+            "has a retention, which removes single messages here and only whole segments on RabbitMQ, so the copy may keep fewer; \
+             to keep all, {RAISE_RETENTION}"
+        )
+    })
 }

@@ -4,6 +4,7 @@ use quorate_client::{ImportReport, QueueDetails};
 use serde::Serialize;
 use serde_json::json;
 
+use super::changes::RAISE_RETENTION;
 use super::drain::{Drain, ProblemKind};
 use super::selection::Queue;
 use super::stream::{OffsetRange, StreamCopy};
@@ -173,6 +174,16 @@ impl Report {
             let text = format!(
                 "it accepted {}, but could not be counted here afterwards",
                 messages(drain.moved)
+            );
+            self.problem(Class::Refused, format!("{label}: {text}"));
+        }
+        if let (Some(_), Some(kept)) = (&drain.stream, on_quorate)
+            && let removed @ 1.. = drain.moved.saturating_sub(kept)
+        {
+            let text = format!(
+                "its retention here has already removed {} that this run copied, which RabbitMQ may still have; to keep them, \
+                 delete the stream here, and {RAISE_RETENTION}",
+                messages(removed)
             );
             self.problem(Class::Refused, format!("{label}: {text}"));
         }

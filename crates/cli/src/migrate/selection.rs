@@ -260,6 +260,15 @@ impl Queue {
         !self.is_stream() && self.limit("message-ttl").is_some()
     }
 
+    pub(super) fn has_retention(&self) -> bool {
+        let ages = [
+            &self.arguments["x-max-age"],
+            &self.effective_policy_definition["max-age"],
+        ];
+        self.is_stream()
+            && (self.limit("max-length-bytes").is_some() || ages.into_iter().any(Value::is_string))
+    }
+
     pub(super) fn has_dead_letter_exchange(&self) -> bool {
         let names = [
             &self.arguments["x-dead-letter-exchange"],

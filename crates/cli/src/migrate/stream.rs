@@ -214,6 +214,10 @@ impl StreamCopy {
                 "its offsets have more ranges than are listed; `quorate read` shows RabbitMQ's offset in the header x-stream-offset",
             ),
             (
+                self.has_removed && !self.may_repeat,
+                "its oldest messages were removed from it here, and RabbitMQ may still have them",
+            ),
+            (
                 self.may_repeat,
                 "messages were removed from it here; those that an earlier run had copied are copied again",
             ),

@@ -58,7 +58,7 @@ ISSUERS = _suite(
 OPENAPI = _suite("openapi", 2)
 PAGES = _suite("pages", 6, {"curl": "curl", "nc.openbsd": "netcat-openbsd", "redis-cli": "redis-tools"})
 MIGRATE = _suite(
-    "migrate", 38, download=lambda: (rabbitmq.install(), rabbitmq.install_from_debian()), timeout_s=1500
+    "migrate", 40, download=lambda: (rabbitmq.install(), rabbitmq.install_from_debian()), timeout_s=1500
 )
 MOVING_IN = _suite("moving-in", 4, download=rabbitmq.install)
 POLICIES = _suite("policies", 162, download=rabbitmq.install)
