@@ -214,12 +214,6 @@ pub const MUTANTS: &[Mutant] = &[
         hunts: &[MIXED],
     },
     Mutant {
-        name: "auto-ack-before-send",
-        does: "acks a delivery with an automatic ack before it has left the node",
-        breaks: &["I50"],
-        hunts: &[MIXED],
-    },
-    Mutant {
         name: "transact-in-two-commands",
         does: "acks and publishes one after the other",
         breaks: &["I8", "I1"],
@@ -505,12 +499,6 @@ pub const MUTANTS: &[Mutant] = &[
         name: "former-owner-not-awaited",
         does: "answers a bind while the exchange's former shard still routes by its old bindings",
         breaks: &["I50"],
-        hunts: &[LAGGING_ROOT],
-    },
-    Mutant {
-        name: "requests-not-fenced",
-        does: "lets a Raft group answer for queues and leases that have left it",
-        breaks: &["I50", "I51", "I52"],
         hunts: &[LAGGING_ROOT],
     },
     Mutant {

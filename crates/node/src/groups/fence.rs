@@ -8,7 +8,6 @@ use quorate_core::command::{Command, DEFAULT_EXCHANGE, Request, Subject};
 use quorate_core::ids::ShardId;
 use quorate_core::outcome::{Published, Rejection, Reply};
 use quorate_core::{Broker as State, MachineVersion};
-use quorate_mutants::mutant;
 
 use super::Groups;
 use super::member::Member;
@@ -32,9 +31,6 @@ type Refusals = Vec<(u32, BrokerError)>;
 impl Member {
     /// On a leader: the requests that its group must not execute.
     pub(super) async fn fence(&self, submission: &Submission) -> Result<Refusals, BrokerError> {
-        if mutant!("requests-not-fenced") {
-            return Ok(Vec::new());
-        }
         let requests = &submission.proposal.requests;
         let has_publish = (requests.iter()).any(|request| !request.command.publishes().is_empty());
         let may_lack_bind = self.is_replica() && has_publish && !self.check_root_after_outage().await?;

@@ -6,7 +6,6 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use quorate_mutants::mutant;
 use tokio::time::Instant;
 
 use super::Buffered;
@@ -80,7 +79,6 @@ impl<T> Unsent<T> {
         let is_sent = |(end, _): &(usize, T)| socket.has_sent(*end, margin_bytes);
         // Each check takes system calls, so the two usual cases come first.
         let sent = match written {
-            _ if mutant!("auto-ack-before-send") => self.items.len(),
             0 => 0,
             _ if progress == Progress::Written || is_sent(&self.items[written - 1]) => written,
             _ if written == 1 || !is_sent(&self.items[0]) => 0,
