@@ -279,6 +279,7 @@ async fn every_way_to_remove_a_history_says_how_many_messages_went() -> Result<(
             })?;
             say("publish jobs --count 7")?;
             consume(&cluster, "jobs")?;
+            run(&cluster, "queue delete jobs --if-empty")?.exits(1)?;
             let said = say(line)?;
             ensure!(said.contains(expected), "{line} in {placement}: {said}");
             run(&cluster, "queue delete jobs")?;
@@ -306,6 +307,15 @@ async fn a_policy_that_displaces_a_retention_or_a_dead_letter_target_says_so() -
         say("policy set size .* max-length-bytes=2000000 --priority 1")?,
         "policy size replaced\n"
     );
+
+    // An import says it too, and counts the messages that are too young to go at once.
+    let file = cluster.node_dir(0).with_extension("json");
+    let policy =
+        r#"{"vhost":"/","name":"size","pattern":".*","priority":1,"definition":{"max-length-bytes":1}}"#;
+    std::fs::write(&file, format!(r#"{{"policies":[{policy}]}}"#))?;
+    publish(&cluster.client().await?, "events", 0..5).await?;
+    let said = say(&format!("definitions import {}", file.display()))?;
+    ensure!(said.contains("removed 4 of its 5 kept"), "{said}");
     Ok(())
 }
 

@@ -2,6 +2,7 @@
 
 mod parts;
 
+use std::collections::BTreeSet;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -9,7 +10,8 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use quorate_client::ImportReport;
 use quorate_values::text::lookalike;
-use serde_json::json;
+use serde::Deserialize;
+use serde_json::{Value, json};
 
 use crate::body::escaped_line;
 use crate::exit::{Class, Failure};
@@ -59,14 +61,27 @@ enum DefinitionsCommand {
 
 pub(crate) async fn run(args: DefinitionsArgs, context: &Context) -> Result<(), Failure> {
     match args.command {
-        DefinitionsCommand::Import { file, dry_run } => import(&file, dry_run, context).await,
+        DefinitionsCommand::Import { file, dry_run } => import(&file, dry_run, &args.options, context).await,
         DefinitionsCommand::Export { file } => export(&file, context).await,
     }
 }
 
-async fn import(file: &Path, dry_run: bool, context: &Context) -> Result<(), Failure> {
+async fn import(file: &Path, dry_run: bool, options: &Options, context: &Context) -> Result<(), Failure> {
     let text = input::read_text(file, FILE_BYTES_MAX)?;
-    let report = import_text(text, &file.display().to_string(), dry_run, context).await?;
+    let mut reads = Vec::new();
+    for vhost in changed_vhosts(&text, dry_run, context).await {
+        let client = Context::new(&options.in_vhost(&vhost))?.client;
+        reads.push((vhost, client.before_change(None).await?));
+    }
+    let mut report = import_text(text, &file.display().to_string(), dry_run, context).await?;
+    for (vhost, before) in reads {
+        let effects = before.side_effects().await;
+        (report.notes).extend(
+            effects
+                .iter()
+                .map(|effect| format!("vhost {vhost}: {}", effect.message)),
+        );
+    }
     context.output.show(
         || json::import_report(&report, dry_run),
         || report_text(&report) + if dry_run { DRY_RUN } else { "" },
@@ -79,6 +94,27 @@ async fn import(file: &Path, dry_run: bool, context: &Context) -> Result<(), Fai
             message: format!("{skipped} of the definitions {verb} skipped; the others {verb} imported"),
         }),
     }
+}
+
+/// The vhosts that exist and get policies from the file, which can change what their queues keep.
+async fn changed_vhosts(text: &str, dry_run: bool, context: &Context) -> Vec<String> {
+    #[derive(Default, Deserialize)]
+    #[serde(default)]
+    struct Policies {
+        policies: Vec<Value>,
+        parameters: Vec<Value>,
+    }
+    // The import reports a file that cannot be read, and a cluster that does not answer.
+    let file: Policies = serde_json::from_str(text).unwrap_or_default();
+    let items = Vec::from_iter(file.policies.iter().chain(&file.parameters));
+    if dry_run || items.is_empty() {
+        return Vec::new();
+    }
+    let named = BTreeSet::from_iter(items.iter().map(|item| item["vhost"].as_str()));
+    let mut vhosts = context.client.list_vhosts().await.unwrap_or_default();
+    // The definitions of one vhost do not name it.
+    vhosts.retain(|vhost| named.contains(&Some(vhost.as_str())) || named.contains(&None));
+    vhosts
 }
 
 /// Imports definitions of any size. An error calls them `name`.

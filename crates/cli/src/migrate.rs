@@ -139,11 +139,7 @@ pub(crate) async fn run(args: MigrateArgs, context: &Context) -> Result<(), Fail
 }
 
 fn in_vhost(options: &Options, vhost: &str) -> Result<Context, Failure> {
-    let options = Options {
-        vhost: Some(vhost.to_owned()),
-        ..options.clone()
-    };
-    Context::with_base_timeout(&options, FAILED_FOR)
+    Context::with_base_timeout(&options.in_vhost(vhost), FAILED_FOR)
 }
 
 async fn import(definitions: String, dry_run: bool, root: &Context) -> Result<ImportReport, Failure> {

@@ -60,6 +60,15 @@ pub(crate) struct Context {
     pub(crate) timeout: Option<Duration>,
 }
 
+impl Options {
+    pub(crate) fn in_vhost(&self, vhost: &str) -> Self {
+        Self {
+            vhost: Some(vhost.to_owned()),
+            ..self.clone()
+        }
+    }
+}
+
 impl Context {
     pub(crate) fn new(options: &Options) -> Result<Self, Failure> {
         Self::with_base_timeout(options, TIMEOUT_DEFAULT)

@@ -216,7 +216,7 @@ pub use request_id::RequestId;
 pub use resources::{ListenerInfo, NodeResources};
 pub use setting::{Setting, SettingKind, SettingValue, SettingValues};
 pub use settle::{SETTLE_MAX, SettleResults, Settled, Verdict};
-pub use side_effects::SideEffect;
+pub use side_effects::{BeforeChange, SideEffect};
 pub use sites::{Standby, ZoneRisk};
 pub use state::MessageState;
 pub use stream::{StreamInfo, StreamMessage, StreamReaderInfo, StreamStart};

@@ -13,6 +13,9 @@ use crate::stream::StreamInfo;
 /// The streams and histories that are read at a time.
 const READS_AT_A_TIME: usize = 16;
 
+/// Retention spares a message for a second, and acts once a second.
+const REMOVED_WITHIN: Duration = Duration::from_millis(2_200);
+
 /// Something that a change has done besides what it names.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -38,6 +41,20 @@ struct Noted {
 
 type Queues = BTreeMap<String, Noted>;
 
+/// The queues as [`Client::before_change`] has read them.
+pub struct BeforeChange {
+    client: Client,
+    queue: Option<String>,
+    queues: Result<Queues>,
+}
+
+impl BeforeChange {
+    /// Reads the queues again, and tells what has happened to them.
+    pub async fn side_effects(self) -> Vec<SideEffect> {
+        Box::pin(self.client.compare_queues(self.queue.as_deref(), self.queues)).await
+    }
+}
+
 impl Client {
     /// Awaits a change of one queue, or of the policies of the vhost if `queue` is `None`, and returns its side effects too. They come
     /// from reads before and after the change, so their counts include what other clients did meanwhile.
@@ -50,22 +67,41 @@ impl Client {
         queue: Option<&str>,
         change: impl Future<Output = Result<T>>,
     ) -> Result<(T, Vec<SideEffect>)> {
-        let before = match Box::pin(self.note_queues(queue)).await {
-            Err(error @ Error::Unreachable { .. }) => return Err(error),
-            before => before,
-        };
+        let before = self.before_change(queue).await?;
         let changed = change.await?;
-        Ok((changed, Box::pin(self.compare_queues(queue, before)).await))
+        Ok((changed, before.side_effects().await))
+    }
+
+    /// The first half of [`with_side_effects`](Self::with_side_effects), for a change that concerns the vhosts of several clients.
+    ///
+    /// # Errors
+    ///
+    /// [`Unreachable`](crate::Error::Unreachable) if no response arrives.
+    pub async fn before_change(&self, queue: Option<&str>) -> Result<BeforeChange> {
+        match Box::pin(self.note_queues(queue)).await {
+            Err(error @ Error::Unreachable { .. }) => Err(error),
+            queues => Ok(BeforeChange {
+                client: self.clone(),
+                queue: queue.map(str::to_owned),
+                queues,
+            }),
+        }
     }
 
     async fn compare_queues(&self, queue: Option<&str>, before: Result<Queues>) -> Vec<SideEffect> {
         let compared = async {
             let mut before = before?;
             before.retain(|_, noted| noted.keeps_messages() || noted.dead_letter_target().is_some());
-            let after = match before.is_empty() {
+            let mut after = match before.is_empty() {
                 true => Queues::new(),
                 false => self.note_queues(queue).await?,
             };
+            if (before.iter())
+                .any(|(name, before)| after.get(name).is_some_and(|after| after.will_lose_more(before)))
+            {
+                tokio::time::sleep(REMOVED_WITHIN).await;
+                after = self.note_queues(queue).await?;
+            }
             let both = before
                 .iter()
                 .filter_map(|(name, before)| Some((name, before, after.get(name)?)));
@@ -134,6 +170,16 @@ impl Noted {
         };
         let limits = [age.as_ref().map(Duration::as_millis), bytes.map(u128::from)];
         limits.map(|limit| limit.filter(|limit| *limit != 0).unwrap_or(u128::MAX))
+    }
+
+    /// Whether it still has more bytes than a limit that the change has lowered.
+    fn will_lose_more(&self, before: &Self) -> bool {
+        let ([_, bytes_max], [_, former_max]) = (self.retention(), before.retention());
+        bytes_max < former_max
+            && self
+                .kept
+                .as_ref()
+                .is_some_and(|kept| u128::from(kept.bytes) > bytes_max)
     }
 
     fn dead_letter_target(&self) -> Option<String> {

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_core::command::{Command, LettersOf, Settings, Subject};
 use quorate_core::ids::RequestId;
-use quorate_core::outcome::Reply;
+use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::{Partial, QueueView};
 
 use super::Broker;
@@ -98,18 +98,17 @@ impl Broker {
     }
 
     /// The messages that the delete of a queue or a vhost would remove from shards and histories, which the root's reply leaves out.
-    /// Authorizes it before it reads any.
+    /// Authorizes it before it reads any. Refuses a delete with `if_empty` of a queue whose history has messages.
     async fn count_placed_and_acked(&self, delete: &Command) -> Result<(u64, Option<Partial>), BrokerError> {
-        // AMQP's count is that of RabbitMQ.
+        // AMQP's count leaves out leased messages, as in RabbitMQ.
         let is_amqp = matches!(delete, Command::DeleteQueueIgnoringLeases { .. });
-        let has_acked = |settings: &Settings| settings.keeps_history() && !is_amqp;
         let mut queues = self.groups().look_at_root(|state| {
             let names = match (delete, delete.subject()) {
                 (Command::DeleteVhost { name, .. }, _) => state.queue_names_in(name, None).collect(),
                 (_, Subject::Queue(name)) => vec![name],
                 _ => Vec::new(),
             };
-            let is_wanted = |settings: &Settings| settings.placement.is_some() || has_acked(settings);
+            let is_wanted = |settings: &Settings| settings.placement.is_some() || settings.keeps_history();
             let wanted = names
                 .into_iter()
                 .filter(|name| state.settings(name).is_some_and(is_wanted));
@@ -124,9 +123,14 @@ impl Broker {
             if settings.placement.is_some() {
                 count += stored(counts) - u64::from(is_amqp) * (counts.leased + counts.dead_letter_backlog);
             }
-            if has_acked(settings) && partial.is_none() {
+            if settings.keeps_history() && partial.is_none() {
                 match self.services.summaries.history_size(queue).await {
+                    Ok((count @ 1.., _)) if DeleteIfEmpty::of(delete).is_some() => {
+                        let queue = queue.name.clone();
+                        return Err(Rejection::QueueNotEmpty { queue, count }.into());
+                    }
                     Ok((acked, _)) => count += acked,
+                    Err(error) if DeleteIfEmpty::of(delete).is_some() => return Err(error),
                     Err(_) => partial = Some(Partial::Incomplete),
                 }
             }
