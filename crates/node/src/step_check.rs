@@ -12,12 +12,10 @@ use quorate_core::placement::Placements;
 use quorate_raft::{MemberStatus, Redundancy};
 use serde::{Deserialize, Serialize};
 
-use crate::groups::Groups;
+use crate::groups::{Groups, Need};
 use crate::placed::PlacementController;
 
-/// The memory of a message in a replica, and of one that has moved there with its queue.
-const MESSAGE_MEMORY_BYTES: u64 = 200;
-
+/// The memory of a message that has moved to a replica with its queue.
 const MOVED_MESSAGE_MEMORY_BYTES: u64 = 320;
 
 /// A refusal names at most this many problems.
@@ -56,27 +54,10 @@ struct Change {
     after: Vec<NodeId>,
 }
 
-/// What a node needs for the messages that a step brings it.
-#[derive(Clone, Copy, Default)]
-pub(crate) struct Need {
-    pub(crate) memory_bytes: u64,
-    pub(crate) disk_bytes: u64,
-}
-
 /// The members, as they have answered for the root.
 struct Nodes {
     members: Vec<MemberStatus>,
     root: Redundancy,
-}
-
-impl Need {
-    /// For a new replica with these messages and their bytes. Its log and its snapshots take a quarter more.
-    pub(crate) fn of_replica((messages, bytes): (u64, u64)) -> Self {
-        Self {
-            memory_bytes: messages * MESSAGE_MEMORY_BYTES,
-            disk_bytes: bytes + bytes / 4,
-        }
-    }
 }
 
 impl Step {

@@ -21,6 +21,7 @@
 //! | `fence` | lets a group answer only for what it owns |
 //! | `retries` | the check that a repeated request id has the same request |
 //! | `reports`, `dirs` | tells every node the leaders, the health and the directories of all shards |
+//! | `room` | the memory and disk that a node has left, and that a replica needs |
 //! | `quotas` | the byte quotas, which count the messages of all groups |
 //! | `health` | whether this node makes progress |
 //! | `superseded` | finds the copies that may have messages which the cluster lacks |
@@ -44,6 +45,7 @@ mod quotas;
 mod reports;
 mod resend;
 mod retries;
+mod room;
 mod router;
 mod superseded;
 mod survey;
@@ -71,8 +73,9 @@ pub(crate) use self::member::Member;
 pub use self::pipeline::{Order, Pending};
 pub(crate) use self::pipeline::{Pipeline, Place, Routing, SHARD_WITHIN, Sender, Submitter, is_unlimited};
 pub use self::publisher::Publisher;
-pub(crate) use self::reports::{Lags, NodeReport, Room, describe_replica, send_reports};
+pub(crate) use self::reports::{Lags, NodeReport, describe_replica, send_reports};
 pub(crate) use self::resend::until_applied;
+pub(crate) use self::room::{Need, Room};
 pub(crate) use self::router::Parts;
 use self::superseded::SupersededCopies;
 pub use self::superseded::{SUPERSEDED_PREFIX, UNUSED_PREFIX};

@@ -11,7 +11,7 @@ use quorate_core::ids::{NodeId, ShardId};
 use quorate_core::placement::Replica;
 use quorate_core::quota::QuotaOwner;
 use quorate_mutants::mutant;
-use quorate_raft::{Condition, Lag, LeaderInfo, Leadership, Status};
+use quorate_raft::{Lag, LeaderInfo, Leadership, Status};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -19,6 +19,7 @@ use tokio::time::Instant;
 
 use super::dirs::{Dir, Dirs, Log};
 use super::member::Member;
+use super::room::Room;
 use super::{Groups, wire};
 use crate::error::BrokerError;
 use crate::wait;
@@ -70,22 +71,6 @@ pub(crate) struct NodeReport {
     /// Encoded last, where release 0.5.0 ignores it.
     #[serde(skip)]
     pub(crate) room: Room,
-}
-
-/// The bytes that a node has up to its watermarks, where those are known.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Room {
-    pub(crate) memory_bytes: Option<u64>,
-    pub(crate) disk_bytes: Option<u64>,
-}
-
-impl From<&Condition> for Room {
-    fn from(condition: &Condition) -> Self {
-        Self {
-            memory_bytes: condition.spare_memory_bytes,
-            disk_bytes: condition.spare_disk_bytes,
-        }
-    }
 }
 
 impl NodeReport {

@@ -16,10 +16,9 @@ use quorate_raft::MembershipError;
 use super::PlacementController;
 use super::planner::Planner;
 use crate::error::BrokerError;
-use crate::groups::Room;
+use crate::groups::{Need, Room};
 use crate::requests::Requester;
 use crate::shard::COMMIT_WITHIN;
-use crate::step_check::Need;
 use crate::wait;
 
 const CHECK_EVERY: Duration = Duration::from_millis(500);

@@ -10,8 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use quorate_core::ids::{NodeId, PlacementName, ShardId, ZoneName};
 use quorate_core::placement::Placements;
 
-use crate::groups::Room;
-use crate::step_check::Need;
+use crate::groups::{Need, Room};
 
 /// Nodes that can fail together.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -405,21 +404,6 @@ impl Planner {
             .values()
             .filter(|shard| shard.nodes[0] == node)
             .count()
-    }
-}
-
-impl Room {
-    /// A node that is past a watermark has no room, also for an empty replica.
-    pub(super) fn holds(&self, need: Need) -> bool {
-        self.memory_bytes.is_none_or(|bytes| bytes > need.memory_bytes)
-            && self.disk_bytes.is_none_or(|bytes| bytes > need.disk_bytes)
-    }
-
-    fn take(&mut self, need: Need) {
-        self.memory_bytes = self
-            .memory_bytes
-            .map(|bytes| bytes.saturating_sub(need.memory_bytes));
-        self.disk_bytes = self.disk_bytes.map(|bytes| bytes.saturating_sub(need.disk_bytes));
     }
 }
 
