@@ -60,7 +60,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         "quorate-client",
         &["quorate-http2", "quorate-proto", "quorate-tls"],
     ),
-    ("quorate-values", &[]),
+    ("quorate-values", &["quorate-core"]),
     ("quorate-chart", &[]),
     (
         "quorate-cli",

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use futures_util::Stream;
 use quorate_client::{Error, MessageFilter, MessageInfo, MessageState, OperateResult, RedriveBatch};
+use quorate_values::Rate;
 use serde_json::{Value, json};
 
 use crate::exit::{Failure, quoted};
@@ -15,7 +16,7 @@ use crate::interrupts::Interrupts;
 
 use crate::options::{Context, Options};
 use crate::reconcile::Reconciliation;
-use crate::values::{messages, rate};
+use crate::values::messages;
 use crate::{json, placement};
 
 /// Arguments of `redrive`.
@@ -38,9 +39,9 @@ pub struct RedriveArgs {
     /// Maximum number of messages to redrive
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     max: Option<u64>,
-    /// Maximum rate, such as 50/s
-    #[arg(long, value_name = "N/s", value_parser = rate)]
-    rate: Option<u32>,
+    /// Maximum rate, such as 50/s or 10/min
+    #[arg(long)]
+    rate: Option<Rate>,
     /// Send all messages to this queue instead
     #[arg(long, value_name = "QUEUE")]
     to: Option<String>,
@@ -111,7 +112,7 @@ pub(crate) async fn run(args: RedriveArgs, context: &Context) -> Result<(), Fail
         redrive = redrive.max(max);
     }
     if let Some(rate) = args.rate {
-        redrive = redrive.rate(rate);
+        redrive = redrive.rate_per(rate.count, rate.period);
     }
     let mut tally = follow(redrive.batches(), context).await?;
     // After an error or an interrupt, further calls would delay the result.

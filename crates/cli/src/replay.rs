@@ -5,6 +5,7 @@ use std::time::Instant;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use quorate_client::{Reason, Replay, Replayed};
+use quorate_values::Rate;
 use serde_json::{Value, json};
 
 use crate::exit::{Failure, quoted};
@@ -15,7 +16,7 @@ use crate::options::{Context, Options};
 use crate::reconcile::Reconciliation;
 use crate::redrive::PROGRESS_PAUSE;
 use crate::timestamp::{at, ms_ago, now_ms};
-use crate::values::{bytes, messages, rate, span};
+use crate::values::{bytes, messages, span};
 
 /// Arguments of `replay`.
 #[derive(Debug, Args)]
@@ -31,9 +32,9 @@ pub struct ReplayArgs {
     /// Publish to this queue instead; required for a stream
     #[arg(long, value_name = "QUEUE", value_parser = NonEmptyStringValueParser::new())]
     to: Option<String>,
-    /// Maximum rate, such as 50/s
-    #[arg(long, value_name = "N/s", value_parser = rate)]
-    rate: Option<u32>,
+    /// Maximum rate, such as 50/s or 10/min
+    #[arg(long)]
+    rate: Option<Rate>,
     /// Stop after this many messages, and print the command that continues
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     max: Option<u64>,
@@ -115,7 +116,7 @@ impl ReplayArgs {
             replay = replay.max(max);
         }
         if let Some(rate) = self.rate {
-            replay = replay.rate(rate);
+            replay = replay.rate_per(rate.count, rate.period);
         }
         if let Some(cursor) = &self.cursor {
             replay = replay.resume(cursor);

@@ -81,19 +81,6 @@ pub(crate) fn group_weight(text: &str) -> Result<(String, u32), String> {
     }
 }
 
-/// `50/s`, or 50: a whole number per second, at least 1.
-pub(crate) fn rate(text: &str) -> Result<u32, String> {
-    let number = text
-        .strip_suffix("/s")
-        .or(text.strip_suffix("/S"))
-        .unwrap_or(text)
-        .trim();
-    match number.parse() {
-        Ok(rate @ 1..) => Ok(rate),
-        _ => Err(format!("{text:?} is not a rate; write it like 50/s")),
-    }
-}
-
 /// One value of `--state`.
 #[derive(Clone, Debug)]
 pub(crate) struct States(pub(crate) Vec<MessageState>);
@@ -163,25 +150,6 @@ mod tests {
         assert_eq!(group_weight("a=b=1000"), Ok(("a=b".to_owned(), 1_000)));
         for bad in ["", "a", "=5", "a=", "a=0", "a=1001", "a=-1", "a=x"] {
             assert!(group_weight(bad).is_err(), "{bad}");
-        }
-    }
-
-    #[test]
-    fn rates() {
-        assert_eq!(rate("50/s"), Ok(50));
-        assert_eq!(rate("1"), Ok(1));
-        for bad in [
-            "",
-            "0",
-            "0/s",
-            "/s",
-            "50/m",
-            "fast",
-            "-1/s",
-            "1.5/s",
-            "5000000000/s",
-        ] {
-            assert!(rate(bad).is_err(), "{bad}");
         }
     }
 }

@@ -11,8 +11,10 @@ use crate::reason::Reason;
 
 /// Maximum messages per command, to keep each command short.
 const BATCH_MAX: u64 = 1_000;
-/// Batches per second when a rate limit is set.
-const BATCHES_PER_SECOND: u64 = 10;
+/// With a rate limit, a batch has the messages of this time, and at least one.
+const BATCH_PERIOD: Duration = Duration::from_millis(100);
+/// A longer period counts as this one, so that the time of a batch cannot overflow.
+const PERIOD_MAX: Duration = Duration::from_hours(366 * 24);
 /// How long a shutdown waits for the response to a batch that was sent.
 const LAST_BATCH_WITHIN: Duration = Duration::from_secs(1);
 
@@ -20,15 +22,22 @@ const LAST_BATCH_WITHIN: Duration = Duration::from_secs(1);
 pub(crate) struct Pace {
     /// Most messages in all.
     pub(crate) max: Option<u64>,
-    /// Most messages per second; at least 1.
-    pub(crate) rate: Option<u32>,
+    /// Most messages, at least 1, in each period.
+    pub(crate) rate: Option<(u32, Duration)>,
 }
 
 impl Pace {
+    pub(crate) fn set_rate(&mut self, messages: u32, period: Duration) {
+        self.rate = Some((messages.max(1), period.min(PERIOD_MAX)));
+    }
+
     /// The most messages of the next batch, after `handled` ones.
     pub(crate) fn batch_max(self, handled: u64) -> u64 {
-        let paced = self.rate.map_or(BATCH_MAX, |rate| {
-            u64::from(rate).div_ceil(BATCHES_PER_SECOND).min(BATCH_MAX)
+        let paced = self.rate.map_or(BATCH_MAX, |(messages, period)| {
+            let in_batch = (BATCH_PERIOD * messages)
+                .as_nanos()
+                .div_ceil(period.as_nanos().max(1));
+            u64::try_from(in_batch).map_or(BATCH_MAX, |in_batch| in_batch.min(BATCH_MAX))
         });
         let left = self.max.map_or(u64::MAX, |max| max.saturating_sub(handled));
         paced.min(left)
@@ -36,8 +45,8 @@ impl Pace {
 
     /// Returns how long `handled` messages take at the configured rate.
     pub(crate) fn time_for(self, handled: u64) -> Duration {
-        self.rate.map_or(Duration::ZERO, |rate| {
-            Duration::from_secs_f64(handled as f64 / f64::from(rate))
+        self.rate.map_or(Duration::ZERO, |(messages, period)| {
+            period.mul_f64(handled as f64 / f64::from(messages))
         })
     }
 }
@@ -83,7 +92,16 @@ mod tests {
     use super::*;
 
     fn pace(rate: Option<u32>, max: Option<u64>) -> Pace {
+        let rate = rate.map(|messages| (messages, Duration::from_secs(1)));
         Pace { max, rate }
+    }
+
+    #[test]
+    fn a_rate_below_one_a_second_sends_single_messages() {
+        let mut pace = Pace::default();
+        pace.set_rate(10, Duration::from_secs(60));
+        assert_eq!(pace.batch_max(0), 1);
+        assert_eq!(pace.time_for(5), Duration::from_secs(30));
     }
 
     #[test]

@@ -118,8 +118,13 @@ impl Replay {
     }
 
     /// Limits the rate in messages per second, at least 1. The default is no limit.
-    pub fn rate(mut self, messages_per_second: u32) -> Self {
-        self.pace.rate = Some(messages_per_second.max(1));
+    pub fn rate(self, messages_per_second: u32) -> Self {
+        self.rate_per(messages_per_second, Duration::from_secs(1))
+    }
+
+    /// Limits the rate to this many messages, at least 1, in each period.
+    pub fn rate_per(mut self, messages: u32, period: Duration) -> Self {
+        self.pace.set_rate(messages, period);
         self
     }
 

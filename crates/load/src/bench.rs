@@ -9,7 +9,7 @@ use anstream::{print, println};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use quorate_amqp_client::Url;
-use quorate_values::{Size, duration};
+use quorate_values::{Rate, Size, duration};
 
 use crate::BoxFuture;
 use crate::disk_space;
@@ -63,10 +63,10 @@ pub struct BenchArgs {
     /// Size of a message body
     #[arg(long, default_value = "1KiB", value_parser = body_size)]
     size: Size,
-    /// Total publish rate in messages per second, offered even if the cluster falls behind; latency is then measured
+    /// Total publish rate, such as 5000/s, offered even if the cluster falls behind; latency is then measured
     /// from the scheduled send time
-    #[arg(long, value_name = "N", value_parser = rate)]
-    rate: Option<f64>,
+    #[arg(long)]
+    rate: Option<Rate>,
     /// Measure for this long
     #[arg(long, default_value = "10s", value_parser = duration, conflicts_with = "count")]
     duration: Duration,
@@ -350,11 +350,6 @@ fn body_size(text: &str) -> Result<Size, String> {
         .ok_or_else(|| format!("expected at most {}", Size(BODY_BYTES_MAX)))
 }
 
-fn rate(text: &str) -> Result<f64, &'static str> {
-    let rate = text.parse().ok().filter(|rate| *rate > 0.0);
-    rate.ok_or("expected a number of messages per second above 0")
-}
-
 impl BenchArgs {
     /// Estimated disk bytes that the fill needs on `nodes` nodes sharing one disk. `None` without `--fill` or with
     /// `--force`.
@@ -371,7 +366,7 @@ impl BenchArgs {
             window: self.window.into(),
             prefetch: self.prefetch.into(),
             body_bytes: usize::try_from(self.size.0).unwrap_or(usize::MAX),
-            rate: self.rate,
+            rate: self.rate.map(Rate::per_second),
             count: self.fill.or(self.count),
         }
     }

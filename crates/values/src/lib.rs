@@ -7,6 +7,7 @@
 mod address;
 mod duration;
 mod path;
+mod rate;
 mod size;
 mod stream_place;
 pub mod text;
@@ -15,6 +16,7 @@ mod timestamp;
 pub use self::address::{CLIENT_PORT, PEER_PORT, address, host, host_port, ip_address};
 pub use self::duration::{Duration, duration};
 pub use self::path::path;
+pub use self::rate::Rate;
 pub use self::size::Size;
 pub use self::stream_place::{StreamPlace, stream_place};
 pub use self::timestamp::timestamp_ms;

@@ -7,13 +7,15 @@ use serde::{Deserialize, Serialize};
 use crate::ids::Millis;
 use crate::limits::{RATE_COUNT_MAX, RATE_PERIOD_MAX};
 
-/// The units of a period in milliseconds, largest first, each with its spellings. The first spelling is printed.
-const UNITS: [(u64, &[&str]); 5] = [
+/// The units of a period in milliseconds, each with its spellings. A period is printed in the first unit that divides it, with
+/// the first spelling. Weeks come last, so they are only read: an older node must be able to import an export.
+const UNITS: [(u64, &[&str]); 6] = [
     (86_400_000, &["day", "d", "days"]),
     (3_600_000, &["h", "hr", "hrs", "hour", "hours"]),
     (60_000, &["min", "m", "mins", "minute", "minutes"]),
     (1_000, &["s", "sec", "secs", "second", "seconds"]),
-    (1, &["ms", "millisecond", "milliseconds"]),
+    (1, &["ms", "msec", "millis", "millisecond", "milliseconds"]),
+    (604_800_000, &["w", "wk", "wks", "week", "weeks"]),
 ];
 
 /// A number of deliveries per period. Persisted.
@@ -33,6 +35,12 @@ impl Rate {
     /// text is not [a rate](Self::EXPECTED).
     #[must_use]
     pub fn parse(text: &str) -> Option<Option<Self>> {
+        Self::parse_unbounded(text).filter(|rate| rate.is_none_or(Self::is_within_bounds))
+    }
+
+    /// As [`parse`](Self::parse), for a rate that no queue stores: its count and its period need only be above zero.
+    #[must_use]
+    pub fn parse_unbounded(text: &str) -> Option<Option<Self>> {
         // People write `M` for minutes and for months.
         if text.trim().ends_with("/M") {
             return None;
@@ -54,7 +62,7 @@ impl Rate {
             count: count.try_into().ok()?,
             per: Millis(unit.checked_mul(multiple)?.checked_mul(scale)?),
         };
-        rate.is_within_bounds().then_some(Some(rate))
+        (rate.count > 0 && rate.per > Millis(0)).then_some(Some(rate))
     }
 
     pub(crate) fn is_within_bounds(self) -> bool {
@@ -115,6 +123,7 @@ mod tests {
             ("2.50/min", "5/2min"),
             ("1/250ms", "1/250ms"),
             ("1000/24h", "1000/day"),
+            ("10/week", "10/7day"),
             ("1/366d", "1/366day"),
         ] {
             let rate = Rate::parse(text).flatten().expect(text);
