@@ -44,7 +44,13 @@ impl SettingsArgs {
 
 impl Args for SettingsArgs {
     fn augment_args(command: Command) -> Command {
-        let options: Vec<Arg> = QUEUE_SETTINGS.iter().flat_map(options).collect();
+        let with_heading = |setting: &'static Setting| {
+            let heading = setting.purpose.title();
+            options(setting)
+                .into_iter()
+                .map(move |option| option.help_heading(heading))
+        };
+        let options: Vec<Arg> = Setting::by_purpose().into_iter().flat_map(with_heading).collect();
         let group = ArgGroup::new("SettingsArgs")
             .multiple(true)
             .args(options.iter().map(Arg::get_id));

@@ -214,7 +214,7 @@ pub use redrive::{Redrive, RedriveBatch, Redriven, UndoReport, Undone};
 pub use replay::{Replay, Replayed};
 pub use request_id::RequestId;
 pub use resources::{ListenerInfo, NodeResources};
-pub use setting::{Setting, SettingKind, SettingValue, SettingValues};
+pub use setting::{Setting, SettingKind, SettingPurpose, SettingValue, SettingValues};
 pub use settle::{SETTLE_MAX, SettleResults, Settled, Verdict};
 pub use side_effects::{BeforeChange, SideEffect};
 pub use sites::{Standby, ZoneRisk};

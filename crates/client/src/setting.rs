@@ -21,6 +21,8 @@ pub struct Setting {
     pub name: &'static str,
     /// The values that it takes.
     pub kind: SettingKind,
+    /// The section of a form or a help text that has it.
+    pub purpose: SettingPurpose,
     /// The command-line flag, without `--`.
     pub flag: &'static str,
     /// The label in a form.
@@ -60,6 +62,30 @@ pub enum SettingKind {
     Flag,
 }
 
+/// What a setting is for. The purposes are ordered with the most used one first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum SettingPurpose {
+    /// How much the queue holds.
+    Limits,
+    /// How fast it delivers.
+    Rate,
+    /// When a failed message is delivered again.
+    Retries,
+    /// Where dead letters go.
+    DeadLetters,
+    /// How long messages and the queue are kept.
+    Retention,
+    /// Which message and which consumer come next.
+    Order,
+    /// Groups of messages.
+    Groups,
+    /// Deduplication.
+    Dedup,
+    /// The type of the queue, and the nodes that hold it.
+    Storage,
+}
+
 /// The value of a setting.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -89,6 +115,14 @@ pub struct SettingValues(pub(crate) v1::QueueSettings);
 impl Eq for SettingValues {}
 
 impl Setting {
+    /// Returns all settings in the order of their purposes.
+    #[must_use]
+    pub fn by_purpose() -> Vec<&'static Self> {
+        let mut settings = Vec::from_iter(QUEUE_SETTINGS);
+        settings.sort_by_key(|setting| setting.purpose);
+        settings
+    }
+
     /// Returns whether [`QueueSettings`] lacks this setting. Older nodes do not report it.
     #[must_use]
     pub fn is_added(&self) -> bool {
@@ -102,6 +136,24 @@ impl Setting {
             "type" | "max_bytes" | "dedup_window_ms" | "dedup_max_ids" | "placement" => true,
             "max_age_ms" => is_stream,
             _ => !is_stream,
+        }
+    }
+}
+
+impl SettingPurpose {
+    /// Returns the heading of its section.
+    #[must_use]
+    pub fn title(self) -> &'static str {
+        match self {
+            Self::Limits => "Size limits",
+            Self::Rate => "Delivery rate",
+            Self::Retries => "Retries",
+            Self::DeadLetters => "Dead letters",
+            Self::Retention => "Expiry and retention",
+            Self::Order => "Order",
+            Self::Groups => "Message groups",
+            Self::Dedup => "Deduplication",
+            Self::Storage => "Type and placement",
         }
     }
 }

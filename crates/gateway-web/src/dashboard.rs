@@ -6,10 +6,14 @@ use axum::extract::State;
 use axum::http::{Uri, header};
 use axum::routing::get;
 use axum::{Json, Router};
-use quorate_client::{QUEUE_SETTINGS, SettingKind};
+use quorate_client::{Setting, SettingKind};
+use quorate_values::{Size, duration};
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::Web;
+use crate::input::Query;
+use crate::problem::{Problem, Result};
 
 macro_rules! files {
     ($($name:literal,)*) => {
@@ -62,6 +66,21 @@ const FILES: &[(&str, &str)] = files![
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; base-uri 'none'; form-action 'none'; \
                       frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'; connect-src 'self'";
 
+/// The text of a form's field.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Typed {
+    kind: TypedKind,
+    text: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum TypedKind {
+    Duration,
+    Size,
+}
+
 pub(crate) fn router() -> Router<Arc<Web>> {
     let nodes = get(async |State(web): State<Arc<Web>>| Json(web.sites.nodes.clone()));
     let providers = get(async |State(web): State<Arc<Web>>| Json(web.broker.provider_logins()));
@@ -69,6 +88,7 @@ pub(crate) fn router() -> Router<Arc<Web>> {
         Router::new()
             .route("/dashboard/providers.json", providers)
             .route("/dashboard/nodes.json", nodes)
+            .route("/dashboard/parse", get(parse))
             .route("/dashboard/settings.json", get(async || Json(settings()))),
         |router, &(name, content)| {
             let (path, content_type) = match name.rsplit('.').next() {
@@ -107,19 +127,35 @@ fn policy(web: &Web) -> String {
 
 /// The fields of the form for queue settings. `views/settings.js` defines the kinds.
 fn settings() -> Value {
-    let fields = QUEUE_SETTINGS.iter().map(|setting| {
+    let fields = Setting::by_purpose().into_iter().map(|setting| {
         let kind = match setting.kind {
             SettingKind::Duration => "duration",
             SettingKind::Size => "size",
-            SettingKind::CountLimit | SettingKind::SizeLimit => "limit",
+            SettingKind::CountLimit => "limit",
+            SettingKind::SizeLimit => "size-limit",
             SettingKind::Text(_) => "text",
             SettingKind::Overflow => "overflow",
             SettingKind::Weights => "weights",
             SettingKind::Flag => "flag",
             _ => "count",
         };
-        let (of_streams, of_queues) = (setting.applies(true), setting.applies(false));
-        json!({ "name": setting.name, "label": setting.label, "kind": kind, "of_streams": of_streams, "of_queues": of_queues })
+        json!({
+            "name": setting.name,
+            "label": setting.label,
+            "kind": kind,
+            "group": setting.purpose.title(),
+            "of_streams": setting.applies(true),
+            "of_queues": setting.applies(false),
+        })
     });
     fields.collect()
+}
+
+/// Reads a field as the command line would, and returns milliseconds or bytes. So the dashboard needs no parsers of its own.
+async fn parse(Query(Typed { kind, text }): Query<Typed>) -> Result<Json<u128>> {
+    let number = match kind {
+        TypedKind::Duration => duration(&text).map(|span| span.as_millis()),
+        TypedKind::Size => text.parse().map(|Size(bytes)| bytes.into()),
+    };
+    number.map(Json).map_err(Problem::invalid)
 }
