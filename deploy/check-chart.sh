@@ -41,7 +41,7 @@ refuses() { # a part of the error, values
 }
 
 for wrong in replicaCount=0 replicas=5 settings.amqp-port=1 settings.thread=1 service.ports.peer=7401 tls.secret=a \
-    persistence.sise=1Gi image.name=a 'proxyProtocol.from={proxy.example}' 'extraEnv[0].nmae=A'; do
+    persistence.sise=1Gi image.name=a 'proxyProtocol.from={proxy.example}' 'extraEnv[0].nmae=A' safeToStopWaitSeconds=0; do
     refuses schema "$wrong"
 done
 refuses tls.existingSecret tls.clientPortsSecret=public

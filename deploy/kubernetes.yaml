@@ -90,8 +90,9 @@ spec:
       # quorate-client would set QUORATE_CLIENT_PORT=tcp://…
       enableServiceLinks: false
       automountServiceAccountToken: false
-      # A year for the preStop hook: at the end of this period the node is killed, safe or not.
-      terminationGracePeriodSeconds: 31536000
+      # 30 minutes for the preStop hook, and 30 s to stop. At the end of this period the node is killed, safe or not. Keep it
+      # well below the terminationGracePeriod of a Karpenter NodePool: see docs/deployment.md.
+      terminationGracePeriodSeconds: 1830
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:

@@ -85,9 +85,11 @@ automountServiceAccountToken: false
 nodeSelector: {}
 tolerations: []
 podAnnotations: {}
-# Above the setting drain-timeout, which is 20 s by default. With three or more pods, the chart adds a year, in which a
-# deleted pod waits until its node is safe to stop.
+# The time for a node to stop. Keep it above the setting drain-timeout, which is 20 s by default.
 terminationGracePeriodSeconds: 30
+# With three or more pods, a deleted pod first waits up to this long until its node is safe to stop. The pod's grace period is
+# the sum of both values. Keep it well below the terminationGracePeriod of a Karpenter NodePool: see docs/deployment.md.
+safeToStopWaitSeconds: 1800
 podSecurityContext:
   runAsNonRoot: true
   # The user of deploy/Dockerfile.

@@ -1,6 +1,8 @@
 {{- include "quorate.checkTlsChange" . }}
 {{- /* Fewer nodes are never safe to stop. */}}
-{{- $waits := ge (int .Values.replicaCount) 3 -}}
+{{- $waits := ge (int .Values.replicaCount) 3 }}
+{{- /* `helm upgrade --reuse-values` from a chart without this value leaves it unset. */}}
+{{- $waitSeconds := .Values.safeToStopWaitSeconds | default 1800 -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -21,8 +23,8 @@ spec:
       annotations: {{ toJson .Values.podAnnotations }}
     spec:
       {{- include "quorate.pod" . | nindent 6 }}
-      # A year more for the preStop hook: at the end of this period the node is killed, safe or not.
-      terminationGracePeriodSeconds: {{ add .Values.terminationGracePeriodSeconds (ternary 31536000 0 $waits) }}
+      # With the wait of the preStop hook: at the end of this period the node is killed, safe or not.
+      terminationGracePeriodSeconds: {{ add .Values.terminationGracePeriodSeconds (ternary $waitSeconds 0 $waits) }}
       {{- with .Values.antiAffinityKey }}
       affinity:
         podAntiAffinity:

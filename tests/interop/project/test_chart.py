@@ -11,10 +11,12 @@ from threading import Event
 
 import pika
 import pytest
+import yaml
 
 from harness.broker import PORT
 from harness.cluster import binary
-from harness.helm import NAME, Release, address
+from harness.helm import NAME, Release, address, program
+from harness.paths import ROOT
 from harness.process import HarnessError, call, wait_for
 
 ADMIN = "admin.existingSecret=admin"
@@ -71,6 +73,34 @@ def publishing(queue: str, *options: str) -> Iterator[None]:
         finally:
             done.set()
     assert published.result() == depth()
+
+
+def grace_period_s(manifests: str) -> int:
+    [nodes] = [it for it in yaml.safe_load_all(manifests) if it and it["kind"] == "StatefulSet"]
+    return int(nodes["spec"]["template"]["spec"]["terminationGracePeriodSeconds"])
+
+
+def rendered(*options: str) -> str:
+    return call([program(), "template", "mq", ROOT / "deploy" / "helm", *options])
+
+
+@pytest.mark.parametrize(
+    ("values", "seconds"),
+    [
+        ("replicaCount=3", 1830),
+        ("replicaCount=1", 30),
+        ("terminationGracePeriodSeconds=90", 1890),
+        ("safeToStopWaitSeconds=31536000", 31536030),
+        # As after `helm upgrade --reuse-values` from a chart that lacked it.
+        ("safeToStopWaitSeconds=null", 1830),
+    ],
+)
+def test_the_grace_period_is_the_wait_of_the_hook_and_the_time_to_stop(values: str, seconds: int) -> None:
+    assert grace_period_s(rendered(f"--set={values}")) == seconds
+
+
+def test_the_manifest_has_the_grace_period_of_the_chart() -> None:
+    assert grace_period_s((ROOT / "deploy" / "kubernetes.yaml").read_text()) == grace_period_s(rendered())
 
 
 def test_the_first_client_needs_a_login_and_lost_volumes_are_replaced(release: Release) -> None:
