@@ -54,15 +54,28 @@ chart=quorate-$version.tgz
 
 # The archive has the layout of /usr/local. The Debian package takes its files from the same tree.
 build_tree() {
-    local doc=$tree/share/doc/quorate
     install -D "$binary" "$tree/bin/quorate"
     install -D -m 0644 -t "$tree/lib/systemd/system" deploy/quorate.service
-    install -D -m 0644 -t "$doc" README.md CHANGELOG.md SECURITY.md LICENSE deploy/quorate.toml
-    cp -R --no-preserve=mode docs "$doc"
+    copy_manual "$tree/share/doc/quorate"
     "$binary" man --dir "$tree/share/man/man1"
     completions bash bash-completion/completions/quorate
     completions zsh zsh/site-functions/_quorate
     completions fish fish/vendor_completions.d/quorate.fish
+}
+
+# The pages and the files that users need keep their places in the repository, so the links between them work. The patterns
+# leave out what else may lie in a checkout, such as the token beside prometheus.yml.
+copy_manual() { # directory
+    install -D -m 0644 -t "$1" deploy/quorate.toml
+    cp -R --parents --no-preserve=mode --target-directory "$1" \
+        {README,CHANGELOG,SECURITY,CONTRIBUTING,ARCHITECTURE,STYLE}.md LICENSE docs \
+        jepsen-lite/*.md tests/interop/README.md crates/client/{README.md,examples} proto/quorate/v1/*.proto \
+        deploy/{kubernetes.yaml,quorate.service,helm/values.yaml} \
+        deploy/monitoring/{prometheus/{prometheus,rules}.yml,grafana/*/*.{json,yml}} \
+        examples/{*.{md,py},go/{*.go,go.mod},java/*.java,chat/{*.{md,py,txt},page}}
+    # The pages for contributors also link to the source, which is not packaged. Those links become plain text.
+    find "$1" -name '*.md' -exec perl -MFile::Basename -0777 -pi \
+        -e 's{\[([^][]*)\]\((?!\w+:)([^)#\s]+)[^)]*\)}{-e dirname($ARGV) . "/$2" ? $& : $1}ge' {} +
 }
 
 completions() { # shell, file below share/
