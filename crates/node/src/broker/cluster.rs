@@ -14,7 +14,7 @@ use crate::access::MembershipChange;
 use crate::config::Limits;
 use crate::error::BrokerError;
 use crate::events::ClusterEvent;
-use crate::groups::wire;
+use crate::groups::{Groups, wire};
 use crate::step_check::{CriticalGroup, Step};
 
 /// The check waits for nodes that do not answer, and for replicas to catch up.
@@ -43,24 +43,11 @@ impl Broker {
                     problem,
                 });
             }
-            match self.ask_leader_for_critical_groups(node).await {
+            match ask_leader_for_critical_groups(self.groups(), node).await {
                 Some(groups) => Ok(groups),
                 None => Ok(Step::Stop(node).examine(&self.services.placements).await.0),
             }
         })
-    }
-
-    /// A follower may have no link to a node that the leader works with. None if this node leads, or no leader answers.
-    async fn ask_leader_for_critical_groups(&self, node: NodeId) -> Option<Vec<CriticalGroup>> {
-        let leader = self.leadership().borrow().leader.as_ref()?.node_id;
-        let leader = Some(leader).filter(|leader| *leader != self.node_id())?;
-        // Discarded: this node's own view stands in, which counts a node that it cannot reach as down.
-        let (mut client, message) = self
-            .groups()
-            .call_node(leader, ShardId::ROOT, wire::encode(&node))
-            .ok()?;
-        let answer = tokio::time::timeout(LEADER_CHECKS_WITHIN, client.critical_groups(message)).await;
-        wire::decode(&answer.ok()?.ok()?.get_ref().payload).ok()
     }
 
     /// This node's view of itself and the cluster.
@@ -266,4 +253,23 @@ impl Broker {
     pub fn limits(&self) -> &Limits {
         self.groups().limits()
     }
+}
+
+/// A follower may have no link to a node that the leader works with. None if this node leads, or no leader answers.
+async fn ask_leader_for_critical_groups(groups: &Groups, node: NodeId) -> Option<Vec<CriticalGroup>> {
+    let leader = groups
+        .root()
+        .consensus
+        .leadership()
+        .borrow()
+        .leader
+        .as_ref()?
+        .node_id;
+    let leader = Some(leader).filter(|leader| *leader != groups.node_id())?;
+    // Discarded: this node's own view stands in, which counts a node that it cannot reach as down.
+    let (mut client, message) = groups
+        .call_node(leader, ShardId::ROOT, wire::encode(&node))
+        .ok()?;
+    let answer = tokio::time::timeout(LEADER_CHECKS_WITHIN, client.critical_groups(message)).await;
+    wire::decode(&answer.ok()?.ok()?.get_ref().payload).ok()
 }

@@ -10,7 +10,9 @@ use quorate_core::{Partial, QueueView};
 use super::Broker;
 use crate::error::{BrokerError, unexpected};
 use crate::position::Answered;
+use crate::requests::Requester;
 use crate::requests::{DeleteIfEmpty, stored};
+use crate::summaries::Summaries;
 use crate::summaries::nonzero_if_partial;
 
 impl Broker {
@@ -68,7 +70,8 @@ impl Broker {
                     self.root().confirm_refusal().await?;
                     return Err(moving.into());
                 }
-                let (placed, partial) = self.count_placed_and_acked(&command).await?;
+                let (placed, partial) =
+                    count_placed_and_acked(&self.requester, &self.services.summaries, &command).await?;
                 let propose = async { self.requester.propose_once(id, command.clone(), Vec::new()).await };
                 let answer = match &if_empty {
                     Some(asked) => Box::pin(self.requester.when_empty(asked, propose)).await?,
@@ -96,45 +99,49 @@ impl Broker {
             None => Ok(()),
         }
     }
+}
 
-    /// The messages that the delete of a queue or a vhost would remove from shards and histories, which the root's reply leaves out.
-    /// Authorizes it before it reads any. Refuses a delete with `if_empty` of a queue whose history has messages.
-    async fn count_placed_and_acked(&self, delete: &Command) -> Result<(u64, Option<Partial>), BrokerError> {
-        // AMQP's count leaves out leased messages, as in RabbitMQ.
-        let is_amqp = matches!(delete, Command::DeleteQueueIgnoringLeases { .. });
-        let mut queues = self.groups().look_at_root(|state| {
-            let names = match (delete, delete.subject()) {
-                (Command::DeleteVhost { name, .. }, _) => state.queue_names_in(name, None).collect(),
-                (_, Subject::Queue(name)) => vec![name],
-                _ => Vec::new(),
-            };
-            let is_wanted = |settings: &Settings| settings.placement.is_some() || settings.keeps_history();
-            let wanted = names
-                .into_iter()
-                .filter(|name| state.settings(name).is_some_and(is_wanted));
-            Vec::from_iter(wanted.filter_map(|name| state.queue(name)))
-        });
-        if !queues.is_empty() {
-            self.requester.check_before_forwarding(delete).await?;
-            self.services.summaries.complete_queues(&mut queues).await;
-        }
-        let (mut count, mut partial) = (0, queues.iter().filter_map(|queue| queue.partial).max());
-        for queue @ QueueView { counts, settings, .. } in &queues {
-            if settings.placement.is_some() {
-                count += stored(counts) - u64::from(is_amqp) * (counts.leased + counts.dead_letter_backlog);
-            }
-            if settings.keeps_history() && partial.is_none() {
-                match self.services.summaries.history_size(queue).await {
-                    Ok((count @ 1.., _)) if DeleteIfEmpty::of(delete).is_some() => {
-                        let queue = queue.name.clone();
-                        return Err(Rejection::QueueNotEmpty { queue, count }.into());
-                    }
-                    Ok((acked, _)) => count += acked,
-                    Err(error) if DeleteIfEmpty::of(delete).is_some() => return Err(error),
-                    Err(_) => partial = Some(Partial::Incomplete),
-                }
-            }
-        }
-        Ok((nonzero_if_partial(count, partial), partial))
+/// The messages that the delete of a queue or a vhost would remove from shards and histories, which the root's reply leaves out.
+/// Authorizes it before it reads any. Refuses a delete with `if_empty` of a queue whose history has messages.
+async fn count_placed_and_acked(
+    requester: &Requester,
+    summaries: &Summaries,
+    delete: &Command,
+) -> Result<(u64, Option<Partial>), BrokerError> {
+    // AMQP's count leaves out leased messages, as in RabbitMQ.
+    let is_amqp = matches!(delete, Command::DeleteQueueIgnoringLeases { .. });
+    let mut queues = requester.groups().look_at_root(|state| {
+        let names = match (delete, delete.subject()) {
+            (Command::DeleteVhost { name, .. }, _) => state.queue_names_in(name, None).collect(),
+            (_, Subject::Queue(name)) => vec![name],
+            _ => Vec::new(),
+        };
+        let is_wanted = |settings: &Settings| settings.placement.is_some() || settings.keeps_history();
+        let wanted = names
+            .into_iter()
+            .filter(|name| state.settings(name).is_some_and(is_wanted));
+        Vec::from_iter(wanted.filter_map(|name| state.queue(name)))
+    });
+    if !queues.is_empty() {
+        requester.check_before_forwarding(delete).await?;
+        summaries.complete_queues(&mut queues).await;
     }
+    let (mut count, mut partial) = (0, queues.iter().filter_map(|queue| queue.partial).max());
+    for queue @ QueueView { counts, settings, .. } in &queues {
+        if settings.placement.is_some() {
+            count += stored(counts) - u64::from(is_amqp) * (counts.leased + counts.dead_letter_backlog);
+        }
+        if settings.keeps_history() && partial.is_none() {
+            match summaries.history_size(queue).await {
+                Ok((count @ 1.., _)) if DeleteIfEmpty::of(delete).is_some() => {
+                    let queue = queue.name.clone();
+                    return Err(Rejection::QueueNotEmpty { queue, count }.into());
+                }
+                Ok((acked, _)) => count += acked,
+                Err(error) if DeleteIfEmpty::of(delete).is_some() => return Err(error),
+                Err(_) => partial = Some(Partial::Incomplete),
+            }
+        }
+    }
+    Ok((nonzero_if_partial(count, partial), partial))
 }
