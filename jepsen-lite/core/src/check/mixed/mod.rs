@@ -33,6 +33,9 @@ pub const CLOSED_ON_PURPOSE: &str = "closed on purpose";
 /// The prefix of the queue in which a delayed-message exchange holds its messages.
 pub const DELAY_QUEUE_PREFIX: &str = "amq.delayed.";
 
+/// The shortest dedup window of the workload's queues.
+const DEDUP_WINDOW_MS_MIN: u64 = 300_000;
+
 /// Whether the history has the definitions that these checks need.
 #[must_use]
 pub fn applies(history: &History) -> bool {
@@ -219,6 +222,7 @@ impl<'a> Mixed<'a> {
     #[must_use]
     pub fn publishes_are_enqueued_once(&self) -> Checked {
         let mut finding = Finding::new("a publish is enqueued once");
+        let have_windows_ended = self.has_step_ended_dedup_windows();
         for (key, attempts) in &self.attempts {
             let count = attempts
                 .iter()
@@ -235,7 +239,7 @@ impl<'a> Mixed<'a> {
                 } else {
                     0
                 };
-                let allowed = if attempts[0].dedup_id.is_some() {
+                let allowed = if attempts[0].dedup_id.is_some() && !have_windows_ended {
                     count.min(1 + refused)
                 } else {
                     count
@@ -252,6 +256,18 @@ impl<'a> Mixed<'a> {
             }
         }
         (self.attempts.len() as u64, finding.0)
+    }
+
+    /// A majority that restarts while the clocks are ahead takes their step for an outage. A step back, and its end, must end no window.
+    fn has_step_ended_dedup_windows(&self) -> bool {
+        let is_ahead = |fault: &Fault| matches!(fault, Fault::ClockJump { ms } if *ms >= DEDUP_WINDOW_MS_MIN.cast_signed());
+        let has_gap = |log: &Audit| {
+            let times = Vec::from_iter(log.entries().map(|entry| entry.at_ms).filter(|ms| *ms != 0));
+            times
+                .windows(2)
+                .any(|pair| pair[1] >= pair[0] + DEDUP_WINDOW_MS_MIN)
+        };
+        self.run.effects.iter().any(|effect| is_ahead(&effect.fault)) && self.run.audit.groups().any(has_gap)
     }
 
     /// Within one Raft group, a queue takes the messages of a channel in the order in which they were sent. Messages that may go to
