@@ -333,13 +333,6 @@ async fn durations_that_are_absurd() -> Result<()> {
             delay_ms: Some(ever),
             reason: String::new(),
         }),
-        Verdict::Nack(v1::Nack {
-            delay_ms: None,
-            reason: "x".repeat(1_025),
-        }),
-        Verdict::DeadLetter(v1::DeadLetter {
-            reason: "x".repeat(1_025),
-        }),
         Verdict::Extend(v1::Extend { lease_ms: ever }),
     ] {
         let results = broker
@@ -353,8 +346,13 @@ async fn durations_that_are_absurd() -> Result<()> {
             "{verdict:?}: {results:?}"
         );
     }
+    // A long reason is shortened.
+    let reason = "x".repeat(5_000);
     let done = broker
-        .settle(raw::settle(&token, Verdict::Ack(v1::Ack {})))
+        .settle(raw::settle(
+            &token,
+            Verdict::DeadLetter(v1::DeadLetter { reason }),
+        ))
         .await?
         .into_inner()
         .results;

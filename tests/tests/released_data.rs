@@ -425,12 +425,21 @@ fn answers_as_recorded(cluster: &Cluster, answers: &str) -> Result<()> {
     Ok(())
 }
 
-/// Equal, but for fields that objects have gained.
+/// The samples have these times of the message with the highest priority. The oldest one was published just before it.
+const TIMES_OF_THE_HEAD: [&str; 2] = ["oldest_ready_published_at_ms", "oldest_due_at_ms"];
+
+/// Equal, but for fields that objects have gained, and for the [`TIMES_OF_THE_HEAD`].
 fn includes(now: &Value, then: &Value) -> bool {
     match (now, then) {
-        (Value::Object(now), Value::Object(then)) => then
-            .iter()
-            .all(|(key, then)| now.get(key).is_some_and(|now| includes(now, then))),
+        (Value::Object(now), Value::Object(then)) => then.iter().all(|(key, then)| {
+            now.get(key)
+                .is_some_and(|now| match (now.as_u64(), then.as_u64()) {
+                    (Some(now), Some(then)) if TIMES_OF_THE_HEAD.contains(&key.as_str()) => {
+                        (then.saturating_sub(1_000)..=then).contains(&now)
+                    }
+                    _ => includes(now, then),
+                })
+        }),
         (Value::Array(now), Value::Array(then)) => {
             now.len() == then.len() && now.iter().zip(then).all(|(now, then)| includes(now, then))
         }
