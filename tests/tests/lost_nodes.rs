@@ -40,6 +40,7 @@ async fn a_lost_majority_is_recovered_only_as_planned_and_the_command_can_be_rep
     for (lost, problem) in [
         ("node-1", "node-2 does not answer either"),
         ("node-0,node-1,node-2", "node-0 answers"),
+        ("127.0.0.1", "node-0 answers"),
     ] {
         let told = run(&cluster, &format!("cluster recover --yes --lost {lost}"))?.exits(1)?;
         assert!(told.error.contains(problem), "{told:?}");

@@ -1,4 +1,4 @@
-//! `quorate browse` and `quorate schedule`: list messages without changing their state.
+//! `quorate browse` and `quorate delayed`: list messages without changing their state.
 
 mod dead_letters;
 
@@ -49,22 +49,22 @@ pub struct BrowseArgs {
     redrive: Option<u64>,
 }
 
-/// Arguments of `schedule`.
+/// Arguments of `delayed`.
 #[derive(Debug, Args)]
 pub struct ScheduleArgs {
     #[command(flatten)]
     pub(crate) options: Options,
     #[command(subcommand)]
-    command: ScheduleCommand,
+    command: DelayedCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum ScheduleCommand {
+enum DelayedCommand {
     /// List the delayed messages of a queue, earliest first
-    // The error for a missing queue shows the usage, and usually means that the schedules were wanted.
+    // The error for a missing queue shows the usage. After the alias `schedule`, it usually means that the schedules were wanted.
     #[command(
-        override_usage = "quorate schedule list [OPTIONS] <QUEUE>\n\nFor the schedules of recurring messages, use `quorate cron list`.",
-        after_help = "Example:\n  quorate schedule list reminders"
+        override_usage = "quorate delayed list [OPTIONS] <QUEUE>\n\nFor the schedules of recurring messages, use `quorate cron list`.",
+        after_help = "Example:\n  quorate delayed list reminders"
     )]
     List {
         /// Name of the queue
@@ -139,8 +139,8 @@ pub(crate) async fn run(args: BrowseArgs, context: &Context) -> Result<(), Failu
     show(&part, &args.queue, context)
 }
 
-pub(crate) async fn schedule(args: ScheduleArgs, context: &Context) -> Result<(), Failure> {
-    let ScheduleCommand::List { queue, limit } = args.command;
+pub(crate) async fn delayed(args: ScheduleArgs, context: &Context) -> Result<(), Failure> {
+    let DelayedCommand::List { queue, limit } = args.command;
     let filter = MessageFilter::new().state(MessageState::Delayed);
     let browse = context.client.browse(&queue).filter(filter);
     let (part, later) = soonest(browse, limit).await.map_err(Failure::of_queue(&queue))?;

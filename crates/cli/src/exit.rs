@@ -34,6 +34,8 @@ pub(crate) enum Subject {
     Queue(String),
     /// A queue that must be a stream.
     Stream(String),
+    /// A queue that does not exist, while an exchange has its name.
+    ExchangeAsQueue(String),
     Exchange(String),
     Vhost(String),
     Schedule(String),
@@ -42,7 +44,7 @@ pub(crate) enum Subject {
 impl Subject {
     pub(crate) fn kind(&self) -> &'static str {
         match self {
-            Subject::Queue(_) | Subject::Stream(_) => "queue",
+            Subject::Queue(_) | Subject::Stream(_) | Subject::ExchangeAsQueue(_) => "queue",
             Subject::Exchange(_) => "exchange",
             Subject::Vhost(_) => "vhost",
             Subject::Schedule(_) => "schedule",
@@ -53,6 +55,7 @@ impl Subject {
         match self {
             Subject::Queue(name)
             | Subject::Stream(name)
+            | Subject::ExchangeAsQueue(name)
             | Subject::Exchange(name)
             | Subject::Vhost(name)
             | Subject::Schedule(name) => name,
@@ -254,6 +257,9 @@ fn refused_advice(refusal: &Refusal, subject: Option<&Subject>) -> Option<String
             if refusal.reason == Reason::QueueNotFound && matches!(subject, Some(Subject::Stream(_))) =>
         {
             "Create it with `quorate queue declare {queue} --type stream`, or list the queues with `quorate queue list`."
+        }
+        ReasonClass::NotFound if matches!(subject, Some(Subject::ExchangeAsQueue(_))) => {
+            "An exchange has this name. Publish to it with `quorate publish --exchange {queue} --routing-key KEY BODY`."
         }
         ReasonClass::Conflict if refusal.message.contains("placement: is ") => {
             "Only the first declare sets the placement. `quorate placement move` changes it."

@@ -142,6 +142,7 @@ pub enum Command {
     /// Show, delete, move or reschedule individual messages
     Message(message::MessageArgs),
     /// List delayed messages; `cron` manages schedules
+    #[command(name = "delayed", alias = "schedule")]
     Schedule(browse::ScheduleArgs),
     /// Requeue dead letters, or undo a redrive
     Redrive(redrive::RedriveArgs),
@@ -191,7 +192,7 @@ pub const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
     ),
     (
         "Inspect and manage messages",
-        &["browse", "message", "schedule", "redrive", "replay", "trace"],
+        &["browse", "message", "delayed", "redrive", "replay", "trace"],
     ),
     (
         "Cluster",
@@ -312,7 +313,7 @@ impl Command {
             Command::Read(args) => read::run(args, context).await,
             Command::Browse(args) => browse::run(args, context).await,
             Command::Message(args) => message::run(args, context).await,
-            Command::Schedule(args) => browse::schedule(args, context).await,
+            Command::Schedule(args) => browse::delayed(args, context).await,
             Command::Redrive(args) => redrive::run(args, context).await,
             Command::Replay(args) => replay::run(args, context).await,
             Command::Trace(args) => trace::run(args, context).await,

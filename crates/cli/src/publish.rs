@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use clap::Args;
 use futures_util::FutureExt as _;
-use quorate_client::{Confirm, Message, Published, Target};
+use quorate_client::{Confirm, Message, Published, Reason, Target};
 use quorate_values::text;
 use serde_json::{Value, json};
 
@@ -61,7 +61,19 @@ const CONFIRMS_KEPT: usize = 4_096;
 /// How often a bulk publish reports its progress.
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 
-pub(crate) async fn run(mut args: PublishArgs, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn run(args: PublishArgs, context: &Context) -> Result<(), Failure> {
+    let mut result = publish(args, context).await;
+    if let Err(Failure::Client { error, subject }) = &mut result
+        && error.reason() == Some(Reason::QueueNotFound)
+        && let Some(Subject::Queue(name)) = subject
+        && context.client.describe_exchange(name.as_str()).await.is_ok()
+    {
+        *subject = Some(Subject::ExchangeAsQueue(name.clone()));
+    }
+    result
+}
+
+async fn publish(mut args: PublishArgs, context: &Context) -> Result<(), Failure> {
     // With --exchange, the only positional argument is the body.
     if args.message.exchange.is_some() && args.queue.is_some() {
         if args.message.body.is_some() || args.message.file.is_some() || args.count.is_some() || args.lines {

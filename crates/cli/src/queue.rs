@@ -12,6 +12,7 @@ use quorate_client::{
 use serde_json::{Value, json};
 
 use crate::body::escaped;
+use crate::body::escaped_line;
 use crate::cluster::history::{HistoryArgs, history};
 use crate::connections;
 use crate::exit::{Failure, quoted};
@@ -201,13 +202,28 @@ async fn list(context: &Context) -> Result<(), Failure> {
         return Ok(());
     }
     if rows.is_empty() {
-        note!(
-            "{}",
-            context.hint("no queues; create one with `quorate queue declare NAME`")
-        );
+        note!("{}", why_no_queues(context).await);
         return Ok(());
     }
     context.output.text(&list_text(&rows))
+}
+
+async fn why_no_queues(context: &Context) -> String {
+    const VHOSTS_NAMED_MAX: usize = 5;
+    let own = context.vhost.as_deref().unwrap_or("/");
+    // The hint is true without them.
+    let mut others = context.client.list_vhosts().await.unwrap_or_default();
+    others.retain(|vhost| vhost != own);
+    let create = context.hint("create one with `quorate queue declare NAME`");
+    if others.is_empty() {
+        return format!("no queues; {create}");
+    }
+    let named = Vec::from_iter(others.iter().take(VHOSTS_NAMED_MAX).map(|vhost| quoted(vhost)));
+    let more = if others.len() > named.len() { ", …" } else { "" };
+    escaped_line(&format!(
+        "no queues in vhost {own}; list those of another one with --vhost ({}{more}), or {create}",
+        named.join(", ")
+    ))
 }
 
 fn row(listed: &ListedQueue, activity: Option<&QueueActivity>) -> [String; 12] {

@@ -30,6 +30,8 @@ use crate::reason::Reason;
 use crate::traffic::Traffic;
 use crate::vhost::Vhost;
 
+const WRONG_PORT: &str = "this is not the client port of a node, which is 7400 by default";
+
 /// How long to wait for a leader of a higher term after a first one was found.
 const GRACE: Duration = Duration::from_millis(30);
 
@@ -264,12 +266,17 @@ impl Pool {
             let status = status.map_err(|status| match Failure::from_status(&status) {
                 Failure::Final(refusal) if refusal.reason == Reason::LoginRefused => refusal.into(),
                 _ if describe(&status).contains(NEEDS_TLS) => failed(NEEDS_TLS.to_owned()),
-                // The peer port has other services, and an HTTP port answers with a body that is not gRPC.
+                // The peer port has other services, an HTTP port answers with a body that is not gRPC, and the other ports do not speak HTTP/2.
                 _ if status.code() == Code::Unimplemented
-                    || status.message().contains("compression flag") =>
+                    || status.message().contains("compression flag")
+                    || describe(&status).contains("frame with invalid size") =>
                 {
-                    failed("this is not the client port of a node, which is 7400 by default".to_owned())
+                    failed(WRONG_PORT.to_owned())
                 }
+                // The connection has ended before the request was sent, which hides its error.
+                _ if describe(&status).ends_with("connection closed") => failed(format!(
+                    "connection closed; unless the node has just stopped, {WRONG_PORT}"
+                )),
                 _ if status.message().contains("status code 431") => {
                     failed("the node refuses the size of the token".to_owned())
                 }

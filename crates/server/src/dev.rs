@@ -64,6 +64,7 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Fatal> {
             70 + 10 * nodes
         ))
     })?;
+    check_free(&ports)?;
     let mut builder = args
         .engine
         .apply(Cluster::builder(nodes.into()))
@@ -180,6 +181,25 @@ fn node_count(asked: Option<u16>, data: &Path) -> Result<u16, String> {
             data.display()
         )),
         _ => Ok(asked.or(stored).unwrap_or(NODES_DEFAULT)),
+    }
+}
+
+/// Otherwise each node would fail, and print its whole log.
+fn check_free(ports: &[Ports]) -> Result<(), Fatal> {
+    let mut all = ports.iter().flat_map(|ports| {
+        let protocols = dev_ports().map(|(_, offset, _)| ports.client + offset);
+        [ports.client, ports.peer, ports.http]
+            .into_iter()
+            .chain(protocols)
+    });
+    match all.find(|port| !is_free(*port)) {
+        None => Ok(()),
+        Some(port) => Err(Fatal::new(
+            Exit::Failed,
+            format!(
+                "port {port} is in use, perhaps by another `quorate dev`; stop that, or choose another --first-port and --data"
+            ),
+        )),
     }
 }
 

@@ -1,8 +1,10 @@
 //! Error messages for mistyped commands and arguments.
 
+use std::net::TcpListener;
+
 use anyhow::{Context, Result, ensure};
 use quorate_test_cluster::Cluster;
-use quorate_tests::program::{at, run};
+use quorate_tests::program::{at, free_ports, run};
 
 use super::{REFUSED, UNREACHABLE, USAGE, one, refused, text};
 
@@ -21,6 +23,7 @@ async fn what_is_not_there_is_refused_with_a_way_on() -> Result<()> {
         "queue update nowhere --dedup-window 1m",
         "browse nowhere",
         "browse nowhere --local",
+        "delayed list nowhere",
         "schedule list nowhere",
         "message get nowhere 17-0",
         "message delete nowhere 17-0",
@@ -65,6 +68,16 @@ async fn what_is_not_there_is_refused_with_a_way_on() -> Result<()> {
         let told = refused(&cluster, line)?;
         ensure!(told["reason"] == "MESSAGE_NOT_FOUND", "{line}: {told}");
     }
+    for line in ["publish orders --body x", "publish orders --count 2"] {
+        let told = refused(&cluster, line)?;
+        ensure!(
+            text(&told["advice"])?.contains("publish --exchange orders"),
+            "{line}: {told}"
+        );
+    }
+    one(&cluster, "vhost add shop")?;
+    let empty = run(&cluster, &["queue", "list", "--vhost", "shop"])?.exits(0)?;
+    ensure!(empty.error.contains("another one with --vhost (/)"), "{empty:?}");
     // Each of many is told of by itself.
     let many = run(&cluster, &["message", "delete", "jobs", "17-0", "17-1"])?.exits(REFUSED)?;
     ensure!(
@@ -87,6 +100,20 @@ fn a_node_that_does_not_answer_is_named() -> Result<()> {
             "{line}: {told:?}"
         );
     }
+    Ok(())
+}
+
+#[test]
+fn a_second_dev_cluster_names_the_port_that_is_in_use() -> Result<()> {
+    let (first, data) = (free_ports()?, tempfile::tempdir()?);
+    let _taken = TcpListener::bind(("127.0.0.1", first + 3))?;
+    let line = format!("dev --first-port {first} --data {}", data.path().display());
+    let told = at("", &Vec::from_iter(line.split(' ')))?.exits(REFUSED)?;
+    assert_eq!(told.error.lines().count(), 1, "{told:?}");
+    assert!(
+        told.error.contains(&format!("port {} is in use", first + 3)),
+        "{told:?}"
+    );
     Ok(())
 }
 

@@ -64,3 +64,14 @@ async fn others_are_served_beside_clients_that_misbehave() -> Result<()> {
     );
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_command_at_the_port_of_another_protocol_names_the_client_port() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    for name in ["amqp", "line", "redis"] {
+        let endpoint = format!("127.0.0.1:{}", nodes.port(0, name));
+        let told = quorate_tests::program::at(&endpoint, &["queue", "list", "--timeout", "2s"])?;
+        assert!(told.error.contains("not the client port"), "{name}: {told:?}");
+    }
+    Ok(())
+}

@@ -21,7 +21,7 @@ const ANSWER_BYTES_MAX: u64 = 64;
 
 #[derive(Debug, Args)]
 pub(super) struct RecoverArgs {
-    /// Ids, names or addresses of all members that do not answer, separated by commas; they are removed permanently
+    /// Ids, names, hosts or addresses of all members that do not answer, separated by commas; they are removed permanently
     #[arg(long, value_name = "NODE,…")]
     lost: Vec<String>,
     /// Print the plan and what may be lost, and change nothing

@@ -265,7 +265,8 @@ impl Report {
         let [vhost, queue, kind] = ["VHOST", "QUEUE", "TYPE"].map(|name| (name, Align::Left));
         let [before, moved, there, here] =
             ["BEFORE", "MOVED", "ON RABBITMQ", "ON QUORATE"].map(|name| (name, Align::Right));
-        let rows = self.rows.iter().map(|it| {
+        let (idle, shown): (Vec<&Row>, Vec<&Row>) = self.rows.iter().partition(|row| row.is_idle());
+        let rows = shown.iter().map(|it| {
             let [vhost, queue, kind] = names(it);
             let [before, moved, there, here] = [
                 it.on_rabbitmq_before,
@@ -278,18 +279,30 @@ impl Report {
         });
         let left = count(self.rows.iter().map(|it| it.on_rabbitmq).sum());
         let mut text = match self.is_dry_run {
-            _ if self.rows.is_empty() => String::new(),
+            _ if shown.is_empty() => String::new(),
             true => {
-                let rows =
-                    Vec::from_iter(rows.map(|[vhost, queue, kind, before, ..]| [vhost, queue, kind, before]));
-                table([vhost, queue, kind, there], &rows) + &format!("\nmessages on RabbitMQ: {left}\n")
+                let rows = rows.map(|[vhost, queue, kind, before, ..]| [vhost, queue, kind, before]);
+                table([vhost, queue, kind, there], &Vec::from_iter(rows)) + "\n"
             }
             false => {
-                let total = messages(self.rows.iter().map(|it| it.moved).sum());
                 table(
                     [vhost, queue, kind, before, moved, there, here],
                     &Vec::from_iter(rows),
-                ) + &format!("\nmoved {total}; left on RabbitMQ: {left}\n")
+                ) + "\n"
+            }
+        };
+        if !idle.is_empty() {
+            text += &format!(
+                "empty queues on RabbitMQ, which only --json lists: {}\n",
+                idle.len()
+            );
+        }
+        text += &match self.is_dry_run {
+            _ if self.rows.is_empty() => String::new(),
+            true => format!("messages on RabbitMQ: {left}\n"),
+            false => {
+                let total = messages(self.rows.iter().map(|it| it.moved).sum());
+                format!("moved {total}; left on RabbitMQ: {left}\n")
             }
         };
         let notes = if self.is_dry_run { &self.notes[..] } else { &[] };
@@ -316,6 +329,11 @@ impl Row {
             on_quorate,
             offsets: None,
         }
+    }
+
+    /// It is known to have had no message on RabbitMQ during the run.
+    fn is_idle(&self) -> bool {
+        (self.on_rabbitmq_before, self.moved, self.on_rabbitmq) == (Some(0), 0, Some(0))
     }
 
     /// The messages of a queue here, unless a partition did not answer.

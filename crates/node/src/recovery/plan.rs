@@ -130,13 +130,17 @@ impl ClusterRecovery<'_> {
 /// The operator must give up exactly the members that do not answer, because any of them may have the latest log.
 fn check_lost(members: &[MemberStatus], root: &RunningLogs, lost: &[String]) -> Result<(), BrokerError> {
     let is_named = |it: &MemberStatus| {
-        let names = [
-            &it.node_id.0.to_string(),
-            &it.name,
-            &it.client_address,
-            &it.peer_address,
-        ];
-        names.into_iter().any(|name| lost.contains(name))
+        let (id, addresses) = (it.node_id.0.to_string(), [&it.client_address, &it.peer_address]);
+        let hosts = addresses
+            .into_iter()
+            .filter_map(|address| Some(address.rsplit_once(':')?.0));
+        let hosts = hosts.flat_map(|host| [host, host.trim_matches(['[', ']'])]);
+        let mut names = [&id, &it.name]
+            .into_iter()
+            .chain(addresses)
+            .map(String::as_str)
+            .chain(hosts);
+        names.any(|name| lost.iter().any(|given| given == name))
     };
     let (running, silent): (Vec<_>, Vec<_>) = members.iter().partition(|it| root.0.contains_key(&it.node_id));
     // A lost node and a survivor may have one name.
