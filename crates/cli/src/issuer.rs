@@ -2,23 +2,19 @@
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use quorate_client::{IssuerInfo, IssuerSettings, TokenRights};
-use serde_json::json;
+use quorate_client::{IssuerSettings, KEY_FETCH_TIMEOUT, TokenRights};
+use quorate_json::{ClaimMapped, IssuerRemoved, IssuerSet};
 
 use crate::exit::{Class, Failure};
+use crate::input;
 use crate::options::{Context, Options};
 use crate::table::Align;
 use crate::timestamp::timestamp_text;
-use crate::{input, json};
 
 /// Of a key or a token. It is far above the broker's limits.
 const FILE_BYTES_MAX: usize = 512 << 10;
-
-/// For a call that may wait for a fetch of the keys, which a node does for up to 25 s.
-const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 const ADD_EXAMPLES: &str = "Examples:
   quorate issuer add corp --url https://id.example.com --audience rabbitmq
@@ -145,35 +141,38 @@ pub(crate) async fn run(args: IssuerArgs, context: &Context) -> Result<(), Failu
         IssuerCommand::List => return list(context).await,
         IssuerCommand::Explain { file } => return explain(&file, context).await,
         IssuerCommand::Remove { name } => {
-            let commit = client.delete_issuer(&name).await?;
-            return output.show(
-                || json::with_commit(json!({ "issuer": name }), &commit),
-                || format!("issuer {name} removed\n"),
-            );
+            let position = client.delete_issuer(&name).await?;
+            let removed = IssuerRemoved {
+                position,
+                issuer: name,
+            };
+            return output.show(|| &removed, || format!("issuer {} removed\n", removed.issuer));
         }
         IssuerCommand::Map { claim, stored_user } => (claim, Some(stored_user)),
         IssuerCommand::Unmap(claim) => (claim, None),
     };
     let (claim, value) = claim;
-    let commit = client
+    let position = client
         .map_issuer_claim(&name, &claim, &value, user.as_deref())
         .await?;
+    let text = match &user {
+        Some(user) => format!("tokens of {name} with {claim}={value} log in as {user}\n"),
+        None => format!("mapping of {claim}={value} removed from {name}\n"),
+    };
     output.show(
-        || {
-            json::with_commit(
-                json!({ "issuer": name, "claim": claim, "value": value, "user": user }),
-                &commit,
-            )
+        || ClaimMapped {
+            position,
+            issuer: name,
+            claim,
+            value,
+            user,
         },
-        || match &user {
-            Some(user) => format!("tokens of {name} with {claim}={value} log in as {user}\n"),
-            None => format!("mapping of {claim}={value} removed from {name}\n"),
-        },
+        || text,
     )
 }
 
 async fn add(args: AddArgs, context: &Context) -> Result<(), Failure> {
-    let (client, output) = (context.patient_client(FETCH_TIMEOUT), &context.output);
+    let (client, output) = (context.patient_client(KEY_FETCH_TIMEOUT), &context.output);
     let needs_fetch = args.keys.is_empty();
     let mut settings = IssuerSettings::default();
     for (id, file) in args.keys {
@@ -208,9 +207,7 @@ async fn add(args: AddArgs, context: &Context) -> Result<(), Failure> {
     settings.dashboard_parameters = args.dashboard_parameters.into_iter().collect();
     let name = args.name;
     let commit = client.set_issuer(&name, settings, args.replace).await?;
-    // The issuer is stored, which the error of a failed read would deny.
-    let issuers = client.list_issuers().await.unwrap_or_default();
-    let issuer = issuers.into_iter().find(|issuer| issuer.name == name);
+    let set = IssuerSet::read(&client, commit, name.clone()).await;
     if client
         .describe_access()
         .await
@@ -220,29 +217,19 @@ async fn add(args: AddArgs, context: &Context) -> Result<(), Failure> {
             "authentication is not enabled, so every client may still do everything; see `quorate auth enable`"
         );
     }
-    output.show(
-        || {
-            let keys = issuer.as_ref().map(|it| &it.key_ids);
-            let error = issuer.as_ref().and_then(|it| it.fetch_error.as_ref());
-            json::with_commit(
-                json!({ "issuer": name, "key_ids": keys, "fetch_error": error }),
-                &commit,
-            )
-        },
-        || {
-            format!(
-                "issuer {name} set; keys: {}\n",
-                issuer.as_ref().map_or("unknown".to_owned(), keys_text)
-            )
-        },
-    )?;
-    let (class, problem) = match issuer {
+    let keys = set
+        .key_ids
+        .as_ref()
+        .map(|ids| keys_text(ids, set.fetch_error.as_deref()));
+    let keys = keys.as_deref().unwrap_or("unknown");
+    output.show(|| &set, || format!("issuer {name} set; keys: {keys}\n"))?;
+    let (class, problem) = match set.key_ids {
         _ if !needs_fetch => return Ok(()),
         None => (
             Class::Unknown,
             "its keys are unknown; see `quorate issuer list`".to_owned(),
         ),
-        Some(issuer) => match (issuer.fetch_error, issuer.key_ids.is_empty()) {
+        Some(key_ids) => match (set.fetch_error, key_ids.is_empty()) {
             (None, false) => return Ok(()),
             (Some(why), false) => (Class::Refused, format!("it has only its earlier keys: {why}")),
             (why, true) => {
@@ -273,7 +260,7 @@ async fn list(Context { client, output, .. }: &Context) -> Result<(), Failure> {
             issuer.name.clone(),
             url.clone(),
             audience.clone(),
-            keys_text(issuer),
+            keys_text(&issuer.key_ids, issuer.fetch_error.as_deref()),
         ]
     })?;
     if let Some(issuer) = issuers.iter().find(|it| it.excludes_stored_logins) {
@@ -300,9 +287,9 @@ async fn list(Context { client, output, .. }: &Context) -> Result<(), Failure> {
     output.list(&rows, Clone::clone, columns, Clone::clone)
 }
 
-fn keys_text(issuer: &IssuerInfo) -> String {
-    let count = issuer.key_ids.len();
-    match &issuer.fetch_error {
+fn keys_text(key_ids: &[String], fetch_error: Option<&str>) -> String {
+    let count = key_ids.len();
+    match fetch_error {
         Some(error) => format!("{count}, and the last fetch failed: {error}"),
         None if count == 0 => "0, because the provider has not answered yet".to_owned(),
         None => count.to_string(),
@@ -310,7 +297,7 @@ fn keys_text(issuer: &IssuerInfo) -> String {
 }
 
 async fn explain(file: &Path, context: &Context) -> Result<(), Failure> {
-    let (client, output) = (context.patient_client(FETCH_TIMEOUT), &context.output);
+    let (client, output) = (context.patient_client(KEY_FETCH_TIMEOUT), &context.output);
     // The error of a missing file would quote the token.
     if file.to_string_lossy().starts_with("eyJ") && !file.exists() {
         return Err(Failure::Usage(
@@ -334,15 +321,7 @@ async fn explain(file: &Path, context: &Context) -> Result<(), Failure> {
         class: Class::Refused,
         message: format!("the token is refused: {why}"),
     })?;
-    output.show(
-        || {
-            json!({
-                "issuer": token.issuer, "user": token.user, "mapping": token.mapping, "expires_at_ms": token.expires_at_ms,
-                "role": token.role.as_str(), "tags": token.tags, "rules": token.rules, "ignored_scopes": token.ignored_scopes,
-            })
-        },
-        || summary(&token),
-    )?;
+    output.show(|| &token, || summary(&token))?;
     if output.is_json() || token.rules.is_empty() {
         return Ok(());
     }

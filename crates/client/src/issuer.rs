@@ -1,6 +1,7 @@
 //! Identity providers, whose tokens log in. These calls need the role `admin`, and machine version 5.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use quorate_proto::v1;
 
@@ -9,9 +10,16 @@ use crate::client::Client;
 use crate::error::Result;
 use crate::message::{Commit, commit};
 
+/// A timeout for the calls that may wait for a fetch of an issuer's keys, which a node does for up to 25 s.
+pub const KEY_FETCH_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// How the tokens of an identity provider are verified and read. An empty text is not set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "json", derive(serde::Serialize))]
+#[cfg_attr(
+    feature = "json",
+    derive(serde::Serialize, serde::Deserialize, utoipa::ToSchema),
+    serde(default)
+)]
 #[non_exhaustive]
 pub struct IssuerSettings {
     /// The claim `iss` of its tokens, and the base of OpenID Connect discovery. HTTPS only.
@@ -23,7 +31,10 @@ pub struct IssuerSettings {
     /// A file on each node with a token of this issuer, which is sent with a fetch.
     pub bearer_file: String,
     /// Public keys or certificates in PEM, by their `kid`, in addition to the fetched keys. A listing has them empty.
-    #[cfg_attr(feature = "json", serde(skip))]
+    #[cfg_attr(
+        feature = "json",
+        serde(skip_serializing_if = "crate::json::is_always_omitted")
+    )]
     pub keys: BTreeMap<String, String>,
     /// The id of the key for a token that names none. Without it, all keys are tried.
     pub default_key: String,
@@ -51,7 +62,7 @@ pub struct IssuerSettings {
 
 /// An identity provider.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "json", derive(serde::Serialize))]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct IssuerInfo {
     /// Its name.
@@ -71,7 +82,7 @@ pub struct IssuerInfo {
 
 /// A token whose claim has this value, or is a list with it, logs in as a stored user.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "json", derive(serde::Serialize))]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct IssuerMapping {
     /// Dots lead into nested claims.
@@ -84,6 +95,7 @@ pub struct IssuerMapping {
 
 /// What a valid token may do.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct TokenRights {
     /// The issuer that has signed it.
@@ -94,7 +106,8 @@ pub struct TokenRights {
     pub mapping: Option<IssuerMapping>,
     /// In milliseconds since the Unix epoch.
     pub expires_at_ms: u64,
-    /// Its role.
+    /// `user`, `monitor` or `admin`.
+    #[cfg_attr(feature = "json", serde(serialize_with = "crate::json::role"), schema(value_type = String))]
     pub role: Role,
     /// RabbitMQ's tags.
     pub tags: Vec<String>,
@@ -106,7 +119,7 @@ pub struct TokenRights {
 
 /// One permission of a token. The patterns of a scope have `*` for any text.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "json", derive(serde::Serialize))]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct TokenRule {
     /// `configure`, `write` or `read`.

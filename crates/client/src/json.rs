@@ -40,6 +40,19 @@ pub(crate) fn state<S: Serializer>(state: &crate::MessageState, to: S) -> Result
     state.as_str().serialize(to)
 }
 
+#[allow(
+    clippy::trivially_copy_pass_by_ref,
+    reason = "serde passes a reference to the field"
+)]
+pub(crate) fn role<S: Serializer>(role: &crate::Role, to: S) -> Result<S::Ok, S::Error> {
+    role.as_str().serialize(to)
+}
+
+/// For a field that only requests have. With `skip_serializing`, the schema would lack it.
+pub(crate) fn is_always_omitted<T>(_: &T) -> bool {
+    true
+}
+
 pub(crate) fn id<S: Serializer>(id: &impl ToString, to: S) -> Result<S::Ok, S::Error> {
     id.to_string().serialize(to)
 }

@@ -195,7 +195,7 @@ pub use exchange::{
 pub use explain::{Explanation, Obstacle};
 pub use filter::MessageFilter;
 pub use import::ImportedMessage;
-pub use issuer::{IssuerInfo, IssuerMapping, IssuerSettings, TokenRights, TokenRule};
+pub use issuer::{IssuerInfo, IssuerMapping, IssuerSettings, KEY_FETCH_TIMEOUT, TokenRights, TokenRule};
 pub use lease::Lease;
 pub use message::{Commit, Duplicate, Message, PUBLISH_BYTES_MAX, PUBLISH_MESSAGES_MAX, Published};
 pub use operate::{OPERATE_MAX, OperateResponse, OperateResult, Schedule};

@@ -15,8 +15,10 @@ use quorate_node::types::{ConsumerId, Role, Secret};
 use quorate_node::wait;
 use quorate_node::{BrokerError, Class, Reason};
 use serde::de::DeserializeOwned;
+use serde::de::value::MapDeserializer;
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value, json};
+use serde_json::value::RawValue;
+use serde_json::{Value, json};
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 
 use crate::api::consume::{Action, Settle, Subscription, delivery};
@@ -31,6 +33,9 @@ const SUBSCRIPTIONS_MAX: usize = 100;
 const RECHECK_EVERY: Duration = Duration::from_secs(1);
 /// How long a socket that ends waits for the release of its leases.
 const RELEASE_WITHIN: Duration = Duration::from_secs(2);
+
+/// The fields of a request as they are written, so that a JSON body keeps its numbers and its order.
+type Fields<'a> = BTreeMap<String, &'a RawValue>;
 
 struct Connection {
     visitor: Visitor,
@@ -172,15 +177,12 @@ impl Connection {
         let parse = async {
             let charge = account.reserve_decoded(Decoding::json(request)?).await?;
             let not_an_object = |error| Problem::invalid(format_args!("a request is a JSON object: {error}"));
-            let fields = serde_json::from_slice::<Map<String, Value>>(request).map_err(not_an_object)?;
-            Ok((fields, charge))
+            let mut fields = serde_json::from_slice::<Fields<'_>>(request).map_err(not_an_object)?;
+            let id = fields.remove("id").map(Value::deserialize).transpose();
+            Ok((id.map_err(not_an_object)?, fields, charge))
         };
         let (id, result, charge) = match parse.await {
-            Ok((mut fields, charge)) => (
-                fields.remove("id"),
-                Box::pin(self.execute(fields)).await,
-                Some(charge),
-            ),
+            Ok((id, fields, charge)) => (id, Box::pin(self.execute(fields)).await, Some(charge)),
             Err(problem) => (None, Err(problem), None),
         };
         let mut answer = match result {
@@ -191,7 +193,7 @@ impl Connection {
         (answer, charge)
     }
 
-    async fn execute(&mut self, mut fields: Map<String, Value>) -> Result<Value> {
+    async fn execute(&mut self, mut fields: Fields<'_>) -> Result<Value> {
         let op = text(&mut fields, "op")?;
         if op == "login" {
             return self.log_in(parse(fields)?).await.map(|()| json!({}));
@@ -287,15 +289,15 @@ impl Connection {
     }
 }
 
-fn text(fields: &mut Map<String, Value>, name: &str) -> Result<String> {
-    match fields.remove(name) {
-        Some(Value::String(text)) => Ok(text),
+fn text(fields: &mut Fields<'_>, name: &str) -> Result<String> {
+    match fields.remove(name).map(String::deserialize) {
+        Some(Ok(text)) => Ok(text),
         _ => Err(Problem::invalid(format_args!(
             "the request needs a string {name:?}"
         ))),
     }
 }
 
-fn parse<T: DeserializeOwned>(fields: Map<String, Value>) -> Result<T> {
-    input::parse(Value::from(fields), "the request", None)
+fn parse<T: DeserializeOwned>(fields: Fields<'_>) -> Result<T> {
+    input::parse(MapDeserializer::new(fields.into_iter()), "the request", None)
 }

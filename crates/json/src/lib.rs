@@ -21,6 +21,7 @@
 //! | `policies` | policies, and the sources of settings |
 //! | `schedules` | schedules and their occurrences |
 //! | `access` | users, permissions, tokens and quotas |
+//! | `issuers` | changes to identity providers |
 
 use std::time::Duration;
 
@@ -33,6 +34,7 @@ mod cluster;
 mod connections;
 mod definitions;
 mod exchanges;
+mod issuers;
 pub mod messages;
 pub mod monitoring;
 mod outcome;
@@ -49,6 +51,7 @@ pub use cluster::*;
 pub use connections::*;
 pub use definitions::*;
 pub use exchanges::*;
+pub use issuers::*;
 pub use messages::{delivery, published, settlement};
 pub use outcome::*;
 pub use placements::*;

@@ -20,6 +20,12 @@ impl Rate {
     pub fn per_second(self) -> f64 {
         f64::from(self.count) / self.period.as_secs_f64()
     }
+
+    /// Returns how long this many messages take.
+    #[must_use]
+    pub fn time_for(self, messages: u64) -> Duration {
+        Duration::try_from_secs_f64(messages as f64 / self.per_second()).unwrap_or(Duration::MAX)
+    }
 }
 
 impl FromStr for Rate {

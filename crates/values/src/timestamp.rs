@@ -10,6 +10,12 @@ use jiff::tz::Offset;
 /// Numbers that are Unix seconds: the years 2001 to 5138. As milliseconds they would be before March 1973.
 const SECONDS: Range<u64> = 1_000_000_000..100_000_000_000;
 
+/// Whether a number that stands for a time is Unix seconds, and not milliseconds.
+#[must_use]
+pub fn is_unix_seconds(number: u64) -> bool {
+    SECONDS.contains(&number)
+}
+
 /// Parses a point in time into milliseconds since the Unix epoch: RFC 3339 with any form of offset, RFC 2822, the plain
 /// output of `date -u`, or a number of Unix seconds or milliseconds.
 ///
@@ -19,7 +25,7 @@ const SECONDS: Range<u64> = 1_000_000_000..100_000_000_000;
 pub fn timestamp_ms(text: &str) -> Result<u64, String> {
     let text = text.trim();
     if let Ok(number) = text.parse::<u64>() {
-        return Ok(if SECONDS.contains(&number) {
+        return Ok(if is_unix_seconds(number) {
             number * 1_000
         } else {
             number
@@ -52,7 +58,7 @@ fn has_known_zone(text: &str) -> bool {
 fn unix_seconds_ms(text: &str) -> Option<i64> {
     let seconds: f64 = text.strip_prefix('@').unwrap_or(text).parse().ok()?;
     let is_marked = text.starts_with('@') && seconds.is_finite();
-    (is_marked || SECONDS.contains(&(seconds as u64))).then(|| (seconds * 1_000.0).round() as i64)
+    (is_marked || is_unix_seconds(seconds as u64)).then(|| (seconds * 1_000.0).round() as i64)
 }
 
 #[cfg(test)]

@@ -33,7 +33,7 @@ const CLASSES: [(Class, &str); 5] = [
     (
         Class::Admin,
         "definitions user permissions /vhost limits /api/parameters PUT_/api/global DELETE_/api/global cluster rebalance \
-         placement shards tokens /auth quotas Vhost User Permissions Token Quota Auth Access Definitions Node Leader Snapshot \
+         placement shards tokens /auth quotas issuers explain-token Vhost User Permissions Token Quota Auth Access Definitions Node Leader Snapshot \
          Backup Placement Rebalance Shard MoveQueues CancelMove Standby Voters RecoverCluster ListForks Issuer",
     ),
 ];
@@ -80,7 +80,7 @@ async fn every_route_checks_role_size_and_depth_and_audits_a_refusal_once() -> R
             let line = route.replace(' ', "_") + "$";
             words.split(' ').any(|word| line.contains(word))
         };
-        let is_read = has_any("GET_ /List /Get /Describe /ExplainToken");
+        let is_read = has_any("GET_ /List /Get /Describe /ExplainToken /explain-token");
         let class = CLASSES.iter().find(|(_, words)| has_any(words));
         let class = match class.map_or(Class::Plain, |(class, _)| *class) {
             Class::Messages => continue,

@@ -76,6 +76,10 @@ async fn every_operation_refuses_unknown_input_and_describes_its_answer() -> Res
             Some(body) => bodies_with_a_surprise(&document, &body["content"]["application/json"]["schema"]),
             None => vec![json!({ "surprise": 1 })],
         };
+        let request = match request.ends_with("/mappings") {
+            true => request + "?claim=a&value=b",
+            false => request,
+        };
         for body in bodies {
             assert_refused(&nodes, &request, &body.to_string(), "`surprise`").await?;
         }
@@ -129,7 +133,7 @@ async fn a_misplaced_option_changes_nothing_and_the_error_says_where_it_belongs(
             r#"{"token":"t","delay_ms":5}"#,
             "only for nack",
         ),
-        ("POST /api/v1/publish", r#"{"headers":{"n":1}}"#, "headers.n: "),
+        ("POST /api/v1/publish", r#"{"headers":{"n":[1]}}"#, "headers.n: "),
         (
             "POST /api/v1/publish",
             r#"{"queue":"a","ttl_ms":1,"messages":[]}"#,
@@ -219,12 +223,16 @@ async fn a_vhost_is_refused_only_where_an_operation_would_act_on_more() -> Resul
     assert_eq!(
         refusing,
         [
+            "DELETE /api/v1/issuers/x",
+            "DELETE /api/v1/issuers/x/mappings",
             "DELETE /api/v1/placement-move",
             "DELETE /api/v1/users/x",
             "GET /api/v1/definitions",
             "POST /api/v1/definitions",
             "POST /api/v1/shards/x/recover",
             "PUT /api/v1/auth",
+            "PUT /api/v1/issuers/x",
+            "PUT /api/v1/issuers/x/mappings",
             "PUT /api/v1/users/x/quota",
         ]
     );

@@ -159,3 +159,71 @@ async fn every_route_copies_the_trace_context_into_a_message_without_its_own() -
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_json_body_and_numbers_are_published_as_they_are_written() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    call(&nodes, "PUT /api/v1/queues/a", json!({})).await?;
+    let body = r#"{"z": 1.10, "a": [123456789012345678901234567890]}"#;
+    let request = format!(
+        r#"{{"queue": "a", "body": {body}, "headers": {{"n": 1.50, "b": true, "s": "\u00e9"}}, "group": 7, "dedup_id": 8}}"#
+    );
+    assert_eq!(nodes.http(0, "POST /api/v1/publish", request).await?.status, 201);
+    let delivery = lease(&nodes, "a").await?;
+    assert_eq!(
+        (&delivery["body"], &delivery["group"]),
+        (&json!(body), &json!("7"))
+    );
+    assert_eq!(delivery["headers"], json!({ "n": "1.50", "b": "true", "s": "é" }));
+
+    let mut socket = nodes.websocket(0).await?;
+    let again = json!({ "op": "publish", "queue": "a", "body": "", "dedup_id": "8" });
+    assert_eq!(socket.ask(again).await?["result"]["duplicates"][0]["place"], 0);
+    socket
+        .ask(json!({ "op": "publish", "queue": "a", "body": [1] }))
+        .await?;
+    assert_eq!(lease(&nodes, "a").await?["body"], "[1]");
+
+    for (field, value) in [
+        ("group", json!({})),
+        ("headers", json!({ "a": null })),
+        ("body", Value::Null),
+    ] {
+        let mut request = json!({ "queue": "a", "body": "" });
+        request[field] = value;
+        let problem = nodes
+            .http(0, "POST /api/v1/publish", request.to_string())
+            .await?
+            .json;
+        assert!(
+            problem["status"] == 400 && problem["detail"].to_string().contains(field),
+            "{problem}"
+        );
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_delivery_time_in_seconds_is_refused() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    call(&nodes, "PUT /api/v1/queues/a", json!({})).await?;
+    for (request, body) in [
+        ("POST /topics/a?deliver_at_ms=1900000000", ""),
+        (
+            "POST /api/v1/publish",
+            r#"{"queue": "a", "body": "", "deliver_at_ms": 1900000000}"#,
+        ),
+        (
+            "POST /api/v1/queues/a/reschedule-messages",
+            r#"{"dedup_ids": ["x"], "deliver_at_ms": 1900000000}"#,
+        ),
+    ] {
+        let problem = nodes.http(0, request, body).await?.json;
+        assert!(
+            problem["detail"].to_string().contains("such as 1900000000000"),
+            "{problem}"
+        );
+    }
+    assert_eq!(lease(&nodes, "a").await?, Value::Null);
+    Ok(())
+}

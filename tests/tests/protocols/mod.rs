@@ -9,6 +9,7 @@ mod definitions;
 mod first_step;
 mod http;
 mod http_input;
+mod http_issuers;
 mod http_publish;
 mod line;
 mod listings;

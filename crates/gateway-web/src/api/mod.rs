@@ -16,6 +16,8 @@
 //! | `cluster` | nodes, vhosts and connections |
 //! | `placements` | placements, moves of queues, rebalancing and the recovery of shards |
 //! | `access`, `permissions`, `quotas` | users and tokens, and what they may do |
+//! | `issuers` | identity providers, whose tokens log in |
+//! | `fields` | fields that take several types of JSON |
 //! | `kinds` | the kind of each operation, for the first step of a request |
 //! | `document`, `typed` | the OpenAPI document, and the schemas of its answers |
 
@@ -25,6 +27,8 @@ pub(crate) mod consume;
 mod document;
 mod event_stream;
 mod exchanges;
+mod fields;
+mod issuers;
 pub(crate) mod kinds;
 mod messages;
 pub(crate) mod new_message;
@@ -96,6 +100,7 @@ pub(crate) fn router(web: &Arc<Web>) -> Router<Arc<Web>> {
         ),
         ("placements", "Placements and their shards.", placements::routes()),
         ("users", "Users and API tokens.", access::routes()),
+        ("issuers", "Identity providers.", issuers::routes()),
         ("permissions", "What users may do.", permissions::routes()),
         ("quotas", "Limits of users and vhosts.", quotas::routes()),
     ];

@@ -15,6 +15,7 @@ use quorate_rabbitmq::message::set_properties;
 use serde::Deserialize;
 use utoipa::ToSchema;
 
+use super::fields;
 use crate::caller::Messenger;
 use crate::input::{With as _, duration};
 use crate::problem::{Problem, Result};
@@ -64,26 +65,30 @@ macro_rules! message_types {
 message_types! {
     /// The key that an exchange compares with its bindings.
     routing_key: Option<String>,
-    /// The body as text. JSON has to be encoded as a string.
+    /// The body as text. Any other JSON value is published as it is written.
+    #[serde(default, deserialize_with = "fields::body")]
     body: Option<String>,
     /// The body in base64.
     body_base64: Option<String>,
-    /// Headers with text values. Those of other types go into `properties.headers`.
-    #[serde(default)]
+    /// Headers with text values. A number or a boolean becomes its text. Typed ones go into `properties.headers`.
+    #[serde(default, deserialize_with = "fields::headers")]
     headers: BTreeMap<String, String>,
     /// AMQP properties, such as `content_type` and `correlation_id`.
     properties: Option<Properties>,
     /// It becomes ready after this long.
     delay_ms: Option<u64>,
     /// It becomes ready at this time.
+    #[serde(default, deserialize_with = "fields::time_ms")]
     deliver_at_ms: Option<u64>,
     /// It expires after this long; the queue's TTL if not given.
     ttl_ms: Option<u64>,
     /// 0 to 9. Higher ones are leased first.
     priority: Option<u32>,
     /// The messages of a group are leased one at a time, in order.
+    #[serde(default, deserialize_with = "fields::label")]
     group: Option<String>,
     /// A later message with this id is dropped as a duplicate, within the dedup window.
+    #[serde(default, deserialize_with = "fields::label")]
     dedup_id: Option<String>,
 }
 

@@ -6,12 +6,13 @@ use axum::Json;
 use axum::extract::{Path, State};
 use quorate_client::{OperateResponse, Redrive, Schedule, Selector};
 use quorate_json::{Operated, Undone};
+use quorate_values::Rate;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::filter::Filter;
 use crate::Web;
-use crate::api::{Answer, Routes, routes};
+use crate::api::{Answer, Routes, fields, routes};
 use crate::caller::Caller;
 use crate::input::{Input, With as _, duration};
 use crate::problem::Problem;
@@ -51,6 +52,7 @@ struct MessagesToReschedule {
     dedup_ids: Vec<String>,
     /// Without this and `deliver_at_ms`, they are ready at once.
     delay_ms: Option<u64>,
+    #[serde(default, deserialize_with = "fields::time_ms")]
     deliver_at_ms: Option<u64>,
 }
 
@@ -62,8 +64,10 @@ struct RedriveInput {
     to: Option<String>,
     /// Most messages.
     max: Option<u64>,
-    /// Messages per second.
-    rate: Option<u32>,
+    /// Messages per second. A text such as `10/min` is accepted too.
+    #[serde(default, deserialize_with = "fields::rate")]
+    #[schema(value_type = Option<u32>)]
+    rate: Option<Rate>,
     /// The `redrive` of the part before. One undo then covers all parts.
     continues: Option<u64>,
     /// The `next` of the part before.
@@ -181,7 +185,9 @@ async fn redrive(
         .filter(filter.checked()?.into())
         .with(input.to, Redrive::to)
         .with(input.max, Redrive::max)
-        .with(input.rate, Redrive::rate);
+        .with(input.rate, |redrive, rate| {
+            redrive.rate_per(rate.count, rate.period)
+        });
     let call = match (input.continues, input.from) {
         (None, None) => call,
         (Some(redrive), Some(from)) => call.resume(redrive, from),

@@ -1,20 +1,24 @@
 //! Replays the messages of a history or a stream, one step in each request.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
-use axum::extract::Path;
+use axum::extract::{Path, State};
 use axum::http::HeaderMap;
 use futures_util::StreamExt as _;
 use quorate_client::{Error, Replay, Replayed};
+use quorate_node::wait;
+use quorate_values::Rate;
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 use utoipa::ToSchema;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::filter::Filter;
+use crate::Web;
 use crate::api::publish::idempotency_key;
-use crate::api::{Answer, Routes, routes};
+use crate::api::{Answer, Routes, fields, routes};
 use crate::caller::Caller;
 use crate::input::{Input, With as _};
 use crate::problem::Problem;
@@ -30,8 +34,10 @@ struct ReplayInput {
     to: Option<String>,
     /// Most messages of this step.
     max: Option<u64>,
-    /// Messages per second.
-    rate: Option<u32>,
+    /// Messages per second. A text such as `10/min` is accepted too.
+    #[serde(default, deserialize_with = "fields::rate")]
+    #[schema(value_type = Option<u32>)]
+    rate: Option<Rate>,
     /// Only count.
     #[serde(default)]
     dry_run: bool,
@@ -60,6 +66,7 @@ pub(super) fn routes() -> Routes {
     params(("Idempotency-Key" = Option<String>, Header, description = "A repeated step with the same key and cursor publishes nothing twice.")),
 )]
 async fn replay(
+    State(web): State<Arc<Web>>,
     Caller(client): Caller,
     Path(queue): Path<String>,
     headers: HeaderMap,
@@ -67,7 +74,6 @@ async fn replay(
 ) -> Answer<ReplayStep> {
     for (field, is_empty) in [
         ("max", input.max == Some(0)),
-        ("rate", input.rate == Some(0)),
         ("to", input.to.as_deref() == Some("")),
         ("cursor", input.cursor.as_deref() == Some("")),
     ] {
@@ -84,16 +90,20 @@ async fn replay(
         .filter(input.filter.unwrap_or_default().checked()?.into())
         .with(input.to, Replay::to)
         .with(input.max, Replay::max)
-        .with(input.rate, Replay::rate)
+        .with(input.rate, |replay, rate| {
+            replay.rate_per(rate.count, rate.period)
+        })
         .with(input.cursor, Replay::resume)
         .with(key, Replay::idempotency_key)
         .with_flag(input.dry_run, Replay::dry_run)
         .progress();
+    let rate = input.rate.filter(|_| !input.dry_run);
+    let time_for = |messages| rate.map_or(Duration::ZERO, |rate| rate.time_for(messages));
     let mut done = Replayed::default();
     while let Some(so_far) = progress.next().await {
         done = so_far;
         // The caller gets a cursor before anything is published.
-        if is_first || start.elapsed() >= STEP_WITHIN {
+        if is_first || start.elapsed().max(time_for(done.replayed)) >= STEP_WITHIN {
             break;
         }
     }
@@ -101,8 +111,12 @@ async fn replay(
         return Err(error.into());
     }
     // The next step sends its first batch at once.
-    if let Some(rate) = input.rate.filter(|_| !input.dry_run && done.cursor.is_some()) {
-        sleep_until(start + Duration::from_millis(done.replayed * 1_000 / u64::from(rate))).await;
+    if done.cursor.is_some() {
+        wait::at_most(
+            time_for(done.replayed).saturating_sub(start.elapsed()),
+            web.stopping(),
+        )
+        .await;
     }
     Ok(Json(ReplayStep {
         done: (&done).into(),

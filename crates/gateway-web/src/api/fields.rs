@@ -1,0 +1,72 @@
+//! Fields of a request that people write in several ways. Their schemas name the plain one, so that generated clients keep their types.
+
+use std::collections::BTreeMap;
+
+use quorate_values::{Rate, is_unix_seconds};
+use serde::de::Error;
+use serde::{Deserialize, Deserializer};
+use serde_json::value::RawValue;
+
+/// The text of a string, or any other value exactly as it is written.
+struct Text(String);
+
+/// A [`Text`] that is no object, list or null.
+struct Scalar(String);
+
+/// Any JSON value.
+pub(super) fn body<'de, D: Deserializer<'de>>(from: D) -> Result<Option<String>, D::Error> {
+    Ok(Option::deserialize(from)?.map(|Text(text)| text))
+}
+
+/// A string, a number or a boolean.
+pub(super) fn label<'de, D: Deserializer<'de>>(from: D) -> Result<Option<String>, D::Error> {
+    Ok(Option::deserialize(from)?.map(|Scalar(text)| text))
+}
+
+/// An object of [labels](label).
+pub(super) fn headers<'de, D: Deserializer<'de>>(from: D) -> Result<BTreeMap<String, String>, D::Error> {
+    let headers = BTreeMap::<String, Scalar>::deserialize(from)?.into_iter();
+    Ok(headers.map(|(name, Scalar(text))| (name, text)).collect())
+}
+
+/// Messages per second, or a text such as `10/min`.
+pub(super) fn rate<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Rate>, D::Error> {
+    label(from)?
+        .map(|text| text.parse().map_err(Error::custom))
+        .transpose()
+}
+
+/// Milliseconds since 1970. A time in seconds would lie in the past, and so deliver a message at once.
+pub(super) fn time_ms<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
+    match Option::deserialize(from)? {
+        Some(time) if is_unix_seconds(time) => Err(Error::custom(format_args!(
+            "{time} looks like seconds; give milliseconds since 1970, such as {time}000"
+        ))),
+        time => Ok(time),
+    }
+}
+
+impl Text {
+    fn of<E: Error>(value: &RawValue) -> Result<Self, E> {
+        match value.get() {
+            string if string.starts_with('"') => serde_json::from_str(string).map(Self).map_err(E::custom),
+            other => Ok(Self(other.to_owned())),
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for Text {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        Self::of(<&RawValue>::deserialize(from)?)
+    }
+}
+
+impl<'de> Deserialize<'de> for Scalar {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        let value = <&RawValue>::deserialize(from)?;
+        if value.get().starts_with(['{', '[', 'n']) {
+            return Err(Error::custom("expected a string, a number or a boolean"));
+        }
+        Text::of(value).map(|Text(text)| Self(text))
+    }
+}
