@@ -2,7 +2,8 @@
 
 import { user } from "./api.js";
 import { byId, h, update } from "./dom.js";
-import { alert, button, formValues, input, note } from "./widgets.js";
+import { labelled } from "./fields.js";
+import { alert, button, fieldGroup, formValues, input, note } from "./widgets.js";
 
 /**
  * @typedef {import("./route.js").View} View
@@ -11,6 +12,8 @@ import { alert, button, formValues, input, note } from "./widgets.js";
  * @property {string} title
  * @property {string} [text] What will happen, and to how many messages.
  * @property {import("./widgets.js").Field[]} [fields]
+ * @property {import("./widgets.js").FieldGroup[]} [groups] They follow the fields.
+ * @property {string} [focus] The name of the field at which the dialog opens.
  * @property {string} submit The text of the button.
  * @property {boolean} [isDestructive]
  * @property {(values: Record<string, string>) => Promise<import("./dom.js").Child[]>} run Returns the notice.
@@ -33,7 +36,7 @@ export function sideEffects({ side_effects = [] }) {
  * @param {View} view
  * @param {Action} action
  */
-export function ask(view, { title, text, fields = [], submit, isDestructive, run }) {
+export function ask(view, { title, text, fields = [], groups = [], focus, submit, isDestructive, run }) {
   if (!view.isCurrent() || view.user !== user() || document.querySelector("dialog[open]")) return;
   const subject = view.subject();
   const dialog = document.createElement("dialog");
@@ -48,8 +51,10 @@ export function ask(view, { title, text, fields = [], submit, isDestructive, run
       notify(view, "info", await run(formValues(event)));
       dialog.close();
     } catch (error) {
-      if (dialog.open) update(failure, [alert("danger", errorText(error))]);
-      else notify(view, "danger", [errorText(error)]);
+      const { message, name } = labelled(error, [...fields, ...groups.flatMap((group) => group.fields)]);
+      if (dialog.open) update(failure, [alert("danger", sentence(message))]);
+      else notify(view, "danger", [sentence(message)]);
+      if (name) reveal(dialog, name);
     }
     confirm.toggleAttribute("disabled", false);
   };
@@ -61,8 +66,8 @@ export function ask(view, { title, text, fields = [], submit, isDestructive, run
       subject && note(subject),
       text && h("p", {}, text),
       h("div", { class: "fields" }, fields.map(input)),
-      failure,
-      h("div", { class: "row" }, confirm, cancel),
+      groups.map(fieldGroup),
+      h("footer", {}, failure, h("div", { class: "row" }, confirm, cancel)),
     ),
   );
   dialog.ariaLabel = title;
@@ -71,6 +76,20 @@ export function ask(view, { title, text, fields = [], submit, isDestructive, run
   cancel.autofocus = Boolean(isDestructive) && !fields.length;
   document.body.append(dialog);
   dialog.showModal();
+  if (focus) reveal(dialog, focus);
+}
+
+/**
+ * Unfolds the field's group, and moves the focus to the field.
+ * @param {HTMLDialogElement} dialog
+ * @param {string} name
+ */
+function reveal(dialog, name) {
+  const field = dialog.querySelector(`[name="${name}"]`);
+  if (!(field instanceof HTMLElement)) return;
+  field.closest("details")?.toggleAttribute("open", true);
+  field.focus();
+  field.scrollIntoView({ block: "center" });
 }
 
 /** An action that is already confirmed goes on, and reports in the notice. */

@@ -1,4 +1,4 @@
-// Numbers, sizes, times and headers as text, and back.
+// Numbers, sizes and times as text.
 
 import { now } from "./api.js";
 
@@ -60,6 +60,15 @@ export function bytes(value) {
 }
 
 /**
+ * @param {number} value
+ * @returns {string} In the largest unit that needs no rounding.
+ */
+export function exactBytes(value) {
+  const unit = value && SIZE_UNITS.filter((_, at) => value % 1024 ** at === 0).length - 1;
+  return `${value / 1024 ** unit} ${SIZE_UNITS[unit]}`;
+}
+
+/**
  * @param {number | null} [value] Absent if it is unknown.
  * @returns {string}
  */
@@ -78,55 +87,6 @@ export function duration(ms, unitsMax = TIME_UNITS.length) {
     return amount > 0 && `${amount}${unit}`;
   });
   return parts.filter(Boolean).slice(0, unitsMax).join(" ") || "0s";
-}
-
-/**
- * @param {string} text As `duration` writes it.
- * @returns {number} Milliseconds.
- */
-export function parseDuration(text) {
-  let ms = 0;
-  const rest = text.replace(/(\d+(?:\.\d+)?)\s*(ms|[dhms])/g, (_, amount, unit) => {
-    ms += amount * Object.fromEntries(TIME_UNITS)[unit];
-    return "";
-  });
-  if (!/^\s*0?\s*$/.test(rest)) throw new Error(`"${text}" is not a duration; write it like 500ms, 30s, 5m or 1h 30m`);
-  return Math.round(ms);
-}
-
-/**
- * @param {string} text
- * @returns {number}
- */
-export function parseCount(text) {
-  if (!/^\s*(\d*|\d{1,3}(,\d{3})+)\s*$/.test(text)) throw new Error(`"${text}" is not a whole number`);
-  return Number(text.replaceAll(",", ""));
-}
-
-/**
- * @param {string} text Bytes, or a size as `bytes` writes it.
- * @returns {number}
- */
-export function parseSize(text) {
-  const [, amount, prefix, isBinary] = text.match(/^\s*(\d+(?:\.\d+)?)\s*(?:([KMGT])(i)?)?B\s*$/i) ?? [];
-  if (!amount && /[a-z]/i.test(text)) throw new Error(`"${text}" is not a size; write it like 500MiB or 10GiB`);
-  if (!amount) return parseCount(text);
-  return Math.round(Number(amount) * (isBinary ? 1024 : 1000) ** " KMGT".indexOf(prefix?.toUpperCase() ?? " "));
-}
-
-/**
- * @param {string} text An age, or a time as `time` writes it. Without a zone it is in the browser's.
- * @returns {number} Milliseconds since the Unix epoch, at least 1.
- */
-export function parseTime(text) {
-  if (/^(\s*[\d.]+\s*(ms|[dhms]))+\s*$/.test(text)) return Math.max(now() - parseDuration(text), 1);
-  const form = /^(\d{4}-\d\d-\d\d)(?:[ T](\d\d:[\d:.]+))?\s*(Z|UTC)?(?:([+-])(\d\d?):?(\d\d)?)?$/;
-  const [, day, clock = "00:00", utc, sign, hours, minutes = "00"] = text.trim().match(form) ?? [];
-  const ms = day
-    ? Date.parse(`${day}T${clock}${sign ? `${sign}${hours.padStart(2, "0")}:${minutes}` : utc ? "Z" : ""}`)
-    : NaN;
-  if (Number.isNaN(ms)) throw new Error(`"${text}" is not an age or a time; write it like 2h or 2026-12-24 18:00`);
-  return Math.max(ms, 1);
 }
 
 /**
@@ -167,19 +127,4 @@ export function zone(ms, east = -new Date(ms).getTimezoneOffset()) {
  */
 export function shortened(text, length) {
   return text.length > length ? `${text.slice(0, length - 1)}…` : text;
-}
-
-/**
- * @param {string} text One `name=value` on each line.
- * @returns {Record<string, string>}
- */
-export function parsePairs(text) {
-  const lines = text.split("\n").filter((line) => line.trim());
-  return Object.fromEntries(
-    lines.map((line) => {
-      const at = line.indexOf("=");
-      if (at < 1) throw new Error(`"${line}" is not of the form name=value`);
-      return [line.slice(0, at).trim(), line.slice(at + 1).trim()];
-    }),
-  );
 }

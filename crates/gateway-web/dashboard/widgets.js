@@ -7,7 +7,8 @@ import { count, duration, number } from "./format.js";
  * @typedef {import("./dom.js").Child} Child
  * @typedef {import("./route.js").View} View
  * @typedef {{ name: string, label: string, value?: string | null, options?: string[], type?: string, required?: boolean,
- *   hint?: string, autocomplete?: string }} Field
+ *   hint?: string, help?: string, autocomplete?: string }} Field `hint` is the placeholder, and `help` follows the label.
+ * @typedef {{ title: string, fields: Field[], isOpen?: boolean }} FieldGroup
  */
 
 /**
@@ -222,7 +223,7 @@ export function button(text, onclick, tone = undefined) {
  * @param {Field} field
  * @returns {HTMLElement}
  */
-export function input({ name, label, value, options, type, required, hint, autocomplete = "off" }) {
+export function input({ name, label, value, options, type, required, hint, help, autocomplete = "off" }) {
   const common = { name, required, placeholder: hint, autocomplete, autocapitalize: "off", spellcheck: "false" };
   // With the key, a refresh that adds or removes an option keeps the selected one.
   const choices = options?.map((option) =>
@@ -230,9 +231,19 @@ export function input({ name, label, value, options, type, required, hint, autoc
   );
   // Password managers ignore an input of the type `hidden`.
   if (type === "hidden") return h("input", { ...common, value, hidden: true });
-  if (choices) return h("label", {}, label, h("select", { name }, choices));
-  if (type === "lines") return h("label", {}, label, h("textarea", { ...common, rows: 3 }, value));
-  return h("label", {}, label, h("input", { ...common, type, value }));
+  const title = h("span", {}, label, help && h("i", {}, ` ${help}`));
+  if (choices) return h("label", {}, title, h("select", { name }, choices));
+  if (type === "lines") return h("label", {}, title, h("textarea", { ...common, rows: 3 }, value));
+  return h("label", {}, title, h("input", { ...common, type, value }));
+}
+
+/**
+ * For a dialog only: a refresh of a view would fold it again.
+ * @param {FieldGroup} group
+ * @returns {HTMLElement}
+ */
+export function fieldGroup({ title, fields, isOpen }) {
+  return h("details", { open: isOpen }, h("summary", {}, title), h("div", { class: "fields" }, fields.map(input)));
 }
 
 /**

@@ -22,6 +22,7 @@ const FILES: &[(&str, &str)] = files![
     "api.js",
     "chart.js",
     "dom.js",
+    "fields.js",
     "format.js",
     "icon.svg",
     "index.html",

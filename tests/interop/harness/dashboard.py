@@ -4,6 +4,7 @@ import json
 
 from selenium.common import WebDriverException
 from selenium.webdriver import Chrome, Keys
+from selenium.webdriver.remote.webelement import WebElement
 from selenium.webdriver.support.select import Select
 
 from .cluster import Cluster
@@ -19,6 +20,10 @@ class Dashboard:
 
     def open(self, view: str) -> None:
         self.browser.get(f"{self._base}/#{view}")
+
+    def resize(self, width: int, height: int) -> None:
+        screen = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": False}
+        self.browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", screen)
 
     def text(self, selector: str) -> str:
         script = "return document.querySelector(arguments[0])?.innerText ?? ''"
@@ -42,12 +47,16 @@ class Dashboard:
         return True
 
     def type(self, name: str, *keys: str) -> None:
-        field = wait_for(f"the field {name}", lambda: self.browser.find_elements("name", name))[-1]
-        field.send_keys(Keys.CONTROL, "a", Keys.NULL, *keys)
+        self.field(name).send_keys(Keys.CONTROL, "a", Keys.NULL, *keys)
 
     def select(self, name: str, value: str) -> None:
+        Select(self.field(name)).select_by_value(value)
+
+    def field(self, name: str) -> WebElement:
+        """Unfolds its group."""
         field = wait_for(f"the field {name}", lambda: self.browser.find_elements("name", name))[-1]
-        Select(field).select_by_value(value)
+        self.browser.execute_script("arguments[0].closest('details')?.toggleAttribute('open', true)", field)
+        return field
 
     def confirm(self, question: str, button: str, result: str) -> None:
         self.wait_for(question, "dialog")

@@ -86,7 +86,7 @@ def test_passwords_roles_and_tokens_are_managed(cluster: Cluster, page: Dashboar
     page.click("New token")
     page.select("user", "robot")
     page.type("name", "deploy")
-    page.type("ttl", "90d", Keys.ENTER)
+    page.type("ttl_ms", "90d", Keys.ENTER)
     token = wait_for("the secret", lambda: page.text(".secret"))
     assert status("robot", token) == 403
     page.click("Change role", "//tr[td='robot']")

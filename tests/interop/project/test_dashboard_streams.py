@@ -13,7 +13,7 @@ from harness.process import wait_for
 def test_a_stream_has_readers_and_no_backlog(cluster: Cluster, page: Dashboard) -> None:
     page.open("/queues")
     page.click("New stream")
-    for name, text in (("name", "log"), ("max_age", "7d"), ("max_size", "1.5 GiB")):
+    for name, text in (("name", "log"), ("max_age_ms", "7d"), ("max_bytes", "1.5 GiB")):
         page.type(name, text)
     page.confirm("New stream", "Create", "Stream log was created.")
     cluster.cli("publish", "log", f"--body={HTML}", "--count=30")

@@ -3,7 +3,8 @@
 import { ask } from "../actions.js";
 import { get, request } from "../api.js";
 import { h } from "../dom.js";
-import { number, parsePairs } from "../format.js";
+import { parsePairs } from "../fields.js";
+import { number } from "../format.js";
 import { button, link, note, table } from "../widgets.js";
 import { condition } from "./graph.js";
 

@@ -1,9 +1,10 @@
 // The messages of a stream, or the acked messages in a queue's history, by time and header.
 
-import { ask, errorText } from "../actions.js";
+import { ask, sentence } from "../actions.js";
 import { get, request } from "../api.js";
 import { h } from "../dom.js";
-import { age, bytes, count, duration, parsePairs, parseTime, time } from "../format.js";
+import { FieldError, labelled, parsePairs, parseTime, read } from "../fields.js";
+import { age, bytes, count, duration, time } from "../format.js";
 import { button, filters, link, note, section, skippedAlerts, table } from "../widgets.js";
 import { bodyCell, browsePage, PAGE_SIZE } from "./messages.js";
 import { isStream } from "./queues.js";
@@ -24,23 +25,22 @@ import { replayForm } from "./replay.js";
  */
 export async function keptTab(view, queue) {
   const { name } = queue;
-  const [since, before, header, from] = ["since", "before", "header", "from"].map((key) => view.params.get(key));
+  const values = Object.fromEntries(view.params);
+  const { since, before, header, from } = values;
   const verb = isStream(queue) ? "Entered" : "Acked";
-  const form = filters(
-    view,
-    [
-      { name: "since", label: `${verb} since`, value: since, hint: "2h or 2026-12-24 18:00" },
-      { name: "before", label: `${verb} before`, value: before, hint: "30m" },
-      { name: "header", label: "Header", value: header, hint: "name=value" },
-    ],
-    "Filter",
-  );
+  const fields = [
+    { name: "since", label: `${verb} since`, value: since, hint: "2h or 2026-12-24 18:00" },
+    { name: "before", label: `${verb} before`, value: before, hint: "30m" },
+    { name: "header", label: "Header", value: header, hint: "name=value" },
+  ];
+  const form = filters(view, fields, "Filter");
   /** @type {Filter} */
   let filter;
   try {
-    filter = filterOf(view);
+    filter = await filterOf(view, values);
   } catch (error) {
-    return [h("div", {}), h("section", {}, false, form, h("p", {}, errorText(error)))];
+    if (!(error instanceof FieldError)) throw error;
+    return [h("div", {}), h("section", {}, false, form, h("p", {}, sentence(labelled(error, fields).message)))];
   }
   const { headers, ...times } = filter;
   const pair = Object.entries(headers)[0]?.join("=");
@@ -69,21 +69,22 @@ export async function keptTab(view, queue) {
     section(
       "Replay",
       note("Publishes all messages that match the filter again, on every page. You see their number first."),
-      replayForm(view, queue, () => filterOf(view)),
+      replayForm(view, queue, () => filterOf(view, values)),
     ),
   ];
 }
 
 /**
  * @param {View} view
- * @returns {Filter} An age counts from now.
+ * @param {Record<string, string>} values
+ * @returns {Promise<Filter>} An age counts from now.
  */
-function filterOf({ params }) {
-  const [published_from_ms, published_before_ms] = ["since", "before"].map((key) => {
-    const text = params.get(key)?.trim();
-    return text ? parseTime(text) : undefined;
-  });
-  return { headers: parsePairs(params.get("header") ?? ""), published_from_ms, published_before_ms };
+async function filterOf(view, values) {
+  return {
+    headers: (await read(view, values, "header", parsePairs)) ?? {},
+    published_from_ms: await read(view, values, "since", parseTime),
+    published_before_ms: await read(view, values, "before", parseTime),
+  };
 }
 
 /**

@@ -21,7 +21,12 @@ import { alert, badge, button, table } from "../widgets.js";
 const TONES = { ok: "good", leader: "good", degraded: "warning", unavailable: "danger", down: "danger" };
 
 /** @type {import("../widgets.js").Field} For the dialogs that declare a queue or an exchange. */
-export const PLACEMENT_FIELD = { name: "placement", label: "Placement (root: none)", hint: "by policy or vhost" };
+export const PLACEMENT_FIELD = {
+  name: "placement",
+  label: "Placement",
+  help: "root for none",
+  hint: "by policy or vhost",
+};
 
 /**
  * @param {View} view

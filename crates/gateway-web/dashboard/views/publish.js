@@ -2,7 +2,7 @@
 
 import { ask } from "../actions.js";
 import { request } from "../api.js";
-import { parseCount, parseDuration, parsePairs } from "../format.js";
+import { parseCount, parseDuration, parsePairs, read } from "../fields.js";
 import { link } from "../widgets.js";
 
 /**
@@ -17,6 +17,21 @@ const PROPERTIES = [
   { name: "correlation_id", label: "Correlation id" },
   { name: "reply_to", label: "Reply to" },
   { name: "type", label: "Type" },
+];
+
+/** @type {import("../widgets.js").FieldGroup[]} The parts of a message that most publishers leave out. */
+export const MESSAGE_GROUPS = [
+  {
+    title: "Delay, expiry, order and deduplication",
+    fields: [
+      { name: "delay_ms", label: "Delay", help: "such as 30s", hint: "none" },
+      { name: "ttl_ms", label: "Time to live", help: "such as 1h", hint: "that of the queue" },
+      { name: "priority", label: "Priority", help: "0 to 9", hint: "0" },
+      { name: "group", label: "Group", hint: "none" },
+      { name: "dedup_id", label: "Dedup id", hint: "none" },
+    ],
+  },
+  { title: "AMQP properties", fields: PROPERTIES },
 ];
 
 /**
@@ -49,9 +64,10 @@ function publish(view, title, target, routing, headers) {
   ask(view, {
     title,
     fields: [...routing, ...messageFields(headers)],
+    groups: MESSAGE_GROUPS,
     submit: "Publish",
     run: async (values) =>
-      report(view, await request(view, "POST", ["publish"], {}, { ...target, ...messageOf(values) })),
+      report(view, await request(view, "POST", ["publish"], {}, { ...target, ...(await messageOf(view, values)) })),
   });
 }
 
@@ -62,29 +78,25 @@ function publish(view, title, target, routing, headers) {
 export function messageFields(headers) {
   return [
     { name: "body", label: "Body", type: "lines" },
-    { name: "headers", label: "Headers, one name=value on each line", type: "lines", value: headers },
-    { name: "delay", label: "Delay", hint: "30s" },
-    { name: "ttl", label: "Time to live", hint: "1h" },
-    { name: "priority", label: "Priority", hint: "0 to 9" },
-    { name: "group", label: "Group" },
-    { name: "dedup_id", label: "Dedup id" },
-    ...PROPERTIES,
+    { name: "headers", label: "Headers", help: "one name=value on each line", type: "lines", value: headers },
   ];
 }
 
 /**
- * @param {Record<string, string>} values Those of `messageFields`, and the routing key.
- * @returns {object}
+ * @param {View} view
+ * @param {Record<string, string>} values Those of `messageFields` and `MESSAGE_GROUPS`, and the routing key.
+ * @returns {Promise<object>}
  */
-export function messageOf({ routing_key, body, headers, delay, ttl, priority, group, dedup_id, ...properties }) {
-  const given = Object.entries(properties).filter(([, value]) => value);
+export async function messageOf(view, values) {
+  const { routing_key, body, group, dedup_id } = values;
+  const given = PROPERTIES.map(({ name }) => [name, values[name]]).filter(([, value]) => value);
   return {
     routing_key,
     body,
-    headers: parsePairs(headers),
-    delay_ms: parseDuration(delay),
-    ttl_ms: ttl.trim() ? parseDuration(ttl) : undefined,
-    priority: parseCount(priority),
+    headers: await read(view, values, "headers", parsePairs),
+    delay_ms: await read(view, values, "delay_ms", parseDuration),
+    ttl_ms: await read(view, values, "ttl_ms", parseDuration),
+    priority: await read(view, values, "priority", parseCount),
     group,
     dedup_id,
     properties: given.length ? Object.fromEntries(given) : undefined,

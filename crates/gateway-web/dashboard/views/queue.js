@@ -116,9 +116,11 @@ async function summaryTab(view, queue) {
   ]);
   // The findings and these counts come from one node, so they agree also while a partition does not answer.
   const { counts, partial } = health;
-  const changeLimit = () => button("Change the limit", () => editSettings(view, queue));
+  /** @type {(setting: string | undefined) => HTMLElement} */
+  const changeLimit = (setting) => button("Change the limit", () => editSettings(view, queue, setting));
+  const sizeLimit = nearestSizeLimit(queue);
   /** @type {Record<string, Child>} In place of the links to this page. */
-  const actions = { full: changeLimit(), dropping: changeLimit(), "stuck-consumer": null };
+  const actions = { full: changeLimit(sizeLimit), dropping: changeLimit(sizeLimit), "stuck-consumer": null };
   // A finding replaces the obstacle of its kind, and a dead-letter queue needs no consumer.
   const covered = health.findings.map(({ kind }) => (kind === "dead-letters" && !counts.leased ? "no-consumer" : kind));
   const explanation = [
@@ -127,7 +129,8 @@ async function summaryTab(view, queue) {
     ...obstacles
       .filter(({ kind }) => !covered.includes(kind))
       .map(({ kind, message }) => {
-        if (DELIVERY_LIMITS.has(kind)) return alert("info", sentence(message), " ", changeLimit());
+        const [, setting] = DELIVERY_LIMITS.get(kind) ?? [];
+        if (setting) return alert("info", sentence(message), " ", changeLimit(setting));
         return alert(["empty", "delayed", "all-leased"].includes(kind) ? "info" : "warning", sentence(message));
       }),
   ];
@@ -153,6 +156,25 @@ async function summaryTab(view, queue) {
     ...sections,
     settingsSection(view, queue, health.queue_type),
   ];
+}
+
+/**
+ * @param {Queue} queue
+ * @returns {string | undefined} The setting whose limit is used most. A finding does not name it.
+ */
+function nearestSizeLimit({ counts, settings }) {
+  const length = counts.ready + counts.delayed + counts.leased;
+  /** @type {[setting: string, limit: unknown, used: number][]} The bytes of the ready messages are an estimate. */
+  const limits = [
+    ["max_length", settings.max_length || null, length],
+    ["max_bytes", settings.max_bytes || null, counts.bytes],
+    ["max_ready", settings.max_ready, counts.ready],
+    ["max_ready_bytes", settings.max_ready_bytes, (counts.bytes * counts.ready) / (length || 1)],
+  ];
+  const shares = limits.flatMap(([name, limit, used]) =>
+    typeof limit === "number" ? { name, share: limit ? used / limit : 1 } : [],
+  );
+  return shares.sort((one, other) => other.share - one.share)[0]?.name;
 }
 
 /**

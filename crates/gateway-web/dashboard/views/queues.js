@@ -3,7 +3,8 @@
 import { ask } from "../actions.js";
 import { get, request } from "../api.js";
 import { h } from "../dom.js";
-import { age, bytes, duration, marked, number, parseDuration, parseSize, rate } from "../format.js";
+import { parseDuration, parseSize, read } from "../fields.js";
+import { age, bytes, duration, marked, number, rate } from "../format.js";
 import { badge, button, filters, link, pager, partialAlert, sortable, table } from "../widgets.js";
 import { findingTone } from "./findings.js";
 import { PLACEMENT_FIELD } from "./placements.js";
@@ -28,8 +29,8 @@ import { PLACEMENT_FIELD } from "./placements.js";
 
 const PAGE_SIZE = 50;
 const RETENTION_FIELDS = [
-  { name: "max_age", label: "Max age (empty: unlimited)", hint: "7d" },
-  { name: "max_size", label: "Max size (empty: unlimited)", hint: "10GiB" },
+  { name: "max_age_ms", label: "Max age", help: "such as 7d", hint: "unlimited" },
+  { name: "max_bytes", label: "Max bytes", help: "such as 10GiB", hint: "unlimited" },
 ];
 
 /**
@@ -172,8 +173,8 @@ function declare(view, kind) {
       const name = values.name.trim();
       const ofStream = kind === "stream" && {
         type: kind,
-        max_age_ms: parseDuration(values.max_age) || null,
-        max_bytes: parseSize(values.max_size) || null,
+        max_age_ms: await read(view, values, "max_age_ms", parseDuration),
+        max_bytes: await read(view, values, "max_bytes", parseSize),
       };
       const settings = { placement: values.placement.trim() || null, ...ofStream };
       /** @type {{ created: boolean }} */

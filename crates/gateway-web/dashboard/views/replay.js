@@ -3,7 +3,8 @@
 import { ask, dismiss, errorText, notify, refresh, sentence } from "../actions.js";
 import { isUnknown, request } from "../api.js";
 import { h } from "../dom.js";
-import { bytes, count, number, parseCount } from "../format.js";
+import { labelled } from "../fields.js";
+import { bytes, count, number } from "../format.js";
 import { alert, button, formValues, input } from "../widgets.js";
 import { isStream } from "./queues.js";
 
@@ -14,7 +15,7 @@ import { isStream } from "./queues.js";
  * @typedef {import("./dead-letters.js").Problem} Problem
  * @typedef {{ replayed: number, bytes: number, has_missed: boolean, cursor: string | null, waits_for: Problem | null,
  *   stopped: Problem | null }} Step
- * @typedef {{ filter: Filter, to?: string, rate?: number }} Options
+ * @typedef {{ filter: Filter, to?: string, rate?: number | string }} Options A number is per second.
  *
  * @typedef {object} Run A replay that has not ended. It is in the tab's session storage, so it can go on after a reload.
  * @property {Options & { cursor: string | null }} next The body of its next step.
@@ -33,28 +34,27 @@ const running = new Map();
 /**
  * @param {View} view
  * @param {Queue} queue
- * @param {() => Filter} filter
+ * @param {() => Promise<Filter>} filter
  * @returns {HTMLElement}
  */
 export function replayForm(view, queue, filter) {
+  const fields = [
+    { name: "to", label: "To queue", hint: isStream(queue) ? "" : queue.name, required: isStream(queue) },
+    { name: "rate", label: "Rate", help: "such as 50/s or 10/min", hint: "unlimited" },
+  ];
   /** @param {Event} event */
   const onsubmit = async (event) => {
     event.preventDefault();
-    const { to, rate } = formValues(event);
+    const values = formValues(event);
+    const [to, text] = [values.to.trim() || undefined, values.rate.trim()];
+    const rate = /^\d+$/.test(text) ? Number(text) : text || undefined;
     try {
-      const perSecond = rate.trim() ? parseCount(rate.replace(/\/s\s*$/, "")) : undefined;
-      await begin(view, queue.name, { filter: filter(), to: to.trim() || undefined, rate: perSecond });
+      await begin(view, queue.name, { filter: await filter(), to, rate });
     } catch (error) {
-      notify(view, "danger", [errorText(error)]);
+      notify(view, "danger", [sentence(labelled(error, fields).message)]);
     }
   };
-  return h(
-    "form",
-    { class: "row", onsubmit },
-    input({ name: "to", label: "To queue", hint: isStream(queue) ? "" : queue.name, required: isStream(queue) }),
-    input({ name: "rate", label: "Messages per second", hint: "unlimited" }),
-    h("button", { type: "submit" }, "Count and replay"),
-  );
+  return h("form", { class: "row", onsubmit }, fields.map(input), h("button", { type: "submit" }, "Count and replay"));
 }
 
 /**
@@ -121,7 +121,8 @@ async function begin(view, name, options) {
   }
   if (!total) return notify(view, "warning", ["No messages match, so there is nothing to replay."]);
   dismiss();
-  const pace = options.rate ? `at ${number(options.rate)} per second` : "as fast as possible";
+  const { rate } = options;
+  const pace = rate ? `at ${rate}${typeof rate === "number" ? "/s" : ""}` : "as fast as possible";
   ask(view, {
     title: `Replay ${count(total, "message")} to ${options.to ?? name}?`,
     text: `Their bodies have ${bytes(totalBytes)}. They are published with new ids, ${pace}. This cannot be undone.`,

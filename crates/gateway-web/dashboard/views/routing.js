@@ -3,7 +3,8 @@
 import { ask } from "../actions.js";
 import { call, get, request } from "../api.js";
 import { h } from "../dom.js";
-import { count, duration, number, parseDuration } from "../format.js";
+import { parseDuration, read } from "../fields.js";
+import { count, duration, number } from "../format.js";
 import { alert, button, filters, link, note, pairs, section, sortable, sorted, table } from "../widgets.js";
 import { bindingsTable, DEFAULT_EXCHANGE } from "./bindings.js";
 import { graph } from "./graph.js";
@@ -152,16 +153,16 @@ function declare(view) {
     fields: [
       { name: "name", label: "Name", required: true },
       { name: "kind", label: "Kind", options: KINDS },
-      { name: "alternate", label: "Alternate exchange, for unroutable messages" },
-      { name: "dedup_window", label: "Dedup window", hint: "10m" },
+      { name: "alternate_exchange", label: "Alternate exchange", help: "for unroutable messages", hint: "none" },
+      { name: "dedup_window_ms", label: "Dedup window", help: "such as 10m", hint: "none" },
       PLACEMENT_FIELD,
     ],
     submit: "Create",
-    run: async ({ name, kind, alternate, dedup_window, placement }) => {
+    run: async ({ name, kind, alternate_exchange, placement, ...values }) => {
       const settings = {
         kind,
-        alternate_exchange: alternate.trim() || null,
-        dedup_window_ms: dedup_window.trim() ? parseDuration(dedup_window) : null,
+        alternate_exchange: alternate_exchange.trim() || null,
+        dedup_window_ms: await read(view, values, "dedup_window_ms", parseDuration),
         placement: placement.trim() || null,
       };
       /** @type {{ created: boolean }} */
@@ -204,7 +205,7 @@ function settingsSection(view, exchange) {
       ...policyPairs(view, exchange),
       ["Placement", placement],
       ["Alternate exchange", withSource(exchange, "alternate_exchange", alternate_exchange || "none")],
-      ["Dedup window (0: none)", withSource(exchange, "dedup_window_ms", duration(dedup_window_ms))],
+      ["Dedup window", withSource(exchange, "dedup_window_ms", dedup_window_ms ? duration(dedup_window_ms) : "none")],
       ["Max dedup ids", withSource(exchange, "dedup_max_ids", number(dedup_max_ids))],
     ]),
   );

@@ -3,10 +3,11 @@
 import { ask, perform, sentence } from "../actions.js";
 import { get, now, request } from "../api.js";
 import { h } from "../dom.js";
-import { duration, number, parseDuration, time } from "../format.js";
+import { parseDuration, read } from "../fields.js";
+import { duration, number, time } from "../format.js";
 import { alert, badge, button, filters, link, note, pairs, section, table, tiles } from "../widgets.js";
 import { bodySection, entries, headersSection } from "./message.js";
-import { messageFields, messageOf } from "./publish.js";
+import { MESSAGE_GROUPS, messageFields, messageOf } from "./publish.js";
 
 /**
  * @typedef {import("../route.js").View} View
@@ -245,26 +246,39 @@ function add(view) {
     text: "Give either a cron expression or an interval.",
     fields: [
       { name: "name", label: "Name", required: true },
-      { name: "if_exists", label: "If the name is in use", options: ["refuse", "replace"] },
       { name: "kind", label: "Target", options: ["queue", "exchange"] },
       { name: "target", label: "Name of the target", required: true },
-      { name: "cron", label: "Cron expression", hint: "30 2 * * mon-fri" },
+      { name: "cron", label: "Cron expression", help: "such as 30 2 * * *" },
       { name: "zone", label: "Its time zone", value: Intl.DateTimeFormat().resolvedOptions().timeZone },
-      { name: "every", label: "Interval", hint: "5m" },
-      { name: "if_pending", label: "While the last message is not acked", options: ["publish", "skip"] },
-      { name: "routing_key", label: "Routing key" },
-      { name: "if_unroutable", label: "If the exchange has no route", options: ["drop", "refuse"] },
+      { name: "every_ms", label: "Interval", help: "such as 5m" },
       ...messageFields(null),
     ],
+    groups: [
+      {
+        title: "Routing through an exchange",
+        fields: [
+          { name: "routing_key", label: "Routing key" },
+          { name: "if_unroutable", label: "If the exchange has no route", options: ["drop", "refuse"] },
+        ],
+      },
+      {
+        title: "Skipping and replacing",
+        fields: [
+          { name: "if_pending", label: "While the last message is not acked", options: ["publish", "skip"] },
+          { name: "if_exists", label: "If the name is in use", options: ["refuse", "replace"] },
+        ],
+      },
+      ...MESSAGE_GROUPS,
+    ],
     submit: "Add",
-    run: async ({ name, if_exists, kind, target, cron, zone, every, if_pending, if_unroutable, ...message }) => {
+    run: async ({ name, if_exists, kind, target, cron, zone, if_pending, if_unroutable, ...values }) => {
       const input = {
         [kind]: target.trim(),
         ...(cron.trim() && { cron, zone: zone.trim() }),
-        every_ms: every.trim() ? parseDuration(every) : undefined,
+        every_ms: await read(view, values, "every_ms", parseDuration),
         skip_if_pending: if_pending === "skip",
         mandatory: if_unroutable === "refuse",
-        message: messageOf(message),
+        message: await messageOf(view, values),
       };
       const path = ["schedules", name.trim()];
       /** @type {{ schedule: Schedule | null }} */

@@ -3,23 +3,38 @@
 import { ask, sideEffects } from "../actions.js";
 import { request } from "../api.js";
 import { h } from "../dom.js";
-import { count, duration, parseCount, parseDuration, parsePairs, parseSize } from "../format.js";
+import { FieldError, parseCount, parseDuration, parsePairs, parseSize, read } from "../fields.js";
+import { count, duration, exactBytes } from "../format.js";
 import { button, pairs } from "../widgets.js";
 import { policyPairs, sourceText, withSource } from "./policies.js";
 
 /**
  * @typedef {import("../route.js").View} View
  * @typedef {import("../types.js").Queue} Queue
- * @typedef {{ show: (value: unknown) => string, parse: (text: string) => unknown, options?: string[], type?: string }} Kind
+ *
+ * @typedef {object} Kind
+ * @property {(value: unknown) => string} show
+ * @property {(text: string, view: View) => unknown} parse
+ * @property {unknown} [empty] The value that an empty field stands for.
+ * @property {string} [ifEmpty] What that value means. Without it, the field needs a value.
+ * @property {string[]} [options]
+ * @property {string} [type]
+ *
+ * @typedef {{ name: string, label: string, group: string, of_streams: boolean, of_queues: boolean }} Row
+ * @typedef {Row & Kind & { help: string }} Setting
  */
+
+/** The groups at the top of the form that are unfolded even if they have only defaults. */
+const COMMON_GROUPS = 3;
 
 /** @type {Record<string, Kind>} */
 const KINDS = {
-  duration: { show: (ms) => duration(Number(ms)), parse: parseDuration },
-  count: { show: String, parse: parseCount },
-  size: { show: String, parse: parseSize },
-  limit: { show: (limit) => String(limit ?? ""), parse: (text) => (text.trim() ? parseCount(text) : null) },
-  text: { show: (text) => String(text ?? ""), parse: (text) => text.trim() },
+  duration: { show: (ms) => duration(Number(ms)), parse: parseDuration, empty: 0 },
+  count: { show: String, parse: parseCount, empty: 0 },
+  size: { show: (size) => exactBytes(Number(size)), parse: parseSize, empty: 0, ifEmpty: "none" },
+  limit: { show: String, parse: parseCount, empty: null },
+  "size-limit": { show: (size) => exactBytes(Number(size)), parse: parseSize, empty: null },
+  text: { show: String, parse: String, empty: "", ifEmpty: "none" },
   overflow: { show: String, parse: String, options: ["reject", "drop-head"] },
   flag: { show: (isSet) => (isSet ? "yes" : "no"), parse: (text) => text === "yes", options: ["no", "yes"] },
   weights: {
@@ -29,26 +44,44 @@ const KINDS = {
         .join("\n"),
     parse: (text) =>
       Object.fromEntries(Object.entries(parsePairs(text)).map(([group, weight]) => [group, parseCount(weight)])),
+    empty: {},
+    ifEmpty: "none",
     type: "lines",
   },
 };
 
-/** @type {{ name: string, label: string, kind: string, of_streams: boolean, of_queues: boolean }[]} */
+/** @type {Setting[]} In the order of their groups. */
 let table = [];
 
 /** @returns {Promise<void>} */
 export async function loadSettings() {
-  table = await (await fetch("dashboard/settings.json")).json();
+  /** @type {(Row & { kind: string })[]} */
+  const rows = await (await fetch("dashboard/settings.json")).json();
+  table = rows.map((row) => {
+    // Such as `Max length (0: unlimited)` or `Rate limit (such as 20/s; empty: unlimited)`.
+    const [label, remarks = ""] = row.label.split(/ \(|\)/);
+    const [help, ifEmpty = KINDS[row.kind].ifEmpty] = remarks.split(/(?:^|; )(?:0|empty): /);
+    return { ...row, ...KINDS[row.kind], label, help, ifEmpty };
+  });
 }
 
 /**
  * @param {Queue["settings"]} settings
- * @returns {[name: string, label: string, kind: Kind][]} Those of the queue's type, unless an older leader does not
- *   report them. The type itself never changes.
+ * @returns {Setting[]} Those of the queue's type, unless an older leader does not report them. The type itself never
+ *   changes.
  */
-function fieldsOf(settings) {
+function settingsOf(settings) {
   const own = table.filter((it) => (settings.type === "stream" ? it.of_streams : it.of_queues) && it.name !== "type");
-  return own.filter(({ name }) => name in settings).map(({ name, label, kind }) => [name, label, KINDS[kind]]);
+  return own.filter(({ name }) => name in settings);
+}
+
+/**
+ * @param {Setting} setting
+ * @param {Queue["settings"]} settings
+ * @returns {string} Empty for the value that `ifEmpty` describes.
+ */
+function textOf({ name, show, empty, ifEmpty }, settings) {
+  return ifEmpty && (settings[name] ?? empty) === empty ? "" : show(settings[name]);
 }
 
 /**
@@ -58,9 +91,9 @@ function fieldsOf(settings) {
  * @returns {HTMLElement} Without the settings that have their default, unless the URL asks for them.
  */
 export function settingsSection(view, queue, type) {
-  const [all, hasDefaults] = [fieldsOf(queue.settings), view.params.has("defaults")];
+  const [all, hasDefaults] = [settingsOf(queue.settings), view.params.has("defaults")];
   const changed = all.filter(
-    ([name]) => name in queue.setting_sources || (name === "placement" && queue.settings.placement),
+    ({ name }) => name in queue.setting_sources || (name === "placement" && queue.settings.placement),
   );
   /** @type {[string, import("../dom.js").Child][]} */
   const entries = [
@@ -68,9 +101,10 @@ export function settingsSection(view, queue, type) {
     ["Durability", durability(queue)],
     ...policyPairs(view, queue).filter(([, name]) => name),
   ];
-  for (const [name, label, { show }] of hasDefaults ? all : changed) {
-    const [title, value] = withoutHint(label, show(queue.settings[name]));
-    entries.push([name === "lease_ms" ? `${title} (not for AMQP)` : title, withSource(queue, name, value)]);
+  for (const setting of hasDefaults ? all : changed) {
+    const { name, label, ifEmpty = "" } = setting;
+    const value = withSource(queue, name, textOf(setting, queue.settings) || ifEmpty);
+    entries.push([name === "lease_ms" ? `${label} (not for AMQP)` : label, value]);
   }
   entries.push(...Object.entries(queue.arguments));
   const half = Math.ceil(entries.length / 2);
@@ -103,50 +137,52 @@ function durability({ transient, exclusive, auto_delete }) {
 }
 
 /**
- * @param {string} label Of the form's field. A hint such as `(0: unlimited)` says what zero or no value means.
- * @param {string} value
- * @returns {[title: string, value: string]} The value is replaced by that meaning.
- */
-function withoutHint(label, value) {
-  const [title, hint = ""] = label.split(/ \(|\)/);
-  const meaning = hint.split(`${value.replace(/^0s$/, "0") || "empty"}: `)[1];
-  return [title, meaning ?? (value || "none")];
-}
-
-/**
  * The form has the declared values, so that saving it cannot copy those of a policy into the queue.
  * @param {View} view
  * @param {Queue} queue
+ * @param {string} [focus] The setting at which the form opens. The other groups are then folded.
  */
-export function editSettings(view, queue) {
+export function editSettings(view, queue, focus) {
   /** @type {Queue["settings"]} */
-  const settings = { ...queue.declared_settings, type: queue.settings.type };
-  /** @type {(name: string, show: Kind["show"]) => string} */
-  const inForce = (name, show) => {
-    const source = queue.setting_sources[name] ?? "declared";
-    return source === "declared" ? "" : `; ${sourceText(queue, source)} sets ${show(queue.settings[name]) || "none"}`;
-  };
-  const fields = fieldsOf(settings).filter(([name]) => name !== "placement");
+  const declared = { ...queue.declared_settings, type: queue.settings.type };
+  const settings = settingsOf(declared).filter(({ name }) => name !== "placement");
+  const groups = [...new Set(settings.map(({ group }) => group))].map((title, at) => {
+    const own = settings.filter(({ group }) => group === title);
+    const isOpen = !focus && (at < COMMON_GROUPS || own.some(({ name }) => name in queue.setting_sources));
+    return { title, isOpen, fields: own.map((setting) => fieldOf(setting, queue)) };
+  });
   ask(view, {
     title: `Settings of ${queue.name}`,
-    fields: fields.map(([name, label, { show, options, type }]) => ({
-      name,
-      label: label + inForce(name, show),
-      options,
-      type,
-      value: show(settings[name]),
-    })),
+    groups,
+    focus,
     submit: "Save",
     run: async (values) => {
+      /** @type {Record<string, unknown>} */
+      const patch = {};
       // Only the changed ones are sent, so that a concurrent change of another setting is kept.
-      const changed = fields.filter(([name, , { show }]) => values[name] !== show(settings[name]));
-      const patch = Object.fromEntries(changed.map(([name, , { parse }]) => [name, parse(values[name])]));
+      for (const { name, parse, empty, ifEmpty } of settings.filter((it) => values[it.name] !== textOf(it, declared))) {
+        if (!ifEmpty && !values[name].trim()) throw new FieldError(`${name}: give a value`);
+        patch[name] = (await read(view, values, name, parse)) ?? empty;
+      }
       /** @type {{ overridden: Record<string, import("../types.js").Source> } & import("../actions.js").Changed} */
       const { overridden, ...done } = await request(view, "PATCH", ["queues", queue.name], {}, patch);
-      const notes = fields.map(
-        ([name, label]) => name in overridden && ` The ${sourceText(queue, overridden[name])} overrides "${label}".`,
+      const notes = settings.map(
+        ({ name, label }) => name in overridden && ` The ${sourceText(queue, overridden[name])} overrides "${label}".`,
       );
       return ["The settings are saved.", ...notes, sideEffects(done)];
     },
   });
+}
+
+/**
+ * @param {Setting} setting
+ * @param {Queue} queue
+ * @returns {import("../widgets.js").Field}
+ */
+function fieldOf(setting, queue) {
+  const { name, label, help, ifEmpty, options, type } = setting;
+  const source = queue.setting_sources[name] ?? "declared";
+  const inForce = `${sourceText(queue, source)} sets ${textOf(setting, queue.settings) || ifEmpty}`;
+  const value = textOf(setting, queue.declared_settings);
+  return { name, label, help: source === "declared" ? help : inForce, hint: ifEmpty, options, type, value };
 }

@@ -4,7 +4,8 @@ import { ask } from "../actions.js";
 import { get, request } from "../api.js";
 import { charts } from "../chart.js";
 import { h } from "../dom.js";
-import { age, bytes, count, duration, number, parseTime, rate } from "../format.js";
+import { parseTime, read } from "../fields.js";
+import { age, bytes, count, duration, number, rate } from "../format.js";
 import { alert, link, note, section, table, tiles } from "../widgets.js";
 import { bindingsSection } from "./bindings.js";
 import { findingAlert } from "./findings.js";
@@ -117,9 +118,9 @@ export function trim(view, name) {
     submit: "Trim",
     isDestructive: true,
     run: async (values) => {
-      const text = values.before.trim();
-      const isOffset = /^(\d+|first|last|next)$/i.test(text);
-      const before = isOffset ? text : new Date(parseTime(text)).toISOString();
+      const before = await read(view, values, "before", async (text) =>
+        /^(\d+|first|last|next)$/i.test(text) ? text : new Date(await parseTime(text, view)).toISOString(),
+      );
       /** @type {{ trimmed: number }} */
       const { trimmed } = await request(view, "POST", ["queues", name, "trim"], {}, { before });
       return [`Removed ${count(trimmed, "message")}.`];

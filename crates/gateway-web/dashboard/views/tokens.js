@@ -3,7 +3,8 @@
 import { ask } from "../actions.js";
 import { now, request } from "../api.js";
 import { h } from "../dom.js";
-import { parseDuration, time } from "../format.js";
+import { FieldError, parseDuration, read } from "../fields.js";
+import { time } from "../format.js";
 import { badge, button, table } from "../widgets.js";
 
 /**
@@ -57,12 +58,12 @@ function create(view, users) {
     fields: [
       { name: "user", label: "User", options: users },
       { name: "name", label: "Name", required: true },
-      { name: "ttl", label: "Expires after (empty: never)", hint: "90d" },
+      { name: "ttl_ms", label: "Expires after", help: "such as 90d", hint: "never" },
     ],
     submit: "Create",
-    run: async ({ user, name, ttl }) => {
-      const ttl_ms = ttl.trim() ? parseDuration(ttl) : null;
-      if (ttl_ms === 0) throw new Error("Give a duration above zero, or none for a token that never expires");
+    run: async ({ user, name, ...values }) => {
+      const ttl_ms = await read(view, values, "ttl_ms", parseDuration);
+      if (ttl_ms === 0) throw new FieldError("ttl_ms: give a duration above zero, or leave it empty for never");
       /** @type {{ token: string }} */
       const { token } = await request(view, "POST", ["users", user, "tokens", name.trim()], {}, { ttl_ms });
       return ["Copy the token now. It is not shown again.", h("code", { class: "secret" }, token)];
