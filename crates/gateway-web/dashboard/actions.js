@@ -3,11 +3,10 @@
 import { user } from "./api.js";
 import { byId, h, update } from "./dom.js";
 import { labelled } from "./fields.js";
+import { View } from "./route.js";
 import { alert, button, fieldGroup, formValues, input, note } from "./widgets.js";
 
 /**
- * @typedef {import("./route.js").View} View
- *
  * @typedef {object} Action
  * @property {string} title
  * @property {string} [text] What will happen, and to how many messages.
@@ -20,6 +19,9 @@ import { alert, button, fieldGroup, formValues, input, note } from "./widgets.js
  *
  * @typedef {{ side_effects?: { message: string }[] }} Changed
  */
+
+/** The URL at which the notice appeared. */
+let noticeHash = "";
 
 /**
  * What else a change has done, for its notice.
@@ -112,8 +114,8 @@ export async function perform(view, run) {
 }
 
 /**
- * Shows a result until it is dismissed or replaced, and refreshes the page. The notice outlives the view, so it names
- * the view's subject. Only the view's user sees it.
+ * Shows a result, and refreshes the page. The result may arrive on another page, so it names the view's subject. Only
+ * the view's user sees it.
  * @param {View} view
  * @param {string} tone
  * @param {import("./dom.js").Child[]} content
@@ -121,12 +123,18 @@ export async function perform(view, run) {
 export function notify(view, tone, content) {
   if (view.user !== user()) return;
   const subject = view.subject();
+  noticeHash = location.hash;
   update(byId("notice"), [alert(tone, subject && h("small", {}, subject), content, " ", button("Dismiss", dismiss))]);
   refresh();
 }
 
 export function dismiss() {
   update(byId("notice"), []);
+}
+
+/** @param {View} next The notice stays across filters and tabs, where a user checks a result before its Undo. */
+export function dismissOnLeaving(next) {
+  if (!next.isSameObject(new View(noticeHash, next.user))) dismiss();
 }
 
 /**

@@ -2,7 +2,7 @@
 //
 // The content of a view comes from an async function that takes the `View`, loads its data and returns its elements.
 
-import { closeDialog, dismiss, errorText, refresh } from "./actions.js";
+import { closeDialog, dismiss, dismissOnLeaving, errorText, refresh } from "./actions.js";
 import { ApiError, currentNode, get, loadNodes, logIn, logOut, user } from "./api.js";
 import { byId, h, update } from "./dom.js";
 import { duration } from "./format.js";
@@ -280,6 +280,7 @@ function loginForm(failure) {
 
 addEventListener("hashchange", () => {
   closeDialog();
+  dismissOnLeaving(currentView());
   load();
 });
 addEventListener("refresh", load);

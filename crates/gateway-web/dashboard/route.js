@@ -56,6 +56,14 @@ export class View {
   }
 
   /**
+   * @param {View} other
+   * @returns {boolean} Whether the two are the same page, or tabs of the same queue.
+   */
+  isSameObject(other) {
+    return this.url(this.path.slice(0, 2)) === other.url(other.path.slice(0, 2));
+  }
+
+  /**
    * @param {string[]} segments
    * @param {Params} [values]
    * @returns {string} The URL of a view, in this vhost unless `values` names one.

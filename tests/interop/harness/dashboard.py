@@ -41,7 +41,10 @@ class Dashboard:
 
     def try_click(self, text: str, within: str = "") -> bool:
         try:
-            self.browser.find_element("xpath", f"{within}//*[self::a or self::button][.='{text}']").click()
+            target = self.browser.find_element("xpath", f"{within}//*[self::a or self::button][.='{text}']")
+            # The driver does not scroll to an element that lies behind a sticky bar.
+            self.browser.execute_script("arguments[0].scrollIntoView({ block: 'nearest' })", target)
+            target.click()
         except WebDriverException:
             return False
         return True

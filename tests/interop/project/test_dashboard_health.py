@@ -9,7 +9,7 @@ import pytest
 from selenium.webdriver import Keys
 
 from harness.cluster import Cluster
-from harness.dashboard import HTML, Dashboard, fail_one
+from harness.dashboard import HTML, Dashboard, Network, fail_one
 from harness.process import wait_for
 
 
@@ -176,3 +176,20 @@ def test_events_are_paged(cluster: Cluster, page: Dashboard) -> None:
     addresses = [re.findall(r"from (\S+)", text) for text in (first, page.text(".timeline"))]
     assert [len(found) for found in addresses] == [20, 3]
     assert len({*addresses[0], *addresses[1]}) == 23
+
+
+def test_a_red_alert_is_not_dimmed_with_stale_data(cluster: Cluster, page: Dashboard) -> None:
+    opacity = """
+        let product = 1;
+        for (let it = document.querySelector(arguments[0]); it; it = it.parentElement)
+            product *= getComputedStyle(it).opacity;
+        return product"""
+    page.open("/")
+    page.wait_for("All nodes are up")
+    for node in cluster.nodes[1:]:
+        node.stop(signal.SIGKILL)
+    page.wait_for("No majority", "#problems")
+    Network(page).hold("GET")
+    page.wait_for("This data is stale", "#stale")
+    assert page.browser.execute_script(opacity, "#problems .danger") == 1
+    assert page.browser.execute_script(opacity, ".tiles") < 1

@@ -228,3 +228,28 @@ def test_the_last_preview_is_the_one_to_import(cluster: Cluster, page: Dashboard
     page.click("Import")
     page.confirm("Import", "Import", "The definitions are imported.")
     assert json.loads(cluster.cli("queue", "list", "--json"))["name"] == "fast"
+
+
+def test_a_notice_covers_nothing_and_stays_with_its_queue(cluster: Cluster, page: Dashboard) -> None:
+    overlap = """
+        scrollTo(0, document.body.scrollHeight);
+        const box = (id) => document.getElementById(id).getBoundingClientRect();
+        return Math.round(box("view").bottom - box("notice").top)"""
+    cluster.cli("queue", "declare", "jobs")
+    page.resize(390, 600)
+    page.open("/queues/jobs")
+    page.click("Pause")
+    page.wait_for("is paused", "#notice")
+    assert page.browser.execute_script(overlap) <= 0
+    page.click("Messages")
+    page.wait_for("No messages match.")
+    assert "is paused" in page.text("#notice")
+    page.click("Policies")
+    page.wait_for("Operator policies")
+    assert page.text("#notice") == ""
+
+    page.open("/queues/jobs")
+    page.click("Delete queue")
+    page.click("Delete queue", "//dialog")
+    page.wait_for("This vhost has no queues.")
+    assert "Deleted the queue" in page.text("#notice")
