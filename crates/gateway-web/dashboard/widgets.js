@@ -189,6 +189,14 @@ export function note(text) {
 }
 
 /**
+ * @param {string} text The error of a consumer, which may be a stack trace.
+ * @returns {HTMLElement}
+ */
+export function errorBlock(text) {
+  return h("pre", { class: "error" }, text);
+}
+
+/**
  * @param {View} view
  * @param {Child} text
  * @param {string[]} segments

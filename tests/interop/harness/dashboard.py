@@ -11,6 +11,12 @@ from .cluster import Cluster
 from .process import wait_for
 
 HTML = "<img src=x onerror=document.body.remove()><b>bold</b>"
+STACK_TRACE = """Traceback (most recent call last):
+  File "/srv/app/billing/tasks.py", line 88, in generate_invoice
+    pdf = renderer.render(template, order, timeout=settings.RENDER_TIMEOUT)
+  File "/srv/app/.venv/lib/python3.11/site-packages/renderer/client.py", line 214, in render
+    raise TimeoutError(url)
+TimeoutError: the renderer did not answer"""
 
 
 class Dashboard:

@@ -6,7 +6,7 @@ import pika
 from selenium.webdriver import Keys
 
 from harness.cluster import Cluster
-from harness.dashboard import Dashboard, counts, fail_one
+from harness.dashboard import STACK_TRACE, Dashboard, counts, fail_one
 
 
 def test_only_the_chosen_copies_change(cluster: Cluster, page: Dashboard) -> None:
@@ -83,3 +83,13 @@ def test_amqp_properties_are_shown_and_traced(cluster: Cluster, page: Dashboard)
         page.wait_for("Paste")
         page.type("id", text, Keys.ENTER)
         page.wait_for("Acked")
+
+
+def test_a_stack_trace_keeps_its_lines(cluster: Cluster, page: Dashboard) -> None:
+    cluster.cli("queue", "declare", "jobs", "--max-deliveries=1")
+    message = json.loads(cluster.cli("publish", "jobs", "--body=x", "--json"))["message_ids"][0]
+    fail_one(cluster, "jobs", STACK_TRACE)
+    for view in ("/queues/jobs/dead-letters", f"/queues/jobs/messages/{message}", f"/trace?id={message}"):
+        page.browser.get("about:blank")
+        page.open(view)
+        page.wait_for(STACK_TRACE)

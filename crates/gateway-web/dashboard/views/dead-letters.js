@@ -4,7 +4,7 @@ import { ask, errorText, perform, sentence } from "../actions.js";
 import { get, isUnknown, request } from "../api.js";
 import { h } from "../dom.js";
 import { age, count, number, shortened } from "../format.js";
-import { button, filters, link, note, skippedAlerts, table } from "../widgets.js";
+import { button, errorBlock, filters, link, note, skippedAlerts, table } from "../widgets.js";
 import { copyIds, deleteButton } from "./messages.js";
 
 /**
@@ -99,7 +99,7 @@ function columns(view, queue) {
     [
       "Last error",
       ({ common_error, error_pattern }) =>
-        error_pattern ? h("code", {}, shortened(common_error ?? error_pattern, 300)) : "none was reported",
+        error_pattern ? errorBlock(common_error ?? error_pattern) : "none was reported",
       "text",
     ],
     ["Origin", ({ origin_queue }) => h("a", { href: view.withParams({ origin_queue }) }, origin_queue), "text"],

@@ -4,7 +4,7 @@ import { save } from "../actions.js";
 import { ApiError, get } from "../api.js";
 import { h } from "../dom.js";
 import { bytes, time } from "../format.js";
-import { alert, badge, button, link, note, pairs, section, tabs } from "../widgets.js";
+import { alert, badge, button, errorBlock, link, note, pairs, section, tabs } from "../widgets.js";
 import { redrive } from "./dead-letters.js";
 import { browse, operations, shownId } from "./messages.js";
 import { isStream } from "./queues.js";
@@ -42,7 +42,8 @@ export async function messageTab(view, queue, id) {
   });
   if (!message)
     return [alert("info", `Message ${id} is not in this queue. `, link(view, "See its trace", ["trace"], { id }), ".")];
-  const { dead, dead_letter: origin, message_id, copy_id } = message;
+  const { dead, dead_letter: origin, message_id, copy_id, first_error } = message;
+  const lastError = message.last_error ?? origin?.last_error;
   const { headers: _, ...properties } = message.properties ?? {};
   // A stream or a history cannot change a message, and has no index of the copies.
   const isKept = isStream(queue) || message.state === "acked";
@@ -80,8 +81,6 @@ export async function messageTab(view, queue, id) {
           ["Leased since", message.lease && time(message.lease.since_ms)],
           ["Expires", message.expires_at_ms ? time(message.expires_at_ms) : null],
           ["Failed attempts", !isKept && message.attempts],
-          ["First error", message.first_error],
-          ["Last error", message.last_error ?? origin?.last_error],
           ["Dead-lettered for", (dead ?? origin)?.reason],
           ["Dead-lettered from", origin && link(view, origin.origin_queue, ["queues", origin.origin_queue])],
           ["Exchange", message.exchange],
@@ -94,6 +93,8 @@ export async function messageTab(view, queue, id) {
       ),
       headersSection(message),
     ),
+    first_error && first_error !== lastError && section("First error", errorBlock(first_error)),
+    lastError && section("Last error", errorBlock(lastError)),
     bodySection(view, message, message_id),
   ];
 }

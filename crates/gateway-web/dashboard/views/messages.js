@@ -4,7 +4,7 @@ import { ask, errorText, notify, sentence } from "../actions.js";
 import { isUnknown, now, request, requestWithText } from "../api.js";
 import { h } from "../dom.js";
 import { age, bytes, count, duration, number, shortened, time } from "../format.js";
-import { badge, button, filters, link, skippedAlerts, table } from "../widgets.js";
+import { badge, button, errorBlock, filters, link, skippedAlerts, table } from "../widgets.js";
 
 /**
  * @typedef {import("../route.js").View} View
@@ -130,8 +130,7 @@ export async function messagesTab(view, { name, counts }) {
           "p",
           {},
           `Only dead letters with the reason ${reason} and `,
-          error ? h("code", {}, error) : "no error",
-          ". ",
+          error ? ["this error:", errorBlock(error)] : "no error. ",
           clear,
         ),
       table(messages, (message) => message.copy_id, `No messages match${where}.`, columns(view, name, messages)),
@@ -188,7 +187,7 @@ function columns(view, queue, messages) {
     ["Failed attempts", (message) => message.attempts || null, "number"],
     ["Group", ({ group }) => group && shortened(group, 30)],
     ["Size", (message) => bytes(message.content_bytes), "number"],
-    ["Last error", ({ last_error }) => last_error && h("code", {}, shortened(last_error, 100)), "text"],
+    ["Last error", ({ last_error }) => last_error && errorBlock(shortened(last_error, 100)), "text"],
     ["Body", bodyCell, "text"],
   ];
   return all.filter(([, cell]) => messages.some(cell));

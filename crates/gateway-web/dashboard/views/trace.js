@@ -3,7 +3,7 @@
 import { get } from "../api.js";
 import { h } from "../dom.js";
 import { duration, time } from "../format.js";
-import { alert, filters, link, note, section } from "../widgets.js";
+import { alert, errorBlock, filters, link, note, section } from "../widgets.js";
 import { bodySection } from "./message.js";
 
 /**
@@ -139,7 +139,7 @@ function entry(view, event, previous, kept) {
       h("b", {}, title),
       event.queue && [" in ", link(view, event.queue, ["queues", event.queue, "messages", id])],
     ),
-    event.error && h("p", {}, h("code", {}, event.error)),
+    event.error && errorBlock(event.error),
     h("p", { class: "muted" }, details.filter(Boolean).join(" · ")),
   );
 }
