@@ -143,9 +143,9 @@
  * @property {Binding[]} bindings
  *
  * @typedef {Record<"id" | "protocol" | "user" | "vhost" | "address" | "name" | "node_name", string>
- *   & { channels: number, connected_at_ms: number, blocked: string | null, tls: boolean, received_bytes: number,
- *   sent_bytes: number, received_bytes_per_second?: number | null, sent_bytes_per_second?: number | null,
- *   amqp?: { heartbeat_ms: number, channels: Channel[] } }} Connection
+ *   & { channels: number, connected_at_ms: number, blocked: string | null, session: string | null, tls: boolean,
+ *   received_bytes: number, sent_bytes: number, received_bytes_per_second?: number | null,
+ *   sent_bytes_per_second?: number | null, amqp?: { heartbeat_ms: number, channels: Channel[] } }} Connection
  *
  * @typedef {Record<"number" | "prefetch" | "global_prefetch" | "unacked" | "unconfirmed", number>
  *   & { confirm: boolean, transactional: boolean, consumers: { tag: string, queue: string }[] }} Channel

@@ -119,3 +119,17 @@ def test_a_phone_shows_counts_without_scrolling_and_can_sort(cluster: Cluster, p
             page.wait_for(f"{column} ↓", "thead")
             assert page.text(f"td[data-label={label}]") == first
             assert page.browser.execute_script(right_edge) <= screen["width"]
+
+
+def test_the_sockets_of_the_page_are_listed_only_on_request(cluster: Cluster, page: Dashboard) -> None:
+    cluster.cli("queue", "declare", "jobs")
+    page.open("/queues/jobs")
+    page.wait_for("Bindings")
+    with connect(cluster.nodes[1], "importer"):
+        page.click("Connections")
+        page.wait_for("such as those of this page")
+        assert re.fullmatch(r"amqp\t(?!.*http).*", page.text("tbody"), re.DOTALL)
+        page.browser.execute_script("window.source = new EventSource('api/v1/queues/jobs/events')")
+        page.wait_for("http", "tbody")
+        page.click("Show them")
+        wait_for("the page's sockets", lambda: page.text("tbody").count("http") > 1)

@@ -31,7 +31,14 @@ export async function connectionsView(view) {
   /** @type {{ connections: import("../types.js").Connection[], omitted: number, failed: { address: string }[] }} */
   const { connections, omitted, failed } = await get(view, ["connections"]);
   const search = view.params.get("search") ?? "";
-  const found = connections.filter((it) =>
+  // A node does not tell the page's sockets from other HTTP requests of its user, so a search or an order lists all.
+  const isPlainList = !search && !view.params.has("sort");
+  const others = connections.filter(
+    (it) =>
+      !(isPlainList && it.protocol === "http" && !it.session && !it.blocked && it.user === (view.user || it.user)),
+  );
+  const hidden = connections.length - others.length;
+  const found = others.filter((it) =>
     [it.protocol, it.user, it.vhost, it.address, it.name, it.node_name]
       .join("\n")
       .toLowerCase()
@@ -75,6 +82,13 @@ export async function connectionsView(view) {
           ["", (it) => closeButton(view, it), "actions"],
         ],
       ),
+      hidden > 0 &&
+        h(
+          "p",
+          { class: "muted" },
+          `Not listed: ${count(hidden, "HTTP connection")} without a consumer, such as those of this page. `,
+          link(view, "Show them", ["connections"], { search: "http" }),
+        ),
     ),
     note(
       `${number(shown.length)} of ${count(connections.length + omitted, "connection")}. In: from the client. Out: to it.`,
