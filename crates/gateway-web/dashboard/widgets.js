@@ -255,7 +255,7 @@ export function fieldGroup({ title, fields, isOpen }) {
 }
 
 /**
- * @param {Event} event Of a form or one of its controls.
+ * @param {Pick<Event, "currentTarget">} event Of a form or one of its controls.
  * @returns {Record<string, string>}
  */
 export function formValues(event) {

@@ -90,3 +90,25 @@ def test_a_replay_stops_and_continues(cluster: Cluster, page: Dashboard) -> None
     assert [counts(cluster, queue)["ready"] for queue in ("jobs", "staging")] == [0, 30]
     page.click("Clear history")
     page.confirm("Clear the history of jobs?", "Clear history", "Removed 31 acked messages.")
+
+
+def test_a_replay_takes_and_names_the_filter_that_is_typed(cluster: Cluster, page: Dashboard) -> None:
+    cluster.cli("queue", "declare", "jobs", "--keep-acked=1h", "--keep-bytes=1MiB")
+    for tenant in ("acme", "other", "other"):
+        cluster.cli("publish", "jobs", "--body=x", f"--header=tenant={tenant}")
+    cluster.cli("consume", "jobs", "--count=3")
+    page.open("/queues/jobs/acked")
+    page.click("Count and replay")
+    page.wait_for("Replay 3 messages to jobs?", "dialog")
+    assert "No filter is set." in page.text("dialog")
+    page.click("Cancel")
+
+    page.type("header", "tenant")
+    page.click("Count and replay")
+    page.wait_for('Header: "tenant" is not of the form', "#notice")
+    page.type("header", "tenant=acme")
+    page.type("since", "2020-01-01 10:00 UTC")
+    page.click("Count and replay")
+    page.wait_for("Filter: acked since 2020-01-01", "dialog")
+    page.confirm("header tenant=acme.", "Replay", "Replayed 1 message.")
+    assert counts(cluster, "jobs")["ready"] == 1

@@ -2,10 +2,10 @@
 
 import { ask, sentence } from "../actions.js";
 import { get, request } from "../api.js";
-import { h } from "../dom.js";
+import { byId, h } from "../dom.js";
 import { FieldError, labelled, parsePairs, parseTime, read } from "../fields.js";
 import { age, bytes, count, duration, time } from "../format.js";
-import { button, filters, link, note, section, skippedAlerts, table } from "../widgets.js";
+import { button, filters, formValues, link, note, section, skippedAlerts, table } from "../widgets.js";
 import { bodyCell, browsePage, PAGE_SIZE } from "./messages.js";
 import { isStream } from "./queues.js";
 import { replayForm } from "./replay.js";
@@ -16,6 +16,7 @@ import { replayForm } from "./replay.js";
  * @typedef {import("../types.js").Queue} Queue
  * @typedef {import("./messages.js").Message} Message
  * @typedef {{ headers: Record<string, string>, published_from_ms?: number, published_before_ms?: number }} Filter
+ * @typedef {{ filter: Filter, text: string }} Selection The text describes the filter in a sentence.
  */
 
 /**
@@ -34,6 +35,7 @@ export async function keptTab(view, queue) {
     { name: "header", label: "Header", value: header, hint: "name=value" },
   ];
   const form = filters(view, fields, "Filter");
+  form.id = "filter";
   /** @type {Filter} */
   let filter;
   try {
@@ -69,7 +71,7 @@ export async function keptTab(view, queue) {
     section(
       "Replay",
       note("Publishes all messages that match the filter again, on every page. You see their number first."),
-      replayForm(view, queue, () => filterOf(view, values)),
+      replayForm(view, queue, () => typedFilter(view, fields)),
     ),
   ];
 }
@@ -85,6 +87,22 @@ async function filterOf(view, values) {
     published_from_ms: await read(view, values, "since", parseTime),
     published_before_ms: await read(view, values, "before", parseTime),
   };
+}
+
+/**
+ * @param {View} view
+ * @param {import("../widgets.js").Field[]} fields
+ * @returns {Promise<Selection>} As the form shows it, which the user may not have submitted.
+ */
+async function typedFilter(view, fields) {
+  const values = formValues({ currentTarget: byId("filter") });
+  const filter = await filterOf(view, values).catch((error) => {
+    throw new Error(labelled(error, fields).message);
+  });
+  const { headers, published_from_ms: since, published_before_ms: before } = filter;
+  const texts = [since && time(since), before && time(before), Object.entries(headers)[0]?.join("=")];
+  const given = fields.flatMap(({ label }, at) => (texts[at] ? `${label.toLowerCase()} ${texts[at]}` : []));
+  return { filter, text: given.length ? `Filter: ${given.join(", ")}.` : "No filter is set." };
 }
 
 /**

@@ -34,13 +34,13 @@ const running = new Map();
 /**
  * @param {View} view
  * @param {Queue} queue
- * @param {() => Promise<Filter>} filter
+ * @param {() => Promise<import("./kept.js").Selection>} select
  * @returns {HTMLElement}
  */
-export function replayForm(view, queue, filter) {
+export function replayForm(view, queue, select) {
   const fields = [
     { name: "to", label: "To queue", hint: isStream(queue) ? "" : queue.name, required: isStream(queue) },
-    { name: "rate", label: "Rate", help: "such as 50/s or 10/min", hint: "unlimited" },
+    { name: "rate", label: "Rate", help: "such as 10/min", hint: "unlimited" },
   ];
   /** @param {Event} event */
   const onsubmit = async (event) => {
@@ -49,7 +49,8 @@ export function replayForm(view, queue, filter) {
     const [to, text] = [values.to.trim() || undefined, values.rate.trim()];
     const rate = /^\d+$/.test(text) ? Number(text) : text || undefined;
     try {
-      await begin(view, queue.name, { filter: await filter(), to, rate });
+      const { filter, text: which } = await select();
+      await begin(view, queue.name, { filter, to, rate }, which);
     } catch (error) {
       notify(view, "danger", [sentence(labelled(error, fields).message)]);
     }
@@ -105,9 +106,10 @@ export function replayProgress(view, name) {
  * @param {View} view
  * @param {string} name
  * @param {Options} options
+ * @param {string} which A sentence that describes the filter.
  * @returns {Promise<void>}
  */
-async function begin(view, name, options) {
+async function begin(view, name, options, which) {
   if (stored(keyOf(view, name))) throw new Error("This queue has a replay that has not ended; finish or discard it");
   const dryRun = { ...options, dry_run: true };
   const { cursor } = await step(view, name, dryRun);
@@ -119,13 +121,13 @@ async function begin(view, name, options) {
     [total, totalBytes, next] = [total + counted.replayed, totalBytes + counted.bytes, counted.cursor];
     if (next) notify(view, "info", [`Counting: ${count(total, "message")} so far. Leave this view to cancel.`]);
   }
-  if (!total) return notify(view, "warning", ["No messages match, so there is nothing to replay."]);
+  if (!total) return notify(view, "warning", [`No messages match, so there is nothing to replay. ${which}`]);
   dismiss();
   const { rate } = options;
   const pace = rate ? `at ${rate}${typeof rate === "number" ? "/s" : ""}` : "as fast as possible";
   ask(view, {
     title: `Replay ${count(total, "message")} to ${options.to ?? name}?`,
-    text: `Their bodies have ${bytes(totalBytes)}. They are published with new ids, ${pace}. This cannot be undone.`,
+    text: `${which} The bodies have ${bytes(totalBytes)}. They are published with new ids, ${pace}. This cannot be undone.`,
     submit: "Replay",
     run: async () => {
       const next = { ...options, cursor };
