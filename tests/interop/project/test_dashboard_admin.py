@@ -37,7 +37,7 @@ def test_an_exchange_is_created_bound_published_to_and_deleted(cluster: Cluster,
         _, properties, body = connection.channel().basic_get("jobs")
     assert properties and (properties.correlation_id, body) == ("request-7", b"hello")
 
-    page.click("orders/eu")
+    page.click("orders/eu", "//table")
     page.wait_for("Exchange orders/eu")
     page.click("Delete")
     page.confirm("its 1 binding,", "Delete", "Deleted the exchange")

@@ -112,3 +112,20 @@ def test_a_replay_takes_and_names_the_filter_that_is_typed(cluster: Cluster, pag
     page.wait_for("Filter: acked since 2020-01-01", "dialog")
     page.confirm("header tenant=acme.", "Replay", "Replayed 1 message.")
     assert counts(cluster, "jobs")["ready"] == 1
+
+
+def test_routing_names_streams_and_queues_on_a_phone_too(cluster: Cluster, page: Dashboard) -> None:
+    for queue, kind in (("log", "stream"), ("jobs", "quorum")):
+        cluster.cli("queue", "declare", queue, f"--type={kind}")
+        cluster.cli("bind", "amq.topic", queue, "--key=order.#")
+    page.open("/routing")
+    page.wait_for("Unbind")
+    kinds = {
+        queue: page.browser.find_element("css selector", f".graph [href$='/{queue}'] .kind").text
+        for queue in ("log", "jobs")
+    }
+    assert kinds == {"log": "stream", "jobs": "queue"}
+    page.resize(390, 800)
+    assert page.browser.find_element("class name", "routes").is_displayed()
+    for text in ("order.#\n→ log stream", "order.#\n→ jobs queue"):
+        page.wait_for(text, ".routes")

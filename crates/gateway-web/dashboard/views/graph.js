@@ -1,29 +1,45 @@
-// Draws exchanges and bindings from left to right, with the queues in the last column.
+// Draws exchanges and bindings from left to right, with the queues in the last column. A phone gets them as a list.
 
+import { get } from "../api.js";
 import { h, svg } from "../dom.js";
 import { shortened } from "../format.js";
-import { note } from "../widgets.js";
+import { badge, note } from "../widgets.js";
+import { isStream } from "./queues.js";
 
 /**
  * @typedef {import("../route.js").View} View
  * @typedef {import("../types.js").Exchange} Exchange
- * @typedef {{ name: string, exchange?: Exchange, column: number, y: number }} Box
+ * @typedef {{ name: string, exchange?: Exchange, column: number, y: number, href?: string, kind?: string,
+ *   isOnRoute?: boolean }} Box
  * @typedef {{ from: Box, to: Box, labels: string[], isAlternate: boolean }} Edge
  */
 
 const BOXES_MAX = 80;
 /** In pixels. */
-const [WIDTH, HEIGHT, COLUMN, ROW] = [190, 32, 368, 48];
+const [WIDTH, HEIGHT, COLUMN, ROW] = [250, 32, 448, 48];
+/** A queue's type changes only if the queue is deleted and declared again. */
+const KINDS_KEPT_MS = 60_000;
+
+/** @type {Map<string, { kind: string, untilMs: number }>} By the URL of the queue. */
+const kinds = new Map();
 
 /**
  * @param {View} view
  * @param {Exchange[]} exchanges
  * @param {Exchange[]} roots Drawn with everything that their bindings lead to.
  * @param {{ queues: string[], exchanges: string[] } | null} route Highlighted.
- * @returns {HTMLElement}
+ * @returns {Promise<HTMLElement>}
  */
-export function graph(view, exchanges, roots, route) {
+export async function graph(view, exchanges, roots, route) {
   const { boxes, edges, isTruncated } = layout(exchanges, roots);
+  await Promise.all(
+    boxes.map(async (box) => {
+      const { name, exchange } = box;
+      box.href = exchange ? view.withParams({ exchange: name }) : view.url(["queues", name]);
+      box.isOnRoute = (exchange ? route?.exchanges : route?.queues)?.includes(name);
+      box.kind = exchange?.kind ?? (await queueKind(view, name));
+    }),
+  );
   const width = Math.max(0, ...boxes.map((box) => box.column)) * COLUMN + WIDTH + 4;
   const height = Math.max(0, ...boxes.map((box) => box.y + HEIGHT)) + 4;
   const picture = svg(
@@ -37,14 +53,13 @@ export function graph(view, exchanges, roots, route) {
       "aria-label": "Routing graph",
     },
     edges.map(drawEdge),
-    boxes.map((box) =>
-      drawBox(view, box, Boolean((box.exchange ? route?.exchanges : route?.queues)?.includes(box.name))),
-    ),
+    boxes.map(drawBox),
   );
   return h(
     "div",
     { class: "scroll" },
     picture,
+    list(boxes, edges),
     isTruncated && note(`Only ${BOXES_MAX} exchanges and queues are drawn.`),
   );
 }
@@ -56,6 +71,22 @@ export function graph(view, exchanges, roots, route) {
 export function condition({ routing_key, headers }) {
   const tests = headers ? [...Object.entries(headers.headers).map((pair) => pair.join("=")), ...headers.present] : [];
   return [routing_key, tests.join(headers?.any ? " or " : " and ")].filter(Boolean).join(" ");
+}
+
+/**
+ * @param {View} view
+ * @param {string} name
+ * @returns {Promise<string>} `queue` or `stream`, which a binding does not say. Empty if that cannot be read.
+ */
+async function queueKind(view, name) {
+  const key = view.url(["queues", name]);
+  const known = kinds.get(key);
+  if (known && Date.now() < known.untilMs) return known.kind;
+  /** @type {import("../types.js").Queue | null} */
+  const queue = await get(view, ["queues", name]).catch(() => null);
+  const kind = !queue ? "" : isStream(queue) ? "stream" : "queue";
+  kinds.set(key, { kind, untilMs: Date.now() + KINDS_KEPT_MS });
+  return kind;
 }
 
 /**
@@ -128,24 +159,46 @@ function drawEdge({ from, to, labels, isAlternate }, index, edges) {
     {},
     svg("title", {}, label),
     svg("path", { d, class: isAlternate && "alternate" }),
-    svg("text", { class: "key", ...place }, shortened(label, 22)),
+    svg("text", { class: "key", ...place }, shortened(label, 26)),
   );
 }
 
 /**
- * @param {View} view
  * @param {Box} box
- * @param {boolean} isOnRoute
  * @returns {SVGElement}
  */
-function drawBox(view, { name, exchange, column, y }, isOnRoute) {
-  const kind = exchange?.kind ?? "queue";
+function drawBox({ name, exchange, column, y, href, kind, isOnRoute }) {
   return svg(
     "a",
-    { href: exchange ? view.withParams({ exchange: name }) : view.url(["queues", name]), class: isOnRoute && "good" },
-    svg("title", {}, `${name} (${kind})`),
+    { href, class: isOnRoute && "good" },
+    svg("title", {}, name),
     svg("rect", { x: column * COLUMN, y, width: WIDTH, height: HEIGHT, rx: exchange ? HEIGHT / 2 : 3 }),
-    svg("text", { x: column * COLUMN + 12, y: y + 21 }, shortened(name, 17)),
+    // Long names often differ only at their ends.
+    svg(
+      "text",
+      { x: column * COLUMN + 12, y: y + 21 },
+      name.length > 25 ? `${name.slice(0, 12)}…${name.slice(-12)}` : name,
+    ),
     svg("text", { class: "kind", x: column * COLUMN + WIDTH - 12, y: y + 21, "text-anchor": "end" }, kind),
   );
+}
+
+/**
+ * @param {Box[]} boxes
+ * @param {Edge[]} edges
+ * @returns {HTMLElement} Each exchange with its targets.
+ */
+function list(boxes, edges) {
+  /** @type {(box: Box) => import("../dom.js").Child[]} */
+  const named = ({ name, href, kind, isOnRoute }) => [
+    h("a", { href }, name),
+    " ",
+    kind && badge(kind, isOnRoute ? "good" : ""),
+  ];
+  /** @type {(edge: Edge) => HTMLElement} */
+  const target = ({ to, labels }) => h("dd", {}, h("small", {}, labels.filter(Boolean).join(", ")), "→ ", named(to));
+  const entries = boxes
+    .filter(({ exchange }) => exchange)
+    .flatMap((box) => [h("dt", {}, named(box)), ...edges.filter(({ from }) => from === box).map(target)]);
+  return h("dl", { class: "routes" }, entries);
 }

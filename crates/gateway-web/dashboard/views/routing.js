@@ -76,7 +76,7 @@ export async function routingView(view) {
       {},
       form,
       h("div", { id: "route", role: "status" }, outcome(view, route?.queues)),
-      graph(view, exchanges, roots, route),
+      await graph(view, exchanges, roots, route),
     ),
     chosen && settingsSection(view, chosen),
     exchangesSection(view, exchanges, stats),
