@@ -239,7 +239,7 @@ export function input({ name, label, value, options, type, required, hint, help,
   );
   // Password managers ignore an input of the type `hidden`.
   if (type === "hidden") return h("input", { ...common, value, hidden: true });
-  const title = h("span", {}, label, help && h("i", {}, ` ${help}`));
+  const title = help ? `${label} (${help})` : label;
   if (choices) return h("label", {}, title, h("select", { name }, choices));
   if (type === "lines") return h("label", {}, title, h("textarea", { ...common, rows: 3 }, value));
   return h("label", {}, title, h("input", { ...common, type, value }));

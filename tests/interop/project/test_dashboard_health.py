@@ -122,7 +122,7 @@ def test_settings_are_shown_without_defaults_and_hints(cluster: Cluster, page: D
         page.wait_for(text, "#settings")
     assert "Rate limit" not in page.text("#settings")
     page.browser.find_element("partial link text", "defaults").click()
-    for text in ("Rate limit\nunlimited", "Max length\nunlimited", "Idle TTL\nnone"):
+    for text in ("Delivery rate\nRate limit\nunlimited", "Max length\nunlimited", "Idle TTL\nnone"):
         page.wait_for(text, "#settings")
 
 

@@ -248,9 +248,9 @@ function add(view) {
       { name: "name", label: "Name", required: true },
       { name: "kind", label: "Target", options: ["queue", "exchange"] },
       { name: "target", label: "Name of the target", required: true },
-      { name: "cron", label: "Cron expression", help: "such as 30 2 * * *" },
+      { name: "cron", label: "Cron expression", hint: "30 2 * * mon-fri" },
       { name: "zone", label: "Its time zone", value: Intl.DateTimeFormat().resolvedOptions().timeZone },
-      { name: "every_ms", label: "Interval", help: "such as 5m" },
+      { name: "every_ms", label: "Interval", hint: "5m" },
       ...messageFields(null),
     ],
     groups: [

@@ -76,6 +76,15 @@ function settingsOf(settings) {
 }
 
 /**
+ * @param {Setting[]} settings
+ * @returns {[title: string, settings: Setting[]][]}
+ */
+function byGroup(settings) {
+  const titles = new Set(settings.map(({ group }) => group));
+  return [...titles].map((title) => [title, settings.filter(({ group }) => group === title)]);
+}
+
+/**
  * @param {Setting} setting
  * @param {Queue["settings"]} settings
  * @returns {string} Empty for the value that `ifEmpty` describes.
@@ -100,14 +109,17 @@ export function settingsSection(view, queue, type) {
     ["Type", type],
     ["Durability", durability(queue)],
     ...policyPairs(view, queue).filter(([, name]) => name),
+    ...Object.entries(queue.arguments),
   ];
-  for (const setting of hasDefaults ? all : changed) {
+  /** @type {(setting: Setting) => [string, import("../dom.js").Child]} */
+  const entry = (setting) => {
     const { name, label, ifEmpty = "" } = setting;
     const value = withSource(queue, name, textOf(setting, queue.settings) || ifEmpty);
-    entries.push([name === "lease_ms" ? `${label} (not for AMQP)` : label, value]);
-  }
-  entries.push(...Object.entries(queue.arguments));
-  const half = Math.ceil(entries.length / 2);
+    return [name === "lease_ms" ? `${label} (not for AMQP)` : label, value];
+  };
+  const groups = byGroup(hasDefaults ? all : changed).map(([title, own]) =>
+    h("div", {}, h("h3", {}, title), pairs(own.map(entry))),
+  );
   const toggle = hasDefaults ? "Hide the defaults" : `Show ${count(all.length - changed.length, "default")}`;
   return h(
     "section",
@@ -119,7 +131,7 @@ export function settingsSection(view, queue, type) {
       h("a", { href: view.withParams({ defaults: !hasDefaults }) }, toggle),
       button("Edit settings", () => editSettings(view, queue)),
     ),
-    h("div", { class: "columns" }, pairs(entries.slice(0, half)), pairs(entries.slice(half))),
+    h("div", { class: "columns" }, h("div", {}, h("h3", {}, "General"), pairs(entries)), groups),
   );
 }
 
@@ -146,8 +158,7 @@ export function editSettings(view, queue, focus) {
   /** @type {Queue["settings"]} */
   const declared = { ...queue.declared_settings, type: queue.settings.type };
   const settings = settingsOf(declared).filter(({ name }) => name !== "placement");
-  const groups = [...new Set(settings.map(({ group }) => group))].map((title, at) => {
-    const own = settings.filter(({ group }) => group === title);
+  const groups = byGroup(settings).map(([title, own], at) => {
     const isOpen = !focus && (at < COMMON_GROUPS || own.some(({ name }) => name in queue.setting_sources));
     return { title, isOpen, fields: own.map((setting) => fieldOf(setting, queue)) };
   });
