@@ -8,12 +8,14 @@ import { count, duration, number } from "./format.js";
  * @typedef {import("./route.js").View} View
  * @typedef {{ name: string, label: string, value?: string | null, options?: string[], type?: string, required?: boolean,
  *   hint?: string, help?: string, autocomplete?: string }} Field `hint` is the placeholder, and `help` follows the label.
+ * @typedef {"number" | "name" | "text" | "badges" | "actions"} Kind Of a column. A name or a text wraps, and a text gets
+ *   more width.
  * @typedef {{ title: string, fields: Field[], isOpen?: boolean }} FieldGroup
  */
 
 /**
  * @template T
- * @typedef {[title: Child, cell: (row: T) => Child | Child[], kind?: "number" | "text" | "badges" | "actions"]} Column
+ * @typedef {[title: Child, cell: (row: T) => Child | Child[], kind?: Kind]} Column
  */
 
 /**

@@ -84,7 +84,7 @@ def test_the_list_has_the_state_and_the_overview_counts_all_dead_letters(
     cluster.cli("publish", "jobs", "--count=2", "--size=1")
     fail_one(cluster, "jobs", "broken")
     page.open("/queues")
-    rows = r"failed\s+dead letters.*idle\s+ok.*jobs\s+no consumer\s+limits"
+    rows = r"failed\s+dead letters.*idle\s+ok.*jobs\s+policy limits\s+no consumer"
     wait_for("the states", lambda: re.search(rows, page.text("tbody"), re.DOTALL))
     page.click("Overview")
     page.wait_for("Dead\n0\nand 1 ready in dead-letter queues", ".tiles")

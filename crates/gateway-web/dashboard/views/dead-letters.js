@@ -109,7 +109,7 @@ function columns(view, queue) {
     [
       "Examples",
       ({ examples }) => examples.flatMap((id) => [link(view, id.split("@")[0], [...messages, id]), " "]),
-      "text",
+      "name",
     ],
     ["", actions, "actions"],
   ];

@@ -183,9 +183,10 @@ function columns(view, queue, messages) {
       "Origin",
       ({ dead_letter: letter }) =>
         letter && link(view, shortened(letter.origin_queue, 30), ["queues", letter.origin_queue]),
+      "name",
     ],
     ["Failed attempts", (message) => message.attempts || null, "number"],
-    ["Group", ({ group }) => group && shortened(group, 30)],
+    ["Group", ({ group }) => group && shortened(group, 30), "name"],
     ["Size", (message) => bytes(message.content_bytes), "number"],
     ["Last error", ({ last_error }) => last_error && errorBlock(shortened(last_error, 100)), "text"],
     ["Body", bodyCell, "text"],

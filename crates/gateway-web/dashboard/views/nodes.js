@@ -43,9 +43,9 @@ export function nodesSection(cluster, resources) {
   return section(
     "Nodes",
     table(rows, ({ status }) => status.address, "No node has answered.", [
-      ["Name", ({ name, status }) => [name, status.zone && h("small", {}, `zone ${status.zone}`)]],
+      ["Name", ({ name, status }) => [name, status.zone && h("small", {}, `zone ${status.zone}`)], "text"],
       ["Role", ({ status }) => role(cluster, status)],
-      ["Address", ({ status }) => status.address],
+      ["Address", ({ status }) => status.address, "name"],
       ["Lag (entries)", ({ lag }) => (lag === null ? "–" : number(lag)), "number"],
       ["Memory", (it) => level(it.mem_used, it.mem_limit, it.mem_alarm), "number"],
       ["Free disk", (it) => level(it.disk_free, it.disk_free_limit, it.disk_free_alarm), "number"],

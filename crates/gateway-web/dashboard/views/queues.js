@@ -58,14 +58,11 @@ export async function queuesView(view) {
   ];
   const marks = queues.flatMap(({ partial }) => partial ?? []);
   const worst = marks.find(({ age_ms }) => age_ms === null) ?? marks[0];
-  /** @type {import("../widgets.js").Column<Summary>[]} Shown if a queue of the page has a value. */
-  const optional = [
-    ["In stream", (it) => it.queue_type === "stream" && marked(it.counts.ready, it.partial), "number"],
-    ["Placement", ({ placement }) => placement],
-    [
-      "Policy",
-      (it) => [it.policy, it.operator_policy && `${it.operator_policy} (operator)`].filter(Boolean).join(", "),
-    ],
+  /** @type {import("../widgets.js").Column<Summary>} */
+  const inStream = [
+    "In stream",
+    (it) => (it.queue_type === "stream" ? marked(it.counts.ready, it.partial) : "–"),
+    "number",
   ];
   return [
     h(
@@ -81,13 +78,13 @@ export async function queuesView(view) {
       { class: "dense" },
       filters(view, [{ name: "search", label: "Search", type: "search", value: search, hint: "part of a name" }], null),
       table(queues, ({ name }) => name, search ? "No queue matches the search." : "This vhost has no queues.", [
-        [sortable(view, "Name", "name", "", "name"), ({ name }) => link(view, name, ["queues", name]), "text"],
+        [sortable(view, "Name", "name", "", "name"), (queue) => nameCell(view, queue), "text"],
         ["State", state, "badges"],
-        ...optional.filter(([, cell]) => queues.some(cell)),
         counted("Ready", "ready"),
         counted("Delayed", "delayed"),
         counted("Leased", "leased"),
         counted("Dead", "dead"),
+        ...(queues.some(({ queue_type }) => queue_type === "stream") ? [inStream] : []),
         [sortable(view, "Consumers", "consumers"), unlessStream(({ counts }) => number(counts.consumers)), "number"],
         counted("Size", "bytes", bytes),
         [sortable(view, "Oldest", "age"), unlessStream(oldest), "number"],
@@ -106,6 +103,16 @@ export async function queuesView(view) {
  */
 export function isStream({ settings }) {
   return settings.type === "stream";
+}
+
+/**
+ * @param {View} view
+ * @param {Summary} queue
+ * @returns {import("../dom.js").Child[]}
+ */
+function nameCell(view, { name, placement, policy, operator_policy }) {
+  const remarks = Object.entries({ placement, policy, "operator policy": operator_policy }).filter(([, it]) => it);
+  return [link(view, name, ["queues", name]), remarks.map((it) => h("small", {}, it.join(" ")))].flat();
 }
 
 /**

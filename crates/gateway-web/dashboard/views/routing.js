@@ -124,7 +124,7 @@ function exchangesSection(view, exchanges, stats) {
     table(sorted(view, exchanges, values).slice(0, ROWS_MAX), ({ name }) => name, "", [
       ["Name", ({ name }) => h("a", { href: view.withParams({ exchange: name }) }, name), "text"],
       ["Kind", ({ kind }) => kind],
-      ["Policy", ({ policy }) => policy && link(view, policy, ["policies"]), "text"],
+      ["Policy", ({ policy }) => policy && link(view, policy, ["policies"]), "name"],
       column("In/s", "in"),
       column("Out/s", "out"),
       column("Received", "received", "–"),
