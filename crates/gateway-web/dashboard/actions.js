@@ -2,21 +2,26 @@
 
 import { user } from "./api.js";
 import { byId, h, update } from "./dom.js";
-import { alert, button, formValues, input, note } from "./widgets.js";
+import { labelled } from "./fields.js";
+import { View } from "./route.js";
+import { alert, button, fieldGroup, formValues, input, note } from "./widgets.js";
 
 /**
- * @typedef {import("./route.js").View} View
- *
  * @typedef {object} Action
  * @property {string} title
  * @property {string} [text] What will happen, and to how many messages.
  * @property {import("./widgets.js").Field[]} [fields]
+ * @property {import("./widgets.js").FieldGroup[]} [groups] They follow the fields.
+ * @property {string} [focus] The name of the field at which the dialog opens.
  * @property {string} submit The text of the button.
  * @property {boolean} [isDestructive]
  * @property {(values: Record<string, string>) => Promise<import("./dom.js").Child[]>} run Returns the notice.
  *
  * @typedef {{ side_effects?: { message: string }[] }} Changed
  */
+
+/** The URL at which the notice appeared. */
+let noticeHash = "";
 
 /**
  * What else a change has done, for its notice.
@@ -33,7 +38,7 @@ export function sideEffects({ side_effects = [] }) {
  * @param {View} view
  * @param {Action} action
  */
-export function ask(view, { title, text, fields = [], submit, isDestructive, run }) {
+export function ask(view, { title, text, fields = [], groups = [], focus, submit, isDestructive, run }) {
   if (!view.isCurrent() || view.user !== user() || document.querySelector("dialog[open]")) return;
   const subject = view.subject();
   const dialog = document.createElement("dialog");
@@ -48,8 +53,10 @@ export function ask(view, { title, text, fields = [], submit, isDestructive, run
       notify(view, "info", await run(formValues(event)));
       dialog.close();
     } catch (error) {
-      if (dialog.open) update(failure, [alert("danger", errorText(error))]);
-      else notify(view, "danger", [errorText(error)]);
+      const { message, name } = labelled(error, [...fields, ...groups.flatMap((group) => group.fields)]);
+      if (dialog.open) update(failure, [alert("danger", sentence(message))]);
+      else notify(view, "danger", [sentence(message)]);
+      if (name) reveal(dialog, name);
     }
     confirm.toggleAttribute("disabled", false);
   };
@@ -61,8 +68,8 @@ export function ask(view, { title, text, fields = [], submit, isDestructive, run
       subject && note(subject),
       text && h("p", {}, text),
       h("div", { class: "fields" }, fields.map(input)),
-      failure,
-      h("div", { class: "row" }, confirm, cancel),
+      groups.map(fieldGroup),
+      h("footer", {}, failure, h("div", { class: "row" }, confirm, cancel)),
     ),
   );
   dialog.ariaLabel = title;
@@ -71,6 +78,20 @@ export function ask(view, { title, text, fields = [], submit, isDestructive, run
   cancel.autofocus = Boolean(isDestructive) && !fields.length;
   document.body.append(dialog);
   dialog.showModal();
+  if (focus) reveal(dialog, focus);
+}
+
+/**
+ * Unfolds the field's group, and moves the focus to the field.
+ * @param {HTMLDialogElement} dialog
+ * @param {string} name
+ */
+function reveal(dialog, name) {
+  const field = dialog.querySelector(`[name="${name}"]`);
+  if (!(field instanceof HTMLElement)) return;
+  field.closest("details")?.toggleAttribute("open", true);
+  field.focus();
+  field.scrollIntoView({ block: "center" });
 }
 
 /** An action that is already confirmed goes on, and reports in the notice. */
@@ -93,8 +114,8 @@ export async function perform(view, run) {
 }
 
 /**
- * Shows a result until it is dismissed or replaced, and refreshes the page. The notice outlives the view, so it names
- * the view's subject. Only the view's user sees it.
+ * Shows a result, and refreshes the page. The result may arrive on another page, so it names the view's subject. Only
+ * the view's user sees it.
  * @param {View} view
  * @param {string} tone
  * @param {import("./dom.js").Child[]} content
@@ -102,12 +123,18 @@ export async function perform(view, run) {
 export function notify(view, tone, content) {
   if (view.user !== user()) return;
   const subject = view.subject();
+  noticeHash = location.hash;
   update(byId("notice"), [alert(tone, subject && h("small", {}, subject), content, " ", button("Dismiss", dismiss))]);
   refresh();
 }
 
 export function dismiss() {
   update(byId("notice"), []);
+}
+
+/** @param {View} next The notice stays across filters and tabs, where a user checks a result before its Undo. */
+export function dismissOnLeaving(next) {
+  if (!next.isSameObject(new View(noticeHash, next.user))) dismiss();
 }
 
 /**

@@ -7,12 +7,15 @@ import { count, duration, number } from "./format.js";
  * @typedef {import("./dom.js").Child} Child
  * @typedef {import("./route.js").View} View
  * @typedef {{ name: string, label: string, value?: string | null, options?: string[], type?: string, required?: boolean,
- *   hint?: string, autocomplete?: string }} Field
+ *   hint?: string, help?: string, autocomplete?: string }} Field `hint` is the placeholder, and `help` follows the label.
+ * @typedef {"number" | "name" | "text" | "badges" | "actions"} Kind Of a column. A name or a text wraps, and a text gets
+ *   more width.
+ * @typedef {{ title: string, fields: Field[], isOpen?: boolean }} FieldGroup
  */
 
 /**
  * @template T
- * @typedef {[title: Child, cell: (row: T) => Child | Child[], kind?: "number" | "text" | "badges" | "actions"]} Column
+ * @typedef {[title: Child, cell: (row: T) => Child | Child[], kind?: Kind]} Column
  */
 
 /**
@@ -188,6 +191,14 @@ export function note(text) {
 }
 
 /**
+ * @param {string} text The error of a consumer, which may be a stack trace.
+ * @returns {HTMLElement}
+ */
+export function errorBlock(text) {
+  return h("pre", { class: "error" }, text);
+}
+
+/**
  * @param {View} view
  * @param {Child} text
  * @param {string[]} segments
@@ -222,7 +233,7 @@ export function button(text, onclick, tone = undefined) {
  * @param {Field} field
  * @returns {HTMLElement}
  */
-export function input({ name, label, value, options, type, required, hint, autocomplete = "off" }) {
+export function input({ name, label, value, options, type, required, hint, help, autocomplete = "off" }) {
   const common = { name, required, placeholder: hint, autocomplete, autocapitalize: "off", spellcheck: "false" };
   // With the key, a refresh that adds or removes an option keeps the selected one.
   const choices = options?.map((option) =>
@@ -230,13 +241,23 @@ export function input({ name, label, value, options, type, required, hint, autoc
   );
   // Password managers ignore an input of the type `hidden`.
   if (type === "hidden") return h("input", { ...common, value, hidden: true });
-  if (choices) return h("label", {}, label, h("select", { name }, choices));
-  if (type === "lines") return h("label", {}, label, h("textarea", { ...common, rows: 3 }, value));
-  return h("label", {}, label, h("input", { ...common, type, value }));
+  const title = help ? `${label} (${help})` : label;
+  if (choices) return h("label", {}, title, h("select", { name }, choices));
+  if (type === "lines") return h("label", {}, title, h("textarea", { ...common, rows: 3 }, value));
+  return h("label", {}, title, h("input", { ...common, type, value }));
 }
 
 /**
- * @param {Event} event Of a form or one of its controls.
+ * For a dialog only: a refresh of a view would fold it again.
+ * @param {FieldGroup} group
+ * @returns {HTMLElement}
+ */
+export function fieldGroup({ title, fields, isOpen }) {
+  return h("details", { open: isOpen }, h("summary", {}, title), h("div", { class: "fields" }, fields.map(input)));
+}
+
+/**
+ * @param {Pick<Event, "currentTarget">} event Of a form or one of its controls.
  * @returns {Record<string, string>}
  */
 export function formValues(event) {

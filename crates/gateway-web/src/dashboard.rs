@@ -26,6 +26,7 @@ const FILES: &[(&str, &str)] = files![
     "api.js",
     "chart.js",
     "dom.js",
+    "fields.js",
     "format.js",
     "icon.svg",
     "index.html",

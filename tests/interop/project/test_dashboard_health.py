@@ -9,7 +9,7 @@ import pytest
 from selenium.webdriver import Keys
 
 from harness.cluster import Cluster
-from harness.dashboard import HTML, Dashboard, fail_one
+from harness.dashboard import HTML, Dashboard, Network, fail_one
 from harness.process import wait_for
 
 
@@ -84,7 +84,7 @@ def test_the_list_has_the_state_and_the_overview_counts_all_dead_letters(
     cluster.cli("publish", "jobs", "--count=2", "--size=1")
     fail_one(cluster, "jobs", "broken")
     page.open("/queues")
-    rows = r"failed\s+dead letters.*idle\s+ok.*jobs\s+no consumer\s+limits"
+    rows = r"failed\s+dead letters.*idle\s+ok.*jobs\s+policy limits\s+no consumer"
     wait_for("the states", lambda: re.search(rows, page.text("tbody"), re.DOTALL))
     page.click("Overview")
     page.wait_for("Dead\n0\nand 1 ready in dead-letter queues", ".tiles")
@@ -122,7 +122,7 @@ def test_settings_are_shown_without_defaults_and_hints(cluster: Cluster, page: D
         page.wait_for(text, "#settings")
     assert "Rate limit" not in page.text("#settings")
     page.browser.find_element("partial link text", "defaults").click()
-    for text in ("Rate limit\nunlimited", "Max length\nunlimited", "Idle TTL\nnone"):
+    for text in ("Delivery rate\nRate limit\nunlimited", "Max length\nunlimited", "Idle TTL\nnone"):
         page.wait_for(text, "#settings")
 
 
@@ -176,3 +176,20 @@ def test_events_are_paged(cluster: Cluster, page: Dashboard) -> None:
     addresses = [re.findall(r"from (\S+)", text) for text in (first, page.text(".timeline"))]
     assert [len(found) for found in addresses] == [20, 3]
     assert len({*addresses[0], *addresses[1]}) == 23
+
+
+def test_a_red_alert_is_not_dimmed_with_stale_data(cluster: Cluster, page: Dashboard) -> None:
+    opacity = """
+        let product = 1;
+        for (let it = document.querySelector(arguments[0]); it; it = it.parentElement)
+            product *= getComputedStyle(it).opacity;
+        return product"""
+    page.open("/")
+    page.wait_for("All nodes are up")
+    for node in cluster.nodes[1:]:
+        node.stop(signal.SIGKILL)
+    page.wait_for("No majority", "#problems")
+    Network(page).hold("GET")
+    page.wait_for("This data is stale", "#stale")
+    assert page.browser.execute_script(opacity, "#problems .danger") == 1
+    assert page.browser.execute_script(opacity, ".tiles") < 1

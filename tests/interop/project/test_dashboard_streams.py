@@ -13,11 +13,11 @@ from harness.process import wait_for
 def test_a_stream_has_readers_and_no_backlog(cluster: Cluster, page: Dashboard) -> None:
     page.open("/queues")
     page.click("New stream")
-    for name, text in (("name", "log"), ("max_age", "7d"), ("max_size", "1.5 GiB")):
+    for name, text in (("name", "log"), ("max_age_ms", "7d"), ("max_bytes", "1.5 GiB")):
         page.type(name, text)
     page.confirm("New stream", "Create", "Stream log was created.")
     cluster.cli("publish", "log", f"--body={HTML}", "--count=30")
-    page.wait_for("log\tstreamok\t30\t\N{EN DASH}", "tbody")
+    page.wait_for("log\tstreamok" + 4 * "\t\N{EN DASH}" + "\t30", "tbody")
     page.open("/")
     page.wait_for("Ready\n0\n", ".tiles")
     page.wait_for("In streams\n30", ".tiles")
@@ -90,3 +90,42 @@ def test_a_replay_stops_and_continues(cluster: Cluster, page: Dashboard) -> None
     assert [counts(cluster, queue)["ready"] for queue in ("jobs", "staging")] == [0, 30]
     page.click("Clear history")
     page.confirm("Clear the history of jobs?", "Clear history", "Removed 31 acked messages.")
+
+
+def test_a_replay_takes_and_names_the_filter_that_is_typed(cluster: Cluster, page: Dashboard) -> None:
+    cluster.cli("queue", "declare", "jobs", "--keep-acked=1h", "--keep-bytes=1MiB")
+    for tenant in ("acme", "other", "other"):
+        cluster.cli("publish", "jobs", "--body=x", f"--header=tenant={tenant}")
+    cluster.cli("consume", "jobs", "--count=3")
+    page.open("/queues/jobs/acked")
+    page.click("Count and replay")
+    page.wait_for("Replay 3 messages to jobs?", "dialog")
+    assert "No filter is set." in page.text("dialog")
+    page.click("Cancel")
+
+    page.type("header", "tenant")
+    page.click("Count and replay")
+    page.wait_for('Header: "tenant" is not of the form', "#notice")
+    page.type("header", "tenant=acme")
+    page.type("since", "2020-01-01 10:00 UTC")
+    page.click("Count and replay")
+    page.wait_for("Filter: acked since 2020-01-01", "dialog")
+    page.confirm("header tenant=acme.", "Replay", "Replayed 1 message.")
+    assert counts(cluster, "jobs")["ready"] == 1
+
+
+def test_routing_names_streams_and_queues_on_a_phone_too(cluster: Cluster, page: Dashboard) -> None:
+    for queue, kind in (("log", "stream"), ("jobs", "quorum")):
+        cluster.cli("queue", "declare", queue, f"--type={kind}")
+        cluster.cli("bind", "amq.topic", queue, "--key=order.#")
+    page.open("/routing")
+    page.wait_for("Unbind")
+    kinds = {
+        queue: page.browser.find_element("css selector", f".graph [href$='/{queue}'] .kind").text
+        for queue in ("log", "jobs")
+    }
+    assert kinds == {"log": "stream", "jobs": "queue"}
+    page.resize(390, 800)
+    assert page.browser.find_element("class name", "routes").is_displayed()
+    for text in ("order.#\n→ log stream", "order.#\n→ jobs queue"):
+        page.wait_for(text, ".routes")

@@ -1,10 +1,11 @@
 // The messages of a stream, or the acked messages in a queue's history, by time and header.
 
-import { ask, errorText } from "../actions.js";
+import { ask, sentence } from "../actions.js";
 import { get, request } from "../api.js";
-import { h } from "../dom.js";
-import { age, bytes, count, duration, parsePairs, parseTime, time } from "../format.js";
-import { button, filters, link, note, section, skippedAlerts, table } from "../widgets.js";
+import { byId, h } from "../dom.js";
+import { FieldError, labelled, parsePairs, parseTime, read } from "../fields.js";
+import { age, bytes, count, duration, time } from "../format.js";
+import { button, filters, formValues, link, note, section, skippedAlerts, table } from "../widgets.js";
 import { bodyCell, browsePage, PAGE_SIZE } from "./messages.js";
 import { isStream } from "./queues.js";
 import { replayForm } from "./replay.js";
@@ -15,6 +16,7 @@ import { replayForm } from "./replay.js";
  * @typedef {import("../types.js").Queue} Queue
  * @typedef {import("./messages.js").Message} Message
  * @typedef {{ headers: Record<string, string>, published_from_ms?: number, published_before_ms?: number }} Filter
+ * @typedef {{ filter: Filter, text: string }} Selection The text describes the filter in a sentence.
  */
 
 /**
@@ -24,23 +26,23 @@ import { replayForm } from "./replay.js";
  */
 export async function keptTab(view, queue) {
   const { name } = queue;
-  const [since, before, header, from] = ["since", "before", "header", "from"].map((key) => view.params.get(key));
+  const values = Object.fromEntries(view.params);
+  const { since, before, header, from } = values;
   const verb = isStream(queue) ? "Entered" : "Acked";
-  const form = filters(
-    view,
-    [
-      { name: "since", label: `${verb} since`, value: since, hint: "2h or 2026-12-24 18:00" },
-      { name: "before", label: `${verb} before`, value: before, hint: "30m" },
-      { name: "header", label: "Header", value: header, hint: "name=value" },
-    ],
-    "Filter",
-  );
+  const fields = [
+    { name: "since", label: `${verb} since`, value: since, hint: "2h or 2026-12-24 18:00" },
+    { name: "before", label: `${verb} before`, value: before, hint: "30m" },
+    { name: "header", label: "Header", value: header, hint: "name=value" },
+  ];
+  const form = filters(view, fields, "Filter");
+  form.id = "filter";
   /** @type {Filter} */
   let filter;
   try {
-    filter = filterOf(view);
+    filter = await filterOf(view, values);
   } catch (error) {
-    return [h("div", {}), h("section", {}, false, form, h("p", {}, errorText(error)))];
+    if (!(error instanceof FieldError)) throw error;
+    return [h("div", {}), h("section", {}, false, form, h("p", {}, sentence(labelled(error, fields).message)))];
   }
   const { headers, ...times } = filter;
   const pair = Object.entries(headers)[0]?.join("=");
@@ -69,21 +71,38 @@ export async function keptTab(view, queue) {
     section(
       "Replay",
       note("Publishes all messages that match the filter again, on every page. You see their number first."),
-      replayForm(view, queue, () => filterOf(view)),
+      replayForm(view, queue, () => typedFilter(view, fields)),
     ),
   ];
 }
 
 /**
  * @param {View} view
- * @returns {Filter} An age counts from now.
+ * @param {Record<string, string>} values
+ * @returns {Promise<Filter>} An age counts from now.
  */
-function filterOf({ params }) {
-  const [published_from_ms, published_before_ms] = ["since", "before"].map((key) => {
-    const text = params.get(key)?.trim();
-    return text ? parseTime(text) : undefined;
+async function filterOf(view, values) {
+  return {
+    headers: (await read(view, values, "header", parsePairs)) ?? {},
+    published_from_ms: await read(view, values, "since", parseTime),
+    published_before_ms: await read(view, values, "before", parseTime),
+  };
+}
+
+/**
+ * @param {View} view
+ * @param {import("../widgets.js").Field[]} fields
+ * @returns {Promise<Selection>} As the form shows it, which the user may not have submitted.
+ */
+async function typedFilter(view, fields) {
+  const values = formValues({ currentTarget: byId("filter") });
+  const filter = await filterOf(view, values).catch((error) => {
+    throw new Error(labelled(error, fields).message);
   });
-  return { headers: parsePairs(params.get("header") ?? ""), published_from_ms, published_before_ms };
+  const { headers, published_from_ms: since, published_before_ms: before } = filter;
+  const texts = [since && time(since), before && time(before), Object.entries(headers)[0]?.join("=")];
+  const given = fields.flatMap(({ label }, at) => (texts[at] ? `${label.toLowerCase()} ${texts[at]}` : []));
+  return { filter, text: given.length ? `Filter: ${given.join(", ")}.` : "No filter is set." };
 }
 
 /**

@@ -3,7 +3,8 @@
 import { ask } from "../actions.js";
 import { get, request } from "../api.js";
 import { h } from "../dom.js";
-import { age, bytes, duration, marked, number, parseDuration, parseSize, rate } from "../format.js";
+import { parseDuration, parseSize, read } from "../fields.js";
+import { age, bytes, duration, marked, number, rate } from "../format.js";
 import { badge, button, filters, link, pager, partialAlert, sortable, table } from "../widgets.js";
 import { findingTone } from "./findings.js";
 import { PLACEMENT_FIELD } from "./placements.js";
@@ -28,8 +29,8 @@ import { PLACEMENT_FIELD } from "./placements.js";
 
 const PAGE_SIZE = 50;
 const RETENTION_FIELDS = [
-  { name: "max_age", label: "Max age (empty: unlimited)", hint: "7d" },
-  { name: "max_size", label: "Max size (empty: unlimited)", hint: "10GiB" },
+  { name: "max_age_ms", label: "Max age", help: "such as 7d", hint: "unlimited" },
+  { name: "max_bytes", label: "Max bytes", help: "such as 10GiB", hint: "unlimited" },
 ];
 
 /**
@@ -57,14 +58,11 @@ export async function queuesView(view) {
   ];
   const marks = queues.flatMap(({ partial }) => partial ?? []);
   const worst = marks.find(({ age_ms }) => age_ms === null) ?? marks[0];
-  /** @type {import("../widgets.js").Column<Summary>[]} Shown if a queue of the page has a value. */
-  const optional = [
-    ["In stream", (it) => it.queue_type === "stream" && marked(it.counts.ready, it.partial), "number"],
-    ["Placement", ({ placement }) => placement],
-    [
-      "Policy",
-      (it) => [it.policy, it.operator_policy && `${it.operator_policy} (operator)`].filter(Boolean).join(", "),
-    ],
+  /** @type {import("../widgets.js").Column<Summary>} */
+  const inStream = [
+    "In stream",
+    (it) => (it.queue_type === "stream" ? marked(it.counts.ready, it.partial) : "–"),
+    "number",
   ];
   return [
     h(
@@ -80,13 +78,13 @@ export async function queuesView(view) {
       { class: "dense" },
       filters(view, [{ name: "search", label: "Search", type: "search", value: search, hint: "part of a name" }], null),
       table(queues, ({ name }) => name, search ? "No queue matches the search." : "This vhost has no queues.", [
-        [sortable(view, "Name", "name", "", "name"), ({ name }) => link(view, name, ["queues", name]), "text"],
+        [sortable(view, "Name", "name", "", "name"), (queue) => nameCell(view, queue), "text"],
         ["State", state, "badges"],
-        ...optional.filter(([, cell]) => queues.some(cell)),
         counted("Ready", "ready"),
         counted("Delayed", "delayed"),
         counted("Leased", "leased"),
         counted("Dead", "dead"),
+        ...(queues.some(({ queue_type }) => queue_type === "stream") ? [inStream] : []),
         [sortable(view, "Consumers", "consumers"), unlessStream(({ counts }) => number(counts.consumers)), "number"],
         counted("Size", "bytes", bytes),
         [sortable(view, "Oldest", "age"), unlessStream(oldest), "number"],
@@ -105,6 +103,16 @@ export async function queuesView(view) {
  */
 export function isStream({ settings }) {
   return settings.type === "stream";
+}
+
+/**
+ * @param {View} view
+ * @param {Summary} queue
+ * @returns {import("../dom.js").Child[]}
+ */
+function nameCell(view, { name, placement, policy, operator_policy }) {
+  const remarks = Object.entries({ placement, policy, "operator policy": operator_policy }).filter(([, it]) => it);
+  return [link(view, name, ["queues", name]), remarks.map((it) => h("small", {}, it.join(" ")))].flat();
 }
 
 /**
@@ -172,8 +180,8 @@ function declare(view, kind) {
       const name = values.name.trim();
       const ofStream = kind === "stream" && {
         type: kind,
-        max_age_ms: parseDuration(values.max_age) || null,
-        max_bytes: parseSize(values.max_size) || null,
+        max_age_ms: await read(view, values, "max_age_ms", parseDuration),
+        max_bytes: await read(view, values, "max_bytes", parseSize),
       };
       const settings = { placement: values.placement.trim() || null, ...ofStream };
       /** @type {{ created: boolean }} */
