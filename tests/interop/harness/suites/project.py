@@ -45,7 +45,7 @@ def example_libraries() -> Path:
 
 CHART = _suite("chart", 10, download=helm.program)
 CHAT = _suite("chat", 3, {"chromedriver": "chromium-driver"})
-DASHBOARD = _suite("dashboard", 55, {"chromedriver": "chromium-driver", "nginx": "nginx-light"})
+DASHBOARD = _suite("dashboard", 69, {"chromedriver": "chromium-driver", "nginx": "nginx-light"})
 FLOWER = _suite("flower", 1)
 GRPC = _suite("grpc", 2)
 HAPROXY = _suite("haproxy", 2, {"haproxy": "haproxy"})
