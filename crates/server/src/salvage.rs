@@ -277,8 +277,10 @@ impl Salvage<'_> {
             found.messages += part.len();
             found.bytes += part.iter().map(StoredMessage::own_bytes).sum::<u64>();
             if left.is_empty() {
-                let exclusive = group.with_state(|state| state.exclusive_messages_after(after.as_ref()));
-                let acked = group.with_state(|state| state.history_messages());
+                let (exclusive, acked) = group.with_state(|state| {
+                    let exclusive = state.exclusive_messages_after(after.as_ref());
+                    (exclusive, state.history_messages())
+                });
                 self.counts.source += exclusive + acked;
                 self.counts
                     .skip(acked, "skipped: they were acked, and a history is not salvaged");
