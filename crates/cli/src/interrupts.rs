@@ -21,7 +21,8 @@ impl Interrupts {
     ) -> Option<T> {
         loop {
             tokio::select! {
-                batch = batches.next() => return batch,
+                // The same interrupt may end the stream.
+                biased;
                 () = self.next() => {
                     if *interrupted {
                         note!("quorate: one more batch than reported may have been applied");
@@ -30,8 +31,15 @@ impl Interrupts {
                     note!("quorate: waiting for the batch to end; interrupt again to exit immediately");
                     *interrupted = true;
                 }
+                batch = batches.next() => return batch,
             }
         }
+    }
+
+    /// Resolves at the first interrupt. It ends the pause before a batch, which a low rate makes long.
+    pub(crate) fn first() -> Result<impl Future<Output = ()> + Send + 'static, Failure> {
+        let mut interrupts = Self::listen()?;
+        Ok(async move { interrupts.next().await })
     }
 
     #[cfg(unix)]

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use futures_util::Stream;
-use quorate_client::{Error, MessageFilter, MessageInfo, MessageState, OperateResult, RedriveBatch};
+use quorate_client::{Error, MessageFilter, MessageInfo, MessageState, OperateResult, Reason, RedriveBatch};
 use quorate_values::Rate;
 use serde_json::{Value, json};
 
@@ -114,7 +114,7 @@ pub(crate) async fn run(args: RedriveArgs, context: &Context) -> Result<(), Fail
     if let Some(rate) = args.rate {
         redrive = redrive.rate_per(rate.count, rate.period);
     }
-    let mut tally = follow(redrive.batches(), context).await?;
+    let mut tally = follow(redrive.batches_until(Interrupts::first()?), context).await?;
     // After an error or an interrupt, further calls would delay the result.
     if tally.redriven > 0 && tally.stopped.is_none() && !tally.interrupted {
         tally.is_partitioned = placement::is_partitioned(&queue, context).await;
@@ -174,6 +174,7 @@ async fn follow(mut batches: impl Batches, context: &Context) -> Result<Tally, F
         match interrupts.next_batch(&mut batches, &mut tally.interrupted).await {
             None => break,
             Some(Ok(batch)) => tally.add(batch),
+            Some(Err(error)) if error.reason() == Some(Reason::ShuttingDown) && tally.interrupted => {}
             Some(Err(error)) => tally.stopped = Some(error),
         }
         if !context.output.is_json() && shown.elapsed() >= PROGRESS_PAUSE {

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
-use quorate_client::{Reason, Replay, Replayed};
+use quorate_client::{Error, Reason, Replay, Replayed};
 use quorate_values::Rate;
 use serde_json::{Value, json};
 
@@ -156,7 +156,10 @@ impl Report<'_> {
     /// Shows progress until the replay ends or is interrupted.
     async fn follow(&mut self) -> Result<(), Failure> {
         let (output, mut interrupts) = (self.context.output, Interrupts::listen()?);
-        let mut progress = self.args.replay(self.context).progress();
+        let mut progress = self
+            .args
+            .replay(self.context)
+            .progress_until(Interrupts::first()?);
         let (mut is_interrupted, mut shown_at) = (false, None::<Instant>);
         while let Some(done) = interrupts.next_batch(&mut progress, &mut is_interrupted).await {
             let before = std::mem::replace(&mut self.done, done);
@@ -166,7 +169,8 @@ impl Report<'_> {
                         .to_owned(),
                 );
             }
-            if let Some(error) = self.done.stopped.take() {
+            let is_failure = |error: &Error| !is_interrupted || error.reason() != Some(Reason::ShuttingDown);
+            if let Some(error) = self.done.stopped.take().filter(is_failure) {
                 if error.may_have_applied() && before.cursor.is_some() && !self.args.dry_run {
                     self.warn(
                         "one more batch may have been published; a continued replay repeats it".to_owned(),

@@ -51,12 +51,26 @@ impl Pace {
     }
 }
 
-/// Resolves when the caller shuts down.
-pub(crate) struct Shutdown(Shared<BoxFuture<'static, ()>>);
+/// Ends an operation when the caller shuts down.
+pub(crate) struct Shutdown {
+    signal: Shared<BoxFuture<'static, ()>>,
+    last_batch_within: Duration,
+}
 
 impl Shutdown {
     pub(crate) fn new(signal: impl Future<Output = ()> + Send + 'static) -> Self {
-        Self(signal.boxed().shared())
+        Self {
+            signal: signal.boxed().shared(),
+            last_batch_within: LAST_BATCH_WITHIN,
+        }
+    }
+
+    /// Lets a batch that was sent take its whole timeout.
+    pub(crate) fn between_batches(signal: impl Future<Output = ()> + Send + 'static) -> Self {
+        Self {
+            last_batch_within: Duration::MAX,
+            ..Self::new(signal)
+        }
     }
 
     /// Makes a call when it is due, unless the shutdown comes first.
@@ -67,7 +81,7 @@ impl Shutdown {
     ) -> Result<T> {
         tokio::select! {
             biased;
-            () = self.0.clone() => return Err(Error::from(Refusal {
+            () = self.signal.clone() => return Err(Error::from(Refusal {
                 retryable: true,
                 ..Refusal::of(
                     Reason::ShuttingDown,
@@ -78,7 +92,7 @@ impl Shutdown {
         }
         tokio::select! {
             answer = call => answer,
-            () = self.0.clone().then(|()| sleep(LAST_BATCH_WITHIN)) => Err(Error::Unknown {
+            () = self.signal.clone().then(|()| sleep(self.last_batch_within)) => Err(Error::Unknown {
                 action: "the last batch",
                 cause: "interrupted by a shutdown".to_owned(),
                 request_id: None,

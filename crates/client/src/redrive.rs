@@ -279,7 +279,16 @@ impl Redrive {
     /// Runs the redrive one batch at a time, as the stream is polled. The stream ends after the first error;
     /// see [`send`](Self::send) for the errors.
     pub fn batches(self) -> impl Stream<Item = Result<RedriveBatch>> + Send + Unpin + 'static {
-        let progress = Progress::new(self, Shutdown::new(pending()));
+        self.batches_until(pending())
+    }
+
+    /// As [`batches`](Self::batches), but once `shutdown` resolves, the error `SHUTTING_DOWN` takes the place of the next batch.
+    /// A batch that was sent is still awaited.
+    pub fn batches_until(
+        self,
+        shutdown: impl Future<Output = ()> + Send + 'static,
+    ) -> impl Stream<Item = Result<RedriveBatch>> + Send + Unpin + 'static {
+        let progress = Progress::new(self, Shutdown::between_batches(shutdown));
         stream::unfold(progress, |mut progress| async {
             Some((progress.next().await?, progress))
         })

@@ -182,9 +182,18 @@ impl Replay {
     /// Runs the replay one batch at a time, as the stream is polled. Each item has the totals so far, and one that is
     /// [stopped](Replayed::stopped) is the last. The first item of a new replay has a cursor, and nothing is published before it.
     pub fn progress(self) -> impl Stream<Item = Replayed> + Send + Unpin + 'static {
-        stream::unfold(Run::new(self, Shutdown::new(pending())), |mut run| async {
-            run.advance().await.then(|| (run.done.clone(), run))
-        })
+        self.progress_until(pending())
+    }
+
+    /// As [`progress`](Self::progress), but stops as [`Redrive::batches_until`](crate::Redrive::batches_until) does.
+    pub fn progress_until(
+        self,
+        shutdown: impl Future<Output = ()> + Send + 'static,
+    ) -> impl Stream<Item = Replayed> + Send + Unpin + 'static {
+        stream::unfold(
+            Run::new(self, Shutdown::between_batches(shutdown)),
+            |mut run| async { run.advance().await.then(|| (run.done.clone(), run)) },
+        )
         .boxed()
     }
 }

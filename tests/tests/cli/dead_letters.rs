@@ -147,9 +147,9 @@ async fn a_redrive_that_is_interrupted_tells_what_it_did() -> Result<()> {
         &["dead-letter"].into_iter().chain(tokens).collect::<Vec<_>>(),
     )?;
 
-    // At this pace it would take five minutes.
+    // The interrupt must end the pause after the first batch.
     let mut command = Command::new(program::path()?);
-    command.args(["redrive", "jobs", "--rate", "1/s"]);
+    command.args(["redrive", "jobs", "--rate", "1/week"]);
     command.env("QUORATE_ENDPOINT", cluster.endpoints().join(","));
     let redrive = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     let ready = || -> Result<u64> {
@@ -157,8 +157,8 @@ async fn a_redrive_that_is_interrupted_tells_what_it_did() -> Result<()> {
         jobs["counts"]["ready"].as_u64().context("a count")
     };
     cluster
-        .wait_until("two batches to be redriven", async || {
-            ready().ok().filter(|count| *count > 1)
+        .wait_until("a batch to be redriven", async || {
+            ready().ok().filter(|count| *count > 0)
         })
         .await?;
     let killed = Command::new("kill")

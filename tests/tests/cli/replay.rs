@@ -63,8 +63,8 @@ async fn acked_messages_are_browsed_traced_and_replayed_once() -> Result<()> {
         );
 
         // At this rate it would take a minute.
-        let last = interrupt(&cluster, &format!("{replay} --rate 1/s --json"))?;
-        let command = text(&last["continue"])?.replace("--rate 1/s", "--rate 1000/s");
+        let last = interrupt(&cluster, &format!("{replay} --rate 1/week --json"))?;
+        let command = text(&last["continue"])?.replace("--rate 1/week", "--rate 1000/s");
         let script = format!(r#"quorate() {{ "$0" "$@"; }}; {command}"#);
         let continued = Command::new("sh")
             .args(["-c", &script])
