@@ -294,12 +294,13 @@ async fn a_policy_that_displaces_a_retention_or_a_dead_letter_target_says_so() -
     let say = |line: &str| anyhow::Ok(run(&cluster, line)?.exits(0)?.output);
     say("queue declare jobs")?;
     say("queue declare events --type stream")?;
-    say("policy set dlx ^jobs$ dead-letter-exchange=failures")?;
+    say("policy set dlx ^jobs$ dead-letter-exchange=failures rate-limit=5/s")?;
     say("policy set week ^events$ max-age=7D")?;
     let said = say("policy set size .* max-length-bytes=1000000 --priority 1")?;
     for expected in [
         "Queue events has a shorter retention, because policy size takes the place of policy week.",
         "queue jobs no longer go to exchange failures, because policy size takes the place of policy dlx.",
+        "Queue jobs is no longer limited to 5/s, because policy size takes the place of policy dlx.",
     ] {
         ensure!(said.contains(expected), "{said}");
     }

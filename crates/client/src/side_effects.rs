@@ -1,4 +1,4 @@
-//! Tells what a change of settings or policies has done to kept messages and dead-letter targets, by reading the queues around it.
+//! Tells what a change of settings or policies has done to kept messages, dead-letter targets and rate limits, by reading the queues around it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,8 +21,8 @@ const REMOVED_WITHIN: Duration = Duration::from_millis(2_200);
 #[non_exhaustive]
 #[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct SideEffect {
-    /// `history-removed`, `retention-shortened`, `retention-displaced`, `dead-letter-target-displaced`, or `unknown` if the queues
-    /// could not be read. Later releases may add kinds.
+    /// `history-removed`, `retention-shortened`, `retention-displaced`, `dead-letter-target-displaced`, `rate-limit-displaced`, or
+    /// `unknown` if the queues could not be read. Later releases may add kinds.
     pub kind: String,
     /// The queue that it concerns. Empty for `unknown`.
     pub queue: String,
@@ -91,7 +91,11 @@ impl Client {
     async fn compare_queues(&self, queue: Option<&str>, before: Result<Queues>) -> Vec<SideEffect> {
         let compared = async {
             let mut before = before?;
-            before.retain(|_, noted| noted.keeps_messages() || noted.dead_letter_target().is_some());
+            before.retain(|_, noted| {
+                noted.keeps_messages()
+                    || noted.dead_letter_target().is_some()
+                    || noted.rate_limits().is_some()
+            });
             let mut after = match before.is_empty() {
                 true => Queues::new(),
                 false => self.note_queues(queue).await?,
@@ -109,6 +113,7 @@ impl Client {
                 [
                     of_kept_messages(name, before, after),
                     of_dead_letters(name, before, after),
+                    of_rate_limits(name, before, after),
                 ]
             });
             Ok::<_, Error>(effects.flatten().collect())
@@ -191,6 +196,17 @@ impl Noted {
             .or(named("exchange", self.settings.dead_letter_exchange()))
     }
 
+    fn rate_limits(&self) -> Option<String> {
+        let limits = [
+            (self.settings.rate_limit(), ""),
+            (self.settings.group_rate_limit(), " for each group"),
+        ];
+        let limits = limits
+            .into_iter()
+            .filter_map(|(rate, scope)| Some(rate.filter(|rate| !rate.is_empty())? + scope));
+        limits.reduce(|first, second| format!("{first} and {second}"))
+    }
+
     /// Says which policy has gone, if another one applies afterwards or none.
     fn displaced_by(&self, after: &Self) -> Option<String> {
         let former = self.policy.as_ref().filter(|_| self.policy != after.policy)?;
@@ -250,6 +266,12 @@ fn of_dead_letters(queue: &str, before: &Noted, after: &Noted) -> Option<SideEff
     let message = format!("The dead letters of queue {queue} no longer go to {former}, because {why}.");
     (after.dead_letter_target() != Some(former))
         .then(|| effect("dead-letter-target-displaced", queue, None, message))
+}
+
+fn of_rate_limits(queue: &str, before: &Noted, after: &Noted) -> Option<SideEffect> {
+    let (former, why) = (before.rate_limits()?, before.displaced_by(after)?);
+    let message = format!("Queue {queue} is no longer limited to {former}, because {why}.");
+    (after.rate_limits() != Some(former)).then(|| effect("rate-limit-displaced", queue, None, message))
 }
 
 fn effect(kind: &str, queue: &str, removed: Option<u64>, message: String) -> SideEffect {

@@ -13,6 +13,7 @@ import { findingAlert } from "./findings.js";
 import { keptTab } from "./kept.js";
 import { messageTab } from "./message.js";
 import { messagesTab } from "./messages.js";
+import { sourceText } from "./policies.js";
 import { publishToQueue } from "./publish.js";
 import { isStream, oldest, queueBadges, timeToDrain } from "./queues.js";
 import { replayProgress } from "./replay.js";
@@ -117,7 +118,12 @@ async function summaryTab(view, queue) {
   // The findings and these counts come from one node, so they agree also while a partition does not answer.
   const { counts, partial } = health;
   /** @type {(setting: string | undefined) => HTMLElement} */
-  const changeLimit = (setting) => button("Change the limit", () => editSettings(view, queue, setting));
+  const changeLimit = (setting) => {
+    const source = queue.setting_sources[setting ?? ""] ?? "declared";
+    return source === "declared"
+      ? button("Change the limit", () => editSettings(view, queue, setting))
+      : link(view, `Change the limit in ${sourceText(queue, source)}`, ["policies"]);
+  };
   const sizeLimit = nearestSizeLimit(queue);
   /** @type {Record<string, Child>} In place of the links to this page. */
   const actions = { full: changeLimit(sizeLimit), dropping: changeLimit(sizeLimit), "stuck-consumer": null };
