@@ -38,7 +38,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "quorate-rabbitmq",
         ],
     ),
-    ("quorate-rabbitmq", &["quorate-node"]),
+    ("quorate-rabbitmq", &["quorate-node", "quorate-values"]),
     ("quorate-gateway-amqp", &["quorate-node", "quorate-rabbitmq"]),
     ("quorate-gateway-http", &["quorate-node", "quorate-rabbitmq"]),
     ("quorate-gateway-line", &["quorate-node"]),

@@ -438,7 +438,12 @@ impl<'a> Reader<'a> {
         name: &str,
         range: RangeInclusive<i64>,
     ) -> Result<Option<T>> {
-        let expected = format!("an integer from {} to {}", range.start(), range.end());
+        let unit = if range.end() == SPANS.end() {
+            " milliseconds"
+        } else {
+            ""
+        };
+        let expected = format!("an integer from {} to {}{unit}", range.start(), range.end());
         self.get(name, &expected, |value| {
             // Values from environment variables are strings.
             as_integer(value)

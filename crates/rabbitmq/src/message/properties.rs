@@ -208,10 +208,14 @@ fn typed_headers(
     typed
 }
 
-/// In milliseconds. The plugin reads numbers and numeric strings, and takes anything else for no delay.
+/// In milliseconds. The plugin reads numbers and numeric strings, and takes anything else for no delay. A duration with a unit counts here too.
 fn delay(headers: &FieldTable) -> i64 {
-    let delay = field(headers, DELAY)
-        .and_then(|value| as_integer(value).or_else(|| Some(text(value).trim().parse::<f64>().ok()? as i64)));
+    let of_text = |text: &str| match (text.trim().parse::<f64>(), quorate_values::duration(text)) {
+        (Ok(millis), _) => Some(millis as i64),
+        (_, Ok(span)) => Some(i64::try_from(span.as_millis()).unwrap_or(i64::MAX)),
+        _ => None,
+    };
+    let delay = field(headers, DELAY).and_then(|value| as_integer(value).or_else(|| of_text(&text(value))));
     delay.unwrap_or(0).max(0)
 }
 
@@ -512,6 +516,19 @@ mod tests {
             .headers()
             .unwrap();
         assert_eq!(text(&AMQPValue::FieldTable(stored)), "{CC: [a], x-delay: -20}");
+    }
+
+    #[test]
+    fn a_delay_may_have_a_unit() {
+        for (text, ms) in [
+            ("1.5e3", 1_500),
+            ("30s", 30_000),
+            ("7 days", 604_800_000),
+            ("soon", 0),
+        ] {
+            let inbound = published(&[], &[(DELAY, string(text))]).unwrap();
+            assert_eq!(inbound.publication.delay, Millis(ms), "{text}");
+        }
     }
 
     #[test]
