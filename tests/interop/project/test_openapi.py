@@ -1,6 +1,10 @@
 """schemathesis finds no 500 and no answer outside the schema."""
 
+import base64
+import json
+import subprocess
 import sys
+import time
 from pathlib import Path
 from typing import Any
 
@@ -10,10 +14,11 @@ import schemathesis
 from harness.broker import HOST
 from harness.cluster import Cluster
 from harness.process import Process
+from harness.providers import new_key
 
 # These dial a given address, lock the caller out, end a node's service, or wait by design.
 LEFT_OUT = (
-    *("add_node", "set_auth", "remove_node", "switch_voters", "transfer_leader"),
+    *("add_node", "set_issuer", "set_auth", "remove_node", "switch_voters", "transfer_leader"),
     *("events", "read_stream", "websocket", "lease"),
 )
 CHECKS = "not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance"
@@ -52,12 +57,13 @@ def test_schemathesis(cluster: Cluster, logs: Path) -> None:
         assert process.wait(550) == 0, process.output()[-8000:]
 
 
-def test_every_operation_succeeds_within_its_schema(cluster: Cluster) -> None:
+def test_every_operation_succeeds_within_its_schema(cluster: Cluster, tmp_path: Path) -> None:
     """Random names are mostly refused, so these calls build up the state that fills each answer."""
     api = Api(cluster)
     declare_everything(api)
     use_messages(api)
     use_history(api)
+    use_issuer(api, tmp_path / "key")
     api("safe_to_stop", node=api("cluster_status")["nodes"][0]["node_id"])
     with pika.BlockingConnection(pika.ConnectionParameters(HOST, cluster.nodes[0].amqp_port)) as amqp:
         amqp.channel().basic_consume("x", lambda *_: None)
@@ -72,7 +78,7 @@ def test_every_operation_succeeds_within_its_schema(cluster: Cluster) -> None:
     for name in (
         *("pause_queue", "resume_queue", "purge_queue", "delete_queue", "delete_exchange", "clear_policy"),
         *("revoke_token", "clear_topic_permissions", "clear_permissions", "delete_user", "delete_vhost"),
-        *("close_connection", "delete_placement", "rebalance", "snapshot", "transfer_leader"),
+        *("close_connection", "delete_issuer", "delete_placement", "rebalance", "snapshot", "transfer_leader"),
     ):
         api(name)
     api("switch_voters", {"nodes": [node["node_id"] for node in api("cluster_status")["nodes"]]})
@@ -130,3 +136,19 @@ def use_history(api: Api) -> None:
     assert api("show_stream", queue="origin")["messages"]
     assert api("replay", {"cursor": api("replay", queue="origin")["cursor"]}, queue="origin")["replayed"]
     api("trim_stream", {"before": "next"}, queue="origin")
+
+
+def use_issuer(api: Api, key: Path) -> None:
+    def encoded(part: bytes) -> bytes:
+        return base64.urlsafe_b64encode(part).rstrip(b"=")
+
+    api("set_issuer", {"audience": "mq", "keys": {"main": new_key(key).read_text()}})
+    claims = {"aud": "mq", "sub": "ann", "scope": "mq.read:*/*", "exp": time.time() + 600}
+    signed = b".".join(encoded(json.dumps(part).encode()) for part in ({"alg": "RS256"}, claims))
+    signature = subprocess.check_output(["openssl", "dgst", "-sha256", "-sign", key], input=signed)
+    token = {"token": (signed + b"." + encoded(signature)).decode()}
+    api("map_claim", {"user": "x"}, claim="sub", value="ann")
+    api("explain_token", token)
+    api("list_issuers")
+    api("unmap_claim", claim="sub", value="ann")
+    api("explain_token", token)
