@@ -227,8 +227,8 @@ fn advice(error: &Error, subject: Option<&Subject>) -> Option<String> {
         Error::Unreachable { cause, .. } if cause.contains("TLS") || cause.contains("alert") => {
             Some("--tls-ca FILE turns TLS on, and --tls-cert with --tls-key presents a client certificate.".to_owned())
         }
-        Error::Unreachable { cause, .. } if cause.contains("advertised address") => {
-            Some("--endpoint takes the addresses of all nodes, as this machine reaches them: host:port,…".to_owned())
+        Error::Unreachable { cause, .. } if cause.contains("advertised address") || cause.contains("client port") => {
+            Some("--endpoint takes the client addresses of all nodes, as this machine reaches them: host:port,…".to_owned())
         }
         Error::Unreachable { cause, .. } if cause.contains("shard ") => Some(
             "`quorate cluster status` names the shard and its repair. A node with a replica of it still shows its messages: \

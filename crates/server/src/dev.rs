@@ -3,6 +3,7 @@
 //! Each node is a separate process with its own ports, so killing or suspending one behaves as in a real deployment.
 //! Nodes are not restarted.
 
+use std::fs::{self, File, TryLockError};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 
@@ -65,6 +66,7 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Fatal> {
         ))
     })?;
     check_free(&ports)?;
+    let _lock = lock(&args.data)?;
     let mut builder = args
         .engine
         .apply(Cluster::builder(nodes.into()))
@@ -203,6 +205,22 @@ fn check_free(ports: &[Ports]) -> Result<(), Fatal> {
     }
 }
 
+/// Refuses the directory of another `quorate dev` before the nodes do, for the same reason.
+fn lock(data: &Path) -> Result<Option<File>, Fatal> {
+    // A directory that cannot be created or locked is left to the nodes, whose errors name the cause.
+    let dir = fs::create_dir_all(data).and_then(|()| File::open(data)).ok();
+    match dir.as_ref().map(File::try_lock) {
+        Some(Err(TryLockError::WouldBlock)) => Err(Fatal::new(
+            Exit::Failed,
+            format!(
+                "another `quorate dev` uses {}; stop that, or choose another --data",
+                data.display()
+            ),
+        )),
+        _ => Ok(dir),
+    }
+}
+
 /// On macOS the bind succeeds beside a server that listens on all addresses, and would take over its local clients.
 fn is_free(port: u16) -> bool {
     let address = (Ipv4Addr::LOCALHOST, port);
@@ -249,11 +267,18 @@ mod tests {
     }
 
     #[test]
+    fn a_data_directory_serves_one_cluster_at_a_time() {
+        let data = tempfile::tempdir().unwrap();
+        let first = lock(data.path());
+        assert!(first.is_ok() && lock(data.path()).is_err());
+    }
+
+    #[test]
     fn a_data_directory_keeps_its_number_of_nodes() {
         let data = tempfile::tempdir().unwrap();
         let count = |asked| node_count(asked, data.path());
         assert_eq!([count(None), count(Some(6))], [Ok(3), Ok(6)]);
-        std::fs::create_dir(data.path().join("node-5")).unwrap();
+        fs::create_dir(data.path().join("node-5")).unwrap();
         assert_eq!([count(None), count(Some(6))], [Ok(6), Ok(6)]);
         assert!(count(Some(3)).unwrap_err().contains("has 6"));
     }

@@ -29,7 +29,7 @@ pub struct Rate {
 
 impl Rate {
     /// What [`parse`](Self::parse) takes.
-    pub const EXPECTED: &str = "a rate such as 20/s, 100/min or 5/10s, with a count up to 1000000 and a period up to 366 days, or none";
+    pub const EXPECTED: &str = "a rate such as 20/s, 100/min or 5/10s, with a count up to 1000000 and a period of up to 366 days in ms, s, min, h, days or weeks, or none";
 
     /// Reads a rate as people write it. A bare number is per second. `Some(None)` means unlimited, and None that the
     /// text is not [a rate](Self::EXPECTED).
