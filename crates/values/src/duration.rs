@@ -17,8 +17,30 @@ pub fn duration(text: &str) -> Result<std::time::Duration, String> {
     {
         return Err("the unit M is ambiguous; write 5m for minutes or 5months for months".to_owned());
     }
-    humantime::parse_duration(&text.trim().to_lowercase())
-        .map_err(|error| format!("{error}; write it like 500ms, 30s, 5m or 12h"))
+    let text = text.trim().to_lowercase();
+    // The terms are added here, because humantime panics if their sum carries into a second too many.
+    terms(&text)
+        .into_iter()
+        .try_fold(std::time::Duration::ZERO, |sum, term| {
+            let span = humantime::parse_duration(term)
+                .map_err(|error| format!("{error}; write it like 500ms, 30s, 5m or 12h"))?;
+            sum.checked_add(span)
+                .ok_or_else(|| "the duration is too long".to_owned())
+        })
+}
+
+/// Splits a duration before each number that follows a unit.
+fn terms(text: &str) -> Vec<&str> {
+    let (mut terms, mut start, mut has_unit) = (Vec::new(), 0, false);
+    for (offset, character) in text.char_indices() {
+        if has_unit && character.is_ascii_digit() {
+            terms.push(&text[start..offset]);
+            (start, has_unit) = (offset, false);
+        }
+        has_unit |= character.is_alphabetic();
+    }
+    terms.push(&text[start..]);
+    terms
 }
 
 /// A [`duration`] in a settings file.
@@ -68,6 +90,7 @@ mod tests {
             ("5Min", 300_000),
             ("1.5s", 1_500),
             ("0", 0),
+            ("1h30m 1.5 s", 5_401_500),
         ] {
             assert_eq!(duration(text).map(|span| span.as_millis()), Ok(ms), "{text}");
         }
@@ -75,7 +98,15 @@ mod tests {
             "90s".parse::<Duration>().map(String::from).as_deref(),
             Ok("1m 30s")
         );
-        assert!(duration("75").is_err());
+        for bad in [
+            "",
+            "75",
+            "1m 5",
+            "18446744073709551615s 1000000000ns",
+            "0.5s0.5s 18446744073709551615s",
+        ] {
+            assert!(duration(bad).is_err(), "{bad}");
+        }
         for ambiguous in ["5M", "1H30M", "5 M 3s"] {
             assert!(
                 duration(ambiguous).unwrap_err().contains("ambiguous"),

@@ -75,3 +75,16 @@ async fn a_command_at_the_port_of_another_protocol_names_the_client_port() -> Re
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_duration_that_overflows_is_refused() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    let parse = async |text| {
+        nodes
+            .http(0, &format!("GET /dashboard/parse?kind=duration&text={text}"), "")
+            .await
+    };
+    assert_eq!(parse("18446744073709551615s+1000000000ns").await?.status, 400);
+    assert_eq!(parse("7+days").await?.json, 604_800_000);
+    Ok(())
+}
