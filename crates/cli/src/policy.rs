@@ -120,15 +120,19 @@ fn definition(parts: Vec<Definition>, settings: &SettingValues) -> Result<String
     Ok(Value::from(all).to_string())
 }
 
-/// Accepts the limits of a stream and a history with the names and the units of their flags.
+/// Accepts units in durations and sizes, and the limits of a stream and a history with the names of their flags.
 fn with_units(key: String, value: Value) -> Result<(String, Value), String> {
     let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let is_rabbitmq_age =
         (text.strip_suffix(['Y', 'M', 'D', 'h', 'm', 's'])).is_some_and(|it| it.parse::<u64>().is_ok());
+    let has_unit =
+        value.is_string() && text.starts_with(char::is_numeric) && text.ends_with(char::is_alphabetic);
     let (key, number) = match key.replace('_', "-").as_str() {
         "keep-acked" => ("keep_acked_ms", json::millis(duration(&text)?)),
         "keep-bytes" => ("keep_bytes", size(&text)?),
         "max-age" if key != "max-age" || !is_rabbitmq_age => ("max_age_ms", json::millis(duration(&text)?)),
+        "message-ttl" | "expires" | "consumer-timeout" if has_unit => (&*key, json::millis(duration(&text)?)),
+        "max-length-bytes" if has_unit => (&*key, size(&text)?),
         _ => return Ok((key, value)),
     };
     Ok((key.to_owned(), number.into()))
@@ -218,4 +222,21 @@ pub(crate) fn sources_text(applied: &AppliedPolicies) -> String {
         .iter()
         .filter_map(|(label, source)| Some((label.as_deref()?, settings_of(*source))));
     format!("\nsettings from\n{}", indented(&pairs(&rows.collect::<Vec<_>>())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_durations_and_sizes_of_rabbitmq_may_have_units() {
+        let parts = ["message-ttl=7 days", "expires=60000", "max-length-bytes=1KiB"].map(definition_part);
+        let parts = parts.into_iter().collect::<Result<_, _>>().unwrap();
+        let all: Value =
+            serde_json::from_str(&definition(parts, &SettingValues::default()).unwrap()).unwrap();
+        assert_eq!(
+            all,
+            serde_json::json!({ "message-ttl": 604_800_000, "expires": 60_000, "max-length-bytes": 1_024 })
+        );
+    }
 }

@@ -11,8 +11,7 @@ use quorate_client::{
 };
 use serde_json::{Value, json};
 
-use crate::body::escaped;
-use crate::body::escaped_line;
+use crate::body::{escaped, escaped_line};
 use crate::cluster::history::{HistoryArgs, history};
 use crate::connections;
 use crate::exit::{Failure, quoted};

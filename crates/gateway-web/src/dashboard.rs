@@ -152,7 +152,7 @@ fn settings() -> Value {
     fields.collect()
 }
 
-/// Reads a field as the command line would, and returns milliseconds or bytes. So the dashboard needs no parsers of its own.
+/// Reads a field as the command line would, and returns milliseconds or bytes.
 async fn parse(Query(Typed { kind, text }): Query<Typed>) -> Result<Json<u128>> {
     let number = match kind {
         TypedKind::Duration => duration(&text).map(|span| span.as_millis()),

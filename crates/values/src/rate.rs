@@ -15,6 +15,18 @@ pub struct Rate {
 }
 
 impl Rate {
+    /// A number per second that has an exponent or many decimals, as a script computes it.
+    fn rounded(text: &str) -> Option<Self> {
+        let per_second: f64 = text.trim().parse().ok()?;
+        [1_000, 1].into_iter().find_map(|seconds: u32| {
+            let count = (per_second * f64::from(seconds)).round();
+            (1.0..=f64::from(u32::MAX)).contains(&count).then(|| Self {
+                count: count as u32,
+                period: Duration::from_secs(seconds.into()),
+            })
+        })
+    }
+
     /// Returns the messages in one second.
     #[must_use]
     pub fn per_second(self) -> f64 {
@@ -38,9 +50,8 @@ impl FromStr for Rate {
                 period: Duration::from_millis(rate.per.0),
             }),
             Some(None) => Err("a rate is above 0; leave it out for no limit".to_owned()),
-            None => Err(format!(
-                "{text:?} is not a rate; write it like 50/s, 100/min or 5/10s"
-            )),
+            None => Self::rounded(text)
+                .ok_or_else(|| format!("{text:?} is not a rate; write it like 50/s, 100/min or 5/10s")),
         }
     }
 }
@@ -56,6 +67,8 @@ mod tests {
             ("5000000", 5_000_000, 1),
             ("10/m", 10, 60),
             ("1.5/s", 3, 2),
+            ("1e7", 10_000_000, 1),
+            ("0.3333333333333333", 333, 1_000),
         ] {
             let period = Duration::from_secs(seconds);
             assert_eq!(text.parse(), Ok(Rate { count, period }), "{text}");
@@ -68,6 +81,8 @@ mod tests {
             "1/0s",
             "/s",
             "fast",
+            "inf",
+            "-1",
             "-1/s",
             "5000000000/s",
         ] {

@@ -184,6 +184,26 @@ async fn a_json_body_and_numbers_are_published_as_they_are_written() -> Result<(
         .await?;
     assert_eq!(lease(&nodes, "a").await?["body"], "[1]");
 
+    call(
+        &nodes,
+        "POST /api/v1/queues/a/redrive",
+        json!({ "rate": 0, "filter": { "group": 7 } }),
+    )
+    .await?;
+    call(
+        &nodes,
+        "POST /api/v1/publish",
+        json!({ "queue": "a", "body": "", "dedup_id": 9 }),
+    )
+    .await?;
+    call(
+        &nodes,
+        "POST /api/v1/queues/a/delete-messages",
+        json!({ "dedup_ids": [9] }),
+    )
+    .await?;
+    assert_eq!(lease(&nodes, "a").await?, Value::Null);
+
     for (field, value) in [
         ("group", json!({})),
         ("headers", json!({ "a": null })),

@@ -316,6 +316,7 @@ async fn a_replay_takes_steps_from_a_cursor() -> Result<()> {
     for bad in [
         r#"{"max":0}"#,
         r#"{"rate":0}"#,
+        r#"{"rate":"10/h"}"#,
         r#"{"cursor":""}"#,
         r#"{"cursor":"1.2"}"#,
     ] {

@@ -1,11 +1,15 @@
 //! Fields of a request that people write in several ways. Their schemas name the plain one, so that generated clients keep their types.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use quorate_values::{Rate, is_unix_seconds};
 use serde::de::Error;
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
+
+/// A caller that gave up during a longer pause would not learn what its request has done.
+const PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// The text of a string, or any other value exactly as it is written.
 struct Text(String);
@@ -29,10 +33,23 @@ pub(super) fn headers<'de, D: Deserializer<'de>>(from: D) -> Result<BTreeMap<Str
     Ok(headers.map(|(name, Scalar(text))| (name, text)).collect())
 }
 
+/// A list of [labels](label).
+pub(super) fn labels<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
+    Ok(Vec::deserialize(from)?
+        .into_iter()
+        .map(|Scalar(text)| text)
+        .collect())
+}
+
 /// Messages per second, or a text such as `10/min`.
 pub(super) fn rate<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Rate>, D::Error> {
+    label(from)?.map(|text| parse_rate(&text)).transpose()
+}
+
+/// A [`rate`] for a redrive, where 0 stands for 1.
+pub(super) fn redrive_rate<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Rate>, D::Error> {
     label(from)?
-        .map(|text| text.parse().map_err(Error::custom))
+        .map(|text| parse_rate(if text == "0" { "1" } else { &text }))
         .transpose()
 }
 
@@ -44,6 +61,16 @@ pub(super) fn time_ms<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>,
         ))),
         time => Ok(time),
     }
+}
+
+fn parse_rate<E: Error>(text: &str) -> Result<Rate, E> {
+    let rate: Rate = text.parse().map_err(E::custom)?;
+    if rate.time_for(1) > PAUSE_MAX {
+        return Err(E::custom(format_args!(
+            "a request waits at most {PAUSE_MAX:?} between messages; use the command line for a lower rate"
+        )));
+    }
+    Ok(rate)
 }
 
 impl Text {

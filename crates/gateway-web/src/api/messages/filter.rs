@@ -6,6 +6,7 @@ use quorate_client::MessageFilter;
 use serde::Deserialize;
 use utoipa::ToSchema;
 
+use crate::api::fields;
 use crate::input::With as _;
 use crate::problem::{Problem, Result};
 
@@ -13,10 +14,13 @@ use crate::problem::{Problem, Result};
 #[derive(Default, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct Filter {
+    #[serde(deserialize_with = "fields::headers")]
     pub(super) headers: BTreeMap<String, String>,
     /// A message id matches all copies of the message, and a `copy_id` only one.
     pub(super) message_ids: Option<Vec<String>>,
+    #[serde(deserialize_with = "fields::label")]
     pub(super) group: Option<String>,
+    #[serde(deserialize_with = "fields::label")]
     pub(super) dedup_id: Option<String>,
     /// Why they were dead-lettered, such as `max-deliveries`.
     pub(super) reason: Option<String>,

@@ -24,7 +24,7 @@ struct MessagesToDelete {
     /// Message ids or copy ids. Of several copies, a message id selects the one that entered last.
     #[serde(default)]
     message_ids: Vec<String>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "fields::labels")]
     dedup_ids: Vec<String>,
 }
 
@@ -35,7 +35,7 @@ struct MessagesToMove {
     /// Message ids or copy ids. Of several copies, a message id selects the one that entered last.
     #[serde(default)]
     message_ids: Vec<String>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "fields::labels")]
     dedup_ids: Vec<String>,
     /// The destination queue.
     to: String,
@@ -48,7 +48,7 @@ struct MessagesToReschedule {
     /// Message ids or copy ids. Of several copies, a message id selects the one that entered last.
     #[serde(default)]
     message_ids: Vec<String>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "fields::labels")]
     dedup_ids: Vec<String>,
     /// Without this and `deliver_at_ms`, they are ready at once.
     delay_ms: Option<u64>,
@@ -65,7 +65,7 @@ struct RedriveInput {
     /// Most messages.
     max: Option<u64>,
     /// Messages per second. A text such as `10/min` is accepted too.
-    #[serde(default, deserialize_with = "fields::rate")]
+    #[serde(default, deserialize_with = "fields::redrive_rate")]
     #[schema(value_type = Option<u32>)]
     rate: Option<Rate>,
     /// The `redrive` of the part before. One undo then covers all parts.
