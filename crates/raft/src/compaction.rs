@@ -7,7 +7,8 @@
 //! next start.
 //!
 //! The disk space of message contents is reclaimed only after a snapshot. So a snapshot is also due when
-//! the stored contents exceed twice the live ones, whether or not the log grows.
+//! the stored contents exceed twice the live ones, whether or not the log grows. A large image is replaced too when
+//! most definitions have been deleted.
 //!
 //! Close to a watermark a node keeps little log, because the log takes disk space and, in sled, memory.
 //!
@@ -57,6 +58,8 @@ const EXCESS_BYTES: u64 = 64 << 20;
 /// A smaller one is worth a snapshot after [`RECLAIM_EVERY`], if it is above this many bytes and the size of the image.
 const EXCESS_BYTES_MIN: u64 = 4 << 20;
 const RECLAIM_EVERY: Duration = Duration::from_secs(10);
+/// An image of this size is replaced when less than half of its definitions are left.
+const LARGE_IMAGE_BYTES: u64 = 32 << 20;
 /// The directory is measured this often.
 const MEASURE_EVERY: Duration = Duration::from_secs(5);
 
@@ -73,6 +76,8 @@ pub(crate) async fn run(cluster: Membership, config: Config) {
     let mut written_at = Instant::now();
     // The excess that the last snapshot could not lower, such as contents that a crash has left in two volumes.
     let mut lasting_excess = 0;
+    // The most definitions since the last snapshot.
+    let mut definitions_max = 0;
     let mut is_format_raised = false;
     loop {
         // An alarm may begin, or a follower catch up, while nothing is applied.
@@ -97,11 +102,15 @@ pub(crate) async fn run(cluster: Membership, config: Config) {
         let (stored, excess) = (shared.store.contents.stored_bytes(), excess_bytes(&shared));
         lasting_excess = lasting_excess.min(excess);
         let gives_space_back = excess - lasting_excess > excess_bytes_max(&shared, config, written_at);
-        if is_urgent || gives_space_back || is_due(&shared, config) {
+        let definitions: usize = shared.broker.read().definition_counts().into_iter().sum();
+        definitions_max = definitions_max.max(definitions);
+        let has_shrunk = definitions < definitions_max / 2 && image_bytes(&shared) > LARGE_IMAGE_BYTES;
+        if is_urgent || gives_space_back || has_shrunk || is_due(&shared, config) {
             if write(&raft, &shared).await.is_err() {
                 return;
             }
             written_at = Instant::now();
+            definitions_max = definitions;
             let is_futile = gives_space_back && shared.store.contents.stored_bytes() >= stored;
             lasting_excess = if is_futile { excess } else { 0 };
         }
@@ -175,7 +184,7 @@ fn frees_something(shared: &Shared) -> bool {
 /// Estimated bytes that the next snapshot and its purge write before they free any space.
 pub(crate) fn next_snapshot_bytes(shared: &Shared) -> u64 {
     let index = shared.snapshot_index.load(Ordering::Acquire);
-    let image = shared.store.snapshots.current().map_or(0, |image| image.bytes);
+    let image = image_bytes(shared);
     // A purge makes sled write the pages that stay once more.
     let rewritten = match shared.store.log_engine() {
         LogEngine::Sled => shared.store.log.log_bytes(0),
@@ -186,17 +195,17 @@ pub(crate) fn next_snapshot_bytes(shared: &Shared) -> u64 {
 
 fn is_due(shared: &Shared, config: &Config) -> bool {
     let index = shared.snapshot_index.load(Ordering::Acquire);
-    let image = shared
-        .store
-        .snapshots
-        .current()
-        .map_or(0, |current| current.bytes);
+    let image = image_bytes(shared);
     let replayed = match shared.store.log_engine() {
         LogEngine::Sled => REPLAYED_BYTES_SLED,
         LogEngine::Segments => REPLAYED_BYTES,
     };
     let paid = (IMAGES * image).min(image.max(replayed.min(config.replay_bytes_max)));
     shared.store.log.log_bytes(index + 1) > config.snapshot_log_bytes.max(paid)
+}
+
+fn image_bytes(shared: &Shared) -> u64 {
+    shared.store.snapshots.current().map_or(0, |image| image.bytes)
 }
 
 /// The stored contents beyond twice the live ones.
@@ -210,7 +219,7 @@ fn excess_bytes(shared: &Shared) -> u64 {
 
 fn excess_bytes_max(shared: &Shared, config: &Config, written_at: Instant) -> u64 {
     let at_once = EXCESS_BYTES.min(config.snapshot_log_bytes);
-    let image = shared.store.snapshots.current().map_or(0, |image| image.bytes);
+    let image = image_bytes(shared);
     match written_at.elapsed() >= RECLAIM_EVERY {
         true => at_once.min(image.max(EXCESS_BYTES_MIN)),
         false => at_once,

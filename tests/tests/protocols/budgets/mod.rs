@@ -144,7 +144,9 @@ async fn check(row: &Row) -> Result<()> {
         serves(&scene.other).await.context("another queue")?;
     }
     let peak = scene.memory("VmHWM")?;
-    let peak_max = if is_alarm {
+    // Publishes wait for the end of a short alarm, so there may be no refusal.
+    let had_alarm = std::fs::read_to_string(scene.cluster().log_file(0))?.contains("publishes are refused");
+    let peak_max = if had_alarm {
         PEAK_BYTES_MAX_AT_ALARM
     } else {
         PEAK_BYTES_MAX
