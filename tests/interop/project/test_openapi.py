@@ -78,7 +78,7 @@ def test_every_operation_succeeds_within_its_schema(cluster: Cluster, tmp_path: 
     for name in (
         *("pause_queue", "resume_queue", "purge_queue", "delete_queue", "delete_exchange", "clear_policy"),
         *("revoke_token", "clear_topic_permissions", "clear_permissions", "delete_user", "delete_vhost"),
-        *("close_connection", "delete_issuer", "delete_placement", "rebalance", "snapshot", "transfer_leader"),
+        *("close_connection", "delete_placement", "rebalance", "snapshot", "transfer_leader"),
     ):
         api(name)
     api("switch_voters", {"nodes": [node["node_id"] for node in api("cluster_status")["nodes"]]})
@@ -152,3 +152,4 @@ def use_issuer(api: Api, key: Path) -> None:
     api("list_issuers")
     api("unmap_claim", claim="sub", value="ann")
     api("explain_token", token)
+    api("delete_issuer")
