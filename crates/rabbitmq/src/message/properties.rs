@@ -210,10 +210,12 @@ fn typed_headers(
 
 /// In milliseconds. The plugin reads numbers and numeric strings, and takes anything else for no delay. A duration with a unit counts here too.
 fn delay(headers: &FieldTable) -> i64 {
-    let of_text = |text: &str| match (text.trim().parse::<f64>(), quorate_values::duration(text)) {
-        (Ok(millis), _) => Some(millis as i64),
-        (_, Ok(span)) => Some(i64::try_from(span.as_millis()).unwrap_or(i64::MAX)),
-        _ => None,
+    let of_text = |text: &str| match text.trim().parse::<f64>() {
+        Ok(millis) => Some(millis as i64),
+        Err(_) => {
+            let span = quorate_values::duration(text).ok()?;
+            Some(i64::try_from(span.as_millis()).unwrap_or(i64::MAX))
+        }
     };
     let delay = field(headers, DELAY).and_then(|value| as_integer(value).or_else(|| of_text(&text(value))));
     delay.unwrap_or(0).max(0)
