@@ -186,7 +186,7 @@ fn node_count(asked: Option<u16>, data: &Path) -> Result<u16, String> {
     }
 }
 
-/// Otherwise each node would fail, and print its whole log.
+/// Refuses a port that is in use before the nodes start, because a node that fails prints its whole log.
 fn check_free(ports: &[Ports]) -> Result<(), Fatal> {
     let mut all = ports.iter().flat_map(|ports| {
         let protocols = dev_ports().map(|(_, offset, _)| ports.client + offset);
@@ -205,7 +205,7 @@ fn check_free(ports: &[Ports]) -> Result<(), Fatal> {
     }
 }
 
-/// Refuses the directory of another `quorate dev` before the nodes do, for the same reason.
+/// Locks the data directory, so that a second `quorate dev` fails with one line instead of the logs of its nodes.
 fn lock(data: &Path) -> Result<Option<File>, Fatal> {
     // A directory that cannot be created or locked is left to the nodes, whose errors name the cause.
     let dir = fs::create_dir_all(data).and_then(|()| File::open(data)).ok();
