@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use quorate_proto::rpc::{self, Rpc};
 use quorate_proto::v1;
 use quorate_proto::v1::cluster_client::ClusterClient;
 use tokio::time::Instant;
@@ -12,7 +13,7 @@ use tonic::{Status, Streaming};
 use crate::cluster::Cluster;
 use crate::error::{CallTarget, Error, Result};
 use crate::failure::Failure;
-use crate::method::{AnyAnswer, Call, Effect, Method};
+use crate::method::{AnyAnswer, Call, Method};
 use crate::pool::Link;
 use crate::watchdog::{Needs, Watchdog};
 
@@ -148,12 +149,8 @@ impl Call for v1::BackupRequest {
 }
 
 impl Method for v1::BackupRequest {
-    fn action(&self) -> &'static str {
-        "backup"
-    }
-
-    fn effect(&self) -> Effect {
-        Effect::None
+    fn rpc(&self) -> &'static Rpc {
+        &rpc::BACKUP
     }
 
     #[inline(never)]

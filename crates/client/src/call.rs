@@ -6,12 +6,13 @@
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, select_ok};
+use quorate_proto::rpc::Retry;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::config::{ANSWER_MAX, Config};
 use crate::error::{CallTarget, Error, Result};
 use crate::failure::{Failure, RetryHint};
-use crate::method::{AnyAnswer, Call, Effect, Method};
+use crate::method::{AnyAnswer, Call, Method};
 use crate::pool::{Link, Pool};
 use crate::request_id::{PendingRequest, RequestId, RequestIds};
 use crate::retry_policy::RetryPolicy;
@@ -108,7 +109,7 @@ impl Caller {
             if limits.is_extended {
                 limits.deadline += self.pool.resolve_any().await;
             }
-            let mut pending_request = self.pending_request(call.effect(), limits).await?;
+            let mut pending_request = self.pending_request(call.rpc().retry, limits).await?;
             let answer = self.attempts(call, limits, &mut pending_request).await;
             let id = pending_request.map(|pending_request| RequestId::from(pending_request.id()));
             match (answer, id) {
@@ -119,17 +120,17 @@ impl Caller {
         })
     }
 
-    async fn pending_request(&self, effect: Effect, limits: Limits) -> Result<Option<PendingRequest>> {
-        match effect {
-            Effect::Repeatable if let Some(id) = limits.id => Ok(Some(PendingRequest::chosen(id))),
-            Effect::Repeatable => match timeout_at(limits.deadline, self.ids(limits).begin()).await {
+    async fn pending_request(&self, retry: Retry, limits: Limits) -> Result<Option<PendingRequest>> {
+        match retry {
+            Retry::WithId if let Some(id) = limits.id => Ok(Some(PendingRequest::chosen(id))),
+            Retry::WithId => match timeout_at(limits.deadline, self.ids(limits).begin()).await {
                 Ok(pending_request) => Ok(Some(pending_request)),
                 Err(_) => {
                     let cause = "this client has too many calls in flight".to_owned();
                     Err(Error::no_leader(cause))
                 }
             },
-            Effect::None | Effect::Idempotent | Effect::Once => Ok(None),
+            _ => Ok(None),
         }
     }
 
@@ -191,9 +192,9 @@ impl Caller {
     ) -> BoxFuture<'a, Result<AnyAnswer>> {
         Box::pin(async move {
             let failed =
-                |may_have_run: bool, cause: String| match may_have_run && call.effect() != Effect::None {
+                |may_have_run: bool, cause: String| match may_have_run && call.rpc().retry != Retry::Always {
                     true => Error::Unknown {
-                        action: call.action(),
+                        action: call.rpc().action,
                         cause,
                         request_id: None,
                     },
@@ -296,7 +297,7 @@ impl Caller {
 /// Retry state of one call.
 struct RetryState {
     action: &'static str,
-    effect: Effect,
+    retry: Retry,
     limits: Limits,
     retry_policy: RetryPolicy,
     /// Some attempt may have been applied.
@@ -310,8 +311,8 @@ struct RetryState {
 impl RetryState {
     fn new(call: &dyn Method, config: &Config, limits: Limits) -> Self {
         Self {
-            action: call.action(),
-            effect: call.effect(),
+            action: call.rpc().action,
+            retry: call.rpc().retry,
             limits,
             retry_policy: RetryPolicy::new(config),
             maybe: false,
@@ -338,8 +339,8 @@ impl RetryState {
 
     /// Prepares the next attempt, or returns the final error if the call cannot be retried.
     async fn hint(&mut self, pool: &Pool, link: &Link, hint: RetryHint) -> Result<()> {
-        self.maybe |= hint.maybe && self.effect != Effect::None;
-        if hint.maybe && self.effect == Effect::Once {
+        self.maybe |= hint.maybe && self.retry != Retry::Always;
+        if hint.maybe && self.retry == Retry::Never {
             self.cause = hint.cause;
             return Err(self.out_of_time());
         }

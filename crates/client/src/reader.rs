@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
+use quorate_proto::rpc::{self, Rpc};
 use quorate_proto::v1;
 use tokio::time::{Instant, sleep};
 use tonic::{Status, Streaming};
@@ -16,7 +17,7 @@ use crate::client::Client;
 use crate::config::ANSWER_MAX;
 use crate::error::{CallTarget, Error, Refusal, Result};
 use crate::failure::Failure;
-use crate::method::{self, AnyAnswer, Call, Effect, Method};
+use crate::method::{self, AnyAnswer, Call, Method};
 use crate::pool::Link;
 use crate::reason::Reason;
 use crate::stream::{StreamMessage, StreamStart};
@@ -333,12 +334,8 @@ impl Call for v1::ReadStreamRequest {
 }
 
 impl Method for v1::ReadStreamRequest {
-    fn action(&self) -> &'static str {
-        "read stream"
-    }
-
-    fn effect(&self) -> Effect {
-        Effect::None
+    fn rpc(&self) -> &'static Rpc {
+        &rpc::READ_STREAM
     }
 
     #[inline(never)]

@@ -5,12 +5,13 @@ use std::convert::identity;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use quorate_proto::rpc::Rpc;
 use quorate_proto::v1;
 use tonic::{Code, Status};
 
 use crate::error::{Error, Result};
 use crate::message::millis;
-use crate::method::{AnyAnswer, Call, Effect, Method};
+use crate::method::{AnyAnswer, Call, Method};
 use crate::pool::Link;
 use crate::queue_settings::{Overflow, QUEUE_SETTINGS, QueueSettings};
 
@@ -247,12 +248,8 @@ impl<C: Call> Call for WithSettings<C> {
 }
 
 impl<C: Method> Method for WithSettings<C> {
-    fn action(&self) -> &'static str {
-        self.request.action()
-    }
-
-    fn effect(&self) -> Effect {
-        self.request.effect()
+    fn rpc(&self) -> &'static Rpc {
+        self.request.rpc()
     }
 
     fn send<'a>(

@@ -4,20 +4,9 @@ use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_f
 use quorate_node::BrokerError;
 use quorate_node::config::{MESSAGES_PER_REQUEST_MAX, PROPOSAL_MESSAGES_MAX};
 use quorate_node::memory::Decoding;
+use quorate_proto::rpc::Nested;
 
 use crate::error::invalid;
-
-/// What is known about the value of a field.
-#[derive(Clone, Copy)]
-pub(crate) enum Nested {
-    /// A message. Only these of its fields have lists or maps of their own.
-    Message(&'static [(u32, Nested)]),
-    /// Anything, with messages down to this depth.
-    Unknown(usize),
-    Json,
-    /// A definitions file.
-    File,
-}
 
 /// What a request has, with its nested values.
 #[derive(Default)]
@@ -126,10 +115,9 @@ fn next_field<'a>(message: &mut &'a [u8]) -> Option<(u32, Option<&'a [u8]>)> {
 #[cfg(test)]
 mod tests {
     use prost::Message as _;
-    use quorate_proto::v1;
+    use quorate_proto::{rpc, v1};
 
     use super::*;
-    use crate::rpcs::Rpc;
 
     fn count(request: &[u8], nested: Nested) -> usize {
         let mut count = Count::default();
@@ -153,34 +141,25 @@ mod tests {
             }),
             ..Default::default()
         };
-        assert_eq!(
-            count(&schedule.encode_to_vec(), Rpc::of("SetSchedule").nested),
-            13
-        );
+        assert_eq!(count(&schedule.encode_to_vec(), rpc::SET_SCHEDULE.nested), 13);
         let publish = v1::PublishRequest {
             messages: vec![message; 100],
             ..Default::default()
         };
-        assert_eq!(
-            count(&publish.encode_to_vec(), Rpc::of("Publish").nested),
-            100 * 12
-        );
+        assert_eq!(count(&publish.encode_to_vec(), rpc::PUBLISH.nested), 100 * 12);
         let publishes = vec![publish; 2];
         let frame = v1::PublishStreamRequest {
             publishes: publishes.clone(),
         };
         assert_eq!(
-            count(&frame.encode_to_vec(), Rpc::of("PublishStream").nested),
+            count(&frame.encode_to_vec(), rpc::PUBLISH_STREAM.nested),
             2 * 1_201
         );
         let transact = v1::TransactRequest {
             publishes,
             ..Default::default()
         };
-        assert_eq!(
-            count(&transact.encode_to_vec(), Rpc::of("Transact").nested),
-            2 * 1_201
-        );
+        assert_eq!(count(&transact.encode_to_vec(), rpc::TRANSACT.nested), 2 * 1_201);
     }
 
     #[test]
@@ -193,10 +172,7 @@ mod tests {
             request: Some(v1::consume_request::Request::Settle(settle)),
         }
         .encode_to_vec();
-        assert_eq!(count(&request, Rpc::of("Consume").nested), 51);
-        assert_eq!(
-            count(&request[..40], Rpc::of("Consume").nested),
-            1 + 40 / PACKED_BYTES
-        );
+        assert_eq!(count(&request, rpc::CONSUME.nested), 51);
+        assert_eq!(count(&request[..40], rpc::CONSUME.nested), 1 + 40 / PACKED_BYTES);
     }
 }

@@ -9,7 +9,7 @@ use quorate_proto::v1;
 use crate::convert;
 use crate::error::invalid;
 
-pub(crate) async fn set(
+pub(crate) async fn set_issuer(
     broker: Broker,
     request: v1::SetIssuerRequest,
 ) -> Result<v1::SetIssuerResponse, BrokerError> {
@@ -21,7 +21,7 @@ pub(crate) async fn set(
     Ok(v1::SetIssuerResponse { commit })
 }
 
-pub(crate) async fn delete(
+pub(crate) async fn delete_issuer(
     broker: Broker,
     request: v1::DeleteIssuerRequest,
 ) -> Result<v1::DeleteIssuerResponse, BrokerError> {
@@ -29,7 +29,7 @@ pub(crate) async fn delete(
     Ok(v1::DeleteIssuerResponse { commit })
 }
 
-pub(crate) async fn map(
+pub(crate) async fn map_issuer_claim(
     broker: Broker,
     request: v1::MapIssuerClaimRequest,
 ) -> Result<v1::MapIssuerClaimResponse, BrokerError> {
@@ -42,7 +42,7 @@ pub(crate) async fn map(
     Ok(v1::MapIssuerClaimResponse { commit })
 }
 
-pub(crate) async fn list(
+pub(crate) async fn list_issuers(
     broker: Broker,
     _: v1::ListIssuersRequest,
 ) -> Result<v1::ListIssuersResponse, BrokerError> {
@@ -51,7 +51,7 @@ pub(crate) async fn list(
     Ok(v1::ListIssuersResponse { issuers, read_index })
 }
 
-pub(crate) async fn explain(
+pub(crate) async fn explain_token(
     broker: Broker,
     request: v1::ExplainTokenRequest,
 ) -> Result<v1::ExplainTokenResponse, BrokerError> {

@@ -7,7 +7,7 @@
 //!
 //! | file | purpose |
 //! | --- | --- |
-//! | `service` | dispatches each RPC to one of the files below |
+//! | `service` | dispatches each RPC to the function of its name, in one of the files below |
 //! | `queues`, `exchanges` | declare, update, delete, describe |
 //! | `messages` | publish, lease, settle, transact |
 //! | `operate` | browse, get, operate, redrive |
@@ -24,7 +24,6 @@
 //! | `moves` | moves of queues to another placement |
 //! | `receive` | reads requests within the node's memory budget, and takes their first step |
 //! | `silence` | timeouts that do not end a transfer whose bytes move |
-//! | `rpcs` | the table of RPCs: the kind of each for that step, and the shape of its request |
 //! | `fields` | counts the fields of a request before it is decoded |
 //! | `answer_size` | keeps responses within the size that gRPC libraries accept |
 //! | `addresses` | selects the client addresses that a caller sees |
@@ -55,7 +54,6 @@ mod queues;
 mod receive;
 mod recovery;
 mod route;
-mod rpcs;
 mod schedules;
 mod service;
 mod silence;

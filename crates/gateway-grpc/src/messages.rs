@@ -18,7 +18,7 @@ pub(crate) async fn publish(
     Ok(convert::published(position, published, broker.wall_offset()))
 }
 
-pub(crate) async fn import(
+pub(crate) async fn import_messages(
     broker: Broker,
     vhost: VhostName,
     request: v1::ImportMessagesRequest,

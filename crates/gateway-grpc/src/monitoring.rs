@@ -4,11 +4,16 @@ use quorate_node::monitoring::{self, Range, Sample};
 use quorate_node::types::{QueueName, QueueView, VhostName, WallOffset};
 use quorate_node::{Broker, BrokerError};
 use quorate_proto::v1;
+use tonic::Request;
 
 use crate::error::invalid;
+use crate::service::{Answer, Handler as _};
 use crate::{answer_size, convert};
 
-pub(crate) async fn findings(broker: Broker) -> Result<v1::ListFindingsResponse, BrokerError> {
+pub(crate) async fn list_findings(
+    broker: Broker,
+    _: v1::ListFindingsRequest,
+) -> Result<v1::ListFindingsResponse, BrokerError> {
     let findings = monitoring::findings(&broker)
         .await?
         .into_iter()
@@ -36,7 +41,7 @@ pub(crate) async fn findings(broker: Broker) -> Result<v1::ListFindingsResponse,
     Ok(v1::ListFindingsResponse { findings, omitted })
 }
 
-pub(crate) async fn queue_activity(
+pub(crate) async fn list_queue_activity(
     broker: Broker,
     vhost: VhostName,
     request: v1::ListQueueActivityRequest,
@@ -65,7 +70,19 @@ pub(crate) async fn queue_activity(
     Ok(response)
 }
 
-pub(crate) async fn history(
+/// Only the history of one queue is in a vhost.
+pub(crate) async fn get_history(request: Request<v1::GetHistoryRequest>) -> Answer<v1::GetHistoryResponse> {
+    let v1::GetHistoryRequest { queue, range } = request.get_ref().clone();
+    let Some(queue) = queue else {
+        return (|broker, _| history(broker, None, range)).answer(request).await;
+    };
+    let of_queue = |broker, vhost, _| async move {
+        history(broker, Some(convert::queue_name(&vhost, &queue)?), range).await
+    };
+    of_queue.answer(request).await
+}
+
+async fn history(
     broker: Broker,
     queue: Option<QueueName>,
     range: i32,
@@ -108,7 +125,10 @@ fn sample(sample: &Sample, offset: WallOffset) -> v1::HistorySample {
     }
 }
 
-pub(crate) fn events(broker: &Broker) -> Result<v1::ListEventsResponse, BrokerError> {
+pub(crate) async fn list_events(
+    broker: Broker,
+    _: v1::ListEventsRequest,
+) -> Result<v1::ListEventsResponse, BrokerError> {
     let events = broker.events()?.into_iter().map(|event| v1::ClusterEvent {
         at_ms: event.at.0,
         kind: event.kind.name().to_owned(),

@@ -18,7 +18,10 @@ const LISTED_MAX: usize = 1_000;
 /// Most names in the description of a selection, which is part of a line.
 const DESCRIBED_MAX: usize = 3;
 
-pub(crate) async fn start(broker: Broker, request: v1::MoveQueuesRequest) -> Answer<v1::MoveQueuesResponse> {
+pub(crate) async fn move_queues(
+    broker: Broker,
+    request: v1::MoveQueuesRequest,
+) -> Answer<v1::MoveQueuesResponse> {
     let vhost = convert::optional(&request.vhost, |name| {
         convert::named("vhost", name, VhostName::new)
     })?;
@@ -60,12 +63,15 @@ pub(crate) async fn start(broker: Broker, request: v1::MoveQueuesRequest) -> Ans
     })
 }
 
-pub(crate) async fn cancel(broker: Broker, _: v1::CancelMoveRequest) -> Answer<v1::CancelMoveResponse> {
+pub(crate) async fn cancel_move(broker: Broker, _: v1::CancelMoveRequest) -> Answer<v1::CancelMoveResponse> {
     let ended = broker.cancel_move().await?.map(ended);
     Ok(v1::CancelMoveResponse { ended })
 }
 
-pub(crate) async fn status(broker: Broker, _: v1::GetMoveStatusRequest) -> Answer<v1::GetMoveStatusResponse> {
+pub(crate) async fn get_move_status(
+    broker: Broker,
+    _: v1::GetMoveStatusRequest,
+) -> Answer<v1::GetMoveStatusResponse> {
     let status = broker.move_status().await?;
     Ok(v1::GetMoveStatusResponse {
         running: status.running.as_ref().map(running),

@@ -10,7 +10,7 @@ use crate::error::invalid;
 
 type Answer<T> = Result<T, BrokerError>;
 
-pub(crate) async fn create(
+pub(crate) async fn create_placement(
     broker: Broker,
     request: v1::CreatePlacementRequest,
 ) -> Answer<v1::CreatePlacementResponse> {
@@ -36,7 +36,7 @@ pub(crate) async fn create(
     })
 }
 
-pub(crate) async fn delete(
+pub(crate) async fn delete_placement(
     broker: Broker,
     request: v1::DeletePlacementRequest,
 ) -> Answer<v1::DeletePlacementResponse> {
@@ -49,7 +49,7 @@ pub(crate) async fn delete(
     Ok(v1::DeletePlacementResponse {})
 }
 
-pub(crate) async fn set_default(
+pub(crate) async fn set_default_placement(
     broker: Broker,
     request: v1::SetDefaultPlacementRequest,
 ) -> Answer<v1::SetDefaultPlacementResponse> {
@@ -67,7 +67,10 @@ pub(crate) async fn set_default(
     Ok(v1::SetDefaultPlacementResponse {})
 }
 
-pub(crate) async fn list(broker: Broker, _: v1::ListPlacementsRequest) -> Answer<v1::ListPlacementsResponse> {
+pub(crate) async fn list_placements(
+    broker: Broker,
+    _: v1::ListPlacementsRequest,
+) -> Answer<v1::ListPlacementsResponse> {
     let view = broker.placements().await?;
     Ok(v1::ListPlacementsResponse {
         placements: view.placements.into_iter().map(placement_info).collect(),
@@ -90,7 +93,7 @@ pub(crate) async fn rebalance(
     Ok(v1::RebalanceResponse { moves_left })
 }
 
-pub(crate) async fn recover(
+pub(crate) async fn recover_shard(
     broker: Broker,
     request: v1::RecoverShardRequest,
 ) -> Answer<v1::RecoverShardResponse> {

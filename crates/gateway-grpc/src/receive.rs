@@ -16,9 +16,10 @@ use futures_util::StreamExt as _;
 use futures_util::future::{BoxFuture, Either};
 use futures_util::stream::BoxStream;
 use http_body_util::{BodyExt as _, Full};
-use quorate_node::admin::Kind;
+use quorate_node::admin;
 use quorate_node::memory::{Charge, Use};
 use quorate_node::{Broker, BrokerError};
+use quorate_proto::rpc::{self, Kind, Rpc};
 use tonic::body::Body;
 use tonic::codegen::http;
 use tonic::{Code, Request, Status};
@@ -26,7 +27,6 @@ use tower::Service;
 
 use crate::addresses::Addresses;
 use crate::caller::Caller;
-use crate::rpcs::Rpc;
 use crate::{REQUEST_BYTES_MAX, error, fields, silence};
 
 /// A flag for compression, and the length of the message (gRPC's Length-Prefixed-Message).
@@ -64,7 +64,7 @@ impl Failed {
 pub(crate) struct Messages {
     body: Body,
     broker: Broker,
-    rpc: Rpc,
+    rpc: &'static Rpc,
     file_bytes_max: usize,
     /// An HTTP request, which holds memory for the same bytes, waits for this call.
     is_relayed: bool,
@@ -95,11 +95,11 @@ impl Messages {
                 "the request has {length} bytes, the limit is {REQUEST_BYTES_MAX}; send it in smaller parts"
             ))));
         }
-        self.rpc.kind.check_size(length).map_err(Failed::Refused)?;
+        admin::check_size(self.rpc, length).map_err(Failed::Refused)?;
         let reserved = match length + extra_bytes {
             bytes @ ..=SMALL_BYTES => self.broker.account().charge(Use::Input, bytes),
             bytes if self.is_relayed => self.broker.account().charge(Use::Input, bytes),
-            bytes if self.rpc.is_publish => self
+            bytes if self.rpc.kind == Kind::Publish => self
                 .broker
                 .account()
                 .try_reserve(Use::Input, bytes)
@@ -110,7 +110,7 @@ impl Messages {
         let _received = reserved.used_for(Use::Work);
         let decoding =
             fields::decoding(&message, self.rpc.nested, self.file_bytes_max).map_err(Failed::Refused)?;
-        let decoding = decoding.urgent(self.rpc.is_settlement || self.is_relayed);
+        let decoding = decoding.urgent(self.rpc.kind == Kind::Settle || self.is_relayed);
         let decoded = self
             .broker
             .account()
@@ -152,9 +152,9 @@ impl Messages {
 
     /// Adds the subject of a call to its name, if that is in the first part of the body.
     async fn describe(&mut self) -> Result<String, Failed> {
-        let what = self.rpc.action;
+        let what = self.rpc.audit.unwrap_or_default();
         // A file may hold passwords.
-        if !self.rpc.kind.is_audited() || self.rpc.kind.is_large() {
+        if what.is_empty() || self.rpc.is_large() {
             return Ok(what.to_owned());
         }
         self.fill().await?;
@@ -228,8 +228,10 @@ where
             return Either::Left(self.0.call(request));
         };
         let body = std::mem::take(request.body_mut());
-        let method = request.uri().path().rsplit('/').next().unwrap_or_default();
-        let rpc = Rpc::of(method);
+        let Some(rpc) = rpc::find(request.uri().path()) else {
+            // tonic responds that the method is not implemented.
+            return Either::Left(self.0.call(request));
+        };
         let messages = Messages {
             body,
             rpc,
@@ -246,9 +248,9 @@ where
         }
         let fresh = self.clone();
         let ready = std::mem::replace(self, fresh);
-        Either::Right(match rpc.kind {
-            Kind::Messages => Box::pin(ready.unary(request, messages)),
-            _ => Box::pin(async move {
+        Either::Right(match rpc.is_administrative() {
+            false => Box::pin(ready.unary(request, messages)),
+            true => Box::pin(async move {
                 let answered = ready.administrative(&caller.broker, request, messages).await;
                 answered.unwrap_or_else(|failed| Ok(failed.into_status().into_http()))
             }),
@@ -282,7 +284,7 @@ where
     ) -> Result<Result<S::Response, S::Error>, Failed> {
         let what = messages.describe().await?;
         let admitted = broker
-            .admit_request(messages.rpc.kind, &what)
+            .admit_request(messages.rpc, &what)
             .await
             .map_err(Failed::Refused)?;
         let _reservation = match messages.put_into(&mut request).await {

@@ -13,7 +13,7 @@ use crate::error::invalid;
 
 type Answer<T> = Result<T, BrokerError>;
 
-pub(crate) async fn recover(
+pub(crate) async fn recover_cluster(
     broker: Broker,
     request: v1::RecoverClusterRequest,
 ) -> Answer<v1::RecoverClusterResponse> {

@@ -9,7 +9,7 @@ use crate::convert::{self, schedule_info, schedule_name};
 
 type Answer<T> = Result<T, BrokerError>;
 
-pub(crate) async fn set(
+pub(crate) async fn set_schedule(
     broker: Broker,
     vhost: VhostName,
     request: v1::SetScheduleRequest,
@@ -24,7 +24,7 @@ pub(crate) async fn set(
     })
 }
 
-pub(crate) async fn delete(
+pub(crate) async fn delete_schedule(
     broker: Broker,
     vhost: VhostName,
     request: v1::DeleteScheduleRequest,
@@ -36,7 +36,7 @@ pub(crate) async fn delete(
     Ok(v1::DeleteScheduleResponse { commit })
 }
 
-pub(crate) async fn pause(
+pub(crate) async fn pause_schedule(
     broker: Broker,
     vhost: VhostName,
     request: v1::PauseScheduleRequest,
@@ -50,7 +50,7 @@ pub(crate) async fn pause(
     })
 }
 
-pub(crate) async fn run(
+pub(crate) async fn run_schedule(
     broker: Broker,
     vhost: VhostName,
     request: v1::RunScheduleRequest,
@@ -64,7 +64,7 @@ pub(crate) async fn run(
     })
 }
 
-pub(crate) async fn get(
+pub(crate) async fn get_schedule(
     broker: Broker,
     vhost: VhostName,
     request: v1::GetScheduleRequest,
@@ -74,7 +74,7 @@ pub(crate) async fn get(
     Ok(v1::GetScheduleResponse { schedule, read_index })
 }
 
-pub(crate) async fn list(
+pub(crate) async fn list_schedules(
     broker: Broker,
     vhost: VhostName,
     request: v1::ListSchedulesRequest,

@@ -1,4 +1,4 @@
-//! The `Broker` service. Dispatches each RPC to the module that implements it.
+//! The services. Each unary RPC is answered by the function of its name.
 
 use std::pin::Pin;
 
@@ -12,7 +12,14 @@ use crate::addresses::Addresses;
 use crate::caller::Caller;
 use crate::receive::Messages;
 use crate::route::ServedBy;
-use crate::{consume, error, exchanges, messages, operate, publish_stream, queues, streams, trace};
+use crate::{cluster, consume, error, publish_stream, streams};
+
+mod handlers {
+    pub(super) use crate::{
+        admin::*, cluster::*, exchanges::*, issuers::*, messages::*, monitoring::*, moves::*, operate::*,
+        placements::*, queues::*, recovery::*, schedules::*, streams::*, trace::*,
+    };
+}
 
 /// Holds no broker, because each call carries its caller's handle.
 pub(crate) struct Service;
@@ -20,10 +27,9 @@ pub(crate) struct Service;
 pub(crate) type Answer<T> = Result<Response<T>, Status>;
 type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// A row is an RPC and the function that answers it. The methods have the form that `async_trait` gives them, because
-/// that attribute does not look into a macro call.
+/// The methods have the form that `async_trait` gives them, because that attribute does not look into a macro call.
 macro_rules! unary {
-    ($run:ident: $($method:ident($request:ident) -> $response:ident = $handler:path;)*) => {$(
+    ($($rpc:ident $retry:ident $method:ident($request:ident) -> $response:ident;)*) => {$(
         fn $method<'service: 'call, 'call>(
             &'service self,
             request: Request<v1::$request>,
@@ -31,51 +37,36 @@ macro_rules! unary {
         where
             Self: 'call,
         {
-            Box::pin(self.$run(request, $handler))
+            Box::pin(handlers::$method.answer(request))
         }
     )*};
 }
-pub(crate) use unary;
+
+#[tonic::async_trait]
+impl v1::admin_server::Admin for Service {
+    quorate_proto::admin_rpcs!(unary);
+}
+
+#[tonic::async_trait]
+impl v1::cluster_server::Cluster for Service {
+    quorate_proto::cluster_rpcs!(unary);
+
+    type BackupStream = cluster::BackupStream;
+
+    async fn backup(&self, request: Request<v1::BackupRequest>) -> Answer<Self::BackupStream> {
+        cluster::backup(request).await
+    }
+}
 
 #[tonic::async_trait]
 impl v1::broker_server::Broker for Service {
-    unary! {
-        answer:
-        declare_queue(DeclareQueueRequest) -> DeclareQueueResponse = queues::declare_queue;
-        update_queue(UpdateQueueRequest) -> UpdateQueueResponse = queues::update_queue;
-        describe_queue(DescribeQueueRequest) -> DescribeQueueResponse = queues::describe_queue;
-        list_queues(ListQueuesRequest) -> ListQueuesResponse = queues::list_queues;
-        purge_queue(PurgeQueueRequest) -> PurgeQueueResponse = queues::purge_queue;
-        pause_queue(PauseQueueRequest) -> PauseQueueResponse = queues::pause_queue;
-        explain_queue(ExplainQueueRequest) -> ExplainQueueResponse = queues::explain_queue;
-        delete_queue(DeleteQueueRequest) -> DeleteQueueResponse = queues::delete_queue;
-        declare_exchange(DeclareExchangeRequest) -> DeclareExchangeResponse = exchanges::declare_exchange;
-        update_exchange(UpdateExchangeRequest) -> UpdateExchangeResponse = exchanges::update_exchange;
-        delete_exchange(DeleteExchangeRequest) -> DeleteExchangeResponse = exchanges::delete_exchange;
-        list_exchanges(ListExchangesRequest) -> ListExchangesResponse = exchanges::list_exchanges;
-        bind(BindRequest) -> BindResponse = exchanges::bind;
-        unbind(UnbindRequest) -> UnbindResponse = exchanges::unbind;
-        publish(PublishRequest) -> PublishResponse = messages::publish;
-        lease(LeaseRequest) -> LeaseResponse = messages::lease;
-        settle(SettleRequest) -> SettleResponse = messages::settle;
-        transact(TransactRequest) -> TransactResponse = messages::transact;
-        import_messages(ImportMessagesRequest) -> ImportMessagesResponse = messages::import;
-        browse(BrowseRequest) -> BrowseResponse = operate::browse;
-        get_message(GetMessageRequest) -> GetMessageResponse = operate::get_message;
-        operate_messages(OperateMessagesRequest) -> OperateMessagesResponse = operate::operate_messages;
-        redrive(RedriveRequest) -> RedriveResponse = operate::redrive;
-        undo_redrive(UndoRedriveRequest) -> UndoRedriveResponse = operate::undo_redrive;
-        trace(TraceRequest) -> TraceResponse = trace::trace;
-        get_stream(GetStreamRequest) -> GetStreamResponse = streams::get;
-        trim_stream(TrimStreamRequest) -> TrimStreamResponse = streams::trim;
-        replay(ReplayRequest) -> ReplayResponse = streams::replay;
-    }
+    quorate_proto::broker_rpcs!(unary);
 
     type ReadStreamStream = Answers<v1::ReadStreamResponse>;
 
     async fn read_stream(&self, request: Request<v1::ReadStreamRequest>) -> Answer<Self::ReadStreamStream> {
         let addresses = Addresses::of(&request);
-        let pages = self.answer(request, streams::read).await?;
+        let pages = streams::read.answer(request).await?;
         Ok(pages.map(|pages| {
             pages
                 .map_err(move |error| error::status(&error, &addresses))
@@ -109,32 +100,44 @@ impl v1::broker_server::Broker for Service {
     }
 }
 
-impl Service {
-    /// Runs a unary call in its vhost.
-    pub(crate) async fn answer<R, T, F>(
-        &self,
-        request: Request<R>,
-        call: impl FnOnce(Broker, VhostName, R) -> F,
-    ) -> Answer<T>
-    where
-        F: Future<Output = Result<T, BrokerError>>,
-    {
+/// A function that answers a call. Its `Arguments` say what the call acts on.
+pub(crate) trait Handler<Arguments, R, T> {
+    async fn answer(self, request: Request<R>) -> Answer<T>;
+}
+
+/// A call in a vhost.
+impl<H, R, T, F> Handler<(Broker, VhostName, R), R, T> for H
+where
+    H: FnOnce(Broker, VhostName, R) -> F,
+    F: Future<Output = Result<T, BrokerError>>,
+{
+    async fn answer(self, request: Request<R>) -> Answer<T> {
         let addresses = Addresses::of(&request);
         let (broker, vhost) = Caller::in_vhost(&request).await?;
-        respond(call(broker, vhost, request.into_inner()).await, &addresses)
+        respond(self(broker, vhost, request.into_inner()).await, &addresses)
     }
+}
 
-    /// Runs a unary call that concerns the whole cluster.
-    pub(crate) async fn answer_without_vhost<R, T, F>(
-        &self,
-        request: Request<R>,
-        call: impl FnOnce(Broker, R) -> F,
-    ) -> Answer<T>
-    where
-        F: Future<Output = Result<T, BrokerError>>,
-    {
+/// A call that concerns the whole cluster.
+impl<H, R, T, F> Handler<(Broker, R), R, T> for H
+where
+    H: FnOnce(Broker, R) -> F,
+    F: Future<Output = Result<T, BrokerError>>,
+{
+    async fn answer(self, request: Request<R>) -> Answer<T> {
         let (addresses, broker) = (Addresses::of(&request), Caller::broker(&request)?);
-        respond(call(broker, request.into_inner()).await, &addresses)
+        respond(self(broker, request.into_inner()).await, &addresses)
+    }
+}
+
+/// A call that needs its metadata, or has statuses of its own.
+impl<H, R, T, F> Handler<Request<R>, R, T> for H
+where
+    H: FnOnce(Request<R>) -> F,
+    F: Future<Output = Answer<T>>,
+{
+    async fn answer(self, request: Request<R>) -> Answer<T> {
+        self(request).await
     }
 }
 

@@ -98,7 +98,7 @@ fn progress(reader: &StreamReader, next_offset: u64, extent: Extent) -> v1::Read
     }
 }
 
-pub(crate) async fn get(
+pub(crate) async fn get_stream(
     broker: Broker,
     vhost: VhostName,
     request: v1::GetStreamRequest,
@@ -108,7 +108,7 @@ pub(crate) async fn get(
     Ok(convert::stream_info(read_index, info))
 }
 
-pub(crate) async fn trim(
+pub(crate) async fn trim_stream(
     broker: Broker,
     vhost: VhostName,
     request: v1::TrimStreamRequest,

@@ -12,12 +12,10 @@ use axum::extract::{FromRequestParts as _, Request, State};
 use axum::http::{Method, Uri};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
-use quorate_node::Reason;
-use quorate_node::admin::Kind;
+use quorate_node::admin::Rpc;
 use quorate_node::memory::Decoding;
 use serde_json::{Map, Value};
 
-use crate::api::kinds;
 use crate::caller::Visitor;
 use crate::input::{self, query_pairs};
 use crate::problem::{Problem, Result};
@@ -28,12 +26,9 @@ pub(crate) const CACHE_BUSTER: &str = "_";
 /// An undeclared body is read only to name its first field.
 const UNDECLARED_BYTES_MAX: usize = 4096;
 
-/// The operations of one path, by their method in lower case.
-pub(crate) struct Contracts(BTreeMap<String, Arc<Contract>>);
-
 /// The input of one operation.
 pub(crate) struct Contract {
-    kind: Kind,
+    rpc: &'static Rpc,
     /// The query parameters with their schemas.
     query: BTreeMap<String, Value>,
     /// Paths such as `filter.reason`. None if it takes no body.
@@ -42,22 +37,12 @@ pub(crate) struct Contract {
 
 /// The layer.
 pub(crate) async fn enforce(
-    State((web, contracts)): State<(Arc<Web>, Arc<Contracts>)>,
+    State((web, contract)): State<(Arc<Web>, Arc<Contract>)>,
     request: Request,
     next: Next,
 ) -> Result<Response> {
-    let method = match request.method() {
-        &Method::HEAD => "get",
-        method => method.as_str(),
-    };
-    let found = contracts
-        .0
-        .iter()
-        .find(|(name, _)| name.eq_ignore_ascii_case(method));
-    let (_, contract) = found
-        .ok_or_else(|| Problem::new(Reason::Internal, "the operation is not in the OpenAPI document"))?;
-    let (kind, contract) = (contract.kind, contract.clone());
-    if kind == Kind::Messages {
+    let rpc = contract.rpc;
+    if !rpc.is_administrative() {
         web.broker.check_not_standby()?;
         return check(contract, request, next).await;
     }
@@ -68,7 +53,7 @@ pub(crate) async fn enforce(
         .await?;
     let handler: first_step::Handler<'_> =
         Box::new(|request| Box::pin(async { check(contract, request, next).await.into_response() }));
-    first_step::run(&broker, kind, Request::from_parts(head, body), handler).await
+    first_step::run(&broker, rpc, Request::from_parts(head, body), handler).await
 }
 
 async fn check(contract: Arc<Contract>, mut request: Request, next: Next) -> Result<Response> {
@@ -84,27 +69,11 @@ async fn check(contract: Arc<Contract>, mut request: Request, next: Next) -> Res
     Ok(next.run(request).await)
 }
 
-impl Contracts {
-    pub(crate) fn of(document: &Value, path: &str) -> Self {
-        let operations = document["paths"][path].as_object().into_iter().flatten();
-        Self(
-            operations
-                .map(|(method, operation)| {
-                    (
-                        method.clone(),
-                        Arc::new(Contract::of(document, method, operation)),
-                    )
-                })
-                .collect(),
-        )
-    }
-}
-
 impl Contract {
-    fn of(document: &Value, method: &str, operation: &Value) -> Self {
+    pub(crate) fn of(document: &Value, operation: &Value, rpc: &'static Rpc) -> Self {
         let parameters = operation["parameters"].as_array().into_iter().flatten();
         Self {
-            kind: kinds::of(method, operation),
+            rpc,
             query: parameters
                 .filter(|it| it["in"] == "query")
                 .filter_map(|it| Some((it["name"].as_str()?.to_owned(), it["schema"].clone())))

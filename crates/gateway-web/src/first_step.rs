@@ -9,7 +9,7 @@ use axum::response::Response;
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use quorate_node::Broker;
-use quorate_node::admin::Kind;
+use quorate_node::admin::Rpc;
 use quorate_node::wait;
 
 use crate::input::{self, JSON_BYTES_MAX};
@@ -24,7 +24,7 @@ pub(crate) type Handler<'a> = Box<dyn FnOnce(Request) -> BoxFuture<'a, Response>
 /// Runs a handler for the caller of `broker`, with the body read and checked.
 pub(crate) async fn run(
     broker: &Broker,
-    kind: Kind,
+    rpc: &'static Rpc,
     mut request: Request,
     handler: Handler<'_>,
 ) -> Result<Response> {
@@ -35,8 +35,8 @@ pub(crate) async fn run(
         .unwrap_or_default();
     let what = format!("{} {}{vhost}", request.method(), request.uri().path());
     let received = async {
-        let admitted = broker.admit_request(kind, &what).await?;
-        let received = input::receive(broker, &mut request, kind).await;
+        let admitted = broker.admit_request(rpc, &what).await?;
+        let received = input::receive(broker, &mut request, rpc).await;
         received.inspect_err(|problem| admitted.audit_failure(&problem.detail))?;
         Ok::<_, Problem>(admitted)
     };

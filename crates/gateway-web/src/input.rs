@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use percent_encoding::percent_decode_str;
 use quorate_gateway_http::{Client as Peer, RequestMemory, authorization};
-use quorate_node::admin::{JSON_DEPTH_MAX, Kind, check_nesting};
+use quorate_node::admin::{self, JSON_DEPTH_MAX, Rpc, check_nesting, rpc};
 use quorate_node::config::BODY_BYTES_MAX;
 use quorate_node::memory::{Decoding, Use};
 use quorate_node::{Broker, BrokerError, Reason};
@@ -181,19 +181,19 @@ pub(crate) fn parse<'de, T: Deserialize<'de>>(
 }
 
 /// Reads and checks the body of an administrative request, and leaves it in the request for [`read`].
-pub(crate) async fn receive(broker: &Broker, request: &mut Request, kind: Kind) -> Result<()> {
+pub(crate) async fn receive(broker: &Broker, request: &mut Request, rpc: &Rpc) -> Result<()> {
     if request.body().is_end_stream() {
         return Ok(());
     }
     // A file may have more fields and levels than other requests.
     let file = |body: &[u8]| Decoding::file(body, broker.limits().file_bytes);
-    let (body, depth_max) = match kind {
-        Kind::Import => (
-            read_body(request, kind, BODY_BYTES_MAX, &file).await?,
+    let (body, depth_max) = match rpc.has_file {
+        true => (
+            read_body(request, rpc, BODY_BYTES_MAX, &file).await?,
             FILE_DEPTH_MAX,
         ),
-        _ => (
-            read_body(request, kind, JSON_BYTES_MAX, &Decoding::json).await?,
+        false => (
+            read_body(request, rpc, JSON_BYTES_MAX, &Decoding::json).await?,
             JSON_DEPTH_MAX,
         ),
     };
@@ -208,18 +208,18 @@ pub(crate) async fn read(mut request: Request, bytes_max: usize, format: Format<
     match request.extensions_mut().remove() {
         Some(Received(body)) if body.len() > bytes_max => Err(too_large(bytes_max)),
         Some(Received(body)) => Ok(body),
-        None => read_body(&mut request, Kind::Messages, bytes_max, format).await,
+        None => read_body(&mut request, &rpc::PUBLISH, bytes_max, format).await,
     }
 }
 
 /// Reads a body within the memory budget. It and its decoded form count until the response.
-async fn read_body(request: &mut Request, kind: Kind, bytes_max: usize, format: Format<'_>) -> Result<Bytes> {
+async fn read_body(request: &mut Request, rpc: &Rpc, bytes_max: usize, format: Format<'_>) -> Result<Bytes> {
     let (peer, memory) = memory_of(request.extensions())?;
     let account = peer.socket.account();
     let mut received = account.charge(Use::Input, 0);
     let check_size = |bytes| match bytes > bytes_max {
         true => Err(too_large(bytes_max)),
-        false => Ok(kind.check_size(bytes)?),
+        false => Ok(admin::check_size(rpc, bytes)?),
     };
     check_size(usize::try_from(request.body().size_hint().lower()).unwrap_or(usize::MAX))?;
     let (mut parts, mut body) = (std::mem::take(request.body_mut()).into_data_stream(), Vec::new());

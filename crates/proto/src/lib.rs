@@ -9,6 +9,7 @@
 
 mod reasons;
 pub mod redact;
+pub mod rpc;
 pub mod status;
 
 /// The public API, `quorate.v1`.

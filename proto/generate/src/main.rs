@@ -3,6 +3,8 @@
 //! The generated code is committed, so that a build of the server does not compile the generator. protox parses the
 //! files, so `protoc` is not needed. With a directory as its argument, the program writes there instead.
 
+mod rpcs;
+
 use std::path::{Path, PathBuf};
 
 use prost::Message as _;
@@ -23,8 +25,22 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .nth(1)
         .map_or_else(|| root.join("../crates/proto/src/generated"), PathBuf::from);
 
-    // Reflection shows the public API only.
-    let described = protox::compile(public, [root])?;
+    let mut compiler = protox::Compiler::new([root])?;
+    compiler
+        .include_source_info(true)
+        .include_imports(true)
+        .open_files(public)?;
+    std::fs::write(out.join("rpcs.rs"), rpcs::generate(&compiler.descriptor_pool())?)?;
+
+    // Reflection shows the public API only, and needs no comments of the files that it imports.
+    let mut described = compiler.file_descriptor_set();
+    for file in described
+        .file
+        .iter_mut()
+        .filter(|file| file.package() != "quorate.v1")
+    {
+        file.source_code_info = None;
+    }
     std::fs::write(out.join("quorate_v1.bin"), described.encode_to_vec())?;
 
     let all = protox::compile(public.iter().chain(&internal), [root])?;

@@ -102,12 +102,17 @@ struct AuthChanged {
 }
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
-        .routes(routes!(list_users))
-        .routes(routes!(add_user, change_user, delete_user))
-        .routes(routes!(list_tokens))
-        .routes(routes!(create_token, revoke_token))
-        .routes(routes!(auth_status, set_auth))
+    routes! {
+        list_users as DESCRIBE_ACCESS,
+        add_user as PUT_USER,
+        change_user as PUT_USER,
+        delete_user as DELETE_USER,
+        list_tokens as DESCRIBE_ACCESS,
+        create_token as CREATE_TOKEN,
+        revoke_token as REVOKE_TOKEN,
+        auth_status as DESCRIBE_ACCESS,
+        set_auth as SET_AUTH,
+    }
 }
 
 /// List the users.

@@ -214,21 +214,23 @@ struct DefinitionsFile {
 }
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
-        .routes(routes!(cluster_status))
-        .routes(routes!(add_node))
-        .routes(routes!(switch_voters))
-        .routes(routes!(remove_node))
-        .routes(routes!(safe_to_stop))
-        .routes(routes!(transfer_leader))
-        .routes(routes!(snapshot))
-        .routes(utoipa_axum::routes!(backup))
-        .routes(utoipa_axum::routes!(export_definitions))
-        .routes(routes!(import_definitions))
-        .routes(routes!(list_connections))
-        .routes(routes!(close_connection))
-        .routes(routes!(list_vhosts))
-        .routes(routes!(add_vhost, delete_vhost))
+    routes! {
+        cluster_status as STATUS,
+        add_node as ADD_NODE,
+        switch_voters as SWITCH_VOTERS,
+        remove_node as REMOVE_NODE,
+        safe_to_stop as SAFE_TO_STOP,
+        transfer_leader as TRANSFER_LEADER,
+        snapshot as SNAPSHOT,
+        backup as BACKUP untyped,
+        export_definitions as EXPORT_DEFINITIONS untyped,
+        import_definitions as IMPORT_DEFINITIONS,
+        list_connections as LIST_CONNECTIONS,
+        close_connection as CLOSE_CONNECTIONS,
+        list_vhosts as LIST_VHOSTS,
+        add_vhost as DECLARE_VHOST,
+        delete_vhost as DELETE_VHOST,
+    }
 }
 
 /// Show every node. It needs no leader.

@@ -116,14 +116,15 @@ settlements! {
 }
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
-        .routes(routes!(lease))
-        .routes(utoipa_axum::routes!(events))
-        .routes(routes!(ack))
-        .routes(routes!(nack))
-        .routes(routes!(release))
-        .routes(routes!(dead_letter))
-        .routes(routes!(extend))
+    routes! {
+        lease as LEASE,
+        events as CONSUME untyped,
+        ack as SETTLE,
+        nack as SETTLE,
+        release as SETTLE,
+        dead_letter as SETTLE,
+        extend as SETTLE,
+    }
 }
 
 /// Lease messages, to be settled by their tokens on any node.

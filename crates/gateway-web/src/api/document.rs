@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 use utoipa::OpenApi;
+use utoipa::openapi::Paths;
 
 use super::Group;
 use crate::problem::{self, Problem};
@@ -36,16 +37,14 @@ struct Document;
 pub(super) fn of(groups: &[Group]) -> Value {
     let mut document = json!(Document::openapi());
     for (tag, _, routes) in groups {
-        for (schemas, paths, _) in &routes.0 {
+        for ((schemas, paths, _), _) in &routes.0 {
             for (name, schema) in schemas {
                 let (known, schema) = (&mut document["components"]["schemas"][name], json!(schema));
                 debug_assert!(known.is_null() || *known == schema, "two types are called {name}");
                 *known = schema;
             }
-            for (path, item) in &paths.paths {
-                for (method, operation) in json!(item).as_object_mut().into_iter().flatten() {
-                    document["paths"][path][method] = complete(operation.take(), path, tag);
-                }
+            for (path, method, operation) in operations(paths) {
+                document["paths"][path][method] = complete(operation, path, tag);
             }
         }
     }
@@ -59,6 +58,14 @@ pub(super) fn of(groups: &[Group]) -> Value {
     });
     document["security"] = json!([{}, { "password": [] }, { "token": [] }]);
     document
+}
+
+/// The operations with their paths, and their methods in lower case.
+pub(super) fn operations(paths: &Paths) -> impl Iterator<Item = (&str, String, Value)> {
+    paths.paths.iter().flat_map(|(path, item)| {
+        let methods = json!(item).as_object().cloned().into_iter().flatten();
+        methods.map(|(method, operation)| (path.as_str(), method, operation))
+    })
 }
 
 fn complete(mut operation: Value, path: &str, tag: &str) -> Value {

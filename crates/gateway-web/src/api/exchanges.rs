@@ -118,17 +118,16 @@ struct BindingRemoved {
 }
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
-        .routes(routes!(list_exchanges))
-        .routes(routes!(
-            show_exchange,
-            declare_exchange,
-            update_exchange,
-            delete_exchange
-        ))
-        .routes(routes!(preview_route))
-        .routes(routes!(bind))
-        .routes(routes!(unbind))
+    routes! {
+        list_exchanges as LIST_EXCHANGES,
+        show_exchange as DESCRIBE_QUEUE,
+        declare_exchange as DECLARE_EXCHANGE,
+        update_exchange as UPDATE_EXCHANGE,
+        delete_exchange as DELETE_EXCHANGE,
+        preview_route as PREVIEW_ROUTE,
+        bind as BIND,
+        unbind as UNBIND,
+    }
 }
 
 /// List all exchanges with their bindings.

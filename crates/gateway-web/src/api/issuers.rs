@@ -61,11 +61,14 @@ struct IssuerList {
 }
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
-        .routes(routes!(list_issuers))
-        .routes(routes!(set_issuer, delete_issuer))
-        .routes(routes!(map_claim, unmap_claim))
-        .routes(routes!(explain_token))
+    routes! {
+        list_issuers as LIST_ISSUERS,
+        set_issuer as SET_ISSUER,
+        delete_issuer as DELETE_ISSUER,
+        map_claim as MAP_ISSUER_CLAIM,
+        unmap_claim as MAP_ISSUER_CLAIM,
+        explain_token as EXPLAIN_TOKEN,
+    }
 }
 
 /// List the issuers, with their keys and mappings.

@@ -131,13 +131,14 @@ struct DeadLetterGroups {
 }
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
-        .routes(routes!(browse))
-        .routes(routes!(get_message))
-        .routes(routes!(dead_letter_groups))
-        .routes(routes!(trace))
-        .merge(operate::routes())
-        .merge(replay::routes())
+    routes! {
+        browse as BROWSE,
+        get_message as GET_MESSAGE,
+        dead_letter_groups as BROWSE,
+        trace as TRACE,
+    }
+    .merge(operate::routes())
+    .merge(replay::routes())
 }
 
 /// List a page of a queue's messages without leasing them.

@@ -18,7 +18,6 @@
 //! | `access`, `permissions`, `quotas` | users and tokens, and what they may do |
 //! | `issuers` | identity providers, whose tokens log in |
 //! | `fields` | fields that take several types of JSON |
-//! | `kinds` | the kind of each operation, for the first step of a request |
 //! | `document`, `typed` | the OpenAPI document, and the schemas of its answers |
 
 mod access;
@@ -29,7 +28,6 @@ mod event_stream;
 mod exchanges;
 mod fields;
 mod issuers;
-pub(crate) mod kinds;
 mod messages;
 pub(crate) mod new_message;
 mod permissions;
@@ -52,21 +50,22 @@ use axum::middleware::{from_fn, from_fn_with_state};
 use axum::routing::get;
 use axum::{Json, Router};
 use bytes::Bytes;
+use quorate_node::admin::{Rpc, rpc};
 use quorate_node::broker::Position;
 use utoipa_axum::router::UtoipaMethodRouter;
 
 use self::typed::routes;
-use crate::contract::{self, Contracts};
+use crate::contract::{self, Contract};
 use crate::problem::Result;
 use crate::{Web, socket};
 
 type Answer<T> = Result<Json<T>>;
-/// The operations of one path: their schemas, their part of the document, and their handlers.
+/// One operation: its schemas, its part of the document, and its handler.
 type Route = UtoipaMethodRouter<Arc<Web>>;
 /// A tag of the document, its description, and its operations.
 type Group = (&'static str, &'static str, Routes);
 
-struct Routes(Vec<Route>);
+struct Routes(Vec<(Route, &'static Rpc)>);
 
 pub(crate) fn router(web: &Arc<Web>) -> Router<Arc<Web>> {
     let groups = [
@@ -76,7 +75,7 @@ pub(crate) fn router(web: &Arc<Web>) -> Router<Arc<Web>> {
             "Leases, settlements and event streams.",
             consume::routes()
                 .merge(read::routes())
-                .routes(utoipa_axum::routes!(socket::open)),
+                .merge(Routes(vec![(utoipa_axum::routes!(socket::open), &rpc::CONSUME)])),
         ),
         ("queues", "Queues and their settings.", queues::routes()),
         ("exchanges", "Exchanges and bindings.", exchanges::routes()),
@@ -105,12 +104,12 @@ pub(crate) fn router(web: &Arc<Web>) -> Router<Arc<Web>> {
         ("quotas", "Limits of users and vhosts.", quotas::routes()),
     ];
     let (document, mut router) = (document::of(&groups), Router::new());
-    for (_, paths, handlers) in groups.into_iter().flat_map(|(_, _, routes)| routes.0) {
-        for path in paths.paths.keys() {
-            let contracts = Arc::new(Contracts::of(&document, path));
+    for ((_, paths, handlers), rpc) in groups.into_iter().flat_map(|(_, _, routes)| routes.0) {
+        for (path, method, _) in document::operations(&paths) {
+            let contract = Arc::new(Contract::of(&document, &document["paths"][path][method], rpc));
             let mut handlers = handlers
                 .clone()
-                .route_layer(from_fn_with_state((web.clone(), contracts), contract::enforce));
+                .route_layer(from_fn_with_state((web.clone(), contract), contract::enforce));
             if path == read::PATH {
                 handlers = handlers.route_layer(from_fn(read::keep_retrying));
             }
@@ -126,17 +125,8 @@ pub(crate) fn router(web: &Arc<Web>) -> Router<Arc<Web>> {
 }
 
 impl Routes {
-    fn new() -> Self {
-        Self(Vec::new())
-    }
-
     fn merge(mut self, other: Self) -> Self {
         self.0.extend(other.0);
-        self
-    }
-
-    fn routes(mut self, route: Route) -> Self {
-        self.0.push(route);
         self
     }
 }

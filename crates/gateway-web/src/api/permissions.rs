@@ -67,11 +67,14 @@ struct TopicPermissionsChanged {
 }
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
-        .routes(routes!(list_permissions))
-        .routes(routes!(set_permissions, clear_permissions))
-        .routes(routes!(list_topic_permissions))
-        .routes(routes!(set_topic_permissions, clear_topic_permissions))
+    routes! {
+        list_permissions as DESCRIBE_ACCESS,
+        set_permissions as SET_PERMISSIONS,
+        clear_permissions as SET_PERMISSIONS,
+        list_topic_permissions as DESCRIBE_ACCESS,
+        set_topic_permissions as SET_TOPIC_PERMISSIONS,
+        clear_topic_permissions as SET_TOPIC_PERMISSIONS,
+    }
 }
 
 /// List what each user may do in each vhost.

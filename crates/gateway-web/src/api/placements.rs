@@ -70,13 +70,18 @@ struct MoveInput {
 }
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
-        .routes(routes!(list_placements))
-        .routes(routes!(show_placement, create_placement, delete_placement))
-        .routes(routes!(set_default_placement))
-        .routes(routes!(show_move, move_queues, cancel_move))
-        .routes(routes!(rebalance))
-        .routes(routes!(recover_shard))
+    routes! {
+        list_placements as LIST_PLACEMENTS,
+        show_placement as LIST_PLACEMENTS,
+        create_placement as CREATE_PLACEMENT,
+        delete_placement as DELETE_PLACEMENT,
+        set_default_placement as SET_DEFAULT_PLACEMENT,
+        show_move as GET_MOVE_STATUS,
+        move_queues as MOVE_QUEUES,
+        cancel_move as CANCEL_MOVE,
+        rebalance as REBALANCE,
+        recover_shard as RECOVER_SHARD,
+    }
 }
 
 /// List all placements with their shards, and the progress of moves. It needs no leader.

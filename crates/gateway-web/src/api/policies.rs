@@ -78,9 +78,11 @@ struct PolicyCleared {
 }
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
-        .routes(routes!(list_policies))
-        .routes(routes!(set_policy, clear_policy))
+    routes! {
+        list_policies as LIST_POLICIES,
+        set_policy as SET_POLICY,
+        clear_policy as CLEAR_POLICY,
+    }
 }
 
 /// List the policies and operator policies of the vhost.

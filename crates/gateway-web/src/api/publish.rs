@@ -63,10 +63,11 @@ pub(crate) struct Confirm {
 }
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
-        .routes(utoipa_axum::routes!(to_topic))
-        .routes(utoipa_axum::routes!(publish))
-        .routes(routes!(transact))
+    routes! {
+        to_topic as PUBLISH untyped,
+        publish as PUBLISH untyped,
+        transact as TRANSACT,
+    }
 }
 
 /// Publish the body as it is to a queue, which is created if there is none.

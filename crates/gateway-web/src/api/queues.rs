@@ -102,14 +102,18 @@ struct QueuePurged {
 }
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
-        .routes(routes!(list_queues))
-        .routes(routes!(show_queue, declare_queue, update_queue, delete_queue))
-        .routes(routes!(list_consumers))
-        .routes(routes!(explain_queue))
-        .routes(routes!(pause_queue))
-        .routes(routes!(resume_queue))
-        .routes(routes!(purge_queue))
+    routes! {
+        list_queues as LIST_QUEUES,
+        show_queue as DESCRIBE_QUEUE,
+        declare_queue as DECLARE_QUEUE,
+        update_queue as UPDATE_QUEUE,
+        delete_queue as DELETE_QUEUE,
+        list_consumers as LIST_CONSUMERS,
+        explain_queue as EXPLAIN_QUEUE,
+        pause_queue as PAUSE_QUEUE,
+        resume_queue as PAUSE_QUEUE,
+        purge_queue as PURGE_QUEUE,
+    }
 }
 
 /// List all queues with their settings and counts.

@@ -38,10 +38,11 @@ struct QuotaChanged {
 }
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
-        .routes(routes!(list_quotas))
-        .routes(routes!(set_user_quota))
-        .routes(routes!(set_vhost_quota))
+    routes! {
+        list_quotas as DESCRIBE_ACCESS,
+        set_user_quota as SET_QUOTA,
+        set_vhost_quota as SET_QUOTA,
+    }
 }
 
 /// List the quotas.

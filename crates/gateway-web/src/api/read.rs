@@ -23,9 +23,9 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use utoipa::IntoParams;
 
-use super::Routes;
 use super::consume::{dead_letter_of, given};
 use super::event_stream::{self, COMMENT, COMMENT_EVERY, encode};
+use super::{Routes, routes};
 use crate::SEND_WITHIN;
 use crate::caller::Visitor;
 use crate::input::Query;
@@ -60,7 +60,9 @@ struct ReadInput {
 }
 
 pub(super) fn routes() -> Routes {
-    Routes::new().routes(utoipa_axum::routes!(read_stream))
+    routes! {
+        read_stream as READ_STREAM untyped,
+    }
 }
 
 /// Read a stream as server-sent events: `start`, then a `message` whose id is its offset, a `gap` for missed offsets, and a

@@ -87,12 +87,15 @@ struct ScheduleDeleted {
 }
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
-        .routes(routes!(list_schedules))
-        .routes(routes!(show_schedule, set_schedule, delete_schedule))
-        .routes(routes!(pause_schedule))
-        .routes(routes!(resume_schedule))
-        .routes(routes!(run_schedule))
+    routes! {
+        list_schedules as LIST_SCHEDULES,
+        show_schedule as GET_SCHEDULE,
+        set_schedule as SET_SCHEDULE,
+        delete_schedule as DELETE_SCHEDULE,
+        pause_schedule as PAUSE_SCHEDULE,
+        resume_schedule as PAUSE_SCHEDULE,
+        run_schedule as RUN_SCHEDULE,
+    }
 }
 
 /// List the schedules of the vhost that the caller may see.

@@ -28,9 +28,10 @@ enum StreamPlace {
 }
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
-        .routes(routes!(show_stream))
-        .routes(routes!(trim_stream))
+    routes! {
+        show_stream as GET_STREAM,
+        trim_stream as TRIM_STREAM,
+    }
 }
 
 /// Show the offsets, the size and the readers of a stream, or the size of a queue's history.

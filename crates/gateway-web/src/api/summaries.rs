@@ -153,12 +153,13 @@ struct SummaryCounts {
 }
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
-        .routes(routes!(overview))
-        .routes(routes!(list_findings))
-        .routes(routes!(list_summaries))
-        .routes(routes!(queue_summary))
-        .merge(history::routes())
+    routes! {
+        overview as LIST_QUEUES,
+        list_findings as LIST_FINDINGS,
+        list_summaries as LIST_QUEUES,
+        queue_summary as LIST_CONSUMERS,
+    }
+    .merge(history::routes())
 }
 
 /// Show the totals of all vhosts that the caller may use, and what needs attention.

@@ -5,13 +5,17 @@ use utoipa::openapi::{Content, Ref, ResponseBuilder};
 
 use super::{Answer, Route};
 
-/// `utoipa_axum::routes!` for handlers that return an [`Answer`].
+/// A row is a handler, and the RPC whose [first step](crate::first_step) it shares. An `untyped` handler does not return an
+/// [`Answer`], and declares its responses itself.
 macro_rules! routes {
-    ($first:ident $(, $more:ident)*) => {{
-        let route = $crate::api::typed::with_answer(utoipa_axum::routes!($first), &$first);
-        $(let route = $crate::api::typed::merge(route, $crate::api::typed::routes!($more));)*
-        route
-    }};
+    ($($handler:ident as $rpc:ident $($untyped:ident)?,)+) => {
+        $crate::api::Routes(vec![$((
+            $crate::api::typed::routes!(@route $handler $($untyped)?),
+            &quorate_node::admin::rpc::$rpc,
+        )),+])
+    };
+    (@route $handler:ident) => { $crate::api::typed::with_answer(utoipa_axum::routes!($handler), &$handler) };
+    (@route $handler:ident untyped) => { utoipa_axum::routes!($handler) };
 }
 pub(super) use routes;
 
@@ -62,11 +66,4 @@ fn refer_to((schemas, mut paths, router): Route, schema: &str) -> Route {
             .insert("200".to_owned(), response.into());
     }
     (schemas, paths, router)
-}
-
-/// Joins two methods of one path.
-pub(super) fn merge((mut schemas, mut paths, router): Route, other: Route) -> Route {
-    schemas.extend(other.0);
-    paths.merge(other.1);
-    (schemas, paths, router.merge(other.2))
 }

@@ -42,7 +42,6 @@ use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::any;
-use quorate_node::admin::Kind;
 use quorate_rabbitmq::RABBITMQ_VERSION;
 
 use self::call::Call;
@@ -63,7 +62,7 @@ async fn serve(visitor: Visitor, request: Request) -> Response {
         Ok(route) => route,
         Err(problem) => return answer::error(problem, &method, false),
     };
-    let (kind, has_problem_format) = (route.kind, route.has_problem_format);
+    let (rpc, has_problem_format) = (route.rpc, route.has_problem_format);
     let error = |problem| answer::error(problem, &method, has_problem_format);
     let broker = match visitor.broker().await {
         Ok(broker) => broker,
@@ -76,12 +75,12 @@ async fn serve(visitor: Visitor, request: Request) -> Response {
             answered.await.unwrap_or_else(error)
         })
     });
-    match kind {
-        Kind::Messages => match broker.check_not_standby() {
+    match rpc.is_administrative() {
+        false => match broker.check_not_standby() {
             Ok(()) => handler(request).await,
             Err(refused) => error(refused.into()),
         },
-        _ => first_step::run(&broker, kind, request, handler)
+        true => first_step::run(&broker, rpc, request, handler)
             .await
             .unwrap_or_else(error),
     }

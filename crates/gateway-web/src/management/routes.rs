@@ -6,7 +6,7 @@ use axum::http::{Method, StatusCode};
 use futures_util::future::BoxFuture;
 use percent_encoding::percent_decode_str;
 use quorate_node::Reason;
-use quorate_node::admin::Kind;
+use quorate_node::admin::Rpc;
 
 use super::answer::{Answer, not_found};
 use super::{
@@ -20,15 +20,23 @@ pub(super) type Parameters = BTreeMap<&'static str, String>;
 
 pub(super) struct Route {
     pub(super) handler: Handler,
-    pub(super) kind: Kind,
+    pub(super) rpc: &'static Rpc,
     pub(super) parameters: Parameters,
     /// Release 0.2.0 had this route, with the errors of the HTTP API.
     pub(super) has_problem_format: bool,
 }
 
+/// The RPCs, and stand-ins for routes that have none.
+mod rpc {
+    pub(super) use quorate_node::admin::rpc::{
+        DECLARE_VHOST as ADMIN_CHANGE, STATUS as READ, UPDATE_QUEUE as CHANGE, *,
+    };
+}
+
+/// A row ends with the RPC whose [first step](crate::first_step) it shares.
 macro_rules! routes {
-    ($($method:ident $($path:literal)|+ => $handler:path as $kind:ident,)*) => {
-        &[$((stringify!($method), &[$($path),+], Kind::$kind, |call| Box::pin($handler(call))),)*]
+    ($($method:ident $($path:literal)|+ => $handler:path as $rpc:ident,)*) => {
+        &[$((stringify!($method), &[$($path),+], &rpc::$rpc, |call| Box::pin($handler(call))),)*]
     };
 }
 
@@ -41,97 +49,97 @@ const RELEASED: [&str; 5] = [
 ];
 
 /// The first match counts.
-const ROUTES: &[(&str, &[&str], Kind, Handler)] = routes! {
-    GET "overview" => overview::show as List,
-    GET "nodes" | "nodes/:node" => nodes::get as Read,
-    GET "nodes/:node/memory" => nodes::memory as Read,
-    POST "rebalance/queues" => nodes::rebalance as AdminChange,
-    GET "feature-flags" => features::flags as Read,
-    PUT "feature-flags/:name/enable" => features::enable as Change,
-    GET "deprecated-features" => features::deprecated as Read,
-    GET "deprecated-features/used" => features::deprecated_in_use as List,
-    GET "definitions" | "definitions/:vhost" => definitions::export as Export,
-    POST "definitions" | "definitions/:vhost" => definitions::import as Import,
+const ROUTES: &[(&str, &[&str], &Rpc, Handler)] = routes! {
+    GET "overview" => overview::show as LIST_QUEUES,
+    GET "nodes" | "nodes/:node" => nodes::get as STATUS,
+    GET "nodes/:node/memory" => nodes::memory as RESOURCES,
+    POST "rebalance/queues" => nodes::rebalance as REBALANCE,
+    GET "feature-flags" => features::flags as READ,
+    PUT "feature-flags/:name/enable" => features::enable as CHANGE,
+    GET "deprecated-features" => features::deprecated as READ,
+    GET "deprecated-features/used" => features::deprecated_in_use as LIST_QUEUES,
+    GET "definitions" | "definitions/:vhost" => definitions::export as EXPORT_DEFINITIONS,
+    POST "definitions" | "definitions/:vhost" => definitions::import as IMPORT_DEFINITIONS,
 
-    GET "health/checks/alarms" => health::alarms as Read,
-    GET "health/checks/local-alarms" => health::local_alarms as Read,
+    GET "health/checks/alarms" => health::alarms as READ,
+    GET "health/checks/local-alarms" => health::local_alarms as READ,
     GET "health/checks/is-in-service" | "health/checks/ready-to-serve-clients" | "health/checks/virtual-hosts"
-        | "health/checks/metadata-store/initialized" | "healthchecks/node" | "healthchecks/node/:node" => health::ready as Read,
-    GET "health/checks/node-is-quorum-critical" => health::quorum_critical as Read,
-    GET "health/checks/port-listener/:port" => health::port_listener as Read,
-    GET "health/checks/protocol-listener/:protocols" => health::protocol_listener as Read,
-    GET "health/checks/certificate-expiration/:within/:unit" => health::certificate_expiration as Read,
-    GET "aliveness-test/:vhost" => health::aliveness as Read,
+        | "health/checks/metadata-store/initialized" | "healthchecks/node" | "healthchecks/node/:node" => health::ready as READ,
+    GET "health/checks/node-is-quorum-critical" => health::quorum_critical as SAFE_TO_STOP,
+    GET "health/checks/port-listener/:port" => health::port_listener as READ,
+    GET "health/checks/protocol-listener/:protocols" => health::protocol_listener as READ,
+    GET "health/checks/certificate-expiration/:within/:unit" => health::certificate_expiration as READ,
+    GET "aliveness-test/:vhost" => health::aliveness as READ,
 
-    GET "vhosts" | "vhosts/:vhost" => vhosts::get as List,
-    PUT "vhosts/:vhost" => vhosts::put as AdminChange,
-    DELETE "vhosts/:vhost" => vhosts::delete as AdminChange,
-    POST "vhosts/:vhost/deletion/protection" => vhosts::protect as AdminChange,
-    DELETE "vhosts/:vhost/deletion/protection" => vhosts::protect as AdminChange,
+    GET "vhosts" | "vhosts/:vhost" => vhosts::get as LIST_VHOSTS,
+    PUT "vhosts/:vhost" => vhosts::put as DECLARE_VHOST,
+    DELETE "vhosts/:vhost" => vhosts::delete as DELETE_VHOST,
+    POST "vhosts/:vhost/deletion/protection" => vhosts::protect as ADMIN_CHANGE,
+    DELETE "vhosts/:vhost/deletion/protection" => vhosts::protect as ADMIN_CHANGE,
 
-    GET "queues" | "queues/:vhost" => queues::list as List,
-    GET "queues/:vhost/:queue" => queues::show as Read,
-    PUT "queues/:vhost/:queue" => queues::put as Change,
-    DELETE "queues/:vhost/:queue" => queues::delete as Change,
-    DELETE "queues/:vhost/:queue/contents" => queues::purge as Change,
-    POST "queues/:vhost/:queue/get" => messages::get as Messages,
+    GET "queues" | "queues/:vhost" => queues::list as LIST_QUEUES,
+    GET "queues/:vhost/:queue" => queues::show as DESCRIBE_QUEUE,
+    PUT "queues/:vhost/:queue" => queues::put as DECLARE_QUEUE,
+    DELETE "queues/:vhost/:queue" => queues::delete as DELETE_QUEUE,
+    DELETE "queues/:vhost/:queue/contents" => queues::purge as PURGE_QUEUE,
+    POST "queues/:vhost/:queue/get" => messages::get as LEASE,
 
-    GET "exchanges" | "exchanges/:vhost" => exchanges::list as List,
-    GET "exchanges/:vhost/:exchange" => exchanges::show as Read,
-    PUT "exchanges/:vhost/:exchange" => exchanges::put as Change,
-    DELETE "exchanges/:vhost/:exchange" => exchanges::delete as Change,
-    POST "exchanges/:vhost/:exchange/publish" => messages::publish as Messages,
+    GET "exchanges" | "exchanges/:vhost" => exchanges::list as LIST_EXCHANGES,
+    GET "exchanges/:vhost/:exchange" => exchanges::show as READ,
+    PUT "exchanges/:vhost/:exchange" => exchanges::put as DECLARE_EXCHANGE,
+    DELETE "exchanges/:vhost/:exchange" => exchanges::delete as DELETE_EXCHANGE,
+    POST "exchanges/:vhost/:exchange/publish" => messages::publish as PUBLISH,
 
     GET "bindings" | "bindings/:vhost" | "queues/:vhost/:queue/bindings"
         | "exchanges/:vhost/:exchange/bindings/source" | "exchanges/:vhost/:to/bindings/destination"
-        | "bindings/:vhost/e/:exchange/q/:queue" | "bindings/:vhost/e/:exchange/e/:to" => bindings::list as List,
-    POST "bindings/:vhost/e/:exchange/q/:queue" | "bindings/:vhost/e/:exchange/e/:to" => bindings::add as Change,
-    GET "bindings/:vhost/e/:exchange/q/:queue/:key" | "bindings/:vhost/e/:exchange/e/:to/:key" => bindings::show as Read,
-    DELETE "bindings/:vhost/e/:exchange/q/:queue/:key" | "bindings/:vhost/e/:exchange/e/:to/:key" => bindings::delete as Change,
+        | "bindings/:vhost/e/:exchange/q/:queue" | "bindings/:vhost/e/:exchange/e/:to" => bindings::list as LIST_EXCHANGES,
+    POST "bindings/:vhost/e/:exchange/q/:queue" | "bindings/:vhost/e/:exchange/e/:to" => bindings::add as BIND,
+    GET "bindings/:vhost/e/:exchange/q/:queue/:key" | "bindings/:vhost/e/:exchange/e/:to/:key" => bindings::show as READ,
+    DELETE "bindings/:vhost/e/:exchange/q/:queue/:key" | "bindings/:vhost/e/:exchange/e/:to/:key" => bindings::delete as UNBIND,
 
     GET "policies" | "policies/:vhost" | "policies/:vhost/:name"
-        | "operator-policies" | "operator-policies/:vhost" | "operator-policies/:vhost/:name" => policies::get as List,
-    PUT "policies/:vhost/:name" => policies::put as PolicyChange,
-    PUT "operator-policies/:vhost/:name" => policies::put as AdminChange,
-    DELETE "policies/:vhost/:name" => policies::delete as PolicyChange,
-    DELETE "operator-policies/:vhost/:name" => policies::delete as AdminChange,
+        | "operator-policies" | "operator-policies/:vhost" | "operator-policies/:vhost/:name" => policies::get as LIST_POLICIES,
+    PUT "policies/:vhost/:name" => policies::put as SET_POLICY,
+    PUT "operator-policies/:vhost/:name" => policies::put as ADMIN_CHANGE,
+    DELETE "policies/:vhost/:name" => policies::delete as CLEAR_POLICY,
+    DELETE "operator-policies/:vhost/:name" => policies::delete as ADMIN_CHANGE,
 
-    GET "whoami" => users::whoami as Read,
-    GET "users/without-permissions" => users::without_permissions as AdminList,
-    GET "users" | "users/:user" => users::get as AdminList,
-    PUT "users/:user" => users::put as AdminChange,
-    DELETE "users/:user" => users::delete as AdminChange,
-    POST "users/bulk-delete" => users::bulk_delete as AdminChange,
+    GET "whoami" => users::whoami as READ,
+    GET "users/without-permissions" => users::without_permissions as DESCRIBE_ACCESS,
+    GET "users" | "users/:user" => users::get as DESCRIBE_ACCESS,
+    PUT "users/:user" => users::put as PUT_USER,
+    DELETE "users/:user" => users::delete as DELETE_USER,
+    POST "users/bulk-delete" => users::bulk_delete as DELETE_USER,
 
     GET "permissions" | "vhosts/:vhost/permissions" | "users/:user/permissions"
-        | "permissions/:vhost/:user" => permissions::get as AdminList,
-    PUT "permissions/:vhost/:user" => permissions::put as AdminChange,
-    DELETE "permissions/:vhost/:user" => permissions::delete as AdminChange,
+        | "permissions/:vhost/:user" => permissions::get as DESCRIBE_ACCESS,
+    PUT "permissions/:vhost/:user" => permissions::put as SET_PERMISSIONS,
+    DELETE "permissions/:vhost/:user" => permissions::delete as SET_PERMISSIONS,
     GET "topic-permissions" | "vhosts/:vhost/topic-permissions" | "users/:user/topic-permissions"
-        | "topic-permissions/:vhost/:user" | "topic-permissions/:vhost/:user/:exchange" => permissions::get_topics as AdminList,
-    PUT "topic-permissions/:vhost/:user" => permissions::put_topic as AdminChange,
-    DELETE "topic-permissions/:vhost/:user" | "topic-permissions/:vhost/:user/:exchange" => permissions::delete_topics as AdminChange,
+        | "topic-permissions/:vhost/:user" | "topic-permissions/:vhost/:user/:exchange" => permissions::get_topics as DESCRIBE_ACCESS,
+    PUT "topic-permissions/:vhost/:user" => permissions::put_topic as SET_TOPIC_PERMISSIONS,
+    DELETE "topic-permissions/:vhost/:user" | "topic-permissions/:vhost/:user/:exchange" => permissions::delete_topics as SET_TOPIC_PERMISSIONS,
 
     GET "vhost-limits" | "vhost-limits/:vhost" | "parameters" | "parameters/:component"
-        | "parameters/:component/:vhost" | "parameters/:component/:vhost/:name" => limits::of_vhosts as AdminList,
-    GET "user-limits" | "user-limits/:user" => limits::of_users as AdminList,
-    PUT "vhost-limits/:vhost/:name" | "user-limits/:user/:name" => limits::change as AdminChange,
-    DELETE "vhost-limits/:vhost/:name" | "user-limits/:user/:name" => limits::change as AdminChange,
-    PUT "parameters/:component/:vhost/:name" => limits::replace as AdminChange,
-    DELETE "parameters/:component/:vhost/:name" => limits::replace as AdminChange,
+        | "parameters/:component/:vhost" | "parameters/:component/:vhost/:name" => limits::of_vhosts as DESCRIBE_ACCESS,
+    GET "user-limits" | "user-limits/:user" => limits::of_users as DESCRIBE_ACCESS,
+    PUT "vhost-limits/:vhost/:name" | "user-limits/:user/:name" => limits::change as SET_QUOTA,
+    DELETE "vhost-limits/:vhost/:name" | "user-limits/:user/:name" => limits::change as SET_QUOTA,
+    PUT "parameters/:component/:vhost/:name" => limits::replace as SET_QUOTA,
+    DELETE "parameters/:component/:vhost/:name" => limits::replace as SET_QUOTA,
 
-    GET "global-parameters" | "global-parameters/:name" => parameters::get as List,
-    PUT "global-parameters/:name" => parameters::put as AdminChange,
-    DELETE "global-parameters/:name" => parameters::delete as AdminChange,
-    GET "cluster-name" => parameters::show_cluster_name as Read,
-    PUT "cluster-name" => parameters::put_cluster_name as AdminChange,
+    GET "global-parameters" | "global-parameters/:name" => parameters::get as LIST_VHOSTS,
+    PUT "global-parameters/:name" => parameters::put as ADMIN_CHANGE,
+    DELETE "global-parameters/:name" => parameters::delete as ADMIN_CHANGE,
+    GET "cluster-name" => parameters::show_cluster_name as READ,
+    PUT "cluster-name" => parameters::put_cluster_name as ADMIN_CHANGE,
 
     GET "connections" | "vhosts/:vhost/connections" | "connections/username/:user"
-        | "connections/:connection" => connections::get as List,
-    DELETE "connections/username/:user" | "connections/:connection" => connections::close as AuditedChange,
+        | "connections/:connection" => connections::get as LIST_CONNECTIONS,
+    DELETE "connections/username/:user" | "connections/:connection" => connections::close as CLOSE_CONNECTIONS,
     GET "channels" | "vhosts/:vhost/channels" | "connections/:connection/channels"
-        | "channels/:channel" => connections::channels as List,
-    GET "consumers" | "consumers/:vhost" => consumers::list as List,
+        | "channels/:channel" => connections::channels as LIST_CONNECTIONS,
+    GET "consumers" | "consumers/:vhost" => consumers::list as LIST_CONSUMERS,
 };
 
 pub(super) fn find(method: &Method, path: &str) -> Result<Route> {
@@ -142,12 +150,12 @@ pub(super) fn find(method: &Method, path: &str) -> Result<Route> {
         method.as_str()
     };
     let mut allowed = Vec::new();
-    for &(known, patterns, kind, handler) in ROUTES {
+    for &(known, patterns, rpc, handler) in ROUTES {
         match patterns.iter().find(|pattern| is_match(pattern, path)) {
             Some(pattern) if known == method => {
                 return Ok(Route {
                     handler,
-                    kind,
+                    rpc,
                     parameters: parameters(pattern, path)?,
                     has_problem_format: method == "GET" && RELEASED.contains(pattern),
                 });

@@ -1,14 +1,14 @@
 //! The first step of every administrative request, on gRPC, the HTTP API and the management API.
 //!
-//! A gateway gives each of its routes a [`Kind`], and then calls these in order:
+//! A gateway gives each of its routes an [`Rpc`], whose declaration it shares, and then calls these in order:
 //!
 //! 1. [`Broker::admit_request`](crate::Broker::admit_request) checks the role, before the body is read.
-//! 2. [`Kind::check_size`] and [`check_nesting`] check the body, and its decoded form is
+//! 2. [`check_size`] and [`check_nesting`] check the body, and its decoded form is
 //!    [reserved](crate::memory::Account::reserve_decoded), before it is parsed.
 //! 3. [`Admitted::run`] runs the handler. A listing waits for its turn, a panic in a read fails only that request, and a
 //!    failed change gets an audit line.
 //!
-//! The role of a kind only refuses early. The handle still checks each call.
+//! The role of an RPC only refuses early. The handle still checks each call.
 //!
 //! | file | purpose |
 //! | --- | --- |
@@ -22,6 +22,7 @@ mod turns;
 
 use futures_util::future::BoxFuture;
 use quorate_core::access::Role;
+pub use quorate_proto::rpc::{self, Rpc};
 
 pub use self::nesting::{JSON_DEPTH_MAX, check_nesting};
 pub use self::panics::{Panicked, catch_panic, panic_fails_only_a_read};
@@ -34,93 +35,34 @@ use crate::error::BrokerError;
 /// escaped headers, has less than half of it.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
 
-/// What a request does, as far as its first step is concerned.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
-    /// Publishes, leases, settles or moves messages. It is not administrative, and skips the first step.
-    Messages,
-    /// Reads one object.
-    Read,
-    /// Reads a number of objects that clients choose.
-    List,
-    /// A listing for administrators.
-    AdminList,
-    /// Changes a queue, an exchange or a binding.
-    Change,
-    /// A change with an audit line, which the handle may allow to any role.
-    AuditedChange,
-    /// An audited change for administrators and policymakers.
-    PolicyChange,
-    /// An audited change that carries a message.
-    SetSchedule,
-    /// An audited change for administrators.
-    AdminChange,
-    /// An audited listing for administrators.
-    Export,
-    /// An audited change for administrators that carries a file.
-    Import,
-}
-
 /// A request whose caller has the role for it.
 pub struct Admitted<'a> {
     login: &'a Login,
     turns: &'a Turns,
-    kind: Kind,
+    rpc: &'static Rpc,
     what: &'a str,
 }
 
-impl Kind {
-    /// Whether the limits of messages or files apply, instead of that of [`check_size`](Self::check_size).
-    #[must_use]
-    pub fn is_large(self) -> bool {
-        matches!(self, Self::Messages | Self::SetSchedule | Self::Import)
+/// Checks the announced or received bytes of a request.
+///
+/// # Errors
+///
+/// If there are too many.
+pub fn check_size(rpc: &Rpc, bytes: usize) -> Result<(), BrokerError> {
+    if rpc.is_large() || bytes <= REQUEST_BYTES_MAX {
+        return Ok(());
     }
+    Err(BrokerError::Invalid {
+        field: "request",
+        problem: format!("this operation takes at most {REQUEST_BYTES_MAX} bytes; send less"),
+    })
+}
 
-    /// Checks the announced or received bytes of a request.
-    ///
-    /// # Errors
-    ///
-    /// If there are too many.
-    pub fn check_size(self, bytes: usize) -> Result<(), BrokerError> {
-        if self.is_large() || bytes <= REQUEST_BYTES_MAX {
-            return Ok(());
-        }
-        Err(BrokerError::Invalid {
-            field: "request",
-            problem: format!("this operation takes at most {REQUEST_BYTES_MAX} bytes; send less"),
-        })
-    }
-
-    /// Whether it has an audit line, also if it is refused.
-    #[must_use]
-    pub fn is_audited(self) -> bool {
-        matches!(
-            self,
-            Self::AuditedChange
-                | Self::PolicyChange
-                | Self::SetSchedule
-                | Self::AdminChange
-                | Self::Export
-                | Self::Import
-        )
-    }
-
-    fn check_role(self, caller: &Login) -> Result<(), BrokerError> {
-        match self {
-            Self::AdminList | Self::AdminChange | Self::Export | Self::Import => {
-                caller.require_role(Role::Admin)
-            }
-            Self::PolicyChange => caller.rights()?.policymaker(),
-            _ => Ok(()),
-        }
-    }
-
-    fn is_listing(self) -> bool {
-        matches!(self, Self::List | Self::AdminList | Self::Export)
-    }
-
-    fn is_read_only(self) -> bool {
-        self == Self::Read || self.is_listing()
+fn check_role(rpc: &Rpc, caller: &Login) -> Result<(), BrokerError> {
+    match rpc.role {
+        rpc::Role::Any => Ok(()),
+        rpc::Role::Policymaker => caller.rights()?.policymaker(),
+        rpc::Role::Admin | rpc::Role::Unspecified => caller.require_role(Role::Admin),
     }
 }
 
@@ -129,26 +71,25 @@ impl<'a> Admitted<'a> {
     pub(crate) async fn new(
         login: &'a Login,
         turns: &'a Turns,
-        kind: Kind,
+        rpc: &'static Rpc,
         what: &'a str,
     ) -> Result<Self, BrokerError> {
         let admitted = Self {
             login,
             turns,
-            kind,
+            rpc,
             what,
         };
-        if kind.check_role(login).is_err() {
+        if check_role(rpc, login).is_err() {
             login.root().confirm_refusal().await?;
-            kind.check_role(login)
-                .inspect_err(|refused| admitted.audit_failure(&refused.to_string()))?;
+            check_role(rpc, login).inspect_err(|refused| admitted.audit_failure(&refused.to_string()))?;
         }
         Ok(admitted)
     }
 
-    /// Writes the audit line of a request that has failed, if its kind has one.
+    /// Writes the audit line of a request that has failed, if its RPC has one.
     pub fn audit_failure(&self, why: &str) {
-        if self.kind.is_audited() {
+        if self.rpc.audit.is_some() {
             self.login.audit(self.what, &Err::<(), _>(why));
         }
     }
@@ -164,12 +105,12 @@ impl<'a> Admitted<'a> {
         handler: BoxFuture<'_, T>,
         failure: fn(&T) -> Option<String>,
     ) -> Result<T, BrokerError> {
-        let _turn = match self.kind.is_listing() {
+        let _turn = match self.rpc.kind == rpc::Kind::List {
             true => Some(self.turns.wait(self.login).await?),
             false => None,
         };
         let handler = async {
-            match self.kind.is_read_only() {
+            match matches!(self.rpc.kind, rpc::Kind::Read | rpc::Kind::List) {
                 true => panics::catch_panics(handler).await,
                 false => Ok(handler.await),
             }

@@ -9,7 +9,7 @@ use quorate_core::ids::{QueueName, Token, UserName, VhostName};
 
 use super::Broker;
 use crate::access::{Credentials, Login};
-use crate::admin::{Admitted, Kind};
+use crate::admin::{Admitted, Rpc};
 use crate::caller::{Caller, Principal, Route};
 use crate::error::BrokerError;
 use crate::net::memory::Account;
@@ -137,13 +137,13 @@ impl Broker {
     #[inline(never)]
     pub fn admit_request<'a>(
         &'a self,
-        kind: Kind,
+        rpc: &'static Rpc,
         what: &'a str,
     ) -> BoxFuture<'a, Result<Admitted<'a>, BrokerError>> {
         Box::pin(Admitted::new(
             self.requester.login(),
             &self.services.turns,
-            kind,
+            rpc,
             what,
         ))
     }

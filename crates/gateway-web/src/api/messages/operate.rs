@@ -117,12 +117,13 @@ struct UndoResult {
 }
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
-        .routes(routes!(delete_messages))
-        .routes(routes!(move_messages))
-        .routes(routes!(reschedule_messages))
-        .routes(routes!(redrive))
-        .routes(routes!(undo_redrive))
+    routes! {
+        delete_messages as OPERATE_MESSAGES,
+        move_messages as OPERATE_MESSAGES,
+        reschedule_messages as OPERATE_MESSAGES,
+        redrive as REDRIVE,
+        undo_redrive as UNDO_REDRIVE,
+    }
 }
 
 /// Delete messages that are not leased.

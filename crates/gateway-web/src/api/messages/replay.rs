@@ -57,7 +57,9 @@ struct ReplayStep {
 }
 
 pub(super) fn routes() -> Routes {
-    Routes::new().routes(routes!(replay))
+    routes! {
+        replay as REPLAY,
+    }
 }
 
 /// Publish the messages of a history or a stream again, for about a second. Repeat it with the answer's `cursor` until that is null.

@@ -33,10 +33,11 @@ struct EventsInput {
 }
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
-        .routes(routes!(total_history))
-        .routes(routes!(queue_history))
-        .routes(routes!(list_cluster_events))
+    routes! {
+        total_history as GET_HISTORY,
+        queue_history as GET_HISTORY,
+        list_cluster_events as LIST_EVENTS,
+    }
 }
 
 /// Show rates and depths over time, summed over the queues of all vhosts that the caller may see. It needs no leader.
