@@ -25,8 +25,12 @@ impl Login {
 }
 
 impl Access {
-    /// Checks a command as if the owner of a schedule had sent it.
-    pub(crate) fn check_as_owner(&self, schedule: &Schedule, command: &Command) -> Checked {
+    /// Runs a check with the rights of a schedule's owner.
+    pub(crate) fn check_as_owner<T>(
+        &self,
+        schedule: &Schedule,
+        check: impl FnOnce(&Rights<'_>) -> Result<T, BrokerError>,
+    ) -> Result<T, BrokerError> {
         let caller = Caller::from(schedule);
         let rights = self.rights_of(&caller).map_err(|_| {
             let problem = match &schedule.owner {
@@ -37,7 +41,7 @@ impl Access {
                 "{problem}; add it again as a user who may publish its message and configure its target"
             ))
         })?;
-        rights.command(command)
+        check(&rights)
     }
 
     fn owner_of(&self, caller: &Caller) -> Option<Owner> {

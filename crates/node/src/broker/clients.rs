@@ -1,14 +1,12 @@
 //! This node's sockets, sessions, connections and relays, as gateways need them.
 
 use std::collections::BTreeSet;
-
 use std::io;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-
 use quorate_core::command::Target;
-use quorate_core::ids::SessionId;
+use quorate_core::ids::{SessionId, VhostName};
 use quorate_core::limits::REASON_BYTES_MAX;
 use tokio::io::DuplexStream;
 
@@ -19,8 +17,9 @@ use crate::groups::Order;
 use crate::net::listener::{Listener, Task};
 use crate::net::socket::{CLOSED_BY_OPERATOR, Socket, SocketInfo, Sockets};
 use crate::position::Answered;
-use crate::registry::ConnectionInfo;
+use crate::registry::{ChannelStatus, ConnectionInfo, Registration};
 use crate::relay::{RelayedClient, is_relayed};
+use crate::requests::Requester;
 use crate::session::Session;
 
 impl Broker {
@@ -86,6 +85,44 @@ impl Broker {
     /// Attaches a session to this node: a new one, or one that is resumed.
     pub async fn attach(&self, session: SessionId) -> Answered<Session> {
         Session::open(&self.requester, session).await
+    }
+
+    /// Checks that the caller may connect to a vhost. Returns the handle of the connection with this session, its requester, and
+    /// its place among this node's connections.
+    pub(crate) async fn open_connection(
+        &self,
+        vhost: VhostName,
+        name: String,
+        session: SessionId,
+    ) -> Result<(Self, Requester, Registration), BrokerError> {
+        self.requester.member().check_open()?;
+        self.requester.login().confirm().await?;
+        if self.root().check_version().is_err() {
+            self.root().catch_up().await?;
+            self.root().check_version()?;
+        }
+        self.check_vhost(&vhost).await?;
+        self.rights()?.connection(&vhost)?;
+        let requester = self.requester.for_connection(session);
+        let login = requester.login().without_expiry();
+        let registration = self.services.registry.register(&login, vhost, name)?;
+        Ok((self.with_requester(requester.clone()), requester, registration))
+    }
+
+    /// Lists the socket of a caller whose requests carry their own credentials among this node's connections.
+    pub(crate) fn register(&self, vhost: VhostName) -> Result<Registration, BrokerError> {
+        self.services
+            .registry
+            .register(self.requester.login(), vhost, String::new())
+    }
+
+    /// Adds a channel to a connection, if the quotas allow one.
+    pub(crate) fn open_channel(
+        &self,
+        connection: &Registration,
+        number: u16,
+    ) -> Result<Arc<ChannelStatus>, BrokerError> {
+        self.services.registry.open_channel(&connection.0, number)
     }
 
     /// The registered connections of this node, oldest first: all, or those that have one of `sessions`. Without the role

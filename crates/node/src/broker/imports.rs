@@ -45,39 +45,38 @@ pub(super) fn queue_that_drops(groups: &Groups, target: &Target) -> Option<Queue
     (drops && groups.shards_of_queue(name).len() > 1).then_some(queue)
 }
 
-/// Publishes to a [`queue_that_drops`], if it has room.
-#[inline(never)]
-pub(super) fn publish_within_limit(
-    broker: Broker,
-    queue: QueueView,
-    publish: Publish,
-) -> BoxFuture<'static, Answered<Reply>> {
-    Box::pin(async move {
-        let (id, routed) = (
-            publish.id,
-            broker.queues_that_route(std::slice::from_ref(&publish)),
-        );
-        let body_bytes = publish
-            .messages
-            .iter()
-            .map(|it| it.content.body.len() as u64)
-            .sum();
-        let mut encoder = Encoder::new(&routed, broker.limits());
-        let (command, contents) = (Command::Publish(encoder.publish(publish)?), encoder.contents);
-        broker.requester.rights_on_leader()?.command(&command)?;
-        let content_bytes = contents.iter().map(|it| it.len() as u64).sum();
-        let more = PartitionUse::of_messages(contents.len() as u64, content_bytes, body_bytes);
-        let request = id.map(|id| broker.requester.login().scoped_request(id));
+impl Broker {
+    /// Publishes to a [`queue_that_drops`], if it has room.
+    #[inline(never)]
+    pub(super) fn publish_within_limit(
+        self,
+        queue: QueueView,
+        publish: Publish,
+    ) -> BoxFuture<'static, Answered<Reply>> {
+        Box::pin(async move {
+            let (id, routed) = (publish.id, self.queues_that_route(std::slice::from_ref(&publish)));
+            let body_bytes = publish
+                .messages
+                .iter()
+                .map(|it| it.content.body.len() as u64)
+                .sum();
+            let mut encoder = Encoder::new(&routed, self.limits());
+            let (command, contents) = (Command::Publish(encoder.publish(publish)?), encoder.contents);
+            self.requester.rights_on_leader()?.command(&command)?;
+            let content_bytes = contents.iter().map(|it| it.len() as u64).sum();
+            let more = PartitionUse::of_messages(contents.len() as u64, content_bytes, body_bytes);
+            let request = id.map(|id| self.requester.login().scoped_request(id));
 
-        let lock = broker.services.import_locks.of(queue.id).lock_owned().await;
-        check_room(broker.groups(), request, queue, more).await?;
-        // The task keeps the lock until the publish has ended, even if the caller disconnects.
-        let published = tokio::spawn(async move {
-            let _lock = lock;
-            broker.propose_with_contents(id, command, contents).await
-        });
-        (published.await).map_err(|error| BrokerError::Unknown(error.to_string()))?
-    })
+            let lock = self.services.import_locks.of(queue.id).lock_owned().await;
+            check_room(self.groups(), request, queue, more).await?;
+            // The task keeps the lock until the publish has ended, even if the caller disconnects.
+            let published = tokio::spawn(async move {
+                let _lock = lock;
+                self.propose_with_contents(id, command, contents).await
+            });
+            (published.await).map_err(|error| BrokerError::Unknown(error.to_string()))?
+        })
+    }
 }
 
 /// A retry of an executed request passes, and gets its first result. `request` is its id as the log has it.

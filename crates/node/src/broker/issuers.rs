@@ -174,7 +174,7 @@ impl Broker {
             ));
         };
         Ok(match self.groups().access().verify(&token, Millis(0)).await? {
-            Ok(accepted) => explanation(self, accepted),
+            Ok(accepted) => self.explanation(accepted),
             Err(refusal) => Err(refusal.why),
         })
     }
@@ -193,55 +193,55 @@ impl Broker {
         });
         logins.filter(|login| !login.client_id.is_empty()).collect()
     }
-}
 
-fn explanation(broker: &Broker, accepted: Accepted) -> Result<TokenExplanation, String> {
-    let principal = accepted.principal;
-    let caller = Caller {
-        user: Some(principal.clone()),
-        session: None,
-    };
-    broker
-        .groups()
-        .access()
-        .rights_of(&caller)
-        .map_err(|error| error.to_string())?;
-    let grant = principal.grant.expect("an accepted token has one");
-    let (mapped_by, tags, rules) = match &grant.basis {
-        Basis::Scopes(scopes) => {
-            let rules = scopes.rules.iter().map(|rule| {
-                [
-                    rule.permission.name().to_owned(),
-                    rule.vhost.to_string(),
-                    rule.name.to_string(),
-                    rule.key.as_ref().map(ToString::to_string).unwrap_or_default(),
-                ]
-            });
-            (None, scopes.tags.clone(), rules.collect())
-        }
-        Basis::Mapping(claim) => {
-            let user = broker
-                .groups()
-                .look_at_root(|state| state.users().get(&principal.name).cloned());
-            let user = user.ok_or("the user was deleted")?;
-            let rules = user.permissions.iter().flat_map(|(vhost, granted)| {
-                let patterns = granted
-                    .patterns()
-                    .into_iter()
-                    .filter(|(_, pattern)| !pattern.is_empty());
-                patterns.map(move |(name, pattern)| [name, vhost.as_str(), pattern, ""].map(str::to_owned))
-            });
-            (Some(claim.clone()), user.all_tags(), rules.collect())
-        }
-    };
-    Ok(TokenExplanation {
-        issuer: grant.issuer.clone(),
-        user: principal.name,
-        mapped_by,
-        expires_at: accepted.expires_at,
-        role: Role::of_tags(&tags),
-        tags,
-        rules,
-        ignored_scopes: accepted.ignored_scopes,
-    })
+    fn explanation(&self, accepted: Accepted) -> Result<TokenExplanation, String> {
+        let principal = accepted.principal;
+        let caller = Caller {
+            user: Some(principal.clone()),
+            session: None,
+        };
+        self.groups()
+            .access()
+            .rights_of(&caller)
+            .map_err(|error| error.to_string())?;
+        let grant = principal.grant.expect("an accepted token has one");
+        let (mapped_by, tags, rules) = match &grant.basis {
+            Basis::Scopes(scopes) => {
+                let rules = scopes.rules.iter().map(|rule| {
+                    [
+                        rule.permission.name().to_owned(),
+                        rule.vhost.to_string(),
+                        rule.name.to_string(),
+                        rule.key.as_ref().map(ToString::to_string).unwrap_or_default(),
+                    ]
+                });
+                (None, scopes.tags.clone(), rules.collect())
+            }
+            Basis::Mapping(claim) => {
+                let user = self
+                    .groups()
+                    .look_at_root(|state| state.users().get(&principal.name).cloned());
+                let user = user.ok_or("the user was deleted")?;
+                let rules = user.permissions.iter().flat_map(|(vhost, granted)| {
+                    let patterns = granted
+                        .patterns()
+                        .into_iter()
+                        .filter(|(_, pattern)| !pattern.is_empty());
+                    patterns
+                        .map(move |(name, pattern)| [name, vhost.as_str(), pattern, ""].map(str::to_owned))
+                });
+                (Some(claim.clone()), user.all_tags(), rules.collect())
+            }
+        };
+        Ok(TokenExplanation {
+            issuer: grant.issuer.clone(),
+            user: principal.name,
+            mapped_by,
+            expires_at: accepted.expires_at,
+            role: Role::of_tags(&tags),
+            tags,
+            rules,
+            ignored_scopes: accepted.ignored_scopes,
+        })
+    }
 }

@@ -208,10 +208,10 @@ impl Broker {
                 }
             };
             let read = match read {
-                Ok(None) if self.groups().has_placements() => Box::pin(read_moved(self, leased)).await,
+                Ok(None) if self.groups().has_placements() => Box::pin(self.read_moved(leased)).await,
                 // The placement in which it was published may be gone.
                 Err(_) if self.groups().group_of_token(leased.token) != leased.message.split().0 => {
-                    Box::pin(read_moved(self, leased)).await
+                    Box::pin(self.read_moved(leased)).await
                 }
                 read => read,
             };
@@ -228,27 +228,26 @@ impl Broker {
     pub fn lease_details(&self, token: Token, content: &Content) -> Option<LeaseDetails> {
         self.requester.member().lease_details(token, content)
     }
-}
 
-/// Reads the content of a message that a move has taken to another group, before or after its lease was granted.
-async fn read_moved(broker: &Broker, leased: &Leased) -> Result<Option<Content>, BrokerError> {
-    let read = async || {
-        let shard = broker.groups().group_of_token(leased.token);
-        let message = leased.message.moved_to(shard);
-        broker
-            .requester
-            .query_content(
-                shard,
-                Leased {
-                    message,
-                    ..leased.clone()
-                },
-            )
-            .await
-    };
-    match read().await {
-        Ok(None) if broker.root().catch_up_if_possible().await => read().await,
-        read => read,
+    /// Reads the content of a message that a move has taken to another group, before or after its lease was granted.
+    async fn read_moved(&self, leased: &Leased) -> Result<Option<Content>, BrokerError> {
+        let read = async || {
+            let shard = self.groups().group_of_token(leased.token);
+            let message = leased.message.moved_to(shard);
+            self.requester
+                .query_content(
+                    shard,
+                    Leased {
+                        message,
+                        ..leased.clone()
+                    },
+                )
+                .await
+        };
+        match read().await {
+            Ok(None) if self.root().catch_up_if_possible().await => read().await,
+            read => read,
+        }
     }
 }
 

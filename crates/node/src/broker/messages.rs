@@ -9,7 +9,6 @@ use quorate_core::ids::{MessageId, QueueName, RequestId, ShardId, VhostName};
 use quorate_core::outcome::{Rejection, Reply};
 
 use super::Broker;
-use super::kept::Kept;
 use crate::config::check_count;
 use crate::error::{BrokerError, unexpected};
 use crate::groups::{Groups, Partition};
@@ -28,8 +27,8 @@ impl Broker {
     /// The first page from the cursor on that is not empty, or that ends at the scan limit. The root's state must be current.
     pub(super) async fn next_page(&self, browse: &Browse) -> Result<Page, BrokerError> {
         self.rights()?.read(&browse.queue)?;
-        if Kept::of(self).serves(browse) {
-            return Box::pin(Kept::of(self).next_page(browse)).await;
+        if self.is_stream_browse(browse) {
+            return Box::pin(self.browse_stream(browse)).await;
         }
         let (shards, mut skipped) = (self.groups().groups_of(&browse.queue).await, Vec::new());
         for (partition, from) in from_cursor(&shards, browse.from) {
@@ -128,7 +127,7 @@ impl Broker {
             }
         }
         match error {
-            BrokerError::Rejected(_) => Box::pin(Kept::of(self).find(queue, selector, with_content)).await?,
+            BrokerError::Rejected(_) => Box::pin(self.find_in_stream(queue, selector, with_content)).await?,
             _ => None,
         }
         .map(|message| (index, message))

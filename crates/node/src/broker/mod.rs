@@ -20,7 +20,7 @@
 //! | `messages` | browse, trace, redrive and operator actions on individual messages |
 //! | `reader` | reads a stream |
 //! | `streams` | describes and trims a stream or a history |
-//! | `kept`, `replay` | browses those, and publishes their messages again |
+//! | `stream_reads`, `replay` | browses those, and publishes their messages again |
 //! | `dead_letters` | groups dead letters by origin, reason and error |
 //! | `access` | vhosts, users, permissions, tokens and quotas |
 //! | `issuers` | identity providers, their mappings, and the explanation of a token |
@@ -44,7 +44,6 @@ mod explain;
 mod gauges;
 mod imports;
 mod issuers;
-mod kept;
 mod leasing;
 mod login;
 mod messages;
@@ -62,6 +61,7 @@ mod replay;
 mod schedules;
 mod services;
 mod sites;
+mod stream_reads;
 mod streams;
 mod time;
 mod transact;

@@ -14,13 +14,12 @@ use crate::groups::{Groups, Pending, Publisher, Sender};
 use crate::position::{Answered, Position};
 use crate::publication::{Encoder, Publication, Publish, Published};
 use crate::shard::batcher::{Committed, Proposal, Sequence, Submitted};
-use crate::shard::work;
 
 impl Broker {
     /// Publishes messages and waits until they are applied.
     pub async fn publish(&self, publish: Publish) -> Answered<Published> {
         if let Some(queue) = imports::queue_that_drops(self.groups(), &publish.target) {
-            return published(imports::publish_within_limit(self.clone(), queue, publish).await?);
+            return published(self.clone().publish_within_limit(queue, publish).await?);
         }
         let id = publish.id;
         let routed = self.queues_that_route(std::slice::from_ref(&publish));
@@ -71,33 +70,23 @@ impl Broker {
         let mut requests = Vec::with_capacity(publishes.len());
         let mut contents = Vec::with_capacity(publishes.len());
         let mut refused = Vec::with_capacity(publishes.len());
-        // Refused publishes count too, because estimating their work has used this node's time.
+        // A publish that is refused for its work fills the entry, because estimating that has used this node's time.
         let (mut work, mut work_refused) = (0, 0);
         while work + work_refused < self.limits().entry_bytes
             && refused.len() < count
             && let Some(publish) = publishes.next()
         {
-            let id = publish.id;
-            let mut encoder = Encoder::new(&routed, self.limits());
-            let checked = self
-                .requester
-                .member()
-                .check_alarm(
-                    alarm.as_deref(),
-                    alarm
-                        .as_ref()
-                        .and(id)
-                        .map(|id| self.requester.login().scoped_request(id)),
-                )
-                .and_then(|()| {
-                    let request =
-                        self.requester
-                            .request(&rights, id, Command::Publish(encoder.publish(publish)?))?;
-                    work += work::weight(&self.root().consensus, &request.command)
-                        .inspect_err(|_| work_refused = self.limits().entry_bytes)?;
-                    Ok(request)
-                });
-            match checked {
+            let (id, mut encoder) = (publish.id, Encoder::new(&routed, self.limits()));
+            let admitted = encoder.publish(publish).and_then(|publish| {
+                let request = self.requester.request(id, Command::Publish(publish));
+                let admitted = self.requester.member().admit(&rights, alarm.as_deref(), &request);
+                if let Err(BrokerError::Invalid { .. }) = admitted {
+                    work_refused = self.limits().entry_bytes;
+                }
+                work += admitted?;
+                Ok(request)
+            });
+            match admitted {
                 Ok(request) => {
                     requests.push(request);
                     contents.extend(encoder.contents);

@@ -6,7 +6,7 @@ use quorate_core::browse::Obstacle;
 use quorate_core::command::{Command, PurgeStates, SettingsPatch};
 use quorate_core::ids::{NodeId, QueueName, RequestId, SessionId, ShardId, Timestamp, VhostName};
 use quorate_core::outcome::{Rejection, Reply};
-use quorate_core::{ConsumerView, LeaseHolders, Partial, QueueView};
+use quorate_core::{ConsumerView, LeaseHolders, Partial, QueueCounts, QueueView};
 
 use super::Broker;
 use crate::access::{Action, Rights};
@@ -14,6 +14,7 @@ use crate::error::{BrokerError, unexpected};
 use crate::position::Answered;
 use crate::shard::stats::Rates;
 use crate::shard::stats::activity::Count;
+use crate::summaries::nonzero_if_partial;
 
 /// How long an explain call waits for a quorum before it reports that there is no leader. Short, so that the
 /// caller gets that report before its own timeout.
@@ -263,6 +264,26 @@ impl Broker {
         page.retain(is_wanted);
         self.services.summaries.complete_queues(&mut page).await;
         Some(page)
+    }
+
+    /// See [`Connection::queue_counts`](crate::connection::Connection::queue_counts).
+    pub(crate) async fn queue_counts(&self, name: &QueueName) -> Option<QueueCounts> {
+        let (mut counts, partial) = self.services.summaries.counts(name).await?;
+        counts.ready = nonzero_if_partial(counts.ready, partial);
+        Some(counts)
+    }
+
+    /// See [`Connection::known_queue_counts`](crate::connection::Connection::known_queue_counts).
+    pub(crate) async fn known_queue_counts(&self, name: &QueueName) -> Result<QueueCounts, BrokerError> {
+        match self.services.summaries.counts(name).await {
+            None => Err(Rejection::QueueNotFound(name.clone()).into()),
+            Some((QueueCounts { ready: 0, .. }, Some(_))) => {
+                let shards = self.groups().known_groups_of(name);
+                let leaderless = shards.iter().find(|shard| !self.groups().has_leader(**shard));
+                Err(BrokerError::ShardUnavailable(*leaderless.unwrap_or(&shards[0])))
+            }
+            Some((counts, _)) => Ok(counts),
+        }
     }
 }
 

@@ -15,7 +15,6 @@ use quorate_mutants::mutant;
 use tokio::time::Instant;
 
 use super::Broker;
-use super::kept::Kept;
 use crate::caller::Route;
 use crate::content::Content;
 use crate::error::{BrokerError, Class};
@@ -122,7 +121,7 @@ impl Broker {
             requester.member().check_open()?;
             let name = options.queue;
             requester.begin_read(false).await?.1.read(&name)?;
-            let (id, settings) = Kept::of(self).queue(&name)?;
+            let (id, settings) = self.id_and_settings(&name)?;
             if !settings.is_stream() {
                 let problem = "is no stream, so it has no offsets; consume from it".to_owned();
                 return Err(Rejection::WrongQueueType { queue: name, problem }.into());

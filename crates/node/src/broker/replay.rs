@@ -18,8 +18,8 @@ use quorate_core::placement::partition_of_key;
 use quorate_core::stream::Start;
 
 use super::Broker;
-use super::kept::{Kept, SCAN_BYTES_MAX};
 use super::reader::seek;
+use super::stream_reads::SCAN_BYTES_MAX;
 use super::streams::check_keeps;
 use crate::config::check_count;
 use crate::error::BrokerError;
@@ -112,10 +112,9 @@ impl Broker {
             let (_, rights) = self.requester.begin_read(false).await?;
             rights.read(name)?;
             rights.write_to_queue(to.vhost(), to.as_str())?;
-            let kept = Kept::of(self);
-            let (queue, settings) = kept.queue(name)?;
+            let (queue, settings) = self.id_and_settings(name)?;
             check_keeps(name, &settings)?;
-            kept.queue(to)?;
+            self.id_and_settings(to)?;
             if settings.is_stream() && to == name {
                 let problem =
                     "is a stream, which still has its messages; name a queue to replay them to".to_owned();
@@ -133,10 +132,10 @@ impl Broker {
                     .unwrap_or(0)
             };
             let Some(mut cursor) = replay.cursor.clone() else {
-                let cursor = kept.begin_replay(&replay, queue, arrival()).await?;
-                return kept.with_cursor(name, cursor, Replayed::default()).await;
+                let cursor = self.begin_replay(&replay, queue, arrival()).await?;
+                return self.with_cursor(name, cursor, Replayed::default()).await;
             };
-            let mut times = kept.wall_times(&replay.filter).into_iter().zip(cursor.times);
+            let mut times = self.wall_times(&replay.filter).into_iter().zip(cursor.times);
             let adds_time = times.any(|(given, first)| given != 0 && first == 0);
             if cursor.selection != replay.selection() || adds_time {
                 return Err(invalid_cursor(
@@ -156,7 +155,7 @@ impl Broker {
                 )),
             };
             check(cursor.partitions.len())?;
-            let (messages, has_missed) = kept.next_messages(&replay, &shards, &mut cursor).await?;
+            let (messages, has_missed) = self.next_messages(&replay, &shards, &mut cursor).await?;
             check(cursor.partitions.len())?;
             let replayed = Replayed {
                 messages: messages.len() as u64,
@@ -165,9 +164,9 @@ impl Broker {
                 ..Replayed::default()
             };
             // Nothing may fail after the publish, or the call would count as refused.
-            let replayed = kept.with_cursor(name, cursor, replayed).await?;
+            let replayed = self.with_cursor(name, cursor, replayed).await?;
             if !replay.is_dry_run && !messages.is_empty() {
-                let target = kept.replay_target(to, queue, &messages);
+                let target = self.replay_target(to, queue, &messages);
                 let messages = messages.into_iter().map(republication).collect();
                 let (_, published) = self.publish(Publish { id, target, messages }).await?;
                 // This is a retry, and its first attempt had other messages, because the target had other partitions.
@@ -186,7 +185,7 @@ impl Broker {
     }
 }
 
-impl Kept<'_> {
+impl Broker {
     fn has_version_6(&self) -> bool {
         self.groups().root().machine_version() >= MachineVersion::V6
     }
@@ -218,7 +217,7 @@ impl Kept<'_> {
         let times = self.wall_times(&replay.filter);
         let (start, mut partitions) = (Start::At(Timestamp(times[0])), Vec::new());
         for partition in 0..self.groups().known_groups_of(&replay.queue).len() {
-            let (offset, extent) = seek(self.requester, (&replay.queue, queue), partition, start).await?;
+            let (offset, extent) = seek(&self.requester, (&replay.queue, queue), partition, start).await?;
             partitions.push([offset, extent.next_offset]);
         }
         // The groups of a queue in the same placement are in their partitions already. Earlier releases know only one pass.

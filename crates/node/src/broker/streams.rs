@@ -7,7 +7,6 @@ use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::stream::{Extent, Start};
 
 use super::Broker;
-use super::kept::Kept;
 use super::reader::seek;
 use crate::access::Action;
 use crate::error::{BrokerError, unexpected};
@@ -48,7 +47,7 @@ impl Broker {
             let requester = self.requester.on_any_node();
             let (index, rights) = requester.begin_read(false).await?;
             rights.check(Action::Inspect, name)?;
-            let (id, settings) = Kept::of(self).queue(name)?;
+            let (id, settings) = self.id_and_settings(name)?;
             check_keeps(name, &settings)?;
             let partitions = 0..self.groups().known_groups_of(name).len();
             let first = |it| requester.read_kept(name, it, StreamRead::page(id, Start::First));
@@ -79,7 +78,7 @@ impl Broker {
     /// emptied, with [`Start::Next`].
     pub async fn trim_stream(&self, id: Option<RequestId>, name: QueueName, before: Start) -> Answered<u64> {
         self.requester.begin_read(false).await?.1.trim(&name)?;
-        let (queue, settings) = Kept::of(self).queue(&name)?;
+        let (queue, settings) = self.id_and_settings(&name)?;
         check_keeps(&name, &settings)?;
         let before = match before {
             Start::Next => u64::MAX,

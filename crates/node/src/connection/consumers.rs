@@ -10,7 +10,7 @@ use quorate_core::outcome::Reply;
 
 use super::Connection;
 use crate::broker::{ReadOptions, StreamReader};
-use crate::error::{BrokerError, unexpected};
+use crate::error::BrokerError;
 use crate::session::{Event, Session, Subscription, Wanted};
 use crate::shard::stats::activity::Count;
 
@@ -54,9 +54,7 @@ impl Connection {
         let queue = asked.queue.clone();
         self.wait_for_answers().await;
         Session::subscribe_in(self.session().await?, asked).await?;
-        for shard in self.broker.groups().known_groups_of(&queue) {
-            self.entry.0.note_use(shard);
-        }
+        self.entry.0.note_use_of(&queue);
         Ok(())
     }
 
@@ -111,7 +109,7 @@ impl Connection {
             .iter()
             .any(|queue| self.queue_settings(queue, |settings| settings.auto_delete) == Some(true))
         {
-            self.execute_own(Some(Command::Tick)).await?;
+            self.requester.execute_own(Some(Command::Tick)).await?;
         }
         Ok(())
     }
@@ -119,7 +117,7 @@ impl Connection {
     /// The highest credit that a consumer may have.
     #[must_use]
     pub fn credit_max(&self) -> u32 {
-        self.broker.root().machine_version().credit_max()
+        self.look(|state| state.machine_version().credit_max())
     }
 
     /// Sets a consumer's credit, if the consumer is still there.
@@ -138,56 +136,28 @@ impl Connection {
     /// Leases the next message of a queue until it is settled or the connection ends.
     pub async fn get(&self, queue: QueueName) -> Result<Option<Leased>, BrokerError> {
         loop {
-            let got = self.get_once(queue.clone()).await;
+            let got = self.get_once(&queue).await;
             match got.as_ref().err().and_then(BrokerError::refusing_move) {
-                Some(id) => self.broker.groups().wait_for_move(id).await?,
+                Some(id) => self.requester.wait_for_move(id).await?,
                 None => return got,
             }
         }
     }
 
-    async fn get_once(&self, queue: QueueName) -> Result<Option<Leased>, BrokerError> {
+    async fn get_once(&self, queue: &QueueName) -> Result<Option<Leased>, BrokerError> {
         let attached = self.session().await?;
-        let (session, consumer) = (attached.lock().id(), ConsumerId::GET);
         // Its own requeues may still be on their way to a partition, or wait for a move.
         self.wait_for_shards().await;
-        let shards = self.broker.groups().groups_of(&queue).await;
-        let get = Command::Get {
-            session,
-            consumer,
-            queue: queue.clone(),
-        };
-        self.broker.requester().check_before_forwarding(&get).await?;
-        self.broker.requester().renew_idle_time(&queue);
-        let shard = self
-            .broker
-            .requester()
-            .choose_partition(&queue, &shards, None)
-            .await?;
-        // First, so that the registry notices a client that leaves while this waits for a shard without a leader.
-        self.entry.0.note_use(shard);
-        Session::attach_in(attached, shard).await?;
-        let answer = self
-            .broker
-            .requester()
-            .propose_in(shard, None, get, Vec::new())
-            .await;
-        // The pipeline has given up after minutes. Only the end of the session releases a lease that the shard may have granted.
-        let answer = answer.map_err(|error| match error {
-            BrokerError::UnknownInShard(why) => BrokerError::Unknown(why),
-            other => other,
-        });
-        match answer?.1 {
-            Reply::Leased(mut leased) => {
-                if leased.is_empty()
-                    && let Some(id) = self.look(|state| state.queue_named(&queue))
-                {
-                    self.counter().add_to_queue(id, Count::GotEmpty, 1);
-                }
-                Ok(leased.pop())
-            }
-            other => Err(unexpected(&other)),
+        let leased = Session::get(attached, &self.requester, queue, |group| {
+            self.entry.0.note_use(group)
+        })
+        .await?;
+        if leased.is_none()
+            && let Some(id) = self.look(|state| state.queue_named(queue))
+        {
+            self.counter().add_to_queue(id, Count::GotEmpty, 1);
         }
+        Ok(leased)
     }
 
     /// [`Session::wait_for_event`]. If the session fails, the connection becomes [closed](super::Availability::Closed).

@@ -23,7 +23,7 @@ impl Connection {
     ///
     /// If the token is not valid, or its subject or its rights differ.
     pub async fn renew(&self, token: &[u8]) -> Result<(), BrokerError> {
-        self.broker.requester().login().renew(token).await
+        self.requester.login().renew(token).await
     }
 }
 

@@ -151,11 +151,7 @@ impl LoggedIn {
         let key = (self.broker.user().cloned(), vhost.clone());
         let mut registrations = self.registrations.lock();
         if registrations.get(&key).is_none_or(Registration::is_closed) && !self.broker.is_relayed() {
-            let registration = self.broker.services().registry.register(
-                self.broker.requester().login(),
-                vhost.clone(),
-                String::new(),
-            )?;
+            let registration = self.broker.register(vhost.clone())?;
             // The users and vhosts that exist bound the rest.
             registrations.retain(|_, other| !other.is_closed());
             registrations.insert(key, registration);

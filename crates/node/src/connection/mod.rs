@@ -18,14 +18,13 @@ mod expiry;
 mod logins;
 mod transact;
 
-use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use quorate_core::command::{
-    self, Command, Destination, ExchangeKind, ExchangeSettings, Settings, SettingsPatch, Settlement,
+    self, Command, ExchangeKind, ExchangeSettings, Settings, SettingsPatch, Settlement,
 };
 use quorate_core::effect::Leased;
 use quorate_core::history::LeaseDetails;
@@ -41,25 +40,24 @@ use crate::broker::Broker;
 use crate::content::Content;
 use crate::error::BrokerError;
 pub use crate::groups::Pending;
-use crate::groups::{Counter, Routing, SHARD_WITHIN, Sender, is_unlimited};
+use crate::groups::{Counter, is_unlimited};
 use crate::publication::{Encoder, Publish};
 use crate::registry::Registration;
 pub use crate::registry::{
     Availability, ChannelConsumer, ChannelInfo, ChannelMode, ChannelSetup, ChannelStatus, Client,
     ConnectionInfo, Handshake,
 };
-use crate::requests::InOutage;
+use crate::requests::Requester;
 use crate::session::Session;
 use crate::shard::stats::activity::Count;
-use crate::shard::{forward, liveness};
-use crate::summaries::nonzero_if_partial;
 use crate::task::Task;
-
-const ASK_OWNER_EVERY: Duration = Duration::from_millis(100);
 
 /// See the [module](self). Dropping it counts as a broken connection.
 pub struct Connection {
+    /// For the operations that other callers have too.
     broker: Broker,
+    /// For its own commands and its order.
+    requester: Requester,
     entry: Registration,
     /// Opened by the first consumer, lease or exclusive queue.
     session: Arc<OnceCell<Mutex<Session>>>,
@@ -68,8 +66,6 @@ pub struct Connection {
     session_id: SessionId,
     /// Set once it has looked for nodes that are gone.
     has_checked_nodes: OnceCell<()>,
-    /// Chooses the partition of its messages that have no key.
-    number: OnceLock<u64>,
 }
 
 impl Connection {
@@ -78,27 +74,18 @@ impl Connection {
     #[inline(never)]
     pub fn open(broker: &Broker, vhost: VhostName, name: String) -> BoxFuture<'_, Result<Self, BrokerError>> {
         Box::pin(async move {
-            broker.requester().member().check_open()?;
-            broker.requester().login().confirm().await?;
-            if broker.root().check_version().is_err() {
-                broker.root().catch_up().await?;
-                broker.root().check_version()?;
-            }
-            broker.check_vhost(&vhost).await?;
-            broker.rights()?.connection(&vhost)?;
             let session_id = SessionId(rand::random::<u64>().max(1));
-            let broker = broker.with_requester(broker.requester().for_connection(session_id));
-            let (login, session) = (broker.requester().login(), Arc::default());
-            let entry = (broker.services().registry).register(&login.without_expiry(), vhost, name)?;
+            let (broker, requester, entry) = broker.open_connection(vhost, name, session_id).await?;
+            let (login, session) = (requester.login().clone(), Arc::default());
             let follow = || expiry::follow(login.clone(), Arc::downgrade(&session), entry.0.clone());
             Ok(Self {
                 _expiry: login.can_expire().then(|| Task::spawn(follow())),
                 entry,
                 broker,
+                requester,
                 session,
                 session_id,
                 has_checked_nodes: OnceCell::new(),
-                number: OnceLock::new(),
             })
         })
     }
@@ -137,10 +124,9 @@ impl Connection {
     /// For a gateway that refuses a publish instead of waiting. `why` is that of [`Availability::Blocked`].
     #[must_use]
     pub fn blocked_error(&self, why: &str) -> BrokerError {
-        match self.broker.root().consensus.alarm() {
-            Some(_) => BrokerError::ResourcesLow(why.to_owned()),
-            None if self.entry.0.shard_alarm().is_some() => BrokerError::ResourcesLow(why.to_owned()),
-            None => BrokerError::NoLeader,
+        match self.entry.0.has_alarm() {
+            true => BrokerError::ResourcesLow(why.to_owned()),
+            false => BrokerError::NoLeader,
         }
     }
 
@@ -151,10 +137,7 @@ impl Connection {
 
     /// Registers a new channel, if the quotas allow one.
     pub fn open_channel(&self, number: u16) -> Result<Arc<ChannelStatus>, BrokerError> {
-        self.broker
-            .services()
-            .registry
-            .open_channel(&self.entry.0, number)
+        self.broker.open_channel(&self.entry, number)
     }
 
     /// Removes a closed channel.
@@ -172,26 +155,27 @@ impl Connection {
 
     /// Checks that the user may inspect the queue, and that it is not exclusive to another connection.
     pub fn check_may_inspect_queue(&self, name: &QueueName) -> Result<(), BrokerError> {
-        let rights = self.broker.rights()?;
+        let rights = self.requester.login().rights()?;
         rights.check(Action::Inspect, name)?;
         rights.owner(name)
     }
 
     /// Checks that the user may inspect the exchange.
     pub fn check_may_inspect_exchange(&self, name: &ExchangeName) -> Result<(), BrokerError> {
-        self.broker.rights()?.check(Action::Inspect, name)
+        self.requester.login().rights()?.check(Action::Inspect, name)
     }
 
     /// Checks that the user may write to the exchange. The routing key counts only for the default exchange.
     pub fn check_may_write(&self, name: &ExchangeName, routing_key: &str) -> Result<(), BrokerError> {
-        self.broker
+        self.requester
+            .login()
             .rights()?
             .write_to_exchange(name, [routing_key].into_iter())
     }
 
     /// Checks that the user may run a command, without running it.
     pub fn authorize(&self, command: &Command) -> Result<(), BrokerError> {
-        self.broker.rights()?.command(command)
+        self.requester.login().rights()?.command(command)
     }
 
     /// Parses a queue name in the connection's vhost.
@@ -219,15 +203,10 @@ impl Connection {
     /// sessions of nodes that are gone.
     #[inline(never)]
     fn end_sessions_of_gone_nodes(&self) -> BoxFuture<'_, &()> {
-        Box::pin(self.has_checked_nodes.get_or_init(async || {
-            for command in liveness::gone_nodes(self.broker.root()).await {
-                #[expect(
-                    clippy::let_underscore_must_use,
-                    reason = "the command that follows fails too"
-                )]
-                let _ = self.execute_own(Some(command)).await;
-            }
-        }))
+        Box::pin(
+            self.has_checked_nodes
+                .get_or_init(|| self.requester.end_sessions_of_gone_nodes()),
+        )
     }
 
     /// Declares a queue. If it is exclusive to a connection whose node is silent, this waits until that connection's
@@ -257,13 +236,7 @@ impl Connection {
             self.catch_up().await?;
             if self.look(is_declared) && self.authorize(&declare).is_ok() {
                 // Its first declare may still be on its way to the partitions.
-                let (shards, queue) = (
-                    self.broker.groups().shards_of_queue(&name),
-                    [Destination::Queue(name)],
-                );
-                (self.broker.requester())
-                    .wait_until_defined(&shards, &queue, InOutage::Skip)
-                    .await?;
+                self.requester.wait_until_queue_defined(name).await?;
                 return Ok(Reply::Declared { created: false });
             }
         }
@@ -271,12 +244,7 @@ impl Connection {
             Err(BrokerError::Rejected(Rejection::QueueLocked(_))) => self.catch_up().await?,
             answer => return answer,
         }
-        let owner = |state: &State| state.session(state.settings(&name)?.owner?);
-        while let Some(owner) = self.look(owner)
-            && !forward::holds_session(self.broker.root(), owner.node, owner.id).await
-        {
-            tokio::time::sleep(ASK_OWNER_EVERY).await;
-        }
+        self.requester.wait_for_silent_owner(&name).await;
         self.execute(declare).await
     }
 
@@ -298,25 +266,11 @@ impl Connection {
     /// Waits until this node has applied this connection's commands, and everything else that was committed before this call.
     pub async fn catch_up(&self) -> Result<(), BrokerError> {
         self.wait_for_shards().await;
-        self.execute_own(None).await.map(drop)
+        self.requester.execute_own(None).await.map(drop)
     }
 
-    /// Waits until the shards that it has used have applied its commands, except for those that are unavailable. That includes
-    /// the commands that a move holds, also in the root.
     async fn wait_for_shards(&self) {
-        let led = Vec::from_iter(
-            self.entry
-                .0
-                .used_shards()
-                .filter(|it| self.broker.groups().link(*it).leader().is_some()),
-        );
-        let applied = join_all(
-            led.into_iter()
-                .map(|it| self.broker.requester().submit_own(it, None)),
-        );
-        let applied = tokio::time::timeout(SHARD_WITHIN, applied);
-        // Discarded: the pipeline of a shard that does not answer keeps its commands.
-        drop(tokio::join!(biased; applied, self.wait_for_answers()));
+        self.requester.wait_for_shards(self.entry.0.used_shards()).await;
     }
 
     /// This node's limits.
@@ -328,21 +282,7 @@ impl Connection {
     /// Waits for the connection's earlier publishes and settlements, which a move may have delayed: see
     /// [`Broker::wait_for_answers`].
     pub async fn wait_for_answers(&self) {
-        if let Some(order) = self.broker.requester().order() {
-            self.broker.wait_for_answers(order).await;
-        }
-    }
-
-    /// Runs a command of the node itself, and waits until this node has applied it.
-    async fn execute_own(&self, command: Option<Command>) -> Result<Reply, BrokerError> {
-        let (position, reply) = self
-            .broker
-            .requester()
-            .submit_own(ShardId::ROOT, command)
-            .with_position()
-            .await?;
-        self.broker.root().dispatch().wait_applied(position.index).await;
-        Ok(reply)
+        self.requester.wait_for_answers().await;
     }
 
     /// Submits a publish, waiting for buffer space. The gateway must hold publishes back while the connection
@@ -382,42 +322,31 @@ impl Connection {
         self.broker
             .declare_on_use(self.broker.missing_for(&command))
             .await;
-        let first = *self.number.get_or_init(|| self.broker.groups().next_publisher());
-        let number = first.wrapping_add(channel.into());
-        let publisher = &self.entry.0.publisher;
-        let (shard, routed) = publisher.route(self.broker.groups(), &command, number).await?;
-        self.entry.0.note_use(shard);
-        let sender = Sender {
-            id: None,
-            sequence: Some(publisher.sequence_of(self.broker.groups(), channel)),
-            routed: Some(routed),
-        };
-        self.broker
-            .requester()
-            .enqueue(shard, sender, command, contents)
+        let (publisher, on_group) = (&self.entry.0.publisher, |group| self.entry.0.note_use(group));
+        self.requester
+            .enqueue_on_channel((publisher, channel), command, contents, on_group)
             .await
     }
 
     /// Sends its keyless messages to the partition that single calls from its client's host use, so that they stay in order.
     pub fn share_partition_with_host(&self) {
-        self.number
-            .get_or_init(|| self.broker.requester().publisher_of(None));
+        self.entry
+            .0
+            .publisher
+            .number(|| self.requester.publisher_of(None));
     }
 
     /// Settles leases without waiting for the result. Stale leases are ignored.
     pub fn settle(&self, settlements: &[Settlement]) {
-        let submitter = self.broker.requester().submitter();
+        let submitter = self.requester.submitter();
         submitter.settle_own(settlements, |group| self.note_settlement_in(group));
     }
 
     /// Settles one lease. The reply is [`Reply::Settled`], with its result first.
     #[must_use]
     pub fn settle_one(&self, settlement: Settlement) -> Pending {
-        let as_of = Some(self.broker.groups().regrouped_at());
-        let group = self.broker.groups().group_of_token(settlement.token);
-        self.note_settlement_in(group);
-        let submitter = self.broker.requester().submitter();
-        submitter.submit_own_settlements(Routing { group, as_of }, vec![settlement])
+        self.requester
+            .submit_own_settlement(settlement, |group| self.note_settlement_in(group))
     }
 
     /// A move may have taken leases to a shard that the connection has not used.
@@ -466,23 +395,12 @@ impl Connection {
 
     /// A queue's message counts. While a partition does not answer, at least one message counts as ready.
     pub async fn queue_counts(&self, name: &QueueName) -> Option<QueueCounts> {
-        let (mut counts, partial) = self.broker.services().summaries.counts(name).await?;
-        counts.ready = nonzero_if_partial(counts.ready, partial);
-        Some(counts)
+        self.broker.queue_counts(name).await
     }
 
     /// A queue's message counts. It fails rather than report no ready message while a partition does not answer.
     pub async fn known_queue_counts(&self, name: &QueueName) -> Result<QueueCounts, BrokerError> {
-        match self.broker.services().summaries.counts(name).await {
-            None => Err(Rejection::QueueNotFound(name.clone()).into()),
-            Some((QueueCounts { ready: 0, .. }, Some(_))) => {
-                let groups = self.broker.groups();
-                let shards = groups.known_groups_of(name);
-                let leaderless = shards.iter().find(|shard| !groups.has_leader(**shard));
-                Err(BrokerError::ShardUnavailable(*leaderless.unwrap_or(&shards[0])))
-            }
-            Some((counts, _)) => Ok(counts),
-        }
+        self.broker.known_queue_counts(name).await
     }
 
     /// An exchange's kind and settings in this node's state.
@@ -513,7 +431,7 @@ impl Connection {
     /// Whether publishes can be answered in another order than they were submitted in, because they go to several Raft groups.
     #[must_use]
     pub fn may_answer_out_of_order(&self) -> bool {
-        self.broker.groups().has_placements()
+        self.requester.has_placements()
     }
 
     /// Closes the connection gracefully. On return its leases are released, and its exclusive and auto-delete
@@ -525,11 +443,7 @@ impl Connection {
         };
         self.entry.0.set_session(None);
         if matches!(
-            self.broker
-                .requester()
-                .login()
-                .socket()
-                .and_then(|socket| socket.closed()),
+            self.requester.login().socket().and_then(|socket| socket.closed()),
             Some(BrokerError::ClientGone)
         ) {
             session.lock().connection_broke();
@@ -546,7 +460,7 @@ impl Connection {
     }
 
     fn look<T>(&self, look: impl FnOnce(&State) -> T) -> T {
-        self.broker.root().consensus.with_state(look)
+        self.requester.look_at_root(look)
     }
 }
 

@@ -40,7 +40,8 @@ impl Connection {
             false => MESSAGES_PER_REQUEST_MAX,
         };
         let needs_parts = messages.max(settlements.len()) > part_max
-            && (self.broker.root().machine_version() < MachineVersion::V6 || mutant!("transaction-in-parts"));
+            && (self.look(|state| state.machine_version()) < MachineVersion::V6
+                || mutant!("transaction-in-parts"));
         match needs_parts {
             true => Box::pin(self.commit_in_parts(channel, settlements, publishes, part_max)).await,
             false => self.commit(channel, settlements, publishes).await,
@@ -100,7 +101,7 @@ impl Connection {
                 result => return result,
             };
             // If this fails, the refusal stands. It is true in any case that nothing was applied.
-            self.broker.root().catch_up_if_possible().await;
+            self.requester.catch_up_if_possible().await;
             if mutant!("transaction-drops-stale-acks") {
                 transaction.settlements.clear();
             } else if !self.skip_deleted_queues(&mut transaction.settlements) {
@@ -141,7 +142,7 @@ impl Connection {
             publishes: transaction.publishes,
         };
         match transaction.contents.is_empty() {
-            true if self.broker.requester().login().has_expired() => {
+            true if self.requester.login().has_expired() => {
                 Ok(self.broker.for_settling().propose(None, command).await?.1)
             }
             true => Ok(self.broker.propose(None, command).await?.1),

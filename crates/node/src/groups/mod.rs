@@ -17,6 +17,7 @@
 //! | `publisher` | keeps a publisher's order when a target changes its group |
 //! | `resend` | repeats requests across changes of the leader |
 //! | `moving` | repeats requests across moves of queues |
+//! | `admission` | on a leader, the checks of every request of a client |
 //! | `decide` | on a leader, authorizes and proposes the requests of other nodes |
 //! | `fence` | lets a group answer only for what it owns |
 //! | `retries` | the check that a repeated request id has the same request |
@@ -29,6 +30,7 @@
 //! | `counter` | counts what clients do on this node |
 //! | `wire` | the encoding of calls between nodes |
 
+mod admission;
 mod backup;
 mod counter;
 mod decide;
@@ -63,8 +65,8 @@ use quorate_core::{Broker as State, WallOffset};
 use quorate_raft::{ErasedArc, Failure, Status};
 use tokio::sync::watch;
 
+pub(crate) use self::admission::is_refused_by_alarm;
 pub use self::counter::Counter;
-pub(crate) use self::decide::is_refused_by_alarm;
 pub(crate) use self::dirs::{Dir, Dirs, Log};
 pub(crate) use self::fence::{NOT_HERE, follow_outages};
 pub(crate) use self::ids::Partition;

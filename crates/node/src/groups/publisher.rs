@@ -5,6 +5,7 @@
 //! If their group does not answer, it waits only until the pipeline has failed those whose target has moved.
 
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
 
 use parking_lot::Mutex;
 use quorate_core::command::Command;
@@ -22,6 +23,7 @@ pub struct Publisher {
     pub(crate) sequence: Sequence,
     channels: Mutex<BTreeMap<u16, Sequence>>,
     unanswered: Mutex<BTreeMap<ShardId, Unanswered>>,
+    number: OnceLock<u64>,
 }
 
 #[derive(Debug)]
@@ -43,6 +45,11 @@ pub(crate) struct Routed {
 }
 
 impl Publisher {
+    /// The number that chooses the partition of a connection's messages without a key. The first call sets it.
+    pub(crate) fn number(&self, choose: impl FnOnce() -> u64) -> u64 {
+        *self.number.get_or_init(choose)
+    }
+
     /// The group of the next publish, once that may be sent.
     pub(crate) async fn route(
         &self,

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use quorate_core::Broker as State;
 use quorate_core::command::{Command, Publish, Target};
-use quorate_core::ids::{Millis, QueueName, RequestId};
+use quorate_core::ids::{Millis, QueueName};
 use quorate_core::outcome::Rejection;
 use quorate_core::quota::QuotaOwner;
 
 use super::Groups;
-use super::decide::is_refused_by_alarm;
+use super::admission::is_refused_by_alarm;
 use super::member::Member;
 use crate::error::BrokerError;
 
@@ -76,19 +76,12 @@ impl Member {
 
     /// On a leader: refuses a new publish to a queue whose byte quota all Raft groups together have reached. The state
     /// machine can check only its own group.
-    pub(crate) fn check_byte_quotas(
-        &self,
-        id: Option<RequestId>,
-        command: &Command,
-    ) -> Result<(), BrokerError> {
+    pub(super) fn check_byte_quotas(&self, command: &Command) -> Result<(), BrokerError> {
         if !self.groups.has_placements() {
             return Ok(());
         }
         let full = self.groups.shards().reports.full_quotas.read();
-        if full.is_empty()
-            || !is_refused_by_alarm(command)
-            || id.is_some_and(|id| self.consensus().with_state(|state| state.knows_request(id)))
-        {
+        if full.is_empty() || !is_refused_by_alarm(command) {
             return Ok(());
         }
         let refused = self.groups.look_at_root(|state| {

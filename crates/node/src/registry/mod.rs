@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_core::access::GUEST;
-use quorate_core::ids::{SessionId, ShardId, Timestamp, UserName, VhostName};
+use quorate_core::ids::{QueueName, SessionId, ShardId, Timestamp, UserName, VhostName};
 use quorate_core::quota::{Quota, QuotaOwner};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -338,6 +338,16 @@ impl Entry {
 
     pub(super) fn note_use(&self, shard: ShardId) {
         self.used_groups.lock().insert(shard);
+    }
+
+    pub(super) fn note_use_of(&self, queue: &QueueName) {
+        let groups = self.groups().known_groups_of(queue);
+        self.used_groups.lock().extend(groups);
+    }
+
+    /// Whether the root, or a shard that it uses, has an alarm.
+    pub(super) fn has_alarm(&self) -> bool {
+        self.groups().root().consensus.alarm().is_some() || self.shard_alarm().is_some()
     }
 
     pub(super) fn used_shards(&self) -> impl Iterator<Item = ShardId> + use<> {

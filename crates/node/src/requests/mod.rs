@@ -7,6 +7,7 @@
 //! | --- | --- |
 //! | `propose` | how a command reaches one group's leader, which authorizes it |
 //! | `partitions` | splits a command among its groups, and joins their replies |
+//! | `connection` | the steps of a connection that depend on groups and leaders |
 //! | `definitions` | waits until a change of definitions has reached the shards |
 //! | `transact` | checks a transaction whose leases are in several groups |
 //! | `polling` | pull leases that choose a partition |
@@ -20,6 +21,7 @@
 //! | `export` | reads the state that a move copies |
 
 mod browse;
+mod connection;
 mod definitions;
 mod empty;
 mod export;

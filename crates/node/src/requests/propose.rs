@@ -22,7 +22,6 @@ use crate::groups::{Link, Pending, Sender, Submitter, is_refused_by_alarm, until
 use crate::position::{Answered, Position};
 use crate::shard::batcher::{Proposal, Sequence};
 use crate::shard::forward::{Submission, transfer};
-use crate::shard::work;
 
 /// How long a call that is served on any node waits for a leader. The time for its contents is added.
 const CALL_WITHIN: Duration = Duration::from_secs(15);
@@ -85,14 +84,13 @@ impl Requester {
             );
             return Ok(Box::pin(answer));
         }
-        let (requests, contents) = (
-            vec![self.request(&self.rights_on_leader()?, id, command)?],
-            Vec::new(),
-        );
+        let request = self.request(id, command);
+        let work = self.member.admit(&self.rights_on_leader()?, None, &request)?;
+        let (requests, contents) = (vec![request], Vec::new());
         let (batcher, sequence) = (&self.shard().batcher, Sequence::default());
         let submitted = batcher.submit(
             Proposal { requests, contents },
-            0,
+            work,
             &sequence,
             self.shard().deadline(),
         );
@@ -159,24 +157,21 @@ impl Requester {
         command: Command,
         contents: Vec<Bytes>,
     ) -> Proposed {
-        if is_refused_by_alarm(&command) {
-            let scoped = id.map(|id| self.login.scoped_request(id));
-            self.member
-                .check_alarm(self.member.alarm().await?.as_deref(), scoped)?;
-        }
-        let request = self.request(&self.rights_on_leader()?, id, command)?;
-        if !contents.is_empty() {
-            work::weight(self.consensus(), &request.command)?;
-        }
-        let requests = vec![request];
-        let proposed = self
-            .shard()
+        let alarm = match is_refused_by_alarm(&command) {
+            true => self.member.alarm().await?,
+            false => None,
+        };
+        let request = self.request(id, command);
+        let work = self
+            .member
+            .admit(&self.rights_on_leader()?, alarm.as_deref(), &request)?;
+        let (id, requests) = (request.id, vec![request]);
+        let (shard, proposal) = (self.shard(), Proposal { requests, contents });
+        let committed = shard
             .batcher
-            .propose(Proposal { requests, contents }, self.shard().deadline());
-        let committed = proposed.await?;
-        self.member
-            .check_retry(id.map(|id| self.login.scoped_request(id)), &committed)
+            .propose_admitted(proposal, work, shard.deadline())
             .await?;
+        self.member.check_retry(id, &committed).await?;
         let is_repeated = !committed.repeated.is_empty();
         let (position, outcome) = committed.into_answer();
         Ok((position, is_repeated, outcome?))
@@ -195,7 +190,6 @@ impl Requester {
             id: Some(*id),
             command: self.authorize(command).await?,
         };
-        work::weight(self.consensus(), &request.command)?;
         let has_leader = || self.consensus().hears_leader();
         let extension = if has_leader() {
             transfer::time_for(&contents)
@@ -286,19 +280,12 @@ impl Requester {
         }
     }
 
-    /// Authorizes a command and builds the request that goes into the log.
-    pub(crate) fn request(
-        &self,
-        rights: &Rights<'_>,
-        id: Option<RequestId>,
-        command: Command,
-    ) -> Result<Request, BrokerError> {
-        rights.command(&command)?;
-        let command = self.login.complete_declare(command);
-        let id = id.map(|id| self.login.scoped_request(id));
-        self.member.check_byte_quotas(id, &command)?;
-        self.member.check_growth(&command)?;
-        Ok(Request { id, command })
+    /// The request as it goes into the log, once it is [admitted](crate::groups::Member::admit).
+    pub(crate) fn request(&self, id: Option<RequestId>, command: Command) -> Request {
+        Request {
+            id: id.map(|id| self.login.scoped_request(id)),
+            command: self.login.complete_declare(command),
+        }
     }
 
     /// The caller's rights, for a command that is proposed on this node. Only a leader's state is current.
@@ -308,11 +295,12 @@ impl Requester {
         self.login.rights()
     }
 
-    /// Waits until this node has applied the earlier commands of the caller's connection in the root, and all before them.
-    pub(crate) async fn catch_up_with_own(&self) -> Result<(), BrokerError> {
-        let (position, _) = self.submit_own(ShardId::ROOT, None).with_position().await?;
+    /// Runs a command of the node itself in the root, after the earlier commands of the caller's connection. Waits until this node
+    /// has applied them all.
+    pub(crate) async fn execute_own(&self, command: Option<Command>) -> Result<Reply, BrokerError> {
+        let (position, reply) = self.submit_own(ShardId::ROOT, command).with_position().await?;
         self.shard().dispatch().wait_applied(position.index).await;
-        Ok(())
+        Ok(reply)
     }
 
     /// Waits until the dead letters that these queues have now, after the caller's earlier commands, are read and routed.
@@ -320,7 +308,7 @@ impl Requester {
         match self.route() {
             Route::Redirect => {}
             Route::Forward => self.groups().root().catch_up().await?,
-            Route::Pipeline => self.catch_up_with_own().await?,
+            Route::Pipeline => self.execute_own(None).await.map(drop)?,
         }
         self.member.wait_for_letters(of).await
     }

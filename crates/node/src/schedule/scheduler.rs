@@ -25,11 +25,12 @@ use quorate_core::schedule::{Advance, Attempt, Next, Refusal, Schedule, Schedule
 use super::calendar::{Calendar, never_occurs};
 use super::message;
 use super::placed::{is_schedule_placed, occurrence_id, publish_placed_occurrence, target_of};
+use crate::access::Rights;
 use crate::error::{BrokerError, Class};
 use crate::groups::{Groups, Member};
 use crate::requests::Requester;
 use crate::shard::batcher::Proposal;
-use crate::shard::{ticker, work};
+use crate::shard::ticker;
 
 /// Most schedules that one entry advances. It keeps the entry, and the time spent on building it, short.
 const ADVANCES_PER_ENTRY_MAX: usize = 128;
@@ -144,10 +145,13 @@ impl Scheduler {
         for schedule in due {
             let mut untaken = None;
             let mut step = advance(&schedule, now, |planned| {
-                let (publish, content, work) = self.admit(&schedule, planned, alarm.as_deref())?;
-                weight += content.len() + work;
-                self.root
-                    .check_byte_quotas(None, &Command::Publish(publish.clone()))?;
+                let (publish, content) = self.occurrence(&schedule, planned)?;
+                let (id, command) = (None, Command::Publish(publish.clone()));
+                let admit = |rights: &Rights<'_>| {
+                    self.root
+                        .admit(rights, alarm.as_deref(), &Request { id, command })
+                };
+                weight += content.len() + self.root.groups().access().check_as_owner(&schedule, admit)?;
                 if is_large(&schedule) {
                     let bytes = u32::try_from(content.len()).unwrap_or(u32::MAX);
                     untaken = match shard
@@ -219,7 +223,10 @@ impl Scheduler {
     ) -> Result<ScheduleChange, BrokerError> {
         let mut content = Bytes::new();
         let mut step = advance(schedule, now, |planned| {
-            let (publish, encoded, _) = self.admit(schedule, planned, None)?;
+            let (publish, encoded) = self.occurrence(schedule, planned)?;
+            // The shard's leader admits it, but cannot say that the schedule's owner is the cause of a refusal.
+            let authorize = |rights: &Rights<'_>| rights.command(&Command::Publish(publish.clone()));
+            self.root.groups().access().check_as_owner(schedule, authorize)?;
             content = encoded;
             Ok(publish)
         });
@@ -260,23 +267,13 @@ impl Scheduler {
         }
     }
 
-    /// Builds an occurrence and checks it as a publish of the schedule's owner. Also returns its [work](work::weight).
-    pub(crate) fn admit(
-        &self,
-        schedule: &Schedule,
-        planned: Timestamp,
-        alarm: Option<&str>,
-    ) -> Result<(Publish, Bytes, usize), BrokerError> {
-        self.root.check_alarm(alarm, None)?;
-        let (publish, content) = message::occurrence(
+    fn occurrence(&self, schedule: &Schedule, planned: Timestamp) -> Result<(Publish, Bytes), BrokerError> {
+        message::occurrence(
             &schedule.name,
             &schedule.definition,
             planned,
             self.root.groups().limits(),
-        )?;
-        let command = Command::Publish(publish.clone());
-        self.root.groups().access().check_as_owner(schedule, &command)?;
-        Ok((publish, content, work::weight(self.root.consensus(), &command)?))
+        )
     }
 }
 

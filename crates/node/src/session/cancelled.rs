@@ -147,7 +147,7 @@ impl Cancelled {
     async fn release(mut self) {
         while !self.is_complete {
             tokio::time::sleep(ASK_EVERY).await;
-            if !self.may_get_answer() || self.requester.catch_up_with_own().await.is_err() {
+            if !self.may_get_answer() || self.requester.execute_own(None).await.is_err() {
                 continue;
             }
             let leases = self.take_leases().await.into_iter();

@@ -9,6 +9,7 @@
 //! | `attachment` | the session in one Raft group, and the delivery loop |
 //! | `local` | the events of a group on this thread: reattach, authorize, read contents |
 //! | `hosted` | the events of a shard |
+//! | `get` | leases one message without a consumer |
 //! | `host` | serves those from a replica, for any node |
 //! | `credit` | divides a prefetch among partitions |
 //! | `follow` | takes consumers to the new groups of a moved queue |
@@ -20,6 +21,7 @@ mod cancelled;
 mod credit;
 mod expiry;
 mod follow;
+mod get;
 mod host;
 mod hosted;
 mod local;

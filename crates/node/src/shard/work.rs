@@ -10,11 +10,11 @@ use crate::error::BrokerError;
 /// memory it takes.
 const BYTES_PER_STEP: usize = 4;
 
-/// The work of a command in bytes, in addition to its size. Refuses a command that would block apply for too
-/// long.
+/// The work of a command in bytes, in addition to its size. Refuses a publish that would block apply for too
+/// long. The state machine bounds the work of other commands in one entry.
 pub(crate) fn weight(consensus: &Consensus, command: &Command) -> Result<usize, BrokerError> {
     let weight = estimate(consensus, command);
-    if weight > REQUEST_STEPS_MAX * BYTES_PER_STEP {
+    if weight > REQUEST_STEPS_MAX * BYTES_PER_STEP && command.contents() > 0 {
         return Err(BrokerError::Invalid {
             field: "messages",
             problem: "routing them through so many bindings takes too long for one request; publish fewer at a time"

@@ -57,7 +57,7 @@ pub(crate) use self::order::{Place, Routing};
 use self::send::Slot;
 use self::turns::{Source, Turns};
 use super::Groups;
-use super::decide::is_refused_by_alarm;
+use super::admission::is_refused_by_alarm;
 use super::link::Link;
 use super::publisher::Routed;
 use crate::caller::Caller;

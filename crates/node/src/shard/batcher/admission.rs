@@ -106,12 +106,22 @@ impl Batcher {
         })
     }
 
-    /// Proposes requests and waits until they are applied. The caller must have [checked](work::weight) each.
+    /// Proposes requests of the node itself, and waits until they are applied.
     pub(crate) async fn propose(&self, proposal: Proposal, deadline: Instant) -> Answer {
         let commands = proposal.requests.iter().map(|request| &request.command);
         let work = commands
             .map(|command| work::estimate(&self.consensus, command))
             .sum();
+        self.propose_admitted(proposal, work, deadline).await
+    }
+
+    /// [`propose`](Self::propose) for requests whose `work` is known from their admission.
+    pub(crate) async fn propose_admitted(
+        &self,
+        proposal: Proposal,
+        work: usize,
+        deadline: Instant,
+    ) -> Answer {
         self.submit(proposal, work, &Sequence::default(), deadline)
             .await?
             .answer()

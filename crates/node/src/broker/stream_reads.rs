@@ -14,8 +14,8 @@ use super::Broker;
 use super::messages::{from_cursor, local_filter, next_cursor};
 use super::streams::check_keeps;
 use crate::error::BrokerError;
-use crate::groups::{Groups, Partition};
-use crate::requests::{Browse, BrowsedMessage, Page, Requester, StreamMessage, StreamRead};
+use crate::groups::Partition;
+use crate::requests::{Browse, BrowsedMessage, Page, StreamMessage, StreamRead};
 
 /// The state of the messages of a history.
 const ACKED: MessageState = MessageState::Gone(RemovalReason::Acked);
@@ -23,39 +23,23 @@ const ACKED: MessageState = MessageState::Gone(RemovalReason::Acked);
 /// One call of a browse or a replay ends when it has read this many bytes, or returned them.
 pub(super) const SCAN_BYTES_MAX: usize = 4 << 20;
 
-/// Reads streams and histories for one caller.
-#[derive(Clone, Copy)]
-pub(super) struct Kept<'a> {
-    pub(super) requester: &'a Requester,
-}
-
-impl<'a> Kept<'a> {
-    pub(super) fn of(broker: &'a Broker) -> Self {
-        Self {
-            requester: &broker.requester,
-        }
-    }
-
-    pub(super) fn groups(&self) -> &Groups {
-        self.requester.groups()
-    }
-
+impl Broker {
     /// The id and the settings of a queue in this node's state.
-    pub(super) fn queue(&self, name: &QueueName) -> Result<(QueueId, Settings), Rejection> {
+    pub(super) fn id_and_settings(&self, name: &QueueName) -> Result<(QueueId, Settings), Rejection> {
         let found =
             (self.groups()).look_at_root(|state| state.queue_named(name).zip(state.settings(name).cloned()));
         found.ok_or_else(|| Rejection::QueueNotFound(name.clone()))
     }
 
     /// Whether a browse is of a stream or a history.
-    pub(super) fn serves(&self, browse: &Browse) -> bool {
+    pub(super) fn is_stream_browse(&self, browse: &Browse) -> bool {
         let is_stream = |state: &State| state.settings(&browse.queue).is_some_and(Settings::is_stream);
         browse.filter.states.contains(&ACKED) || self.groups().look_at_root(is_stream)
     }
 
     /// The next page of such a browse. The position of a message of a stream is its offset.
-    pub(super) async fn next_page(&self, browse: &Browse) -> Result<Page, BrokerError> {
-        let (Browse { queue, filter, .. }, (id, settings)) = (browse, self.queue(&browse.queue)?);
+    pub(super) async fn browse_stream(&self, browse: &Browse) -> Result<Page, BrokerError> {
+        let (Browse { queue, filter, .. }, (id, settings)) = (browse, self.id_and_settings(&browse.queue)?);
         check_keeps(queue, &settings)?;
         let (state, shards) = match settings.is_stream() {
             true => (MessageState::Ready, vec![ShardId::ROOT]),
@@ -130,13 +114,13 @@ impl<'a> Kept<'a> {
     }
 
     /// A message of a stream or a history. Those have no index of ids, so the selector must name its position.
-    pub(super) async fn find(
+    pub(super) async fn find_in_stream(
         &self,
         queue: &QueueName,
         selector: &Selector,
         with_content: bool,
     ) -> Result<Option<BrowsedMessage>, BrokerError> {
-        let (_, settings) = self.queue(queue)?;
+        let (_, settings) = self.id_and_settings(queue)?;
         let copy = match selector {
             Selector::Copy(copy) if check_keeps(queue, &settings).is_ok() => *copy,
             _ if settings.is_stream() => {
@@ -164,7 +148,7 @@ impl<'a> Kept<'a> {
             local: false,
             skip_unavailable: false,
         };
-        Ok(self.next_page(&browse).await?.messages.pop())
+        Ok(self.browse_stream(&browse).await?.messages.pop())
     }
 
     /// Whether a message passes a filter, apart from its states, and has these headers.
