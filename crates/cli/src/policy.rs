@@ -157,7 +157,7 @@ async fn clear(name: &str, is_operator: bool, context: &Context) -> Result<(), F
 async fn list(context: &Context) -> Result<(), Failure> {
     context.output.list(
         &context.client.list_policies().await?,
-        json::policy,
+        Policy::clone,
         ["NAME", "KIND", "PATTERN", "APPLY TO", "PRIORITY", "DEFINITION"].map(|name| (name, Align::Left)),
         |policy| {
             [

@@ -11,7 +11,6 @@ use serde_json::{Value, json};
 use crate::exit::{Failure, quoted};
 use crate::filter::FilterArgs;
 use crate::interrupts::Interrupts;
-use crate::json;
 use crate::options::{Context, Options};
 use crate::reconcile::Reconciliation;
 use crate::redrive::PROGRESS_PAUSE;
@@ -228,7 +227,7 @@ impl Report<'_> {
     }
 
     fn json(&self) -> Value {
-        let mut value = json!(json::Replayed::from(&self.done));
+        let mut value = json!(self.done);
         (value["queue"], value["to"]) = (json!(self.args.queue), json!(self.target()));
         value["dry_run"] = self.args.dry_run.into();
         value["waits_for"] = json!(self.done.waits_for.as_ref().map(|it| &it.message));

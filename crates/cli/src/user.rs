@@ -136,7 +136,7 @@ pub(crate) async fn run(args: UserArgs, context: &Context) -> Result<(), Failure
 fn list(users: &[UserInfo], context: &Context) -> Result<(), Failure> {
     context.output.list(
         users,
-        json::user,
+        json::User::clone,
         ["NAME", "ROLE", "PASSWORD"].map(|name| (name, Align::Left)),
         |user| {
             [

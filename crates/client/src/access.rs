@@ -88,16 +88,20 @@ pub struct Access {
 /// A user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema), schema(as = User))]
 pub struct UserInfo {
     /// The user name.
     pub name: String,
-    /// The user's role.
+    /// `user`, `monitor` or `admin`.
+    #[cfg_attr(feature = "json", serde(serialize_with = "crate::json::role"), schema(value_type = String))]
     pub role: Role,
     /// Whether the user has a password. A user without one logs in with a token or a certificate.
     pub has_password: bool,
     /// Permissions, keyed by vhost.
+    #[cfg_attr(feature = "json", serde(skip))]
     pub permissions: BTreeMap<String, Permissions>,
     /// Topic permissions, keyed by vhost and exchange.
+    #[cfg_attr(feature = "json", serde(skip))]
     pub topic_permissions: BTreeMap<(String, String), TopicPermissions>,
 }
 

@@ -19,8 +19,10 @@ pub struct ImportReport {
 /// What an import did with the definitions of one kind.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema), schema(as = ImportCounts))]
 pub struct DefinitionCounts {
     /// The key in the file, such as `queues`.
+    #[cfg_attr(feature = "json", serde(skip))]
     pub kind: String,
     /// They did not exist.
     pub created: u64,

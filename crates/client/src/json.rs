@@ -3,12 +3,20 @@
 //!
 //! Durations are whole milliseconds. A random id is text, because it has more digits than many readers of JSON keep.
 
+mod body;
+mod properties;
+
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bytes::Bytes;
 use serde::{Serialize, Serializer};
 use utoipa::ToSchema;
 
+pub use self::body::Body;
+pub use self::properties::Properties;
 use crate::error::Error;
+use crate::{PolicyKind, SettingSource};
 
 /// A node that did not answer.
 #[derive(Debug, Serialize, ToSchema)]
@@ -46,6 +54,30 @@ pub(crate) fn state<S: Serializer>(state: &crate::MessageState, to: S) -> Result
 )]
 pub(crate) fn role<S: Serializer>(role: &crate::Role, to: S) -> Result<S::Ok, S::Error> {
     role.as_str().serialize(to)
+}
+
+#[allow(
+    clippy::trivially_copy_pass_by_ref,
+    reason = "serde passes a reference to the field"
+)]
+pub(crate) fn is_operator<S: Serializer>(kind: &PolicyKind, to: S) -> Result<S::Ok, S::Error> {
+    to.serialize_bool(*kind == PolicyKind::Operator)
+}
+
+pub(crate) fn sources<S: Serializer>(
+    sources: &BTreeMap<String, SettingSource>,
+    to: S,
+) -> Result<S::Ok, S::Error> {
+    to.collect_map(sources.iter().map(|(name, source)| (name, source.as_str())))
+}
+
+pub(crate) fn body<S: Serializer>(body: &Bytes, to: S) -> Result<S::Ok, S::Error> {
+    Body::from(body.clone()).serialize(to)
+}
+
+#[allow(clippy::ref_option, reason = "serde passes a reference to the field")]
+pub(crate) fn properties<S: Serializer>(text: &Option<String>, to: S) -> Result<S::Ok, S::Error> {
+    text.as_deref().and_then(Properties::parse).serialize(to)
 }
 
 /// For a field that only requests have. With `skip_serializing`, the schema would lack it.

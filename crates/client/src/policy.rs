@@ -12,10 +12,12 @@ use crate::queue::Declared;
 /// A policy in the client's vhost. `docs/policies.md` has the keys and the rules of precedence.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct Policy {
     /// The name, unique among the vhost's policies of this kind.
     pub name: String,
     /// Whether it is an operator policy.
+    #[cfg_attr(feature = "json", serde(rename = "operator", serialize_with = "crate::json::is_operator"), schema(value_type = bool))]
     pub kind: PolicyKind,
     /// An unanchored regular expression over the names of queues and exchanges.
     pub pattern: String,
@@ -23,7 +25,8 @@ pub struct Policy {
     pub apply_to: String,
     /// Of the matching policies of one kind, only that with the highest priority applies.
     pub priority: i64,
-    /// A JSON object. Its keys are RabbitMQ's, or the [names](crate::Setting::name) of settings.
+    /// A JSON object. Its keys are RabbitMQ's, or the names of settings.
+    #[cfg_attr(feature = "json", serde(serialize_with = "crate::json::embedded"), schema(value_type = Object))]
     pub definition: String,
 }
 
@@ -49,12 +52,14 @@ pub struct Cleared {
 /// The policies that apply to a queue or an exchange, and the sources of its effective settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct AppliedPolicies {
     /// The name of the policy.
     pub policy: Option<String>,
     /// The name of the operator policy.
     pub operator_policy: Option<String>,
-    /// The sources, keyed by the setting's [name](crate::Setting::name). Other settings have their default.
+    /// The sources, keyed by the setting's name. Other settings have their default.
+    #[cfg_attr(feature = "json", serde(rename = "setting_sources", serialize_with = "crate::json::sources"), schema(value_type = BTreeMap<String, String>))]
     pub sources: BTreeMap<String, SettingSource>,
 }
 

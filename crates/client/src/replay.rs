@@ -34,6 +34,7 @@ pub struct Replay {
 /// What a replay has done so far.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct Replayed {
     /// The messages that it has published, or that a dry run would have.
     pub replayed: u64,
@@ -43,12 +44,14 @@ pub struct Replayed {
     pub has_missed: bool,
     /// About how many kept messages are still to be examined, matching or not. `None` until the broker has answered.
     pub remaining: Option<u64>,
-    /// Where to [`resume`](Replay::resume). `None` when the replay is complete, or has not begun.
+    /// Where to `resume`. `None` when the replay is complete, or has not begun.
     pub cursor: Option<String>,
     /// Set while the replay waits, because its target is full or a node is short of disk space or memory.
+    #[cfg_attr(feature = "json", serde(skip))]
     pub waits_for: Option<Refusal>,
-    /// The error that has stopped it early, if any. After an [unknown](Error::Unknown) outcome, one more batch may have been
+    /// The error that has stopped it early, if any. After an unknown outcome, one more batch may have been
     /// published, and a resume then publishes that batch again.
+    #[cfg_attr(feature = "json", serde(skip))]
     pub stopped: Option<Error>,
 }
 

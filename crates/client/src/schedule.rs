@@ -59,8 +59,7 @@ pub struct ScheduleInfo {
     pub mandatory: bool,
     /// Whether an occurrence is skipped while the previous message is ready, delayed or leased.
     pub skip_if_pending: bool,
-    /// Returned only by [`Client::get_schedule`], and only if the caller may see it.
-    #[cfg_attr(feature = "json", serde(skip))]
+    /// Present only when this one schedule is read by a caller who may see its message.
     pub message: Option<ScheduleMessage>,
     /// The user whose permissions apply to each occurrence. `None` if it was added without a login.
     pub owner: Option<String>,
@@ -81,15 +80,18 @@ pub struct ScheduleInfo {
     pub last_refused: Option<Occurrence>,
 }
 
-/// The message of a schedule. The methods of [`Message`] describe its fields.
+/// The message of a schedule. Its fields are those of a publish.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct ScheduleMessage {
     /// The body.
+    #[cfg_attr(feature = "json", serde(flatten, serialize_with = "crate::json::body"), schema(value_type = crate::json::Body))]
     pub body: Bytes,
     /// The headers, without the two that each occurrence adds.
     pub headers: BTreeMap<String, String>,
     /// The AMQP properties, as a JSON object.
+    #[cfg_attr(feature = "json", serde(rename = "properties", serialize_with = "crate::json::properties"), schema(value_type = Option<crate::json::Properties>))]
     pub properties_json: Option<String>,
     /// The routing key.
     pub routing_key: Option<String>,
@@ -100,8 +102,10 @@ pub struct ScheduleMessage {
     /// The dedup id.
     pub dedup_id: Option<String>,
     /// The delay of each message.
+    #[cfg_attr(feature = "json", serde(rename = "delay_ms", serialize_with = "crate::json::optional_millis"), schema(value_type = Option<u64>))]
     pub delay: Option<Duration>,
     /// The TTL of each message.
+    #[cfg_attr(feature = "json", serde(rename = "ttl_ms", serialize_with = "crate::json::optional_millis"), schema(value_type = Option<u64>))]
     pub ttl: Option<Duration>,
 }
 

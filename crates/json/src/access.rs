@@ -1,20 +1,9 @@
 //! Users, permissions, API tokens and quotas.
 
-pub use quorate_client::TokenInfo as Token;
-use quorate_client::{self as client, QuotaOwner, UserInfo};
+use quorate_client::{self as client, QuotaOwner};
+pub use quorate_client::{TokenInfo as Token, UserInfo as User};
 use serde::Serialize;
 use utoipa::ToSchema;
-
-/// A user, without its permissions.
-#[derive(Serialize, ToSchema)]
-pub struct User {
-    /// A user without one logs in with API tokens or a certificate.
-    pub has_password: bool,
-    /// The name for logins.
-    pub name: String,
-    /// `user`, `monitor` or `admin`.
-    pub role: &'static str,
-}
 
 /// What a user may do in a vhost.
 #[derive(Serialize, ToSchema)]
@@ -73,15 +62,6 @@ pub struct QuotaSubject {
     pub vhost: Option<String>,
 }
 
-/// Converts a user.
-pub fn user(user: &UserInfo) -> User {
-    User {
-        has_password: user.has_password,
-        name: user.name.clone(),
-        role: user.role.as_str(),
-    }
-}
-
 /// Converts a user's permissions in a vhost.
 pub fn permissions(user: &str, vhost: &str, granted: &client::Permissions) -> Permissions {
     Permissions {
@@ -94,7 +74,7 @@ pub fn permissions(user: &str, vhost: &str, granted: &client::Permissions) -> Pe
 }
 
 /// One for each topic exchange that restricts the user's routing keys.
-pub fn topic_permissions(user: &UserInfo) -> impl Iterator<Item = TopicPermissions> {
+pub fn topic_permissions(user: &User) -> impl Iterator<Item = TopicPermissions> {
     user.topic_permissions
         .iter()
         .map(|((vhost, exchange), granted)| TopicPermissions {

@@ -1,15 +1,13 @@
 //! Messages in a queue, their dead-letter groups, and operations on them. Times are in milliseconds since 1970.
 
-mod properties;
-
 use std::collections::BTreeMap;
 
+pub use quorate_client::json::Properties;
 pub use quorate_client::{DeadInfo as Dead, DeadLetterGroup, LeaseInfo as MessageLease, Trace, TraceEvent};
 use quorate_client::{MessageDetails, MessageInfo, OperateResult, UndoReport};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-pub use self::properties::Properties;
 use crate::messages::Body;
 use crate::{Outcome, Position};
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+pub use quorate_client::DefinitionCounts as ImportCounts;
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -17,30 +18,12 @@ pub struct ImportReport {
     pub counts: BTreeMap<String, ImportCounts>,
 }
 
-/// What became of the definitions of one kind.
-#[derive(Serialize, ToSchema)]
-pub struct ImportCounts {
-    /// They did not exist.
-    pub created: u64,
-    /// They were not imported.
-    pub skipped: u64,
-    /// They existed with the same values.
-    pub unchanged: u64,
-    /// They existed with other values.
-    pub updated: u64,
-}
-
 /// Converts the result of an import.
 pub fn import_report(report: &quorate_client::ImportReport, dry_run: bool) -> ImportReport {
-    let counts = report.counts.iter().map(|it| {
-        let counts = ImportCounts {
-            created: it.created,
-            skipped: it.skipped,
-            unchanged: it.unchanged,
-            updated: it.updated,
-        };
-        (it.kind.clone(), counts)
-    });
+    let counts = report
+        .counts
+        .iter()
+        .map(|counts| (counts.kind.clone(), counts.clone()));
     ImportReport {
         dry_run,
         notes: report.notes.clone(),

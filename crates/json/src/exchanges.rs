@@ -91,7 +91,7 @@ pub fn exchange_details(details: &client::ExchangeDetails) -> ExchangeDetails {
     exchange.settings.placement.clone_from(&details.placement);
     ExchangeDetails {
         exchange,
-        policies: (&details.policies).into(),
+        policies: details.policies.clone(),
     }
 }
 

@@ -113,7 +113,7 @@ fn with_policies(
 ) -> QueueWithPolicies {
     QueueWithPolicies {
         queue: queue_with_settings(queue, settings),
-        policies: applied.into(),
+        policies: applied.clone(),
         partial,
     }
 }

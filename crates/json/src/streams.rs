@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use quorate_client as client;
-pub use quorate_client::{StreamInfo, StreamReaderInfo};
+pub use quorate_client::{Replayed, StreamInfo, StreamReaderInfo};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -62,21 +62,6 @@ pub struct Trimmed {
     pub trimmed: u64,
 }
 
-/// What a replay has done so far.
-#[derive(Serialize, ToSchema)]
-pub struct Replayed {
-    /// The messages that it has published, or that a dry run would have.
-    pub replayed: u64,
-    /// Of their bodies.
-    pub bytes: u64,
-    /// Whether retention has removed messages before the replay reached them.
-    pub has_missed: bool,
-    /// About how many kept messages are still to be examined, matching or not. Null if that is unknown.
-    pub remaining: Option<u64>,
-    /// Continues the replay, with the same filter. Null when it is complete.
-    pub cursor: Option<String>,
-}
-
 impl From<client::StreamMessage> for StreamMessage {
     fn from(message: client::StreamMessage) -> Self {
         Self {
@@ -111,18 +96,6 @@ impl From<client::Removed> for Trimmed {
         Self {
             position: removed.commit,
             trimmed: removed.count,
-        }
-    }
-}
-
-impl From<&client::Replayed> for Replayed {
-    fn from(done: &client::Replayed) -> Self {
-        Self {
-            replayed: done.replayed,
-            bytes: done.bytes,
-            has_missed: done.has_missed,
-            remaining: done.remaining,
-            cursor: done.cursor.clone(),
         }
     }
 }

@@ -119,7 +119,7 @@ pub(super) fn routes() -> Routes {
 #[utoipa::path(get, path = "/api/v1/users")]
 async fn list_users(ClusterCaller(client): ClusterCaller) -> Answer<UserList> {
     let access = client.describe_access().await?;
-    let users = access.users.iter().map(json::user).collect();
+    let users = access.users;
     Ok(Json(UserList { users }))
 }
 

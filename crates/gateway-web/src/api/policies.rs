@@ -88,7 +88,7 @@ pub(super) fn routes() -> Routes {
 /// List the policies and operator policies of the vhost.
 #[utoipa::path(get, path = "/api/v1/policies")]
 async fn list_policies(Caller(client): Caller) -> Answer<PolicyList> {
-    let policies = client.list_policies().await?.iter().map(json::policy).collect();
+    let policies = client.list_policies().await?;
     Ok(Json(PolicyList { policies }))
 }
 

@@ -49,7 +49,7 @@ struct ReplayInput {
 #[derive(Serialize, ToSchema)]
 struct ReplayStep {
     #[serde(flatten)]
-    done: quorate_json::Replayed,
+    done: Replayed,
     /// The target is full, or a node is short of space. A further step tries again.
     waits_for: Option<Problem>,
     /// The problem that stopped this step early.
@@ -121,7 +121,7 @@ async fn replay(
         .await;
     }
     Ok(Json(ReplayStep {
-        done: (&done).into(),
+        done: done.clone(),
         waits_for: done.waits_for.map(|refusal| Error::from(refusal).into()),
         stopped: done.stopped.map(Problem::from),
     }))
