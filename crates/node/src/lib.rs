@@ -3,54 +3,23 @@
 //! A gateway turns a protocol into calls on [`Broker`]. The broker turns calls into commands, batches
 //! commands into log entries, and turns the state machine's output into results and deliveries.
 //!
-//! A module uses only the modules below it in this table, and the methods of a type are all in the module that defines it.
-//! The architecture test checks both rules.
+//! Each top-level module is a layer, which uses only the layers below it in this table. The methods of a type are all in the
+//! module that defines it. The architecture test checks both rules.
 //!
-//! | layer | module | purpose |
-//! | --- | --- | --- |
-//! | wiring | `node` | starts, drains and stops a node |
-//! | wiring | `peer_service` | serves the calls of other nodes |
-//! | monitoring | [`metrics`] | metric names, help texts and values |
-//! | monitoring | [`monitoring`] | queues and nodes that need attention, history, cluster events |
-//! | clients | [`pubsub`] | a pub/sub client, and its bridge to queues |
-//! | clients | [`connection`] | a client connection, for the protocols that every node serves |
-//! | broker | [`broker`] | one caller's handle, with one method per client operation |
-//! | services | [`session`] | the consumers and leases of a client, and the delivery loop |
-//! | services | `registry` | this node's connections, which it blocks and closes |
-//! | services | `readers` | this node's readers of streams, for listings |
-//! | services | `channels` | this node's pub/sub subscriptions |
-//! | services | [`admin`] | the first step of every administrative request |
-//! | services | [`relay`] | connections to the native API of any node, for administration over HTTP |
-//! | services | `trace` | traces messages in this node's journals |
-//! | services | `events` | the cluster events that this node has seen |
-//! | controllers | `replicas` | opens, supervises and deletes this node's replicas |
-//! | controllers | `recovery` | recovers a running cluster from lost nodes |
-//! | controllers | `sites` | zones, standbys and the switch to them |
-//! | controllers | `step_check` | whether a stop, a removal, a switch, a move or a rebalance is safe |
-//! | controllers | `placed` | decides which nodes hold each shard |
-//! | controllers | `moves` | moves queues to another placement |
-//! | controllers | `summaries` | adds up the counts of a queue's partitions |
-//! | controllers | [`schedule`] | computes the times of schedules, and proposes their occurrences |
-//! | controllers | `dead_letters` | reads the contents that the route of a dead letter needs |
-//! | controllers | `streams` | packs streams into blocks, and trims histories when disk space runs short |
-//! | controllers | [`issuers`] | fetches the keys of identity providers |
-//! | controllers | `watermarks` | raises an alarm when disk or memory run short |
-//! | requests | `requests` | one caller's commands and queries, for any Raft group |
-//! | groups | `groups` | this node's replicas, links and pipelines, and the health of all groups |
-//! | access | [`access`] | logins and rights |
-//! | shard | `shard` | the runtime of one Raft group |
-//! | sockets | `net` | sockets, TLS and memory |
-//! | types | `publication` | messages as gateways publish them |
-//! | types | [`config`] | settings and limits |
-//! | types | [`audit`] | a record of applied entries for checkers; off by default |
-//! | types | [`content`] | the stored format of a message's properties and body |
-//! | types | `position` | the log position of a request |
-//! | types | [`error`] | errors, their reason codes, and whether a request may be retried or may have been applied |
-//! | types | `caller` | whom a command is for |
-//! | types | `grant` | what the token of an identity provider allows |
-//! | types | `task` | a task that ends with its owner |
-//! | types | [`wait`] | waits with a time limit, whose end needs no handling |
-//! | types | `words` | counts and durations in messages for people |
+//! | layer | purpose |
+//! | --- | --- |
+//! | `node` | starts, drains and stops a node, and serves the calls of other nodes |
+//! | [`monitoring`] | metrics, findings, history and cluster events |
+//! | `clients` | a [`connection`] or a [`pubsub`] client, for the protocols that every node serves |
+//! | [`broker`] | one caller's handle, with one method per client operation |
+//! | `services` | [`session`]s, this node's lists of its clients, and the first step of a request |
+//! | `controllers` | background duties, such as moves, schedules and watermarks |
+//! | `requests` | one caller's commands and queries, for any Raft group |
+//! | `groups` | this node's replicas, links and pipelines, the admission of requests, and the health of all groups |
+//! | [`access`] | logins and rights |
+//! | `shard` | the runtime of one Raft group |
+//! | `net` | sockets, TLS and memory |
+//! | `common` | settings, errors, contents and other types of all layers |
 //!
 //! Guarantees:
 //!
@@ -68,54 +37,25 @@
 #![deny(clippy::let_underscore_must_use, clippy::unused_result_ok)]
 
 pub mod access;
-pub mod admin;
-pub mod audit;
 pub mod broker;
-pub mod config;
-pub mod connection;
-pub mod content;
-pub mod error;
-pub mod issuers;
-pub mod metrics;
-pub mod monitoring;
-pub mod pubsub;
-pub mod relay;
-pub mod schedule;
-pub mod session;
-
-mod caller;
-mod channels;
-mod grant;
+mod clients;
+mod common;
+mod controllers;
 mod groups;
-mod moves;
-mod publication;
-mod readers;
-mod registry;
-mod replicas;
-mod requests;
-mod step_check;
-mod streams;
-mod summaries;
-mod task;
-mod trace;
-
-mod dead_letters;
-mod events;
+pub mod monitoring;
 mod net;
 mod node;
-mod peer_service;
-
-mod placed;
-mod position;
-mod recovery;
+mod requests;
+mod services;
 mod shard;
-mod sites;
-pub mod wait;
-mod watermarks;
-mod words;
 
 pub use broker::Broker;
+pub use clients::{connection, pubsub};
+pub use common::{audit, config, content, error, wait};
+pub use controllers::{issuers, schedule};
+pub use monitoring::metrics;
 pub use net::{listener, memory, socket, tls};
+pub use services::{admin, relay, session};
 pub use shard::journal;
 pub use shard::stats::{activity, rates};
 
@@ -128,7 +68,7 @@ pub use quorate_raft::{
     Survivors, panic_is_caught, restore,
 };
 
-pub use watermarks::memory_limit;
+pub use controllers::watermarks::memory_limit;
 
 /// A node's replaceable transport and clock: see [`Config::transport`] and [`Config::clock`].
 pub mod environment {

@@ -36,7 +36,7 @@ parsers! {
     resp "../../../crates/gateway-redis/src/resp.rs",
     zmtp "../../../crates/gateway-zmq/src/frame.rs",
     line "../../../crates/gateway-line/src/request.rs",
-    glob "../../../crates/node/src/channels/pattern.rs",
+    glob "../../../crates/node/src/services/channels/pattern.rs",
 }
 // `glob` takes it from its parent.
 use quorate_node::pubsub::CHANNEL_BYTES_MAX;

@@ -9,7 +9,7 @@ use quorate_raft::{AUDIT_TARGET, MembershipError};
 
 use super::login::Login;
 use super::{LOGIN_BYTES_MAX, without_tokens};
-use crate::error::BrokerError;
+use crate::common::error::BrokerError;
 use crate::net::socket::Origin;
 
 /// Most bytes of the change, and of the outcome, in one line. Both may quote a request.

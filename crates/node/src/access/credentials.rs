@@ -16,9 +16,9 @@ use super::login::Login;
 use super::provider_token::ProviderToken;
 use super::throttle::Source;
 use super::{Access, audit_refused_login};
-use crate::caller::{Caller, Principal};
-use crate::error::BrokerError;
-use crate::grant::{Basis, Grant};
+use crate::common::caller::{Caller, Principal};
+use crate::common::error::BrokerError;
+use crate::common::grant::{Basis, Grant};
 
 const WRONG_PASSWORD: &str = "the user name or the password is wrong";
 

@@ -14,8 +14,8 @@ use super::login::Login;
 use super::provider_token::ProviderToken;
 use super::rights::Checked;
 use super::{Credentials, audit_refused_login};
-use crate::error::BrokerError;
-use crate::wait;
+use crate::common::error::BrokerError;
+use crate::common::wait;
 
 /// For this long after its token has expired, a client may settle the messages that it holds.
 pub(crate) const SETTLE_WITHIN: Millis = Millis(5 * 60 * 1_000);

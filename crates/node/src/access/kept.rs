@@ -7,7 +7,7 @@ use quorate_core::ids::QueueName;
 use quorate_core::policy::{Policy, PolicyId};
 
 use super::rights::{Action, Checked, Rights};
-use crate::error::BrokerError;
+use crate::common::error::BrokerError;
 
 impl Rights<'_> {
     /// Every reader of a stream has the permission to read, so that is not enough.

@@ -68,7 +68,7 @@ pub(crate) use self::rights::{Action, Rights};
 pub use self::rights::{DEFAULT_EXCHANGE, REPLY_TO};
 pub(crate) use self::schedules::authorized_publishes;
 pub use self::topics::check_topic_permissions;
-use crate::error::BrokerError;
+use crate::common::error::BrokerError;
 use crate::shard::Shard;
 
 /// Maximum bytes of a request before a login.

@@ -9,7 +9,7 @@ use quorate_core::ids::UserName;
 
 use super::Access;
 use super::credentials::new_api_token;
-use crate::error::BrokerError;
+use crate::common::error::BrokerError;
 
 /// The part of access control that is not replicated.
 #[derive(Default)]

@@ -17,7 +17,7 @@ use quorate_core::limits::USERS_MAX;
 use ring::hmac;
 
 use super::foreign_hash;
-use crate::error::BrokerError;
+use crate::common::error::BrokerError;
 
 /// A keyed digest of a password and the hash that it is checked against.
 pub(super) type Guess = [u8; 32];

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use parking_lot::Mutex;
 use quorate_core::pattern::Pattern;
 
-use crate::error::BrokerError;
+use crate::common::error::BrokerError;
 
 /// Most compiled patterns that are kept.
 const PATTERNS_MAX: usize = 1_024;

@@ -13,8 +13,8 @@ use super::Access;
 use super::jwt::{Issuers, Jwt};
 use super::login::Login;
 use super::rights::Checked;
-use crate::caller::Principal;
-use crate::error::BrokerError;
+use crate::common::caller::Principal;
+use crate::common::error::BrokerError;
 
 /// The token of a login. The logins that derive from that one share it.
 pub(super) type SharedToken = Arc<Mutex<ProviderToken>>;

@@ -12,7 +12,7 @@ use quorate_core::outcome::Rejection;
 use super::replies::is_for_replies;
 use super::rights::{Action, Checked, DEFAULT_EXCHANGE, Rights};
 use super::schedules::authorized_publishes;
-use crate::error::BrokerError;
+use crate::common::error::BrokerError;
 
 impl Rights<'_> {
     /// Refuses a queue that is exclusive to another connection. Locks the state.

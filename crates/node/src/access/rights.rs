@@ -16,9 +16,9 @@ use super::Access;
 use super::login::Login;
 use super::replies::{is_for_replies, is_secret, may_reply};
 use super::schedules::authorized_publishes;
-use crate::caller::Caller;
-use crate::error::BrokerError;
-use crate::grant::{Permission, Scopes};
+use crate::common::caller::Caller;
+use crate::common::error::BrokerError;
+use crate::common::grant::{Permission, Scopes};
 
 /// Write permission on it allows writing to every queue of its vhost.
 pub use quorate_core::command::DEFAULT_EXCHANGE;

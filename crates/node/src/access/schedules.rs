@@ -14,8 +14,8 @@ use super::login::Login;
 use super::replies::is_secret;
 use super::rights::{Action, Checked, Rights};
 use super::topics::has_topics;
-use crate::caller::{Caller, Principal};
-use crate::error::BrokerError;
+use crate::common::caller::{Caller, Principal};
+use crate::common::error::BrokerError;
 
 impl Login {
     /// The caller as the owner of a schedule. A schedule outlives the password or token that it was added with.

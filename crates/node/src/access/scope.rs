@@ -11,7 +11,7 @@ use quorate_core::ids::{ClientId, RequestId, SessionId, Token};
 use ring::hmac;
 
 use super::login::Login;
-use crate::error::BrokerError;
+use crate::common::error::BrokerError;
 
 /// Domain separation for the MACs.
 #[derive(Clone, Copy)]

@@ -8,8 +8,8 @@ use quorate_core::ids::{ExchangeName, UserName};
 use super::patterns;
 use super::rights::{Action, Checked, DEFAULT_EXCHANGE, Rights};
 use super::schedules::authorized_publishes;
-use crate::error::BrokerError;
-use crate::grant::{Glob, Permission};
+use crate::common::error::BrokerError;
+use crate::common::grant::{Glob, Permission};
 
 /// Refuses topic permissions that could not be enforced.
 pub fn check_topic_permissions(

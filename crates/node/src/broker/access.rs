@@ -14,8 +14,8 @@ use quorate_core::{MachineVersion, Partial};
 
 use super::Broker;
 use crate::access::{Identity, check_permissions, check_topic_permissions, check_user_name, new_api_token};
-use crate::error::BrokerError;
-use crate::position::Answered;
+use crate::common::error::BrokerError;
+use crate::common::position::Answered;
 
 /// Most bytes of a password.
 const PASSWORD_BYTES_MAX: usize = 1024;

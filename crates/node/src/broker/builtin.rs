@@ -16,8 +16,8 @@ use quorate_core::policy::Policies;
 
 use super::Broker;
 use crate::access::{Action, authorized_publishes};
-use crate::error::BrokerError;
-use crate::position::Answered;
+use crate::common::error::BrokerError;
+use crate::common::position::Answered;
 
 const STANDARD: [(&str, ExchangeKind); 7] = [
     (DEFAULT_EXCHANGE, ExchangeKind::Direct),

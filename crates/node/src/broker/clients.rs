@@ -11,16 +11,16 @@ use quorate_core::limits::REASON_BYTES_MAX;
 use tokio::io::DuplexStream;
 
 use super::Broker;
-use crate::config::check_count;
-use crate::error::BrokerError;
+use crate::common::config::check_count;
+use crate::common::error::BrokerError;
+use crate::common::position::Answered;
 use crate::groups::Order;
 use crate::net::listener::{Listener, Task};
 use crate::net::socket::{CLOSED_BY_OPERATOR, Socket, SocketInfo, Sockets};
-use crate::position::Answered;
-use crate::registry::{ChannelStatus, ConnectionInfo, Registration};
-use crate::relay::{RelayedClient, is_relayed};
 use crate::requests::Requester;
-use crate::session::Session;
+use crate::services::registry::{ChannelStatus, ConnectionInfo, Registration};
+use crate::services::relay::{RelayedClient, is_relayed};
+use crate::services::session::Session;
 
 impl Broker {
     /// This node's address for [`open_relay`](Self::open_relay).

@@ -11,11 +11,11 @@ use quorate_raft::{Backup, MembershipError, SnapshotError, Status};
 
 use super::Broker;
 use crate::access::MembershipChange;
-use crate::config::Limits;
-use crate::error::BrokerError;
-use crate::events::ClusterEvent;
+use crate::common::config::Limits;
+use crate::common::error::BrokerError;
+use crate::controllers::step_check::{CriticalGroup, Step};
 use crate::groups::{Groups, wire};
-use crate::step_check::{CriticalGroup, Step};
+use crate::services::events::ClusterEvent;
 
 /// The check waits for nodes that do not answer, and for replicas to catch up.
 const LEADER_CHECKS_WITHIN: Duration = Duration::from_secs(8);

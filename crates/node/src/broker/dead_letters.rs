@@ -8,8 +8,8 @@ use quorate_core::effect::DeadReason;
 use quorate_core::ids::{QueueName, ShardId, Timestamp};
 
 use super::Broker;
-use crate::config::MESSAGES_PER_REQUEST_MAX;
-use crate::error::BrokerError;
+use crate::common::config::MESSAGES_PER_REQUEST_MAX;
+use crate::common::error::BrokerError;
 use crate::requests::Browse;
 
 /// Maximum examples of a group.

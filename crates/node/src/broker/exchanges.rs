@@ -11,8 +11,8 @@ use quorate_core::outcome::{Rejection, Reply};
 use super::Broker;
 use super::builtin::undeclared;
 use crate::access::{Action, Rights};
-use crate::error::{BrokerError, unexpected};
-use crate::position::Answered;
+use crate::common::error::{BrokerError, unexpected};
+use crate::common::position::Answered;
 
 impl Broker {
     /// Whether any exchange routes by a header whose name has this prefix.

@@ -6,8 +6,8 @@ use quorate_core::ids::Timestamp;
 use quorate_core::limits::SESSION_LEASE;
 
 use super::queues::Explanation;
+use crate::common::words::{count, span};
 use crate::shard::stats::usage::only_forwards;
-use crate::words::{count, span};
 
 /// One reason why a queue does not deliver, in the form that every protocol shows.
 #[derive(Clone, Debug, PartialEq, Eq)]

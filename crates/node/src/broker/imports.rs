@@ -15,10 +15,10 @@ use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::placement::{Excess, PartitionUse};
 
 use super::Broker;
-use crate::error::BrokerError;
+use crate::common::error::BrokerError;
+use crate::common::position::Answered;
+use crate::common::publication::{Encoder, Publish};
 use crate::groups::Groups;
-use crate::position::Answered;
-use crate::publication::{Encoder, Publish};
 use crate::requests::Requester;
 
 /// A lock for each queue that an import or a replay publishes to.

@@ -10,12 +10,12 @@ use quorate_core::issuer::{Claim, Issuer, IssuerChange, IssuerSettings};
 
 use super::Broker;
 use crate::access::jwt::{Accepted, Jwt};
-use crate::caller::Caller;
-use crate::error::BrokerError;
-use crate::grant::Basis;
-use crate::issuers::{check_issuer_settings, record_fetch, try_replacement};
-use crate::position::Answered;
-use crate::wait;
+use crate::common::caller::Caller;
+use crate::common::error::BrokerError;
+use crate::common::grant::Basis;
+use crate::common::position::Answered;
+use crate::common::wait;
+use crate::controllers::issuers::{check_issuer_settings, record_fetch, try_replacement};
 
 /// How long a change waits for a fetch of the keys. That has two requests, and may have to wait for an earlier fetch.
 const FETCH_WITHIN: Duration = Duration::from_secs(25);

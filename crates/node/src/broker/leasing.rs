@@ -12,14 +12,14 @@ use quorate_core::outcome::{Rejection, Reply, Settled};
 use tokio::time::Instant;
 
 use super::Broker;
-use crate::caller::Route;
-use crate::config::check_count;
-use crate::content::Content;
-use crate::error::{BrokerError, unexpected};
+use crate::common::caller::Route;
+use crate::common::config::check_count;
+use crate::common::content::Content;
+use crate::common::error::{BrokerError, unexpected};
+use crate::common::position::{Answered, Position};
 use crate::groups::Order;
 use crate::net::growth::Kind;
 use crate::net::memory::Use;
-use crate::position::{Answered, Position};
 use crate::requests::{LeaseOptions, Leases, warn_unreadable};
 use crate::shard::dispatch::LeaseWait;
 

@@ -9,11 +9,11 @@ use quorate_core::ids::{QueueName, Token, UserName, VhostName};
 
 use super::Broker;
 use crate::access::{Credentials, Login};
-use crate::admin::{Admitted, Rpc};
-use crate::caller::{Caller, Principal, Route};
-use crate::error::BrokerError;
+use crate::common::caller::{Caller, Principal, Route};
+use crate::common::error::BrokerError;
 use crate::net::memory::Account;
 use crate::net::socket::Socket;
+use crate::services::admin::{Admitted, Rpc};
 
 impl Broker {
     /// A handle that acts for a caller. A right login needs no leader, so an operator can log in to a cluster that has

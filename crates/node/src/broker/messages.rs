@@ -9,13 +9,13 @@ use quorate_core::ids::{MessageId, QueueName, RequestId, ShardId, VhostName};
 use quorate_core::outcome::{Rejection, Reply};
 
 use super::Broker;
-use crate::config::check_count;
-use crate::error::{BrokerError, unexpected};
+use crate::common::config::check_count;
+use crate::common::error::{BrokerError, unexpected};
+use crate::common::position::Answered;
 use crate::groups::{Groups, Partition};
-use crate::position::Answered;
 use crate::requests::{Browse, BrowsedMessage, Page, Redrive, Redriven, Requester, Undone};
+use crate::services::trace::trace_all;
 use crate::shard::journal::{Trace, TraceOf};
-use crate::trace::trace_all;
 
 impl Broker {
     /// Returns the read index and a page of a queue's messages.

@@ -93,23 +93,25 @@ pub use self::streams::StreamInfo;
 pub use self::transact::Transacted;
 pub use crate::access::MembershipChange;
 use crate::access::Rights;
-use crate::error::BrokerError;
+use crate::common::error::BrokerError;
+pub use crate::common::position::{Answered, Position};
+pub use crate::common::publication::{Publication, Publish, Published};
+pub use crate::controllers::moves::{MoveMember, MoveStatus, MoveView, RunningMove};
+pub use crate::controllers::placed::{
+    PlacementView, PlacementsView, ReplicaRole, ReplicaView, ShardState, ShardView,
+};
+pub use crate::controllers::recovery::{GroupRecovery, RecoveryOptions, RecoveryView};
+pub use crate::controllers::sites::{SitesView, StandbyView, ZoneRisk};
+pub use crate::controllers::step_check::CriticalGroup;
 use crate::groups::Groups;
 pub use crate::groups::{Counter, Order, Publisher};
-pub use crate::moves::{MoveMember, MoveStatus, MoveView, RunningMove};
-pub use crate::placed::{PlacementView, PlacementsView, ReplicaRole, ReplicaView, ShardState, ShardView};
-pub use crate::position::{Answered, Position};
-pub use crate::publication::{Publication, Publish, Published};
-pub use crate::readers::{ReaderInfo, ReaderProgress};
-pub use crate::recovery::{GroupRecovery, RecoveryOptions, RecoveryView};
 use crate::requests::Requester;
 pub use crate::requests::{
     Browse, BrowsedMessage, ContentFilter, LeaseOptions, Leases, Page, Redrive, Redriven, StreamMessage,
     Undone,
 };
+pub use crate::services::readers::{ReaderInfo, ReaderProgress};
 use crate::shard::Shard;
-pub use crate::sites::{SitesView, StandbyView, ZoneRisk};
-pub use crate::step_check::CriticalGroup;
 
 /// A handle on a node's broker that acts for [one caller](crate::access). Cheap to clone.
 #[derive(Clone)]

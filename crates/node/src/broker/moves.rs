@@ -7,10 +7,10 @@ use quorate_core::outcome::Rejection;
 use quorate_core::placement::{EndedMove, MoveRequest, MoveStep, PlacementChange, Selection};
 
 use super::Broker;
-use crate::error::BrokerError;
-use crate::moves::{MoveMember, MoveStatus, MoveView, RunningMove, target_shards};
-use crate::step_check::Step;
-use crate::words::span;
+use crate::common::error::BrokerError;
+use crate::common::words::span;
+use crate::controllers::moves::{MoveMember, MoveStatus, MoveView, RunningMove, target_shards};
+use crate::controllers::step_check::Step;
 
 /// The pause that needs no consent. Clients with default timeouts outlast twice that.
 pub const PAUSE_MAX_DEFAULT: Millis = Millis(10_000);

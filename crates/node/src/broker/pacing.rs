@@ -9,7 +9,7 @@ use quorate_core::command::Command;
 use tokio::time::Instant;
 
 use super::Broker;
-use crate::error::BrokerError;
+use crate::common::error::BrokerError;
 
 /// The pause for each [step](quorate_core::Broker::definition_steps): about ten times what it takes.
 const PAUSE_PER_STEP: Duration = Duration::from_nanos(100);

@@ -8,11 +8,11 @@ use quorate_core::outcome::Reply;
 use quorate_core::placement::{PlacementChange, Placements, REPLICAS_DEFAULT, replica_count};
 
 use super::Broker;
-use crate::caller::Route;
-use crate::error::BrokerError;
-use crate::placed::{PlacementsView, WAIT_FOR_REPLICAS};
-use crate::position::Answered;
-use crate::step_check::Step;
+use crate::common::caller::Route;
+use crate::common::error::BrokerError;
+use crate::common::position::Answered;
+use crate::controllers::placed::{PlacementsView, WAIT_FOR_REPLICAS};
+use crate::controllers::step_check::Step;
 
 impl Broker {
     /// Creates a placement, and waits briefly until it is ready. Returns true if it was created. Without a number of

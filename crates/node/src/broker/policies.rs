@@ -10,8 +10,8 @@ use quorate_core::outcome::Reply;
 use quorate_core::policy::{Policy, PolicyId};
 
 use super::Broker;
-use crate::error::{BrokerError, unexpected};
-use crate::position::Answered;
+use crate::common::error::{BrokerError, unexpected};
+use crate::common::position::Answered;
 use crate::requests::InOutage;
 
 /// How long the response to a committed change waits until it applies to every queue. Shorter than a client's timeout.

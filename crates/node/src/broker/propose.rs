@@ -8,10 +8,10 @@ use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::{Partial, QueueView};
 
 use super::Broker;
-use crate::error::{BrokerError, unexpected};
-use crate::position::Answered;
+use crate::common::error::{BrokerError, unexpected};
+use crate::common::position::Answered;
+use crate::controllers::summaries::{Summaries, nonzero_if_partial};
 use crate::requests::{DeleteIfEmpty, Requester, stored};
-use crate::summaries::{Summaries, nonzero_if_partial};
 
 impl Broker {
     /// A handle whose commands, such as publish, lease and settle, are served whether or not this node leads.

@@ -9,10 +9,10 @@ use quorate_core::outcome::{Rejection, Reply};
 
 use super::{Broker, imports};
 use crate::access::Action;
-use crate::error::{BrokerError, unexpected};
+use crate::common::error::{BrokerError, unexpected};
+use crate::common::position::{Answered, Position};
+use crate::common::publication::{Encoder, Publication, Publish, Published};
 use crate::groups::{Groups, Pending, Publisher, Sender};
-use crate::position::{Answered, Position};
-use crate::publication::{Encoder, Publication, Publish, Published};
 use crate::shard::batcher::{Committed, Proposal, Sequence, Submitted};
 
 impl Broker {

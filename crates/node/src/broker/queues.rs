@@ -10,11 +10,11 @@ use quorate_core::{ConsumerView, LeaseHolders, Partial, QueueCounts, QueueView};
 
 use super::Broker;
 use crate::access::{Action, Rights};
-use crate::error::{BrokerError, unexpected};
-use crate::position::Answered;
+use crate::common::error::{BrokerError, unexpected};
+use crate::common::position::Answered;
+use crate::controllers::summaries::nonzero_if_partial;
 use crate::shard::stats::Rates;
 use crate::shard::stats::activity::Count;
-use crate::summaries::nonzero_if_partial;
 
 /// How long an explain call waits for a quorum before it reports that there is no leader. Short, so that the
 /// caller gets that report before its own timeout.
@@ -266,14 +266,14 @@ impl Broker {
         Some(page)
     }
 
-    /// See [`Connection::queue_counts`](crate::connection::Connection::queue_counts).
+    /// See [`Connection::queue_counts`](crate::clients::connection::Connection::queue_counts).
     pub(crate) async fn queue_counts(&self, name: &QueueName) -> Option<QueueCounts> {
         let (mut counts, partial) = self.services.summaries.counts(name).await?;
         counts.ready = nonzero_if_partial(counts.ready, partial);
         Some(counts)
     }
 
-    /// See [`Connection::known_queue_counts`](crate::connection::Connection::known_queue_counts).
+    /// See [`Connection::known_queue_counts`](crate::clients::connection::Connection::known_queue_counts).
     pub(crate) async fn known_queue_counts(&self, name: &QueueName) -> Result<QueueCounts, BrokerError> {
         match self.services.summaries.counts(name).await {
             None => Err(Rejection::QueueNotFound(name.clone()).into()),

@@ -15,14 +15,14 @@ use quorate_mutants::mutant;
 use tokio::time::Instant;
 
 use super::Broker;
-use crate::caller::Route;
-use crate::content::Content;
-use crate::error::{BrokerError, Class};
+use crate::common::caller::Route;
+use crate::common::content::Content;
+use crate::common::error::{BrokerError, Class};
 use crate::groups::Groups;
 use crate::net::growth::{Counted, Kind};
 use crate::net::memory::Charge;
-use crate::readers::{ListedReader, ReaderProgress};
 use crate::requests::{Requester, StreamMessage, StreamRead};
+use crate::services::readers::{ListedReader, ReaderProgress};
 
 /// The header that a [`StreamFilter`] selects by.
 pub const FILTER_HEADER: &str = "x-stream-filter-value";
@@ -198,7 +198,7 @@ impl StreamReader {
     /// # Errors
     ///
     /// `QueueNotFound` if the stream was deleted, and a refusal if the caller may not read it any more. The reader of a
-    /// [`Connection`](crate::connection::Connection) waits through an outage and for the renewal of its token. Any other fails as
+    /// [`Connection`](crate::clients::connection::Connection) waits through an outage and for the renewal of its token. Any other fails as
     /// unavailable then, so that its client can continue on another node.
     #[inline(never)]
     pub fn next_page(&mut self) -> BoxFuture<'_, Result<StreamPage, BrokerError>> {

@@ -15,12 +15,12 @@ use quorate_core::{Broker as State, MachineVersion};
 
 use super::Broker;
 use crate::access::Action;
-use crate::content::Content;
-use crate::error::BrokerError;
+use crate::common::content::Content;
+use crate::common::error::BrokerError;
+use crate::common::publication::{Publication, Publish};
+use crate::controllers::recovery::{ClusterRecovery, RecoveryOptions, RecoveryView};
+use crate::controllers::sites::site_command;
 use crate::groups::{Groups, is_unlimited};
-use crate::publication::{Publication, Publish};
-use crate::recovery::{ClusterRecovery, RecoveryOptions, RecoveryView};
-use crate::sites::site_command;
 
 /// A refusal names at most this many missing queues and exchanges.
 const MISSING_NAMED_MAX: usize = 20;

@@ -21,10 +21,10 @@ use super::Broker;
 use super::reader::seek;
 use super::stream_reads::SCAN_BYTES_MAX;
 use super::streams::check_keeps;
-use crate::config::check_count;
-use crate::error::BrokerError;
+use crate::common::config::check_count;
+use crate::common::error::BrokerError;
+use crate::common::publication::{Publication, Publish};
 use crate::groups::{Partition, wire};
-use crate::publication::{Publication, Publish};
 use crate::requests::{StreamMessage, StreamRead};
 
 /// The header of a replayed message that has the id of the original.

@@ -10,13 +10,13 @@ use quorate_core::schedule::{Definition, Occurrence, Schedule, ScheduleChange, T
 
 use super::Broker;
 use crate::access::Action;
-use crate::error::{BrokerError, unexpected};
-use crate::groups::Groups;
-use crate::position::Answered;
-use crate::publication::Publication;
-use crate::schedule::{
+use crate::common::error::{BrokerError, unexpected};
+use crate::common::position::Answered;
+use crate::common::publication::Publication;
+use crate::controllers::schedule::{
     Calendar, awaited_shard, calendar, is_schedule_placed, last_refusal, message, publish_placed_occurrence,
 };
+use crate::groups::Groups;
 
 /// The number of planned times in the view of a single schedule.
 const UPCOMING: usize = 3;

@@ -10,18 +10,18 @@ use quorate_core::ids::ZoneName;
 use super::gauges::HeadTimestamps;
 use super::imports::ImportLocks;
 use super::pacing::Pauses;
-use crate::admin::Turns;
-use crate::channels::{Peers, Subscriptions};
-use crate::events::EventLog;
+use crate::controllers::moves::Mover;
+use crate::controllers::placed::PlacementController;
+use crate::controllers::sites::SiteController;
+use crate::controllers::summaries::Summaries;
+use crate::controllers::watermarks::Levels;
 use crate::groups::Groups;
-use crate::moves::Mover;
-use crate::placed::PlacementController;
-use crate::readers::Readers;
-use crate::registry::Registry;
-use crate::relay::Relays;
-use crate::sites::SiteController;
-use crate::summaries::Summaries;
-use crate::watermarks::Levels;
+use crate::services::admin::Turns;
+use crate::services::channels::{Peers, Subscriptions};
+use crate::services::events::EventLog;
+use crate::services::readers::Readers;
+use crate::services::registry::Registry;
+use crate::services::relay::Relays;
 
 /// The controllers and the caches of a node.
 pub(crate) struct Services {

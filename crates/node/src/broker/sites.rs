@@ -7,9 +7,9 @@ use quorate_core::sites::SiteChange;
 
 use super::Broker;
 use crate::access::MembershipChange;
-use crate::error::BrokerError;
+use crate::common::error::BrokerError;
+use crate::controllers::sites::{SitesView, site_command};
 use crate::shard::upgrade;
-use crate::sites::{SitesView, site_command};
 
 impl Broker {
     /// Zones and standbys, as this node knows them.

@@ -13,7 +13,7 @@ use quorate_core::stream::Start;
 use super::Broker;
 use super::messages::{from_cursor, local_filter, next_cursor};
 use super::streams::check_keeps;
-use crate::error::BrokerError;
+use crate::common::error::BrokerError;
 use crate::groups::Partition;
 use crate::requests::{Browse, BrowsedMessage, Page, StreamMessage, StreamRead};
 

@@ -9,11 +9,11 @@ use quorate_core::stream::{Extent, Start};
 use super::Broker;
 use super::reader::seek;
 use crate::access::Action;
-use crate::error::{BrokerError, unexpected};
+use crate::common::error::{BrokerError, unexpected};
+use crate::common::position::Answered;
 use crate::groups::{Groups, wire};
-use crate::position::Answered;
-use crate::readers::ReaderInfo;
 use crate::requests::StreamRead;
+use crate::services::readers::ReaderInfo;
 
 /// What the stream or the history of a queue holds, in all partitions.
 #[derive(Clone, Debug, Default)]

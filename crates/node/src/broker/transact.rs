@@ -6,10 +6,10 @@ use quorate_core::outcome::{Reply, Settled};
 use quorate_mutants::mutant;
 
 use super::Broker;
-use crate::config::check_count;
-use crate::error::{BrokerError, unexpected};
-use crate::position::Answered;
-use crate::publication::{Encoder, Publish, Published};
+use crate::common::config::check_count;
+use crate::common::error::{BrokerError, unexpected};
+use crate::common::position::Answered;
+use crate::common::publication::{Encoder, Publish, Published};
 
 /// The result of a committed transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -5,7 +5,7 @@ use quorate_core::schedule::ScheduleChange;
 
 use super::member::Member;
 use crate::access::Rights;
-use crate::error::BrokerError;
+use crate::common::error::BrokerError;
 use crate::net::growth::Kind;
 use crate::shard::work;
 

@@ -13,7 +13,7 @@ use quorate_raft::Backup;
 
 use super::Groups;
 use super::member::Member;
-use crate::error::BrokerError;
+use crate::common::error::BrokerError;
 
 type Parts = BoxStream<'static, io::Result<Bytes>>;
 

@@ -7,8 +7,8 @@ use tokio::time::Instant;
 
 use super::admission::is_refused_by_alarm;
 use super::member::Member;
-use crate::caller::Caller;
-use crate::error::BrokerError;
+use crate::common::caller::Caller;
+use crate::common::error::BrokerError;
 use crate::shard::batcher::{Committed, Proposal};
 use crate::shard::forward::{Decided, Submission};
 use crate::shard::work;

@@ -12,8 +12,8 @@ use quorate_core::{Broker as State, MachineVersion};
 use super::Groups;
 use super::member::Member;
 use super::router::{Ownership, ownership};
-use crate::error::BrokerError;
-use crate::position::Answered;
+use crate::common::error::BrokerError;
+use crate::common::position::Answered;
 use crate::shard::forward::{Decided, Submission};
 use crate::shard::outages::LOOK_EVERY;
 
@@ -244,8 +244,8 @@ mod tests {
     use quorate_core::outcome::Settled;
 
     use super::*;
-    use crate::caller::Caller;
-    use crate::position::Position;
+    use crate::common::caller::Caller;
+    use crate::common::position::Position;
 
     fn publish() -> Publish {
         Publish::to_queue(QueueName::new("jobs").unwrap(), vec![NewMessage::default()])

@@ -16,11 +16,11 @@ use tokio::time::Instant;
 use super::Groups;
 use super::member::Member;
 use super::pipeline::Pipeline;
-use crate::error::BrokerError;
+use crate::common::error::BrokerError;
+use crate::common::task::Task;
+use crate::common::wait;
 use crate::shard::batcher::Committed;
 use crate::shard::forward::{self, Decided, IdleStreams, Submission};
-use crate::task::Task;
-use crate::wait;
 
 /// Longer than an election, while the leaders' leases have their least length.
 const ELECTION_TIME_MIN: Duration = Duration::from_secs(2);

@@ -10,8 +10,8 @@ use quorate_core::ids::{ShardId, Token};
 use quorate_raft::{Consensus, Role, Status};
 
 use super::Groups;
-use crate::content::Content;
-use crate::error::BrokerError;
+use crate::common::content::Content;
+use crate::common::error::BrokerError;
 use crate::shard::COMMIT_WITHIN;
 use crate::shard::Shard;
 

@@ -4,7 +4,7 @@
 //! needs no replica to use a shard: it finds the shard in its copy of the root's state, and sends the request to the shard's
 //! leader. A replica runs the same code as the root, through a [`Member`]. Permissions are always those in the root's state.
 //!
-//! This layer knows neither logins nor sessions. A command carries only its [caller](crate::caller).
+//! This layer knows neither logins nor sessions. A command carries only its [caller](crate::common::caller).
 //!
 //! | file | purpose |
 //! | --- | --- |
@@ -83,7 +83,7 @@ use self::superseded::SupersededCopies;
 pub use self::superseded::{SUPERSEDED_PREFIX, UNUSED_PREFIX};
 pub(crate) use self::thread::Thread;
 use crate::access::Access;
-use crate::config::Limits;
+use crate::common::config::Limits;
 use crate::net::growth::Growth;
 use crate::net::socket::Sockets;
 use crate::shard::Shard;

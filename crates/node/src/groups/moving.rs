@@ -12,7 +12,7 @@ use quorate_core::ids::{QueueName, ShardId};
 use quorate_core::placement::Move;
 
 use super::Groups;
-use crate::error::BrokerError;
+use crate::common::error::BrokerError;
 
 /// The pause before a request is sent again while this node may not know of the move that has refused it.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);

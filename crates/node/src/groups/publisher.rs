@@ -14,7 +14,7 @@ use tokio::sync::watch;
 
 use super::Groups;
 use super::pipeline::Routing;
-use crate::error::BrokerError;
+use crate::common::error::BrokerError;
 use crate::shard::batcher::Sequence;
 
 /// The state of one ordered source of publishes.

@@ -11,7 +11,7 @@ use quorate_core::quota::QuotaOwner;
 use super::Groups;
 use super::admission::is_refused_by_alarm;
 use super::member::Member;
-use crate::error::BrokerError;
+use crate::common::error::BrokerError;
 
 /// For this long after a move, reports may count its messages in both the source and the target.
 const COUNTED_TWICE_FOR: Millis = Millis(10_000);

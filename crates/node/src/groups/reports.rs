@@ -21,8 +21,8 @@ use super::dirs::{Dir, Dirs, Log};
 use super::member::Member;
 use super::room::Room;
 use super::{Groups, wire};
-use crate::error::BrokerError;
-use crate::wait;
+use crate::common::error::BrokerError;
+use crate::common::wait;
 
 const REPORT_EVERY: Duration = Duration::from_secs(1);
 

@@ -14,10 +14,10 @@ use super::Groups;
 use super::fence::NOT_HERE;
 use super::link::Link;
 use super::member::Member;
-use crate::error::BrokerError;
+use crate::common::error::BrokerError;
+use crate::common::wait;
 use crate::shard::forward::{Decided, Submission, may_try_again, propose};
 use crate::shard::mutant_replies;
-use crate::wait;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 

@@ -15,8 +15,8 @@ use quorate_core::schedule::ScheduleChange;
 
 use super::member::Member;
 use super::wire::Refusal;
-use crate::content::Content;
-use crate::error::{BrokerError, reused};
+use crate::common::content::Content;
+use crate::common::error::{BrokerError, reused};
 use crate::shard::batcher::Committed;
 use crate::shard::forward::Decided;
 

@@ -15,7 +15,7 @@ use quorate_core::placement::{Placement, ROOT};
 use quorate_mutants::mutant;
 
 use super::Groups;
-use crate::error::BrokerError;
+use crate::common::error::BrokerError;
 
 impl Groups {
     /// Publishers take the partitions in turn. Each node starts at another one.

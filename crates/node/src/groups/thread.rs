@@ -10,8 +10,8 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
 use super::member::Member;
-use crate::error::BrokerError;
-use crate::task::Task;
+use crate::common::error::BrokerError;
+use crate::common::task::Task;
 
 /// Dropping it ends the thread and its tasks.
 pub(crate) struct Thread {

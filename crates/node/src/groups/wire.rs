@@ -11,9 +11,9 @@ use serde::{Deserialize, Serialize};
 use tonic::transport::Channel;
 
 use super::Groups;
-use crate::content::Content;
-use crate::error::BrokerError;
-use crate::position::Position;
+use crate::common::content::Content;
+use crate::common::error::BrokerError;
+use crate::common::position::Position;
 use crate::shard::forward;
 
 /// A replica's error. It never names a shard's leader, because a client would take that for the root's.

@@ -1,4 +1,4 @@
-//! Records the changes of the root and the shards as [events](crate::events). All nodes word an election or a membership change
+//! Records the changes of the root and the shards as [events](crate::services::events). All nodes word an election or a membership change
 //! alike, so that a client can merge their lists.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,7 +10,7 @@ use quorate_raft::Status;
 use tokio::time::Instant;
 
 use crate::broker::Broker;
-use crate::events::EventKind;
+use crate::services::events::EventKind;
 
 const CHECK_EVERY: Duration = Duration::from_millis(500);
 

@@ -11,10 +11,10 @@ use quorate_core::schedule::{Next, OccurrenceResult, Schedule};
 
 use crate::access::{Action, Rights, without_secrets};
 use crate::broker::Broker;
-use crate::error::BrokerError;
-use crate::schedule::last_refusal;
+use crate::common::error::BrokerError;
+use crate::common::words::count;
+use crate::controllers::schedule::last_refusal;
 use crate::shard::stats::Dropped;
-use crate::words::count;
 
 /// An exchange has dropped at least this many messages. Fewer are a test, or a binding that came a moment late.
 const STREAM_MIN: u64 = 10;

@@ -1,6 +1,6 @@
 //! What an operator watches: queues and nodes that need attention, the last day's rates and depths, and cluster events.
 //!
-//! With [`metrics`](crate::metrics) it is the highest layer, and only reads the others. Nothing is written to the log or the
+//! With [`metrics`](crate::monitoring::metrics) it is the highest layer, and only reads the others. Nothing is written to the log or the
 //! disk, so a node that restarts has no history.
 //!
 //! | file | purpose |
@@ -15,6 +15,7 @@
 mod changes;
 mod dropped_lines;
 mod losses;
+pub mod metrics;
 mod node_findings;
 mod queues;
 mod resources;
@@ -30,6 +31,6 @@ pub use self::queues::{findings, history};
 pub(crate) use self::queues::{record_history, with_partitions};
 pub(crate) use self::resources::measure_resources;
 pub use self::resources::{Resources, resources};
-pub use crate::events::{ClusterEvent, EventKind};
+pub use crate::controllers::watermarks::Levels;
+pub use crate::services::events::{ClusterEvent, EventKind};
 pub use crate::shard::stats::{FindingKind, QueueFinding, Range, Sample};
-pub use crate::watermarks::Levels;

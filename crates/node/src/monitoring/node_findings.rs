@@ -10,7 +10,7 @@ use quorate_raft::{CLOCK_TOLERANCE, ELECTIONS_WINDOW};
 
 use super::dropped_lines::dropped_log_lines;
 use crate::broker::Broker;
-use crate::words::{count, span};
+use crate::common::words::{count, span};
 
 /// A disk is slow if flushes take this long, which is then also the least time of a confirm.
 const SLOW_FLUSH: Duration = Duration::from_millis(200);

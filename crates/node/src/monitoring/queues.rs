@@ -10,7 +10,7 @@ use quorate_core::outcome::Rejection;
 
 use crate::access::{Action, is_secret};
 use crate::broker::Broker;
-use crate::error::BrokerError;
+use crate::common::error::BrokerError;
 use crate::shard::stats::{PAGE_SIZE, QueueFinding, Range, Sample, Traffic, zeros};
 
 /// The findings for the queues of all vhosts that the caller may see: by severity, and then the most messages first.

@@ -6,8 +6,8 @@ use quorate_core::access::Role;
 use tokio::sync::Semaphore;
 
 use crate::broker::Broker;
-use crate::error::BrokerError;
-use crate::watermarks::Levels;
+use crate::common::error::BrokerError;
+use crate::controllers::watermarks::Levels;
 
 /// One measurement runs at a time, so that reads that hang occupy one thread.
 static MEASURING: Semaphore = Semaphore::const_new(1);

@@ -6,7 +6,7 @@
 use std::ops::Add;
 
 use super::memory::ALLOWANCE_BYTES;
-use crate::error::BrokerError;
+use crate::common::error::BrokerError;
 
 /// Bytes of a decoded field, list item or map entry, with its copies.
 const FIELD_BYTES: usize = 256;
@@ -88,7 +88,7 @@ impl Decoding {
     ///
     /// # Errors
     ///
-    /// If that is more than `bytes_max`, which is [`Limits::file_bytes`](crate::config::Limits::file_bytes).
+    /// If that is more than `bytes_max`, which is [`Limits::file_bytes`](crate::common::config::Limits::file_bytes).
     pub fn file(text: &[u8], bytes_max: usize) -> Result<Self, BrokerError> {
         let shape = Shape::of(text);
         let in_maps = shape.members.saturating_sub(DEFINITION_MEMBERS * shape.objects);

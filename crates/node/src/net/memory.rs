@@ -28,7 +28,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 pub use super::decoding::Decoding;
-use crate::error::BrokerError;
+use crate::common::error::BrokerError;
 
 /// Bytes of each [`Use`] that a socket may hold without drawing on the budget.
 pub const ALLOWANCE_BYTES: usize = 64 * 1024;

@@ -16,8 +16,8 @@ use quorate_raft::ContentError;
 use serde::{Deserialize, Serialize};
 
 use super::Requester;
-use crate::content::Content;
-use crate::error::BrokerError;
+use crate::common::content::Content;
+use crate::common::error::BrokerError;
 use crate::net::memory::{Charge, Use};
 
 /// Messages scanned per step. No entry is applied during a step.

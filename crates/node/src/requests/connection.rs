@@ -1,4 +1,4 @@
-//! The steps of a [connection](crate::connection) that depend on Raft groups, their leaders, and other nodes.
+//! The steps of a [connection](crate::clients::connection) that depend on Raft groups, their leaders, and other nodes.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use quorate_core::command::{Command, Destination, Settlement};
 use quorate_core::ids::{QueueName, ShardId};
 
 use super::{InOutage, Requester};
-use crate::error::BrokerError;
+use crate::common::error::BrokerError;
 use crate::groups::{Pending, Publisher, Routing, SHARD_WITHIN, Sender};
 use crate::shard::{forward, liveness};
 

@@ -10,7 +10,7 @@ use quorate_mutants::mutant;
 use tokio::time::Instant;
 
 use super::Requester;
-use crate::error::BrokerError;
+use crate::common::error::BrokerError;
 
 /// What a wait does about a shard that has had no leader for longer than an election.
 #[derive(Clone, Copy, PartialEq, Eq)]

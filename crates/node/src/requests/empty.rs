@@ -12,7 +12,7 @@ use quorate_core::{Broker as State, MachineVersion, QueueCounts, QueueView};
 
 use super::summary::{Scope, stored};
 use super::{InOutage, Requester};
-use crate::error::BrokerError;
+use crate::common::error::BrokerError;
 use crate::shard::COMMIT_WITHIN;
 
 const STEP_WITHIN: Duration = Duration::from_secs(5);

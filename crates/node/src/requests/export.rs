@@ -5,7 +5,7 @@ use quorate_core::placement::{Cursor, Export, Item};
 
 use super::Requester;
 use super::queries::QUERY_WAIT_MAX;
-use crate::error::BrokerError;
+use crate::common::error::BrokerError;
 
 impl Requester {
     /// In a source: a page of a copy, with the contents of its messages.

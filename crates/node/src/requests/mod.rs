@@ -55,8 +55,8 @@ pub use self::streams::StreamMessage;
 pub(crate) use self::streams::StreamRead;
 pub(crate) use self::summary::{QueueSummary, Scope, ShardSummary, stored};
 use crate::access::{Login, Rights};
-use crate::caller::{Caller, Route};
-use crate::error::BrokerError;
+use crate::common::caller::{Caller, Route};
+use crate::common::error::BrokerError;
 use crate::groups::{Groups, Member, Order};
 use crate::shard::Shard;
 

@@ -14,9 +14,9 @@ use serde::{Deserialize, Serialize};
 
 use super::Requester;
 use super::browse::Browse;
-use crate::config::MESSAGES_PER_REQUEST_MAX;
-use crate::error::{BrokerError, unexpected};
-use crate::position::Position;
+use crate::common::config::MESSAGES_PER_REQUEST_MAX;
+use crate::common::error::{BrokerError, unexpected};
+use crate::common::position::Position;
 
 /// Selects dead letters to redrive, and their target.
 #[derive(Clone, Debug, Serialize, Deserialize)]

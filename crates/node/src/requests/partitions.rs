@@ -13,10 +13,10 @@ use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::placement::PlacementChange;
 
 use super::{InOutage, Requester};
-use crate::caller::Route;
-use crate::error::{BrokerError, unexpected};
+use crate::common::caller::Route;
+use crate::common::error::{BrokerError, unexpected};
+use crate::common::position::{Answered, Position};
 use crate::groups::{Order, Partition, Parts, Place, Routing};
-use crate::position::{Answered, Position};
 
 /// Selects no message, because the log has no entry 0.
 const NO_MESSAGE: Selector = Selector::Message(MessageId { index: 0, number: 0 });

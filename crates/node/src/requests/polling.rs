@@ -17,8 +17,8 @@ use rand::seq::IteratorRandom as _;
 use tokio::time::Instant;
 
 use super::Requester;
-use crate::error::{BrokerError, unexpected};
-use crate::position::{Answered, Position};
+use crate::common::error::{BrokerError, unexpected};
+use crate::common::position::{Answered, Position};
 
 /// The pause after another caller has taken the message first.
 const LOST_RACE_PAUSE: Duration = Duration::from_millis(5);

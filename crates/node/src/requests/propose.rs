@@ -16,10 +16,10 @@ use tokio::time::Instant;
 
 use super::Requester;
 use crate::access::Rights;
-use crate::caller::Route;
-use crate::error::BrokerError;
+use crate::common::caller::Route;
+use crate::common::error::BrokerError;
+use crate::common::position::{Answered, Position};
 use crate::groups::{Link, Pending, Sender, Submitter, is_refused_by_alarm, until_applied};
-use crate::position::{Answered, Position};
 use crate::shard::batcher::{Proposal, Sequence};
 use crate::shard::forward::{Submission, transfer};
 

@@ -11,9 +11,9 @@ use quorate_core::ids::{QueueName, RequestId, ShardId};
 use quorate_core::outcome::{MessageState, Reply};
 
 use super::{Browse, Requester};
-use crate::config::MESSAGES_PER_REQUEST_MAX;
-use crate::error::{BrokerError, unexpected};
-use crate::position::Answered;
+use crate::common::config::MESSAGES_PER_REQUEST_MAX;
+use crate::common::error::{BrokerError, unexpected};
+use crate::common::position::Answered;
 
 impl Requester {
     /// Purges one partition of its ready messages, and of those in the other states given.

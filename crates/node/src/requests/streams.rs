@@ -17,11 +17,11 @@ use tokio::time::Instant;
 
 use super::Requester;
 use super::queries::QUERY_WAIT_MAX;
-use crate::content::Content;
-use crate::error::BrokerError;
+use crate::common::content::Content;
+use crate::common::error::BrokerError;
+use crate::common::wait;
 use crate::groups::NOT_HERE;
 use crate::net::memory::{Charge, Use};
-use crate::wait;
 
 /// A page ends with the chunk that brings it to this many bytes, so it has one block.
 const PAGE_BYTES: usize = BLOCK_BYTES_MAX / 2;

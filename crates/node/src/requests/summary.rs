@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::Requester;
-use crate::error::BrokerError;
+use crate::common::error::BrokerError;
 use crate::shard::stats::{Dropped, PAGE_SIZE, QueueFinding, Rates, Traffic};
 
 /// What to read of a shard.

@@ -9,7 +9,7 @@ use quorate_core::command::{Command, Settlement};
 use quorate_core::ids::{RequestId, ShardId};
 
 use super::Requester;
-use crate::error::BrokerError;
+use crate::common::error::BrokerError;
 use crate::groups::NOT_HERE;
 
 impl Requester {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-use crate::error::BrokerError;
+use crate::common::error::BrokerError;
 
 /// Clones share the same budget.
 #[derive(Clone)]

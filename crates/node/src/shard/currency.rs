@@ -12,7 +12,7 @@ use quorate_core::Broker as State;
 use quorate_core::ids::Timestamp;
 use tokio::time::Instant;
 
-use crate::error::BrokerError;
+use crate::common::error::BrokerError;
 use crate::shard::Shard;
 
 /// How long the state counts as current after catching up.

@@ -8,8 +8,8 @@ use quorate_core::effect::{Effect, Leased};
 use quorate_core::ids::{ClientId, NodeId, RequestId, SessionId, Timestamp, Token};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
-use crate::caller::Route;
-use crate::position::Position;
+use crate::common::caller::Route;
+use crate::common::position::Position;
 use crate::shard::outbox::{Event, Notice, Outbox};
 
 /// A request that waits for leases.

@@ -24,7 +24,7 @@ use quorate_core::command::Command;
 use quorate_core::ids::{ShardId, Token};
 use tokio::sync::mpsc;
 
-use crate::caller::Route;
+use crate::common::caller::Route;
 use crate::shard::Shard;
 use crate::shard::forward;
 

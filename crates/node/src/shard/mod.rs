@@ -69,8 +69,8 @@ use self::forward::{IdleStreams, Submission};
 use self::observers::Observers;
 use self::outages::Outages;
 use self::request_ids::RequestIds;
-use crate::config::Limits;
-use crate::error::BrokerError;
+use crate::common::config::Limits;
+use crate::common::error::BrokerError;
 
 /// How long a background task waits for one commit or read barrier, before the group's recent delay is added.
 pub(crate) const COMMIT_WITHIN: Duration = Duration::from_secs(2);

@@ -10,8 +10,8 @@ use quorate_core::{Broker as State, WallOffset};
 use quorate_raft::{BeforeReply, Journal as Chunks, Leadership, Observed, Observer, Payload};
 use tokio::sync::watch;
 
-use crate::audit::Audit;
-use crate::position::Position;
+use crate::common::audit::Audit;
+use crate::common::position::Position;
 use crate::shard::dispatch::Dispatch;
 use crate::shard::journal::Journal;
 use crate::shard::last_trim::LastTrim;

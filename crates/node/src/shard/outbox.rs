@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 use quorate_core::effect::Leased;
 use quorate_core::ids::{ConsumerId, QueueName, Timestamp};
 
-use crate::content::Content;
-use crate::position::Position;
+use crate::common::content::Content;
+use crate::common::position::Position;
 
 /// An event for a session's connection.
 #[derive(Clone, Debug)]

@@ -7,7 +7,7 @@ use quorate_core::command::{Command, Request};
 use quorate_core::{Broker as State, MachineVersion};
 use quorate_raft::Consensus;
 
-use crate::error::BrokerError;
+use crate::common::error::BrokerError;
 use crate::shard::Shard;
 use crate::shard::batcher::Proposal;
 

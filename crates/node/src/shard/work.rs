@@ -3,8 +3,8 @@
 use quorate_core::command::{Command, Target};
 use quorate_raft::Consensus;
 
-use crate::config::REQUEST_STEPS_MAX;
-use crate::error::BrokerError;
+use crate::common::config::REQUEST_STEPS_MAX;
+use crate::common::error::BrokerError;
 
 /// Bytes per step of work. With this factor, a copy of a message in a queue weighs about as much as the
 /// memory it takes.

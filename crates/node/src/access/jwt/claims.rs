@@ -7,7 +7,7 @@ use quorate_core::ids::UserName;
 use quorate_core::issuer::{Claim, Issuer, IssuerSettings};
 use serde_json::Value;
 
-use crate::grant::{Glob, Permission, Rule, Scopes, VHOST_MARK};
+use crate::common::grant::{Glob, Permission, Rule, Scopes, VHOST_MARK};
 
 /// Most bytes of the scopes that count, after aliases and variables are replaced. Each forwarded command may carry them.
 const SCOPES_BYTES_MAX: usize = 8 << 10;

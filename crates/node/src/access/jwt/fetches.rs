@@ -1,4 +1,4 @@
-//! Requests for an issuer's keys, which the [controller](crate::issuers) serves, and the failures of its fetches.
+//! Requests for an issuer's keys, which the [controller](crate::controllers::issuers) serves, and the failures of its fetches.
 
 use std::collections::BTreeMap;
 

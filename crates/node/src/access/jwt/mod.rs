@@ -29,9 +29,9 @@ pub use self::keys::signing_key_from_pem;
 pub(crate) use self::keys::{USABLE_KEYS, check_algorithm, from_key_set};
 use super::Access;
 use super::credentials::by_name;
-use crate::caller::Principal;
-use crate::error::BrokerError;
-use crate::grant::{Basis, Grant};
+use crate::common::caller::Principal;
+use crate::common::error::BrokerError;
+use crate::common::grant::{Basis, Grant};
 
 /// Most bytes of a token. As a password in an HTTP header, it still fits [`LOGIN_BYTES_MAX`](super::LOGIN_BYTES_MAX).
 const TOKEN_BYTES_MAX: usize = 10 << 10;

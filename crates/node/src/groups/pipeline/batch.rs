@@ -13,9 +13,9 @@ use tokio::sync::oneshot;
 use super::order::Place;
 use super::turns::Source;
 use super::{Answer, Pending, Sender};
-use crate::caller::Caller;
-use crate::config::MESSAGES_PER_REQUEST_MAX;
-use crate::error::BrokerError;
+use crate::common::caller::Caller;
+use crate::common::config::MESSAGES_PER_REQUEST_MAX;
+use crate::common::error::BrokerError;
 use crate::shard::batcher::Sequence;
 use crate::shard::budget::Reservation;
 
@@ -227,7 +227,7 @@ mod tests {
     use quorate_core::ids::{Millis, Timestamp};
 
     use super::*;
-    use crate::position::Position;
+    use crate::common::position::Position;
 
     fn offer(batch: &mut Batch, queue: &str, ttl: u64) -> oneshot::Receiver<Answer> {
         let message = NewMessage {

@@ -10,7 +10,7 @@ use quorate_core::ids::ShardId;
 use super::batch::Item;
 use super::turns::Source;
 use super::{Pipeline, SHARD_WITHIN};
-use crate::error::BrokerError;
+use crate::common::error::BrokerError;
 use crate::groups::Groups;
 
 /// The refused commands of one source, which takes no turns meanwhile.

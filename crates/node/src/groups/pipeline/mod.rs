@@ -1,4 +1,4 @@
-//! Sends the commands of this node's [connections](crate::connection) to the leader, in order and exactly
+//! Sends the commands of this node's [connections](crate::clients::connection) to the leader, in order and exactly
 //! once.
 //!
 //! A few batches are in flight at a time: to the batcher if this node leads, and to the leader otherwise. Connections take
@@ -60,11 +60,11 @@ use super::Groups;
 use super::admission::is_refused_by_alarm;
 use super::link::Link;
 use super::publisher::Routed;
-use crate::caller::Caller;
-use crate::config::{BATCHES_MAX, MESSAGES_PER_REQUEST_MAX};
-use crate::error::BrokerError;
+use crate::common::caller::Caller;
+use crate::common::config::{BATCHES_MAX, MESSAGES_PER_REQUEST_MAX};
+use crate::common::error::BrokerError;
+use crate::common::position::Answered;
 use crate::net::memory::ALLOWANCE_BYTES;
-use crate::position::Answered;
 use crate::shard::alarm::MEASURE_EVERY;
 use crate::shard::batcher::{Proposal, Sequence};
 use crate::shard::budget::ByteBudget;

@@ -20,8 +20,8 @@ use tokio::time::timeout;
 
 use super::batch::Item;
 use super::{Pipeline, SHARD_WITHIN};
+use crate::common::wait;
 use crate::groups::Groups;
-use crate::wait;
 
 /// The unanswered publishes and settlements of one connection or stream.
 #[derive(Default)]

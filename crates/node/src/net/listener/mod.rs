@@ -21,10 +21,10 @@ use tokio::time::Instant;
 pub use self::peers::PeerTransport;
 pub use self::proxy::Proxies;
 use self::stream::Accepted;
+use crate::common::wait;
 use crate::net::growth::Kind;
 use crate::net::socket::{Origin, Socket, Sockets};
 use crate::net::tls::{Port, Tls};
-use crate::wait;
 
 /// A listener logs the same warning at most once in this time, and at most [`WARNINGS_MAX`] different ones.
 const WARN_EVERY: Duration = Duration::from_secs(10);

@@ -280,7 +280,7 @@ impl Buffered {
 
     /// [Shuts down](Self::shutdown) and [waits for the client to close](Self::wait_for_close), within [`CLOSE_WITHIN`].
     pub async fn close(mut self) {
-        crate::wait::at_most(CLOSE_WITHIN, async {
+        crate::common::wait::at_most(CLOSE_WITHIN, async {
             self.shutdown().await;
             self.wait_for_close().await;
         })

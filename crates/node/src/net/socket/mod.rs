@@ -47,7 +47,7 @@ pub use self::buffered::{Buffered, CLOSE_WITHIN, Step};
 pub use self::supervisor::Sockets;
 pub(crate) use self::tcp::{Tcp, TcpProbe};
 pub use self::unsent::{Progress, SEND_WITHIN, Unsent};
-use crate::error::BrokerError;
+use crate::common::error::BrokerError;
 use crate::net::growth::{Counted, Kind};
 use crate::net::memory::{ALLOWANCE_BYTES, Account, Charge, Use};
 

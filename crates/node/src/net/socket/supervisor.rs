@@ -14,7 +14,7 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::{CLOSED_BY_OPERATOR, Control, LOGIN_WITHIN, Origin, tcp};
-use crate::error::BrokerError;
+use crate::common::error::BrokerError;
 use crate::net::growth::Growth;
 use crate::net::listener::ListenerInfo;
 use crate::net::memory::{ALLOWANCE_BYTES, Budget, Holding};

@@ -10,8 +10,8 @@ use tokio::time::Instant;
 use super::linger::Linger;
 use super::ordering::Undecided;
 use super::proposal::{Caller, Waiting};
-use crate::config::Limits;
-use crate::error::BrokerError;
+use crate::common::config::Limits;
+use crate::common::error::BrokerError;
 use crate::shard::consumer_bias::ConsumerBias;
 
 /// Bytes added to an entry's weight per message, which approximates a message's processing cost. It keeps

@@ -9,9 +9,9 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::ordering::Sequence;
-use crate::config::{PROPOSAL_BYTES_MAX, PROPOSAL_MESSAGES_MAX};
-use crate::error::BrokerError;
-use crate::position::Position;
+use crate::common::config::{PROPOSAL_BYTES_MAX, PROPOSAL_MESSAGES_MAX};
+use crate::common::error::BrokerError;
+use crate::common::position::Position;
 use crate::shard::budget::Reservation;
 
 /// One caller's requests, which go into a single entry in order.

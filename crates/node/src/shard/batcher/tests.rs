@@ -15,8 +15,8 @@ use super::lanes::{CONGESTION_ENTRIES, Lanes, Merged, ROUND_WEIGHT, merge};
 use super::ordering::{Sequence, Undecided};
 use super::proposal::{Answer, Caller, Proposal, Waiting};
 use super::task::distribute;
-use crate::config::Limits;
-use crate::error::BrokerError;
+use crate::common::config::Limits;
+use crate::common::error::BrokerError;
 use crate::shard::budget::ByteBudget;
 
 /// A waiting request, with or without a message, and the receiver of its response.

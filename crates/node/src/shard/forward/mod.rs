@@ -30,9 +30,9 @@ use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 pub(crate) use self::stream::IdleStreams;
-use crate::caller::Caller;
-use crate::error::BrokerError;
-use crate::position::Answered;
+use crate::common::caller::Caller;
+use crate::common::error::BrokerError;
+use crate::common::position::Answered;
 use crate::shard::Shard;
 use crate::shard::batcher::{Committed, Proposal};
 

@@ -11,7 +11,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-use crate::config::BATCHES_MAX;
+use crate::common::config::BATCHES_MAX;
 
 /// The streams on which no batch is in flight. A batch that finds none opens another.
 #[derive(Default)]

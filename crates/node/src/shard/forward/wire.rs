@@ -13,8 +13,8 @@ use quorate_proto::internal::{
 };
 
 use super::{Decided, Submission};
-use crate::caller::{Caller, Principal};
-use crate::error::BrokerError;
+use crate::common::caller::{Caller, Principal};
+use crate::common::error::BrokerError;
 use crate::shard::batcher::{Committed, Proposal};
 
 pub(super) fn request(

@@ -9,7 +9,7 @@ use quorate_raft::{Coverage, Journal as Chunks};
 
 use super::codec::{Malformed, Reader, Recorded};
 use super::{Journal, View};
-use crate::content::Content;
+use crate::common::content::Content;
 
 /// Maximum events in one trace.
 pub(crate) const EVENTS_MAX: usize = 10_000;

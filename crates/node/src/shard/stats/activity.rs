@@ -62,7 +62,7 @@ pub enum Count {
     LoginsAccepted,
     /// `connection.start-ok` that was refused.
     LoginsRefused,
-    /// [Connections](crate::connection), which the clients of single calls do not have.
+    /// [Connections](crate::clients::connection), which the clients of single calls do not have.
     ConnectionsOpened,
     /// Their ends.
     ConnectionsClosed,

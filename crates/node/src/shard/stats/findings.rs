@@ -11,10 +11,10 @@ use quorate_core::{Broker as State, QueueCounts, QueueProbe};
 
 use serde::{Deserialize, Serialize};
 
+use crate::common::words::{count, span};
 use crate::shard::Shard;
 use crate::shard::stats::rates::{PERIOD_MS, Rates};
 use crate::shard::stats::usage::{has_had_workers, is_temporary, only_forwards};
-use crate::words::{count, span};
 
 /// The samples cannot tell a shorter stall from progress.
 const STALL_MIN: Millis = Millis(2 * PERIOD_MS);

@@ -1,0 +1,339 @@
+//! Chooses the replica from which a shard without a majority continues.
+//!
+//! A recovery stops all other replicas, but their directories stay until the shard has a second voter. So if the chosen node
+//! fails before that, another recovery can continue from one of them.
+
+use quorate_core::ids::{NodeId, ShardId};
+use quorate_core::placement::{PlacementChange, ShardRecord};
+use quorate_mutants::mutant;
+use quorate_raft::{LogEnd, MemberStatus, RunningLogs};
+
+use super::PlacementController;
+use crate::common::error::BrokerError;
+use crate::groups::{Log, NodeReport};
+use crate::requests::Requester;
+
+/// A running or stopped replica on a node that is up.
+#[derive(Clone)]
+struct Candidate {
+    log: Log,
+    /// Known only while it runs.
+    applied_index: Option<u64>,
+    is_voter: bool,
+    /// Names its directory.
+    since: u64,
+    node: NodeId,
+    node_name: String,
+}
+
+/// The directory from which a shard would continue.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Source {
+    pub(crate) node: NodeId,
+    pub(crate) since: u64,
+    pub(crate) last_index: u64,
+}
+
+impl PlacementController {
+    /// The latest log of a shard on these nodes, if they have any. `running` is more current than their reports. The error is what
+    /// keeps it from being known.
+    pub(crate) fn best_source(
+        &self,
+        shard: ShardId,
+        record: &ShardRecord,
+        nodes: &[NodeId],
+        running: &RunningLogs,
+    ) -> Result<Option<Source>, String> {
+        let members = self.groups.root().consensus.status().members;
+        for member in members.iter().filter(|it| nodes.contains(&it.node_id)) {
+            let is_silent = |it: &NodeReport| {
+                it.replicas.contains_key(&shard) && !running.0.contains_key(&member.node_id)
+            };
+            if self
+                .groups
+                .report_of(member.node_id)
+                .is_none_or(|it| is_silent(&it))
+            {
+                return Err(format!("node {} has not answered for shard {shard}", member.name));
+            }
+        }
+        let mut candidates = self.unranked_candidates(shard, record);
+        candidates.retain(|it| nodes.contains(&it.node));
+        for candidate in &mut candidates {
+            let is_listed = record
+                .with_standbys()
+                .any(|it| (it.node, it.since) == (candidate.node, candidate.since));
+            if let Some(log) = running.0.get(&candidate.node).filter(|_| is_listed) {
+                candidate.log = Log::EndsAt(log.end);
+            }
+        }
+        let mut candidates = ranked(candidates);
+        if let Some(unread) = candidates.iter().find(|it| it.log.end().is_none()) {
+            return Err(unread.why_unread(shard));
+        }
+        if mutant!("recovery-takes-older-copy") {
+            candidates.reverse();
+        }
+        Ok(candidates.last().map(|it| Source {
+            node: it.node,
+            since: it.since,
+            last_index: it.log.end().map_or(0, |end| end.index),
+        }))
+    }
+
+    /// Why a node cannot start its replica of a shard, if it has said so.
+    pub(crate) fn start_error(&self, shard: ShardId, node: NodeId) -> Option<String> {
+        self.groups.report_of(node)?.dirs.start_errors.remove(&shard)
+    }
+
+    /// On the root's leader: restarts a shard from one replica, or empty. Returns the node of that replica.
+    pub(crate) async fn restart_shard(
+        &self,
+        operator: &Requester,
+        shard: ShardId,
+        node: Option<NodeId>,
+        is_empty: bool,
+    ) -> Result<NodeId, BrokerError> {
+        let current_record = || {
+            let record = self
+                .groups
+                .look_at_placements(|all| all.shards.get(&shard).cloned());
+            record.ok_or_else(|| invalid("shard", format!("there is no shard {shard}")))
+        };
+        current_record()?;
+        self.groups.shards().reports.refresh().await;
+        if self.groups.wait_for_leader(shard).await.is_ok() {
+            return Err(invalid(
+                "shard",
+                format!("shard {shard} has a leader, and needs no recovery"),
+            ));
+        }
+        let _deciding = self.deciding.lock().await;
+        let record = current_record()?;
+        if node.is_none() || is_empty {
+            self.check_standbys_are_up(shard)?;
+        }
+        let (node, since) = match is_empty {
+            true => self
+                .check_no_replica(shard, &record)
+                .map(|()| (self.groups.node_id(), None))?,
+            false => self
+                .choose_replica(shard, &record, node)
+                .map(|it| (it.node, Some(it.since)))?,
+        };
+        operator
+            .change_placement(None, PlacementChange::Recover { shard, node, since })
+            .await?;
+        Ok(node)
+    }
+
+    /// The operator has given up the voters that are down, but may not know that a standby is down too.
+    fn check_standbys_are_up(&self, shard: ShardId) -> Result<(), BrokerError> {
+        let members = self.groups.root().consensus.status().members;
+        match members
+            .iter()
+            .find(|it| it.standby && self.groups.report_of(it.node_id).is_none())
+        {
+            Some(down) => Err(invalid(
+                "shard",
+                format!(
+                    "standby {} does not answer, and may have the latest log of shard {shard}; try again when it runs, or name \
+                 the node to recover from, or remove the standby from the cluster",
+                    down.name
+                ),
+            )),
+            None => Ok(()),
+        }
+    }
+
+    fn check_no_replica(&self, shard: ShardId, record: &ShardRecord) -> Result<(), BrokerError> {
+        match self.recovery_candidates(shard, record).pop() {
+            Some(best) => Err(invalid("empty", best.advice(shard))),
+            None => Ok(()),
+        }
+    }
+
+    fn choose_replica(
+        &self,
+        shard: ShardId,
+        record: &ShardRecord,
+        node: Option<NodeId>,
+    ) -> Result<Candidate, BrokerError> {
+        let is_allowed = |other| node.is_none_or(|node| node == other);
+        let (candidates, first) = (self.recovery_candidates(shard, record), &record.replicas[0]);
+        let is_first = |it: &Candidate| (it.node, it.since) == (first.node, first.since);
+        if record.is_recovering && is_allowed(first.node) && candidates.iter().any(is_first) {
+            let problem = format!("shard {shard} is being recovered; see `quorate cluster status`");
+            return Err(invalid("shard", problem));
+        }
+        if node.is_none()
+            && candidates.len() > 1
+            && let Some(unread) = candidates.iter().find(|it| it.log.end().is_none())
+        {
+            return Err(invalid("shard", unread.why_unread(shard)));
+        }
+        let chosen = candidates.iter().rfind(|it| is_allowed(it.node));
+        chosen.cloned().ok_or_else(|| {
+            let problem = match candidates.last() {
+                Some(best) => format!("that node is down or has no replica, but {}", best.advice(shard)),
+                None => format!(
+                    "no running node has a replica of shard {shard}; start a node that has one, or start the shard empty, \
+                     which loses its messages"
+                ),
+            };
+            invalid(if node.is_some() { "node_id" } else { "shard" }, problem)
+        })
+    }
+
+    /// The replicas that may have messages of a shard, the best one last.
+    fn recovery_candidates(&self, shard: ShardId, record: &ShardRecord) -> Vec<Candidate> {
+        ranked(self.unranked_candidates(shard, record))
+    }
+
+    fn unranked_candidates(&self, shard: ShardId, record: &ShardRecord) -> Vec<Candidate> {
+        let mut candidates = Vec::new();
+        for member in self.groups.root().consensus.status().members {
+            let node = member.node_id;
+            let Some(report) = self.groups.report_of(node) else {
+                continue;
+            };
+            let running = record.on(node).zip(report.replicas.get(&shard));
+            let candidate = |since, log| Candidate {
+                log,
+                applied_index: running
+                    .and_then(|(listed, it)| (listed.since == since).then_some(it.applied_index)),
+                is_voter: member.voter,
+                since,
+                node,
+                node_name: member.name.clone(),
+            };
+            let dirs = report.dirs.of(shard);
+            // Release 0.3.0 reports no directories.
+            if dirs.is_empty()
+                && let Some((listed, running)) = running
+            {
+                let applied = LogEnd {
+                    index: running.applied_index,
+                    ..LogEnd::default()
+                };
+                candidates.push(candidate(listed.since, Log::EndsAt(applied)));
+            }
+            candidates.extend(dirs.into_iter().map(|(dir, log)| candidate(dir.since, log)));
+        }
+        candidates
+    }
+}
+
+/// Drops the empty replicas, and sorts the best one last.
+fn ranked(mut candidates: Vec<Candidate>) -> Vec<Candidate> {
+    candidates.retain(|it| it.log.end().is_none_or(|end| end.index > 0));
+    let ends = Vec::from_iter(candidates.iter().filter_map(|it| it.log.end()));
+    candidates.sort_by_key(|it| {
+        let rank = it.log.end().map(|end| end.rank_among(&ends));
+        (rank, it.is_voter, it.since, it.node)
+    });
+    // Release 0.3.0 reports only its applied index, which the uncommitted entries of a deposed leader must not outrank.
+    // The upgraded replicas share one index and so keep their order. The best of them has all that the others have applied.
+    let has_term = |end: &LogEnd| end.term > 0 || end.cluster.is_some();
+    let upgraded = candidates
+        .iter()
+        .filter_map(|it| Some((it.log.end().filter(has_term)?.index, it.applied_index)));
+    let best = upgraded
+        .clone()
+        .next_back()
+        .map(|(last, applied)| applied.unwrap_or(last));
+    let shared = upgraded.filter_map(|(_, applied)| applied).max().max(best);
+    candidates.sort_by_key(|it| {
+        let end = it.log.end()?;
+        if has_term(&end) { shared } else { Some(end.index) }
+    });
+    candidates
+}
+
+impl Candidate {
+    fn why_unread(&self, shard: ShardId) -> String {
+        format!(
+            "node {} has not been able to read its replica of shard {shard}, which may have the latest entries; see that \
+             node's log and try again, or name the node to recover from with `quorate placement recover {shard} --node`",
+            self.node_name
+        )
+    }
+
+    fn advice(&self, shard: ShardId) -> String {
+        format!(
+            "node {} has a replica of shard {shard}; recover from that instead",
+            self.node_name
+        )
+    }
+}
+
+fn invalid(field: &'static str, problem: String) -> BrokerError {
+    BrokerError::Invalid { field, problem }
+}
+
+/// The command that recovers from the loss of these members, in backticks.
+pub(crate) fn recover_command<'a>(lost: impl Iterator<Item = &'a MemberStatus>) -> String {
+    // An id needs no quotes in a shell.
+    let is_plain = |name: &str| {
+        !name.is_empty()
+            && name
+                .chars()
+                .all(|it| it.is_ascii_alphanumeric() || "._-".contains(it))
+    };
+    let names = lost.map(|it| match is_plain(&it.name) {
+        true => it.name.clone(),
+        false => it.node_id.0.to_string(),
+    });
+    match Vec::from_iter(names).join(",") {
+        names if names.is_empty() => "`quorate cluster recover`".to_owned(),
+        names => format!("`quorate cluster recover --lost {names}`"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(term: u64, index: u64) -> Log {
+        Log::EndsAt(LogEnd {
+            cluster: (term > 0).then_some([1; 16]),
+            term,
+            index,
+        })
+    }
+
+    /// Each replica is a log and an applied index.
+    fn ranked_logs(replicas: &[(Log, Option<u64>)]) -> Vec<Log> {
+        let candidates = replicas.iter().map(|&(log, applied_index)| Candidate {
+            log,
+            applied_index,
+            is_voter: true,
+            since: 1,
+            node: NodeId(1),
+            node_name: String::new(),
+        });
+        ranked(candidates.collect()).iter().map(|it| it.log).collect()
+    }
+
+    #[test]
+    fn an_empty_replica_is_no_candidate_and_an_unknown_one_is_the_last_resort() {
+        let stopped = [at(2, 5), at(0, 0), at(1, 9), Log::Unreadable].map(|log| (log, None));
+        assert_eq!(ranked_logs(&stopped), [Log::Unreadable, at(1, 9), at(2, 5)]);
+    }
+
+    #[test]
+    fn the_applied_index_decides_only_beside_a_replica_that_reports_no_term() {
+        let deposed = (at(1, 9), Some(3));
+        assert_eq!(ranked_logs(&[(at(0, 5), Some(5)), deposed]), [at(1, 9), at(0, 5)]);
+        assert_eq!(ranked_logs(&[(at(2, 5), Some(2)), deposed]), [at(1, 9), at(2, 5)]);
+    }
+
+    #[test]
+    fn upgraded_replicas_keep_their_order_beside_one_that_reports_no_term() {
+        let (latest, lagging, deposed) = ((at(2, 8), Some(3)), (at(2, 6), Some(6)), (at(1, 9), None));
+        assert_eq!(
+            ranked_logs(&[latest, lagging, deposed, (at(0, 5), Some(5))]),
+            [at(0, 5), at(1, 9), at(2, 6), at(2, 8)]
+        );
+    }
+}

@@ -1,0 +1,29 @@
+//! The node's part of [schedules](quorate_core::schedule).
+//!
+//! | file | purpose |
+//! | --- | --- |
+//! | `calendar` | the times of a schedule: intervals, cron expressions and time zones |
+//! | `message` | the message of an occurrence |
+//! | `scheduler` | the leader's task, which proposes the occurrences that are due |
+
+pub(crate) mod calendar;
+pub(crate) mod message;
+mod placed;
+mod scheduler;
+
+use quorate_core::schedule::{Refusal, Schedule};
+
+pub(crate) use self::calendar::Calendar;
+pub use self::calendar::cron_timing;
+pub use self::message::HEADERS;
+pub(crate) use self::placed::{awaited_shard, is_schedule_placed, publish_placed_occurrence};
+pub(crate) use self::scheduler::Scheduler;
+use crate::common::error::Reason;
+
+/// The reason code and the message of the error of a schedule's last refused occurrence.
+pub(crate) fn last_refusal(schedule: &Schedule) -> Option<(String, String)> {
+    Some(match schedule.last_refused.clone()?.1 {
+        Refusal::ByLeader { reason, error } => (reason, error),
+        Refusal::Rejected(rejection) => (Reason::of(&rejection).name().to_owned(), rejection.to_string()),
+    })
+}
