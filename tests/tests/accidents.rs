@@ -115,7 +115,7 @@ async fn a_node_stops_at_the_first_damaged_body_and_the_others_deliver_it() -> R
     // A start checks the newest volume, so the damage comes after it. The start also empties the caches.
     cluster.restart(node).await?;
     cluster.ready().await?;
-    quorate_tests::harm::lead(&cluster, &client, node).await?;
+    quorate_tests::faults::lead(&cluster, &client, node).await?;
 
     let mut flipped = 0;
     for volume in fs::read_dir(cluster.node_dir(node).join("data/contents"))? {

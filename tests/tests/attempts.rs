@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use futures_util::{StreamExt as _, stream};
 use quorate_proto::v1;
 use quorate_test_cluster::Cluster;
-use quorate_tests::{harm, program, raw};
+use quorate_tests::{faults, program, raw};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_message_that_kills_its_worker_dies_and_those_prefetched_with_it_do_not() -> Result<()> {
@@ -99,7 +99,7 @@ async fn a_lease_outlasts_an_outage_that_is_longer_than_itself() -> Result<()> {
     let majority = [leader, (leader + 1) % 3];
     cluster.kill_together(&majority).await?;
     tokio::time::sleep_until(over.into()).await;
-    harm::restart_together(&mut cluster, &majority).await?;
+    faults::restart_together(&mut cluster, &majority).await?;
     delivery.ack().await?;
     Ok(())
 }

@@ -9,7 +9,7 @@ use quorate_test_cluster::Cluster;
 use quorate_tests::checker::{each_exactly_once, verdict};
 use quorate_tests::trial::{no_bugs_in_logs, small_snapshots};
 use quorate_tests::worker::Worker;
-use quorate_tests::{body, harm, rounds, seed};
+use quorate_tests::{body, faults, rounds, seed};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
@@ -144,7 +144,7 @@ async fn a_transaction_is_done_as_a_whole_or_not_at_all() -> Result<()> {
         );
     }
 
-    harm::replace_leader(&mut cluster).await?;
+    faults::replace_leader(&mut cluster).await?;
     let done = acks().publish(to, "a").publish(to, "b").commit().await?;
     ensure!(done.settled.len() == 2 && done.published.len() == 2, "{done:?}");
     let index = done.commit.log_index;

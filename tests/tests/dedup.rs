@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use quorate_client::{Binding, Client, ExchangeKind, Message, MessageState, Published, Target};
 use quorate_test_cluster::Cluster;
 use quorate_tests::converge::Hashes;
-use quorate_tests::harm;
+use quorate_tests::faults;
 use quorate_tests::trial::small_snapshots;
 use quorate_tests::worker::Worker;
 use tokio::sync::watch;
@@ -45,12 +45,12 @@ async fn one_id_is_one_message_through_everything() -> Result<()> {
     }
 
     taken_again(&cluster, &client).await?;
-    harm::replace_leader(&mut cluster).await?;
+    faults::replace_leader(&mut cluster).await?;
     taken_again(&cluster, &client).await?;
-    harm::restart_all(&mut cluster).await?;
+    faults::restart_all(&mut cluster).await?;
     taken_again(&cluster, &client).await?;
-    let node = harm::rejoin_empty(&mut cluster, &client).await?;
-    harm::lead(&cluster, &client, node).await?;
+    let node = faults::rejoin_empty(&mut cluster, &client).await?;
+    faults::lead(&cluster, &client, node).await?;
     taken_again(&cluster, &client).await?;
 
     end.send_replace(true);
@@ -86,7 +86,7 @@ async fn an_answer_to_a_duplicate_says_what_became_of_the_first() -> Result<()> 
     is_answered(&client, &first, MessageState::Leased).await?;
     delivery.nack_after(WINDOW, "not now").await?;
     is_answered(&client, &first, MessageState::Delayed).await?;
-    harm::replace_leader(&mut cluster).await?;
+    faults::replace_leader(&mut cluster).await?;
     is_answered(&client, &first, MessageState::Delayed).await?;
     let now = quorate_client::Schedule::Now;
     for result in client
@@ -99,7 +99,7 @@ async fn an_answer_to_a_duplicate_says_what_became_of_the_first() -> Result<()> 
     let delivery = client.lease(QUEUE).send().await?.pop().context("no message")?;
     delivery.ack().await?;
     is_answered(&client, &first, MessageState::Acked).await?;
-    harm::restart_all(&mut cluster).await?;
+    faults::restart_all(&mut cluster).await?;
     is_answered(&client, &first, MessageState::Acked).await?;
 
     let counts = client.describe_queue(QUEUE).await?.counts;

@@ -10,7 +10,7 @@ use futures_util::TryStreamExt as _;
 use quorate_client::Client;
 use quorate_test_cluster::{Cluster, find_example};
 use quorate_tests::checker::{each_exactly_once, verdict};
-use quorate_tests::{harm, rounds, seed};
+use quorate_tests::{faults, rounds, seed};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use rusqlite::Connection;
@@ -54,7 +54,7 @@ async fn the_last_queue_of_a_pipeline_holds_each_item_once() -> Result<()> {
         let place = rng.random_range(0..steps.len());
         kill(&mut running[place]).await?;
         if round == 1 {
-            harm::replace_leader(&mut cluster).await?;
+            faults::replace_leader(&mut cluster).await?;
         }
         running[place] = steps[place].start()?;
     }

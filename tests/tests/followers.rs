@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use quorate_client::Overflow;
 use quorate_test_cluster::Cluster;
 use quorate_tests::converge::Hashes;
-use quorate_tests::{harm, program};
+use quorate_tests::{faults, program};
 
 /// Copies the directory of a node that does not run.
 fn copy(cluster: &Cluster, node: usize) -> Result<PathBuf> {
@@ -38,7 +38,7 @@ async fn a_follower_from_an_older_copy_catches_up_and_can_lead() -> Result<()> {
     let old = copy(&cluster, node)?;
     // Its incarnation goes back too.
     for _ in 0..2 {
-        harm::restart_together(&mut cluster, &[node]).await?;
+        faults::restart_together(&mut cluster, &[node]).await?;
         client.publish("jobs", "after the copy").await?;
         Hashes::default().converge(&cluster).await?;
     }
@@ -47,7 +47,7 @@ async fn a_follower_from_an_older_copy_catches_up_and_can_lead() -> Result<()> {
     put_back(&cluster, node, old)?;
     cluster.restart(node).await?;
     Hashes::default().converge(&cluster).await?;
-    harm::lead(&cluster, &client, node).await?;
+    faults::lead(&cluster, &client, node).await?;
     program::run(&cluster, &["consume", "jobs", "--count", "2"])?.exits(0)?;
     Ok(())
 }
@@ -59,7 +59,7 @@ async fn the_intact_node_keeps_its_data_when_two_start_from_older_copies() -> Re
     client.declare_queue("jobs").send().await?;
     cluster.kill_together(&[0, 1, 2]).await?;
     let copies = [copy(&cluster, 0)?, copy(&cluster, 1)?];
-    harm::restart_together(&mut cluster, &[0, 1, 2]).await?;
+    faults::restart_together(&mut cluster, &[0, 1, 2]).await?;
     for _ in 0..5 {
         client.publish("jobs", "confirmed").await?;
     }

@@ -11,7 +11,7 @@ use quorate_client::{Delivery, Message};
 use quorate_test_cluster::Cluster;
 use quorate_tests::history::{History, SettleKind};
 use quorate_tests::trial::{Trial, small_snapshots};
-use quorate_tests::{harm, rounds, seed};
+use quorate_tests::{faults, rounds, seed};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
@@ -78,7 +78,7 @@ async fn a_tenant_with_many_messages_does_not_starve_one_with_one() -> Result<()
     }
     let mut taken = client.lease(QUEUE).max(10).send().await?;
     client.publish(QUEUE, of("small")).await?;
-    harm::replace_leader(&mut cluster).await?;
+    faults::replace_leader(&mut cluster).await?;
     taken.extend(client.lease(QUEUE).max(3).send().await?);
     let groups: Vec<Option<&str>> = taken.iter().map(Delivery::group).collect();
     ensure!(

@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::{Context, Result};
 use quorate_test_cluster::{Cluster, Ports};
 use quorate_tests::converge::Hashes;
-use quorate_tests::{alive, harm, program};
+use quorate_tests::{alive, faults, program};
 
 async fn ready_messages(cluster: &Cluster, queue: &str) -> Result<u64> {
     cluster.leader().await?;
@@ -39,7 +39,7 @@ async fn nodes_are_found_at_new_addresses_one_alone_and_all_at_once() -> Result<
         for &node in moving {
             cluster.set_ports(node, Ports::free()?);
         }
-        harm::restart_together(&mut cluster, moving).await?;
+        faults::restart_together(&mut cluster, moving).await?;
 
         let address = |node| {
             (

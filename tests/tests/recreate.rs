@@ -8,7 +8,7 @@ use futures_util::TryStreamExt as _;
 use quorate_client::{Client, Consumer, Delivery, Message, MessageState, Reason, Verdict};
 use quorate_test_cluster::Cluster;
 use quorate_tests::checker::{each_exactly_once, verdict};
-use quorate_tests::harm;
+use quorate_tests::faults;
 
 /// How many messages there are in each state.
 const EACH: usize = 10;
@@ -42,7 +42,7 @@ async fn a_deleted_queue_leaves_nothing_to_one_of_the_same_name() -> Result<()> 
             removed.count
         );
         if leader_dies {
-            harm::replace_leader(&mut cluster).await?;
+            faults::replace_leader(&mut cluster).await?;
         }
         is_cancelled(filled.consumer).await?;
         let declared = client.declare_queue(queue).send().await?;
@@ -87,7 +87,7 @@ async fn what_was_purged_does_not_come_back_and_what_was_held_does() -> Result<(
         .await?;
     verdict(&each_exactly_once(filled.leased.clone(), left)).context("what the purge left")?;
 
-    harm::replace_leader(&mut cluster).await?;
+    faults::replace_leader(&mut cluster).await?;
     let published = publish_marked(&client, QUEUE).await?;
     let seen = take_until_marker(&client, QUEUE).await?;
     // Their leases have run out meanwhile.

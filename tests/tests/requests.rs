@@ -12,7 +12,7 @@ use quorate_proto::v1::operate_messages_request::Operation;
 use quorate_proto::v1::settlement::Verdict;
 use quorate_proto::v1::{self, Reason};
 use quorate_test_cluster::Cluster;
-use quorate_tests::harm;
+use quorate_tests::faults;
 use quorate_tests::raw::{self, Answer, Mutation};
 use quorate_tests::relay::Relay;
 use quorate_tests::trial::small_snapshots;
@@ -243,7 +243,7 @@ async fn answers_outlive_leaders_and_restarts() -> Result<()> {
         .context("after the death of the leader")?;
     cluster.restart(leader).await?;
 
-    harm::restart_all(&mut cluster).await?;
+    faults::restart_all(&mut cluster).await?;
     book.is_kept_by(&cluster, &state)
         .await
         .context("after the death of all nodes")
@@ -276,7 +276,7 @@ async fn answers_travel_with_snapshots() -> Result<()> {
         (status.applied_index > missed && status.snapshot_index >= missed).then_some(())
     });
     caught_up.await?;
-    harm::lead(&cluster, &client, away).await?;
+    faults::lead(&cluster, &client, away).await?;
     client.delete_queue("filler").send().await?;
     book.is_kept_by(&cluster, &state)
         .await

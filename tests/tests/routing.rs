@@ -8,7 +8,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_client::{Binding, Client, Destination, ExchangeKind, HeaderMatch, Message, Reason, Target};
 use quorate_test_cluster::Cluster;
 use quorate_tests::converge::Hashes;
-use quorate_tests::harm;
+use quorate_tests::faults;
 
 /// Where a message went: the names of the queues that hold it.
 type Places = BTreeSet<String>;
@@ -25,7 +25,7 @@ async fn exchanges_of_every_kind_route_what_they_should() -> Result<()> {
     cluster.kill(leader).await?;
     routes(&client).await?;
     cluster.restart(leader).await?;
-    harm::restart_all(&mut cluster).await?;
+    faults::restart_all(&mut cluster).await?;
     routes(&client).await?;
     Hashes::default().converge(&cluster).await?;
     Ok(())
@@ -85,7 +85,7 @@ async fn dead_letters_are_routed_by_an_exchange() -> Result<()> {
     let delivery = client.lease("orders").send().await?.pop().context("no message")?;
     delivery.dead_letter("no such item").await?;
 
-    harm::replace_leader(&mut cluster).await?;
+    faults::replace_leader(&mut cluster).await?;
     for queue in ["europe", "archive"] {
         let letter = client.lease(queue).send().await?.pop();
         let letter = letter.with_context(|| format!("{queue} has no letter"))?;
@@ -153,8 +153,8 @@ async fn a_fan_out_to_a_thousand_queues_is_one_entry_and_one_body() -> Result<()
     );
 
     // The one body outlives its log entry, and is there for all of them.
-    harm::snapshot_all(&cluster, &client, &Hashes::default()).await?;
-    harm::restart_all(&mut cluster).await?;
+    faults::snapshot_all(&cluster, &client, &Hashes::default()).await?;
+    faults::restart_all(&mut cluster).await?;
     let disk = cluster.status(0).await?.disk_bytes;
     ensure!(
         disk < 20 * BODY_BYTES as u64,

@@ -15,7 +15,7 @@ use quorate_test_cluster::Cluster;
 use quorate_tests::checker::{self, activity_passes_on, one_consumer_is_active, verdict};
 use quorate_tests::history::{History, SettleKind};
 use quorate_tests::worker::Worker;
-use quorate_tests::{harm, rounds, seed};
+use quorate_tests::{faults, rounds, seed};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::sync::watch;
@@ -89,7 +89,7 @@ async fn there_is_one_active_consumer_while_consumers_and_leaders_die() -> Resul
         scene.publish(first..first + MESSAGES).await;
         scene.acked(first + rng.random_range(1..MESSAGES)).await?;
         scene.replace(rng.random_range(0..CONSUMERS as usize), 8).await?;
-        harm::replace_leader(&mut scene.cluster).await?;
+        faults::replace_leader(&mut scene.cluster).await?;
     }
     scene.acked(rounds * MESSAGES).await?;
     scene.finish().await?;

@@ -13,7 +13,7 @@ use quorate_client::{
 use quorate_test_cluster::Cluster;
 use quorate_tests::checker::{nothing_is_forgotten, verdict};
 use quorate_tests::converge::Hashes;
-use quorate_tests::harm;
+use quorate_tests::faults;
 use quorate_tests::trial::{no_bugs_in_logs, small_snapshots};
 use quorate_tests::views::seen;
 
@@ -49,20 +49,20 @@ async fn every_feature_is_the_same_after_snapshots_restarts_and_a_new_node() -> 
     let before = see(&cluster, &client).await?;
     hashes.converge(&cluster).await?;
 
-    harm::snapshot_all(&cluster, &client, &hashes).await?;
+    faults::snapshot_all(&cluster, &client, &hashes).await?;
     is_as_before(&cluster, &client, &hashes, &before)
         .await
         .context("after a snapshot")?;
-    harm::replace_leader(&mut cluster).await?;
+    faults::replace_leader(&mut cluster).await?;
     is_as_before(&cluster, &client, &hashes, &before)
         .await
         .context("after the death of the leader")?;
-    harm::restart_all(&mut cluster).await?;
+    faults::restart_all(&mut cluster).await?;
     is_as_before(&cluster, &client, &hashes, &before)
         .await
         .context("after a restart of all")?;
-    let node = harm::rejoin_empty(&mut cluster, &client).await?;
-    harm::lead(&cluster, &client, node).await?;
+    let node = faults::rejoin_empty(&mut cluster, &client).await?;
+    faults::lead(&cluster, &client, node).await?;
     is_as_before(&cluster, &client, &hashes, &before)
         .await
         .context("on a node that was empty")?;

@@ -7,7 +7,7 @@ use futures_util::StreamExt as _;
 use quorate_client::{Client, Message, StreamItem, StreamReader, StreamStart};
 use quorate_test_cluster::Cluster;
 use quorate_tests::converge::Hashes;
-use quorate_tests::harm;
+use quorate_tests::faults;
 use quorate_tests::trial::{no_bugs_in_logs, small_snapshots};
 
 use crate::placements::queue_moves::{create_targets, move_queue};
@@ -65,7 +65,7 @@ async fn every_offset_keeps_its_message_and_a_restore_reuses_none() -> Result<()
     let ids = expect(&mut follower, 0, 0..100).await?;
 
     // A node that has got the blocks with a snapshot serves them, and reading writes nothing.
-    let node = harm::rejoin_empty(&mut cluster, &client).await?;
+    let node = faults::rejoin_empty(&mut cluster, &client).await?;
     let of_node = Client::connect([cluster.endpoint(node)]).await?;
     let before = Hashes::default().converge(&cluster).await?.state_index;
     assert_eq!(
@@ -180,7 +180,7 @@ async fn a_node_close_to_its_disk_watermark_keeps_a_history_that_would_free_noth
         .await?
         .disk_free_bytes;
     cluster.set_setting(0, "disk-free-min", format!("{}MiB", (free >> 20) * 7 / 10));
-    harm::restart_all(&mut cluster).await?;
+    faults::restart_all(&mut cluster).await?;
     publish(&client, "jobs", 0..1).await?;
     expect(&mut open(&client, StreamStart::First).await?, 0, 0..100).await?;
     let has_finding = async || {

@@ -10,7 +10,7 @@ use quorate_tests::checker::{traces_are_lives, verdict};
 use quorate_tests::converge::Hashes;
 use quorate_tests::trial::small_snapshots;
 use quorate_tests::views::events;
-use quorate_tests::{harm, raw};
+use quorate_tests::{faults, raw};
 
 const QUEUE: &str = "orders";
 const DEAD_LETTERS: &str = "failed";
@@ -57,7 +57,7 @@ async fn the_whole_life_of_a_message_is_known_after_it_is_over() -> Result<()> {
     let by_header = client.trace(TraceQuery::header("order", "9")).await?;
     is_told(&by_header, &LIFE)?;
 
-    harm::replace_leader(&mut cluster).await?;
+    faults::replace_leader(&mut cluster).await?;
     let held = client.get_message(QUEUE, id).send().await?;
     let fence = held.lease.context("it is not held any more")?.fence;
     // The time without a leader was added to the lease, once for each leadership.
@@ -108,10 +108,10 @@ async fn an_acked_message_is_traced_after_restarts_and_snapshots() -> Result<()>
     ] {
         match round {
             "after the death of the leader" => {
-                harm::replace_leader(&mut cluster).await?;
+                faults::replace_leader(&mut cluster).await?;
             }
-            "after a snapshot" => harm::snapshot_all(&cluster, &client, &hashes).await?,
-            "after a restart" => harm::restart_all(&mut cluster).await?,
+            "after a snapshot" => faults::snapshot_all(&cluster, &client, &hashes).await?,
+            "after a restart" => faults::restart_all(&mut cluster).await?,
             _ => {}
         }
         for traced in [TraceQuery::message_id(&id), TraceQuery::dedup_id("order-7")] {
@@ -122,7 +122,7 @@ async fn an_acked_message_is_traced_after_restarts_and_snapshots() -> Result<()>
     }
 
     // The log of all that is gone now, and one journal with it. The others tell.
-    let node = harm::rejoin_empty(&mut cluster, &client).await?;
+    let node = faults::rejoin_empty(&mut cluster, &client).await?;
     let trace = client.trace(&id).await?;
     is_told(&trace, &life)?;
     let address = cluster.endpoint(node);

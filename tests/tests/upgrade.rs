@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, ensure};
 use quorate_test_cluster::Cluster;
 use quorate_tests::trial::{Trial, no_bugs_in_logs, small_snapshots};
-use quorate_tests::{alive, harm, program, seed};
+use quorate_tests::{alive, faults, program, seed};
 
 use self::streams::Streams;
 use crate::placements::{self, load::Load};
@@ -108,7 +108,7 @@ async fn the_released_binary_is_upgraded_under_load_and_can_come_back_until_the_
         trial.cluster.set_binary(node, binary);
         trial.restart_together(&[node]).await?;
         // Each release writes entries and snapshots that the other one reads.
-        harm::lead(&trial.cluster, &trial.cluster.client().await?, node).await?;
+        faults::lead(&trial.cluster, &trial.cluster.client().await?, node).await?;
         streams.append_and_read(&trial.cluster)?;
     }
     wait_for_version(&trial.cluster, NEWEST).await?;
@@ -158,8 +158,8 @@ async fn a_cluster_with_the_released_binary_serves_placed_queues_through_kills_a
         cluster.kill(node).await?;
         load.progress(&cluster).await?;
         cluster.set_binary(node, binary);
-        harm::restart_together(&mut cluster, &[node]).await?;
-        harm::lead(&cluster, &client, node).await?;
+        faults::restart_together(&mut cluster, &[node]).await?;
+        faults::lead(&cluster, &client, node).await?;
         client.cluster().rebalance().await?;
         placements::settled(&cluster).await?;
         load.progress(&cluster).await?;
@@ -192,8 +192,8 @@ async fn the_released_binary_sends_and_receives_snapshots_beside_a_backlog() -> 
     for (leader_binary, binary) in [(&old, &old), (&old, &new), (&new, &new), (&new, &old)] {
         cluster.kill(0).await?;
         cluster.set_binary(0, leader_binary);
-        harm::restart_together(&mut cluster, &[0]).await?;
-        harm::lead(&cluster, &client, 0).await?;
+        faults::restart_together(&mut cluster, &[0]).await?;
+        faults::lead(&cluster, &client, 0).await?;
         cluster.kill(2).await?;
         let missed_from = cluster.status(0).await?.applied_index;
         while cluster.status(0).await?.purged_index <= missed_from {
@@ -201,9 +201,9 @@ async fn the_released_binary_sends_and_receives_snapshots_beside_a_backlog() -> 
             published += 1;
         }
         cluster.set_binary(2, binary);
-        harm::restart_together(&mut cluster, &[2]).await?;
+        faults::restart_together(&mut cluster, &[2]).await?;
     }
-    harm::lead(&cluster, &client, 2).await?;
+    faults::lead(&cluster, &client, 2).await?;
     let mut consumer = client.consume("backlog").open().await?;
     for number in 0..published {
         let delivery = consumer.next().await.context("the consumer has ended")??;

@@ -4,7 +4,7 @@ use anyhow::{Context, Result};
 use quorate_client::{Client, Reason};
 use quorate_proto::v1;
 use quorate_test_cluster::Cluster;
-use quorate_tests::{alive, harm, program, raw};
+use quorate_tests::{alive, faults, program, raw};
 
 use crate::amqp;
 
@@ -45,7 +45,7 @@ async fn past_the_memory_watermark_consumers_pipelines_and_repeats_go_on() -> Re
     // So that the node has its message when it first measures.
     client.cluster().snapshot(&cluster.endpoint(0)).await?;
     cluster.set_setting(0, "memory-max", "1MiB");
-    harm::restart_all(&mut cluster).await?;
+    faults::restart_all(&mut cluster).await?;
     assert!(
         refused(&cluster, &client)
             .await?
@@ -131,7 +131,7 @@ async fn a_transaction_that_a_memory_alarm_blocks_does_not_keep_its_memory() -> 
     let mut cluster = amqp::AmqpCluster::start(1).await?;
     // A node without messages raises no alarm, however small its watermark.
     cluster.nodes.set_setting(0, "memory-max", "8MiB");
-    harm::restart_all(&mut cluster.nodes).await?;
+    faults::restart_all(&mut cluster.nodes).await?;
     let (connection, _) = cluster.channel(0).await?;
     let channel = connection.create_channel().await?;
     channel.tx_select().await?;
@@ -175,7 +175,7 @@ async fn one_node_without_room_does_not_stop_publishes_and_two_do() -> Result<()
         .await?;
     let client = cluster.client().await?;
     client.declare_queue("probe").send().await?;
-    harm::lead(&cluster, &client, 0).await?;
+    faults::lead(&cluster, &client, 0).await?;
     let leader = cluster.new_leader(0).await?;
     alive::serves(&client).await?;
 

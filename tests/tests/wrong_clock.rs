@@ -7,7 +7,7 @@ use quorate_client::placement::Recovery;
 use quorate_client::{Client, Message};
 use quorate_test_cluster::{Builder, Cluster};
 use quorate_tests::converge::Hashes;
-use quorate_tests::harm;
+use quorate_tests::faults;
 use quorate_tests::wrong_clock::{Clock, FILE_VARIABLE, WrongClock};
 
 use crate::placements::{nodes_of, place, settled};
@@ -141,8 +141,8 @@ async fn a_correction_of_all_clocks_changes_no_duration_and_moves_delivery_times
     clock.set_wall(0)?;
     have(&cluster, (2, 2, 0)).await?;
     shows(&cluster, &client, wall_ms()?).await?;
-    harm::replace_leader(&mut cluster).await?;
-    harm::restart_all(&mut cluster).await?;
+    faults::replace_leader(&mut cluster).await?;
+    faults::restart_all(&mut cluster).await?;
     for queue in ["plain", "placed"] {
         let mut lease = client.lease(queue).send().await?.pop().context("a message")?;
         ensure!(lease.body() == "mortal", "the message with a TTL is gone");

@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::broker::Broker;
 use crate::ids::{ExchangeName, IssuerName, Millis, Timestamp, TokenName, UserName, VhostName};
 use crate::issuer::{Issuer, IssuerChange};
 use crate::limits::{
@@ -19,6 +18,7 @@ use crate::limits::{
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::queue::{check_span, invalid};
 use crate::quota::{Quota, QuotaOwner};
+use crate::state_machine::StateMachine;
 use crate::vhost::VhostInfo;
 
 /// The first user, whose password is its name. It cannot log in while authentication is enabled.
@@ -237,7 +237,7 @@ impl Default for Access {
     }
 }
 
-impl Broker {
+impl StateMachine {
     /// Whether logins and permissions are enforced.
     #[must_use]
     pub fn is_auth_enabled(&self) -> bool {

@@ -13,7 +13,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::broker::Broker;
 use crate::deadlines::Due;
 use crate::effect::{Effect, Leased};
 use crate::event::{Change, LeasedBy};
@@ -25,6 +24,7 @@ use crate::outcome::{Outcome, Rejection, Reply};
 use crate::placement::PARTITION_BITS;
 use crate::poison::Allowed;
 use crate::queue::{Holder, Lease, Queue, Recipient, Record, State, Turn, check_lease, invalid};
+use crate::state_machine::StateMachine;
 use crate::version::MachineVersion;
 
 /// Passing over this many recipients or suspects takes about as long as one delivery.
@@ -98,11 +98,11 @@ impl Waiters {
     }
 }
 
-impl Broker {
+impl StateMachine {
     /// Whether a new recipient would get a message of a queue at once.
     #[must_use]
     pub fn can_deliver(&self, name: &QueueName) -> bool {
-        let queue = self.names.get(name).map(|id| self.held(*id));
+        let queue = self.names.get(name).map(|id| self.existing_queue(*id));
         queue.is_some_and(|queue| queue.may_deliver() && queue.next_ready().is_some())
     }
 
@@ -118,7 +118,7 @@ impl Broker {
         }
         let queue = self.queue_id(pull.queue)?;
         self.check_leasable(queue)?;
-        if self.held(queue).head.settings.single_active_consumer {
+        if self.existing_queue(queue).head.settings.single_active_consumer {
             return Err(Rejection::SingleActiveConsumer(pull.queue.clone()));
         }
         let waits = pull.wait != Millis(0);
@@ -137,11 +137,11 @@ impl Broker {
         let node = self.sessions.get(session)?.head.node;
         let queue = self.queue_id(name)?;
         self.check_leasable(queue)?;
-        if self.held(queue).head.settings.single_active_consumer && !self.allows_gets(queue) {
+        if self.existing_queue(queue).head.settings.single_active_consumer && !self.allows_gets(queue) {
             return Err(Rejection::SingleActiveConsumer(name.clone()));
         }
         self.note_use(queue);
-        let position = if self.held(queue).may_deliver() {
+        let position = if self.existing_queue(queue).may_deliver() {
             self.first_ready(queue, Allowed::Anything)
         } else {
             None
@@ -165,7 +165,7 @@ impl Broker {
         }
         let RequestId { client, sequence, .. } = request;
         let until = self.now.after(pull.wait);
-        let held = self.held_mut(queue);
+        let held = self.existing_queue_mut(queue);
         let turn = held.next_turn();
         held.recipients
             .insert(Turn::unranked(turn), Recipient::Waiter(client, sequence));
@@ -187,7 +187,7 @@ impl Broker {
         let holder = LeasedBy::Puller(pull.request.map(|request| request.client));
         let mut answer = Answer::default();
         while answer.leased.len() < pull.count_max as usize
-            && self.held(queue).may_deliver()
+            && self.existing_queue(queue).may_deliver()
             && let Some(position) = self.first_ready(queue, Allowed::Anything)
             && self.fits(&answer, queue, position)
         {
@@ -225,14 +225,14 @@ impl Broker {
         while let Some(recipient) = self.next_recipient(id)
             && self.may_assign(id, began)
         {
-            let queue = self.held(id);
+            let queue = self.existing_queue(id);
             let position = if queue.may_isolate() {
                 let allowed = self.allowed(queue, recipient);
                 self.assigned += queue.passed_over(recipient) / PASSED_OVER_PER_DELIVERY;
                 let position = self.first_ready(id, allowed);
                 // Messages that expired just now may have left another suspect first, or only suspects.
                 if self.next_recipient(id) != Some(recipient)
-                    || self.allowed(self.held(id), recipient) != allowed
+                    || self.allowed(self.existing_queue(id), recipient) != allowed
                 {
                     continue;
                 }
@@ -287,7 +287,7 @@ impl Broker {
     /// Whether a recipient could take a message now. An expired message is left to its deadline.
     pub(crate) fn has_unassigned(&self, id: QueueId) -> bool {
         self.next_recipient(id).is_some_and(|recipient| {
-            let queue = self.held(id);
+            let queue = self.existing_queue(id);
             let next = queue.next_within(self.allowed(queue, recipient));
             next.is_some_and(|position| !self.is_expired(id, position, self.record(id, position)))
         })
@@ -316,7 +316,7 @@ impl Broker {
     /// rest.
     fn first_ready(&mut self, queue: QueueId, allowed: Allowed) -> Option<u64> {
         loop {
-            let position = self.held(queue).next_within(allowed)?;
+            let position = self.existing_queue(queue).next_within(allowed)?;
             if !self.is_expired(queue, position, self.record(queue, position)) {
                 return Some(position);
             }
@@ -373,10 +373,10 @@ impl Broker {
     fn serve(&mut self, queue: QueueId, position: u64, request: (ClientId, u64), share: &mut Answer) {
         if !self.fits(share, queue, position) {
             let turn = Turn::unranked(self.waiters.by_request[&request].turn);
-            self.held_mut(queue).recipients.remove(&turn);
+            self.existing_queue_mut(queue).recipients.remove(&turn);
             return;
         }
-        let turn = self.held_mut(queue).next_turn();
+        let turn = self.existing_queue_mut(queue).next_turn();
         let waiter = self
             .waiters
             .by_request
@@ -384,7 +384,7 @@ impl Broker {
             .expect("recipients are live waiters");
         let (lease, count_max) = (waiter.lease, waiter.count_max as usize);
         let before = std::mem::replace(&mut waiter.turn, turn);
-        let recipients = &mut self.held_mut(queue).recipients;
+        let recipients = &mut self.existing_queue_mut(queue).recipients;
         recipients.remove(&Turn::unranked(before));
         if share.leased.len() + 1 < count_max {
             recipients.insert(Turn::unranked(turn), Recipient::Waiter(request.0, request.1));
@@ -399,8 +399,8 @@ impl Broker {
         } else {
             1
         };
-        self.held_mut(id).take_turn(position);
-        let queue = self.held(id);
+        self.existing_queue_mut(id).take_turn(position);
+        let queue = self.existing_queue(id);
         let until = self.now.after(lease.unwrap_or(queue.head.settings.lease));
         let lease = Lease {
             grant: self.grants,
@@ -413,7 +413,7 @@ impl Broker {
             record.grants = record.grants.saturating_add(1);
             record.state = State::Leased(Box::new(lease));
         });
-        let queue = self.held_mut(id);
+        let queue = self.existing_queue_mut(id);
         let record = queue.records.get(position).expect("it was changed just now");
         let leased = queue.leased(position, record, lease);
         let due_at = queue.due_at(position, record);
@@ -428,7 +428,7 @@ impl Broker {
             until,
             waited: (!leased.redelivered).then(|| self.now.since(due_at)),
         };
-        self.tell(id, leased.message, began);
+        self.emit_event(id, leased.message, began);
         leased
     }
 

@@ -22,13 +22,13 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::broker::Meta;
 use crate::codec::v1;
 use crate::command::Request;
 use crate::hash::{self, encode_into};
 use crate::ids::Timestamp;
 use crate::limits::REQUESTS_PER_ENTRY_MAX;
 use crate::outcome::Outcome;
+use crate::state_machine::Meta;
 use crate::version::{MachineVersion, UnsupportedVersion};
 
 /// The first byte of encoded outcomes.
@@ -226,7 +226,7 @@ impl Batch {
         })
     }
 
-    /// The entry's metadata for [`apply`](crate::Broker::apply).
+    /// The entry's metadata for [`apply`](crate::StateMachine::apply).
     #[must_use]
     pub fn meta(&self, index: u64) -> Meta {
         Meta {
@@ -236,7 +236,7 @@ impl Batch {
         }
     }
 
-    /// Lengths of the contents, as [`apply`](crate::Broker::apply) takes them.
+    /// Lengths of the contents, as [`apply`](crate::StateMachine::apply) takes them.
     #[must_use]
     pub fn content_lengths(&self) -> Vec<u32> {
         let length = |content: &Bytes| u32::try_from(content.len()).expect("its place in the table says so");

@@ -11,7 +11,6 @@ use std::sync::Arc;
 pub use self::cause::{Cause, ErrorPattern};
 use serde::{Deserialize, Serialize};
 
-use crate::broker::Broker;
 use crate::command::{CopyId, Selector};
 use crate::effect::{DeadLetter, DeadReason};
 use crate::event::LeasedBy;
@@ -20,6 +19,7 @@ use crate::outcome::MessageState;
 use crate::policy::Policies;
 use crate::queue::{Holder, Lease, Queue, Record, State};
 use crate::rate_limit::RateLimit;
+use crate::state_machine::StateMachine;
 
 /// A message in a queue.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -237,7 +237,7 @@ pub enum Obstacle {
     },
 }
 
-impl Broker {
+impl StateMachine {
     /// The messages of a queue that match a filter, in position order from `from`. Returns at most `count_max` messages
     /// and scans at most `scan_max`. None if there is no such queue.
     ///
@@ -251,7 +251,7 @@ impl Broker {
         scan_max: usize,
         filter: &Filter,
     ) -> Option<Browsed> {
-        let queue = self.held(*self.names.get(queue)?);
+        let queue = self.existing_queue(*self.names.get(queue)?);
         let mut records: Box<dyn Iterator<Item = (u64, &Record)>> = match filter.candidates(queue) {
             Some(mut positions) => {
                 let positions = positions.split_off(&from).into_iter();
@@ -289,7 +289,7 @@ impl Broker {
     /// One message of a queue; None if there is no such queue, or message.
     #[must_use]
     pub fn find(&self, queue: &QueueName, selector: &Selector) -> Option<MessageView> {
-        let queue = self.held(*self.names.get(queue)?);
+        let queue = self.existing_queue(*self.names.get(queue)?);
         let position = queue.find(selector)?;
         let record = queue.records.get(position)?;
         Some(self.message_view(queue, position, record))
@@ -297,7 +297,7 @@ impl Broker {
 
     /// The copies of a message in a queue, by position.
     pub fn copies(&self, queue: &QueueName, message: MessageId) -> impl Iterator<Item = CopyId> {
-        let queue = self.names.get(queue).map(|queue| self.held(*queue));
+        let queue = self.names.get(queue).map(|queue| self.existing_queue(*queue));
         let positions = queue.into_iter().flat_map(move |queue| queue.with_id(message));
         positions.map(move |position| CopyId { message, position })
     }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use crate::broker::Broker;
 use crate::command::Overflow;
 use crate::dedup::PendingIds;
 use crate::effect::DeadReason;
@@ -10,6 +9,7 @@ use crate::ids::QueueId;
 use crate::limits::EXCESS_DROPPED_MAX;
 use crate::outcome::{Rejection, RemovalReason};
 use crate::queue::Tally;
+use crate::state_machine::StateMachine;
 use crate::usage::Sums;
 use crate::version::MachineVersion;
 
@@ -58,7 +58,7 @@ impl Evictions {
     }
 }
 
-impl Broker {
+impl StateMachine {
     /// Checks that a queue has capacity for `more`, or will have after evicting ready messages.
     pub(crate) fn check_capacity(
         &self,
@@ -69,7 +69,7 @@ impl Broker {
         self.check_takes_messages(queue)?;
         let claimed = reservations.more.get(&queue).copied().unwrap_or_default();
         let freed = reservations.freed.get(&queue).copied().unwrap_or_default();
-        let queue = self.held(queue);
+        let queue = self.existing_queue(queue);
         match queue.limit_against(more.plus(claimed), freed) {
             None => Ok(()),
             Some(limit) => Err(Rejection::QueueFull {
@@ -86,7 +86,7 @@ impl Broker {
 
     /// Checks that a queue has capacity for `more` without evicting a message.
     pub(crate) fn check_drops_nothing(&self, queue: QueueId, more: Tally) -> Result<(), Rejection> {
-        let queue = self.held(queue);
+        let queue = self.existing_queue(queue);
         let limit = match queue.ready_limit_passed_by(more) {
             _ if queue.head.settings.is_stream() => return Ok(()),
             Some((name, max)) => format!("{name} is {max}"),
@@ -100,16 +100,16 @@ impl Broker {
     /// Under the drop-head policy, evicts ready messages from the head until `more` fits. A queue that exceeds its
     /// lowered limits shrinks by at most [`EXCESS_DROPPED_MAX`] messages at a time.
     pub(crate) fn evict_to_fit(&mut self, queue: QueueId, more: Tally, evictions: &mut Evictions) {
-        let held = self.held(queue);
+        let held = self.existing_queue(queue);
         if held.head.settings.overflow != Overflow::DropHead || !held.lacks_capacity(more) {
             return;
         }
         evictions.queues.push(queue);
         let mut dropped = Tally::default();
-        while self.held(queue).lacks_capacity(more)
+        while self.existing_queue(queue).lacks_capacity(more)
             && (dropped.count < more.count + EXCESS_DROPPED_MAX || dropped.bytes < more.bytes)
         {
-            let Some(position) = self.held(queue).first_droppable() else {
+            let Some(position) = self.existing_queue(queue).first_droppable() else {
                 break;
             };
             dropped = dropped.plus(Tally::of(self.record(queue, position)));
@@ -135,7 +135,7 @@ impl Broker {
     }
 
     pub(crate) fn drop_for_limit(&mut self, queue: QueueId, position: u64, evictions: &mut Evictions) {
-        if self.held(queue).head.settings.sends_dead_letters() {
+        if self.existing_queue(queue).head.settings.sends_dead_letters() {
             self.dead_letter(queue, position, DeadReason::DroppedByLimit, evictions);
         } else {
             self.remove(queue, position, RemovalReason::Dropped);

@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::broker::Broker;
 use crate::effect::Effect;
 use crate::ids::MessageId;
 use crate::queue::{Page, Pages, Queue};
+use crate::state_machine::StateMachine;
 
 /// The content of a record or of a [chunk](crate::stream::Chunk). Persisted with a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -87,7 +87,7 @@ impl SharedContents {
     }
 }
 
-impl Broker {
+impl StateMachine {
     /// The key of a message's content in storage. None if the message was moved here, and has left.
     #[must_use]
     pub fn content_key(&self, id: MessageId) -> Option<MessageId> {

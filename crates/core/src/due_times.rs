@@ -3,9 +3,9 @@
 //! That is the publish, unless the message came out of a delay, a dead set or another queue. Only those messages have
 //! an entry in [`Queue::due_times`]. No rule of apply reads it.
 
-use crate::broker::Broker;
 use crate::ids::{QueueId, Timestamp};
 use crate::queue::{Queue, Record};
+use crate::state_machine::StateMachine;
 use crate::version::MachineVersion;
 
 /// The messages that become due in one such period share their entries in the index of ages, and count as older by position.
@@ -15,12 +15,12 @@ pub(crate) fn age_key(due_at: Timestamp) -> u64 {
     due_at.0 / AGE_PERIOD_MS
 }
 
-impl Broker {
+impl StateMachine {
     /// Restarts the age of a message. Snapshots of older versions cannot store that.
     pub(crate) fn restart_age(&mut self, queue: QueueId, position: u64) {
         if self.version >= MachineVersion::V3 {
             let now = self.now;
-            self.held_mut(queue).set_due_time(position, now);
+            self.existing_queue_mut(queue).set_due_time(position, now);
         }
     }
 }

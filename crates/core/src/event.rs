@@ -5,12 +5,12 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::broker::Broker;
 use crate::effect::DeadReason;
 use crate::ids::{
     ClientId, ConsumerId, ExchangeName, MessageId, Millis, NodeId, QueueId, QueueName, SessionId, Timestamp,
 };
 use crate::outcome::{MessageState, RemovalReason};
+use crate::state_machine::StateMachine;
 
 /// Something happened to a message, at the index and time of its entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -198,11 +198,11 @@ impl Change {
     }
 }
 
-impl Broker {
+impl StateMachine {
     /// Emits an event for a message of a queue.
     #[inline]
-    pub(crate) fn tell(&mut self, queue: QueueId, message: MessageId, change: Change) {
-        let queue_name = self.held(queue).head.name.clone();
+    pub(crate) fn emit_event(&mut self, queue: QueueId, message: MessageId, change: Change) {
+        let queue_name = self.existing_queue(queue).head.name.clone();
         self.events.push(Event {
             message,
             queue,

@@ -1,17 +1,17 @@
 //! Explains why a queue's messages are not being delivered.
 
-use crate::broker::Broker;
 use crate::browse::Obstacle;
 use crate::ids::{QueueId, QueueName, Timestamp};
 use crate::queue::{Holder, Lease, Queue, Recipient, Record, Tally};
+use crate::state_machine::StateMachine;
 
-impl Broker {
+impl StateMachine {
     /// The obstacles that keep a queue's messages from being delivered; empty if there are none. None if there is no
     /// such queue.
     #[must_use]
     pub fn explain(&self, name: &QueueName) -> Option<Vec<Obstacle>> {
         let id = *self.names.get(name)?;
-        let queue = self.held(id);
+        let queue = self.existing_queue(id);
         if queue.head.settings.is_stream() {
             return Some(Vec::new());
         }
@@ -33,7 +33,7 @@ impl Broker {
 
     /// The obstacle if messages are ready but no consumer can take them.
     fn nobody_asks(&self, id: QueueId) -> Option<Obstacle> {
-        let queue = self.held(id);
+        let queue = self.existing_queue(id);
         let ready = queue.tallies.ready.count;
         if ready == 0 {
             return None;
@@ -64,14 +64,14 @@ impl Broker {
     }
 
     fn active_cannot(&self, id: QueueId, ready: u64) -> Option<Obstacle> {
-        let Some((session, consumer)) = self.held(id).head.active else {
+        let Some((session, consumer)) = self.existing_queue(id).head.active else {
             return Some(Obstacle::NoConsumer { ready });
         };
         let foreign = self.foreign_leases(id);
         let active = &self.sessions.by_id[&session].consumers[&consumer];
         if self.awaits_foreign_leases(id) {
             let own = |lease: &Lease| lease.holder == Holder::Consumer { session, consumer };
-            let ends = self.held(id).leases().filter(|lease| !own(lease));
+            let ends = self.existing_queue(id).leases().filter(|lease| !own(lease));
             let until = ends.map(|lease| lease.until).max()?;
             return Some(Obstacle::SingleActiveBusy {
                 leases: foreign,
@@ -79,7 +79,7 @@ impl Broker {
             });
         }
         match self.active_recipient(id) {
-            Some(recipient) => self.isolation(self.held(id), &[recipient]),
+            Some(recipient) => self.isolation(self.existing_queue(id), &[recipient]),
             None => Some(Obstacle::NoCredit {
                 consumers: 1,
                 in_flight: u64::from(active.in_flight),

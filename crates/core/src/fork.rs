@@ -9,11 +9,11 @@ use std::ops::Range;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::broker::Broker;
 use crate::command::Destination;
 use crate::contents::ContentRef;
 use crate::ids::{MessageId, NodeId, ShardId, Timestamp};
 use crate::queue::{Head, Queue, State};
+use crate::state_machine::StateMachine;
 use crate::stream::{BlockError, Chunk};
 use crate::version::MachineVersion;
 
@@ -49,7 +49,7 @@ pub struct StoredMessage {
     pub entry: u64,
     /// The key of its content, or of the block that has it.
     pub key: MessageId,
-    /// Of the content with that key.
+    /// Content length.
     pub bytes: u32,
     /// Its queue, or what its internal queue serves.
     pub destination: Destination,
@@ -150,7 +150,7 @@ fn push<T>(list: &mut VecDeque<T>, item: T) {
     list.push_back(item);
 }
 
-impl Broker {
+impl StateMachine {
     /// In the root those of all groups, and in a shard its own.
     #[must_use]
     pub fn forks(&self) -> &Forks {

@@ -4,8 +4,8 @@ use postcard::ser_flavors::{Flavor, Size};
 use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_128;
 
-use crate::broker::{Applied, Meta};
 use crate::outcome::{Outcome, Rejection, Reply};
+use crate::state_machine::{Applied, Meta};
 use crate::version::MachineVersion;
 
 /// `h(i) = xxh3_128(h(i-1), index, digest, outcomes, effects)`. It is equal on nodes that applied the same entries with

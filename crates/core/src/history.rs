@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::broker::Broker;
 use crate::command::{CopyId, DEFAULT_EXCHANGE, Selector, Settings};
 use crate::dead_letter::AsPublished;
 use crate::effect::DeadReason;
 use crate::ids::{ExchangeName, QueueId, QueueName, Timestamp, Token};
 use crate::limits::DEATHS_MAX;
 use crate::queue::{Head, Record};
+use crate::state_machine::StateMachine;
 use crate::version::MachineVersion;
 
 /// A message that is published with this header has been a dead letter before.
@@ -20,7 +20,7 @@ pub(crate) const FIRST_DEATH_QUEUE: &str = "x-first-death-queue";
 
 /// Persisted in snapshots, apart from its record.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct History {
+pub struct DeathRecords {
     /// Before machine version 4: the keys that it was published with beside its routing key.
     pub extra_keys: Vec<String>,
     /// One for each queue and reason, in the order in which each first happened; at most [`DEATHS_MAX`].
@@ -68,7 +68,7 @@ pub struct LeaseDetails {
     pub is_durable: bool,
     /// None if no queue has kept one.
     #[serde(with = "whole")]
-    pub history: Option<History>,
+    pub history: Option<DeathRecords>,
     /// Converts the times of its deaths. It is not sent between nodes.
     #[serde(skip)]
     pub wall_offset: crate::WallOffset,
@@ -78,23 +78,23 @@ pub struct LeaseDetails {
 pub(crate) mod whole {
     use serde::{Deserialize as _, Deserializer, Serialize as _, Serializer};
 
-    use super::History;
+    use super::DeathRecords;
 
     #[allow(clippy::ref_option, reason = "serde passes the field by reference")]
-    pub(crate) fn serialize<S: Serializer>(history: &Option<History>, to: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<S: Serializer>(history: &Option<DeathRecords>, to: S) -> Result<S::Ok, S::Error> {
         history.as_ref().map(|it| (it, &it.last_exchange)).serialize(to)
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<History>, D::Error> {
-        let parts = Option::<(History, _)>::deserialize(from)?;
-        Ok(parts.map(|(history, last_exchange)| History {
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<DeathRecords>, D::Error> {
+        let parts = Option::<(DeathRecords, _)>::deserialize(from)?;
+        Ok(parts.map(|(history, last_exchange)| DeathRecords {
             last_exchange,
             ..history
         }))
     }
 }
 
-impl Broker {
+impl StateMachine {
     /// None if the lease is not current.
     #[must_use]
     pub fn lease_details(&self, token: Token) -> Option<LeaseDetails> {
@@ -106,11 +106,14 @@ impl Broker {
     #[must_use]
     pub fn message_details(&self, queue: &QueueName, copy: CopyId) -> Option<LeaseDetails> {
         let queue = *self.names.get(queue)?;
-        Some(self.details_at(queue, self.held(queue).find(&Selector::Copy(copy))?))
+        Some(self.details_at(queue, self.existing_queue(queue).find(&Selector::Copy(copy))?))
     }
 
     fn details_at(&self, queue: QueueId, position: u64) -> LeaseDetails {
-        let (record, settings) = (self.record(queue, position), &self.held(queue).head.settings);
+        let (record, settings) = (
+            self.record(queue, position),
+            &self.existing_queue(queue).head.settings,
+        );
         LeaseDetails {
             deliveries: record.grants,
             is_durable: !settings.transient && settings.owner.is_none(),
@@ -167,16 +170,20 @@ impl Broker {
 }
 
 impl Record {
-    pub(crate) fn history(&self) -> Option<&History> {
+    pub(crate) fn history(&self) -> Option<&DeathRecords> {
         self.extra.as_ref()?.history.as_deref()
     }
 
-    pub(crate) fn history_mut(&mut self) -> &mut History {
+    pub(crate) fn history_mut(&mut self) -> &mut DeathRecords {
         self.extra_mut().history.get_or_insert_default()
     }
 }
 
-impl History {
+/// The former name of [`DeathRecords`].
+#[deprecated(note = "use `DeathRecords`")]
+pub type History = DeathRecords;
+
+impl DeathRecords {
     /// The message leaves a queue with these settings.
     pub(crate) fn add_death(
         &mut self,

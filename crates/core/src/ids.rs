@@ -30,7 +30,7 @@ pub struct QueueId(pub u64);
 /// [qualified](MessageId::in_shard), and its text is like `s3:17-0`.
 ///
 /// A message keeps its id when its queue moves to another group. The id is then [marked](MessageId::moved_to), which its text
-/// does not show, and its content has [another key](crate::Broker::content_key).
+/// does not show, and its content has [another key](crate::StateMachine::content_key).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 // Without padding, so that a record stays small.
 #[repr(Rust, packed(4))]

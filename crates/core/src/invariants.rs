@@ -5,13 +5,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use crate::broker::Broker;
 use crate::deadlines::Due;
 use crate::exchange::{Exchange, Exchanges};
 use crate::ids::{ConsumerId, QueueId, SessionId, Timestamp};
 use crate::poison::{Period, Trial};
 use crate::positions::Positions;
 use crate::queue::{Head, Holder, Lease, Lookup, Queue, Recipient, Record, State, Tallies, Tally, Turn};
+use crate::state_machine::StateMachine;
 
 /// A human-readable description of one broken invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,7 +25,7 @@ impl fmt::Display for Violation {
 
 /// Returns all violations; empty if the broker is consistent.
 #[must_use]
-pub fn check(broker: &Broker) -> Vec<Violation> {
+pub fn check(broker: &StateMachine) -> Vec<Violation> {
     let mut checker = Checker {
         broker,
         violations: Vec::new(),
@@ -81,7 +81,7 @@ pub fn check(broker: &Broker) -> Vec<Violation> {
 }
 
 struct Checker<'a> {
-    broker: &'a Broker,
+    broker: &'a StateMachine,
     violations: Vec<Violation>,
     /// The expected deadlines.
     deadlines: Vec<(Timestamp, Due)>,
@@ -405,7 +405,7 @@ impl Checker<'_> {
             }
         }
         for (id, exchange) in &exchanges.by_id {
-            self.ensure(exchange.router == recounted.held(*id).router, || {
+            self.ensure(exchange.router == recounted.existing(*id).router, || {
                 format!(
                     "exchange {}: its router is not that of its bindings",
                     exchange.head.name

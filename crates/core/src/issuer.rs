@@ -9,12 +9,12 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::access::{Access, Secret, check_count};
-use crate::broker::Broker;
 use crate::hash::encode_into;
 use crate::ids::{IssuerName, UserName};
 use crate::limits::{CLAIM_BYTES_MAX, ISSUER_BYTES_MAX, ISSUERS_MAX, MAPPINGS_MAX};
 use crate::outcome::Rejection;
 use crate::queue::invalid;
+use crate::state_machine::StateMachine;
 
 /// An identity provider. Persisted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -164,7 +164,7 @@ impl Issuer {
     }
 }
 
-impl Broker {
+impl StateMachine {
     /// All issuers.
     #[must_use]
     pub fn issuers(&self) -> &BTreeMap<IssuerName, Arc<Issuer>> {

@@ -6,11 +6,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::broker::Broker;
 use crate::deadlines::Due;
 use crate::ids::{Millis, Timestamp};
 use crate::limits::LEADERSHIPS_KEPT;
 use crate::outcome::{Outcome, Reply};
+use crate::state_machine::StateMachine;
 
 /// The entry with which a leadership began. Logs that fork differ in these from the fork on. Persisted in snapshots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,7 +21,7 @@ pub struct LeadershipStart {
     pub at: Timestamp,
 }
 
-impl Broker {
+impl StateMachine {
     /// The last [`LEADERSHIPS_KEPT`] leaderships, oldest first.
     pub fn leaderships(&self) -> impl DoubleEndedIterator<Item = LeadershipStart> {
         self.leaderships.iter().copied()

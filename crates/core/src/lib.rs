@@ -1,6 +1,6 @@
 //! The broker as a deterministic state machine.
 //!
-//! [`Broker::apply`] takes the entries of the replicated log in order. It returns an [outcome] for each request and the
+//! [`StateMachine::apply`] takes the entries of the replicated log in order. It returns an [outcome] for each request and the
 //! [effects](effect) that the node must perform. It uses no clock, randomness, IO or threads, and iterates only over
 //! ordered maps, so the same entries produce the same state on every node, bit for bit. Time comes only from the
 //! timestamps of entries: nothing expires until an entry with a late enough timestamp is applied.
@@ -80,7 +80,7 @@
 //!
 //! The primary state is small: message records in pages that are shared with snapshots; the metadata of queues,
 //! sessions, consumers, clients and waiting lease requests; exchanges with their bindings; and schedules. Everything
-//! else is an index over these, which [`Broker::restore`] rebuilds. No command scans a queue except to purge or delete it, and an
+//! else is an index over these, which [`StateMachine::restore`] rebuilds. No command scans a queue except to purge or delete it, and an
 //! idle queue costs nothing.
 //!
 //! # Out of scope
@@ -94,7 +94,6 @@
 pub mod access;
 mod assign;
 pub mod batch;
-mod broker;
 pub mod browse;
 mod cached_map;
 mod capacity;
@@ -147,6 +146,7 @@ mod shared_credit;
 mod single_active;
 pub mod sites;
 pub mod snapshot;
+mod state_machine;
 pub mod stream;
 mod subject;
 mod timed_out;
@@ -158,13 +158,17 @@ mod view;
 mod wall_time;
 pub mod work;
 
-pub use broker::{Applied, Broker, Meta, Repeated};
 pub use leadership::LeadershipStart;
 pub use probe::{OldestHolder, OldestLease, QueueProbe};
 pub use snapshot::{RestoreError, Snapshot};
+pub use state_machine::{Applied, Meta, Repeated, StateMachine};
 pub use version::{MachineVersion, UnsupportedVersion};
 pub use view::{
     ConsumerView, Demand, ExchangeCounts, HeldLeases, LeaseHolders, Oldest, Partial, QueueCounts, QueueView,
     SessionView, Totals,
 };
 pub use wall_time::WallOffset;
+
+/// The former name of [`StateMachine`].
+#[deprecated(note = "use `StateMachine`")]
+pub type Broker = StateMachine;

@@ -1,14 +1,13 @@
 //! State transitions of a message.
 //!
-//! Every change to a record goes through [`insert`](Broker::insert), [`change`](Broker::change) or
-//! [`take`](Broker::take), which keep all indexes and counters consistent. The other functions are the transitions in
+//! Every change to a record goes through [`insert`](StateMachine::insert), [`change`](StateMachine::change) or
+//! [`take`](StateMachine::take), which keep all indexes and counters consistent. The other functions are the transitions in
 //! the diagram of [the crate](crate).
 
 use std::sync::Arc;
 
 use quorate_mutants::mutant;
 
-use crate::broker::Broker;
 use crate::capacity::Evictions;
 use crate::deadlines::Due;
 use crate::effect::DeadReason;
@@ -17,8 +16,9 @@ use crate::ids::{Millis, QueueId, Timestamp};
 use crate::outcome::RemovalReason;
 use crate::quantum::Quantum;
 use crate::queue::{Queue, Record, State, Tally, backoff};
+use crate::state_machine::StateMachine;
 
-impl Broker {
+impl StateMachine {
     /// A lease ended in failure: the message waits for its next attempt, or its
     /// attempts are used up.
     pub(crate) fn fail(
@@ -35,8 +35,8 @@ impl Broker {
             consumer.quantum = Quantum::default();
         }
         self.change(queue, position, |record| record.failed(error));
-        self.held_mut(queue).isolated.remove(&position);
-        let settings = self.held(queue).head.settings.clone();
+        self.existing_queue_mut(queue).isolated.remove(&position);
+        let settings = self.existing_queue(queue).head.settings.clone();
         let record = self.record(queue, position);
         let used = u32::from(record.failures) - u32::from(mutant!("max-attempts-off-by-one"));
         if settings.deliveries_max != 0 && used >= settings.deliveries_max {
@@ -72,7 +72,9 @@ impl Broker {
         error: &str,
         delay: Millis,
     ) {
-        if self.is_expired(queue, position, self.record(queue, position)) && !self.held(queue).is_sealed() {
+        if self.is_expired(queue, position, self.record(queue, position))
+            && !self.existing_queue(queue).is_sealed()
+        {
             self.expire(queue, position);
             return;
         }
@@ -81,14 +83,14 @@ impl Broker {
             record.state = until.map_or(State::Ready, |until| State::Delayed { until });
         });
         let (message, error) = (self.record(queue, position).id, error.to_owned());
-        self.tell(queue, message, Change::Returned { reason, error, until });
+        self.emit_event(queue, message, Change::Returned { reason, error, until });
     }
 
     /// Dead-letters or removes a message whose TTL has passed.
     pub(crate) fn expire(&mut self, queue: QueueId, position: u64) {
         // A recipient may be waiting for the next message.
         self.dirty_queues.insert(queue);
-        if self.held(queue).head.settings.sends_dead_letters() {
+        if self.existing_queue(queue).head.settings.sends_dead_letters() {
             self.dead_letter(queue, position, DeadReason::Expired, &mut Evictions::default());
         } else {
             self.remove(queue, position, RemovalReason::Expired);
@@ -97,7 +99,7 @@ impl Broker {
 
     /// The expiry time of a message whose TTL starts at `begin`: the shorter of its own TTL and the queue's applies.
     pub(crate) fn life_end(&self, queue: QueueId, begin: Timestamp, ttl: Millis) -> Timestamp {
-        let ttls = [ttl, self.held(queue).head.settings.message_ttl];
+        let ttls = [ttl, self.existing_queue(queue).head.settings.message_ttl];
         let ttl = ttls.into_iter().filter(|ttl| *ttl != Millis(0)).min();
         ttl.map_or(Timestamp::NEVER, |ttl| begin.after(ttl))
     }
@@ -121,7 +123,10 @@ impl Broker {
         {
             consumer.quantum.acked(held, consumer.in_flight == 0);
         }
-        match held.is_some() && self.held(queue).head.settings.keeps_history() && !record.is_replayed() {
+        match held.is_some()
+            && self.existing_queue(queue).head.settings.keeps_history()
+            && !record.is_replayed()
+        {
             true => self.append_to_stream(queue, record),
             false => self.drop_content(record.content()),
         }
@@ -136,11 +141,11 @@ impl Broker {
         left: Change,
     ) -> Record {
         let record = self.take(queue, position);
-        let from = self.held_mut(queue);
+        let from = self.existing_queue_mut(queue);
         *from.head.totals.of_mut(removal) += 1;
         from.dedup.left(queue, &record, removal);
         self.exchanges.message_left(queue, &record, removal);
-        self.tell(queue, record.id, left);
+        self.emit_event(queue, record.id, left);
         record
     }
 
@@ -149,14 +154,14 @@ impl Broker {
     /// Appends a record to a queue, in the named group or in none if the name is empty. Returns its position, at which
     /// a stream has no record.
     pub(crate) fn insert(&mut self, id: QueueId, mut record: Record, group: &str) -> u64 {
-        let head = &self.held(id).head;
+        let head = &self.existing_queue(id).head;
         if head.settings.is_stream() {
             let position = head.next_position;
             self.append_to_stream(id, record);
             return position;
         }
         self.count_bytes(id, Tally::of(&record).bytes.cast_signed());
-        let queue = self.held_mut(id);
+        let queue = self.existing_queue_mut(id);
         record.group = queue.join_group(group);
         record.leave_queue();
         let has_arrived = record.arrived().is_some();
@@ -171,18 +176,18 @@ impl Broker {
     /// The group of a message; empty if it has none. Call it before the message is removed.
     pub(crate) fn group_name(&self, queue: QueueId, position: u64) -> Arc<str> {
         let group = self.record(queue, position).group;
-        self.held(queue).groups.name(group)
+        self.existing_queue(queue).groups.name(group)
     }
 
     pub(crate) fn change(&mut self, queue: QueueId, position: u64, change: impl FnOnce(&mut Record)) {
         self.catch_up_ttl(queue, position);
         self.unindex_record(queue, position);
-        let record = self.held_mut(queue).records.get_mut(position);
+        let record = self.existing_queue_mut(queue).records.get_mut(position);
         let record = record.expect("the caller saw it");
         let was_delayed = matches!(record.state, State::Delayed { .. });
         change(record);
         if was_delayed && !matches!(record.state, State::Delayed { .. }) {
-            self.held_mut(queue).forget_delivery_time(position);
+            self.existing_queue_mut(queue).forget_delivery_time(position);
         }
         self.index_record(queue, position);
     }
@@ -190,7 +195,7 @@ impl Broker {
     pub(crate) fn take(&mut self, id: QueueId, position: u64) -> Record {
         self.catch_up_ttl(id, position);
         self.unindex_record(id, position);
-        let record = self.held_mut(id).remove(position);
+        let record = self.existing_queue_mut(id).remove(position);
         self.count_bytes(id, -Tally::of(&record).bytes.cast_signed());
         record
     }
@@ -254,20 +259,20 @@ impl Broker {
         }
     }
 
-    pub(crate) fn held(&self, queue: QueueId) -> &Queue {
+    pub(crate) fn existing_queue(&self, queue: QueueId) -> &Queue {
         self.queues
             .get(&queue)
             .expect("ids of queues are not kept longer than the queues")
     }
 
-    pub(crate) fn held_mut(&mut self, queue: QueueId) -> &mut Queue {
+    pub(crate) fn existing_queue_mut(&mut self, queue: QueueId) -> &mut Queue {
         self.queues
             .get_mut(&queue)
             .expect("ids of queues are not kept longer than the queues")
     }
 
     pub(crate) fn record(&self, queue: QueueId, position: u64) -> &Record {
-        self.held(queue)
+        self.existing_queue(queue)
             .records
             .get(position)
             .expect("positions are not kept longer than the records")

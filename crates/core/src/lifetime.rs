@@ -12,14 +12,14 @@
 
 use std::collections::BTreeSet;
 
-use crate::broker::Broker;
 use crate::deadlines::Due;
 use crate::exchange::Node;
 use crate::ids::{Millis, QueueId, SessionId, ShardId, Timestamp};
 use crate::session::Ending;
+use crate::state_machine::StateMachine;
 use crate::version::MachineVersion;
 
-impl Broker {
+impl StateMachine {
     /// Whether a session has exclusive queues.
     #[must_use]
     pub fn owns_queues(&self, session: SessionId) -> bool {
@@ -28,7 +28,7 @@ impl Broker {
 
     /// A client has used a queue, so its idle time starts again.
     pub(crate) fn note_use(&mut self, id: QueueId) {
-        let queue = self.held(id);
+        let queue = self.existing_queue(id);
         let idle_ttl = queue.head.settings.idle_ttl;
         let is_idle = idle_ttl != Millis(0) && queue.consumers.is_empty();
         self.set_expiry(id, is_idle.then(|| self.now.after(idle_ttl)));
@@ -43,7 +43,9 @@ impl Broker {
 
     pub(crate) fn queue_due(&mut self, id: QueueId) {
         // Without consumers, the recipients are lease calls.
-        if self.counts_waits_as_use(id) && !self.held(id).recipients.is_empty() || self.is_in_outage(id) {
+        if self.counts_waits_as_use(id) && !self.existing_queue(id).recipients.is_empty()
+            || self.is_in_outage(id)
+        {
             self.note_use(id);
         } else {
             self.end_queue(id);
@@ -52,13 +54,13 @@ impl Broker {
 
     /// The expiry of an `auto_delete` queue may be due to its last consumer, which a wait does not undo.
     fn counts_waits_as_use(&self, id: QueueId) -> bool {
-        self.version >= MachineVersion::V3 && !self.held(id).head.settings.auto_delete
+        self.version >= MachineVersion::V3 && !self.existing_queue(id).head.settings.auto_delete
     }
 
     pub(crate) fn last_consumer_left(&mut self, id: QueueId, ending: Ending) {
         let is_outage =
             ending == Ending::Interrupted && self.version >= MachineVersion::V3 || self.is_in_outage(id);
-        let head = &mut self.held_mut(id).head;
+        let head = &mut self.existing_queue_mut(id).head;
         head.has_exclusive_consumer = false;
         if head.settings.auto_delete && (head.settings.transient || !is_outage) {
             self.set_expiry(id, Some(self.now));
@@ -69,7 +71,7 @@ impl Broker {
 
     /// Whether a shard of a queue is unavailable, and the queue is one that an outage must not delete.
     fn is_in_outage(&self, id: QueueId) -> bool {
-        let settings = &self.held(id).head.settings;
+        let settings = &self.existing_queue(id).head.settings;
         self.placements.has_outage(settings.placement.as_ref())
             && !(settings.auto_delete && settings.transient)
     }
@@ -81,7 +83,9 @@ impl Broker {
         let placements = BTreeSet::from_iter(records.map(|record| &record.placement));
         let members = (placements.into_iter()).flat_map(|name| self.placement_index.members_of(name));
         let affected = Vec::from_iter(members.filter_map(|member| match member {
-            Node::Queue(id) if self.held(id).head.expires_at > Some(self.now) && self.is_in_outage(id) => {
+            Node::Queue(id)
+                if self.existing_queue(id).head.expires_at > Some(self.now) && self.is_in_outage(id) =>
+            {
                 Some(id)
             }
             _ => None,
@@ -108,7 +112,7 @@ impl Broker {
     }
 
     pub(crate) fn set_expiry(&mut self, queue: QueueId, at: Option<Timestamp>) {
-        let before = std::mem::replace(&mut self.held_mut(queue).head.expires_at, at);
+        let before = std::mem::replace(&mut self.existing_queue_mut(queue).head.expires_at, at);
         self.deadlines.change(Due::Queue { queue }, before, at);
     }
 

@@ -178,7 +178,7 @@ pub const CLIENT_SWEEP: Millis = Millis(10_000);
 
 /// An orphaned session, whose connection or node is gone, ends after this unless it is attached again.
 pub const SESSION_GRACE: Millis = Millis(10_000);
-/// Most deadlines processed in one entry. The rest stay due, so [`next_deadline`](crate::Broker::next_deadline)
+/// Most deadlines processed in one entry. The rest stay due, so [`next_deadline`](crate::StateMachine::next_deadline)
 /// requests another entry. The same limit applies separately to the expired messages that assignment removes.
 pub const DUE_PER_ENTRY_MAX: usize = 4_096;
 /// Most messages that assignment delivers or drops in one entry, from machine version 4 on. The rest follow in the next
@@ -193,7 +193,7 @@ pub const RETURNED_PER_SESSION_MIN: usize = 1_024;
 /// Most messages that a queue over its lowered limits evicts at a time, beyond the number that enter it.
 pub const EXCESS_DROPPED_MAX: u64 = 16_384;
 /// Most contents of purged messages and deleted queues that are dropped in one entry. While more remain,
-/// [`next_deadline`](crate::Broker::next_deadline) requests another entry.
+/// [`next_deadline`](crate::StateMachine::next_deadline) requests another entry.
 pub const PENDING_DELETES_PER_ENTRY_MAX: usize = 1_024;
 /// The same up to machine version 3.
 pub(crate) const PENDING_DELETES_PER_ENTRY_MAX_V3: usize = 16_384;

@@ -14,7 +14,6 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::broker::Broker;
 use crate::capacity::{Evictions, Reservations};
 use crate::command::{Operation, Selector};
 use crate::effect::DeadLetter;
@@ -23,6 +22,7 @@ use crate::ids::{MessageId, Millis, QueueId, QueueName, Timestamp};
 use crate::limits::{OPERATE_MESSAGES_MAX, SPAN_MAX};
 use crate::outcome::{MessageState, Outcome, Rejection, RemovalReason, Reply};
 use crate::queue::{Extra, Record, State, Tally, check_label, check_span, invalid};
+use crate::state_machine::StateMachine;
 use crate::version::MachineVersion;
 
 /// A message's state before a redrive, kept for undo. Persisted in snapshots.
@@ -46,7 +46,7 @@ struct Arrival {
     state: State,
 }
 
-impl Broker {
+impl StateMachine {
     pub(crate) fn operate(
         &mut self,
         queue: &QueueName,
@@ -70,7 +70,7 @@ impl Broker {
             .collect();
         let queues = freed_in
             .into_iter()
-            .map(|queue| self.held(queue).head.name.clone());
+            .map(|queue| self.existing_queue(queue).head.name.clone());
         Ok(Reply::Operated {
             results,
             queues: queues.collect(),
@@ -146,7 +146,7 @@ impl Broker {
         if let Selector::DedupId(dedup_id) = selector {
             check_label("dedup_id", dedup_id)?;
         }
-        let queue = self.held(queue);
+        let queue = self.existing_queue(queue);
         queue.find(selector).ok_or_else(|| Rejection::MessageNotFound {
             queue: queue.head.name.clone(),
             message: selector.clone(),
@@ -180,10 +180,10 @@ impl Broker {
             }
             record.state = until.map_or(State::Ready, |until| State::Delayed { until });
         });
-        self.held_mut(queue).forget_delivery_time(position);
+        self.existing_queue_mut(queue).forget_delivery_time(position);
         self.note_delivery_time(queue, position, deliver_at, now.after(delay));
         self.restart_age(queue, position);
-        self.tell(queue, id, Change::Rescheduled { until });
+        self.emit_event(queue, id, Change::Rescheduled { until });
         Ok(())
     }
 
@@ -212,7 +212,7 @@ impl Broker {
             self.redrive_in_place(queue, position, found)?;
             return Ok(target);
         }
-        found.from = Some(self.held(queue).head.name.clone());
+        found.from = Some(self.existing_queue(queue).head.name.clone());
         self.transfer(queue, position, Arrival::ready(target), |extra| {
             if let Some(letter) = extra.dead_letter.take() {
                 extra.first_error = letter.first_error;
@@ -235,7 +235,7 @@ impl Broker {
             record.extra_mut().start_again(found);
         });
         self.restart_age(queue, position);
-        self.tell(queue, id, Change::Redriven);
+        self.emit_event(queue, id, Change::Redriven);
         Ok(())
     }
 
@@ -259,7 +259,7 @@ impl Broker {
         let found = found.clone();
         let Some(from) = &found.from else {
             self.change(queue, position, |record| found.put_back(record));
-            self.tell(queue, id, Change::RedriveUndone);
+            self.emit_event(queue, id, Change::RedriveUndone);
             return Ok(());
         };
         let target = self.queue_id(from)?;
@@ -274,7 +274,7 @@ impl Broker {
         let position = self.transfer_to(queue, position, arrival, |record| found.put_back(record))?;
         if let State::Dead { reason, .. } = found.state {
             let error = self.record(target, position).last_error().to_owned();
-            self.tell(target, id, Change::Died { reason, error });
+            self.emit_event(target, id, Change::Died { reason, error });
         }
         Ok(())
     }
@@ -312,8 +312,8 @@ impl Broker {
         }
         let group = self.group_name(queue, position);
         let (from, to) = (
-            self.held(queue).head.name.clone(),
-            self.held(target).head.name.clone(),
+            self.existing_queue(queue).head.name.clone(),
+            self.existing_queue(target).head.name.clone(),
         );
         let left = Change::Left {
             removal: RemovalReason::Moved,
@@ -322,7 +322,7 @@ impl Broker {
             to: vec![to],
             held: None,
         };
-        let fields = self.held(queue).fields.get(position);
+        let fields = self.existing_queue(queue).fields.get(position);
         let mut record = self.leave(queue, position, RemovalReason::Moved, left);
         if live {
             self.evict_to_fit(target, tally, &mut Evictions::default());
@@ -332,7 +332,7 @@ impl Broker {
         record.state = state;
         record.extra_mut().arrived = Some(self.index);
         let removal = RemovalReason::Moved;
-        self.tell(target, id, Change::Arrived { from, removal });
+        self.emit_event(target, id, Change::Arrived { from, removal });
         let position = self.insert(target, record, &group);
         if let Some(fields) = &fields {
             self.keep_fields(target, position, fields);

@@ -290,8 +290,8 @@ pub enum Rejection {
         /// What is wrong, and what to do.
         problem: String,
     },
-    /// The request must be routed and sent again, when the [move](crate::placement::Move) with this id has ended. 0 stands for
-    /// none. It is not remembered as the outcome of its request id. A bind that is refused in this way may have begun the move.
+    /// The request must be routed and sent again, when the [move](crate::placement::Move) with this id has ended, or [at once](Self::REROUTE).
+    /// It is not remembered as the outcome of its request id. A bind that is refused in this way may have begun the move.
     #[error("a queue is being moved to another placement; try again in a moment")]
     Moving(u64),
     /// The request does not apply to a queue of this type, such as a lease from a [stream](crate::stream).
@@ -302,6 +302,12 @@ pub enum Rejection {
         /// What it is, and what to do.
         problem: String,
     },
+}
+
+impl Rejection {
+    /// The request belongs to another Raft group, so its origin routes it again at once. This group has not executed it, and no
+    /// earlier attempt can still take effect here. No move has the id 0, and a released node could not decode a further variant.
+    pub const REROUTE: Self = Self::Moving(0);
 }
 
 impl MessageState {

@@ -8,13 +8,13 @@ use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
-use crate::broker::Broker;
 use crate::deadlines::Due;
 use crate::event::{Change, Event};
 use crate::ids::{Millis, QueueId, QueueName, Timestamp};
 use crate::limits::{PENDING_DELETES_PER_ENTRY_MAX, PENDING_DELETES_PER_ENTRY_MAX_V3};
 use crate::outcome::RemovalReason;
 use crate::queue::{Pages, Record, State};
+use crate::state_machine::StateMachine;
 use crate::stream::Chunk;
 use crate::version::MachineVersion;
 
@@ -47,7 +47,7 @@ pub(crate) struct PendingDeleteHead {
     pub(crate) is_moved: bool,
 }
 
-impl Broker {
+impl StateMachine {
     /// Moves the `count` messages in the selected states from a queue to the pending deletes.
     pub(crate) fn defer_delete(&mut self, id: QueueId, count: u64, deleted: impl Fn(&State) -> bool) {
         self.defer(id, count, deleted, false);
@@ -55,7 +55,7 @@ impl Broker {
 
     /// As [`defer_delete`](Self::defer_delete), for all messages of a queue, which live on in another group.
     pub(crate) fn defer_delete_of_moved(&mut self, id: QueueId) {
-        self.defer(id, self.held(id).tallies.all().count, |_| true, true);
+        self.defer(id, self.existing_queue(id).tallies.all().count, |_| true, true);
     }
 
     fn defer(&mut self, id: QueueId, count: u64, deleted: impl Fn(&State) -> bool, is_moved: bool) {
@@ -90,7 +90,7 @@ impl Broker {
         for (position, (session, consumer)) in leases {
             self.let_go(session, consumer, id, position);
         }
-        let queue = self.held_mut(id);
+        let queue = self.existing_queue_mut(id);
         queue.head.totals.deleted += count;
         let head = PendingDeleteHead {
             queue: id,

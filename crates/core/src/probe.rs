@@ -3,17 +3,17 @@
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
-use crate::broker::Broker;
 use crate::browse::Obstacle;
 use crate::command::{Destination, Overflow, Settings};
 use crate::effect::DeadLetter;
 use crate::ids::{ExchangeName, MessageId, QueueId, QueueName, Timestamp};
 use crate::queue::{Holder, Queue, Record, State, Tally};
+use crate::state_machine::StateMachine;
 use crate::view::QueueCounts;
 
 /// A borrowed queue. Unlike a [`QueueView`](crate::QueueView), it copies nothing.
 #[derive(Clone, Copy)]
-pub struct QueueProbe<'a>(&'a Queue, &'a Broker);
+pub struct QueueProbe<'a>(&'a Queue, &'a StateMachine);
 
 /// The lease of a queue that began first.
 #[derive(Clone, Copy, Debug)]
@@ -37,18 +37,20 @@ pub struct OldestHolder {
     pub leased_at: Timestamp,
 }
 
-impl Broker {
+impl StateMachine {
     /// The queues of all vhosts by name, those after the given one.
     pub fn probes<'a>(&'a self, after: Option<&QueueName>) -> impl Iterator<Item = QueueProbe<'a>> + use<'a> {
         let start = after.map_or(Bound::Unbounded, Bound::Excluded);
         let names = self.names.range::<QueueName, _>((start, Bound::Unbounded));
-        names.map(|(_, id)| QueueProbe(self.held(*id), self))
+        names.map(|(_, id)| QueueProbe(self.existing_queue(*id), self))
     }
 
     /// One queue.
     #[must_use]
     pub fn probe(&self, name: &QueueName) -> Option<QueueProbe<'_>> {
-        self.names.get(name).map(|id| QueueProbe(self.held(*id), self))
+        self.names
+            .get(name)
+            .map(|id| QueueProbe(self.existing_queue(*id), self))
     }
 
     /// The queues that an exchange can route to with any key, also through other exchanges.
@@ -59,7 +61,7 @@ impl Broker {
             let Some(id) = self.exchanges.names.get(name).filter(|_| seen.insert(name)) else {
                 continue;
             };
-            let exchange = self.exchanges.held(*id);
+            let exchange = self.exchanges.existing(*id);
             ahead.extend(&exchange.head.settings.alternate);
             for binding in exchange.bindings.iter() {
                 match &binding.destination {

@@ -10,7 +10,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::broker::Broker;
 use crate::capacity::{Evictions, Reservations};
 use crate::command::{DEFAULT_EXCHANGE, NewMessage, Publish, RoutingFields, Target};
 use crate::dead_letter::{Fields, RoutingInfo};
@@ -22,6 +21,7 @@ use crate::ids::{ExchangeName, MessageId, QueueId, QueueName, Timestamp};
 use crate::limits;
 use crate::outcome::{Duplicate, Outcome, Published, Rejection, Reply};
 use crate::queue::{Extra, Record, State, Tally, check_label, check_span, invalid};
+use crate::state_machine::StateMachine;
 use crate::stream::Letter;
 use crate::version::MachineVersion;
 
@@ -78,7 +78,7 @@ struct Copies {
     overflowed: Vec<(QueueId, u64)>,
 }
 
-impl Broker {
+impl StateMachine {
     /// `first` is the number of the first message's content in the entry.
     pub(crate) fn publish(
         &mut self,
@@ -143,7 +143,7 @@ impl Broker {
             |(queue, more): &(QueueId, Tally)| self.check_capacity(*queue, *more, reservations).is_err();
         let (dead_lettering, refusing): (BTreeSet<_>, BTreeSet<_>) = (plan.needs().filter(is_full))
             .map(|(queue, _)| queue)
-            .partition(|queue| self.held(*queue).head.settings.dead_letter_overflow);
+            .partition(|queue| self.existing_queue(*queue).head.settings.dead_letter_overflow);
         // An exchange that remembered the id would drop the publisher's retry.
         if plan.needs().count() == refusing.len() || plan.dedup_hits.exchange.is_some() {
             return Err(full);
@@ -294,7 +294,7 @@ impl Broker {
         // Only now, because a copy that is dropped before the others are counted would take their content along.
         for (queue, position) in copies.overflowed {
             if self
-                .held(queue)
+                .existing_queue(queue)
                 .records
                 .get(position)
                 .is_some_and(|record| !matches!(record.state, State::Dead { .. }))
@@ -305,12 +305,12 @@ impl Broker {
         self.count_flows(&plan.flows);
         self.record_dedup_hits(plan);
         if !plan.unroutable.is_empty() && self.version >= MachineVersion::V3 {
-            self.tell_unroutable(plan);
+            self.emit_unroutable_events(plan);
         }
         plan.published(self.index)
     }
 
-    fn tell_unroutable(&mut self, plan: &Plan<'_>) {
+    fn emit_unroutable_events(&mut self, plan: &Plan<'_>) {
         let exchange = plan.exchange.expect("only an exchange leaves messages unrouted");
         let queue = QueueId(self.exchanges.names[exchange].0);
         let queue_name = QueueName::join(exchange.vhost(), exchange.as_str()).expect("names have one syntax");
@@ -350,7 +350,12 @@ impl Broker {
         }
         evictions.release(queue, more);
         self.count_for_quotas(queue, more.bytes);
-        let has_exchange = self.held(queue).head.settings.dead_letter_exchange.is_some();
+        let has_exchange = self
+            .existing_queue(queue)
+            .head
+            .settings
+            .dead_letter_exchange
+            .is_some();
         let addressed = has_exchange && self.version < MachineVersion::V4;
         for place in places {
             let mut record = self.new_record(queue, plan, place);
@@ -377,12 +382,14 @@ impl Broker {
             let published = Change::Published {
                 exchange: plan.exchange.cloned(),
                 delayed_until: match record.state {
-                    State::Delayed { until } if !self.held(queue).head.settings.is_stream() => Some(until),
+                    State::Delayed { until } if !self.existing_queue(queue).head.settings.is_stream() => {
+                        Some(until)
+                    }
                     _ => None,
                 },
                 dedup_id: record.dedup_id().map(ToString::to_string).unwrap_or_default(),
             };
-            self.tell(queue, record.id, published);
+            self.emit_event(queue, record.id, published);
             let position = self.insert(queue, record, message.group());
             if plan.replay.is_some_and(|(source, _)| source == queue) {
                 self.mark_replayed(queue, position);
@@ -595,7 +602,7 @@ impl Copies {
         self.counts.get(place as usize).is_some_and(|count| *count > 1)
     }
 
-    fn fields(&mut self, broker: &Broker, plan: &Plan<'_>, place: u32) -> Arc<Fields> {
+    fn fields(&mut self, broker: &StateMachine, plan: &Plan<'_>, place: u32) -> Arc<Fields> {
         let new = || {
             let given = plan.messages[place as usize].routing_fields.as_deref();
             let (key, headers) = given.map_or(("", &NO_HEADERS), |it| (&it.routing_key, &it.headers));
@@ -610,7 +617,12 @@ impl Copies {
     }
 
     /// The routing key and headers to keep for dead-lettering. None if the queue's name is enough.
-    fn routing_info(&mut self, broker: &Broker, plan: &Plan<'_>, place: u32) -> Option<Arc<RoutingInfo>> {
+    fn routing_info(
+        &mut self,
+        broker: &StateMachine,
+        plan: &Plan<'_>,
+        place: u32,
+    ) -> Option<Arc<RoutingInfo>> {
         let routing_fields = plan.messages[place as usize].routing_fields.as_deref();
         let (key, headers) = routing_fields.map_or(("", &NO_HEADERS), |routing_fields| {
             (&routing_fields.routing_key, &routing_fields.headers)

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use crate::broker::Broker;
 use crate::command::{PurgeStates, Settings, SettingsPatch};
 use crate::effect::Effect;
 use crate::exchange::Node;
@@ -14,14 +13,15 @@ use crate::policy::QueueType;
 use crate::queue::{Head, Queue, Recipient, State, Totals, invalid};
 use crate::recovery::first_offset;
 use crate::session::Ending;
+use crate::state_machine::StateMachine;
 use crate::version::MachineVersion;
 
-impl Broker {
+impl StateMachine {
     /// Whether a declare with these settings would succeed and change nothing, so that it needs no entry.
     #[must_use]
     pub fn is_declared(&self, name: &QueueName, patch: &SettingsPatch) -> bool {
         self.queue_id(name).is_ok_and(|id| {
-            let head = &self.held(id).head;
+            let head = &self.existing_queue(id).head;
             let can_expire = head.settings.idle_ttl != Millis(0) || head.expires_at.is_some();
             !can_expire && matches!(self.redeclare(id, patch), Ok(None))
         })
@@ -29,7 +29,7 @@ impl Broker {
 
     /// The settings that a declare adds to a queue that exists, if any.
     fn redeclare(&self, id: QueueId, patch: &SettingsPatch) -> Result<Option<SettingsPatch>, Rejection> {
-        let Head { name, settings, .. } = &self.held(id).head;
+        let Head { name, settings, .. } = &self.existing_queue(id).head;
         if patch.owner.is_some_and(|owner| owner != settings.owner) {
             return Err(Rejection::QueueLocked(name.clone()));
         }
@@ -130,7 +130,7 @@ impl Broker {
 
     pub(crate) fn update_queue(&mut self, name: &QueueName, patch: &SettingsPatch) -> Outcome {
         let id = self.queue_id(name)?;
-        let before = &self.held(id).head.settings;
+        let before = &self.existing_queue(id).head.settings;
         placement::check_unchanged(before.placement.as_ref(), patch.placement.as_ref())?;
         if patch
             .queue_type
@@ -167,7 +167,7 @@ impl Broker {
             settings: before,
             next_position,
             ..
-        } = &self.held(id).head;
+        } = &self.existing_queue(id).head;
         let mut settings = self.under_policies(name.vhost(), name.as_str(), declared);
         let gains_exchange = before.dead_letter_exchange.is_none() && settings.dead_letter_exchange.is_some();
         if gains_exchange && settings.discard_dead_letters && self.version == MachineVersion::V3 {
@@ -203,8 +203,8 @@ impl Broker {
         if paused {
             self.check_not_stream(queue, "which cannot be paused; stop its readers")?;
         }
-        self.held_mut(queue).head.paused = paused;
-        let placement = self.held(queue).head.settings.placement.clone();
+        self.existing_queue_mut(queue).head.paused = paused;
+        let placement = self.existing_queue(queue).head.settings.placement.clone();
         self.revise(placement.as_ref(), Node::Queue(queue));
         self.dirty_queues.insert(queue);
         Ok(Reply::Done)
@@ -216,7 +216,7 @@ impl Broker {
         if states.ready {
             self.discard_stream(queue);
         }
-        let tallies = self.held(queue).tallies;
+        let tallies = self.existing_queue(queue).tallies;
         let named = [
             (states.ready, tallies.ready),
             (states.delayed, tallies.delayed),
@@ -257,7 +257,7 @@ impl Broker {
         if if_empty {
             self.check_known_empty(id)?;
         }
-        let count = self.held(id).stored().count - self.held(id).tallies.leased.count;
+        let count = self.existing_queue(id).stored().count - self.existing_queue(id).tallies.leased.count;
         if if_empty && count > 0 {
             let queue = name.clone();
             return Err(Rejection::QueueNotEmpty { queue, count });
@@ -270,7 +270,7 @@ impl Broker {
     }
 
     fn check_unused(&self, id: QueueId) -> Result<(), Rejection> {
-        let queue = self.held(id);
+        let queue = self.existing_queue(id);
         match queue.consumers.len() as u64 {
             0 => Ok(()),
             consumers => Err(Rejection::QueueInUse {
@@ -282,7 +282,7 @@ impl Broker {
 
     pub(crate) fn check_empty(&self, name: &QueueName) -> Result<(), Rejection> {
         self.check_known_empty(self.queue_id(name)?)?;
-        match self.held(self.queue_id(name)?).stored().count {
+        match self.existing_queue(self.queue_id(name)?).stored().count {
             0 => Ok(()),
             count => Err(Rejection::QueueNotEmpty {
                 queue: name.clone(),
@@ -294,15 +294,15 @@ impl Broker {
     /// Removes a queue with its messages, consumers and bindings. Returns how many messages it held.
     pub(crate) fn remove_queue(&mut self, id: QueueId) -> u64 {
         self.forget_moves_of(id);
-        let count = self.held(id).stored().count;
+        let count = self.existing_queue(id).stored().count;
         self.cancel_recipients(id);
         self.discard_stream(id);
-        self.defer_delete(id, self.held(id).tallies.all().count, |_| true);
+        self.defer_delete(id, self.existing_queue(id).tallies.all().count, |_| true);
         self.change_queue_window(id, |queue| queue.dedup.clear());
         self.unlink_queue(id);
         self.end_suspects_wait(id);
         self.drop_buckets(id);
-        let placement = self.held(id).head.settings.placement.clone();
+        let placement = self.existing_queue(id).head.settings.placement.clone();
         self.revise(placement.as_ref(), Node::Queue(id));
         self.note_former_owner(placement.as_ref(), self.name_of_node(Node::Queue(id)));
         self.revisions.remove(&Node::Queue(id));
@@ -315,7 +315,7 @@ impl Broker {
 
     /// Cancels a queue's consumers, and answers its waiting lease calls.
     pub(crate) fn cancel_recipients(&mut self, id: QueueId) {
-        let queue = self.held(id);
+        let queue = self.existing_queue(id);
         let name = queue.head.name.clone();
         let consumers: Vec<(SessionId, ConsumerId)> = queue.consumers.iter().copied().collect();
         let recipients: Vec<Recipient> = queue.recipients.values().copied().collect();
@@ -355,7 +355,7 @@ impl Broker {
     /// The queue of this name, unless it is internal.
     pub(crate) fn addressable_queue(&self, name: &QueueName) -> Option<QueueId> {
         let id = *self.names.get(name)?;
-        (!self.held(id).head.settings.is_internal()).then_some(id)
+        (!self.existing_queue(id).head.settings.is_internal()).then_some(id)
     }
 
     pub(crate) fn queue_id(&self, name: &QueueName) -> Result<QueueId, Rejection> {

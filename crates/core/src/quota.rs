@@ -8,7 +8,6 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::broker::Broker;
 use crate::capacity::Reservations;
 use crate::command::Settings;
 use crate::ids::{QueueId, QueueName, UserName, VhostName};
@@ -16,6 +15,7 @@ use crate::limits::ALL_SCHEDULES_BYTES_MAX;
 use crate::outcome::Rejection;
 use crate::queue::Tally;
 use crate::schedule::Schedule;
+use crate::state_machine::StateMachine;
 use crate::version::MachineVersion;
 
 /// None = no limit.
@@ -75,7 +75,7 @@ impl fmt::Display for QuotaOwner {
     }
 }
 
-impl Broker {
+impl StateMachine {
     /// All quotas that have a limit.
     #[must_use]
     pub fn quotas(&self) -> &BTreeMap<QuotaOwner, Quota> {
@@ -179,9 +179,10 @@ impl Broker {
         };
         let mut totals = BTreeMap::new();
         for (queue, more) in needs.filter(|(_, more)| more.count > 0) {
-            let head = &self.held(queue).head;
+            let head = &self.existing_queue(queue).head;
             // A stream counts only up to its own limit, because its retention removes the rest.
-            let room = (self.held(queue).stream_room()).filter(|_| self.version >= MachineVersion::V6);
+            let room =
+                (self.existing_queue(queue).stream_room()).filter(|_| self.version >= MachineVersion::V6);
             if room == Some(0) {
                 continue;
             }
@@ -217,7 +218,9 @@ impl Broker {
     /// A transaction will put bytes into a queue, or take them out if negative.
     pub(crate) fn reserve_for_quotas(&self, reservations: &mut Reservations, queue: QueueId, bytes: i64) {
         if self.usage.bytes.is_some() {
-            reservations.quota_bytes.add(&self.held(queue).head, bytes);
+            reservations
+                .quota_bytes
+                .add(&self.existing_queue(queue).head, bytes);
         }
     }
 }

@@ -6,10 +6,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::broker::Broker;
 use crate::ids::{NodeId, Timestamp};
 use crate::placement::PARTITION_BITS;
 use crate::sites::Superseded;
+use crate::state_machine::StateMachine;
 
 /// Every recovery continues at this index or above, which no log reaches otherwise.
 pub const RECOVERED_INDEX_MIN: u64 = 1 << 40;
@@ -49,7 +49,7 @@ pub(crate) fn first_offset(index: u64) -> u64 {
     }
 }
 
-impl Broker {
+impl StateMachine {
     /// Skips the fences and offsets that the lost entries before `index` may have used. No entry records this, so the recovered log
     /// must begin with a snapshot.
     pub fn skip_fences(&mut self, index: u64) {

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::broker::Broker;
 use crate::cached_map::CachedMap;
 use crate::deadlines::Due;
 use crate::effect::{Effect, Leased};
@@ -18,6 +17,7 @@ use crate::positions::Positions;
 use crate::quantum::Quantum;
 use crate::queue::{Recipient, Record, Turn, invalid};
 use crate::shared_credit::SharedCredit;
+use crate::state_machine::StateMachine;
 use crate::timed_out::TimedOut;
 use crate::version::MachineVersion;
 
@@ -162,7 +162,7 @@ impl Sessions {
     }
 }
 
-impl Broker {
+impl StateMachine {
     pub(crate) fn attach_session(
         &mut self,
         id: SessionId,
@@ -295,7 +295,7 @@ impl Broker {
         for of_consumer in leases.chunk_by(|(one, _), (next, _)| one == next) {
             let ((_, queue), _) = of_consumer[0];
             let positions = of_consumer.iter().map(|(_, position)| *position);
-            if ending == Ending::Broken && !self.held(queue).is_sealed() {
+            if ending == Ending::Broken && !self.existing_queue(queue).is_sealed() {
                 self.connection_broke(queue, &Vec::from_iter(positions));
             } else {
                 positions
@@ -403,7 +403,7 @@ impl Broker {
             }
             return self.set_credit(session, id, credit);
         }
-        self.check_partitions(queue, &self.held(queue_id).head.settings)?;
+        self.check_partitions(queue, &self.existing_queue(queue_id).head.settings)?;
         if held.consumers.len() >= limits::CONSUMERS_PER_SESSION_MAX {
             let max = limits::CONSUMERS_PER_SESSION_MAX;
             return Err(Rejection::LimitExceeded(format!(

@@ -2,7 +2,6 @@
 
 use quorate_mutants::mutant;
 
-use crate::broker::Broker;
 use crate::capacity::Evictions;
 use crate::command::{Settlement, Verdict};
 use crate::deadlines::Due;
@@ -12,12 +11,13 @@ use crate::ids::{Millis, QueueId, Timestamp, Token};
 use crate::limits::{REASON_BYTES_MAX, SETTLEMENTS_MAX};
 use crate::outcome::{Outcome, Rejection, RemovalReason, Reply, Settled};
 use crate::queue::{Queue, Record, State, check_lease, check_span, invalid};
+use crate::state_machine::StateMachine;
 use crate::version::MachineVersion;
 
 /// Stands for the middle of a shortened reason.
 const ELLIPSIS: &str = " … ";
 
-impl Broker {
+impl StateMachine {
     /// Each settlement succeeds or is rejected independently.
     pub(crate) fn settle(&mut self, settlements: &[Settlement]) -> Outcome {
         if settlements.is_empty() || settlements.len() > SETTLEMENTS_MAX {
@@ -83,7 +83,7 @@ impl Broker {
     }
 
     fn extend(&mut self, queue: QueueId, position: u64, lease: Option<Millis>) -> Timestamp {
-        let span = lease.unwrap_or(self.held(queue).head.settings.lease);
+        let span = lease.unwrap_or(self.existing_queue(queue).head.settings.lease);
         let until = self.now.after(span);
         self.extend_until(queue, position, until);
         until
@@ -102,7 +102,7 @@ impl Broker {
         } else {
             // Only the deadline changes. `change` would free a shared credit and take it again, and each visits the whole group.
             let record = self
-                .held_mut(queue)
+                .existing_queue_mut(queue)
                 .records
                 .get_mut(position)
                 .expect("the caller saw it");
@@ -113,7 +113,7 @@ impl Broker {
                 .change(Due::Message { queue, position }, before, after);
         }
         let message = self.record(queue, position).id;
-        self.tell(queue, message, Change::Extended { until });
+        self.emit_event(queue, message, Change::Extended { until });
     }
 }
 

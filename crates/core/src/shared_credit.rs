@@ -5,11 +5,11 @@
 
 use std::ops::RangeInclusive;
 
-use crate::broker::Broker;
 use crate::ids::{ConsumerId, QueueId, SessionId};
 use crate::limits::CREDIT_MAX;
 use crate::outcome::{Outcome, Reply};
 use crate::session::{Consumer, Session, check_credit};
+use crate::state_machine::StateMachine;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SharedCredit {
@@ -36,7 +36,7 @@ impl Session {
     }
 }
 
-impl Broker {
+impl StateMachine {
     pub(crate) fn set_shared_credit(&mut self, id: SessionId, group: u16, credit: Option<u32>) -> Outcome {
         check_credit(credit.unwrap_or(0), CREDIT_MAX)?;
         let session = self.sessions.get_mut(id)?;

@@ -11,34 +11,37 @@
 //!
 //! A queue that was declared with `arguments` also serves gets, as in RabbitMQ, and their leases hold up nobody.
 
-use crate::broker::Broker;
 use crate::ids::{ConsumerId, QueueId, QueueName, SessionId};
 use crate::queue::{Holder, Recipient};
+use crate::state_machine::StateMachine;
 use crate::version::MachineVersion;
 
-impl Broker {
+impl StateMachine {
     /// Whether another consumer than this is the active one of a queue.
     #[must_use]
     pub fn is_standby(&self, queue: &QueueName, session: SessionId, consumer: ConsumerId) -> bool {
-        let active = self.names.get(queue).and_then(|id| self.held(*id).head.active);
+        let active = self
+            .names
+            .get(queue)
+            .and_then(|id| self.existing_queue(*id).head.active);
         active.is_some_and(|active| active != (session, consumer))
     }
 
     /// The active consumer, if it can take a message now.
     pub(crate) fn active_recipient(&self, queue: QueueId) -> Option<Recipient> {
-        let (session, id) = self.held(queue).head.active?;
+        let (session, id) = self.existing_queue(queue).head.active?;
         let held = &self.sessions.by_id[&session];
         let can = held.has_free_credit(id, &held.consumers[&id]) && !self.awaits_foreign_leases(queue);
         can.then_some(Recipient::Consumer(session, id))
     }
 
     pub(crate) fn allows_gets(&self, queue: QueueId) -> bool {
-        self.version >= MachineVersion::V3 && !self.held(queue).head.settings.arguments.is_empty()
+        self.version >= MachineVersion::V3 && !self.existing_queue(queue).head.settings.arguments.is_empty()
     }
 
     /// Whether the active consumer waits for leases of another holder to end.
     pub(crate) fn awaits_foreign_leases(&self, id: QueueId) -> bool {
-        let queue = self.held(id);
+        let queue = self.existing_queue(id);
         let foreign = self.foreign_leases(id);
         if foreign == 0 || !self.allows_gets(id) {
             return foreign > 0;
@@ -52,7 +55,7 @@ impl Broker {
 
     /// Leases of a queue that are not its active consumer's.
     pub(crate) fn foreign_leases(&self, queue: QueueId) -> u64 {
-        let held = self.held(queue);
+        let held = self.existing_queue(queue);
         let own = held.head.active.map_or(0, |(session, id)| {
             u64::from(self.sessions.by_id[&session].consumers[&id].in_flight)
         });
@@ -63,7 +66,7 @@ impl Broker {
     pub(crate) fn stand_by(&mut self, session: SessionId, id: ConsumerId) {
         let consumer = &self.sessions.by_id[&session].consumers[&id];
         let (queue, turn) = (consumer.queue, consumer.turn());
-        let held = self.held_mut(queue);
+        let held = self.existing_queue_mut(queue);
         if held.head.active != Some((session, id)) {
             held.standby.insert(turn, (session, id));
         }
@@ -76,7 +79,7 @@ impl Broker {
     pub(crate) fn take_over(&mut self, session: SessionId, id: ConsumerId) {
         let consumer = &self.sessions.by_id[&session].consumers[&id];
         let (queue, turn) = (consumer.queue, consumer.turn());
-        let head = &self.held(queue).head;
+        let head = &self.existing_queue(queue).head;
         let Some((other_session, other)) = head.active else {
             return;
         };
@@ -85,15 +88,15 @@ impl Broker {
         if is_higher
             && is_quorum
             && self.version >= MachineVersion::V4
-            && let Some(next) = self.held_mut(queue).standby.remove(&turn)
+            && let Some(next) = self.existing_queue_mut(queue).standby.remove(&turn)
         {
-            self.held_mut(queue).head.active = Some(next);
+            self.existing_queue_mut(queue).head.active = Some(next);
             // The displaced consumer is the first of its priority, so that it continues when the other has left.
             let priority = self.sessions.by_id[&other_session].consumers[&other]
                 .turn()
                 .priority;
             let equals = self
-                .held_mut(queue)
+                .existing_queue_mut(queue)
                 .standby
                 .extract_if(.., |turn, _| turn.priority == priority);
             let equals = Vec::from_iter(equals.map(|(_, consumer)| consumer));
@@ -109,7 +112,7 @@ impl Broker {
     pub(crate) fn step_down(&mut self, session: SessionId, id: ConsumerId) {
         let consumer = &self.sessions.by_id[&session].consumers[&id];
         let (queue, turn) = (consumer.queue, consumer.turn());
-        let held = self.held_mut(queue);
+        let held = self.existing_queue_mut(queue);
         held.standby.remove(&turn);
         if held.head.active == Some((session, id)) {
             held.head.active = None;
@@ -133,7 +136,7 @@ impl Broker {
         let Holder::Consumer { session, consumer } = holder else {
             return;
         };
-        let held = self.held_mut(queue);
+        let held = self.existing_queue_mut(queue);
         if held.head.active != Some((session, consumer)) {
             return;
         }
@@ -146,19 +149,25 @@ impl Broker {
 
     /// The setting was switched on or off.
     pub(crate) fn single_active_changed(&mut self, queue: QueueId) {
-        let held = self.held_mut(queue);
+        let held = self.existing_queue_mut(queue);
         held.head.active = None;
         held.standby.clear();
         self.dirty_queues.insert(queue);
-        if !self.held(queue).head.settings.single_active_consumer {
+        if !self.existing_queue(queue).head.settings.single_active_consumer {
             return;
         }
-        for recipient in self.held(queue).recipients.values().copied().collect::<Vec<_>>() {
+        for recipient in self
+            .existing_queue(queue)
+            .recipients
+            .values()
+            .copied()
+            .collect::<Vec<_>>()
+        {
             if let Recipient::Waiter(client, sequence) = recipient {
                 self.answer(client, sequence, Vec::new());
             }
         }
-        let consumers = self.held(queue).consumers.iter().copied();
+        let consumers = self.existing_queue(queue).consumers.iter().copied();
         let attached = consumers.filter(|(session, id)| {
             let session = &self.sessions.by_id[session];
             session.is_attached() && session.consumers[id].may_be_active()

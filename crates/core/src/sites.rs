@@ -7,11 +7,11 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::broker::Broker;
 use crate::fork::Fork;
 use crate::ids::{NodeId, ZoneName};
 use crate::outcome::{Outcome, Reply};
 use crate::queue::invalid;
+use crate::state_machine::StateMachine;
 
 /// Of more superseded clusters, the oldest is forgotten.
 const SUPERSEDED_MAX: usize = 8;
@@ -77,7 +77,7 @@ impl Sites {
     }
 }
 
-impl Broker {
+impl StateMachine {
     /// Empty in a shard.
     #[must_use]
     pub fn sites(&self) -> &Sites {

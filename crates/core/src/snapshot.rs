@@ -5,7 +5,7 @@
 //!
 //! The stream is one byte of machine version followed by frames, each a length (`u32`, little-endian) and a `Frame` in
 //! postcard. The last frame has a checksum of all bytes before it. The boundaries between pieces have no meaning.
-//! Indexes are not written: [`Broker::restore`] rebuilds them from the records and then checks the
+//! Indexes are not written: [`StateMachine::restore`] rebuilds them from the records and then checks the
 //! [invariants](crate::invariants).
 
 mod format;
@@ -20,7 +20,6 @@ use self::format::Root;
 pub use self::restore::RestoreError;
 use crate::access::Access;
 use crate::assign::Waiter;
-use crate::broker::Broker;
 use crate::command::{Binding, CopyLimits};
 use crate::contents::MovedContent;
 use crate::dead_letter::{Ceilings, Fields, Unread};
@@ -40,6 +39,7 @@ use crate::schedule::Schedule;
 use crate::session::{Consumer, SessionHead};
 use crate::shared_credit::SharedCredit;
 use crate::sites::Sites;
+use crate::state_machine::StateMachine;
 use crate::stream::Stream;
 use crate::version::MachineVersion;
 use crate::wall_time::{DeliveryTime, WallOffset};
@@ -121,7 +121,7 @@ struct SavedSession {
     is_resumable: bool,
 }
 
-impl Broker {
+impl StateMachine {
     /// The state as it is now. Costs a handle for each page of messages and for
     /// each client, and a copy of the heads of queues and sessions.
     #[must_use]

@@ -17,12 +17,12 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::broker::Broker;
 use crate::command::Verdict;
 use crate::deadlines::Due;
 use crate::ids::{ConsumerId, Millis, QueueId, SessionId, Timestamp, Token};
 use crate::limits::{EXPIRED_GRANTS_MAX, SUBSCRIBER_PAUSE, TIMEOUT_PAUSE_MAX};
 use crate::session::Consumer;
+use crate::state_machine::StateMachine;
 use crate::version::MachineVersion;
 
 /// The state of a timed-out consumer. Persisted in snapshots.
@@ -53,21 +53,23 @@ impl Consumer {
     }
 }
 
-impl Broker {
+impl StateMachine {
     /// The lease of a message has expired, and its attempt is about to fail.
     pub(crate) fn time_out_holder(&mut self, queue: QueueId, position: u64) {
         let (record, now) = (self.record(queue, position), self.now);
         let (Some(lease), Some((session, id))) = (record.lease(), record.consumer()) else {
             return;
         };
-        let attempts_max = self.held(queue).head.settings.deliveries_max;
+        let attempts_max = self.existing_queue(queue).head.settings.deliveries_max;
         let is_last_attempt = attempts_max != 0 && record.attempt() >= attempts_max;
         let consumer = self.sessions.by_id[&session].consumers.get(&id);
         let Some(consumer) = consumer.filter(|it| it.queue == queue && self.version >= MachineVersion::V5)
         else {
             return;
         };
-        let lease_span = consumer.lease.unwrap_or(self.held(queue).head.settings.lease);
+        let lease_span = consumer
+            .lease
+            .unwrap_or(self.existing_queue(queue).head.settings.lease);
         let mut timed_out = consumer.timed_out.clone().unwrap_or_default();
         if timed_out.grants.len() == EXPIRED_GRANTS_MAX {
             timed_out.grants.pop_last();
@@ -90,7 +92,7 @@ impl Broker {
     /// A current lease is about to be settled.
     #[inline]
     pub(crate) fn note_settlement(&mut self, queue: QueueId, position: u64, verdict: &Verdict) {
-        if !self.held(queue).expired_grants.is_empty()
+        if !self.existing_queue(queue).expired_grants.is_empty()
             && *verdict != Verdict::Release
             && let Some((session, id)) = self.record(queue, position).consumer()
         {

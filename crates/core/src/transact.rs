@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 
-use crate::broker::{Broker, Contents};
 use crate::capacity::{Evictions, Reservations};
 use crate::command::{Command, Publish, Settlement, Verdict};
 use crate::ids::QueueId;
@@ -17,6 +16,7 @@ use crate::limits::{
 use crate::outcome::{Outcome, Published, Rejection, Reply, Settled};
 use crate::publish::Plan;
 use crate::queue::{Tally, invalid};
+use crate::state_machine::{Contents, StateMachine};
 use crate::version::MachineVersion;
 
 /// What a transaction will do.
@@ -27,7 +27,7 @@ struct Planned<'a> {
     reservations: Reservations,
 }
 
-impl Broker {
+impl StateMachine {
     /// The rejection that a transaction would get for these of its settlements, each with its number in the transaction.
     /// None also if one of them must wait for a move, because its lease may then be in another group.
     #[must_use]
@@ -82,7 +82,7 @@ impl Broker {
                 self.reserve_for_quotas(&mut planned.reservations, queue, -tally.bytes.cast_signed());
             }
             if matches!(verdict, Verdict::Ack | Verdict::DeadLetter { .. })
-                && self.held(queue).head.settings.dedup_header.is_some()
+                && self.existing_queue(queue).head.settings.dedup_header.is_some()
             {
                 planned.reservations.pending_ids.leaving.insert((queue, position));
             }

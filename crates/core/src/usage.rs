@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::broker::Broker;
 use crate::ids::{QueueId, UserName};
 use crate::queue::Head;
 use crate::quota::QuotaOwner;
+use crate::state_machine::StateMachine;
 
 /// Derived from the queues and the quotas.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -60,7 +60,7 @@ fn add(sums: &mut BTreeMap<String, i64>, name: &str, change: i64) {
     }
 }
 
-impl Broker {
+impl StateMachine {
     /// Computes the index from all queues.
     pub(crate) fn recount_usage(&self) -> Usage {
         let mut usage = Usage {

@@ -41,7 +41,7 @@
 //! | 5 | a consumer whose lease has expired gets less until it settles one | `timed_out` |
 //! | 5 | a global parameter is the default queue type of vhosts without one | `vhost` |
 //! | 5 | a full target holds up only its own dead letters | `dead_letter` |
-//! | 5 | the limit on the bytes of ready messages counts only their bodies | `broker` |
+//! | 5 | the limit on the bytes of ready messages counts only their bodies | `state_machine` |
 //! | 5 | a subscriber's credit, and a changed one, may be up to a million | `session` |
 //! | 5 | the pause of a move extends TTLs | `placement::seal` |
 //! | 5 | a shard refuses a publish whose route a move may have removed | `placement::seal` |

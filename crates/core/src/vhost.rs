@@ -5,7 +5,6 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::access::check_count;
-use crate::broker::Broker;
 use crate::command::SettingsPatch;
 use crate::ids::{ExchangeName, QueueName, VhostName};
 use crate::limits::VHOSTS_MAX;
@@ -13,6 +12,7 @@ use crate::outcome::{Outcome, Rejection, Reply};
 use crate::policy::QueueType;
 use crate::queue::invalid;
 use crate::quota::QuotaOwner;
+use crate::state_machine::StateMachine;
 use crate::version::MachineVersion;
 
 /// The global parameter that is the default queue type of the vhosts without one of their own, from machine version 5 on.
@@ -31,7 +31,7 @@ pub struct VhostInfo {
     pub is_protected: bool,
 }
 
-impl Broker {
+impl StateMachine {
     /// All vhosts, by name.
     pub fn vhosts(&self) -> impl Iterator<Item = &VhostName> {
         self.access.vhosts.iter()

@@ -6,7 +6,6 @@ use std::ops::Bound;
 use serde::{Deserialize, Serialize};
 
 use crate::access::User;
-use crate::broker::Broker;
 use crate::browse::ExchangeView;
 use crate::command::{Binding, ExchangeKind, ExchangeSettings, Settings};
 use crate::exchange::Exchange;
@@ -18,6 +17,7 @@ use crate::limits::{self, SESSION_LEASE};
 use crate::policy::{Policies, PolicyTable};
 use crate::queue::{Holder, Queue, Recipient};
 use crate::session::Consumer;
+use crate::state_machine::StateMachine;
 
 /// A queue.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -226,7 +226,7 @@ pub struct HeldLeases {
 /// Who holds the leases of a queue. An id may be [`ConsumerId::GET`], or that of a cancelled consumer.
 pub type LeaseHolders = BTreeMap<(SessionId, ConsumerId), HeldLeases>;
 
-impl Broker {
+impl StateMachine {
     /// One queue.
     #[must_use]
     pub fn queue(&self, name: &QueueName) -> Option<QueueView> {
@@ -248,7 +248,7 @@ impl Broker {
     /// Counts the recipients of a queue, in linear time.
     #[must_use]
     pub fn demand(&self, name: &QueueName) -> Option<Demand> {
-        let recipients = &self.held(*self.names.get(name)?).recipients;
+        let recipients = &self.existing_queue(*self.names.get(name)?).recipients;
         let leases = recipients
             .values()
             .filter(|recipient| matches!(recipient, Recipient::Waiter(..)))
@@ -293,21 +293,21 @@ impl Broker {
     /// The kind and the settings of one exchange.
     #[must_use]
     pub fn exchange_settings(&self, name: &ExchangeName) -> Option<(ExchangeKind, &ExchangeSettings)> {
-        let head = &self.exchanges.held(*self.exchanges.names.get(name)?).head;
+        let head = &self.exchanges.existing(*self.exchanges.names.get(name)?).head;
         Some((head.kind, &head.settings))
     }
 
     /// What one queue holds.
     #[must_use]
     pub fn counts(&self, name: &QueueName) -> Option<QueueCounts> {
-        self.names.get(name).map(|id| self.held(*id).counts())
+        self.names.get(name).map(|id| self.existing_queue(*id).counts())
     }
 
     /// The consumers of one queue, each with its session and the node of that.
     #[must_use]
     pub fn consumers(&self, name: &QueueName) -> Option<Vec<(SessionId, NodeId, ConsumerView)>> {
         let consumers = self
-            .held(*self.names.get(name)?)
+            .existing_queue(*self.names.get(name)?)
             .consumers
             .iter()
             .map(|(session, id)| {
@@ -325,7 +325,7 @@ impl Broker {
     #[must_use]
     pub fn lease_holders(&self, name: &QueueName) -> Option<LeaseHolders> {
         let mut holders = LeaseHolders::new();
-        for lease in self.held(*self.names.get(name)?).leases() {
+        for lease in self.existing_queue(*self.names.get(name)?).leases() {
             if let Holder::Consumer { session, consumer } = lease.holder
                 && let Some(owner) = self.sessions.by_id.get(&session)
             {
@@ -452,11 +452,11 @@ impl Broker {
     #[must_use]
     pub fn has_binding(&self, binding: &Binding) -> bool {
         (self.exchanges.id(&binding.source))
-            .is_ok_and(|source| self.exchanges.held(source).bindings.contains(binding))
+            .is_ok_and(|source| self.exchanges.existing(source).bindings.contains(binding))
     }
 
     fn queue_view(&self, id: QueueId) -> QueueView {
-        let queue = self.held(id);
+        let queue = self.existing_queue(id);
         let (ready, leased) = (queue.oldest_ready(), queue.oldest_leased());
         QueueView {
             name: queue.head.name.clone(),
@@ -499,7 +499,7 @@ impl Broker {
     #[must_use]
     pub fn exchange(&self, name: &ExchangeName) -> Option<ExchangeView> {
         let id = self.exchanges.names.get(name)?;
-        Some(self.exchanges.held(*id).view(&self.policies))
+        Some(self.exchanges.existing(*id).view(&self.policies))
     }
 
     /// Up to `limit` exchanges by name, those after the given one.
@@ -512,7 +512,7 @@ impl Broker {
             .range::<ExchangeName, _>((start, Bound::Unbounded));
         let views = names
             .take(limit)
-            .map(|(_, id)| self.exchanges.held(*id).view(&self.policies));
+            .map(|(_, id)| self.exchanges.existing(*id).view(&self.policies));
         views.collect()
     }
 
@@ -526,7 +526,7 @@ impl Broker {
             .names
             .range::<ExchangeName, _>((start, Bound::Unbounded));
         let counts = names.take(limit).map(|(name, id)| {
-            let head = &self.exchanges.held(*id).head;
+            let head = &self.exchanges.existing(*id).head;
             ExchangeCounts {
                 name: name.clone(),
                 received: head.received,

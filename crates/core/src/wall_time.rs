@@ -6,11 +6,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::broker::Broker;
 use crate::event::Change;
 use crate::ids::{QueueId, Timestamp};
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::queue::{Queue, State};
+use crate::state_machine::StateMachine;
 use crate::version::MachineVersion;
 
 /// By how many milliseconds wall time is ahead of cluster time.
@@ -61,7 +61,7 @@ pub(crate) fn shifted(time: Timestamp, ms: i64) -> Timestamp {
     }
 }
 
-impl Broker {
+impl StateMachine {
     /// The offset of wall time. It is 0 before machine version 4.
     #[must_use]
     pub fn wall_offset(&self) -> WallOffset {
@@ -83,14 +83,14 @@ impl Broker {
     /// Visits every schedule, and every message that has a delivery time.
     pub(crate) fn set_wall_offset(&mut self, offset: WallOffset) -> Outcome {
         if self.is_wall_offset_fixed() {
-            return Err(Rejection::Moving(0));
+            return Err(Rejection::REROUTE);
         }
         let step_ms = offset.0.saturating_sub(self.wall_offset.0);
         self.wall_offset = offset;
         self.schedules.follow_clock(step_ms, self.wall_now());
         for queue in Vec::from_iter(self.queues.keys().copied()) {
             // The pages are shared, so this copies no entry.
-            let times = self.held(queue).delivery_times.clone();
+            let times = self.existing_queue(queue).delivery_times.clone();
             for (position, time) in times.iter() {
                 let until = offset.to_cluster(time.at).max(time.delayed_until).max(self.now);
                 self.move_delay(queue, position, until);
@@ -109,11 +109,13 @@ impl Broker {
     ) {
         if at != Timestamp(0)
             && self.version >= MachineVersion::V4
-            && (self.held(queue).records.get(position))
+            && (self.existing_queue(queue).records.get(position))
                 .is_some_and(|it| matches!(it.state, State::Delayed { .. }))
         {
             let time = DeliveryTime { at, delayed_until };
-            self.held_mut(queue).delivery_times.insert(position, time);
+            self.existing_queue_mut(queue)
+                .delivery_times
+                .insert(position, time);
         }
     }
 
@@ -132,7 +134,7 @@ impl Broker {
             }
             record.state = State::Delayed { until };
         });
-        self.tell(queue, id, Change::Rescheduled { until: Some(until) });
+        self.emit_event(queue, id, Change::Rescheduled { until: Some(until) });
     }
 }
 

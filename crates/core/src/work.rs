@@ -5,13 +5,13 @@
 
 use std::collections::BTreeSet;
 
-use crate::broker::Broker;
 use crate::command::{Binding, Command, Destination, ExchangeSettings, Publish, Settings, SettingsPatch};
 use crate::exchange::{Node, Routed};
 use crate::ids::{NodeId, QueueId, QueueName, SessionId, VhostName};
 use crate::limits::ROUTES_PER_PUBLISH_MAX;
 use crate::placement::{MoveStep, PlacementChange, ShardChange};
 use crate::policy::Policy;
+use crate::state_machine::StateMachine;
 
 /// Steps for a message that enters a queue or is leased.
 pub(crate) const STEPS_PER_COPY: usize = 32;
@@ -26,7 +26,7 @@ const STEPS_PER_OBJECT: u64 = 32;
 /// So many of those reach the limit above, and no more are counted.
 const OBJECTS_MAX: usize = (INDIVISIBLE_STEPS_MAX / STEPS_PER_OBJECT) as usize;
 
-impl Broker {
+impl StateMachine {
     /// The steps of a command, as far as they depend on the state and not on its size. Counting stops above `steps_max`.
     #[must_use]
     pub fn work(&self, command: &Command, steps_max: usize) -> usize {
@@ -55,7 +55,7 @@ impl Broker {
                 let ready = self
                     .names
                     .get(queue)
-                    .map_or(0, |id| self.held(*id).tallies.ready.count);
+                    .map_or(0, |id| self.existing_queue(*id).tallies.ready.count);
                 return u64::from(*count).min(ready) as usize * STEPS_PER_COPY;
             }
             Command::DeclareQueue { name, .. } => {
@@ -201,7 +201,7 @@ impl Broker {
     fn message_count(&self, queue: &QueueName) -> u64 {
         self.names
             .get(queue)
-            .map_or(0, |id| self.held(*id).tallies.all().count)
+            .map_or(0, |id| self.existing_queue(*id).tallies.all().count)
     }
 
     fn steps_of_nodes(&self, nodes: impl Iterator<Item = Node>) -> u64 {

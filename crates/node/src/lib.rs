@@ -94,7 +94,9 @@ pub mod types {
     pub use quorate_core::effect::{DeadLetter, DeadReason, Leased};
     pub use quorate_core::event::{Change, Event, LeasedBy, Returned};
     pub use quorate_core::fork::{Fork, StoredMessage};
-    pub use quorate_core::history::{Death, History, LeaseDetails, Route};
+    #[expect(deprecated, reason = "the alias stays")]
+    pub use quorate_core::history::History;
+    pub use quorate_core::history::{Death, DeathRecords, LeaseDetails, Route};
     pub use quorate_core::ids::{
         ClientId, ConsumerId, ExchangeName, IssuerName, MessageId, Millis, NodeId, ParseError, PlacementName,
         PolicyName, QueueId, QueueName, RequestId, ScheduleName, SessionId, ShardId, Timestamp, Token,

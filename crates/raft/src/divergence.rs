@@ -11,7 +11,7 @@ use std::fmt;
 use std::time::Duration;
 
 use quorate_core::ids::NodeId;
-use quorate_core::{Broker, UnsupportedVersion};
+use quorate_core::{StateMachine, UnsupportedVersion};
 use tokio::sync::watch;
 
 use crate::membership::Membership;
@@ -47,7 +47,7 @@ impl fmt::Display for Divergence {
 pub(crate) struct RecentHashes(VecDeque<(u64, u128)>);
 
 impl RecentHashes {
-    pub(crate) fn record(&mut self, state: &Broker) {
+    pub(crate) fn record(&mut self, state: &StateMachine) {
         if self.0.len() == HASHES_MAX {
             self.0.pop_front();
         }

@@ -10,7 +10,7 @@
 
 use std::collections::VecDeque;
 
-use quorate_core::Broker;
+use quorate_core::StateMachine;
 use quorate_core::limits::LEADERSHIPS_KEPT;
 use quorate_proto::internal as wire;
 use tonic::Status;
@@ -29,7 +29,7 @@ pub(crate) struct History {
 }
 
 impl History {
-    pub(crate) fn record(&mut self, state: &Broker) {
+    pub(crate) fn record(&mut self, state: &StateMachine) {
         let mut starts = state.leaderships().map(|start| wire::LeadershipStart {
             index: start.index,
             at_ms: start.at.0,

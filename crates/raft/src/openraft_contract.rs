@@ -20,13 +20,13 @@ use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{EntryPayload, LogState, OptionalSend, RaftLogReader, RaftNetworkV2};
 use parking_lot::Mutex;
 use quorate_core::ids::{NodeId, Timestamp};
-use quorate_core::{Broker, batch};
+use quorate_core::{StateMachine, batch};
 use quorate_storage::{Journal, Options, Store};
 use tokio::sync::oneshot;
 
 use crate::config::{Config, raft_config};
 use crate::snapshot::SnapshotData;
-use crate::state_machine::{Observed, Observer, StateMachine};
+use crate::state_machine::{MachineAdapter, Observed, Observer};
 use crate::types::{Batch, Entry, LogId, Member, Raft, Snapshot, TypeConfig, Vote};
 
 /// A log that can withhold its flushes, and forget what it has not flushed.
@@ -245,8 +245,8 @@ struct Nobody;
 
 impl Observer for Nobody {
     fn opened(&self, _: NodeId, _: Journal) {}
-    fn applied(&self, _: Observed<'_>, _: &Broker) {}
-    fn restored(&self, _: u64, _: u64, _: &Broker) {}
+    fn applied(&self, _: Observed<'_>, _: &StateMachine) {}
+    fn restored(&self, _: u64, _: u64, _: &StateMachine) {}
     fn keep(&self, _: u64) {}
 }
 
@@ -260,7 +260,7 @@ impl Node {
     async fn start(&self, wires: &Wires) -> Raft {
         let life = tempfile::tempdir_in(self.dir.path()).unwrap();
         let store = Arc::new(Store::open(&life.keep(), Options::default()).unwrap());
-        let machine = StateMachine::new(self.id, store, Arc::new(Nobody));
+        let machine = MachineAdapter::new(self.id, store, Arc::new(Nobody));
         let config = raft_config(&Config::default()).unwrap();
         let raft = Box::pin(openraft::Raft::new(
             self.id,

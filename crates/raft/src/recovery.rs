@@ -32,7 +32,7 @@ use crate::error::StartError;
 use crate::identity::{ClusterId, Identity};
 use crate::log_store::LogStore;
 use crate::network::pool::Pool;
-use crate::state_machine::{Shared, StateMachine};
+use crate::state_machine::{MachineAdapter, Shared};
 use crate::types::{Batch, Entry, LeaderId, LogId, Member, Membership, SnapshotMeta, StoredMembership, Vote};
 use crate::{backup, blocking, bootstrap, codec, snapshot};
 
@@ -87,7 +87,7 @@ impl Recovery {
     /// Leaves the recovered state in `machine`, which must be empty.
     pub(crate) async fn run(
         &self,
-        machine: &StateMachine,
+        machine: &MachineAdapter,
         member: &Member,
         config: &Config,
     ) -> Result<(), StartError> {
@@ -125,7 +125,7 @@ struct Stopped {
     log: LogStore,
     pool: Pool,
     clock: Clock,
-    machine: StateMachine,
+    machine: MachineAdapter,
     state: Arc<Shared>,
 }
 
@@ -421,7 +421,7 @@ pub fn check_clock(clock: &Clock) -> Result<(), String> {
 }
 
 /// Applies the snapshot and the whole log to an empty machine, and returns the last entry.
-pub(crate) async fn replay(machine: &mut StateMachine) -> io::Result<LogId> {
+pub(crate) async fn replay(machine: &mut MachineAdapter) -> io::Result<LogId> {
     if let Some(stored) = machine.get_current_snapshot().await? {
         machine.install_snapshot(&stored.meta, stored.snapshot).await?;
     }
@@ -450,7 +450,7 @@ pub(crate) async fn replace_superseded_id(identity: &Identity, state: &Shared) -
 }
 
 /// The wall time of a state's last entry.
-pub(crate) fn wall_time(state: &quorate_core::Broker) -> Result<jiff::Timestamp, jiff::Error> {
+pub(crate) fn wall_time(state: &quorate_core::StateMachine) -> Result<jiff::Timestamp, jiff::Error> {
     let at = state.wall_offset().to_wall(state.now());
     jiff::Timestamp::from_millisecond(at.0.cast_signed())
 }

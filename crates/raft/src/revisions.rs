@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use openraft::EntryPayload;
 use parking_lot::Mutex;
-use quorate_core::Broker;
+use quorate_core::StateMachine;
 use quorate_core::batch::Batch;
 use quorate_core::command::Command;
 use quorate_core::ids::ShardId;
@@ -29,7 +29,7 @@ pub(crate) struct Revisions {
 }
 
 impl Revisions {
-    pub(crate) fn record(&self, root: &Broker) {
+    pub(crate) fn record(&self, root: &StateMachine) {
         let placements = root.placements().by_name.values();
         let shards = placements.flat_map(|it| it.shards.iter().map(|shard| (*shard, it.revision)));
         *self.by_shard.lock() = shards.collect();

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use openraft::async_runtime::WatchReceiver as _;
-use quorate_core::Broker;
+use quorate_core::StateMachine;
 use quorate_core::ids::{NodeId, ShardId, Timestamp};
 use quorate_proto::internal as wire;
 
@@ -73,7 +73,7 @@ impl RunningLogs {
 
 impl Membership {
     /// For this replica's `Hello` response.
-    pub(crate) fn log_state(&self, state: &Broker) -> wire::LogState {
+    pub(crate) fn log_state(&self, state: &StateMachine) -> wire::LogState {
         let membership = self.effective();
         let voter_sets = membership.membership().get_joint_config().iter();
         let last = self.raft.data_metrics().borrow_watched().last_log;

@@ -29,7 +29,7 @@ use bytes::Bytes;
 use openraft::EntryPayload;
 use openraft::RaftSnapshotBuilder;
 use quorate_core::ids::{ShardId, Timestamp};
-use quorate_core::{Broker, batch};
+use quorate_core::{StateMachine, batch};
 use quorate_proto::internal as wire;
 use quorate_storage::{LiveContent, SnapshotInfo, SnapshotWriter, StorageError, Store};
 use tokio::sync::{OwnedMutexGuard, mpsc, watch};
@@ -62,7 +62,7 @@ pub enum SnapshotData {
 
 /// See [`SnapshotData::Received`].
 pub struct Received {
-    broker: Broker,
+    broker: StateMachine,
     writer: SnapshotWriter,
     keep: Keep,
 }
@@ -332,7 +332,11 @@ pub(crate) fn install(shared: &Arc<Shared>, meta: &SnapshotMeta, data: SnapshotD
     Ok(())
 }
 
-fn restore(store: &Store, info: &SnapshotInfo, mut copy: Option<&mut SnapshotWriter>) -> io::Result<Broker> {
+fn restore(
+    store: &Store,
+    info: &SnapshotInfo,
+    mut copy: Option<&mut SnapshotWriter>,
+) -> io::Result<StateMachine> {
     let pieces = store
         .snapshots
         .read(info)
@@ -344,7 +348,7 @@ fn restore(store: &Store, info: &SnapshotInfo, mut copy: Option<&mut SnapshotWri
             }
             Ok::<Bytes, StorageError>(piece)
         });
-    Broker::restore(pieces).map_err(io::Error::other)
+    StateMachine::restore(pieces).map_err(io::Error::other)
 }
 
 // --------------------------------------------------------------------- sending
@@ -696,7 +700,7 @@ pub(crate) fn read_backup(
     next: impl FnMut() -> Option<wire::snapshot_frame::Frame>,
     shard: ShardId,
     mut store: impl FnMut(Vec<wire::Content>) -> io::Result<()>,
-) -> io::Result<Broker> {
+) -> io::Result<StateMachine> {
     let mut stored = Vec::new();
     let note = |contents: Vec<wire::Content>| {
         stored.extend(contents.iter().map(|content| (content.index, content.number)));
@@ -765,7 +769,7 @@ pub(crate) fn read_frames(
     mut next: impl FnMut() -> Option<wire::snapshot_frame::Frame>,
     mut put_image: impl FnMut(&[u8]) -> Result<(), StorageError>,
     mut put_contents: impl FnMut(Vec<wire::Content>) -> io::Result<()>,
-) -> io::Result<Broker> {
+) -> io::Result<StateMachine> {
     use wire::snapshot_frame::Frame;
     let mut checksums = Checksums::default();
     let mut end = None;
@@ -804,7 +808,7 @@ pub(crate) fn read_frames(
             None
         }
     });
-    let broker = Broker::restore(pieces).map_err(io::Error::other)?;
+    let broker = StateMachine::restore(pieces).map_err(io::Error::other)?;
     if let Some(frame) = after {
         take_contents(frame, &mut checksums)?;
     }

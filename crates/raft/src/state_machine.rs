@@ -1,4 +1,4 @@
-//! [`StateMachine`]: openraft's state machine over [`quorate_core::Broker`].
+//! [`MachineAdapter`]: openraft's state machine over [`quorate_core::StateMachine`].
 //!
 //! The state is in memory and is made durable by the log and snapshots: on start, openraft installs the last
 //! snapshot and replays the log after it, up to the last entry known to be committed.
@@ -17,12 +17,12 @@ use futures_util::{Stream, TryStreamExt as _};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use parking_lot::{Mutex, RwLock};
+use quorate_core::Applied;
 use quorate_core::batch;
 use quorate_core::command::Request;
 use quorate_core::effect::Effect;
 use quorate_core::event::Event;
 use quorate_core::ids::NodeId;
-use quorate_core::{Applied, Broker};
 use quorate_mutants::mutant;
 use quorate_storage::{Journal, Store};
 use tokio::sync::{Notify, watch};
@@ -53,15 +53,15 @@ pub trait Observer: Send + Sync + 'static {
     fn opened(&self, node: NodeId, journal: Journal);
     /// Called under the state's write lock, after an entry or a snapshot has changed it. No other thread sees the new state
     /// before this returns, so it is the place to copy values into atomics. It must take no lock that a reader may hold.
-    fn changed(&self, _state: &Broker) {}
+    fn changed(&self, _state: &quorate_core::StateMachine) {}
     /// Called after an entry is applied and before its proposer gets the response, which this delays. `state`
     /// is the resulting state. Called for every entry, including blank and membership entries.
-    fn before_reply(&self, _entry: BeforeReply<'_>, _state: &Broker) {}
+    fn before_reply(&self, _entry: BeforeReply<'_>, _state: &quorate_core::StateMachine) {}
     /// An entry was applied, and `state` is the resulting state.
-    fn applied(&self, entry: Observed<'_>, state: &Broker);
+    fn applied(&self, entry: Observed<'_>, state: &quorate_core::StateMachine);
     /// The state was replaced by a snapshot whose last entry has `index` and `term`. Effects and events of
     /// the entries that it skips will never be reported.
-    fn restored(&self, index: u64, term: u64, state: &Broker);
+    fn restored(&self, index: u64, term: u64, state: &quorate_core::StateMachine);
     /// A restart is about to begin after `index`, so the effects and events reported up to there will not be
     /// replayed. Data derived from them should be durable before this returns. Called on a thread that may
     /// block for a few seconds.
@@ -117,7 +117,7 @@ pub struct Observed<'a> {
 
 /// The state machine. Cheap to clone.
 #[derive(Clone)]
-pub struct StateMachine {
+pub struct MachineAdapter {
     shared: Arc<Shared>,
 }
 
@@ -125,7 +125,7 @@ pub struct StateMachine {
 pub(crate) struct Shared {
     pub(crate) node_id: u64,
     pub(crate) store: Arc<Store>,
-    pub(crate) broker: RwLock<Broker>,
+    pub(crate) broker: RwLock<quorate_core::StateMachine>,
     /// Where apply runs. A task of another runtime that reads `broker` may block its thread for a whole entry.
     pub(crate) runtime: tokio::runtime::Handle,
     position: Mutex<Position>,
@@ -176,14 +176,18 @@ struct Position {
     membership: StoredMembership,
 }
 
-impl StateMachine {
+/// The former name of [`MachineAdapter`].
+#[deprecated(note = "use `MachineAdapter`")]
+pub type StateMachine = MachineAdapter;
+
+impl MachineAdapter {
     /// An empty state over an open store.
     #[must_use]
     pub fn new(node_id: u64, store: Arc<Store>, observer: Arc<dyn Observer>) -> Self {
         let shared = Shared {
             node_id,
             store,
-            broker: RwLock::new(Broker::new()),
+            broker: RwLock::new(quorate_core::StateMachine::new()),
             runtime: tokio::runtime::Handle::current(),
             position: Mutex::default(),
             observer,
@@ -271,7 +275,7 @@ impl Shared {
     }
 
     /// Replaces the state.
-    pub(crate) fn replace(&self, broker: Broker, meta: &SnapshotMeta) {
+    pub(crate) fn replace(&self, broker: quorate_core::StateMachine, meta: &SnapshotMeta) {
         let index = meta.last_log_id.map_or(0, |id| id.index);
         // Set before the state is replaced, so that a reader of the new state also sees its snapshot index.
         self.snapshot_index.store(index, Ordering::Release);
@@ -282,7 +286,7 @@ impl Shared {
     }
 
     /// Replaces the state with one that no stored snapshot has.
-    pub(crate) fn replace_unsaved(&self, broker: Broker, meta: &SnapshotMeta) {
+    pub(crate) fn replace_unsaved(&self, broker: quorate_core::StateMachine, meta: &SnapshotMeta) {
         let index = meta.last_log_id.map_or(0, |id| id.index);
         let mut hashes = RecentHashes::default();
         hashes.record(&broker);
@@ -365,7 +369,7 @@ fn panic_text(panic: &(dyn std::any::Any + Send)) -> &str {
         .unwrap_or("panicked")
 }
 
-impl RaftStateMachine<TypeConfig> for StateMachine {
+impl RaftStateMachine<TypeConfig> for MachineAdapter {
     type SnapshotData = SnapshotData;
     type SnapshotBuilder = Builder;
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use quorate_core::Broker;
+use quorate_core::StateMachine;
 use quorate_core::ids::{MessageId, NodeId};
 use quorate_storage::{Journal, WorkingCopy};
 
@@ -16,7 +16,7 @@ use crate::error::{ContentError, StartError};
 use crate::health::Waits;
 use crate::log_end::LogEnd;
 use crate::recovery;
-use crate::state_machine::{Observed, Observer, Shared, StateMachine};
+use crate::state_machine::{MachineAdapter, Observed, Observer, Shared};
 
 /// One Raft group's directory, with its whole log applied. The directory is locked until this is dropped.
 pub struct StoredGroup {
@@ -40,7 +40,7 @@ impl StoredGroup {
             let copy = WorkingCopy::create(&dir, &scratch).map_err(StartError::Open)?;
             let store = Arc::new(open_store(scratch, Config::default().storage).await?);
             let identity = store.identity();
-            let mut machine = StateMachine::new(identity.node_id, Arc::clone(&store), Arc::new(Unobserved));
+            let mut machine = MachineAdapter::new(identity.node_id, Arc::clone(&store), Arc::new(Unobserved));
             let last = recovery::replay(&mut machine).await;
             let last = last.map_err(|error| StartError::Raft(error.to_string()))?;
             Ok(Self {
@@ -58,7 +58,7 @@ impl StoredGroup {
     }
 
     /// Reads the state.
-    pub fn with_state<T>(&self, look: impl FnOnce(&Broker) -> T) -> T {
+    pub fn with_state<T>(&self, look: impl FnOnce(&StateMachine) -> T) -> T {
         look(&self.state.broker.read())
     }
 
@@ -70,7 +70,7 @@ impl StoredGroup {
 
 impl Observer for Unobserved {
     fn opened(&self, _: NodeId, _: Journal) {}
-    fn applied(&self, _: Observed<'_>, _: &Broker) {}
-    fn restored(&self, _: u64, _: u64, _: &Broker) {}
+    fn applied(&self, _: Observed<'_>, _: &StateMachine) {}
+    fn restored(&self, _: u64, _: u64, _: &StateMachine) {}
     fn keep(&self, _: u64) {}
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
-use quorate_core::Broker;
+use quorate_core::StateMachine;
 use quorate_core::ids::NodeId;
 use quorate_proto::internal as wire;
 use tokio::time::Instant;
@@ -45,7 +45,10 @@ pub(crate) type FormerMembers = BTreeMap<u64, FormerMember>;
 
 impl Membership {
     /// The clusters that this root has superseded, and their successor if there are any.
-    pub(crate) fn succession(&self, state: &Broker) -> (Vec<wire::Superseded>, Option<wire::Successor>) {
+    pub(crate) fn succession(
+        &self,
+        state: &StateMachine,
+    ) -> (Vec<wire::Superseded>, Option<wire::Successor>) {
         let all = state.sites().superseded.iter().map(|old| wire::Superseded {
             cluster_id: old.cluster.to_vec().into(),
             index: old.index,

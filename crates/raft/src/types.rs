@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::erased::ErasedArc;
 use crate::snapshot::SnapshotData;
-use crate::state_machine::StateMachine;
+use crate::state_machine::MachineAdapter;
 
 openraft::declare_raft_types!(
     /// What openraft is instantiated with.
@@ -24,7 +24,7 @@ openraft::declare_raft_types!(
         Node = Member,
 );
 
-pub(crate) type Raft = ErasedArc<openraft::Raft<TypeConfig, StateMachine>>;
+pub(crate) type Raft = ErasedArc<openraft::Raft<TypeConfig, MachineAdapter>>;
 pub(crate) type LeaderId = openraft::type_config::alias::LeaderIdOf<TypeConfig>;
 pub(crate) type LogId = openraft::type_config::alias::LogIdOf<TypeConfig>;
 pub(crate) type Vote = openraft::type_config::alias::VoteOf<TypeConfig>;

@@ -16,7 +16,7 @@
 //! | [`alive`] | a minimal check that a cluster serves requests |
 //! | [`body`] | self-verifying message bodies |
 //! | [`trial`] | cluster, load, fault, drain, verdict |
-//! | [`harm`] | kills, restarts and wipes nodes, and moves leadership |
+//! | [`faults`] | kills, restarts and wipes nodes, and moves leadership |
 //! | [`disks`] | disks that lose unsynced writes, fail or fill up |
 //! | [`wrong_clock`] | skews a node's wall clock |
 //! | [`relay`] | a connection that breaks at a chosen byte |
@@ -36,7 +36,7 @@ pub use jepsen_lite_processes::{disks, wrong_clock};
 
 pub mod alive;
 pub mod converge;
-pub mod harm;
+pub mod faults;
 pub mod many_queues;
 pub mod program;
 pub mod raw;

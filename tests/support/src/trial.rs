@@ -15,7 +15,7 @@ use quorate_test_cluster::{Builder, Cluster, wait_until};
 
 use crate::checker::{self, Ends};
 use crate::converge::Hashes;
-use crate::harm;
+use crate::faults;
 use crate::history::{History, Progress};
 
 /// How long the load may stand still while nothing is wrong any more.
@@ -140,7 +140,7 @@ impl Trial {
     ///
     /// When one does not run.
     pub async fn kill_together(&mut self, nodes: &[usize]) -> Result<()> {
-        harm::kill_together(&mut self.cluster, nodes).await
+        faults::kill_together(&mut self.cluster, nodes).await
     }
 
     /// Starts these nodes again, and waits until all nodes are ready.
@@ -149,7 +149,7 @@ impl Trial {
     ///
     /// When one does not start.
     pub async fn restart_together(&mut self, nodes: &[usize]) -> Result<()> {
-        harm::restart_together(&mut self.cluster, nodes).await
+        faults::restart_together(&mut self.cluster, nodes).await
     }
 
     /// Ends the load, drains the queues, lets the nodes agree, and checks every

@@ -115,7 +115,7 @@ async fn a_method_that_waits_for_a_shard_holds_up_only_its_channel() -> Result<(
     let node = (0..5)
         .find(|node| !replicas.contains(node))
         .context("no node is left")?;
-    quorate_tests::harm::lead(&cluster.nodes, &client, node).await?;
+    quorate_tests::faults::lead(&cluster.nodes, &client, node).await?;
     let mut connection = connect(&cluster, node, 2).await?;
 
     replicas[..2]
@@ -147,7 +147,7 @@ async fn a_get_from_a_shard_without_a_leader_strands_no_message() -> Result<()> 
     let node = (0..5)
         .find(|node| !replicas.contains(node))
         .context("no node is left")?;
-    quorate_tests::harm::lead(&cluster.nodes, &client, node).await?;
+    quorate_tests::faults::lead(&cluster.nodes, &client, node).await?;
     let mut worker = connect(&cluster, node, 1).await?;
     for queue in ["placed", "plain"] {
         let (queue, no_ack) = (queue.into(), false);

@@ -7,7 +7,7 @@ use futures_util::StreamExt as _;
 use lapin::types::FieldTable;
 use lapin::{BasicProperties, Event};
 use quorate_test_cluster::Cluster;
-use quorate_tests::{harm, rounds};
+use quorate_tests::{faults, rounds};
 
 use super::{AmqpCluster, PATIENCE, consume, declare, next, publish, table};
 
@@ -22,7 +22,7 @@ async fn leader_kills_lose_repeat_and_reorder_nothing() -> Result<()> {
     let rounds = rounds(2);
     for round in 0..rounds {
         let leader = (follower + 1) % 3;
-        harm::lead(&cluster.nodes, &client, leader).await?;
+        faults::lead(&cluster.nodes, &client, leader).await?;
         let numbers = round * BURST..(round + 1) * BURST;
         let mut confirms = Vec::new();
         for number in numbers.clone() {

@@ -6,7 +6,7 @@ use lapin::options::{BasicRejectOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{BasicProperties, Channel, Connection, ExchangeKind};
 use quorate_client::{Message, Policy, PolicyKind, Reason};
-use quorate_tests::{harm, program};
+use quorate_tests::{faults, program};
 
 use super::{AmqpCluster, consume, declare, next, table, text};
 use crate::placements::{place_all, same_behaviour};
@@ -54,7 +54,7 @@ async fn a_backlog_is_routed_by_the_keys_and_headers_that_a_later_policy_needs()
         let tier = || ("tier", AMQPValue::LongInt(7));
         let hidden = ("BCC", AMQPValue::FieldArray(vec![text("audit")].into()));
         send(&channel, "amq.fanout", "order.paid", table([tier(), hidden])).await?;
-        harm::restart_all(&mut cluster.nodes).await?;
+        faults::restart_all(&mut cluster.nodes).await?;
 
         let (_connection, channel) = cluster.channel(0).await?;
         bound(&channel, "by-key", "amq.topic", "order.#", table([])).await?;

@@ -163,7 +163,7 @@ async fn a_node_that_was_frozen_delivers_nothing_that_another_consumer_has_acked
     let frozen = (0..4)
         .find(|node| !replicas.contains(node))
         .context("every node has a replica")?;
-    quorate_tests::harm::lead(&cluster.nodes, &client, replicas[0]).await?;
+    quorate_tests::faults::lead(&cluster.nodes, &client, replicas[0]).await?;
     let (_connection, channel) = cluster.channel(frozen).await?;
     let mut consumer = amqp::consume(&channel, "jobs").await?;
 

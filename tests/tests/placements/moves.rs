@@ -3,7 +3,7 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
-use quorate_tests::{harm, program};
+use quorate_tests::{faults, program};
 
 use super::load::Load;
 use super::{nodes_of, place, settled};
@@ -55,7 +55,7 @@ async fn a_rebalance_and_a_removal_move_replicas_without_a_client_error() -> Res
     for load in &mut loads {
         load.progress(nodes).await?;
     }
-    harm::restart_together(nodes, &[1]).await?;
+    faults::restart_together(nodes, &[1]).await?;
     settled(nodes).await?;
     let leaving = nodes.status(2).await?.node_id.to_string();
     program::run(nodes, &["cluster", "remove", &leaving])?.exits(0)?;

@@ -367,7 +367,7 @@ async fn native_streams_go_to_the_leader_of_their_shard() -> Result<()> {
     let cluster = Cluster::start(3).await?;
     let client = place(&cluster, "one", 1).await?;
     let leader = nodes_of(&settled(&cluster).await?[0])?[0];
-    quorate_tests::harm::lead(&cluster, &client, (leader + 1) % 3).await?;
+    quorate_tests::faults::lead(&cluster, &client, (leader + 1) % 3).await?;
     let mut consumer = client.consume("one").open().await?;
     client.publisher("one").start().send("x").await.await?;
     consumer.next().await.context("no delivery")??.ack().await?;

@@ -14,7 +14,7 @@ use quorate_client::{
     QuotaOwner, Target,
 };
 use quorate_test_cluster::Cluster;
-use quorate_tests::{harm, program, trial};
+use quorate_tests::{faults, program, trial};
 
 use super::load::Load;
 use super::{nodes_of, place, settled, spread};
@@ -158,7 +158,7 @@ async fn messages_keep_their_state_and_their_ids_through_moves_restarts_and_a_ba
             let message = Message::new(vec![0; 64 << 10]).group(group.to_string());
             client.publish("filler", message).await?;
         }
-        harm::restart_all(&mut cluster.nodes).await?;
+        faults::restart_all(&mut cluster.nodes).await?;
         settled(&cluster.nodes).await?;
         stored.is_kept(client, &format!("a restart in {to}")).await?;
 
@@ -402,7 +402,7 @@ async fn a_move_that_is_stuck_stops_no_other_queue_and_is_undone() -> Result<()>
     let target = place(nodes, "target", 1).await?;
     let replicas = nodes_of(&settled(nodes).await?[0])?;
     let (leader, followers) = (replicas[0], &replicas[1..]);
-    harm::lead(nodes, &target, leader).await?;
+    faults::lead(nodes, &target, leader).await?;
     let client = Client::connect([nodes.endpoint(leader)])
         .await?
         .with_timeout(PATIENCE);

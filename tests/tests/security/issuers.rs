@@ -8,7 +8,7 @@ use quorate_client::schedule::Schedule;
 use quorate_client::{Binding, Client, Destination, IssuerSettings, Message, Reason, Role, Target};
 use quorate_proto::v1::{self, cluster_client::ClusterClient};
 use quorate_test_cluster::{Cluster, free_port};
-use quorate_tests::{harm, program};
+use quorate_tests::{faults, program};
 use serde_json::{Value, json};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -373,7 +373,7 @@ async fn keys_follow_a_rotation_and_outlive_their_provider() -> Result<()> {
     for node in 0..2 {
         root.cluster().snapshot(&cluster.nodes.endpoint(node)).await?;
     }
-    harm::restart_all(&mut cluster.nodes).await?;
+    faults::restart_all(&mut cluster.nodes).await?;
     for node in 0..3 {
         let logs_in = async || cluster.connect(node, &format!(":{new}"), "%2f").await.ok();
         cluster

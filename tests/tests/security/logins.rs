@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use quorate_client::{Client, Reason, Role};
 use quorate_test_cluster::Cluster;
-use quorate_tests::{harm, program};
+use quorate_tests::{faults, program};
 
 use super::{PASSWORD, log, logged, login, permissions, reason, secured, user};
 use crate::amqp::{AmqpCluster, PATIENCE, consume, next};
@@ -200,7 +200,7 @@ async fn users_survive_failover_restart_a_snapshot_install_and_a_restore() -> Re
         }
         anyhow::Ok(())
     };
-    harm::replace_leader(&mut cluster).await?;
+    faults::replace_leader(&mut cluster).await?;
     check(&cluster).await?;
 
     cluster.ready().await?;
@@ -210,7 +210,7 @@ async fn users_survive_failover_restart_a_snapshot_install_and_a_restore() -> Re
     for node in 0..3 {
         root.cluster().snapshot(&cluster.endpoint(node)).await?;
     }
-    harm::restart_all(&mut cluster).await?;
+    faults::restart_all(&mut cluster).await?;
     check(&cluster).await?;
 
     // An empty node has no users until it has the snapshot.

@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use quorate_client::{Client, CriticalGroup, Tls};
 use quorate_test_cluster::{Cluster, free_port};
 use quorate_tests::wrong_clock::{Clock, FILE_VARIABLE, WrongClock};
-use quorate_tests::{alive, harm};
+use quorate_tests::{alive, faults};
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use tokio::net::TcpStream;
@@ -218,7 +218,7 @@ async fn the_ca_is_changed_in_three_steps_and_no_connection_is_dropped() -> Resu
         .cluster()
         .status_of(&cluster.endpoint(cluster.leader().await?))
         .await?;
-    harm::replace_leader(&mut cluster).await?;
+    faults::replace_leader(&mut cluster).await?;
     alive::serves(&cluster.client().await?).await
 }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, Result, ensure};
 use quorate_client::{Builder, Client, Role, Tls};
 use quorate_test_cluster::Cluster;
-use quorate_tests::{alive, harm, program};
+use quorate_tests::{alive, faults, program};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use tempfile::TempDir;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -141,7 +141,7 @@ async fn a_running_cluster_moves_to_tls_one_node_at_a_time() -> Result<()> {
     }
     let said = failure(Client::builder(), &cluster).await?;
     ensure!(said.contains("this port needs TLS"), "{said}");
-    harm::replace_leader(&mut cluster).await?;
+    faults::replace_leader(&mut cluster).await?;
     alive::serves(&cluster.client().await?).await
 }
 

@@ -133,9 +133,9 @@ impl Drain {
     }
 
     /// Awaits a future while the connection that holds messages stays open.
-    pub(super) async fn beside<T>(&mut self, future: impl Future<Output = T>) -> T {
+    pub(super) async fn with_keepalive<T>(&mut self, future: impl Future<Output = T>) -> T {
         match &mut self.reader {
-            Some(reader) => beside(reader, future).await,
+            Some(reader) => with_keepalive(reader, future).await,
             None => future.await,
         }
     }
@@ -189,7 +189,9 @@ impl Drain {
         if every.is_some_and(|every| self.renewed_at.is_none_or(|at| at.elapsed() >= every)) {
             self.renewed_at = Some(Instant::now());
             // A failure shows in the step that follows.
-            let _ = self.beside(client.update_queue(&self.queue.name).send()).await;
+            let _ = self
+                .with_keepalive(client.update_queue(&self.queue.name).send())
+                .await;
         }
     }
 
@@ -210,7 +212,7 @@ impl Drain {
             ready = Some(counts.ready);
         }
         let reader = self.reader.as_mut().expect("it was opened");
-        let details = beside(reader, client.queue_details(&self.queue.name)).await;
+        let details = with_keepalive(reader, client.queue_details(&self.queue.name)).await;
         let details = details.map_err(Problem::here)?;
         let (room, here) = (Room::of(&details), &details.info.counts);
         if here.consumers + here.leased + here.acked > 0 {
@@ -352,7 +354,8 @@ impl Drain {
                     if count == 0 {
                         return Err(Problem::full("its byte limit is reached"));
                     }
-                    let Err(error) = beside(reader, client.import_messages(&self.queue.name, batch)).await
+                    let Err(error) =
+                        with_keepalive(reader, client.import_messages(&self.queue.name, batch)).await
                     else {
                         self.delays.count_moved(reader.received.range(..count));
                         reader.mark_stored(count);
@@ -432,7 +435,7 @@ async fn open<'a>(
     })
 }
 
-async fn beside<T>(reader: &mut Reader, future: impl Future<Output = T>) -> T {
+async fn with_keepalive<T>(reader: &mut Reader, future: impl Future<Output = T>) -> T {
     tokio::select! {
         biased;
         output = future => output,

@@ -153,7 +153,7 @@ impl<'a> Transfer<'a> {
                 listed = &mut listing, if !*self.is_stopped.borrow() => {
                     listing = list().boxed_local();
                     let (new, notes) = listed.unwrap_or_else(|failure| {
-                        (Vec::new(), vec![format!("a look for new queues failed: {}", failure.message())])
+                        (Vec::new(), vec![format!("could not list RabbitMQ's queues: {}", failure.message())])
                     });
                     notes.into_iter().for_each(|note| report.note(note));
                     known.borrow_mut().extend(new.iter().map(id));
@@ -203,7 +203,7 @@ impl<'a> Transfer<'a> {
                 }
             }
             drain
-                .beside(self.unless_stopped(Duration::ZERO, sleep(pause)))
+                .with_keepalive(self.unless_stopped(Duration::ZERO, sleep(pause)))
                 .await;
             pause = (2 * pause).min(PAUSE_MAX + PAUSE_PER_QUEUE * self.queue_count.get());
         }
@@ -219,7 +219,7 @@ impl<'a> Transfer<'a> {
     async fn finish(&self, drain: &mut Drain) -> Option<Problem> {
         let mut is_told = false;
         loop {
-            let turn = drain.beside(self.turns.acquire()).await;
+            let turn = drain.with_keepalive(self.turns.acquire()).await;
             let abandoned_for = self.abandoned_for.borrow().clone();
             if abandoned_for.is_none() || drain.holds_messages() {
                 drain.finish(self.selection.source).await;
@@ -235,13 +235,13 @@ impl<'a> Transfer<'a> {
                     drain.queue.label()
                 ));
             }
-            drain.beside(sleep(BLOCKED_FOR)).await;
+            drain.with_keepalive(sleep(BLOCKED_FOR)).await;
         }
     }
 
     /// One step of a drain, in its turn. None once the run is stopped.
     async fn step(&self, drain: &mut Drain) -> Option<Result<bool, Problem>> {
-        let _turn = drain.beside(self.turns.acquire()).await;
+        let _turn = drain.with_keepalive(self.turns.acquire()).await;
         if *self.is_stopped.borrow() {
             return None;
         }

@@ -31,7 +31,7 @@ use quorate_core::ids::{
     Timestamp,
 };
 use quorate_core::outcome::Reply;
-use quorate_core::{Applied, Broker, Meta};
+use quorate_core::{Applied, Meta, StateMachine};
 
 /// Publishes in one entry.
 const ENTRY: usize = 64;
@@ -470,7 +470,7 @@ const BEGIN: u64 = 1_700_000_000_000;
 /// A broker, and the log that it is given.
 #[derive(Default)]
 struct Bed {
-    broker: Broker,
+    broker: StateMachine,
     index: u64,
     passed: u64,
     /// Requests of each client so far.

@@ -7,13 +7,13 @@
 //! The root cannot tell whether a placed queue has a backlog. So each one with a dead-letter target becomes a backlog queue,
 //! which a node deletes when all its partitions are empty.
 
-use crate::broker::Broker;
 use crate::capacity::Evictions;
 use crate::command::{BACKLOG_QUEUE_PREFIX, Destination, Settings};
 use crate::effect::DeadReason;
 use crate::exchange::Node;
 use crate::ids::{Millis, QueueId, QueueName};
 use crate::queue::{Head, State};
+use crate::state_machine::StateMachine;
 use crate::version::MachineVersion;
 
 impl Settings {
@@ -52,10 +52,10 @@ impl Head {
     }
 }
 
-impl Broker {
+impl StateMachine {
     /// Deletes a queue, except for its backlog. Returns the number of messages that stay.
     pub(crate) fn end_queue(&mut self, id: QueueId) -> u64 {
-        let queue = self.held(id);
+        let queue = self.existing_queue(id);
         let (waiting, Head { name, settings, .. }) = (queue.backlog.len() as u64, &queue.head);
         let may_have_backlog =
             waiting > 0 || settings.placement.is_some() && settings.has_dead_letter_target();
@@ -78,7 +78,7 @@ impl Broker {
 
     /// Turns a queue into a backlog queue with this name and these settings.
     pub(crate) fn keep_only_backlog(&mut self, id: QueueId, name: QueueName, settings: Settings) {
-        let queue = self.held(id);
+        let queue = self.existing_queue(id);
         let others = queue.tallies.all().count - queue.backlog.len() as u64;
         self.cancel_recipients(id);
         self.discard_stream(id);
@@ -90,7 +90,7 @@ impl Broker {
         self.note_former_owner(settings.placement.as_ref(), self.name_of_node(Node::Queue(id)));
         self.names.insert(name.clone(), id);
         self.unindex_node(Node::Queue(id));
-        let head = &mut self.held_mut(id).head;
+        let head = &mut self.existing_queue_mut(id).head;
         (head.name, head.settings) = (name, settings.into());
         self.index_node(Node::Queue(id));
     }
@@ -111,10 +111,10 @@ impl Broker {
     /// In place of assignment: releases the messages that an operator has made ready, and deletes an internal queue that is no
     /// longer needed. Neither the root nor a shard can tell that of a placed one.
     pub(crate) fn serve_internal_queue(&mut self, id: QueueId) {
-        while let Some(position) = self.held(id).first_droppable() {
+        while let Some(position) = self.existing_queue(id).first_droppable() {
             self.dead_letter(id, position, DeadReason::Expired, &mut Evictions::default());
         }
-        let queue = self.held(id);
+        let queue = self.existing_queue(id);
         let is_placed = queue.head.settings.placement.is_some() || self.shard_role.is_some();
         if queue.tallies.all().count == 0 && !is_placed && !self.delays_for_an_exchange(&queue.head.name) {
             self.set_expiry(id, Some(self.now));

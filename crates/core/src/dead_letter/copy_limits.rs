@@ -9,11 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::broker::Broker;
 use crate::ids::QueueId;
 use crate::limits::CEILING_SLACK_BYTES;
 use crate::outcome::{Outcome, Reply};
 use crate::quota::QuotaOwner;
+use crate::state_machine::StateMachine;
 
 /// What only the leader knows of those limits. Persisted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,7 +35,7 @@ pub(crate) struct Ceiling {
 
 pub(crate) type Ceilings = BTreeMap<QuotaOwner, Ceiling>;
 
-impl Broker {
+impl StateMachine {
     /// The limits that the leader has set last.
     #[must_use]
     pub fn copy_limits(&self) -> &CopyLimits {
@@ -67,7 +67,7 @@ impl Broker {
         };
         let mut copies = BTreeMap::<QuotaOwner, i64>::new();
         for (queue, change) in targets.iter().map(|target| (*target, 1)).chain([(from, -1)]) {
-            let head = &self.held(queue).head;
+            let head = &self.existing_queue(queue).head;
             for owner in QuotaOwner::of_queue(&head.name, &head.settings) {
                 *copies.entry(owner).or_default() += change;
             }

@@ -10,11 +10,11 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::StoredFields;
-use crate::broker::Broker;
 use crate::exchange::Exchanges;
 use crate::ids::{ExchangeName, QueueId};
 use crate::limits::{DISTINCT_FIELDS_MAX, KEPT_FIELDS_BYTES_MAX, KEPT_HEADER_OVERHEAD};
 use crate::queue::{Page, Pages};
+use crate::state_machine::StateMachine;
 
 /// What a dead-letter exchange can route a message by. Persisted in snapshots.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -67,10 +67,10 @@ impl Exchanges {
     }
 }
 
-impl Broker {
+impl StateMachine {
     /// Keeps the fields of a message that has entered a queue, as far as the limits allow. Headers are given up first.
     pub(crate) fn keep_fields(&mut self, queue: QueueId, position: u64, fields: &Arc<Fields>) {
-        let queue = self.held_mut(queue);
+        let queue = self.existing_queue_mut(queue);
         if queue.head.settings.dead_letter_exchange.is_none() {
             return;
         }

@@ -11,11 +11,11 @@ use quorate_mutants::mutant;
 use serde::{Deserialize, Serialize};
 
 use super::{Blocked, StoredFields};
-use crate::broker::Broker;
 use crate::command::Destination;
 use crate::exchange::Routed;
 use crate::ids::QueueId;
 use crate::queue::{Queue, State};
+use crate::state_machine::StateMachine;
 use crate::version::MachineVersion;
 
 /// What the root knows of some names: the id of each, or None if it does not exist. A name that is left out is unknown.
@@ -28,11 +28,11 @@ pub struct LocatedLetters {
     pub queue: QueueId,
     /// By position.
     pub letters: BTreeMap<u64, Option<StoredFields>>,
-    /// Of their [missing targets](Broker::missing_targets), as read after these messages had died.
+    /// Of their [missing targets](StateMachine::missing_targets), as read after these messages had died.
     pub locations: Locations,
 }
 
-impl Broker {
+impl StateMachine {
     /// In a shard: the names in the routes of these dead letters that it does not have.
     #[must_use]
     pub fn missing_targets(

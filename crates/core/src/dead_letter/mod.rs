@@ -38,7 +38,6 @@ use self::locate::check_absent;
 pub use self::locate::{LocatedLetters, Locations};
 pub(crate) use self::unread::Unread;
 pub use self::unread::{LettersOf, StoredFields, UnreadLetter};
-use crate::broker::Broker;
 use crate::capacity::Evictions;
 use crate::command::{Destination, Settings};
 use crate::deadlines::Due;
@@ -49,6 +48,7 @@ use crate::ids::{ExchangeName, Millis, QueueId, QueueName, Timestamp};
 use crate::limits::{BACKLOG_RETRY, COPIES_PER_ENTRY, DEATHS_MAX, DISPLACEMENTS_MAX, PASSED_OVER_MAX};
 use crate::outcome::RemovalReason;
 use crate::queue::{Queue, Record, State, Tally};
+use crate::state_machine::StateMachine;
 use crate::version::MachineVersion;
 use crate::work::STEPS_PER_COPY;
 
@@ -90,7 +90,7 @@ enum Blocked {
     ForGood,
 }
 
-impl Broker {
+impl StateMachine {
     /// Sends a message to its queue's dead-letter target, or leaves it in the dead set. `evictions` has the evictions
     /// in progress, if any.
     pub(crate) fn dead_letter(
@@ -100,7 +100,7 @@ impl Broker {
         reason: DeadReason,
         evictions: &mut Evictions,
     ) {
-        let held = self.held(queue);
+        let held = self.existing_queue(queue);
         let route = match held.unread.is_empty() {
             true => self.dead_letter_route(
                 queue,
@@ -124,7 +124,7 @@ impl Broker {
         route: Result<DeadLetterRoute, Blocked>,
         evictions: &mut Evictions,
     ) {
-        let settings = &self.held(queue).head.settings;
+        let settings = &self.existing_queue(queue).head.settings;
         // Its own routing key, which was not kept, might have had a route.
         let lacks_key = self.version < MachineVersion::V4
             && settings.dead_letter_exchange.is_some()
@@ -150,7 +150,9 @@ impl Broker {
             }
             Err(Blocked::TargetFull(target)) => {
                 self.die(queue, position, reason, true);
-                self.held_mut(queue).backlog.set_full_target(position, target);
+                self.existing_queue_mut(queue)
+                    .backlog
+                    .set_full_target(position, target);
             }
             Err(Blocked::Alone | Blocked::NoTarget { .. }) => self.die(queue, position, reason, true),
             Err(Blocked::ForGood) => self.die(queue, position, reason, false),
@@ -173,7 +175,7 @@ impl Broker {
         });
         let record = self.record(queue, position);
         let error = record.last_error().to_owned();
-        self.tell(queue, record.id, Change::Died { reason, error });
+        self.emit_event(queue, record.id, Change::Died { reason, error });
     }
 
     fn dead_letter_route(
@@ -201,12 +203,12 @@ impl Broker {
         }
         found?;
         let letter = self.record(queue, position);
-        let may_cycle = self.held(queue).head.settings.allows_cycle(reason);
+        let may_cycle = self.existing_queue(queue).head.settings.allows_cycle(reason);
         let circular = |target| {
             !may_cycle && (target == queue || letter.died_in(target)) || evictions.queues.contains(&target)
         };
         queues.retain(|target| !circular(*target));
-        if self.held(queue).head.settings.is_delay_queue() {
+        if self.existing_queue(queue).head.settings.is_delay_queue() {
             queues.retain(|target| !self.is_duplicate_in(*target, letter));
         }
         let weary =
@@ -220,14 +222,14 @@ impl Broker {
         }
         if queues
             .iter()
-            .any(|target| self.held(*target).is_too_small_for(letter))
+            .any(|target| self.existing_queue(*target).is_too_small_for(letter))
         {
             return Err(Blocked::Alone);
         }
         let full = |target: &QueueId| {
             let reserved = evictions.reserved.get(target).copied().unwrap_or_default();
             let more = Tally::of(letter).plus(reserved);
-            let target = self.held(*target);
+            let target = self.existing_queue(*target);
             target.head.settings.placement.is_some()
                 || target.is_sealed()
                 || target.limit_against(more, Tally::default()).is_some()
@@ -261,7 +263,7 @@ impl Broker {
         reason: DeadReason,
         routed: &mut Routed,
     ) -> Result<(), Blocked> {
-        let queue = self.held(queue);
+        let queue = self.existing_queue(queue);
         // Only a backlog queue drops a dead letter whose only target is missing, so no other needs to ask the root.
         let mut no_target = |target: Destination| {
             if queue.head.settings.is_backlog_queue() && self.locates_targets() {
@@ -352,8 +354,10 @@ impl Broker {
         evictions: &mut Evictions,
     ) {
         self.count_flows(flows);
-        let names = targets.iter().map(|target| self.held(*target).head.name.clone());
-        let is_delayed = self.held(queue).head.settings.is_delay_queue();
+        let names = targets
+            .iter()
+            .map(|target| self.existing_queue(*target).head.name.clone());
+        let is_delayed = self.existing_queue(queue).head.settings.is_delay_queue();
         let removal = match is_delayed {
             true => RemovalReason::Moved,
             false => RemovalReason::DeadLettered,
@@ -367,7 +371,7 @@ impl Broker {
         };
         let group = self.group_name(queue, position);
         let mut letter = self.leave(queue, position, removal, left);
-        let head = &self.held(queue).head;
+        let head = &self.existing_queue(queue).head;
         let (from, settings) = (head.origin().clone(), &head.settings);
         letter.state = State::Ready;
         letter.extra_mut().arrived = Some(self.index);
@@ -396,7 +400,7 @@ impl Broker {
                 self.remember_arrival(*target, &letter);
             }
             let from = from.clone();
-            self.tell(*target, letter.id, Change::Arrived { from, removal });
+            self.emit_event(*target, letter.id, Change::Arrived { from, removal });
             let position = self.insert(*target, letter, &group);
             if let Some(fields) = fields {
                 self.keep_fields(*target, position, fields);
@@ -419,7 +423,7 @@ impl Broker {
 
     /// Retries the next dead letter of a queue's backlog.
     pub(crate) fn retry_backlog(&mut self, queue: QueueId) {
-        let held = self.held(queue);
+        let held = self.existing_queue(queue);
         let Some(position) = held.next_retry() else {
             self.retry_later(queue, 0);
             return;
@@ -439,14 +443,18 @@ impl Broker {
         reason: DeadReason,
         route: Result<DeadLetterRoute, Blocked>,
     ) {
-        let passed_over = self.held(queue).head.retry.map_or(0, |retry| retry.passed_over);
+        let passed_over = self
+            .existing_queue(queue)
+            .head
+            .retry
+            .map_or(0, |retry| retry.passed_over);
         match route {
             Ok(route) => {
                 self.send_letter(queue, position, reason, &route, &mut Evictions::default());
                 self.retry_now(queue, position + 1, passed_over);
             }
             Err(Blocked::ForGood | Blocked::Alone | Blocked::NoTarget { .. })
-                if self.held(queue).head.settings.is_backlog_queue() =>
+                if self.existing_queue(queue).head.settings.is_backlog_queue() =>
             {
                 self.remove(queue, position, RemovalReason::Dropped);
                 self.retry_now(queue, position + 1, passed_over);
@@ -475,7 +483,7 @@ impl Broker {
 
     /// Goes on behind a dead letter that must wait. One that joins a line is not looked at again, and so does not count.
     fn pass_over(&mut self, queue: QueueId, position: u64, full_target: Option<QueueId>, passed_over: u32) {
-        let backlog = &mut self.held_mut(queue).backlog;
+        let backlog = &mut self.existing_queue_mut(queue).backlog;
         backlog.set_full_target(position, full_target);
         if backlog.next_retried(position) != Some(position) {
             self.retry_now(queue, position + 1, passed_over);

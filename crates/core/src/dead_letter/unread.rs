@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::broker::Broker;
 use crate::capacity::Evictions;
 use crate::command::{Command, DEFAULT_EXCHANGE};
 use crate::hash::encoded_len;
@@ -17,6 +16,7 @@ use crate::ids::{ExchangeName, MessageId, QueueId, QueueName, Timestamp};
 use crate::limits::{DISTINCT_FIELDS_MAX, LETTER_BYTES_PER_READ, LETTERS_PER_READ, PASSED_OVER_MAX};
 use crate::outcome::{Outcome, Reply};
 use crate::queue::{Queue, State};
+use crate::state_machine::StateMachine;
 
 use super::{Blocked, Locations};
 
@@ -49,7 +49,7 @@ pub struct StoredFields {
     pub exchange: Option<ExchangeName>,
     /// As it was published.
     pub routing_key: String,
-    /// The keys beside that one.
+    /// Additional routing keys.
     pub extra_keys: Vec<String>,
     /// All of them. None if the leader saw no binding that names one.
     pub headers: Option<BTreeMap<String, String>>,
@@ -91,12 +91,12 @@ impl LettersOf {
     }
 }
 
-impl Broker {
+impl StateMachine {
     /// Whether one of these queues has a dead-letter exchange. Only such a queue has unread dead letters.
     #[must_use]
     pub fn routes_letters(&self, of: &LettersOf) -> bool {
         let routes = |id: &QueueId| {
-            let head = &self.held(*id).head;
+            let head = &self.existing_queue(*id).head;
             head.settings.dead_letter_exchange.is_some() && of.includes(&head.name)
         };
         match of {
@@ -108,7 +108,7 @@ impl Broker {
     /// Whether a message of these queues that died at or before `died_by` still waits for its first routing.
     #[must_use]
     pub fn has_unread_letters(&self, of: &LettersOf, died_by: Timestamp) -> bool {
-        let queues = self.queues_with_unread.iter().map(|id| self.held(*id));
+        let queues = self.queues_with_unread.iter().map(|id| self.existing_queue(*id));
         queues
             .filter(|queue| of.includes(&queue.head.name) && !queue.is_sealed())
             .any(|queue| {
@@ -127,8 +127,8 @@ impl Broker {
     pub fn unread_letters(&self, after: Option<QueueId>) -> Option<(QueueId, Vec<UnreadLetter>)> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let mut later = self.queues_with_unread.range((from, Bound::Unbounded));
-        let id = *later.find(|id| !self.held(**id).is_sealed())?;
-        let (queue, mut bytes) = (self.held(id), 0);
+        let id = *later.find(|id| !self.existing_queue(**id).is_sealed())?;
+        let (queue, mut bytes) = (self.existing_queue(id), 0);
         let first = queue
             .unread
             .iter()
@@ -167,7 +167,7 @@ impl Broker {
             if !self.route_unread(queue, letter, letters, locations) {
                 break;
             }
-            let unread = &mut self.held_mut(queue).unread;
+            let unread = &mut self.existing_queue_mut(queue).unread;
             unread.remove(number);
             if unread.is_empty() {
                 self.queues_with_unread.remove(&queue);
@@ -184,7 +184,7 @@ impl Broker {
         letters: &BTreeMap<u64, Option<StoredFields>>,
         locations: &Locations,
     ) -> bool {
-        let (held, position) = (self.held(queue), letter.position);
+        let (held, position) = (self.existing_queue(queue), letter.position);
         let state = held.records.get(position).map(|record| &record.state);
         let Some(&State::Dead {
             reason,
@@ -204,7 +204,7 @@ impl Broker {
         };
         let fields = Arc::new(self.exchanges.fields_of(stored));
         // Beyond the usual number, so that a dead letter that stays in the backlog is not read at every retry.
-        let kept = &mut self.held_mut(queue).fields;
+        let kept = &mut self.existing_queue_mut(queue).fields;
         kept.remove(position);
         kept.insert(position, &fields, 3 * DISTINCT_FIELDS_MAX);
         if letter.is_retry && !is_next_retry {
@@ -221,13 +221,17 @@ impl Broker {
 
     /// A message has entered the backlog before its first attempt.
     pub(super) fn read_letter(&mut self, queue: QueueId, position: u64) {
-        self.held_mut(queue).push_unread(position, false);
+        self.existing_queue_mut(queue).push_unread(position, false);
         self.queues_with_unread.insert(queue);
     }
 
     /// A retry has stopped at this position. The dead letters behind it are likely to lack their fields too.
     pub(super) fn read_backlog(&mut self, id: QueueId, from: u64) {
-        let positions = self.held(id).backlog.range(from..).take(LETTERS_PER_READ);
+        let positions = self
+            .existing_queue(id)
+            .backlog
+            .range(from..)
+            .take(LETTERS_PER_READ);
         self.read_for_retry(id, positions.copied().collect());
     }
 
@@ -235,14 +239,14 @@ impl Broker {
     /// in another placement, so it asks for few others: those that this round may pass over, and the next ones, which
     /// may be free to go.
     pub(super) fn locate_backlog(&mut self, id: QueueId, from: u64) {
-        let (backlog, count) = (&self.held(id).backlog, PASSED_OVER_MAX as usize + 1);
+        let (backlog, count) = (&self.existing_queue(id).backlog, PASSED_OVER_MAX as usize + 1);
         let retried = std::iter::successors(Some(from), |last| backlog.next_retried(last + 1));
         let next = backlog.range(from..).copied();
         self.read_for_retry(id, retried.take(count).chain(next.take(count)).collect());
     }
 
     fn read_for_retry(&mut self, id: QueueId, positions: BTreeSet<u64>) {
-        let queue = self.held_mut(id);
+        let queue = self.existing_queue_mut(id);
         if queue.unread.last().is_none_or(|last| !last.is_retry) {
             for position in positions {
                 queue.push_unread(position, true);

@@ -14,7 +14,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_mutants::{elsewhere_ms, mutant};
 
-use crate::broker::Broker;
 use crate::command::{NewMessage, RoutingFields};
 use crate::deadlines::Due;
 use crate::event::Change;
@@ -23,6 +22,7 @@ use crate::ids::{Millis, QueueId};
 use crate::outcome::{Duplicate, MessageState, RemovalReason};
 use crate::publish::Plan;
 use crate::queue::{Queue, Record, State};
+use crate::state_machine::StateMachine;
 
 use window::PendingWindow;
 pub(crate) use window::{DedupEntry, Original, Span, Window};
@@ -56,7 +56,7 @@ impl NewMessage {
     }
 }
 
-impl Broker {
+impl StateMachine {
     /// Removes duplicates from a plan, and adds its other ids to the pending ids.
     pub(crate) fn deduplicate(&self, plan: &mut Plan<'_>, pending_ids: &mut PendingIds) {
         let mut messages = (0..).zip(plan.messages);
@@ -65,7 +65,7 @@ impl Broker {
         }
         plan.dedup_hits.exchange = plan.exchange.and_then(|name| {
             let id = *self.exchanges.names.get(name)?;
-            let remembers = self.exchanges.held(id).head.settings.dedup().time != Millis(0);
+            let remembers = self.exchanges.existing(id).head.settings.dedup().time != Millis(0);
             remembers.then_some(id)
         });
         let mut not_taken = BTreeSet::new();
@@ -145,7 +145,7 @@ impl Broker {
         pending_ids: &PendingIds,
     ) -> Option<Original> {
         let id = id?;
-        let exchange = self.exchanges.held(id);
+        let exchange = self.exchanges.existing(id);
         let span = exchange.head.settings.dedup();
         self.known(&exchange.dedup, span, dedup_id, pending_ids.exchanges.get(&id))
     }
@@ -156,7 +156,7 @@ impl Broker {
         message: &NewMessage,
         pending_ids: &PendingIds,
     ) -> Option<Original> {
-        let (queue, dedup_id) = (self.held(id), message.dedup_id()?);
+        let (queue, dedup_id) = (self.existing_queue(id), message.dedup_id()?);
         let (span, pending) = (queue.head.settings.dedup(), pending_ids.queues.get(&id));
         if queue.uses_window_for(message) {
             return self.known(&queue.dedup, span, dedup_id, pending);
@@ -223,7 +223,7 @@ impl Broker {
     pub(crate) fn remember_in_queue(&mut self, id: QueueId, record: &Record, message: &NewMessage) {
         let Some(dedup_id) = record
             .dedup_id()
-            .filter(|_| self.held(id).uses_window_for(message))
+            .filter(|_| self.existing_queue(id).uses_window_for(message))
         else {
             return;
         };
@@ -236,19 +236,19 @@ impl Broker {
 
     /// Whether a queue would drop a message that comes from a delay queue.
     pub(crate) fn is_duplicate_in(&self, queue: QueueId, record: &Record) -> bool {
-        let message = self.held(queue).as_new(record);
+        let message = self.existing_queue(queue).as_new(record);
         self.known_to_queue(queue, &message, &PendingIds::default())
             .is_some()
     }
 
     /// Adds the dedup id of such a message to the window of a queue that it enters.
     pub(crate) fn remember_arrival(&mut self, queue: QueueId, record: &Record) {
-        self.remember_in_queue(queue, record, &self.held(queue).as_new(record));
+        self.remember_in_queue(queue, record, &self.existing_queue(queue).as_new(record));
     }
 
     /// Changes a queue's window or its settings, and updates its deadline.
     pub(crate) fn change_queue_window(&mut self, id: QueueId, change: impl FnOnce(&mut Queue)) {
-        let queue = self.held_mut(id);
+        let queue = self.existing_queue_mut(id);
         let before = queue.window_end();
         change(queue);
         let after = queue.window_end();
@@ -258,7 +258,7 @@ impl Broker {
 
     /// As [`change_queue_window`](Self::change_queue_window), of an exchange.
     pub(crate) fn change_exchange_window(&mut self, id: ExchangeId, change: impl FnOnce(&mut Exchange)) {
-        let exchange = self.exchanges.held_mut(id);
+        let exchange = self.exchanges.existing_mut(id);
         let before = exchange.window_end();
         change(exchange);
         let after = exchange.window_end();
@@ -270,18 +270,18 @@ impl Broker {
     pub(crate) fn record_dedup_hits(&mut self, plan: &Plan<'_>) {
         let dedup_hits = &plan.dedup_hits;
         for (place, queue, known) in &dedup_hits.known_to_queues {
-            self.held_mut(*queue).head.totals.duplicates += 1;
+            self.existing_queue_mut(*queue).head.totals.duplicates += 1;
             let refused = plan.id(self.index, *place);
-            self.tell(*queue, known.first, Change::Duplicate { refused });
+            self.emit_event(*queue, known.first, Change::Duplicate { refused });
         }
         let Some(id) = dedup_hits.exchange else {
             return;
         };
         for (place, known) in &dedup_hits.known_to_exchange {
-            self.exchanges.held_mut(id).head.duplicates += 1;
+            self.exchanges.existing_mut(id).head.duplicates += 1;
             if self.queues.contains_key(&known.queue) {
                 let refused = plan.id(self.index, *place);
-                self.tell(known.queue, known.first, Change::Duplicate { refused });
+                self.emit_event(known.queue, known.first, Change::Duplicate { refused });
             }
         }
         for (place, queue) in &dedup_hits.new {
@@ -327,7 +327,7 @@ impl Exchanges {
     pub(crate) fn message_left(&mut self, queue: QueueId, record: &Record, removal: RemovalReason) {
         let name = record.extra.as_ref().and_then(|extra| extra.exchange.as_ref());
         if let Some(id) = name.and_then(|name| self.names.get(name).copied()) {
-            self.held_mut(id).dedup.left(queue, record, removal);
+            self.existing_mut(id).dedup.left(queue, record, removal);
         }
     }
 }

@@ -7,13 +7,13 @@
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::ExchangeId;
-use crate::broker::Broker;
 use crate::capacity::Evictions;
 use crate::command::{DELAY_QUEUE_PREFIX, ExchangeSettings, Settings};
 use crate::effect::DeadReason;
 use crate::ids::{ExchangeName, Millis, QueueId, QueueName};
 use crate::outcome::Rejection;
 use crate::queue::invalid;
+use crate::state_machine::StateMachine;
 use crate::version::MachineVersion;
 
 impl ExchangeSettings {
@@ -30,7 +30,7 @@ pub fn names_delayed_type(declared_arguments: Option<&str>) -> bool {
     declared_arguments.is_some_and(|json| json.contains(r#""x-delayed-type":"#))
 }
 
-impl Broker {
+impl StateMachine {
     /// Gives a new exchange its delay queue, if its type has one. It takes over the one that a predecessor has left.
     pub(super) fn add_delay_queue(
         &mut self,
@@ -43,7 +43,7 @@ impl Broker {
         }
         let name = delay_queue_name(exchange);
         if let Some(&left) = self.names.get(&name) {
-            let of = &self.held(left).head.settings;
+            let of = &self.existing_queue(left).head.settings;
             if !of.is_delay_queue() || of.placement != settings.placement {
                 let problem =
                     format!("its delayed messages need the name of queue {name}; delete that queue");

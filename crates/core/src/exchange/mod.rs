@@ -22,7 +22,6 @@ pub(crate) use route::{Flow, Keys, NO_HEADERS, Routed};
 pub(crate) use router::{Node, Router};
 pub(crate) use settings::{check_header_bytes, check_routing_key};
 
-use crate::broker::Broker;
 use crate::command::{Binding, Destination, ExchangeKind, ExchangeSettings, ExchangeSettingsPatch};
 use crate::dedup::Window;
 use crate::ids::{ExchangeName, Millis, Timestamp};
@@ -30,6 +29,7 @@ use crate::limits;
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::placement;
 use crate::queue::invalid;
+use crate::state_machine::StateMachine;
 
 /// One exchange, among all that ever had its name; made as a
 /// [`QueueId`](crate::ids::QueueId) is.
@@ -109,13 +109,13 @@ impl Exchanges {
         id.ok_or_else(|| Rejection::ExchangeNotFound(name.clone()))
     }
 
-    pub(crate) fn held(&self, id: ExchangeId) -> &Exchange {
+    pub(crate) fn existing(&self, id: ExchangeId) -> &Exchange {
         self.by_id
             .get(&id)
             .expect("ids of exchanges are not kept longer than the exchanges")
     }
 
-    pub(crate) fn held_mut(&mut self, id: ExchangeId) -> &mut Exchange {
+    pub(crate) fn existing_mut(&mut self, id: ExchangeId) -> &mut Exchange {
         self.by_id
             .get_mut(&id)
             .expect("ids of exchanges are not kept longer than the exchanges")
@@ -133,7 +133,7 @@ impl Exchanges {
 
     /// Adds a binding between existing ends to the state and all indexes. Returns false if it already exists.
     pub(crate) fn bind(&mut self, source: ExchangeId, node: Node, binding: Arc<Binding>) -> bool {
-        let exchange = self.held_mut(source);
+        let exchange = self.existing_mut(source);
         if exchange.bindings.contains(&binding) {
             return false;
         }
@@ -150,7 +150,7 @@ impl Exchanges {
         let Ok(source) = self.id(&binding.source) else {
             return false;
         };
-        let exchange = self.held_mut(source);
+        let exchange = self.existing_mut(source);
         match exchange.bindings.get(binding) {
             Some(binding) if !exchange.binding_arguments.contains_key(binding) => {
                 Arc::make_mut(&mut exchange.binding_arguments).insert(binding.clone(), arguments.into());
@@ -161,7 +161,7 @@ impl Exchanges {
     }
 
     fn unbind(&mut self, source: ExchangeId, node: Node, binding: &Arc<Binding>) {
-        let exchange = self.held_mut(source);
+        let exchange = self.existing_mut(source);
         if !exchange.bindings.contains(binding) {
             return;
         }
@@ -204,7 +204,7 @@ impl Exchanges {
     }
 }
 
-impl Broker {
+impl StateMachine {
     /// `ordinal` is the command's place in its entry.
     pub(crate) fn declare_exchange(
         &mut self,
@@ -214,7 +214,7 @@ impl Broker {
         ordinal: usize,
     ) -> Outcome {
         if let Ok(existing) = self.exchanges.id(name) {
-            let head = &self.exchanges.held(existing).head;
+            let head = &self.exchanges.existing(existing).head;
             let differing = head.settings.conflicts(head.kind, kind, patch);
             if differing.is_empty() {
                 return Ok(Reply::Created(false));
@@ -265,7 +265,7 @@ impl Broker {
 
     pub(crate) fn update_exchange(&mut self, name: &ExchangeName, patch: &ExchangeSettingsPatch) -> Outcome {
         let id = self.exchanges.id(name)?;
-        let before = &self.exchanges.held(id).head.settings;
+        let before = &self.exchanges.existing(id).head.settings;
         placement::check_unchanged(before.placement.as_ref(), patch.placement.as_ref())?;
         let settings = ExchangeSettings {
             placement: before.placement.clone(),
@@ -286,7 +286,7 @@ impl Broker {
 
     /// Gives an exchange these declared settings, under the current policies.
     pub(crate) fn configure_exchange(&mut self, id: ExchangeId, declared: ExchangeSettings) {
-        let name = self.exchanges.held(id).head.name.clone();
+        let name = self.exchanges.existing(id).head.name.clone();
         let settings = self.under_policies(name.vhost(), name.as_str(), declared);
         self.revise_for_exchange(id, &name, settings.placement.as_ref());
         self.unindex_node(Node::Exchange(id));
@@ -301,7 +301,7 @@ impl Broker {
 
     pub(crate) fn delete_exchange(&mut self, name: &ExchangeName, if_unused: bool) -> Outcome {
         let id = self.exchanges.id(name)?;
-        let from = &self.exchanges.held(id).bindings;
+        let from = &self.exchanges.existing(id).bindings;
         let to = self
             .exchanges
             .sources
@@ -318,13 +318,17 @@ impl Broker {
     }
 
     pub(crate) fn delete_exchange_if_no_source(&mut self, name: &ExchangeName) -> Outcome {
-        let is_source = !self.exchanges.held(self.exchanges.id(name)?).bindings.is_empty();
+        let is_source = !self
+            .exchanges
+            .existing(self.exchanges.id(name)?)
+            .bindings
+            .is_empty();
         self.delete_exchange(name, is_source)
     }
 
     /// Removes an exchange with the bindings from and to it.
     pub(crate) fn remove_exchange(&mut self, id: ExchangeId) {
-        let exchange = self.exchanges.held(id);
+        let exchange = self.exchanges.existing(id);
         let (name, from) = (exchange.head.name.clone(), exchange.bindings.clone());
         for binding in from.iter() {
             let node = self
@@ -358,10 +362,10 @@ impl Broker {
         self.check_scope(binding.source.vhost(), &[Some(binding.destination.vhost())])?;
         let source = self.exchanges.id(&binding.source)?;
         let node = self.node(&binding.destination)?;
-        if self.exchanges.held(source).bindings.contains(binding) {
+        if self.exchanges.existing(source).bindings.contains(binding) {
             return Ok(Reply::Created(false));
         }
-        if self.exchanges.held(source).head.kind == ExchangeKind::ConsistentHash
+        if self.exchanges.existing(source).head.kind == ExchangeKind::ConsistentHash
             && hash::weight(binding).is_none()
         {
             let problem = format!(
@@ -401,7 +405,7 @@ impl Broker {
         );
         if let (Ok(source), Ok(node)) = ends {
             self.exchanges.unbind(source, node, &Arc::new(binding.clone()));
-            let placement = self.exchanges.held(source).head.settings.placement.clone();
+            let placement = self.exchanges.existing(source).head.settings.placement.clone();
             self.revise(placement.as_ref(), node);
         }
         Ok(Reply::Done)

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use super::{ExchangeId, Headers, Node, Router};
-use crate::broker::Broker;
 use crate::command::{Destination, NewMessage, Publish};
 use crate::ids::{ExchangeName, QueueId, QueueName};
 use crate::limits::ROUTE_STEPS_MAX;
+use crate::state_machine::StateMachine;
 use crate::version::MachineVersion;
 use crate::work::STEPS_PER_BINDING;
 
@@ -51,7 +51,7 @@ pub(crate) struct Routed {
     is_delayed: bool,
 }
 
-impl Broker {
+impl StateMachine {
     /// Finds a message's queues by following all matching bindings, through any number of exchanges. An exchange with
     /// no matching binding passes the message to its alternate exchange. Each exchange is visited once, so cycles end.
     pub(crate) fn route(
@@ -71,7 +71,7 @@ impl Broker {
             false => usize::MAX,
         };
         while let Some(id) = ahead.pop() {
-            let exchange = self.exchanges.held(id);
+            let exchange = self.exchanges.existing(id);
             let settings = &exchange.head.settings;
             let delay_queue = settings.delay_queue.as_ref().filter(|_| routed.is_delayed);
             if let Some(queue) = delay_queue.and_then(|name| self.names.get(name)) {
@@ -213,7 +213,7 @@ impl Broker {
             .filter_map(|id| self.name_of_queue(id).cloned());
         let exchanges = flows
             .into_keys()
-            .map(|id| self.exchanges.held(id).head.name.clone());
+            .map(|id| self.exchanges.existing(id).head.name.clone());
         Some((queues.collect(), exchanges.collect()))
     }
 
@@ -237,7 +237,7 @@ impl Broker {
     /// Adds the flows to the exchanges' counters.
     pub(crate) fn count_flows(&mut self, flows: &BTreeMap<ExchangeId, Flow>) {
         for (id, flow) in flows {
-            let head = &mut self.exchanges.held_mut(*id).head;
+            let head = &mut self.exchanges.existing_mut(*id).head;
             head.received += flow.received;
             head.unroutable += flow.unroutable;
         }

@@ -9,12 +9,12 @@ use quorate_mutants::mutant;
 use serde::{Deserialize, Serialize};
 
 use super::{DeleteCheckStep, MoveStep, Placement, REPLICAS_DEFAULT, ROOT, Replica, ShardRecord};
-use crate::broker::Broker;
 use crate::command::Destination;
 use crate::ids::{NodeId, PlacementName, QueueName, ShardId, VhostName};
 use crate::limits::{PARTITIONS_MAX, REPLICAS_PER_NODE_MAX};
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::queue::invalid;
+use crate::state_machine::StateMachine;
 use crate::version::MachineVersion;
 
 /// A change to the placements. Persisted: new variants go to the end.
@@ -80,7 +80,7 @@ pub enum PlacementChange {
     DeleteCheck(QueueName, DeleteCheckStep),
 }
 
-impl Broker {
+impl StateMachine {
     pub(crate) fn change_placement(&mut self, change: &PlacementChange) -> Outcome {
         let (index, mut reply) = (self.index, Reply::Done);
         match change {

@@ -10,12 +10,12 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::broker::Broker;
 use crate::deadlines::Due;
 use crate::ids::{ConsumerId, QueueId, SessionId, Timestamp};
 use crate::limits::MOVED_CONSUMERS_WAIT;
 use crate::queue::Queue;
 use crate::session::Consumer;
+use crate::state_machine::StateMachine;
 use crate::timed_out::TimedOut;
 
 type Key = (SessionId, ConsumerId);
@@ -57,7 +57,7 @@ impl Queue {
     }
 }
 
-impl Broker {
+impl StateMachine {
     /// The consumers of a queue by their turns, with those that an earlier move has announced.
     pub(super) fn copied_consumers(&self, queue: &Queue) -> BTreeMap<u64, CopiedConsumer> {
         let present = queue.consumers.iter().map(|&key| {
@@ -96,7 +96,7 @@ impl Broker {
 
     /// Each partition of a source has the consumer. The first gives it its turn.
     pub(super) fn import_consumer(&mut self, id: QueueId, copy: CopiedConsumer) {
-        let queue = self.held_mut(id);
+        let queue = self.existing_queue_mut(id);
         let turn = queue.next_turn();
         let all = queue.awaited_consumers.get_or_insert_default();
         let awaited = (all.by_key.entry(copy.key)).or_insert(Awaited {
@@ -111,14 +111,14 @@ impl Broker {
 
     /// In a target, at the switch: restores the consumers that are here. The root has all that still exist.
     pub(super) fn begin_awaiting_consumers(&mut self, id: QueueId) {
-        for (session, consumer) in self.held(id).consumers.clone() {
+        for (session, consumer) in self.existing_queue(id).consumers.clone() {
             self.restore_moved_consumer(id, session, consumer);
         }
         if self.shard_role.is_none() {
             return self.stop_awaiting_consumers(id);
         }
         let until = Some(self.now.after(MOVED_CONSUMERS_WAIT));
-        if let Some(awaited) = &mut self.held_mut(id).awaited_consumers {
+        if let Some(awaited) = &mut self.existing_queue_mut(id).awaited_consumers {
             let before = std::mem::replace(&mut awaited.until, until);
             self.deadlines
                 .change(Due::MovedConsumers { queue: id }, before, until);
@@ -126,7 +126,7 @@ impl Broker {
     }
 
     pub(crate) fn stop_awaiting_consumers(&mut self, id: QueueId) {
-        if let Some(awaited) = self.held_mut(id).awaited_consumers.take() {
+        if let Some(awaited) = self.existing_queue_mut(id).awaited_consumers.take() {
             self.deadlines
                 .change(Due::MovedConsumers { queue: id }, awaited.until, None);
             self.dirty_queues.insert(id);
@@ -141,7 +141,7 @@ impl Broker {
         consumer: ConsumerId,
     ) -> bool {
         let key = (session, consumer);
-        let Some(all) = &mut self.held_mut(id).awaited_consumers else {
+        let Some(all) = &mut self.existing_queue_mut(id).awaited_consumers else {
             return false;
         };
         let Some(Awaited { turn, timed_out }) = all.by_key.remove(&key) else {
@@ -157,10 +157,10 @@ impl Broker {
         let before = held.turn();
         held.turn = turn;
         let after = held.turn();
-        self.held_mut(id).recipients.remove(&before);
+        self.existing_queue_mut(id).recipients.remove(&before);
         self.set_timed_out(session, consumer, timed_out);
         self.refresh_recipient(session, consumer);
-        let queue = self.held_mut(id);
+        let queue = self.existing_queue_mut(id);
         if was_active
             && queue.standby.remove(&after).is_some()
             && let Some((other_session, other)) = queue.head.active.replace(key)

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_mutants::mutant;
 
 use super::{CopiedLease, Export, Import, Inventory, Item, Move, MoveStep, MovedExchangeCounts, Placement};
-use crate::broker::Broker;
 use crate::exchange::Node;
 use crate::ids::{ShardId, Timestamp};
+use crate::state_machine::StateMachine;
 use crate::version::MachineVersion;
 
 /// Most dedup ids in one import.
@@ -32,7 +32,7 @@ pub struct Copier {
     inventories: BTreeMap<ShardId, Inventory>,
 }
 
-impl Broker {
+impl StateMachine {
     /// In the root: prepares a copy of the running move, which [`MoveStep::Copy`] starts. None if no move runs.
     #[must_use]
     pub fn copier(&self, copy: u64) -> Option<Copier> {
@@ -121,7 +121,7 @@ impl Copier {
         .collect()
     }
 
-    /// The groups whose [inventory](Broker::inventory) the conclusion needs. None before machine version 6, because a
+    /// The groups whose [inventory](StateMachine::inventory) the conclusion needs. None before machine version 6, because a
     /// node of an older release cannot answer.
     #[must_use]
     pub fn inventoried_groups(&self) -> Vec<ShardId> {
@@ -139,7 +139,7 @@ impl Copier {
     /// The switch, or the step that undoes the move if the copy differs from its source. `root` must be at least as
     /// recent as the inventories, and `now` is its current wall time.
     #[must_use]
-    pub fn conclusion(self, root: &Broker, now: Timestamp) -> MoveStep {
+    pub fn conclusion(self, root: &StateMachine, now: Timestamp) -> MoveStep {
         if !self.is_verified {
             let (copy, leases) = (self.copy, self.leases);
             return MoveStep::Switch { copy, leases };

@@ -11,7 +11,6 @@ use quorate_mutants::mutant;
 use serde::{Deserialize, Serialize};
 
 use super::{PARTITION_BITS, Placement, Seal};
-use crate::broker::Broker;
 use crate::command::{Binding, DEFAULT_EXCHANGE, ExchangeKind, ExchangeSettings, LettersOf, Settings};
 use crate::exchange::{ExchangeId, Head as ExchangeHead, Node};
 use crate::ids::{ExchangeName, Millis, QueueId, QueueName, ShardId};
@@ -19,6 +18,7 @@ use crate::limits::{DEFINITIONS_PER_ENTRY_MAX, RATE_PERIOD_MAX};
 use crate::outcome::{Outcome, Reply};
 use crate::queue::invalid;
 use crate::rate_limit::Rate;
+use crate::state_machine::StateMachine;
 use crate::version::MachineVersion;
 
 /// What a shard should have, as of one revision of its placement.
@@ -103,7 +103,7 @@ struct ExchangeDefinition {
     settings: ExchangeSettings,
 }
 
-impl Broker {
+impl StateMachine {
     /// In the root: what a shard should have. Walks through the placement's queues, and all exchanges.
     #[must_use]
     pub fn definitions(&self, shard: ShardId) -> Option<Definitions> {
@@ -127,7 +127,7 @@ impl Broker {
         let members = self.placement_index.members_of(&placement.name);
         for member in members.chain(arriving.into_iter().flat_map(|current| current.members(self))) {
             if let Node::Queue(id) = member {
-                let head = &self.held(id).head;
+                let head = &self.existing_queue(id).head;
                 let queue = QueueDefinition {
                     name: head.name.clone(),
                     settings: self.settings_in_shard(&head.settings, placement, partition as u64),
@@ -311,7 +311,7 @@ impl Broker {
             return false;
         };
         let keeps_exchange = |id| {
-            let head = &self.exchanges.held(id).head;
+            let head = &self.exchanges.existing(id).head;
             wanted
                 .exchanges
                 .get(&id)
@@ -321,10 +321,12 @@ impl Broker {
             Node::Queue(id) => wanted
                 .queues
                 .get(&id)
-                .is_some_and(|it| it.name == self.held(id).head.name),
+                .is_some_and(|it| it.name == self.existing_queue(id).head.name),
             Node::Exchange(id) => keeps_exchange(id),
         };
-        keeps_destination && keeps_exchange(source) && self.exchanges.held(source).bindings.contains(binding)
+        keeps_destination
+            && keeps_exchange(source)
+            && self.exchanges.existing(source).bindings.contains(binding)
     }
 
     /// The queues whose unread dead letters these changes would leave without their route.
@@ -405,7 +407,7 @@ impl Broker {
                     }
                 }
                 self.set_seal(*id, queue.settings.seal);
-                self.held_mut(*id).head.paused = queue.paused;
+                self.existing_queue_mut(*id).head.paused = queue.paused;
             }
             Change::Exchange(id, it) if self.exchanges.by_id.contains_key(id) => {
                 self.configure_exchange(*id, it.settings.clone());

@@ -8,11 +8,11 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::broker::Broker;
 use crate::command::Settings;
 use crate::exchange::Node;
 use crate::ids::{QueueId, QueueName, Timestamp};
 use crate::outcome::Rejection;
+use crate::state_machine::StateMachine;
 
 /// Persisted with the settings of a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,7 +35,7 @@ pub enum DeleteCheckStep {
     End(u64),
 }
 
-impl Broker {
+impl StateMachine {
     /// In the root: the queues that have a delete check. Walks through all queues.
     pub fn delete_checks(&self) -> impl Iterator<Item = (&QueueName, DeleteCheck)> {
         let heads = self.queues.values().map(|queue| &queue.head);
@@ -48,7 +48,7 @@ impl Broker {
         step: DeleteCheckStep,
     ) -> Result<(), Rejection> {
         let queue = self.queue_id(name)?;
-        let settings = &self.held(queue).head.settings;
+        let settings = &self.existing_queue(queue).head.settings;
         let delete_check = match (step, settings.delete_check) {
             (DeleteCheckStep::Begin, None) => {
                 self.check_not_sealed(Node::Queue(queue))?;
@@ -72,13 +72,13 @@ impl Broker {
         if !matches!(step, DeleteCheckStep::Empty(_)) {
             self.revise(settings.placement.as_ref(), Node::Queue(queue));
         }
-        self.held_mut(queue).head.settings = settings.into();
+        self.existing_queue_mut(queue).head.settings = settings.into();
         Ok(())
     }
 
     /// Refuses a delete with `if_empty` of a placed queue, unless its partitions are known to be empty.
     pub(crate) fn check_known_empty(&self, queue: QueueId) -> Result<(), Rejection> {
-        match self.held(queue).head.settings.delete_check {
+        match self.existing_queue(queue).head.settings.delete_check {
             Some(DeleteCheck { is_empty: true, .. }) => Ok(()),
             _ => self.check_unplaced(
                 queue,

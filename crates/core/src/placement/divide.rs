@@ -6,10 +6,10 @@
 use serde::{Deserialize, Serialize};
 
 use super::share::{Droppable, EQUAL_RATE, PartitionUse, Share, TRIMMED_MAX};
-use crate::broker::Broker;
 use crate::command::{Overflow, Settings};
 use crate::ids::QueueId;
 use crate::queue::Tally;
+use crate::state_machine::StateMachine;
 
 /// One round for one queue. Its vectors are in the order of the uses.
 #[derive(Debug, Default)]
@@ -35,7 +35,7 @@ struct Part {
     wanted: u32,
 }
 
-impl Broker {
+impl StateMachine {
     /// In the root: divides the limits of a queue among the partitions that were read.
     #[must_use]
     pub fn divide(&self, queue: QueueId, uses: &[PartitionUse]) -> Division {

@@ -7,9 +7,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::broker::Broker;
 use crate::command::Destination;
 use crate::ids::{PlacementName, ShardId};
+use crate::state_machine::StateMachine;
 
 /// The most names that are kept. Beyond it, every placement counts as a former owner of every name, as of its current revision.
 const NAMES_MAX: usize = 4096;
@@ -25,7 +25,7 @@ pub(crate) struct FormerOwners {
     of_all_names: Revisions,
 }
 
-impl Broker {
+impl StateMachine {
     /// In the root: the shards that may have had one of these queues or exchanges, each with a revision that lacks it.
     #[must_use]
     pub fn former_owners(&self, names: &[Destination]) -> BTreeMap<ShardId, u64> {

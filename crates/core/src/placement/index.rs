@@ -2,16 +2,16 @@
 
 use std::collections::BTreeSet;
 
-use crate::broker::Broker;
 use crate::command::Destination;
 use crate::exchange::{ExchangeId, Node};
 use crate::ids::{ExchangeName, PlacementName, QueueId, QueueName, VhostName};
+use crate::state_machine::StateMachine;
 
 const FIRST_NODE: Node = Node::Queue(QueueId(0));
 const LAST_NODE: Node = Node::Exchange(ExchangeId(u64::MAX));
 
 /// Derived from the names and settings of queues and exchanges. Each change of those is enclosed by
-/// [`unindex_node`](Broker::unindex_node) and [`index_node`](Broker::index_node).
+/// [`unindex_node`](StateMachine::unindex_node) and [`index_node`](StateMachine::index_node).
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct PlacementIndex {
     /// Each dead-letter target and alternate exchange, which need not exist, with the queue or exchange that names it.
@@ -91,7 +91,7 @@ impl PlacementIndex {
     }
 }
 
-impl Broker {
+impl StateMachine {
     pub(crate) fn index_node(&mut self, node: Node) {
         self.placement_index.insert(self.index_keys(node));
     }
@@ -118,7 +118,7 @@ impl Broker {
             target: self.link_target(node),
             placed: placement.map(|placement| (placement.clone(), self.name_of_node(node))),
             sealed: match node {
-                Node::Queue(id) => self.held(id).is_sealed().then_some(id),
+                Node::Queue(id) => self.existing_queue(id).is_sealed().then_some(id),
                 Node::Exchange(_) => None,
             },
         }

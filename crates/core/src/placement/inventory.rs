@@ -8,10 +8,10 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::broker::Broker;
 use crate::exchange::ExchangeId;
 use crate::ids::{Millis, QueueId, ShardId, Timestamp};
 use crate::queue::{Queue, Tally};
+use crate::state_machine::StateMachine;
 
 /// Most queues in one page of an inventory.
 const PAGE_QUEUES_MAX: usize = 4_096;
@@ -68,7 +68,7 @@ impl Inventory {
     }
 }
 
-impl Broker {
+impl StateMachine {
     /// In a source or a target: a page of the inventory of a copy, from this queue on.
     #[must_use]
     pub fn inventory(&self, copy: u64, from: Option<QueueId>) -> Inventory {
@@ -96,7 +96,7 @@ impl Broker {
         targets: &[ShardId],
         inventories: &BTreeMap<ShardId, Inventory>,
     ) -> Result<(), String> {
-        let head = &self.held(id).head;
+        let head = &self.existing_queue(id).head;
         let sum = |groups: &[ShardId]| {
             groups.iter().try_fold(Stored::default(), |sum, group| {
                 match inventories

@@ -5,11 +5,11 @@
 use std::collections::BTreeSet;
 
 use super::ROOT;
-use crate::broker::Broker;
 use crate::command::{DEFAULT_EXCHANGE, Destination, ExchangeSettings, PUBSUB_EXCHANGE, REPLY_TO, Settings};
 use crate::exchange::Node;
 use crate::ids::{PlacementName, QueueName, VhostName};
 use crate::outcome::Rejection;
+use crate::state_machine::StateMachine;
 use crate::version::MachineVersion;
 
 /// A link between an existing queue or exchange and one that is being declared or changed.
@@ -19,7 +19,7 @@ pub(super) struct Link {
     role: &'static str,
 }
 
-impl Broker {
+impl StateMachine {
     /// These, and all that is linked to them, directly or not.
     pub(super) fn component(&self, of: impl IntoIterator<Item = Node>) -> BTreeSet<Node> {
         self.component_if(of, |_| true).expect("every member is admitted")
@@ -53,7 +53,7 @@ impl Broker {
         let target = self.link_target(node).and_then(|target| self.node(&target).ok());
         let bindings = match node {
             Node::Queue(_) => None,
-            Node::Exchange(id) => Some(self.exchanges.held(id).bindings.iter()),
+            Node::Exchange(id) => Some(self.exchanges.existing(id).bindings.iter()),
         };
         let bound = bindings.into_iter().flatten();
         let bound = bound.filter_map(|binding| self.node(&binding.destination).ok());
@@ -66,9 +66,9 @@ impl Broker {
     /// The dead-letter target of a queue, or the alternate of an exchange. It need not exist.
     pub(super) fn link_target(&self, node: Node) -> Option<Destination> {
         match node {
-            Node::Queue(id) => self.held(id).head.settings.dead_letter_target(),
+            Node::Queue(id) => self.existing_queue(id).head.settings.dead_letter_target(),
             Node::Exchange(id) => {
-                let alternate = self.exchanges.held(id).head.settings.alternate.clone();
+                let alternate = self.exchanges.existing(id).head.settings.alternate.clone();
                 alternate.map(Destination::Exchange)
             }
         }
@@ -144,15 +144,15 @@ impl Broker {
 
     pub(super) fn placement_of_node(&self, node: Node) -> Option<&PlacementName> {
         match node {
-            Node::Queue(id) => self.held(id).head.settings.placement.as_ref(),
-            Node::Exchange(id) => self.exchanges.held(id).head.settings.placement.as_ref(),
+            Node::Queue(id) => self.existing_queue(id).head.settings.placement.as_ref(),
+            Node::Exchange(id) => self.exchanges.existing(id).head.settings.placement.as_ref(),
         }
     }
 
     pub(crate) fn name_of_node(&self, node: Node) -> Destination {
         match node {
-            Node::Queue(id) => Destination::Queue(self.held(id).head.name.clone()),
-            Node::Exchange(id) => Destination::Exchange(self.exchanges.held(id).head.name.clone()),
+            Node::Queue(id) => Destination::Queue(self.existing_queue(id).head.name.clone()),
+            Node::Exchange(id) => Destination::Exchange(self.exchanges.existing(id).head.name.clone()),
         }
     }
 }

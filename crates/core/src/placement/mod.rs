@@ -64,11 +64,11 @@ pub use self::shard::ShardChange;
 pub use self::share::{Droppable, PartitionUse, Share};
 pub use self::transfer::{Cursor, Export, Import, Item};
 pub(crate) use self::ttl::{TtlExtension, TtlExtensions};
-use crate::broker::Broker;
 use crate::command::Destination;
 use crate::exchange::Node;
 use crate::ids::{ExchangeName, NodeId, PlacementName, QueueId, QueueName, ShardId, Token, VhostName};
 use crate::outcome::Rejection;
+use crate::state_machine::StateMachine;
 
 /// As the name of a placement, it keeps a queue or an exchange in the root despite a policy or a vhost's default.
 pub const ROOT: &str = "root";
@@ -244,7 +244,7 @@ impl ShardRecord {
     }
 }
 
-impl Broker {
+impl StateMachine {
     /// The placements and their shards. Empty in a shard.
     #[must_use]
     pub fn placements(&self) -> &Placements {

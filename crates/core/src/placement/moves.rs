@@ -10,13 +10,13 @@ use serde::{Deserialize, Serialize};
 
 use super::departures::Departures;
 use super::{MovePlan, MovedExchangeCounts, Placement, ROOT, Seal, Selection};
-use crate::broker::Broker;
 use crate::command::Binding;
 use crate::dedup::Window;
 use crate::exchange::{ExchangeId, Node};
 use crate::ids::{Millis, PlacementName, QueueId, SessionId, ShardId, Timestamp, VhostName};
 use crate::outcome::Rejection;
 use crate::queue::{Recipient, invalid};
+use crate::state_machine::StateMachine;
 use crate::version::MachineVersion;
 
 /// What chose the placement of a queue or an exchange, unless its declare did. Persisted.
@@ -181,7 +181,7 @@ impl Move {
     }
 
     /// Those that were not deleted meanwhile.
-    pub(super) fn members(&self, root: &Broker) -> Vec<Node> {
+    pub(super) fn members(&self, root: &StateMachine) -> Vec<Node> {
         let queues = self.queues.iter().filter(|id| root.queues.contains_key(id));
         let exchanges = (self.exchanges.iter()).filter(|id| root.exchanges.by_id.contains_key(id));
         (queues.copied().map(Node::Queue))
@@ -208,7 +208,7 @@ impl Moves {
     }
 }
 
-impl Broker {
+impl StateMachine {
     /// The running move, and what earlier ones have left.
     #[must_use]
     pub fn moves(&self) -> &Moves {
@@ -296,7 +296,10 @@ impl Broker {
                 self.switch_to_copy(leases, exchange_counts)?;
             }
             MoveStep::Cancel { id, reason } if current.is_some_and(|it| it.id == *id) => self.cancel(reason),
-            _ => return Err(invalid("move", "it has ended".to_owned())),
+            MoveStep::Copy { id, .. } | MoveStep::Cancel { id, .. } => {
+                return Err(invalid("move", format!("move {id} is not running")));
+            }
+            _ => return Err(invalid("move", "the move of this copy is not running".to_owned())),
         }
         Ok(())
     }
@@ -319,7 +322,7 @@ impl Broker {
         }
         // A policy that is still being applied can add links.
         if self.policies.sweeps.contains_key(&request.vhost) {
-            return Err(Rejection::Moving(0));
+            return Err(Rejection::REROUTE);
         }
         let plan = self.plan_members(&request.vhost, &request.selection, &request.to)?;
         let begun = Move {
@@ -328,7 +331,7 @@ impl Broker {
         };
         // A shard has the counts of its exchanges.
         let has_state = |id: &ExchangeId| {
-            let settings = &self.exchanges.held(*id).head.settings;
+            let settings = &self.exchanges.existing(*id).head.settings;
             settings.dedup_window != Millis(0) || settings.placement.is_some()
         };
         let copies_exchange = self.version >= MachineVersion::V6 && begun.exchanges.iter().any(has_state);
@@ -364,7 +367,7 @@ impl Broker {
             },
         };
         let begun = self.new_move(&vhost, &plan, None);
-        let is_placed = |id: &QueueId| self.held(*id).head.settings.placement.is_some();
+        let is_placed = |id: &QueueId| self.existing_queue(*id).head.settings.placement.is_some();
         let is_immediate = !begun.queues.iter().any(is_placed);
         match &self.moves.current {
             Some(current) if !is_immediate || plan.nodes.iter().any(|it| current.includes(*it)) => {
@@ -411,7 +414,7 @@ impl Broker {
     }
 
     fn may_follow(&self, node: Node, leader: Node) -> bool {
-        let is_used = matches!(node, Node::Queue(id) if self.held(id).head.totals.published > 0);
+        let is_used = matches!(node, Node::Queue(id) if self.existing_queue(id).head.totals.published > 0);
         !is_used
             && match self.placed_by(node) {
                 None => self.has_left(leader, self.placement_of_node(node)),
@@ -421,8 +424,8 @@ impl Broker {
 
     pub(super) fn placed_by(&self, node: Node) -> Option<PlacedBy> {
         match node {
-            Node::Queue(id) => self.held(id).head.settings.placed_by,
-            Node::Exchange(id) => self.exchanges.held(id).head.settings.placed_by,
+            Node::Queue(id) => self.existing_queue(id).head.settings.placed_by,
+            Node::Exchange(id) => self.exchanges.existing(id).head.settings.placed_by,
         }
     }
 
@@ -565,12 +568,12 @@ impl Broker {
     /// Answers the lease calls that wait here. The root has had no current prefetch of a placed queue's consumers, so those
     /// of a queue that arrives wait until their nodes have set it.
     fn hand_over_recipients(&mut self, id: QueueId, has_arrived: bool) {
-        for recipient in Vec::from_iter(self.held(id).recipients.values().copied()) {
+        for recipient in Vec::from_iter(self.existing_queue(id).recipients.values().copied()) {
             if let Recipient::Waiter(client, sequence) = recipient {
                 self.answer(client, sequence, Vec::new());
             }
         }
-        for (session, consumer) in self.held(id).consumers.clone() {
+        for (session, consumer) in self.existing_queue(id).consumers.clone() {
             self.moves.regrouped_at = self.index;
             if has_arrived {
                 drop(self.set_credit(session, consumer, 0));
@@ -606,7 +609,7 @@ impl Broker {
 
     /// The shards of a placed exchange have its dedup ids. Those in the root would be outdated when it comes back.
     fn discard_window_if_placed(&mut self, id: ExchangeId) {
-        let exchange = self.exchanges.held(id);
+        let exchange = self.exchanges.existing(id);
         if self.version >= MachineVersion::V6 && exchange.head.settings.placement.is_some() {
             let mut window = Window::default();
             self.change_exchange_window(id, |exchange| window = std::mem::take(&mut exchange.dedup));
@@ -630,11 +633,11 @@ impl Broker {
         self.unindex_node(node);
         match node {
             Node::Queue(id) => {
-                let settings = Arc::make_mut(&mut self.held_mut(id).head.settings);
+                let settings = Arc::make_mut(&mut self.existing_queue_mut(id).head.settings);
                 (settings.placement, settings.placed_by) = (placement, placed_by);
             }
             Node::Exchange(id) => {
-                let settings = &mut self.exchanges.held_mut(id).head.settings;
+                let settings = &mut self.exchanges.existing_mut(id).head.settings;
                 (settings.placement, settings.placed_by) = (placement, placed_by);
             }
         }

@@ -6,12 +6,12 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::ROOT;
-use crate::broker::Broker;
 use crate::command::{Destination, Settings};
 use crate::exchange::Node;
 use crate::ids::{PlacementName, VhostName};
 use crate::outcome::Rejection;
 use crate::policy::PolicyId;
+use crate::state_machine::StateMachine;
 
 /// What an operator asks to move. Persisted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,7 +22,7 @@ pub enum Selection {
     All,
 }
 
-/// See [`Broker::plan_move`].
+/// See [`StateMachine::plan_move`].
 #[derive(Clone, Debug, Default)]
 pub struct MovePlan {
     /// None is the root.
@@ -39,7 +39,7 @@ pub struct MovePlan {
     pub(super) nodes: BTreeSet<Node>,
 }
 
-impl Broker {
+impl StateMachine {
     /// In the root: the selected queues and exchanges, with all that is linked to them.
     ///
     /// # Errors
@@ -55,7 +55,7 @@ impl Broker {
         if let Selection::Named(_) = selection {
             let queues = self.queue_names_in(vhost, None);
             let unlinked = queues.filter(|name| {
-                self.held(self.names[*name])
+                self.existing_queue(self.names[*name])
                     .head
                     .settings
                     .routes_dead_letters_by_own_key()
@@ -79,8 +79,7 @@ impl Broker {
             let divides = to
                 .as_ref()
                 .is_some_and(|to| self.placements.by_name[to].shards.len() > 1);
-            let is_stream =
-                |node: &Node| matches!(node, Node::Queue(id) if self.held(*id).head.settings.is_stream());
+            let is_stream = |node: &Node| matches!(node, Node::Queue(id) if self.existing_queue(*id).head.settings.is_stream());
             let staying =
                 self.component((self.nodes_in(vhost)).filter(|it| is_fixed(it) || divides && is_stream(it)));
             let members = self.nodes_in(vhost).filter(|node| !staying.contains(node));
@@ -126,7 +125,7 @@ impl Broker {
                 )));
             }
             if let Node::Queue(id) = node {
-                let head = &self.held(id).head;
+                let head = &self.existing_queue(id).head;
                 let settings = Settings {
                     placement: plan.to.clone(),
                     ..Settings::clone(&head.settings)
@@ -147,7 +146,7 @@ impl Broker {
             .as_ref()
             .map_or(1, |to| self.placements.by_name[to].shards.len());
         let consumers = plan.nodes.iter().filter_map(|node| match node {
-            Node::Queue(id) => Some(&self.held(*id).consumers),
+            Node::Queue(id) => Some(&self.existing_queue(*id).consumers),
             Node::Exchange(_) => None,
         });
         let sessions = BTreeSet::from_iter(consumers.flatten().map(|(session, _)| session));

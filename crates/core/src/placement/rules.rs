@@ -5,13 +5,13 @@
 
 use super::links::Link;
 use super::{PlacedBy, ROOT};
-use crate::broker::Broker;
 use crate::command::{Binding, DEFAULT_EXCHANGE, Destination, ExchangeSettings, PUBSUB_EXCHANGE, Settings};
 use crate::exchange::{ExchangeId, Node};
 use crate::ids::{ExchangeName, PlacementName, QueueId, QueueName};
 use crate::outcome::Rejection;
 use crate::policy::{Policies, Policy};
 use crate::queue::invalid;
+use crate::state_machine::StateMachine;
 use crate::version::MachineVersion;
 
 impl Policy {
@@ -22,7 +22,7 @@ impl Policy {
     }
 }
 
-impl Broker {
+impl StateMachine {
     /// Chooses the placement of a new queue, whose settings include its policies.
     pub(crate) fn place_queue(&self, name: &QueueName, settings: &mut Settings) -> Result<(), Rejection> {
         if settings.placement.is_none() && self.placements.by_name.is_empty() {
@@ -67,7 +67,7 @@ impl Broker {
     ) -> Result<(Option<PlacementName>, Option<PlacedBy>), Rejection> {
         // The link exists only once the policy has been applied, and then nothing checks it.
         if self.version >= MachineVersion::V6 && self.is_target_of_unapplied_policy(own) {
-            return Err(Rejection::Moving(0));
+            return Err(Rejection::REROUTE);
         }
         let links = Vec::from_iter(link.into_iter().chain(self.links_to(own)));
         let is_free = asked.is_none() && !own.is_fixed_in_root();
@@ -217,7 +217,7 @@ impl Broker {
     /// Refuses `what` for the root's copy of a placed queue, which never holds a message.
     #[inline]
     pub(crate) fn check_unplaced(&self, queue: QueueId, what: &str) -> Result<(), Rejection> {
-        let head = &self.held(queue).head;
+        let head = &self.existing_queue(queue).head;
         match &head.settings.placement {
             None => Ok(()),
             Some(placement) => Err(Rejection::CrossPlacement(format!(

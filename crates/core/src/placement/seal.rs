@@ -12,7 +12,6 @@ use std::sync::Arc;
 use quorate_mutants::mutant;
 use serde::{Deserialize, Serialize};
 
-use crate::broker::Broker;
 use crate::capacity::Reservations;
 use crate::command::{
     Command, DEFAULT_EXCHANGE, Destination, Publish, Request, SettingsPatch, Subject, Target,
@@ -24,6 +23,7 @@ use crate::ids::{Millis, QueueId, QueueName, Timestamp, VhostName};
 use crate::limits::CLIENT_TTL;
 use crate::outcome::Rejection;
 use crate::queue::{Garbage, Queue, Totals};
+use crate::state_machine::StateMachine;
 use crate::version::MachineVersion;
 
 /// For this long after a queue has left the root, a publish that reaches it counts as routed too early. A later one has come
@@ -53,7 +53,7 @@ impl Queue {
     }
 }
 
-impl Broker {
+impl StateMachine {
     /// In the root: the running move, if it includes the target of a publish.
     #[must_use]
     pub fn move_of_target(&self, target: &Target, routing_key: &str) -> Option<u64> {
@@ -164,7 +164,7 @@ impl Broker {
         }
         // The definitions of a large move take several entries, and the exchanges go before their sealed queues.
         match role.partial_revision.is_some() && !self.placement_index.sealed.is_empty() {
-            true => Err(Rejection::Moving(0)),
+            true => Err(Rejection::REROUTE),
             false => Ok(()),
         }
     }
@@ -192,7 +192,7 @@ impl Broker {
     fn check_is_here(&self, queue: QueueId, within: Millis) -> Result<(), Rejection> {
         self.check_not_sealed(Node::Queue(queue))?;
         match self.moves.departed.time_of(queue) {
-            Some(at) if self.now < at.after(within) => Err(Rejection::Moving(0)),
+            Some(at) if self.now < at.after(within) => Err(Rejection::REROUTE),
             _ => Ok(()),
         }
     }
@@ -200,12 +200,16 @@ impl Broker {
     /// The sealed queue for whose move a deadline waits, if it does.
     pub(crate) fn sealed_queue_of(&self, due: Due) -> Option<QueueId> {
         due.paused_with()
-            .filter(|queue| self.moves.has_sealed && self.held(*queue).is_sealed())
+            .filter(|queue| self.moves.has_sealed && self.existing_queue(*queue).is_sealed())
     }
 
     /// The queues that are sealed for a copy, from this one on.
     pub(super) fn queues_of_copy(&self, copy: u64, from: QueueId) -> impl Iterator<Item = &Queue> {
-        let sealed = self.placement_index.sealed.range(from..).map(|id| self.held(*id));
+        let sealed = self
+            .placement_index
+            .sealed
+            .range(from..)
+            .map(|id| self.existing_queue(*id));
         sealed.filter(move |queue| queue.head.settings.seal.is_some_and(|seal| seal.copy == copy))
     }
 
@@ -226,13 +230,13 @@ impl Broker {
     }
 
     pub(super) fn set_seal(&mut self, id: QueueId, seal: Option<Seal>) {
-        let before = self.held(id).head.settings.seal;
+        let before = self.existing_queue(id).head.settings.seal;
         let seal = seal.map(|seal| self.with_own_start(seal, before));
         if before == seal {
             return;
         }
         self.unindex_node(Node::Queue(id));
-        Arc::make_mut(&mut self.held_mut(id).head.settings).seal = seal;
+        Arc::make_mut(&mut self.existing_queue_mut(id).head.settings).seal = seal;
         self.index_node(Node::Queue(id));
         self.moves.has_sealed = true;
         match (before, seal) {
@@ -262,7 +266,7 @@ impl Broker {
         }
         let sealed_at = self.wall_offset.to_cluster(seal.began_at);
         let pause = ended_at.since(sealed_at);
-        for position in Vec::from_iter(self.held(id).order.leased.values().copied()) {
+        for position in Vec::from_iter(self.existing_queue(id).order.leased.values().copied()) {
             if let Some(lease) = self
                 .record(id, position)
                 .lease()
@@ -278,10 +282,10 @@ impl Broker {
     fn resume_after_move(&mut self, id: QueueId) {
         self.deadlines.resume(id);
         // Otherwise they are those of pending deletes, which would all be skipped in one entry.
-        if !self.held(id).records.is_empty() {
+        if !self.existing_queue(id).records.is_empty() {
             self.deadlines.resume_messages(id);
         }
-        if !self.held(id).head.settings.auto_delete {
+        if !self.existing_queue(id).head.settings.auto_delete {
             self.note_use(id);
         }
         self.hurry_backlog(id);
@@ -291,7 +295,7 @@ impl Broker {
     /// Drops the messages of a queue that has left this group, and remembers that it has.
     pub(super) fn depart(&mut self, id: QueueId) {
         self.discard_messages(id);
-        let name = self.held(id).head.name.clone();
+        let name = self.existing_queue(id).head.name.clone();
         self.moves.departed.record(id, name, self.now);
         self.moves.has_sealed = true;
     }
@@ -310,7 +314,7 @@ impl Broker {
         self.end_suspects_wait(id);
         self.drop_buckets(id);
         self.queues_with_unread.remove(&id);
-        let queue = self.held_mut(id);
+        let queue = self.existing_queue_mut(id);
         queue.stream = queue.head.settings.is_stream().then(Box::default);
         queue.unread = crate::queue::Pages::default();
         (queue.head.totals, queue.head.next_position) = (Totals::default(), 0);
@@ -321,7 +325,7 @@ impl Broker {
         if self.shard_role.is_none() {
             self.moves.arrivals.remove(&id);
             self.moves.departed.remove(id);
-        } else if self.held(id).is_sealed() {
+        } else if self.existing_queue(id).is_sealed() {
             self.depart(id);
         }
         self.ttl_extensions.remove(&id);

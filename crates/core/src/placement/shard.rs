@@ -6,11 +6,11 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::{Import, Share};
-use crate::broker::{Broker, Contents};
 use crate::command::LocatedLetters;
 use crate::ids::QueueId;
 use crate::outcome::{Outcome, Reply};
 use crate::session::Ending;
+use crate::state_machine::{Contents, StateMachine};
 
 /// Persisted: new variants go to the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,7 +28,7 @@ pub enum ShardChange {
     RouteLetters(Box<LocatedLetters>),
 }
 
-impl Broker {
+impl StateMachine {
     pub(crate) fn change_shard(&mut self, change: &ShardChange, contents: Contents<'_>) -> Outcome {
         match change {
             ShardChange::SetShares(shares) => self.set_shares(shares)?,

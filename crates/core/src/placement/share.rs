@@ -10,13 +10,13 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::broker::Broker;
 use crate::capacity::Evictions;
 use crate::command::{Overflow, Settings};
 use crate::ids::{Millis, QueueId, Timestamp};
 use crate::outcome::Rejection;
 use crate::queue::{Queue, State, Tally, invalid};
 use crate::rate_limit::Rate;
+use crate::state_machine::StateMachine;
 
 /// The [`Share::rate`] of a partition that has an equal part.
 pub(super) const EQUAL_RATE: u32 = 256;
@@ -143,7 +143,7 @@ impl Settings {
     }
 }
 
-impl Broker {
+impl StateMachine {
     /// In a shard: the use of every queue that has a shared limit. Walks through all queues.
     #[must_use]
     pub fn partition_uses(&self) -> BTreeMap<QueueId, PartitionUse> {
@@ -244,7 +244,7 @@ impl Broker {
 
     /// The leases that a move has brought are not in equal parts, so a partition grants none before the limit is divided again.
     pub(super) fn give_up_lease_share(&mut self, id: QueueId) {
-        let settings = &self.held(id).head.settings;
+        let settings = &self.existing_queue(id).head.settings;
         if settings.leased_max != 0 && self.shard_role.is_some_and(|role| role.is_one_of_several) {
             let (share, leased) = (settings.share.unwrap_or_default(), Some(0));
             self.set_share(id, Share { leased, ..share });
@@ -253,7 +253,7 @@ impl Broker {
 
     fn set_share(&mut self, id: QueueId, mut share: Share) {
         share.version += 1;
-        let mut settings = Settings::clone(&self.held(id).head.settings);
+        let mut settings = Settings::clone(&self.existing_queue(id).head.settings);
         settings.share = Some(share);
         self.configure_queue(id, settings);
     }

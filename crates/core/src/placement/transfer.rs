@@ -11,18 +11,18 @@ use serde::{Deserialize, Serialize};
 
 use super::consumers::CopiedConsumer;
 use super::{CopiedLease, PARTITION_BITS, Placement};
-use crate::broker::{Broker, Contents};
 use crate::dedup::DedupEntry;
 use crate::event::Change;
 use crate::exchange::{Exchange, ExchangeId, Head as ExchangeHead, Node};
 use crate::hash::encoded_len;
-use crate::history::History;
+use crate::history::DeathRecords;
 use crate::ids::{ClientId, MessageId, QueueId, RequestId, ShardId, Timestamp};
 use crate::outcome::{Outcome, Rejection, RemovalReason, Reply};
 use crate::poison::Suspect;
 use crate::queue::{Extra, Head, Queue, Record, State, Totals, invalid};
 use crate::rate_limit::CopiedBucket;
 use crate::requests::{Admission, Executed};
+use crate::state_machine::{Contents, StateMachine};
 use crate::stream::{Chunk, StreamHead};
 use crate::version::MachineVersion;
 use crate::wall_time::DeliveryTime;
@@ -83,7 +83,7 @@ struct Message {
     record: Record,
     group: Arc<str>,
     #[serde(with = "crate::history::whole")]
-    history: Option<History>,
+    history: Option<DeathRecords>,
     due_at: Timestamp,
     delivery_time: Option<DeliveryTime>,
     /// The position in the token of its lease, if it has one.
@@ -227,7 +227,7 @@ impl Import {
     }
 }
 
-impl Broker {
+impl StateMachine {
     /// In the source group `shard`: a page of what a copy reads. The totals of all queues come first.
     #[must_use]
     pub fn export(&self, copy: u64, shard: ShardId, from: Cursor) -> Export {
@@ -457,7 +457,7 @@ impl Broker {
             seal.is_some_and(|seal| !seal.is_some_and(|it| it.is_target && it.copy == import.copy))
         };
         if import.items.iter().any(is_outdated) {
-            return Err(invalid("copy", "it has ended".to_owned()));
+            return Err(invalid("copy", "the move of this copy is not running".to_owned()));
         }
         let mut queues = import.items.iter().filter_map(|Item(piece)| piece.queue());
         if let Some(unknown) = queues.find(|id| self.version >= MachineVersion::V6 && !self.has_known(*id)) {
@@ -492,7 +492,7 @@ impl Broker {
                 _ if piece.queue().is_some_and(|id| !self.queues.contains_key(&id)) => {}
                 Piece::Chunk(id, chunk) => self.import_chunk(id, *chunk, key),
                 Piece::StreamHead(id, head) => self.import_stream_head(id, head),
-                Piece::Totals(id, totals) => self.held_mut(id).add_totals(totals),
+                Piece::Totals(id, totals) => self.existing_queue_mut(id).add_totals(totals),
                 Piece::Message(id, message) => self.import_message(id, *message, key),
                 Piece::QueueDedupId(id, entry) => self.import_queue_dedup_id(id, entry),
                 Piece::ExchangeDedupId(id, entry) => self.import_exchange_dedup_id(id, entry),
@@ -501,7 +501,7 @@ impl Broker {
                 Piece::Marks(id, message, suspect, is_replayed) => {
                     self.import_marks(id, message, suspect, is_replayed);
                 }
-                Piece::Turn(id, group, lead) => self.held_mut(id).set_turn(&group, lead),
+                Piece::Turn(id, group, lead) => self.existing_queue_mut(id).set_turn(&group, lead),
                 Piece::Request(id, reply) => self.import_request(id, reply.map(Ok)),
                 Piece::Forgotten(id) => self.import_request(id, Some(Err(Rejection::RequestForgotten))),
             }
@@ -555,7 +555,7 @@ impl Broker {
         } = message;
         // The queue has ended during the move, and keeps only its waiting dead letters.
         let is_waiting = matches!(record.state, State::Dead { backlog: true, .. });
-        if self.held(queue).head.settings.is_backlog_queue() && !is_waiting {
+        if self.existing_queue(queue).head.settings.is_backlog_queue() && !is_waiting {
             return;
         }
         if let Some(history) = history {
@@ -573,10 +573,10 @@ impl Broker {
             .and_then(|all| all.get(key.number as usize));
         record.properties_bytes = properties_bytes.map_or(0, |bytes| record.content_bytes.min(*bytes));
         record.shared = self.add_moved_content(record.content(), key).is_shared;
-        let (from, removal) = (self.held(queue).head.name.clone(), RemovalReason::Moved);
-        self.tell(queue, record.id, Change::Arrived { from, removal });
+        let (from, removal) = (self.existing_queue(queue).head.name.clone(), RemovalReason::Moved);
+        self.emit_event(queue, record.id, Change::Arrived { from, removal });
         let position = self.insert(queue, record, &group);
-        let queue = self.held_mut(queue);
+        let queue = self.existing_queue_mut(queue);
         queue.set_due_time(position, due_at);
         queue.forget_delivery_time(position);
         if let Some(time) = delivery_time {
@@ -592,7 +592,7 @@ impl Broker {
         suspect: Option<Suspect>,
         is_replayed: bool,
     ) {
-        let Some(position) = self.held(queue).with_id(message).next_back() else {
+        let Some(position) = self.existing_queue(queue).with_id(message).next_back() else {
             return;
         };
         if let Some(suspect) = suspect {

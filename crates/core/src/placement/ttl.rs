@@ -2,17 +2,17 @@
 //!
 //! From machine version 6 on, the end of the move only records a [`TtlExtension`], and each entry applies it to a limited
 //! number of messages. A message that changes, leaves or falls due before its turn is extended first. Readers use
-//! [`expiry_of`](Broker::expiry_of). So every TTL behaves as if it had been extended at once.
+//! [`expiry_of`](StateMachine::expiry_of). So every TTL behaves as if it had been extended at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::broker::Broker;
 use crate::deadlines::Due;
 use crate::ids::{Millis, QueueId, Timestamp};
 use crate::limits::{TTLS_EXTENDED_PER_ENTRY_MAX, TTLS_VISITED_PER_ENTRY_MAX};
 use crate::queue::{Record, State};
+use crate::state_machine::StateMachine;
 use crate::version::MachineVersion;
 
 /// The unfinished extensions of each queue, oldest first. No list is empty.
@@ -36,10 +36,10 @@ struct Pause {
     ended_at: Timestamp,
 }
 
-impl Broker {
+impl StateMachine {
     /// Extends the TTLs of a queue whose pause has ended.
     pub(super) fn extend_ttls(&mut self, id: QueueId, sealed_at: Timestamp, ended_at: Timestamp) {
-        let (queue, pause) = (self.held(id), Pause { sealed_at, ended_at });
+        let (queue, pause) = (self.existing_queue(id), Pause { sealed_at, ended_at });
         if self.version == MachineVersion::V5 {
             let expiries = (queue.records.iter())
                 .filter_map(|(position, record)| Some((position, pause.extend(record, record.expires_at)?)));
@@ -93,7 +93,7 @@ impl Broker {
         {
             extension.extended.insert(position);
         }
-        let record = self.held_mut(queue).records.get_mut(position);
+        let record = self.existing_queue_mut(queue).records.get_mut(position);
         let record = record.expect("it was read just now");
         let before = record.due();
         record.expires_at = expires_at;
@@ -113,7 +113,7 @@ impl Broker {
         {
             let TtlExtension { next, end, .. } = extensions[0];
             let (mut with_ttl, mut stopped_at) = (Vec::new(), None);
-            let records = self.held(queue).records.iter_from(next);
+            let records = self.existing_queue(queue).records.iter_from(next);
             for (position, record) in records.take_while(|(position, _)| *position < end) {
                 if visits_left == 0 || with_ttl.len() == extensions_left {
                     stopped_at = Some(position);

@@ -4,11 +4,11 @@ use std::cmp::Reverse;
 
 use serde::{Deserialize, Serialize};
 
-use crate::broker::Broker;
 use crate::event::Returned;
 use crate::ids::{Millis, QueueId};
 use crate::limits::{FAILURES_BEFORE_ISOLATION, ISOLATION, SUBSET_HOLD_MAX};
 use crate::queue::{Record, State};
+use crate::state_machine::StateMachine;
 use crate::version::MachineVersion;
 
 /// The last error of a message whose consumer's connection broke.
@@ -47,10 +47,10 @@ impl Suspect {
     }
 }
 
-impl Broker {
+impl StateMachine {
     /// The connection of a consumer broke while it held the messages at these positions.
     pub(crate) fn connection_broke(&mut self, queue: QueueId, positions: &[u64]) {
-        let attempts_max = self.held(queue).head.settings.deliveries_max;
+        let attempts_max = self.existing_queue(queue).head.settings.deliveries_max;
         let held = Vec::from_iter(positions.iter().map(|position| self.at_break(queue, *position)));
         let (candidates, blamed) = candidates(&held);
         for message in &held {
@@ -63,14 +63,18 @@ impl Broker {
                 self.put_back(queue, position, Returned::SessionEnded, Millis(0));
             }
 
-            let is_suspicious = self.held(queue).records.get(position).is_some_and(|record| {
-                !matches!(record.state, State::Dead { .. })
-                    && (u32::from(record.failures) >= FAILURES_BEFORE_ISOLATION
-                        || is_last_attempt(record, attempts_max)
-                        || !candidates.is_empty())
-            });
+            let is_suspicious = self
+                .existing_queue(queue)
+                .records
+                .get(position)
+                .is_some_and(|record| {
+                    !matches!(record.state, State::Dead { .. })
+                        && (u32::from(record.failures) >= FAILURES_BEFORE_ISOLATION
+                            || is_last_attempt(record, attempts_max)
+                            || !candidates.is_empty())
+                });
             if is_suspicious && self.version < MachineVersion::V3 {
-                self.held_mut(queue).isolated.insert(position);
+                self.existing_queue_mut(queue).isolated.insert(position);
             } else if is_suspicious && attempts_max != 0 {
                 let suspect = Suspect {
                     subset: message.subset_among(&candidates),
@@ -82,7 +86,7 @@ impl Broker {
     }
 
     fn at_break(&self, queue: QueueId, position: u64) -> Held {
-        let attempts_max = self.held(queue).head.settings.deliveries_max;
+        let attempts_max = self.existing_queue(queue).head.settings.deliveries_max;
         let record = self.record(queue, position);
         let lease = record.lease().expect("a consumer holds only leased messages");
         Held {

@@ -16,7 +16,7 @@
 //!    was held for [`SUBSET_HOLD_MAX`](crate::limits::SUBSET_HOLD_MAX). The second blame uses its last attempt.
 //!
 //! One of several partitions cannot see what a consumer holds in the others. It gives its suspects to no consumer until
-//! [`ISOLATION`] has passed. By then the nodes have seen [`Broker::isolates`], and let each consumer hold the messages of
+//! [`ISOLATION`] has passed. By then the nodes have seen [`StateMachine::isolates`], and let each consumer hold the messages of
 //! only one partition at a time.
 
 mod bisect;
@@ -25,11 +25,11 @@ mod v2;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::bisect::Suspect;
-use crate::broker::Broker;
 use crate::deadlines::Due;
 use crate::ids::{ConsumerId, QueueId, SessionId, Timestamp};
 use crate::limits::ISOLATION;
 use crate::queue::{Queue, Recipient, Record};
+use crate::state_machine::StateMachine;
 
 /// A span of [`ISOLATION`]. Persisted in snapshots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,7 +59,7 @@ pub(crate) enum Allowed {
     Anything,
 }
 
-impl Broker {
+impl StateMachine {
     /// Makes a message a suspect, and lets the queue's suspects wait for an idle consumer from now.
     pub(crate) fn suspect(&mut self, queue: QueueId, position: u64, suspect: Suspect) {
         self.change(queue, position, |record| {
@@ -88,7 +88,7 @@ impl Broker {
             .get(&session)
             .and_then(|it| it.consumers.get(&id));
         consumer.is_some_and(|consumer| {
-            let queue = self.held(consumer.queue);
+            let queue = self.existing_queue(consumer.queue);
             queue.isolation().is_some_and(|wait| {
                 wait.is_running
                     || queue.suspects().next().is_some()
@@ -99,7 +99,7 @@ impl Broker {
 
     fn begin_suspects_wait(&mut self, queue: QueueId) {
         let wait = Period::from(self.now);
-        let before = self.held_mut(queue).suspects_wait.replace(wait);
+        let before = self.existing_queue_mut(queue).suspects_wait.replace(wait);
         self.deadlines
             .change(Due::Suspects { queue }, before.and_then(Period::end), wait.end());
     }
@@ -139,7 +139,10 @@ impl Broker {
 
     /// A consumer was given the message at this position. If that is a suspect, a trial starts, unless it has passed one.
     pub(crate) fn follow_trial(&mut self, queue: QueueId, position: u64, session: SessionId, id: ConsumerId) {
-        let (Some(wait), record) = (self.held(queue).isolation(), self.record(queue, position)) else {
+        let (Some(wait), record) = (
+            self.existing_queue(queue).isolation(),
+            self.record(queue, position),
+        ) else {
             return;
         };
         let (Some(Suspect { subset, .. }), Some(grant)) = (record.suspect(), record.grant()) else {
@@ -191,9 +194,9 @@ impl Broker {
 
     /// The suspects of a queue stop waiting for an idle consumer.
     pub(crate) fn end_suspects_wait(&mut self, queue: QueueId) {
-        if let Some(wait) = self.held(queue).suspects_wait {
+        if let Some(wait) = self.existing_queue(queue).suspects_wait {
             self.deadlines.change(Due::Suspects { queue }, wait.end(), None);
-            self.held_mut(queue).suspects_wait = Some(wait.ended());
+            self.existing_queue_mut(queue).suspects_wait = Some(wait.ended());
             self.dirty_queues.insert(queue);
         }
     }

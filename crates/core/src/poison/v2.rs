@@ -5,11 +5,11 @@
 //! delivers nothing.
 
 use super::Suspect;
-use crate::broker::Broker;
 use crate::ids::QueueId;
 use crate::queue::{Queue, Recipient};
+use crate::state_machine::StateMachine;
 
-impl Broker {
+impl StateMachine {
     /// Whether isolation allows a recipient to receive the queue's next message.
     pub(super) fn is_allowed_in_v2(&self, queue: &Queue, recipient: Recipient) -> bool {
         let Recipient::Consumer(session, consumer) = recipient else {
@@ -25,9 +25,9 @@ impl Broker {
     /// attempt limit.
     pub(crate) fn convert_isolated(&mut self) {
         for id in self.queues.keys().copied().collect::<Vec<QueueId>>() {
-            for position in std::mem::take(&mut self.held_mut(id).isolated) {
+            for position in std::mem::take(&mut self.existing_queue_mut(id).isolated) {
                 self.dirty_queues.insert(id);
-                if self.held(id).head.settings.deliveries_max != 0 {
+                if self.existing_queue(id).head.settings.deliveries_max != 0 {
                     self.suspect(id, position, Suspect::default());
                 }
             }

@@ -4,17 +4,17 @@
 use std::cmp::Reverse;
 
 use super::{ApplyTo, Compiled, Policies, Policy, PolicyId, PolicyTable, QueueType, Steps, Subject as _};
-use crate::broker::Broker;
 use crate::command::Settings;
 use crate::ids::{Millis, QueueName, VhostName};
 use crate::limits::PATTERN_STEPS_MAX;
 use crate::outcome::Rejection;
 use crate::queue::invalid;
+use crate::state_machine::StateMachine;
 use crate::version::MachineVersion;
 
 const KEEP_ACKED: &str = "keep_acked_ms";
 
-impl Broker {
+impl StateMachine {
     /// The streams of a vhost, and its queues with a history.
     pub fn queues_that_keep<'a>(
         &'a self,
@@ -66,7 +66,7 @@ impl Broker {
         }
         let mut steps = Steps::under(self.version);
         for name in self.queue_names_in(&id.vhost, None) {
-            let settings = &*self.held(self.names[name]).head.settings;
+            let settings = &*self.existing_queue(self.names[name]).head.settings;
             let Policies { regular, operator } = self.policies.applied(id.vhost.as_str(), settings);
             let mut others = [regular.as_deref(), operator.as_deref()];
             let Some(old) = others[id.kind as usize].take() else {

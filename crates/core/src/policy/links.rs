@@ -3,10 +3,10 @@
 use std::cmp::Reverse;
 
 use super::{Compiled, Policies, Policy, PolicyId, Steps, Subject};
-use crate::broker::Broker;
 use crate::command::{Destination, ExchangeSettings, Settings};
 use crate::ids::VhostName;
 use crate::outcome::Rejection;
+use crate::state_machine::StateMachine;
 use crate::version::MachineVersion;
 
 /// A policy is set or cleared.
@@ -16,7 +16,7 @@ struct Change<'a> {
     steps: Steps,
 }
 
-impl Broker {
+impl StateMachine {
     /// `new` is None if the policy is cleared. That, like a change of its pattern, can put another policy in force.
     pub(super) fn check_links_after(&self, id: &PolicyId, new: Option<&Compiled>) -> Result<(), Rejection> {
         if !self.checks_links_in(&id.vhost, new.map(|new| &*new.policy)) {
@@ -25,12 +25,12 @@ impl Broker {
         let steps = Steps::under(self.version);
         let change = &mut Change { id, new, steps };
         for name in self.queue_names_in(&id.vhost, None) {
-            let settings = &*self.held(self.names[name]).head.settings;
+            let settings = &*self.existing_queue(self.names[name]).head.settings;
             let check = |it: &Settings| self.check_dead_letter_link(name, it);
             self.check_under(change, name.as_str(), (settings, &*settings.declared()), check)?;
         }
         for name in self.exchange_names_in(&id.vhost, None) {
-            let settings = &self.exchanges.held(self.exchanges.names[name]).head.settings;
+            let settings = &self.exchanges.existing(self.exchanges.names[name]).head.settings;
             let check = |it: &ExchangeSettings| self.check_alternate(name, it);
             self.check_under(change, name.as_str(), (settings, &*settings.declared()), check)?;
         }

@@ -20,13 +20,13 @@ pub(crate) use self::precedence::Subject;
 pub use self::precedence::{Overrides, Source};
 pub(crate) use self::sweep::Sweep;
 use crate::access::{check_count, check_metadata};
-use crate::broker::Broker;
 use crate::command::{ExchangeSettings, ExchangeSettingsPatch, Settings, SettingsPatch};
 use crate::ids::{ExchangeName, PolicyName, QueueName, VhostName};
 use crate::limits::{PATTERN_STEPS_MAX, POLICIES_MAX, POLICY_STATES_MAX};
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::pattern::Pattern;
 use crate::queue::invalid;
+use crate::state_machine::StateMachine;
 use crate::version::MachineVersion;
 
 /// Persisted in entries and snapshots.
@@ -119,7 +119,7 @@ struct Steps {
     is_shared: bool,
 }
 
-impl Broker {
+impl StateMachine {
     /// All policies, by vhost, kind and name.
     pub fn policies(&self) -> impl Iterator<Item = &Arc<Policy>> {
         self.policies.iter()
@@ -238,7 +238,7 @@ impl Broker {
             .map(|kind| (policy.id.kind == kind).then_some(policy));
         let mut steps = Steps::under(self.version);
         for name in self.placement_index.placed_queues_in(&policy.id.vhost) {
-            let settings = &*self.held(self.names[name]).head.settings;
+            let settings = &*self.existing_queue(self.names[name]).head.settings;
             if let Err(rejection) =
                 self.check_partitions(name, &settings.declared().under(policies, self.version))
                 && compiled.matches(name.as_str(), settings, &mut steps)

@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::{PolicyId, PolicyKind, PolicyTable, Steps, Subject};
-use crate::broker::Broker;
 use crate::ids::{ExchangeName, PolicyName, QueueId, QueueName, VhostName};
 use crate::limits::POLICY_WORK_PER_ENTRY;
+use crate::state_machine::StateMachine;
 use crate::version::MachineVersion;
 
 /// The work of looking at one name, and of replacing its settings, besides the matches.
@@ -34,10 +34,10 @@ pub(crate) struct Sweep {
     applied: u64,
 }
 
-impl Broker {
+impl StateMachine {
     /// Applies the regular policy of a queue again, in later entries.
     pub(crate) fn apply_policy_again(&mut self, queue: QueueId) {
-        let head = &self.held(queue).head;
+        let head = &self.existing_queue(queue).head;
         if let Some(policy) = self.policies.applied(head.name.vhost(), &*head.settings).regular {
             self.policies.start_sweep(&policy.id);
         }
@@ -96,7 +96,7 @@ impl Broker {
                 .cloned();
             if let Some(name) = exchange {
                 let id = self.exchanges.names[&name];
-                let settings = &self.exchanges.held(id).head.settings;
+                let settings = &self.exchanges.existing(id).head.settings;
                 if self.affects(sweep, vhost.as_str(), name.as_str(), settings, work) {
                     self.configure_exchange(id, settings.declared().into_owned());
                 }
@@ -111,10 +111,10 @@ impl Broker {
                 return true;
             };
             let id = self.names[&name];
-            let settings = self.held(id).head.settings.clone();
+            let settings = self.existing_queue(id).head.settings.clone();
             if self.affects(sweep, vhost.as_str(), name.as_str(), &*settings, work) {
                 self.configure_queue(id, settings.declared().into_owned());
-                let queue = self.held(id);
+                let queue = self.existing_queue(id);
                 // A new order or a lower limit touches every ready message.
                 *work += usize::try_from(queue.tallies.ready.count).unwrap_or(POLICY_WORK_PER_ENTRY);
                 // A queue that is due to be deleted stays so.

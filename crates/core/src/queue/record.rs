@@ -8,7 +8,7 @@ use crate::contents::ContentRef;
 use crate::dead_letter::RoutingInfo;
 use crate::effect::{DeadLetter, DeadReason};
 use crate::event::LeasedBy;
-use crate::history::History;
+use crate::history::DeathRecords;
 use crate::ids::{ConsumerId, ExchangeName, MessageId, QueueId, SessionId, Timestamp};
 use crate::operate::Redrive;
 use crate::poison::Suspect;
@@ -33,7 +33,7 @@ pub(crate) struct Record {
     pub(crate) grants: u32,
     pub(crate) published_at: Timestamp,
     /// [`Timestamp::NEVER`] if it never expires. It may lack the pause of a move, which
-    /// [`expiry_of`](crate::Broker::expiry_of) adds.
+    /// [`expiry_of`](crate::StateMachine::expiry_of) adds.
     pub(crate) expires_at: Timestamp,
     pub(crate) state: State,
     /// Boxed, because few messages have these fields.
@@ -116,7 +116,7 @@ pub(crate) struct Extra {
     pub(crate) redrive: Option<Box<Redrive>>,
     /// Persisted by itself, since machine version 1 has the shape without it.
     #[serde(skip)]
-    pub(crate) history: Option<Box<History>>,
+    pub(crate) history: Option<Box<DeathRecords>>,
     /// Set while it is a [suspect](crate::poison). Persisted by itself.
     #[serde(skip)]
     pub(crate) suspect: Option<Box<Suspect>>,

@@ -15,12 +15,12 @@ use quorate_mutants::mutant;
 pub use self::bucket::RateLimit;
 pub(crate) use self::bucket::{Bucket, CopiedBucket};
 pub use self::rate::Rate;
-use crate::broker::Broker;
 use crate::browse::Obstacle;
 use crate::command::Settings;
 use crate::deadlines::Due;
 use crate::ids::QueueId;
 use crate::queue::Queue;
+use crate::state_machine::StateMachine;
 
 /// The key of a queue's own bucket in [`Queue::buckets`]. The other keys are the numbers of groups.
 const WHOLE_QUEUE: u32 = 0;
@@ -52,7 +52,7 @@ impl Settings {
     }
 }
 
-impl Broker {
+impl StateMachine {
     /// Takes the tokens for a message that was leased just now.
     #[cold]
     pub(crate) fn take_tokens(&mut self, queue: QueueId, position: u64) {
@@ -61,7 +61,7 @@ impl Broker {
             .into_iter()
             .flatten()
         {
-            let held = self.held(queue);
+            let held = self.existing_queue(queue);
             if let Some(limit) = held.head.settings.limit_of_bucket(key) {
                 self.set_bucket(queue, key, Some(limit.take(held.bucket(key), self.now)));
             }
@@ -70,13 +70,13 @@ impl Broker {
 
     /// Processes the deadline of a bucket.
     pub(crate) fn refill_bucket(&mut self, queue: QueueId, key: u32) {
-        let settings = self.held(queue).head.settings.clone();
+        let settings = self.existing_queue(queue).head.settings.clone();
         self.convert_bucket(queue, key, &settings);
     }
 
     /// Converts the buckets whose limit differs from that of the previous settings.
     pub(crate) fn follow_limits(&mut self, queue: QueueId, before: &Settings) {
-        let held = self.held(queue);
+        let held = self.existing_queue(queue);
         let settings = &held.head.settings;
         let keys: Vec<u32> = match settings.group_limit() == before.group_limit() {
             true => held
@@ -93,20 +93,20 @@ impl Broker {
 
     /// Takes the tokens that a source of a move has used, so that the move gives no new burst.
     pub(crate) fn import_bucket(&mut self, id: QueueId, copy: &CopiedBucket) {
-        let queue = self.held(id);
+        let queue = self.existing_queue(id);
         let limit = match copy.group.is_empty() {
             true => queue.head.settings.queue_limit(),
             false => queue.head.settings.group_limit(),
         };
         let own = queue.groups.number(&copy.group).and_then(|key| queue.bucket(key));
         if let Some(bucket) = limit.and_then(|limit| limit.absorb(own, copy, self.now)) {
-            let key = self.held_mut(id).group_for_bucket(&copy.group);
+            let key = self.existing_queue_mut(id).group_for_bucket(&copy.group);
             self.set_bucket(id, key, Some(bucket));
         }
     }
 
     pub(crate) fn drop_buckets(&mut self, queue: QueueId) {
-        for (key, _) in Vec::from_iter(self.held(queue).all_buckets()) {
+        for (key, _) in Vec::from_iter(self.existing_queue(queue).all_buckets()) {
             self.set_bucket(queue, key, None);
         }
     }
@@ -121,7 +121,7 @@ impl Broker {
 
     /// Brings a bucket that was filled under the settings `before` up to the current time and settings.
     fn convert_bucket(&mut self, queue: QueueId, key: u32, before: &Settings) {
-        let held = self.held(queue);
+        let held = self.existing_queue(queue);
         let converted = || {
             let (from, to) = (
                 before.limit_of_bucket(key)?,
@@ -134,7 +134,7 @@ impl Broker {
 
     /// Replaces a bucket, with its deadline and the rank of its group.
     fn set_bucket(&mut self, queue: QueueId, key: u32, bucket: Option<Bucket>) {
-        let held = self.held_mut(queue);
+        let held = self.existing_queue_mut(queue);
         let before = held.buckets.remove(key.into());
         if let Some(bucket) = bucket {
             held.buckets.insert(key.into(), bucket);

@@ -9,7 +9,6 @@ use super::{
     Definition, Next, Occurrence, OccurrenceResult, Owner, Refusal, Schedule, ScheduleCounts, Timing,
 };
 use crate::access::check_count;
-use crate::broker::{Broker, Contents};
 use crate::command::{Publish, Target};
 use crate::ids::{ScheduleName, Timestamp};
 use crate::limits::{
@@ -17,6 +16,7 @@ use crate::limits::{
 };
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::queue::{check_label, invalid};
+use crate::state_machine::{Contents, StateMachine};
 
 /// A change to one schedule. Persisted: new variants go to the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,7 +45,7 @@ pub enum ScheduleChange {
     /// The leader's step when it is due.
     Advance(Advance),
     /// An occurrence without its message: the leader has already published that to a shard, or has
-    /// [found](Broker::preview_occurrence) that no queue takes it.
+    /// [found](StateMachine::preview_occurrence) that no queue takes it.
     Placed {
         /// As in [`Attempt`].
         planned: Timestamp,
@@ -91,7 +91,7 @@ impl ScheduleChange {
     }
 }
 
-impl Broker {
+impl StateMachine {
     pub(crate) fn change_schedule(
         &mut self,
         name: &ScheduleName,

@@ -18,12 +18,12 @@ use serde::{Deserialize, Serialize};
 pub use self::change::{Advance, Attempt, ScheduleChange};
 pub use self::occurrence::{Occurrence, OccurrenceResult, Refusal, ScheduleCounts};
 use crate::access::Secret;
-use crate::broker::Broker;
 use crate::command::Publish;
 use crate::ids::{MessageId, Millis, ScheduleName, Timestamp, UserName, VhostName};
 use crate::limits::SCHEDULE_OVERHEAD_BYTES;
 use crate::outcome::Rejection;
 use crate::quota::QuotaOwner;
+use crate::state_machine::StateMachine;
 use crate::usage::Sums;
 use crate::wall_time::shifted;
 
@@ -112,7 +112,7 @@ pub(crate) struct Schedules {
     pub(crate) quota_bytes: Sums,
 }
 
-impl Broker {
+impl StateMachine {
     /// The schedule of this name.
     ///
     /// # Errors

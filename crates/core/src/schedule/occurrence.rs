@@ -3,12 +3,12 @@
 use serde::{Deserialize, Serialize};
 
 use super::Schedule;
-use crate::broker::{Broker, Contents};
 use crate::capacity::Reservations;
 use crate::command::{PUBSUB_EXCHANGE, Publish};
 use crate::ids::{MessageId, QueueId, ShardId, Timestamp};
 use crate::outcome::{Published, Rejection};
 use crate::queue::State;
+use crate::state_machine::{Contents, StateMachine};
 
 /// A past occurrence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,7 +65,7 @@ pub struct ScheduleCounts {
     pub missed: u64,
 }
 
-impl Broker {
+impl StateMachine {
     pub(super) fn publish_occurrence(
         &mut self,
         schedule: &Schedule,
@@ -128,7 +128,7 @@ impl Broker {
 
     /// A message in the dead set is not pending, because it would stop its schedule until an operator acts.
     fn is_pending(&self, queue: QueueId, message: MessageId) -> bool {
-        let mut copies = self.held(queue).with_id(message);
+        let mut copies = self.existing_queue(queue).with_id(message);
         copies.any(|position| !matches!(self.record(queue, position).state, State::Dead { .. }))
     }
 }

@@ -15,7 +15,7 @@ use crate::dead_letter::{Ceilings, Fields, Unread};
 use crate::dedup::DedupEntry;
 use crate::exchange::Head as ExchangeHead;
 use crate::fork::Forks;
-use crate::history::History;
+use crate::history::DeathRecords;
 use crate::ids::{
     ClientId, ConsumerId, ExchangeName, Incarnation, IssuerName, Millis, NodeId, QueueId, SessionId, ShardId,
     Timestamp, UserName, VhostName,
@@ -98,7 +98,7 @@ pub(super) enum Frame<'a> {
     /// Unless they are those of a new cluster.
     Access(Cow<'a, Access>),
     /// Of the message at a position of the queue before it.
-    History(u64, Cow<'a, History>),
+    DeathRecords(u64, Cow<'a, DeathRecords>),
     /// Behind its session: a group and its credit.
     SharedCredit(SessionId, u16, u32),
     /// The position and the state of a suspect of the queue before it.

@@ -2,9 +2,9 @@
 
 use quorate_mutants::mutant;
 
-use crate::broker::Broker;
 use crate::ids::Timestamp;
 use crate::queue::{Record, State};
+use crate::state_machine::StateMachine;
 
 /// The fields that snapshot mutants lose. Does nothing without a mutant.
 pub(super) fn forget_part(record: &mut Record) {
@@ -25,7 +25,7 @@ pub(super) fn forget_part(record: &mut Record) {
 }
 
 /// The highest grant among the current leases, which a mutant uses as the grant counter.
-pub(super) fn highest_live_grant(broker: &Broker) -> u64 {
+pub(super) fn highest_live_grant(broker: &StateMachine) -> u64 {
     let records = broker.queues.values().flat_map(|queue| queue.records.iter());
     records
         .filter_map(|(_, record)| record.grant())

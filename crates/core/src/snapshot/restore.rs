@@ -11,7 +11,6 @@ use xxhash_rust::xxh3::Xxh3;
 use super::format::{FRAME_BYTES_MAX, Frame, Root};
 use super::mutants::{forget_part, highest_live_grant};
 use crate::assign::{Waiter, Waiters};
-use crate::broker::Broker;
 use crate::command::Binding;
 use crate::dead_letter::RoutingInfo;
 use crate::deadlines::Due;
@@ -29,6 +28,7 @@ use crate::queue::{Page, Pages, Queue, Recipient, Record, State, Turn};
 use crate::requests::Client;
 use crate::session::{Consumer, Session};
 use crate::shared_credit::SharedCredit;
+use crate::state_machine::StateMachine;
 use crate::version::{MachineVersion, UnsupportedVersion};
 
 /// Why a snapshot cannot be restored.
@@ -51,7 +51,7 @@ pub enum RestoreError {
     Inconsistent(String),
 }
 
-impl Broker {
+impl StateMachine {
     /// Restores a broker that behaves exactly like the one that the snapshot was taken of. Takes the bytes from
     /// [`Snapshot::write`](super::Snapshot::write), in pieces of any size.
     ///
@@ -163,7 +163,7 @@ enum Owner {
 /// What was read so far.
 #[derive(Default)]
 struct Restoring {
-    broker: Broker,
+    broker: StateMachine,
     root: Option<Root>,
     clients: BTreeMap<ClientId, Arc<Client>>,
     owner: Owner,
@@ -222,8 +222,8 @@ impl Restoring {
             }
             Frame::Window { number, page } => {
                 let home = match self.owner {
-                    Owner::Queue(id) => Some(&mut self.broker.held_mut(id).dedup),
-                    Owner::Exchange(id) => Some(&mut self.broker.exchanges.held_mut(id).dedup),
+                    Owner::Queue(id) => Some(&mut self.broker.existing_queue_mut(id).dedup),
+                    Owner::Exchange(id) => Some(&mut self.broker.exchanges.existing_mut(id).dedup),
                     Owner::PendingDelete | Owner::None => None,
                 };
                 home.is_some_and(|window| window.restore(number, page.into_owned()))
@@ -408,7 +408,7 @@ impl Restoring {
                 self.broker.access = access.into_owned();
                 true
             }
-            Frame::History(position, history) => {
+            Frame::DeathRecords(position, history) => {
                 let record = self.queue().and_then(|queue| queue.records.get_mut(position));
                 let history = Box::new(history.into_owned());
                 record.is_some_and(|record| record.extra_mut().history.replace(history).is_none())
@@ -466,7 +466,7 @@ impl Restoring {
     /// The queue that owns the frames that follow, if a queue does.
     fn queue(&mut self) -> Option<&mut Queue> {
         match self.owner {
-            Owner::Queue(id) => Some(self.broker.held_mut(id)),
+            Owner::Queue(id) => Some(self.broker.existing_queue_mut(id)),
             Owner::PendingDelete | Owner::Exchange(_) | Owner::None => None,
         }
     }
@@ -504,7 +504,7 @@ impl Restoring {
     }
 
     /// Builds the indexes and checks the whole.
-    fn finish(self) -> Result<Broker, RestoreError> {
+    fn finish(self) -> Result<StateMachine, RestoreError> {
         let Self {
             mut broker,
             root,
@@ -535,7 +535,7 @@ impl Restoring {
 }
 
 /// Checks that every referenced id exists, so that the indexes can be built.
-fn check_references(broker: &Broker) -> Result<(), RestoreError> {
+fn check_references(broker: &StateMachine) -> Result<(), RestoreError> {
     let dangling = |what: String| Err(RestoreError::Inconsistent(format!("{what} is not there")));
     for (id, session) in broker.sessions.by_id.iter() {
         for consumer in session.consumers.values() {
@@ -575,13 +575,13 @@ fn check_references(broker: &Broker) -> Result<(), RestoreError> {
     Ok(())
 }
 
-fn build_indexes(broker: &mut Broker) {
+fn build_indexes(broker: &mut StateMachine) {
     for (client, sequence) in broker.waiters.by_request.keys().copied().collect::<Vec<_>>() {
         let Waiter {
             queue, turn, until, ..
         } = broker.waiters.by_request[&(client, sequence)];
         broker
-            .held_mut(queue)
+            .existing_queue_mut(queue)
             .recipients
             .insert(Turn::unranked(turn), Recipient::Waiter(client, sequence));
         broker.deadlines.insert(until, Due::Waiter { client, sequence });
@@ -605,7 +605,7 @@ fn build_indexes(broker: &mut Broker) {
                 None,
                 trial_end,
             );
-            broker.held_mut(queue).consumers.insert((id, consumer));
+            broker.existing_queue_mut(queue).consumers.insert((id, consumer));
             // Setting it again enters it into the indexes.
             let held = broker.sessions.by_id.get_mut(&id);
             let timed_out = held.and_then(|it| it.consumers.get_mut(&consumer)?.timed_out.take());
@@ -614,17 +614,17 @@ fn build_indexes(broker: &mut Broker) {
         }
     }
     for id in broker.queues.keys().copied().collect::<Vec<_>>() {
-        if let Some(retry) = broker.held(id).head.retry {
+        if let Some(retry) = broker.existing_queue(id).head.retry {
             broker.deadlines.insert(retry.at, Due::Backlog { queue: id });
         }
-        if !broker.held(id).unread.is_empty() {
+        if !broker.existing_queue(id).unread.is_empty() {
             broker.queues_with_unread.insert(id);
         }
-        let wait_end = broker.held(id).suspects_wait.and_then(Period::end);
+        let wait_end = broker.existing_queue(id).suspects_wait.and_then(Period::end);
         broker
             .deadlines
             .change(Due::Suspects { queue: id }, None, wait_end);
-        let awaits_until = broker.held(id).awaits_consumers_until();
+        let awaits_until = broker.existing_queue(id).awaits_consumers_until();
         (broker.deadlines).change(Due::MovedConsumers { queue: id }, None, awaits_until);
         let head = &broker.queues[&id].head;
         broker
@@ -637,7 +637,7 @@ fn build_indexes(broker: &mut Broker) {
         {
             owner.owned.insert(id);
         }
-        if let Some(at) = broker.held(id).window_end() {
+        if let Some(at) = broker.existing_queue(id).window_end() {
             broker.deadlines.insert(at, Due::QueueWindow { queue: id });
         }
         for (key, bucket) in broker.queues[&id].all_buckets() {
@@ -646,13 +646,13 @@ fn build_indexes(broker: &mut Broker) {
                 .insert(bucket.deadline, Due::Bucket { queue: id, key });
         }
         // The handles are shared for a moment: indexing changes no record.
-        let records = broker.held(id).records.clone();
-        broker.held_mut(id).count_groups();
+        let records = broker.existing_queue(id).records.clone();
+        broker.existing_queue_mut(id).count_groups();
         for (position, record) in records.iter() {
-            broker.held_mut(id).lookup.insert(position, record);
+            broker.existing_queue_mut(id).lookup.insert(position, record);
             broker.index_record(id, position);
         }
-        if broker.held(id).stream.is_some() {
+        if broker.existing_queue(id).stream.is_some() {
             broker.index_stream(id);
         }
     }
@@ -683,7 +683,7 @@ mod tests {
     use crate::ids::{ExchangeName, QueueName, Timestamp};
     use crate::{Meta, limits};
 
-    fn apply(broker: &mut Broker, command: Command) {
+    fn apply(broker: &mut StateMachine, command: Command) {
         let meta = Meta {
             index: broker.index() + 1,
             at: Timestamp(1),
@@ -696,7 +696,7 @@ mod tests {
     /// A message to a thousand queues would else have its headers a thousand times.
     #[test]
     fn the_copies_of_a_message_have_one_address_after_a_restore_too() {
-        let mut broker = Broker::new();
+        let mut broker = StateMachine::new();
         let exchange = ExchangeName::new("all").unwrap();
         let kind = ExchangeKind::Fanout;
         let settings = ExchangeSettingsPatch::default();
@@ -740,7 +740,7 @@ mod tests {
             Ok::<_, Infallible>(())
         });
         written.unwrap();
-        let restored = Broker::restore([Ok::<_, Infallible>(bytes)].into_iter()).unwrap();
+        let restored = StateMachine::restore([Ok::<_, Infallible>(bytes)].into_iter()).unwrap();
         let routing_infos = restored.queues.values().map(|queue| {
             let record = queue.records.get(0).unwrap();
             record.routing_info().unwrap()

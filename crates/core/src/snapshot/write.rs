@@ -66,7 +66,7 @@ impl Snapshot {
             if self.version > MachineVersion::V1 {
                 for (position, record) in records.iter() {
                     if let Some(history) = record.history() {
-                        writer.frame(&Frame::History(position, Cow::Borrowed(history)))?;
+                        writer.frame(&Frame::DeathRecords(position, Cow::Borrowed(history)))?;
                         if let Some(exchange) = &history.last_exchange {
                             writer.frame(&Frame::LastDeathExchange(position, exchange.clone()))?;
                         }

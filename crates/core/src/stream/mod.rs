@@ -29,12 +29,12 @@ pub use self::block::{BlockError, KeptMessage, encode_block};
 pub use self::pack::{Pack, Run};
 pub use self::read::{Extent, Slice, Start};
 pub use self::settings::parse_max_age;
-use crate::broker::Broker;
 use crate::contents::ContentRef;
 use crate::effect::DeadLetter;
-use crate::history::History;
+use crate::history::DeathRecords;
 use crate::ids::{MessageId, QueueId, Timestamp};
 use crate::queue::{Page, Pages, Queue, Record, Tally};
+use crate::state_machine::StateMachine;
 use crate::wall_time::WallOffset;
 
 /// The stream or the history of a queue. `head`, `packed` and `loose` are its state, and the rest are indexes.
@@ -102,7 +102,7 @@ pub struct Letter {
     pub dead_letter: DeadLetter,
     /// None if no queue has kept one.
     #[serde(with = "crate::history::whole")]
-    pub history: Option<History>,
+    pub history: Option<DeathRecords>,
 }
 
 impl Letter {
@@ -155,7 +155,7 @@ impl Chunk {
     }
 }
 
-impl Broker {
+impl StateMachine {
     /// Appends a message that enters a stream, or that has left its queue by an ack. The stream takes over its content.
     pub(crate) fn append_to_stream(&mut self, id: QueueId, record: Record) {
         let wall = |time| self.wall_offset.to_wall(time);
@@ -184,14 +184,14 @@ impl Broker {
 
     /// Notes that the history of a queue has the original of the message at this position. A stream has no such record.
     pub(crate) fn mark_replayed(&mut self, id: QueueId, position: u64) {
-        if let Some(record) = self.held_mut(id).records.get_mut(position) {
+        if let Some(record) = self.existing_queue_mut(id).records.get_mut(position) {
             record.extra_mut().is_replayed = true;
         }
     }
 
     /// Appends a chunk that a move brings. A stream keeps its offsets, and the histories of several partitions become one.
     pub(crate) fn import_chunk(&mut self, id: QueueId, mut chunk: Chunk, key: MessageId) {
-        let queue = self.held_mut(id);
+        let queue = self.existing_queue_mut(id);
         if !queue.head.settings.is_stream_or_keeps_history() {
             return;
         }
@@ -204,13 +204,13 @@ impl Broker {
 
     /// Continues the offsets of a moved stream, and a trim that its source has not finished.
     pub(crate) fn import_stream_head(&mut self, id: QueueId, head: StreamHead) {
-        let own = &mut self.held_mut(id).stream.get_or_insert_default().head;
+        let own = &mut self.existing_queue_mut(id).stream.get_or_insert_default().head;
         (own.next_offset, own.trimmed_before) = (own.next_offset.max(head.next_offset), head.trimmed_before);
         self.dirty_queues.insert(id);
     }
 
     fn append_chunk(&mut self, id: QueueId, chunk: Chunk) {
-        let (queue, tally) = (self.held_mut(id), chunk.tally());
+        let (queue, tally) = (self.existing_queue_mut(id), chunk.tally());
         queue.stream.get_or_insert_default().append(chunk);
         if queue.head.settings.is_stream() {
             queue.head.totals.published += tally.count;
@@ -229,7 +229,7 @@ impl Broker {
         }
         let is_root = self.shard_role.is_none();
         for id in Vec::from_iter(self.queues.keys().copied()) {
-            let queue = self.held_mut(id);
+            let queue = self.existing_queue_mut(id);
             // The lost entries may have ended its move, and the target may have continued where the source has stopped.
             if is_root && queue.is_sealed() && queue.head.settings.is_stream() {
                 Arc::make_mut(&mut queue.head.settings).offset_min = Some(floor);

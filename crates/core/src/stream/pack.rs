@@ -9,13 +9,13 @@ use quorate_mutants::mutant;
 use serde::{Deserialize, Serialize};
 
 use super::{Chunk, Stream};
-use crate::broker::{Broker, Contents};
 use crate::contents::ContentRef;
 use crate::hash::encoded_len;
 use crate::ids::{MessageId, QueueId};
 use crate::limits::{BLOCK_BYTES_MAX, BLOCK_MESSAGES_MAX, BLOCK_MESSAGES_MIN};
 use crate::outcome::{Outcome, Reply};
 use crate::queue::{Tally, invalid};
+use crate::state_machine::{Contents, StateMachine};
 
 /// Replaces the oldest loose messages of a stream by a block, which is the next content of the entry. Persisted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,11 +37,13 @@ pub struct Run {
     pub chunks: Vec<Chunk>,
 }
 
-impl Broker {
+impl StateMachine {
     /// Whether any stream waits for a block.
     #[must_use]
     pub fn has_runs(&self) -> bool {
-        self.packable.iter().any(|id| !self.held(*id).is_sealed())
+        self.packable
+            .iter()
+            .any(|id| !self.existing_queue(*id).is_sealed())
     }
 
     /// Up to `count_max` runs, in the order in which they must be packed. The streams take turns, from the one behind `after`.
@@ -50,7 +52,7 @@ impl Broker {
         let later =
             (self.packable).range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
         let earlier = self.packable.iter().take_while(|id| Some(**id) <= after);
-        let queues = later.chain(earlier).map(|id| self.held(*id));
+        let queues = later.chain(earlier).map(|id| self.existing_queue(*id));
         let queues = queues.filter(|it| with_histories || it.head.settings.is_stream());
         let streams =
             queues.filter_map(|it| Some((it.head.id, it.stream.as_ref().filter(|_| !it.is_sealed())?)));

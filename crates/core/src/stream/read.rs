@@ -3,10 +3,10 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Chunk, Stream};
-use crate::broker::Broker;
 use crate::ids::{MessageId, QueueId, Timestamp};
 use crate::limits::BLOCK_MESSAGES_MAX;
 use crate::queue::Pages;
+use crate::state_machine::StateMachine;
 
 /// Where a read begins. A format between nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,7 +51,7 @@ pub struct Slice {
     pub chunks: Vec<Chunk>,
 }
 
-impl Broker {
+impl StateMachine {
     /// The chunks of a queue's stream or history from `start` on, until they have `bytes` of contents. None unless this group has
     /// the messages of that queue.
     #[must_use]

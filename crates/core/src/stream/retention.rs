@@ -4,23 +4,23 @@
 //! later chunks alone reach the size and waiting readers have had a moment to get it. A trim is exact.
 
 use super::{Chunk, Stream};
-use crate::broker::Broker;
 use crate::command::Settings;
 use crate::deadlines::Due;
 use crate::ids::{Millis, QueueId, QueueName, Timestamp};
 use crate::limits::{CHUNKS_REMOVED_PER_ENTRY_MAX, RETENTION_GRACE, RETENTION_GRACE_BYTES, RETENTION_SWEEP};
 use crate::outcome::{Outcome, Rejection, RemovalReason, Reply};
 use crate::queue::{Queue, Tally};
+use crate::state_machine::StateMachine;
 use crate::version::MachineVersion;
 
 /// The deadline of work that an entry has left for the next.
 const OVERDUE: Timestamp = Timestamp(0);
 
-impl Broker {
+impl StateMachine {
     /// See [`Command::TrimStream`](crate::command::Command::TrimStream).
     pub(crate) fn trim_stream(&mut self, name: &QueueName, before: u64) -> Outcome {
         let id = self.queue_id(name)?;
-        let queue = self.held_mut(id);
+        let queue = self.existing_queue_mut(id);
         if !queue.head.settings.is_stream_or_keeps_history() {
             return Err(Rejection::WrongQueueType {
                 queue: name.clone(),
@@ -40,7 +40,10 @@ impl Broker {
     /// Whether this group has a stream of that name that removes a message for each that it takes.
     #[must_use]
     pub fn is_stream_at_its_limit(&self, name: &QueueName) -> bool {
-        self.names.get(name).and_then(|id| self.held(*id).stream_room()) == Some(0)
+        self.names
+            .get(name)
+            .and_then(|id| self.existing_queue(*id).stream_room())
+            == Some(0)
     }
 
     /// After a change of a queue: applies the retention of its stream, if it has one, and updates the indexes.
@@ -52,13 +55,13 @@ impl Broker {
     }
 
     fn apply_retention(&mut self, id: QueueId) {
-        let queue = self.held(id);
+        let queue = self.existing_queue(id);
         if !queue.head.settings.is_stream_or_keeps_history() {
             return self.discard_stream(id);
         }
         while self.removed_chunks < CHUNKS_REMOVED_PER_ENTRY_MAX
-            && !self.held(id).is_sealed()
-            && let Some((at, removal)) = self.held(id).next_removal(self.version)
+            && !self.existing_queue(id).is_sealed()
+            && let Some((at, removal)) = self.existing_queue(id).next_removal(self.version)
             && at <= self.now
         {
             let (tally, chunk) = self.stream_mut(id).remove_oldest(removal);
@@ -72,7 +75,7 @@ impl Broker {
 
     /// Removes all messages of a queue's stream or history at once. Their contents are [pending deletes](crate::pending_deletes).
     pub(crate) fn discard_stream(&mut self, id: QueueId) {
-        let Some(stream) = self.held_mut(id).stream.as_deref_mut() else {
+        let Some(stream) = self.existing_queue_mut(id).stream.as_deref_mut() else {
             return;
         };
         let emptied = Stream {
@@ -89,7 +92,7 @@ impl Broker {
 
     /// Enters a stream into the deadlines, and among those that wait for a block.
     pub(crate) fn index_stream(&mut self, id: QueueId) {
-        let deadline = self.held(id).retention_deadline(self.version);
+        let deadline = self.existing_queue(id).retention_deadline(self.version);
         let stream = self.stream_mut(id);
         let before = std::mem::replace(&mut stream.deadline, deadline);
         match stream.is_packable() {
@@ -102,7 +105,7 @@ impl Broker {
 
     /// The messages of a history were counted when they were acked.
     fn count_removal(&mut self, id: QueueId, tally: Tally, removal: RemovalReason) {
-        let queue = self.held_mut(id);
+        let queue = self.existing_queue_mut(id);
         if queue.head.settings.is_stream() {
             *queue.head.totals.of_mut(removal) += tally.count;
             self.count_bytes(id, -tally.bytes.cast_signed());
@@ -110,7 +113,7 @@ impl Broker {
     }
 
     fn stream_mut(&mut self, id: QueueId) -> &mut Stream {
-        self.held_mut(id)
+        self.existing_queue_mut(id)
             .stream
             .as_deref_mut()
             .expect("the caller saw it")

@@ -1,12 +1,12 @@
 //! The type of a queue, and the settings, policies and commands that go with a stream.
 
-use crate::broker::Broker;
 use crate::command::{NewMessage, Settings, SettingsPatch};
 use crate::ids::{Millis, QueueId};
 use crate::limits::SPAN_MAX;
 use crate::outcome::Rejection;
 use crate::policy::{Policy, QueueType};
 use crate::queue::invalid;
+use crate::state_machine::StateMachine;
 
 const MAX_AGE: &str = "max_age_ms";
 const MAX_READY_BYTES: &str = "max_ready_bytes";
@@ -134,7 +134,7 @@ impl Policy {
     }
 }
 
-impl Broker {
+impl StateMachine {
     /// Machine version 6 changes the deadlines of streams, and what a policy does to their retention.
     pub(crate) fn upgrade_streams(&mut self) {
         let streams = self
@@ -150,7 +150,7 @@ impl Broker {
     /// Refuses an action if the queue is a stream. `problem` completes "queue NAME is a stream, ".
     #[inline]
     pub(crate) fn check_not_stream(&self, id: QueueId, problem: &str) -> Result<(), Rejection> {
-        let head = &self.held(id).head;
+        let head = &self.existing_queue(id).head;
         match head.settings.is_stream() {
             true => Err(Rejection::WrongQueueType {
                 queue: head.name.clone(),
@@ -167,7 +167,9 @@ impl Broker {
 
     /// Refuses delayed messages that are addressed to a stream.
     pub(crate) fn check_not_delayed(&self, id: QueueId, messages: &[NewMessage]) -> Result<(), Rejection> {
-        match self.held(id).head.settings.is_stream() && messages.iter().any(|it| self.due(it).is_some()) {
+        match self.existing_queue(id).head.settings.is_stream()
+            && messages.iter().any(|it| self.due(it).is_some())
+        {
             true => self.check_not_stream(
                 id,
                 "which cannot delay a message; use a schedule, or a delayed-message exchange",

@@ -11,7 +11,7 @@ use quorate_core::ids::{
     ConsumerId, ExchangeName, Incarnation, Millis, NodeId, QueueName, SessionId, Timestamp,
 };
 use quorate_core::outcome::Reply;
-use quorate_core::{Applied, Broker, MachineVersion, QueueCounts};
+use quorate_core::{Applied, MachineVersion, QueueCounts, StateMachine};
 
 use crate::support::{self, deliveries};
 
@@ -175,14 +175,14 @@ fn the_work_of_a_publish_grows_with_its_copies_and_with_the_header_bindings_that
 const SESSION: SessionId = SessionId(7);
 
 struct Log {
-    broker: Broker,
+    broker: StateMachine,
     now: u64,
 }
 
 impl Log {
     fn with_jobs(settings: SettingsPatch) -> Self {
         let mut log = Self {
-            broker: Broker::new(),
+            broker: StateMachine::new(),
             now: 1,
         };
         log.apply(Command::Upgrade {

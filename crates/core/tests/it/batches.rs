@@ -33,7 +33,7 @@ use quorate_core::schedule::{
 use quorate_core::sites::{SiteChange, Superseded};
 use quorate_core::stream::{Pack, Start};
 use quorate_core::vhost::VhostInfo;
-use quorate_core::{Broker, MachineVersion, RestoreError, UnsupportedVersion};
+use quorate_core::{MachineVersion, RestoreError, StateMachine, UnsupportedVersion};
 
 use crate::log::patch;
 use crate::streams::{RECOVERED_AT, stream, trim, with_history};
@@ -817,11 +817,11 @@ fn the_entries_and_snapshots_of_a_root_and_a_shard_stay_readable() {
     let root = replay([upgraded.clone(), first.clone()]);
     check_kept_snapshot("snapshot-v3-root.bin", &root, V3);
 
-    let define = |on: &Broker, root: &Broker| {
+    let define = |on: &StateMachine, root: &StateMachine| {
         let define = on.next_define(&root.definitions(shard).unwrap()).unwrap();
         Command::Define(define.into())
     };
-    let adds = define(&Broker::new(), &root);
+    let adds = define(&StateMachine::new(), &root);
     assert_eq!(adds.machine_version(), V3);
     let defined = replay([upgraded.clone(), entry(vec![adds.clone()])]);
     assert!(defined.probe_route(&exchange("x"), "key").0);
@@ -1249,7 +1249,7 @@ fn the_declared_arguments_of_a_binding_stay_readable_and_end_with_it() {
     let written = entry(vec![declare, bind(r#"{"x-a":1}"#), bind(r#"{"x-a":2}"#)]);
     assert_eq!(kept("batch-v4-bindings.bin", &written), written);
     let log = [batch::encode(V1, Timestamp(1), &[upgrade(V4)], &[]), written];
-    let arguments = |broker: &Broker| {
+    let arguments = |broker: &StateMachine| {
         let view = broker.exchange(&exchange("events")).unwrap();
         view.binding_arguments.get(&binding).map(ToString::to_string)
     };
@@ -1636,7 +1636,7 @@ fn an_upgrade_is_in_force_from_the_next_entry_and_never_undone() {
     // The two versions hash an entry differently, so the hash shows which one applied it.
     let hash_after = |command| {
         let meta = Batch::decode(entry(V2)).unwrap().meta(1);
-        let mut broker = Broker::new();
+        let mut broker = StateMachine::new();
         broker.apply(meta, &[Request { id: None, command }], &[]);
         let first = broker.state_hash();
         broker.apply(quorate_core::Meta { index: 2, ..meta }, &[upgrade(V1)], &[]);
@@ -1668,8 +1668,8 @@ fn upgrade(to: MachineVersion) -> Request {
     }
 }
 
-fn replay(log: impl IntoIterator<Item = Bytes>) -> Broker {
-    let mut broker = Broker::new();
+fn replay(log: impl IntoIterator<Item = Bytes>) -> StateMachine {
+    let mut broker = StateMachine::new();
     for (entry, index) in log.into_iter().zip(1..) {
         let batch = Batch::decode(entry).unwrap();
         broker.apply_batch(index, &batch);
@@ -1677,10 +1677,10 @@ fn replay(log: impl IntoIterator<Item = Bytes>) -> Broker {
     broker
 }
 
-fn check_kept_snapshot(name: &str, broker: &Broker, version: MachineVersion) {
+fn check_kept_snapshot(name: &str, broker: &StateMachine, version: MachineVersion) {
     let written = write(broker);
     let kept = kept(name, &written);
-    let restored = Broker::restore([Ok::<_, std::io::Error>(&kept)].into_iter()).unwrap();
+    let restored = StateMachine::restore([Ok::<_, std::io::Error>(&kept)].into_iter()).unwrap();
     assert_eq!(restored.machine_version(), version);
     assert_eq!(restored.state_hash(), broker.state_hash());
     assert_eq!(write(&restored), kept);
@@ -1692,8 +1692,8 @@ fn check_kept_snapshot(name: &str, broker: &Broker, version: MachineVersion) {
 
 #[test]
 fn a_snapshot_that_cannot_be_restored_says_why() {
-    let bytes = write(&Broker::new());
-    let restore = |bytes: &[u8]| Broker::restore([Ok::<_, std::io::Error>(bytes.to_vec())].into_iter());
+    let bytes = write(&StateMachine::new());
+    let restore = |bytes: &[u8]| StateMachine::restore([Ok::<_, std::io::Error>(bytes.to_vec())].into_iter());
     assert!(restore(&bytes).is_ok());
     assert!(matches!(restore(&[]), Err(RestoreError::Truncated)));
     assert!(matches!(
@@ -1709,7 +1709,7 @@ fn a_snapshot_that_cannot_be_restored_says_why() {
     assert!(matches!(restore(&flipped), Err(RestoreError::Corrupt(_))));
     let failing = [Ok(bytes[..3].to_vec()), Err(std::io::Error::other("disk"))];
     assert!(matches!(
-        Broker::restore(failing.into_iter()),
+        StateMachine::restore(failing.into_iter()),
         Err(RestoreError::Source(_))
     ));
 }
@@ -1721,7 +1721,7 @@ fn a_sink_that_fails_ends_the_writing() {
         pieces += 1;
         Err("full")
     };
-    assert_eq!(Broker::new().snapshot().write(&mut sink), Err("full"));
+    assert_eq!(StateMachine::new().snapshot().write(&mut sink), Err("full"));
     assert_eq!(pieces, 1);
 }
 
@@ -1977,7 +1977,7 @@ fn remembered() -> Vec<Request> {
     commands.map(|command| Request { id: None, command }).into()
 }
 
-fn write(broker: &Broker) -> Bytes {
+fn write(broker: &StateMachine) -> Bytes {
     let mut bytes = Vec::new();
     let mut sink = |piece: &[u8]| {
         bytes.extend_from_slice(piece);
@@ -2022,7 +2022,7 @@ proptest! {
             let _ = batch::content(&bytes, number);
         }
         if let Ok(decoded) = Batch::decode(bytes) {
-            let mut broker = Broker::new();
+            let mut broker = StateMachine::new();
             broker.apply(decoded.meta(1), &decoded.requests, &decoded.content_lengths());
         }
     }

@@ -8,7 +8,7 @@ use quorate_core::command::{
 use quorate_core::effect::Effect;
 use quorate_core::ids::{ClientId, Millis, NodeId, QueueName, RequestId, Timestamp};
 use quorate_core::outcome::{Outcome, Rejection, Reply};
-use quorate_core::{Applied, Broker, Meta, invariants, limits};
+use quorate_core::{Applied, Meta, StateMachine, invariants, limits};
 
 fn jobs() -> QueueName {
     QueueName::new("jobs").unwrap()
@@ -36,11 +36,11 @@ fn lease(count_max: u32) -> Command {
 }
 
 /// An entry of one command, after which the broker is in order and can be restored.
-fn apply(broker: &mut Broker, at: Timestamp, command: Command) -> Applied {
+fn apply(broker: &mut StateMachine, at: Timestamp, command: Command) -> Applied {
     apply_as(broker, at, None, command)
 }
 
-fn apply_as(broker: &mut Broker, at: Timestamp, id: Option<RequestId>, command: Command) -> Applied {
+fn apply_as(broker: &mut StateMachine, at: Timestamp, id: Option<RequestId>, command: Command) -> Applied {
     let index = broker.index() + 1;
     let digest = index;
     let contents = vec![1; command.contents()];
@@ -53,7 +53,7 @@ fn apply_as(broker: &mut Broker, at: Timestamp, id: Option<RequestId>, command: 
         Ok::<_, Infallible>(())
     });
     written.unwrap();
-    *broker = Broker::restore([Ok::<_, Infallible>(bytes)].into_iter()).unwrap();
+    *broker = StateMachine::restore([Ok::<_, Infallible>(bytes)].into_iter()).unwrap();
     applied
 }
 
@@ -77,7 +77,7 @@ fn done(applied: &Applied) -> &Outcome {
 #[test]
 fn work_goes_on_at_the_end_of_time() {
     const END: Timestamp = Timestamp(u64::MAX);
-    let mut broker = Broker::new();
+    let mut broker = StateMachine::new();
     done(&apply(&mut broker, END, declare(SettingsPatch::default())));
     let id = |sequence| RequestId {
         client: ClientId(7),
@@ -120,7 +120,7 @@ fn work_goes_on_at_the_end_of_time() {
 fn a_purge_takes_what_it_names_from_among_any_number_of_others() {
     let at = Timestamp(1_000);
     for (count, dead) in [(2_000_u32, 3), (2_000, 1_997), (10, 10), (10, 0), (10, 5)] {
-        let mut broker = Broker::new();
+        let mut broker = StateMachine::new();
         done(&apply(&mut broker, at, declare(SettingsPatch::default())));
         done(&apply(
             &mut broker,
@@ -166,7 +166,7 @@ fn a_purge_takes_what_it_names_from_among_any_number_of_others() {
 fn any_number_of_dedup_ids_is_forgotten_while_work_goes_on() {
     let per_entry = limits::DUE_PER_ENTRY_MAX * limits::DEDUP_FORGOTTEN_AT_ONCE;
     let begin = Timestamp(0);
-    let mut broker = Broker::new();
+    let mut broker = StateMachine::new();
     done(&apply(&mut broker, begin, declare(SettingsPatch::default())));
     let window = broker.queue(&jobs()).unwrap().settings.dedup_window;
     let ids: Vec<u32> = (0..=u32::try_from(per_entry).unwrap()).collect();

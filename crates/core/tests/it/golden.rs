@@ -69,7 +69,7 @@ use quorate_core::schedule::{
     Timing,
 };
 use quorate_core::stream::{Chunk, Extent, KeptMessage, Pack, Run, Start, encode_block};
-use quorate_core::{Broker, MachineVersion, Meta, Repeated, invariants};
+use quorate_core::{MachineVersion, Meta, Repeated, StateMachine, invariants};
 
 /// A test for each topic, and one that no topic is left out.
 macro_rules! topics {
@@ -131,7 +131,7 @@ type Result<T> = std::result::Result<T, Box<dyn Error>>;
 const START: Timestamp = Timestamp(1_700_000_000_000);
 
 struct Script {
-    broker: Broker,
+    broker: StateMachine,
     index: u64,
     now: Timestamp,
     routing_fields: BTreeMap<MessageId, String>,
@@ -166,7 +166,7 @@ impl Entry {
 impl Script {
     fn new() -> Self {
         Self {
-            broker: Broker::new(),
+            broker: StateMachine::new(),
             index: 0,
             now: START,
             routing_fields: BTreeMap::new(),
@@ -233,7 +233,7 @@ impl Script {
         let violations = invariants::check(&self.broker);
         assert!(violations.is_empty(), "{violations:?}");
         let bytes = write(&self.broker);
-        let restored = Broker::restore(bytes.chunks(7).map(Ok::<_, std::io::Error>)).unwrap();
+        let restored = StateMachine::restore(bytes.chunks(7).map(Ok::<_, std::io::Error>)).unwrap();
         assert_eq!(restored.next_deadline(), self.broker.next_deadline());
         assert_eq!(write(&restored), bytes);
         self.broker = restored;
@@ -1149,7 +1149,7 @@ impl Runner for Script {
     }
 }
 
-fn write(broker: &Broker) -> Vec<u8> {
+fn write(broker: &StateMachine) -> Vec<u8> {
     let mut bytes = Vec::new();
     let mut sink = |piece: &[u8]| {
         bytes.extend_from_slice(piece);

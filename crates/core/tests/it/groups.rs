@@ -13,7 +13,7 @@ use quorate_core::command::{
 use quorate_core::effect::Leased;
 use quorate_core::ids::{MessageId, Millis, NodeId, QueueName, Timestamp, Token};
 use quorate_core::outcome::{Rejection, Reply};
-use quorate_core::{Broker, Meta, QueueCounts};
+use quorate_core::{Meta, QueueCounts, StateMachine};
 
 /// What some worker does next.
 #[derive(Clone, Debug)]
@@ -168,7 +168,7 @@ fn a_group_of_100_000_does_not_keep_out_one_of_1() {
 
 /// A queue, and what is known of it from outside.
 struct Run {
-    broker: Broker,
+    broker: StateMachine,
     queue: QueueName,
     index: u64,
     now: u64,
@@ -180,7 +180,7 @@ struct Run {
 impl Run {
     fn new(settings: SettingsPatch) -> Self {
         let mut run = Self {
-            broker: Broker::new(),
+            broker: StateMachine::new(),
             queue: QueueName::new("jobs").unwrap(),
             index: 0,
             now: 1_000,

@@ -4,7 +4,7 @@ use quorate_core::command::{Command, NewMessage, Publish, Request, SettingsPatch
 use quorate_core::effect::Effect;
 use quorate_core::ids::{ClientId, Millis, NodeId, QueueName, RequestId, Timestamp};
 use quorate_core::outcome::Reply;
-use quorate_core::{Applied, Broker, MachineVersion, Meta, invariants};
+use quorate_core::{Applied, MachineVersion, Meta, StateMachine, invariants};
 
 const KIB: u32 = 1 << 10;
 
@@ -50,15 +50,15 @@ fn queue() -> QueueName {
     QueueName::new("jobs").unwrap()
 }
 
-fn with_queue(to: MachineVersion) -> Broker {
-    let mut broker = Broker::new();
+fn with_queue(to: MachineVersion) -> StateMachine {
+    let mut broker = StateMachine::new();
     apply(&mut broker, None, Command::Upgrade { to }, &[]);
     let (name, settings) = (queue(), SettingsPatch::default());
     apply(&mut broker, None, Command::DeclareQueue { name, settings }, &[]);
     broker
 }
 
-fn publish(broker: &mut Broker, contents: &[u32]) -> Applied {
+fn publish(broker: &mut StateMachine, contents: &[u32]) -> Applied {
     let publish = Publish::to_queue(queue(), vec![NewMessage::default(); contents.len()]);
     apply(broker, None, Command::Publish(publish), contents)
 }
@@ -74,14 +74,14 @@ fn lease_command(wait: Millis) -> Command {
 }
 
 /// How many messages one lease gets.
-fn lease(broker: &mut Broker) -> usize {
+fn lease(broker: &mut StateMachine) -> usize {
     match &apply(broker, None, lease_command(Millis(0)), &[]).outcomes[..] {
         [Ok(Reply::Leased(leased))] => leased.len(),
         other => panic!("{other:?}"),
     }
 }
 
-fn apply(broker: &mut Broker, id: Option<RequestId>, command: Command, contents: &[u32]) -> Applied {
+fn apply(broker: &mut StateMachine, id: Option<RequestId>, command: Command, contents: &[u32]) -> Applied {
     let meta = Meta {
         index: broker.index() + 1,
         at: Timestamp(1),

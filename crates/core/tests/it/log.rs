@@ -12,7 +12,7 @@ use quorate_core::ids::{
     ConsumerId, ExchangeName, Incarnation, MessageId, NodeId, QueueName, SessionId, Timestamp,
 };
 use quorate_core::outcome::{Outcome, Reply};
-use quorate_core::{Applied, Broker, MachineVersion, Meta, QueueCounts};
+use quorate_core::{Applied, MachineVersion, Meta, QueueCounts, StateMachine};
 
 use crate::support;
 
@@ -27,7 +27,7 @@ pub(crate) const SESSION: SessionId = SessionId(7);
 pub(crate) const FILLER: Bytes = Bytes::from_static(b"x");
 
 pub(crate) struct Log {
-    pub(crate) broker: Broker,
+    pub(crate) broker: StateMachine,
     pub(crate) now: u64,
     /// The contents of its entries by key, except those that the broker has dropped.
     pub(crate) contents: BTreeMap<MessageId, Bytes>,
@@ -40,7 +40,7 @@ impl Log {
 
     pub(crate) fn at(to: MachineVersion) -> Self {
         let mut log = Self {
-            broker: Broker::new(),
+            broker: StateMachine::new(),
             now: 1_000,
             contents: BTreeMap::new(),
         };

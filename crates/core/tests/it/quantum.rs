@@ -6,7 +6,7 @@ use quorate_core::command::{Command, NewMessage, Publish, Request, SettingsPatch
 use quorate_core::effect::Effect;
 use quorate_core::ids::{ConsumerId, Incarnation, Millis, NodeId, QueueName, SessionId, Timestamp, Token};
 use quorate_core::limits::{FEW_CONSUMERS, QUANTUM_MAX, QUICK_ACK};
-use quorate_core::{Broker, Meta};
+use quorate_core::{Meta, StateMachine};
 
 const MANY: usize = FEW_CONSUMERS + 1;
 const BURST: usize = 700;
@@ -62,7 +62,7 @@ fn who_is_slow_once_or_fails_begins_anew() {
 
 /// Consumers of one queue. Every entry is applied to a copy from a snapshot as well, which must do the same.
 struct Pool {
-    broker: Broker,
+    broker: StateMachine,
     verdict: Verdict,
     /// Messages of each consumer so far.
     served: Vec<usize>,
@@ -75,7 +75,7 @@ fn jobs() -> QueueName {
 impl Pool {
     fn new(consumers: usize, credit: u32) -> Self {
         let mut pool = Self {
-            broker: Broker::new(),
+            broker: StateMachine::new(),
             verdict: Verdict::Ack,
             served: vec![0; consumers],
         };
@@ -132,7 +132,7 @@ impl Pool {
             pieces.push(Ok::<_, Infallible>(piece.to_vec()));
             Ok::<_, Infallible>(())
         });
-        let mut copy = Broker::restore(pieces.into_iter()).unwrap();
+        let mut copy = StateMachine::restore(pieces.into_iter()).unwrap();
         let meta = Meta {
             index: copy.index() + 1,
             at: Timestamp(copy.now().0 + ms),

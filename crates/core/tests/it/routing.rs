@@ -7,7 +7,7 @@ use quorate_core::command::{
 use quorate_core::effect::Effect;
 use quorate_core::ids::{ExchangeName, Millis, NodeId, QueueName, Timestamp};
 use quorate_core::outcome::{Outcome, Rejection, Reply};
-use quorate_core::{Applied, Broker, Meta, invariants, limits};
+use quorate_core::{Applied, Meta, StateMachine, invariants, limits};
 
 const START: Timestamp = Timestamp(1_000);
 
@@ -63,7 +63,7 @@ fn to_exchange(name: &str) -> Target {
 }
 
 /// One entry.
-fn apply(broker: &mut Broker, at: Timestamp, commands: Vec<Command>) -> Applied {
+fn apply(broker: &mut StateMachine, at: Timestamp, commands: Vec<Command>) -> Applied {
     let contents = vec![1; commands.iter().map(Command::contents).sum()];
     let requests: Vec<Request> = commands
         .into_iter()
@@ -83,7 +83,7 @@ fn is_done(outcome: &Outcome) -> bool {
 }
 
 /// Declares that many queues, and a fanout exchange `all` to them.
-fn fan_out_to(broker: &mut Broker, queues: usize) {
+fn fan_out_to(broker: &mut StateMachine, queues: usize) {
     let declares = (0..queues).map(|n| declare(queue(n), SettingsPatch::default()));
     let bindings = (0..queues).map(|n| bind("all", queue(n), String::new()));
     let commands: Vec<Command> = declares
@@ -101,7 +101,7 @@ fn dropped(applied: &Applied) -> usize {
 #[test]
 fn a_fan_out_to_a_thousand_queues_is_one_entry_with_one_content() {
     const QUEUES: usize = 1_000;
-    let mut broker = Broker::new();
+    let mut broker = StateMachine::new();
     fan_out_to(&mut broker, QUEUES);
     let applied = apply(&mut broker, START, vec![publish(to_exchange("all"), "", 1)]);
     assert!(matches!(applied.outcomes[..], [Ok(Reply::Published(_))]));
@@ -134,7 +134,7 @@ fn a_fan_out_to_a_thousand_queues_is_one_entry_with_one_content() {
 #[test]
 fn a_publish_that_would_bring_too_many_messages_is_refused_whole() {
     const QUEUES: usize = 1_000;
-    let mut broker = Broker::new();
+    let mut broker = StateMachine::new();
     fan_out_to(&mut broker, QUEUES);
     let most = limits::ROUTES_PER_PUBLISH_MAX / QUEUES;
     let publishes = vec![
@@ -154,7 +154,7 @@ fn a_publish_that_would_bring_too_many_messages_is_refused_whole() {
 
 #[test]
 fn as_many_exchanges_and_bindings_fit_as_the_limits_say() {
-    let mut broker = Broker::new();
+    let mut broker = StateMachine::new();
     let names: Vec<String> = (0..limits::EXCHANGES_MAX).map(|n| format!("e{n}")).collect();
     let mut declares: Vec<Command> = names
         .iter()
@@ -210,7 +210,7 @@ fn as_many_exchanges_and_bindings_fit_as_the_limits_say() {
 fn an_entry_copies_a_bounded_number_of_dead_letters() {
     const QUEUES: usize = 1_000;
     const LETTERS: usize = 100;
-    let mut broker = Broker::new();
+    let mut broker = StateMachine::new();
     fan_out_to(&mut broker, QUEUES);
     let jobs = QueueName::new("jobs").unwrap();
     let settings = SettingsPatch {

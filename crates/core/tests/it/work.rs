@@ -13,7 +13,7 @@ use quorate_core::limits::{
 use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::pattern::Pattern;
 use quorate_core::policy::PolicyKind;
-use quorate_core::{Applied, Broker, MachineVersion, invariants};
+use quorate_core::{Applied, MachineVersion, StateMachine, invariants};
 
 use crate::log::{Log, SESSION, attach, patch, queue, subscribe};
 use crate::queue_rules::policies::policy;
@@ -100,7 +100,7 @@ fn a_deep_queue_is_delivered_or_trimmed_over_several_entries_also_after_a_restor
         assert_eq!(apply(&mut log, command).events.len(), ASSIGNED_PER_ENTRY_MAX);
         assert_eq!(log.broker.next_deadline(), Some(log.broker.now()));
         let image = support::image(&log.broker);
-        let mut restored = Broker::restore([Ok::<_, std::io::Error>(image)].into_iter()).unwrap();
+        let mut restored = StateMachine::restore([Ok::<_, std::io::Error>(image)].into_iter()).unwrap();
         let next = publish("other", NewMessage::default(), 1);
         apply(&mut log, next.clone());
         support::apply(&mut restored, log.now, next);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
-use quorate_core::Broker as State;
+use quorate_core::StateMachine;
 use quorate_core::access::{GUEST, Secret, User};
 use quorate_core::ids::UserName;
 use quorate_proto::redact::API_TOKEN_PREFIX;
@@ -148,7 +148,7 @@ impl Login {
             ),
         };
         let handle = found.and_then(|identity| {
-            let excludes = |state: &State| {
+            let excludes = |state: &StateMachine| {
                 state
                     .issuers()
                     .values()
@@ -196,7 +196,7 @@ impl Login {
         token: &Jwt<'_>,
         is_password: bool,
     ) -> Result<Option<Self>, BrokerError> {
-        let look = |look: &dyn Fn(&State) -> bool| self.root().consensus.with_state(look);
+        let look = |look: &dyn Fn(&StateMachine) -> bool| self.root().consensus.with_state(look);
         let lacks_issuers = || look(&|state| state.issuers().is_empty());
         let may_be_foreign = !is_password && look(&|state| !self.access.enforces_access(state));
         if may_be_foreign && lacks_issuers() {
@@ -228,7 +228,7 @@ impl Access {
     /// The caller's current user record, or None if it is anonymous, the operator or a subject that is not stored. Fails if its login is not valid any more.
     pub(super) fn user_in<'a>(
         &self,
-        state: &'a State,
+        state: &'a StateMachine,
         caller: &Caller,
     ) -> Result<Option<&'a Arc<User>>, BrokerError> {
         let Some(principal) = &caller.user else {
@@ -347,7 +347,7 @@ impl Access {
     /// Looks up a user. On a miss, catches up with the leader and retries.
     pub(crate) async fn find(
         &self,
-        look: impl Fn(&State) -> Option<Principal>,
+        look: impl Fn(&StateMachine) -> Option<Principal>,
     ) -> Result<Option<Principal>, BrokerError> {
         if let Some(found) = self.root.consensus.with_state(&look) {
             return Ok(Some(found));
@@ -362,7 +362,7 @@ fn refused(why: &'static str) -> BrokerError {
 }
 
 /// Fails if the issuer or the mapping of a login was removed.
-fn check_grant(state: &State, grant: &Grant, user: &UserName) -> Result<(), BrokerError> {
+fn check_grant(state: &StateMachine, grant: &Grant, user: &UserName) -> Result<(), BrokerError> {
     let issuer = state
         .issuers()
         .get(&grant.issuer)
@@ -382,12 +382,12 @@ fn password_digest(user: &User) -> Option<Secret<[u8; 32]>> {
         .map(|hash| digest_of(hash.0.as_bytes()))
 }
 
-pub(super) fn by_name(state: &State, name: &str) -> Option<Principal> {
+pub(super) fn by_name(state: &StateMachine, name: &str) -> Option<Principal> {
     let (name, user) = state.users().get_key_value(&UserName::new(name).ok()?)?;
     Some(Principal::new(name.clone(), user.key))
 }
 
-fn by_token(state: &State, token: &[u8]) -> Option<Principal> {
+fn by_token(state: &StateMachine, token: &[u8]) -> Option<Principal> {
     let digest = digest_of(token);
     let principal = by_name(state, state.api_tokens().get(&digest)?.user.as_str())?;
     Some(Principal {

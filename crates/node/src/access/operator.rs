@@ -3,7 +3,7 @@
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use quorate_core::Broker as State;
+use quorate_core::StateMachine;
 use quorate_core::access::{GUEST, LoginRule, Secret};
 use quorate_core::ids::UserName;
 
@@ -41,7 +41,7 @@ impl Access {
     }
 
     /// Whether logins and permissions are enforced.
-    pub(crate) fn enforces_access(&self, state: &State) -> bool {
+    pub(crate) fn enforces_access(&self, state: &StateMachine) -> bool {
         self.local.enforces_access(state)
     }
 
@@ -67,11 +67,11 @@ impl Access {
 }
 
 impl Local {
-    fn enforces_access(&self, state: &State) -> bool {
+    fn enforces_access(&self, state: &StateMachine) -> bool {
         state.is_auth_enabled() || self.requires_login(state)
     }
 
-    fn requires_login(&self, state: &State) -> bool {
+    fn requires_login(&self, state: &StateMachine) -> bool {
         state.login_rule() == LoginRule::Required || self.requires_login.load(Ordering::Acquire)
     }
 }

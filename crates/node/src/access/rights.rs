@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_core::Broker as State;
+use quorate_core::StateMachine;
 use quorate_core::access::{Permissions, Role, User};
 use quorate_core::command::{
     Binding, Command, Destination, Operation, Publish, Selector, SettingsPatch, Settlement, Subject, Target,
@@ -544,7 +544,7 @@ impl Rights<'_> {
         ))
     }
 
-    pub(super) fn look<T>(&self, look: impl FnOnce(&State) -> T) -> T {
+    pub(super) fn look<T>(&self, look: impl FnOnce(&StateMachine) -> T) -> T {
         self.access.root.consensus.with_state(look)
     }
 }

@@ -3,7 +3,7 @@
 //! A schedule's name needs no permission. Its owner may do everything with it, and others need a permission for its target,
 //! and on a topic exchange for its routing keys.
 
-use quorate_core::Broker as State;
+use quorate_core::StateMachine;
 use quorate_core::access::Role;
 use quorate_core::command::{Command, Publish, Target};
 use quorate_core::ids::{ScheduleName, VhostName};
@@ -69,7 +69,7 @@ impl From<&Schedule> for Caller {
 
 impl Rights<'_> {
     /// Ok for the owner, and for a caller who has this permission for the target and the routing keys.
-    pub(crate) fn schedule(&self, state: &State, action: Action, schedule: &Schedule) -> Checked {
+    pub(crate) fn schedule(&self, state: &StateMachine, action: Action, schedule: &Schedule) -> Checked {
         if schedule.owner.is_some() && schedule.owner == self.access.owner_of(self.caller) {
             return Ok(());
         }

@@ -1,6 +1,6 @@
 //! Topic permissions: the routing keys that a user may publish and bind with on a topic exchange.
 
-use quorate_core::Broker as State;
+use quorate_core::StateMachine;
 use quorate_core::access::TopicPermissions;
 use quorate_core::command::{Command, ExchangeKind, PUBSUB_EXCHANGE};
 use quorate_core::ids::{ExchangeName, UserName};
@@ -39,7 +39,7 @@ impl Rights<'_> {
             let scopes = self.scopes().zip(action.permission());
             let limits_keys =
                 scopes.is_none_or(|(scopes, permission)| scopes.keys(permission, exchange).next().is_some());
-            let applies = |state: &State| {
+            let applies = |state: &StateMachine| {
                 has_topics(state, exchange) && (limits_keys || state.exchange_settings(exchange).is_some())
             };
             match self.look(applies) {
@@ -116,7 +116,7 @@ impl Rights<'_> {
 }
 
 /// Whether topic permissions apply to an exchange. A missing one may be declared before a command is applied.
-pub(super) fn has_topics(state: &State, exchange: &ExchangeName) -> bool {
+pub(super) fn has_topics(state: &StateMachine, exchange: &ExchangeName) -> bool {
     state
         .exchange_settings(exchange)
         .is_none_or(|(kind, _)| kind == ExchangeKind::Topic)

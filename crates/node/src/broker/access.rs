@@ -214,7 +214,7 @@ impl Broker {
         name: &UserName,
         hash: Option<Secret<String>>,
     ) -> Result<Option<Secret<String>>, BrokerError> {
-        let is_watched = self.groups().look_at_root(quorate_core::Broker::login_rule)
+        let is_watched = self.groups().look_at_root(quorate_core::StateMachine::login_rule)
             == LoginRule::RequiredOnceGuestChanges;
         match &hash {
             Some(new) if is_watched && name.as_str() == GUEST && self.is_default_of_guest(new).await? => {

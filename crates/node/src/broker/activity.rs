@@ -1,7 +1,7 @@
 //! Adds up the [counts](crate::activity) of all nodes.
 
 use futures_util::future::BoxFuture;
-use quorate_core::Broker as State;
+use quorate_core::StateMachine;
 use quorate_core::access::Role;
 use quorate_core::command::DEFAULT_EXCHANGE;
 use quorate_core::ids::{ExchangeName, NodeId, QueueId, VhostName};
@@ -56,7 +56,7 @@ impl Services {
             tokio::time::sleep(SAMPLE_EVERY).await;
             self.registry.sample();
             let (queues, exchanges) = self.groups.activity().sample();
-            let has_queue = |state: &State, id: &QueueId| state.name_of_queue(*id).is_some();
+            let has_queue = |state: &StateMachine, id: &QueueId| state.name_of_queue(*id).is_some();
             let (queues, exchanges) = (
                 self.deleted(queues, has_queue).await,
                 self.deleted(exchanges, has_exchange).await,
@@ -67,7 +67,11 @@ impl Services {
         }
     }
 
-    pub(crate) async fn deleted<T: Clone>(&self, all: Vec<T>, exists: fn(&State, &T) -> bool) -> Vec<T> {
+    pub(crate) async fn deleted<T: Clone>(
+        &self,
+        all: Vec<T>,
+        exists: fn(&StateMachine, &T) -> bool,
+    ) -> Vec<T> {
         let mut deleted = Vec::new();
         for page in all.chunks(PAGE_SIZE) {
             self.groups
@@ -79,7 +83,7 @@ impl Services {
 }
 
 /// A vhost has its default exchange before that is declared.
-fn has_exchange(state: &State, name: &ExchangeName) -> bool {
+fn has_exchange(state: &StateMachine, name: &ExchangeName) -> bool {
     let has_vhost = || VhostName::new(name.vhost()).is_ok_and(|vhost| state.check_vhost(&vhost).is_ok());
     state.exchange_settings(name).is_some() || name.as_str() == DEFAULT_EXCHANGE && has_vhost()
 }

@@ -14,7 +14,7 @@ use crate::access::MembershipChange;
 use crate::common::config::Limits;
 use crate::common::error::BrokerError;
 use crate::controllers::step_check::{CriticalGroup, Step};
-use crate::groups::{Groups, wire};
+use crate::groups::{RaftGroups, wire};
 use crate::services::events::ClusterEvent;
 
 /// The check waits for nodes that do not answer, and for replicas to catch up.
@@ -256,7 +256,7 @@ impl Broker {
 }
 
 /// A follower may have no link to a node that the leader works with. None if this node leads, or no leader answers.
-async fn ask_leader_for_critical_groups(groups: &Groups, node: NodeId) -> Option<Vec<CriticalGroup>> {
+async fn ask_leader_for_critical_groups(groups: &RaftGroups, node: NodeId) -> Option<Vec<CriticalGroup>> {
     let leader = groups
         .root()
         .consensus

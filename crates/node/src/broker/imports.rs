@@ -18,7 +18,7 @@ use super::Broker;
 use crate::common::error::BrokerError;
 use crate::common::position::Answered;
 use crate::common::publication::{Encoder, Publish};
-use crate::groups::Groups;
+use crate::groups::RaftGroups;
 use crate::requests::Requester;
 
 /// A lock for each queue that an import or a replay publishes to.
@@ -36,7 +36,7 @@ impl ImportLocks {
 }
 
 /// The queue of an import or a replay, if it has several partitions and drops its oldest messages when it is full.
-pub(super) fn queue_that_drops(groups: &Groups, target: &Target) -> Option<QueueView> {
+pub(super) fn queue_that_drops(groups: &RaftGroups, target: &Target) -> Option<QueueView> {
     let (Target::Import(name) | Target::Replay(name) | Target::Replayed { queue: name, .. }) = target else {
         return None;
     };
@@ -81,7 +81,7 @@ impl Broker {
 
 /// A retry of an executed request passes, and gets its first result. `request` is its id as the log has it.
 async fn check_room(
-    groups: &Groups,
+    groups: &RaftGroups,
     request: Option<RequestId>,
     queue: QueueView,
     more: PartitionUse,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use quorate_core::Broker as State;
+use quorate_core::StateMachine;
 use quorate_core::access::{AccessChange, LoginRule, Role, Secret};
 use quorate_core::ids::{QueueName, Token, UserName, VhostName};
 
@@ -85,7 +85,7 @@ impl Broker {
     /// Makes the cluster follow this node's setting, unless it does. It needs machine version 5.
     pub async fn set_login_rule(&self, rule: LoginRule) -> Result<(), BrokerError> {
         self.root().catch_up_if_possible().await;
-        let current = self.root().consensus.with_state(State::login_rule);
+        let current = self.root().consensus.with_state(StateMachine::login_rule);
         if current != rule && (current, rule) != (LoginRule::Required, LoginRule::RequiredOnceGuestChanges) {
             let change = self.change_access(None, AccessChange::SetLoginRule(rule));
             self.root().dispatch().wait_applied(change.await?.0.index).await;

@@ -12,7 +12,7 @@ use super::Broker;
 use crate::common::config::check_count;
 use crate::common::error::{BrokerError, unexpected};
 use crate::common::position::Answered;
-use crate::groups::{Groups, Partition};
+use crate::groups::{Partition, RaftGroups};
 use crate::requests::{Browse, BrowsedMessage, Page, Redrive, Redriven, Requester, Undone};
 use crate::services::trace::trace_all;
 use crate::shard::journal::{Trace, TraceOf};
@@ -226,7 +226,7 @@ impl Broker {
 }
 
 fn qualify_message(
-    groups: &Groups,
+    groups: &RaftGroups,
     partition: Partition,
     BrowsedMessage { view, details, .. }: &mut BrowsedMessage,
 ) {

@@ -103,7 +103,7 @@ pub use crate::controllers::placed::{
 pub use crate::controllers::recovery::{GroupRecovery, RecoveryOptions, RecoveryView};
 pub use crate::controllers::sites::{SitesView, StandbyView, ZoneRisk};
 pub use crate::controllers::step_check::CriticalGroup;
-use crate::groups::Groups;
+use crate::groups::RaftGroups;
 pub use crate::groups::{Counter, Order, Publisher};
 use crate::requests::Requester;
 pub use crate::requests::{
@@ -144,7 +144,7 @@ impl Broker {
         &self.services
     }
 
-    pub(crate) fn groups(&self) -> &Groups {
+    pub(crate) fn groups(&self) -> &RaftGroups {
         self.requester.groups()
     }
 

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::Broker;
 use crate::common::error::BrokerError;
 
-/// The pause for each [step](quorate_core::Broker::definition_steps): about ten times what it takes.
+/// The pause for each [step](quorate_core::StateMachine::definition_steps): about ten times what it takes.
 const PAUSE_PER_STEP: Duration = Duration::from_nanos(100);
 
 /// A shorter pause is skipped.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_core::Broker as State;
+use quorate_core::StateMachine;
 use quorate_core::command::Command;
 use quorate_core::ids::{RequestId, VhostName};
 use quorate_core::outcome::Reply;
@@ -61,7 +61,7 @@ impl Broker {
         command: Command,
     ) -> Answered<bool> {
         let (position, reply) = self.audited(change, self.propose(id, command)).await?;
-        let is_applied = |state: &State| state.has_applied_policies(&vhost, position.index);
+        let is_applied = |state: &StateMachine| state.has_applied_policies(&vhost, position.index);
         if !self.root().wait_for(APPLY_WITHIN, is_applied).await {
             let problem = "the change is committed, and has not reached every queue yet";
             return Err(BrokerError::Unknown(problem.to_owned()));

@@ -12,7 +12,7 @@ use crate::access::Action;
 use crate::common::error::{BrokerError, unexpected};
 use crate::common::position::{Answered, Position};
 use crate::common::publication::{Encoder, Publication, Publish, Published};
-use crate::groups::{Groups, Pending, Publisher, Sender};
+use crate::groups::{Pending, Publisher, RaftGroups, Sender};
 use crate::shard::batcher::{Committed, Proposal, Sequence, Submitted};
 
 impl Broker {
@@ -192,13 +192,13 @@ impl Broker {
     }
 }
 
-fn goes_to_shard(groups: &Groups, publish: &Publish) -> bool {
+fn goes_to_shard(groups: &RaftGroups, publish: &Publish) -> bool {
     groups.is_target_placed(&publish.target, publish.first_key())
 }
 
 /// The running move that includes the target of a publish.
-fn move_of(groups: &Groups, publish: &Publish) -> Option<u64> {
-    groups.look_for_placement(|state| state.move_of_target(&publish.target, publish.first_key()))?
+fn move_of(groups: &RaftGroups, publish: &Publish) -> Option<u64> {
+    groups.read_root_if_placed(|state| state.move_of_target(&publish.target, publish.first_key()))?
 }
 
 /// Publishes that are in flight.

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use quorate_core::Broker as State;
+use quorate_core::StateMachine;
 use quorate_core::ids::{Millis, QueueId, QueueName};
 use quorate_core::limits::{BLOCK_MESSAGES_MAX, CONSUMER_NAME_BYTES_MAX, LABEL_BYTES_MAX};
 use quorate_core::outcome::Rejection;
@@ -18,7 +18,7 @@ use super::Broker;
 use crate::common::caller::Route;
 use crate::common::content::Content;
 use crate::common::error::{BrokerError, Class};
-use crate::groups::Groups;
+use crate::groups::RaftGroups;
 use crate::net::growth::{Counted, Kind};
 use crate::net::memory::Charge;
 use crate::requests::{Requester, StreamMessage, StreamRead};
@@ -275,9 +275,9 @@ impl StreamReader {
 }
 
 /// Changes with each entry that this node applies, in any Raft group.
-fn applied_entries(groups: &Groups) -> u64 {
+fn applied_entries(groups: &RaftGroups) -> u64 {
     let members = groups.replicas().into_iter().chain([groups.root_member()]);
-    let indexes = members.map(|it| it.consensus().with_state(State::index));
+    let indexes = members.map(|it| it.consensus().with_state(StateMachine::index));
     indexes.fold(0, u64::wrapping_add)
 }
 

@@ -11,7 +11,7 @@ use quorate_core::command::{Destination, Target};
 use quorate_core::fork::Fork;
 use quorate_core::ids::{Millis, NodeId, Timestamp};
 use quorate_core::sites::SiteChange;
-use quorate_core::{Broker as State, MachineVersion};
+use quorate_core::{MachineVersion, StateMachine};
 
 use super::Broker;
 use crate::access::Action;
@@ -20,7 +20,7 @@ use crate::common::error::BrokerError;
 use crate::common::publication::{Publication, Publish};
 use crate::controllers::recovery::{ClusterRecovery, RecoveryOptions, RecoveryView};
 use crate::controllers::sites::site_command;
-use crate::groups::{Groups, is_unlimited};
+use crate::groups::{RaftGroups, is_unlimited};
 
 /// A refusal names at most this many missing queues and exchanges.
 const MISSING_NAMED_MAX: usize = 20;
@@ -218,7 +218,7 @@ pub struct Salvaged {
 }
 
 /// One publish for each destination. In several partitions, one for each group or dedup id too, because no publish spans them.
-fn publishes_of(groups: &Groups, messages: Vec<SalvagedMessage>) -> Result<Vec<Publish>, BrokerError> {
+fn publishes_of(groups: &RaftGroups, messages: Vec<SalvagedMessage>) -> Result<Vec<Publish>, BrokerError> {
     let mut publishes = BTreeMap::<_, Vec<_>>::new();
     for message in messages {
         let content = Content::decode(&message.content).map_err(|error| BrokerError::Invalid {
@@ -262,7 +262,7 @@ fn publishes_of(groups: &Groups, messages: Vec<SalvagedMessage>) -> Result<Vec<P
     Ok(publishes.collect())
 }
 
-fn forks_of(state: &State) -> Vec<Fork> {
+fn forks_of(state: &StateMachine) -> Vec<Fork> {
     // Of a recovery before machine version 5, only the index in the root is known.
     let older = state.sites().superseded.iter();
     let older = older
@@ -276,7 +276,7 @@ fn forks_of(state: &State) -> Vec<Fork> {
     state.forks().all.iter().copied().chain(older).collect()
 }
 
-fn check_version(state: &State) -> Result<(), BrokerError> {
+fn check_version(state: &StateMachine) -> Result<(), BrokerError> {
     match state.machine_version() >= MachineVersion::V5 {
         true => Ok(()),
         false => Err(BrokerError::UpgradePending(

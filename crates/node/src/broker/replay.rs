@@ -125,7 +125,7 @@ impl Broker {
                 .into());
             }
             let arrival = || {
-                let of_move = |state: &quorate_core::Broker| Some(state.moves().arrival(queue)?.index);
+                let of_move = |state: &quorate_core::StateMachine| Some(state.moves().arrival(queue)?.index);
                 self.groups()
                     .look_at_root(of_move)
                     .filter(|_| !settings.is_stream())

@@ -16,7 +16,7 @@ use crate::common::publication::Publication;
 use crate::controllers::schedule::{
     Calendar, awaited_shard, calendar, is_schedule_placed, last_refusal, message, publish_placed_occurrence,
 };
-use crate::groups::Groups;
+use crate::groups::RaftGroups;
 
 /// The number of planned times in the view of a single schedule.
 const UPCOMING: usize = 3;
@@ -233,7 +233,7 @@ impl Broker {
 }
 
 impl ScheduleView {
-    fn of(groups: &Groups, schedule: Arc<Schedule>, count: usize) -> Self {
+    fn of(groups: &RaftGroups, schedule: Arc<Schedule>, count: usize) -> Self {
         let timing = &schedule.definition.timing;
         let times = calendar::upcoming(timing, schedule.next, count).into_iter();
         Self {

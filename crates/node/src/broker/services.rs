@@ -15,7 +15,7 @@ use crate::controllers::placed::PlacementController;
 use crate::controllers::sites::SiteController;
 use crate::controllers::summaries::Summaries;
 use crate::controllers::watermarks::Levels;
-use crate::groups::Groups;
+use crate::groups::RaftGroups;
 use crate::services::admin::Turns;
 use crate::services::channels::{Peers, Subscriptions};
 use crate::services::events::EventLog;
@@ -25,7 +25,7 @@ use crate::services::relay::Relays;
 
 /// The controllers and the caches of a node.
 pub(crate) struct Services {
-    pub(crate) groups: Groups,
+    pub(crate) groups: RaftGroups,
     pub(crate) summaries: Arc<Summaries>,
     pub(crate) placements: Arc<PlacementController>,
     pub(crate) mover: Mover,
@@ -53,7 +53,7 @@ pub(crate) struct Services {
 impl Services {
     /// `zone` is from the node's settings.
     pub(crate) fn new(
-        groups: Groups,
+        groups: RaftGroups,
         subscriptions: Arc<Subscriptions>,
         zone: Option<ZoneName>,
         voters_wanted: usize,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::Broker as State;
+use quorate_core::StateMachine;
 use quorate_core::browse::{ErrorPattern, Filter, MessageView};
 use quorate_core::command::{CopyId, Selector, Settings};
 use quorate_core::history::LeaseDetails;
@@ -33,7 +33,7 @@ impl Broker {
 
     /// Whether a browse is of a stream or a history.
     pub(super) fn is_stream_browse(&self, browse: &Browse) -> bool {
-        let is_stream = |state: &State| state.settings(&browse.queue).is_some_and(Settings::is_stream);
+        let is_stream = |state: &StateMachine| state.settings(&browse.queue).is_some_and(Settings::is_stream);
         browse.filter.states.contains(&ACKED) || self.groups().look_at_root(is_stream)
     }
 

@@ -11,7 +11,7 @@ use super::reader::seek;
 use crate::access::Action;
 use crate::common::error::{BrokerError, unexpected};
 use crate::common::position::Answered;
-use crate::groups::{Groups, wire};
+use crate::groups::{RaftGroups, wire};
 use crate::requests::StreamRead;
 use crate::services::readers::ReaderInfo;
 
@@ -118,7 +118,11 @@ impl Broker {
 }
 
 /// Adds the readers on the other nodes, and says whether a node has not answered.
-async fn readers_of(groups: &Groups, mut readers: Vec<ReaderInfo>, id: QueueId) -> (Vec<ReaderInfo>, bool) {
+async fn readers_of(
+    groups: &RaftGroups,
+    mut readers: Vec<ReaderInfo>,
+    id: QueueId,
+) -> (Vec<ReaderInfo>, bool) {
     let call = async |mut client: wire::Client, message| client.stream_readers(message).await;
     let mut is_partial = false;
     for answer in groups.ask_other_nodes(wire::encode(&id), call).await {

@@ -14,7 +14,7 @@ use quorate_core::command::{
 };
 use quorate_core::ids::{ExchangeName, QueueId, VhostName};
 use quorate_core::placement::ShardChange;
-use quorate_core::{Broker as State, MachineVersion};
+use quorate_core::{MachineVersion, StateMachine};
 use tokio::time::Instant;
 
 use crate::common::content::{AmqpRouting, Content};
@@ -163,7 +163,7 @@ impl DeadLetterRouter {
 }
 
 /// The queues take turns.
-fn next_queues(state: &State, after: &mut Option<QueueId>) -> Vec<(QueueId, Vec<UnreadLetter>)> {
+fn next_queues(state: &StateMachine, after: &mut Option<QueueId>) -> Vec<(QueueId, Vec<UnreadLetter>)> {
     let first = state
         .unread_letters(*after)
         .or_else(|| state.unread_letters(None));

@@ -13,7 +13,7 @@ use quorate_raft::{MemberStatus, Redundancy};
 use serde::{Deserialize, Serialize};
 
 use crate::controllers::placed::PlacementController;
-use crate::groups::{Groups, Need};
+use crate::groups::{Need, RaftGroups};
 
 /// The memory of a message that has moved to a replica with its queue.
 const MOVED_MESSAGE_MEMORY_BYTES: u64 = 320;
@@ -175,7 +175,7 @@ impl Step {
     /// A move is taken to fill its partitions evenly. Its source is freed only afterwards, and so is a replica that is replaced.
     fn needs(
         &self,
-        groups: &Groups,
+        groups: &RaftGroups,
         changes: &[Change],
         members: &[MemberStatus],
         placements: &Placements,

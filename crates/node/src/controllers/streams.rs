@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_core::Broker as State;
+use quorate_core::StateMachine;
 use quorate_core::command::Command;
 use quorate_core::ids::QueueId;
 use quorate_core::stream::{Chunk, Run, encode_block};
@@ -151,7 +151,7 @@ async fn shed_while_short(member: &Member) {
             let last = indexes.into_iter().flatten().max().unwrap_or(0);
             shard.dispatch().wait_applied(last).await;
         }
-        let bytes = consensus.with_state(State::content_bytes);
+        let bytes = consensus.with_state(StateMachine::content_bytes);
         if (is_trimmed || !trims.is_empty()) && bytes + SNAPSHOT_FREED_BYTES <= stored {
             stored = bytes;
             #[expect(clippy::let_underscore_must_use, reason = "a failed snapshot stops the node")]

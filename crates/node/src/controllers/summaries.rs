@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use crate::common::error::BrokerError;
 use crate::common::wait;
-use crate::groups::Groups;
+use crate::groups::RaftGroups;
 use crate::requests::{QueueSummary, Requester, Scope, ShardSummary, StreamRead};
 use crate::shard::stats::{Dropped, QueueFinding, Rates, SAMPLE_DELAY, Traffic};
 
@@ -28,14 +28,14 @@ pub(crate) struct Summaries {
 }
 
 impl Summaries {
-    pub(crate) fn new(groups: &Groups) -> Self {
+    pub(crate) fn new(groups: &RaftGroups) -> Self {
         Self {
             node: Requester::of_node(groups),
             by_shard: Mutex::default(),
         }
     }
 
-    pub(crate) fn groups(&self) -> &Groups {
+    pub(crate) fn groups(&self) -> &RaftGroups {
         self.node.groups()
     }
 

@@ -13,14 +13,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use parking_lot::Mutex;
-use quorate_core::Broker as State;
+use quorate_core::StateMachine;
 use quorate_core::stream::Chunk;
 use quorate_raft::{Alarm, Condition, DiskSpace};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::common::config::Config;
-use crate::groups::{Groups, Member};
+use crate::groups::{Member, RaftGroups};
 use crate::net::Usage;
 use crate::net::growth::Kind;
 use crate::shard::Shard;
@@ -127,7 +127,7 @@ impl Watermarks {
             .unwrap_or(usize::MAX)
     }
 
-    pub(crate) async fn watch(mut self, groups: Groups, published: Arc<Mutex<Levels>>) {
+    pub(crate) async fn watch(mut self, groups: RaftGroups, published: Arc<Mutex<Levels>>) {
         let (consensus, mut raised) = (&groups.root().consensus, false);
         let (mut space, mut usage) = (Measurement::new(), Measurement::new());
         loop {
@@ -140,14 +140,22 @@ impl Watermarks {
             let members = Vec::from_iter(groups.replicas().into_iter().chain([groups.root_member()]));
             let memory_max = self.memory_max() as u64;
             let messages = || {
-                let queued = consensus.with_state(State::totals).queued() + groups.messages_in_replicas();
+                let queued =
+                    consensus.with_state(StateMachine::totals).queued() + groups.messages_in_replicas();
                 let chunks = significant(
                     &members,
-                    State::stream_chunks,
+                    StateMachine::stream_chunks,
                     size_of::<Chunk>() as u64,
                     memory_max,
                 );
-                queued + chunks + significant(&members, State::empty_groups, EMPTY_GROUP_BYTES, memory_max)
+                queued
+                    + chunks
+                    + significant(
+                        &members,
+                        StateMachine::empty_groups,
+                        EMPTY_GROUP_BYTES,
+                        memory_max,
+                    )
             };
             let is_disk_short = disk.is_some_and(|disk| disk.free_bytes / 2 < self.disk_free_min(disk));
             let is_memory_short = resident > Some(self.memory_max() as u64 / 100 * MEMORY_PRESSURE_PERCENT);
@@ -236,9 +244,9 @@ impl Watermarks {
 
     /// Tells each member how much of its histories to remove, in proportion to their size. `short` is set while the disk is close to its
     /// watermark. The alarm of a standby refuses no publish.
-    fn divide_history_excess(&self, groups: &Groups, members: &[Member], short: Option<DiskSpace>) {
+    fn divide_history_excess(&self, groups: &RaftGroups, members: &[Member], short: Option<DiskSpace>) {
         let short = short.filter(|_| !groups.is_standby());
-        let size = |state: &State| state.history_sizes().map(|(_, bytes)| bytes).sum::<u64>();
+        let size = |state: &StateMachine| state.history_sizes().map(|(_, bytes)| bytes).sum::<u64>();
         let sizes = Vec::from_iter(
             members
                 .iter()
@@ -361,7 +369,7 @@ impl<T: Copy + Send + 'static> Measurement<T> {
     }
 }
 
-fn limit_growth(groups: &Groups, is_memory_short: bool, memory_max: usize) {
+fn limit_growth(groups: &RaftGroups, is_memory_short: bool, memory_max: usize) {
     let kinds = [
         Kind::Queues,
         Kind::Exchanges,
@@ -371,7 +379,7 @@ fn limit_growth(groups: &Groups, is_memory_short: bool, memory_max: usize) {
     ];
     for (kind, count) in kinds
         .into_iter()
-        .zip(groups.look_at_root(State::definition_counts))
+        .zip(groups.look_at_root(StateMachine::definition_counts))
     {
         groups.growth().set_count(kind, count);
     }
@@ -380,7 +388,7 @@ fn limit_growth(groups: &Groups, is_memory_short: bool, memory_max: usize) {
 
 /// The chunks of streams and the empty groups of rate limits count as messages once they take a tenth of the watermark. Fewer are not
 /// why memory is short, and no consumer removes them, so they would keep an alarm from ending.
-fn significant(members: &[Member], count: fn(&State) -> u64, bytes_each: u64, memory_max: u64) -> u64 {
+fn significant(members: &[Member], count: fn(&StateMachine) -> u64, bytes_each: u64, memory_max: u64) -> u64 {
     let count: u64 = members
         .iter()
         .map(|member| member.consensus().with_state(count))

@@ -11,19 +11,20 @@ use futures_util::{StreamExt as _, TryStreamExt as _};
 use quorate_core::ids::ShardId;
 use quorate_raft::Backup;
 
-use super::Groups;
+use super::RaftGroups;
 use super::member::Member;
 use crate::common::error::BrokerError;
 
 type Parts = BoxStream<'static, io::Result<Bytes>>;
 
-impl Groups {
+impl RaftGroups {
     /// `index` is the root's read index.
     pub(crate) fn back_up_shards(&self, index: u64, shards: Vec<ShardId>, from_standby: bool) -> Backup {
         let in_shards = shards
             .iter()
             .filter_map(|shard| Some(self.leader_of(*shard)?.1.bytes));
-        let estimated_bytes = self.look_at_root(quorate_core::Broker::content_bytes) + in_shards.sum::<u64>();
+        let estimated_bytes =
+            self.look_at_root(quorate_core::StateMachine::content_bytes) + in_shards.sum::<u64>();
         let (groups, switched_at) = (self.clone(), self.switched_at());
         let backups = stream::iter(shards)
             .chain(stream::iter([ShardId::ROOT]))
@@ -119,7 +120,7 @@ impl Member {
         {
             return Err(error);
         }
-        Ok(self.consensus().with_state(quorate_core::Broker::index))
+        Ok(self.consensus().with_state(quorate_core::StateMachine::index))
     }
 
     pub(crate) async fn back_up_group(&self) -> Result<Backup, BrokerError> {

@@ -1,17 +1,17 @@
 //! Counts what clients do on this node.
 
-use quorate_core::Broker as State;
+use quorate_core::StateMachine;
 use quorate_core::command::{Settlement, Verdict};
 use quorate_core::effect::Leased;
 use quorate_core::ids::{ExchangeName, QueueId, VhostName};
 use quorate_core::policy::QueueType;
 
-use super::Groups;
+use super::RaftGroups;
 use crate::shard::stats::activity::{Activity, Count};
 
 /// A gateway counts here what only its protocol knows, such as confirms and automatic acks.
 #[derive(Clone, Copy)]
-pub struct Counter<'a>(&'a Groups);
+pub struct Counter<'a>(&'a RaftGroups);
 
 impl Counter<'_> {
     /// For a count that is not kept by queue or by exchange.
@@ -48,13 +48,14 @@ impl Counter<'_> {
 
     /// For a count that is kept by queue, such as the deliveries from a stream.
     pub fn add_to_queue(self, queue: QueueId, count: Count, more: u64) {
-        let of_queue = |state: &State| Some(state.settings(state.name_of_queue(queue)?)?.type_of_queue());
+        let of_queue =
+            |state: &StateMachine| Some(state.settings(state.name_of_queue(queue)?)?.type_of_queue());
         let queue_type = || self.0.look_at_root(of_queue).unwrap_or(QueueType::Classic);
         self.0.activity().add_to_queue(queue, count, more, queue_type);
     }
 }
 
-impl Groups {
+impl RaftGroups {
     /// Counts on this node.
     pub(crate) fn counter(&self) -> Counter<'_> {
         Counter(self)

@@ -1,25 +1,21 @@
 //! Lets a Raft group answer only for the queues, exchanges and leases that it owns. ADR 0061 has the design.
 //!
 //! A request carries the revision of the definitions that its origin has. The group's leader waits for that revision, and routes the
-//! request again by its own copy of the root, which is then at least as new. It refuses what belongs elsewhere as [`NOT_HERE`].
+//! request again by its own copy of the root, which is then at least as new. It refuses what belongs elsewhere as [`Rejection::REROUTE`].
 //! The origin treats that like the refusal of a [move](super::moving): it catches up with the root, and routes the request again.
 
 use quorate_core::command::{Command, DEFAULT_EXCHANGE, Request, Subject};
 use quorate_core::ids::ShardId;
 use quorate_core::outcome::{Published, Rejection, Reply};
-use quorate_core::{Broker as State, MachineVersion};
+use quorate_core::{MachineVersion, StateMachine};
 
-use super::Groups;
+use super::RaftGroups;
 use super::member::Member;
 use super::router::{Ownership, ownership};
 use crate::common::error::BrokerError;
 use crate::common::position::Answered;
 use crate::shard::forward::{Decided, Submission};
 use crate::shard::outages::LOOK_EVERY;
-
-/// The group has not executed the request, and no earlier attempt can still take effect there. It names no move, so the origin does
-/// not wait for one. The state machine gives the same refusal if a queue leaves between the fence and the apply.
-pub(crate) const NOT_HERE: Rejection = Rejection::Moving(0);
 
 /// The leader cannot tell whether a queue or a binding exists, because it cannot catch up with the root. The origin repeats the request, unless an
 /// earlier attempt may still take effect. No move has this id.
@@ -109,7 +105,7 @@ pub(crate) async fn follow_outages(replica: Member) {
 }
 
 /// Refuses the doubtful requests, and those that must not overtake them. A request that the group has executed gets its first outcome.
-fn refusals(state: &State, submission: &Submission, doubts: &[(usize, Ownership)]) -> Refusals {
+fn refusals(state: &StateMachine, submission: &Submission, doubts: &[(usize, Ownership)]) -> Refusals {
     let (mut refused, mut doubts) = (Vec::new(), doubts.iter().peekable());
     let (mut has_refused_settlement, mut undecided_callers) = (false, Vec::new());
     let requests = submission.proposal.requests.iter().zip(&submission.callers);
@@ -119,7 +115,7 @@ fn refusals(state: &State, submission: &Submission, doubts: &[(usize, Ownership)
             continue;
         }
         let rejection = match (doubt, command) {
-            (Some((_, Ownership::Elsewhere)), _) => NOT_HERE,
+            (Some((_, Ownership::Elsewhere)), _) => Rejection::REROUTE,
             (Some(_), _) => {
                 undecided_callers.push(caller);
                 UNDECIDED
@@ -130,7 +126,7 @@ fn refusals(state: &State, submission: &Submission, doubts: &[(usize, Ownership)
                 Command::CloseSession { .. }
                 | Command::InterruptSession { .. }
                 | Command::AbortSession { .. },
-            ) if has_refused_settlement => NOT_HERE,
+            ) if has_refused_settlement => Rejection::REROUTE,
             (None, _) => continue,
         };
         has_refused_settlement |= matches!(command, Command::Settle { .. });
@@ -139,7 +135,7 @@ fn refusals(state: &State, submission: &Submission, doubts: &[(usize, Ownership)
     refused
 }
 
-impl Groups {
+impl RaftGroups {
     /// Whether this node's root has deleted the placement of a shard.
     pub(crate) fn is_deleted(&self, shard: ShardId) -> bool {
         shard != ShardId::ROOT && self.look_at_placements(|all| !all.shards.contains_key(&shard))
@@ -152,11 +148,11 @@ impl Groups {
         submission: &Submission,
         was_sent: bool,
     ) -> Decided {
-        let refusal = |root: &State, command: &Command| match command.subject() {
+        let refusal = |root: &StateMachine, command: &Command| match command.subject() {
             _ if was_sent => {
                 BrokerError::UnknownInShard(format!("shard {shard} was deleted before it answered"))
             }
-            _ if ownership(root, shard, command).is_some() => NOT_HERE.into(),
+            _ if ownership(root, shard, command).is_some() => Rejection::REROUTE.into(),
             Subject::Deliveries(queue) => Rejection::QueueNotFound(queue.clone()).into(),
             Subject::Session => Rejection::SessionNotFound.into(),
             _ => BrokerError::ShardUnavailable(shard),
@@ -172,7 +168,7 @@ impl Groups {
         }
     }
 
-    /// On the origin of a publish: replaces an answer that says "not here" in other words by [`NOT_HERE`]. A group gives one if the
+    /// On the origin of a publish: replaces an answer that says "not here" in other words by [`Rejection::REROUTE`]. A group gives one if the
     /// target leaves between the fence and the apply, or if its leader runs release 0.5.0, which has no fence. `has_caught_up` is set
     /// once this node has caught up with the root since the answer.
     pub(crate) async fn check_answer(
@@ -194,7 +190,7 @@ impl Groups {
         let is_elsewhere =
             self.look_at_root(|root| ownership(root, group, command)) == Some(Ownership::Elsewhere);
         if !has_effect && (is_elsewhere || !*has_caught_up) {
-            *answer = Err(NOT_HERE.into());
+            *answer = Err(Rejection::REROUTE.into());
         } else if is_elsewhere {
             let why = "a queue has left the placement, and the rest of the request was applied without it";
             *answer = Err(BrokerError::UnknownInShard(why.to_owned()));
@@ -279,7 +275,7 @@ mod tests {
     #[test]
     fn a_request_that_the_group_has_executed_passes_the_fence() {
         let (mut state, retry) = (
-            State::new(),
+            StateMachine::new(),
             submission(vec![(1, Command::Publish(publish())); 2]),
         );
         let meta = Meta {
@@ -307,7 +303,7 @@ mod tests {
         ]);
         let doubts = [(0, Ownership::Uncertain), (3, Ownership::Elsewhere)];
         assert_eq!(
-            refusing_moves(refusals(&State::new(), &batch, &doubts)),
+            refusing_moves(refusals(&StateMachine::new(), &batch, &doubts)),
             [
                 (0, Some(u64::MAX)),
                 (2, Some(u64::MAX)),

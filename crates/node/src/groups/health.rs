@@ -4,10 +4,10 @@
 use quorate_core::ids::ShardId;
 use quorate_raft::{Consensus, DiskOperation, STALLED_AFTER, SUSPECT_AFTER};
 
-use super::Groups;
+use super::RaftGroups;
 use super::link::Link;
 
-impl Groups {
+impl RaftGroups {
     /// Why this node's clients make no progress, as the words that follow its name. It is the case if the root is stalled here, if a
     /// replica is stalled by this node's disk or links, or if the commands for a shard are and no other command commits. A shard without a leader
     /// does not count, and neither does a large transfer whose bytes move, because another node would serve no better.

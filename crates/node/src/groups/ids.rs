@@ -1,14 +1,14 @@
 //! Makes what a shard numbers by itself unique for clients: message ids name their shard, and positions and redrive ids
 //! their partition.
 
-use quorate_core::Broker as State;
+use quorate_core::StateMachine;
 use quorate_core::command::{CopyId, Selector};
 use quorate_core::event::LeasedBy;
 use quorate_core::ids::{MessageId, NodeId, SessionId, ShardId};
 use quorate_core::limits::PARTITIONS_MAX;
 use quorate_core::outcome::Rejection;
 
-use super::Groups;
+use super::RaftGroups;
 
 /// One shard of a placement, or the root, which is the only partition of an unplaced queue.
 #[derive(Clone, Copy, Debug)]
@@ -91,7 +91,7 @@ impl Partition {
     }
 }
 
-impl Groups {
+impl RaftGroups {
     /// Replaces the replica that hosts a session by the node of its connection or, once that has ended, of the replica.
     pub(crate) fn name_origin(&self, holder: &mut LeasedBy) {
         if let LeasedBy::Consumer { session, node, .. } = holder {
@@ -107,6 +107,6 @@ impl Groups {
 
     /// A shard knows only the replica that hosts a session, and the root the node of its connection.
     pub(crate) fn node_of_session(&self, session: SessionId) -> Option<NodeId> {
-        self.look_at_root(|state: &State| Some(state.session(session)?.node))
+        self.look_at_root(|state: &StateMachine| Some(state.session(session)?.node))
     }
 }

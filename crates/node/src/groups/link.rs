@@ -6,14 +6,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_core::Broker as State;
+use quorate_core::StateMachine;
 use quorate_core::ids::{NodeId, ShardId};
 use quorate_mutants::mutant;
 use quorate_raft::{Leadership, Waits};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::Groups;
+use super::RaftGroups;
 use super::member::Member;
 use super::pipeline::Pipeline;
 use crate::common::error::BrokerError;
@@ -59,7 +59,7 @@ impl Link {
     /// Sends requests to the leader once.
     pub(crate) async fn attempt(
         &self,
-        groups: &Groups,
+        groups: &RaftGroups,
         submission: &Submission,
         give_up_at: Instant,
     ) -> Result<Decided, BrokerError> {
@@ -94,7 +94,7 @@ impl Link {
     }
 }
 
-impl Groups {
+impl RaftGroups {
     /// The link to a shard. That of a deleted shard is dropped when its commands have gone to their new groups.
     pub(crate) fn link(&self, shard: ShardId) -> Arc<Link> {
         if let Some(connected) = self.shards().links.read().get(&shard) {
@@ -207,7 +207,9 @@ impl Groups {
         let decide = |replica: Member| async move {
             replica.wait_for_definitions(revision).await?;
             let ids = submission.ids_of_calls();
-            let mut decided = replica.decide(submission, replica.shard().deadline()).await?;
+            let mut decided = replica
+                .authorize_and_propose(submission, replica.shard().deadline())
+                .await?;
             replica.check_retries(&ids, &mut decided).await;
             Ok(decided)
         };
@@ -229,7 +231,7 @@ impl Member {
         let within = self.groups.election_time(self.consensus().shard());
         let defined = self
             .shard()
-            .wait_for(within, |state: &State| state.defined_revision() >= wanted);
+            .wait_for(within, |state: &StateMachine| state.defined_revision() >= wanted);
         defined.await.then_some(()).ok_or(BrokerError::NoLeader)
     }
 }

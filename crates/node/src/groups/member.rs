@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_core::Broker as State;
+use quorate_core::StateMachine;
 use quorate_core::command::LettersOf;
 use quorate_core::history::LeaseDetails;
 use quorate_core::ids::{ShardId, Token};
 use quorate_raft::{Consensus, Role, Status};
 
-use super::Groups;
+use super::RaftGroups;
 use crate::common::content::Content;
 use crate::common::error::BrokerError;
 use crate::shard::COMMIT_WITHIN;
@@ -21,12 +21,12 @@ const ROUTED_WITHIN: Duration = Duration::from_secs(30);
 /// This node's member of one Raft group: the root, or its replica of a shard. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Member {
-    pub(super) groups: Groups,
+    pub(super) groups: RaftGroups,
     /// None is the root.
     replica: Option<Arc<Shard>>,
 }
 
-impl Groups {
+impl RaftGroups {
     pub(crate) fn root_member(&self) -> Member {
         Member {
             groups: self.clone(),
@@ -59,14 +59,14 @@ impl Groups {
 }
 
 impl Member {
-    pub(crate) fn of_replica(groups: &Groups, replica: Arc<Shard>) -> Self {
+    pub(crate) fn of_replica(groups: &RaftGroups, replica: Arc<Shard>) -> Self {
         Self {
             groups: groups.clone(),
             replica: Some(replica),
         }
     }
 
-    pub(crate) fn groups(&self) -> &Groups {
+    pub(crate) fn groups(&self) -> &RaftGroups {
         &self.groups
     }
 
@@ -122,7 +122,10 @@ impl Member {
 
     /// A linearizable read, for which the origin has checked the permissions. The origin's read of the root, in which it found
     /// the queue, was one already.
-    pub(crate) async fn read_state<T>(&self, look: impl FnOnce(&State) -> T) -> Result<T, BrokerError> {
+    pub(crate) async fn read_state<T>(
+        &self,
+        look: impl FnOnce(&StateMachine) -> T,
+    ) -> Result<T, BrokerError> {
         if self.is_replica() {
             self.shard().read_barrier(COMMIT_WITHIN).await?;
         }
@@ -131,7 +134,7 @@ impl Member {
 
     /// Waits until the dead letters that these queues have now are read and routed.
     pub(crate) async fn wait_for_letters(&self, of: &LettersOf) -> Result<(), BrokerError> {
-        let now = self.consensus().with_state(State::now);
+        let now = self.consensus().with_state(StateMachine::now);
         let is_routed = (self.shard()).wait_for(ROUTED_WITHIN, |state| !state.has_unread_letters(of, now));
         is_routed.await.then_some(()).ok_or(BrokerError::Busy(
             "dead letters that this change would lose are still being routed; try again in a moment",

@@ -18,7 +18,7 @@
 //! | `resend` | repeats requests across changes of the leader |
 //! | `moving` | repeats requests across moves of queues |
 //! | `admission` | on a leader, the checks of every request of a client |
-//! | `decide` | on a leader, authorizes and proposes the requests of other nodes |
+//! | `propose` | on a leader, authorizes and proposes the requests of other nodes |
 //! | `fence` | lets a group answer only for what it owns |
 //! | `retries` | the check that a repeated request id has the same request |
 //! | `reports`, `dirs` | tells every node the leaders, the health and the directories of all shards |
@@ -33,7 +33,6 @@
 mod admission;
 mod backup;
 mod counter;
-mod decide;
 mod dirs;
 mod fence;
 mod health;
@@ -42,6 +41,7 @@ mod link;
 mod member;
 mod moving;
 mod pipeline;
+mod propose;
 mod publisher;
 mod quotas;
 mod reports;
@@ -61,14 +61,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use parking_lot::{Mutex, RwLock};
 use quorate_core::ids::{NodeId, ShardId, Timestamp};
 use quorate_core::placement::Placements;
-use quorate_core::{Broker as State, WallOffset};
+use quorate_core::{StateMachine, WallOffset};
 use quorate_raft::{ErasedArc, Failure, Status};
 use tokio::sync::watch;
 
 pub(crate) use self::admission::is_refused_by_alarm;
 pub use self::counter::Counter;
 pub(crate) use self::dirs::{Dir, Dirs, Log};
-pub(crate) use self::fence::{NOT_HERE, follow_outages};
+pub(crate) use self::fence::follow_outages;
 pub(crate) use self::ids::Partition;
 pub(crate) use self::link::Link;
 pub(crate) use self::member::Member;
@@ -90,7 +90,7 @@ use crate::shard::Shard;
 
 /// A handle on the Raft groups of this node. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Groups(ErasedArc<Shared>);
+pub(crate) struct RaftGroups(ErasedArc<Shared>);
 
 struct Shared {
     /// The group that holds all definitions, and the messages of unplaced queues.
@@ -111,7 +111,7 @@ struct Shared {
     closing: watch::Sender<bool>,
 }
 
-impl Groups {
+impl RaftGroups {
     /// The caller must run the task of the root's pipeline.
     pub(crate) fn new(root: Arc<Shard>, pipeline: Arc<Pipeline>, limits: Limits) -> Self {
         let access = Arc::new(Access::new(root.clone()));
@@ -200,7 +200,7 @@ impl Groups {
         self.root().observers.has_placements.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn look_at_root<T>(&self, look: impl FnOnce(&State) -> T) -> T {
+    pub(crate) fn look_at_root<T>(&self, look: impl FnOnce(&StateMachine) -> T) -> T {
         self.root().consensus.with_state(look)
     }
 

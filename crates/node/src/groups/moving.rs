@@ -11,13 +11,13 @@ use futures_util::future::BoxFuture;
 use quorate_core::ids::{QueueName, ShardId};
 use quorate_core::placement::Move;
 
-use super::Groups;
+use super::RaftGroups;
 use crate::common::error::BrokerError;
 
 /// The pause before a request is sent again while this node may not know of the move that has refused it.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-impl Groups {
+impl RaftGroups {
     /// Repeats a call for as long as moves refuse it.
     pub(crate) async fn across_moves<T, F>(&self, mut call: impl FnMut() -> F) -> Result<T, BrokerError>
     where
@@ -64,7 +64,7 @@ impl Groups {
     }
 
     pub(crate) fn current_move(&self) -> Option<Move> {
-        self.look_for_placement(|state| state.moves().current.clone())?
+        self.read_root_if_placed(|state| state.moves().current.clone())?
     }
 
     fn is_running_move(&self, id: u64) -> bool {
@@ -73,7 +73,7 @@ impl Groups {
 
     /// Whether a group can hold a message that was published in another.
     pub(crate) fn has_moved_messages(&self) -> bool {
-        self.look_for_placement(|state| state.moves().switched_at > 0) == Some(true)
+        self.read_root_if_placed(|state| state.moves().switched_at > 0) == Some(true)
     }
 
     /// See [`Moves::regrouped_at`](quorate_core::placement::Moves::regrouped_at). It takes no lock.

@@ -12,7 +12,7 @@ use quorate_core::command::Command;
 use quorate_core::ids::ShardId;
 use tokio::sync::watch;
 
-use super::Groups;
+use super::RaftGroups;
 use super::pipeline::Routing;
 use crate::common::error::BrokerError;
 use crate::shard::batcher::Sequence;
@@ -53,11 +53,11 @@ impl Publisher {
     /// The group of the next publish, once that may be sent.
     pub(crate) async fn route(
         &self,
-        groups: &Groups,
+        groups: &RaftGroups,
         command: &Command,
         number: u64,
     ) -> Result<(ShardId, Routed), BrokerError> {
-        let revision = groups.look_for_placement(|state| state.placements().changed_at);
+        let revision = groups.read_root_if_placed(|state| state.placements().changed_at);
         let as_of = Some(groups.regrouped_at());
         let shard = groups.group_of(command, number).await?;
         let placement = self.wait_for_others(groups, shard).await;
@@ -79,8 +79,8 @@ impl Publisher {
     }
 
     /// Waits for the publishes that may yet go on to this group. Returns the first group of its placement.
-    pub(crate) async fn wait_for_others(&self, groups: &Groups, shard: ShardId) -> ShardId {
-        let located = groups.look_for_placement(|state| {
+    pub(crate) async fn wait_for_others(&self, groups: &RaftGroups, shard: ShardId) -> ShardId {
+        let located = groups.read_root_if_placed(|state| {
             let all = state.placements();
             (
                 all.of_shard(shard).map_or(shard, |it| it.shards[0]),
@@ -108,7 +108,7 @@ impl Publisher {
 
     /// The sequence of a channel's publishes, which a failure in one shard ends for that channel alone. Channel 0, and every channel of
     /// a cluster without placements, has that of the whole publisher.
-    pub(crate) fn sequence_of(&self, groups: &Groups, channel: u16) -> Sequence {
+    pub(crate) fn sequence_of(&self, groups: &RaftGroups, channel: u16) -> Sequence {
         match channel != 0 && groups.has_placements() {
             true => self.channels.lock().entry(channel).or_default().clone(),
             false => self.sequence.clone(),

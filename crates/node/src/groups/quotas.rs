@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::Broker as State;
+use quorate_core::StateMachine;
 use quorate_core::command::{Command, Publish, Target};
 use quorate_core::ids::{Millis, QueueName};
 use quorate_core::outcome::Rejection;
 use quorate_core::quota::QuotaOwner;
 
-use super::Groups;
+use super::RaftGroups;
 use super::admission::is_refused_by_alarm;
 use super::member::Member;
 use crate::common::error::BrokerError;
@@ -16,7 +16,7 @@ use crate::common::error::BrokerError;
 /// For this long after a move, reports may count its messages in both the source and the target.
 const COUNTED_TWICE_FOR: Millis = Millis(10_000);
 
-impl Groups {
+impl RaftGroups {
     pub(super) fn byte_quotas(&self) -> Vec<(QuotaOwner, u64)> {
         self.look_at_root(|state| {
             let quotas = state.quotas().iter();
@@ -103,7 +103,7 @@ impl Member {
     }
 }
 
-fn destinations(state: &State, publish: &Publish) -> Vec<QueueName> {
+fn destinations(state: &StateMachine, publish: &Publish) -> Vec<QueueName> {
     let name = match &publish.target {
         Target::Queue(queue)
         | Target::Import(queue)

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use super::dirs::{Dir, Dirs, Log};
 use super::member::Member;
 use super::room::Room;
-use super::{Groups, wire};
+use super::{RaftGroups, wire};
 use crate::common::error::BrokerError;
 use crate::common::wait;
 
@@ -120,7 +120,7 @@ pub(crate) struct ReplicaReport {
 }
 
 /// Sends this node's reports.
-pub(crate) async fn send_reports(groups: Groups) {
+pub(crate) async fn send_reports(groups: RaftGroups) {
     groups.wait_for_a_placement().await;
     let (own, mut calls) = (groups.node_id(), JoinSet::new());
     for count in 0.. {
@@ -264,7 +264,7 @@ impl Member {
     }
 }
 
-impl Groups {
+impl RaftGroups {
     /// The messages in this node's replicas, outside streams.
     pub(crate) fn messages_in_replicas(&self) -> u64 {
         let own = self.shards().reports.own.lock();

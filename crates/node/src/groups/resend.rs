@@ -10,8 +10,7 @@ use quorate_raft::Leadership;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::Groups;
-use super::fence::NOT_HERE;
+use super::RaftGroups;
 use super::link::Link;
 use super::member::Member;
 use crate::common::error::BrokerError;
@@ -95,7 +94,7 @@ pub(crate) fn until_applied<'a>(
                 Ok(mut decided) => {
                     let is_in_doubt = |error: &BrokerError| {
                         may_have_applied
-                            && !matches!(error, BrokerError::Rejected(rejection) if *rejection == NOT_HERE)
+                            && !matches!(error, BrokerError::Rejected(rejection) if *rejection == Rejection::REROUTE)
                     };
                     for (_, error) in decided.refused.iter_mut().filter(|(_, error)| is_in_doubt(error)) {
                         *error = unknown(format!(
@@ -132,7 +131,7 @@ pub(crate) fn until_applied<'a>(
 /// are not sent again. The leadership of a link does not show such a leader.
 fn leader_replaced(
     leadership: &mut watch::Receiver<Leadership>,
-    groups: &Groups,
+    groups: &RaftGroups,
     link: Option<&Link>,
 ) -> impl Future<Output = ()> {
     let of = |now: &Leadership| Some((now.term, now.leader.as_ref()?.node_id));
@@ -180,7 +179,9 @@ async fn attempt(
         return Ok(Decided::nothing(member.shard().read_index().await?));
     }
     if member.shard().is_leading() {
-        member.decide(submission.clone(), member.shard().deadline()).await
+        member
+            .authorize_and_propose(submission.clone(), member.shard().deadline())
+            .await
     } else {
         propose(member.shard(), submission, give_up_at).await
     }

@@ -7,17 +7,17 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
-use quorate_core::Broker as State;
+use quorate_core::StateMachine;
 use quorate_core::command::{Command, DEFAULT_EXCHANGE, NewMessage, Settlement, Subject, Target};
 use quorate_core::ids::{ExchangeName, QueueName, ShardId, Token, VhostName};
 use quorate_core::outcome::Rejection;
 use quorate_core::placement::{Placement, ROOT};
 use quorate_mutants::mutant;
 
-use super::Groups;
+use super::RaftGroups;
 use crate::common::error::BrokerError;
 
-impl Groups {
+impl RaftGroups {
     /// Publishers take the partitions in turn. Each node starts at another one.
     pub(crate) fn next_publisher(&self) -> u64 {
         let members = self.root().consensus.status().members;
@@ -27,7 +27,7 @@ impl Groups {
 
     /// The Raft groups that hold a queue's messages, by partition. If this node does not know the queue, it catches up first.
     pub(crate) async fn groups_of(&self, queue: &QueueName) -> Vec<ShardId> {
-        if self.look_for_placement(|state| state.queue_named(queue).is_none()) == Some(true) {
+        if self.read_root_if_placed(|state| state.queue_named(queue).is_none()) == Some(true) {
             self.root().catch_up_if_possible().await;
         }
         self.known_groups_of(queue)
@@ -42,13 +42,13 @@ impl Groups {
 
     /// The groups that have a queue besides the root, which has the definition and the consumers of every queue.
     pub(crate) fn shards_of_queue(&self, queue: &QueueName) -> Vec<ShardId> {
-        let placed = self.look_for_placement(|state| Some(state.placement_of_queue(queue)?.shards.clone()));
+        let placed = self.read_root_if_placed(|state| Some(state.placement_of_queue(queue)?.shards.clone()));
         placed.flatten().unwrap_or_default()
     }
 
     /// The group of a command that publishes. If this node does not know its target, or would refuse it, it catches up first.
     pub(crate) async fn group_of(&self, command: &Command, publisher: u64) -> Result<ShardId, BrokerError> {
-        match self.look_for_placement(|state| route(state, command, publisher)) {
+        match self.read_root_if_placed(|state| route(state, command, publisher)) {
             None => return Ok(ShardId::ROOT),
             Some(Ok((shard, false))) => return Ok(shard),
             // The fence checks the result in any case.
@@ -59,24 +59,24 @@ impl Groups {
 
     /// [`group_of`](Self::group_of) in this node's state as it is.
     pub(crate) fn known_group_of(&self, command: &Command, publisher: u64) -> Result<ShardId, Rejection> {
-        let found = self.look_for_placement(|state| route(state, command, publisher));
+        let found = self.read_root_if_placed(|state| route(state, command, publisher));
         found.map_or(Ok(ShardId::ROOT), |found| Ok(found?.0))
     }
 
     /// Whether a publish that was routed to `shard` no longer belongs there, because its target was deleted.
     pub(super) fn target_has_left(&self, shard: ShardId, command: &Command, publisher: u64) -> bool {
-        self.look_for_placement(|state| route(state, command, publisher))
+        self.read_root_if_placed(|state| route(state, command, publisher))
             .is_some_and(|found| !found.is_ok_and(|(current, _)| current == shard))
     }
 
     /// Reads the root's state, unless there has never been a placement.
-    pub(crate) fn look_for_placement<T>(&self, look: impl FnOnce(&State) -> T) -> Option<T> {
+    pub(crate) fn read_root_if_placed<T>(&self, look: impl FnOnce(&StateMachine) -> T) -> Option<T> {
         self.has_placements().then(|| self.look_at_root(look))
     }
 
     /// Whether a publish goes to a shard, as far as its first part tells.
     pub(crate) fn is_target_placed(&self, target: &Target, routing_key: &str) -> bool {
-        let is_placed = self.look_for_placement(|state| {
+        let is_placed = self.read_root_if_placed(|state| {
             let mut route = Route::default();
             route.add_target(state, target, [routing_key].into_iter()).is_ok()
                 && route.placement.flatten().is_some()
@@ -86,7 +86,7 @@ impl Groups {
 
     /// The node to which a stream should go.
     pub(crate) fn better_node(&self, target: &Target, client: u64) -> Option<Option<String>> {
-        let shard = self.look_for_placement(|state| {
+        let shard = self.read_root_if_placed(|state| {
             let mut route = Route::default();
             route.add_target(state, target, std::iter::empty()).ok()?;
             Some(route.placement??.shard_of_number(client))
@@ -105,7 +105,7 @@ impl Groups {
 
     /// Splits settlements by the group of their lease, the root's first.
     pub(crate) fn split_settlements(&self, settlements: Vec<Settlement>) -> Parts<Settlement> {
-        let shards = self.look_for_placement(|state| {
+        let shards = self.read_root_if_placed(|state| {
             Vec::from_iter(settlements.iter().map(|it| state.group_of_token(it.token)))
         });
         let Some(shards) = shards else {
@@ -129,7 +129,7 @@ impl Groups {
         settlements: Vec<Settlement>,
     ) -> Result<Parts<Settlement>, BrokerError> {
         let is_new = |known| settlements.iter().any(|it| it.token.queue.declared_at() > known);
-        if self.look_for_placement(State::index).is_some_and(is_new) {
+        if self.read_root_if_placed(StateMachine::index).is_some_and(is_new) {
             self.root().confirm_refusal().await?;
         }
         Ok(self.split_settlements(settlements))
@@ -137,7 +137,7 @@ impl Groups {
 
     /// The group that has a lease. The root, if its queue is gone.
     pub(crate) fn group_of_token(&self, token: Token) -> ShardId {
-        self.look_for_placement(|state| state.group_of_token(token))
+        self.read_root_if_placed(|state| state.group_of_token(token))
             .unwrap_or(ShardId::ROOT)
     }
 
@@ -193,7 +193,7 @@ pub(super) enum Ownership {
 }
 
 /// Whether a group owns the messages and leases that a command acts on. None for a command about definitions or sessions.
-pub(super) fn ownership(root: &State, group: ShardId, command: &Command) -> Option<Ownership> {
+pub(super) fn ownership(root: &StateMachine, group: ShardId, command: &Command) -> Option<Ownership> {
     let includes_group = |placement: Option<&Placement>| {
         placement.map_or(group == ShardId::ROOT, |placement| {
             placement.shards.contains(&group)
@@ -244,7 +244,7 @@ fn queue_of_key(exchange: &ExchangeName, key: &str) -> Option<QueueName> {
 }
 
 /// Also returns whether the command names something unknown.
-fn route(state: &State, command: &Command, publisher: u64) -> Result<(ShardId, bool), Rejection> {
+fn route(state: &StateMachine, command: &Command, publisher: u64) -> Result<(ShardId, bool), Rejection> {
     let route = Route::of(state, command)?;
     let by_publisher = || Some(route.placement??.shard_of_number(publisher));
     Ok((
@@ -264,7 +264,7 @@ fn key_of(message: &NewMessage) -> Option<&str> {
 }
 
 impl<'a> Route<'a> {
-    fn of(state: &'a State, command: &Command) -> Result<Self, Rejection> {
+    fn of(state: &'a StateMachine, command: &Command) -> Result<Self, Rejection> {
         let mut route = Self::default();
         if let Command::Transact { settlements, .. } = command {
             for Settlement { token, .. } in settlements {
@@ -288,7 +288,7 @@ impl<'a> Route<'a> {
 
     fn add_target<'k>(
         &mut self,
-        state: &'a State,
+        state: &'a StateMachine,
         target: &Target,
         mut routing_keys: impl Iterator<Item = &'k str>,
     ) -> Result<(), Rejection> {
@@ -311,7 +311,7 @@ impl<'a> Route<'a> {
         }
     }
 
-    fn add_queue(&mut self, state: &'a State, queue: &QueueName) -> Result<(), Rejection> {
+    fn add_queue(&mut self, state: &'a StateMachine, queue: &QueueName) -> Result<(), Rejection> {
         let id = state.queue_named(queue);
         self.add(id.is_some(), id.and_then(|id| state.placement_of_queue_id(id)))
     }

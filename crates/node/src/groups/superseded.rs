@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use quorate_core::ids::{NodeId, ShardId};
 use quorate_raft::LogEnd;
 
-use super::Groups;
+use super::RaftGroups;
 
 /// Begins the name of such a directory in `shards/`.
 pub const SUPERSEDED_PREFIX: &str = "superseded-";
@@ -24,7 +24,7 @@ pub(crate) struct SupersededCopies {
     holders: Mutex<BTreeSet<NodeId>>,
 }
 
-impl Groups {
+impl RaftGroups {
     /// Whether a log of a shard is from before a recovery, and may have entries that the shard lacks.
     pub(crate) fn is_superseded(&self, shard: ShardId, end: LogEnd) -> bool {
         let Some(cluster) = end.cluster.filter(|_| end.index > 0) else {

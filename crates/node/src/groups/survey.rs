@@ -8,13 +8,13 @@ use quorate_core::ids::ShardId;
 use quorate_proto::internal::ShardMessage;
 use tonic::{Response, Status};
 
-use super::Groups;
+use super::RaftGroups;
 use super::wire::Client;
 
 /// A node that hangs delays a read by this long, until it is known to be unreachable.
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 
-impl Groups {
+impl RaftGroups {
     /// Sends a request to the other nodes that serve clients. None stands for one that is unreachable, or does not answer in time.
     pub(crate) async fn ask_other_nodes<F: Future<Output = Result<Response<ShardMessage>, Status>>>(
         &self,

@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tonic::transport::Channel;
 
-use super::Groups;
+use super::RaftGroups;
 use crate::common::content::Content;
 use crate::common::error::BrokerError;
 use crate::common::position::Position;
@@ -109,7 +109,7 @@ pub(crate) fn message(payload: Bytes) -> ShardMessage {
 /// A client for the peer port of another node.
 pub(crate) type Client = ForwardClient<Channel>;
 
-impl Groups {
+impl RaftGroups {
     /// A client for another node's peer port, and the first message of a call about a shard.
     pub(crate) fn call_node(
         &self,

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_core::Broker as State;
+use quorate_core::StateMachine;
 use quorate_core::access::Role;
 use quorate_core::command::{DEFAULT_EXCHANGE, PUBSUB_EXCHANGE};
 use quorate_core::schedule::{Next, OccurrenceResult, Schedule};
@@ -154,7 +154,7 @@ fn of_schedule(schedule: &Schedule) -> Loss {
 fn dropping_exchanges(broker: &Broker) -> Vec<Dropped> {
     let observers = &broker.root().observers;
     let in_root = observers.unroutable.current(observers.meter.now());
-    let has_no_route = |state: &State, it: &Dropped| {
+    let has_no_route = |state: &StateMachine, it: &Dropped| {
         let key = it.routing_key.as_deref().unwrap_or_default();
         state.exchange_settings(&it.exchange).is_some() && !state.probe_route(&it.exchange, key).0
     };

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use quorate_core::Broker as State;
+use quorate_core::StateMachine;
 use quorate_core::ids::{Millis, ShardId};
 use quorate_core::placement::ShardRecord;
 use quorate_raft::{CLOCK_TOLERANCE, ELECTIONS_WINDOW};
@@ -174,7 +174,7 @@ fn unavailable_issuers(broker: &Broker) -> Option<String> {
 }
 
 fn trimmed_histories(broker: &Broker) -> Option<String> {
-    let has_history = |state: &State| state.probes(None).any(|queue| queue.settings().keeps_history());
+    let has_history = |state: &StateMachine| state.probes(None).any(|queue| queue.settings().keeps_history());
     let is_short = *broker.root().is_disk_short.borrow() && !broker.groups().is_standby();
     (is_short && broker.groups().look_at_root(has_history)).then(|| {
         "has less than twice disk-free-min to spare, and removes the acked messages that queues keep if that gives it enough space"
@@ -189,7 +189,7 @@ fn near_limits(broker: &Broker) -> Option<String> {
         counts.push(("connections", max - free.available_permits(), *max));
     }
     if broker.root().is_leading() {
-        counts.extend(broker.groups().look_at_root(State::limited_counts));
+        counts.extend(broker.groups().look_at_root(StateMachine::limited_counts));
     }
     let fixed = counts.into_iter().map(|count| (count, ""));
     let in_shortage = broker.groups().growth().limited_counts();

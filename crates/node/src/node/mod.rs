@@ -20,7 +20,7 @@ use crate::controllers::placed::Lifetimes;
 use crate::controllers::replicas::Replicas;
 use crate::controllers::schedule::Scheduler;
 use crate::controllers::watermarks::{Watermarks, memory_limit};
-use crate::groups::{Groups, Pipeline, send_reports};
+use crate::groups::{Pipeline, RaftGroups, send_reports};
 use crate::monitoring;
 use crate::services::channels::Subscriptions;
 use crate::shard::dispatch::Dispatch;
@@ -108,7 +108,7 @@ impl Node {
         let machine = memory_limit().and_then(|bytes| bytes.try_into().ok());
         limits.fit(watermarks.memory_max(), machine.unwrap_or(usize::MAX));
         let root = Shard::start(consensus, observers, &limits);
-        let groups = Groups::new(root.clone(), pipeline, limits);
+        let groups = RaftGroups::new(root.clone(), pipeline, limits);
         let services = Arc::new(Services::new(
             groups.clone(),
             subscriptions,

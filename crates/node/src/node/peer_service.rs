@@ -71,7 +71,11 @@ impl Service {
             Ok(()) if shard != ShardId::ROOT => {
                 member.groups().decide_in_shard(shard, revision, submission).await
             }
-            Ok(()) => member.decide(submission, member.shard().deadline()).await,
+            Ok(()) => {
+                member
+                    .authorize_and_propose(submission, member.shard().deadline())
+                    .await
+            }
             Err(error) => Err(error),
         };
         Ok(ForwardResponse {

@@ -78,7 +78,7 @@ impl Requester {
         with_content: bool,
     ) -> Result<BrowsedMessage, BrokerError> {
         self.login.rights()?.read(queue)?;
-        let find = |state: &quorate_core::Broker| {
+        let find = |state: &quorate_core::StateMachine| {
             state
                 .settings(queue)
                 .map(|_| state.find(queue, selector))
@@ -127,7 +127,7 @@ impl Requester {
                 let missing = browse.count_max - page.messages.len();
                 // A content filter may reject most messages, so take a whole step.
                 let wanted = if filter.is_none() { missing } else { STEP };
-                let step = |state: &quorate_core::Broker| {
+                let step = |state: &quorate_core::StateMachine| {
                     state.browse(&browse.queue, from, wanted, STEP, &browse.filter)
                 };
                 let browsed = self
@@ -266,7 +266,7 @@ impl BrowsedMessage {
     }
 
     /// Looks up the fields that only a reader needs, and a scan therefore leaves out.
-    fn complete(&mut self, state: &quorate_core::Broker) {
+    fn complete(&mut self, state: &quorate_core::StateMachine) {
         let view = &self.view;
         self.has_copies = state
             .copies(&view.queue, view.id)

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use quorate_core::Broker as State;
+use quorate_core::StateMachine;
 use quorate_core::command::{Command, Destination, Settlement};
 use quorate_core::ids::{QueueName, ShardId};
 
@@ -17,7 +17,7 @@ const ASK_OWNER_EVERY: Duration = Duration::from_millis(100);
 
 impl Requester {
     /// Reads this node's state of the root, which may lag.
-    pub(crate) fn look_at_root<T>(&self, look: impl FnOnce(&State) -> T) -> T {
+    pub(crate) fn look_at_root<T>(&self, look: impl FnOnce(&StateMachine) -> T) -> T {
         self.groups().look_at_root(look)
     }
 
@@ -54,7 +54,7 @@ impl Requester {
 
     /// Waits while a queue is exclusive to a session whose node does not confirm that it has the session.
     pub(crate) async fn wait_for_silent_owner(&self, name: &QueueName) {
-        let owner = |state: &State| state.session(state.settings(name)?.owner?);
+        let owner = |state: &StateMachine| state.session(state.settings(name)?.owner?);
         while let Some(owner) = self.look_at_root(owner)
             && !forward::holds_session(self.groups().root(), owner.node, owner.id).await
         {

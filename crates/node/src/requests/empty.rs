@@ -8,7 +8,7 @@ use quorate_core::command::{Command, Destination};
 use quorate_core::ids::{QueueName, ShardId};
 use quorate_core::outcome::Rejection;
 use quorate_core::placement::{DeleteCheckStep, PlacementChange};
-use quorate_core::{Broker as State, MachineVersion, QueueCounts, QueueView};
+use quorate_core::{MachineVersion, QueueCounts, QueueView, StateMachine};
 
 use super::summary::{Scope, stored};
 use super::{InOutage, Requester};
@@ -157,7 +157,7 @@ impl Requester {
             if self.groups().link(shard).leader().is_some()
                 && let Ok(read) = self.query_summary(shard, Scope::Queues(names.clone())).await
             {
-                let is_empty = |state: &State, name: &QueueName| {
+                let is_empty = |state: &StateMachine, name: &QueueName| {
                     let part = state.queue(name).and_then(|queue| read.queues.get(&queue.id));
                     part.is_some_and(|it| stored(&it.counts) == 0)
                 };

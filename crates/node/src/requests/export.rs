@@ -28,7 +28,7 @@ impl Requester {
         self.member.read_state(|_| ()).await?;
         Ok(self
             .shard()
-            .wait_for(QUERY_WAIT_MAX, quorate_core::Broker::can_import)
+            .wait_for(QUERY_WAIT_MAX, quorate_core::StateMachine::can_import)
             .await)
     }
 }

@@ -35,7 +35,7 @@ impl Requester {
 }
 
 impl PartitionGauges {
-    pub(crate) fn of(state: &quorate_core::Broker, queues: &[QueueName]) -> Vec<Self> {
+    pub(crate) fn of(state: &quorate_core::StateMachine, queues: &[QueueName]) -> Vec<Self> {
         let of = |queue: QueueProbe<'_>| {
             let (ready_bytes, leased_bytes) = queue.ready_and_leased_bytes();
             Self {

@@ -39,7 +39,7 @@ mod transact;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use quorate_core::Broker as State;
+use quorate_core::StateMachine;
 use quorate_core::ids::{RequestId, SessionId, ShardId};
 use quorate_raft::Consensus;
 
@@ -57,7 +57,7 @@ pub(crate) use self::summary::{QueueSummary, Scope, ShardSummary, stored};
 use crate::access::{Login, Rights};
 use crate::common::caller::{Caller, Route};
 use crate::common::error::BrokerError;
-use crate::groups::{Groups, Member, Order};
+use crate::groups::{Member, Order, RaftGroups};
 use crate::shard::Shard;
 
 /// Proposes and queries for one caller. Cheap to clone.
@@ -73,7 +73,7 @@ pub(crate) struct Requester {
 
 impl Requester {
     /// The node's own, which is anonymous and has a new memory account.
-    pub(crate) fn of_node(groups: &Groups) -> Self {
+    pub(crate) fn of_node(groups: &RaftGroups) -> Self {
         let login = Login::of_node(groups.access().clone(), groups.sockets().memory.open_account());
         Self {
             member: groups.root_member(),
@@ -84,7 +84,7 @@ impl Requester {
     }
 
     /// For a caller that another node vouches for, with a memory account of its own.
-    pub(crate) fn for_peer(groups: &Groups, caller: Caller) -> Self {
+    pub(crate) fn for_peer(groups: &RaftGroups, caller: Caller) -> Self {
         let node = Self::of_node(groups);
         node.acting_for(Arc::new(node.login.for_caller(caller)), Route::Redirect)
     }
@@ -153,7 +153,7 @@ impl Requester {
         &self.member
     }
 
-    pub(crate) fn groups(&self) -> &Groups {
+    pub(crate) fn groups(&self) -> &RaftGroups {
         self.member.groups()
     }
 
@@ -199,7 +199,7 @@ impl Requester {
     pub(crate) async fn look<T>(
         &self,
         local: bool,
-        look: impl FnOnce(&State, &Rights<'_>) -> Result<T, BrokerError>,
+        look: impl FnOnce(&StateMachine, &Rights<'_>) -> Result<T, BrokerError>,
     ) -> Result<(u64, T), BrokerError> {
         let (index, rights) = self.begin_read(local).await?;
         self.consensus()
@@ -215,7 +215,7 @@ impl Requester {
         }
         self.shard().check_not_diverged()?;
         self.shard().catch_up().await?;
-        Ok(self.consensus().with_state(State::index))
+        Ok(self.consensus().with_state(StateMachine::index))
     }
 
     /// Whether requests keep the ids that their caller gave them.

@@ -153,7 +153,7 @@ impl Requester {
 
     /// Checks that a queue exists, for a redrive that selected nothing and so proposes no command that would.
     fn check_exists(&self, queue: &QueueName) -> Result<(), Rejection> {
-        let exists = |state: &quorate_core::Broker| state.settings(queue).is_some();
+        let exists = |state: &quorate_core::StateMachine| state.settings(queue).is_some();
         if self.consensus().with_state(exists) {
             return Ok(());
         }

@@ -340,7 +340,7 @@ impl Requester {
     }
 
     fn shards_of(&self, subject: &Destination) -> Option<Vec<ShardId>> {
-        self.groups().look_for_placement(|state| {
+        self.groups().read_root_if_placed(|state| {
             let placement = match subject {
                 Destination::Queue(name) => state.placement_of_queue(name),
                 Destination::Exchange(name) => state.placement_of_exchange(name),

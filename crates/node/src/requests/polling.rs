@@ -123,7 +123,7 @@ impl Requester {
 
     /// None for an unplaced queue, whose leases the root sees.
     fn idle_ttl(&self, queue: &QueueName) -> Option<Millis> {
-        let ttl = self.groups().look_for_placement(|state| {
+        let ttl = self.groups().read_root_if_placed(|state| {
             let settings = state.settings(queue).filter(|it| it.placement.is_some())?;
             Some(settings.idle_ttl)
         });

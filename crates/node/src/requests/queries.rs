@@ -19,7 +19,7 @@ use quorate_core::limits::CONTENT_BYTES_MAX;
 use quorate_core::outcome::Rejection;
 use quorate_core::placement::{Cursor, Droppable, Excess, Export, Inventory, PartitionUse};
 use quorate_core::schedule::{OccurrenceResult, Schedule};
-use quorate_core::{Broker as State, ConsumerView, LeaseHolders, MachineVersion};
+use quorate_core::{ConsumerView, LeaseHolders, MachineVersion, StateMachine};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -33,7 +33,7 @@ use super::summary::{Scope, ShardSummary};
 use crate::common::caller::Caller;
 use crate::common::content::Content;
 use crate::common::error::BrokerError;
-use crate::groups::Groups;
+use crate::groups::RaftGroups;
 use crate::groups::wire::{self, Refusal};
 use crate::shard::COMMIT_WITHIN;
 use crate::shard::forward;
@@ -151,7 +151,7 @@ queries! {
 
     /// The result of an occurrence that is new to the shard, if no queue would take it.
     query_untaken Untaken(replica, id: Option<RequestId>, schedule: Schedule, publish: Publish, bytes: u32) -> Option<OccurrenceResult> {
-        let preview = |state: &State| match id.is_some_and(|id| state.knows_request(id)) {
+        let preview = |state: &StateMachine| match id.is_some_and(|id| state.knows_request(id)) {
             true => Ok(None),
             false => state.preview_occurrence(&schedule, &publish, bytes),
         };
@@ -167,7 +167,7 @@ queries! {
 
     /// Empty until the shard can apply a change of its shares.
     query_uses Uses(replica) -> BTreeMap<QueueId, PartitionUse> {
-        let uses = |state: &State| (state.machine_version() >= MachineVersion::V4).then(|| state.partition_uses());
+        let uses = |state: &StateMachine| (state.machine_version() >= MachineVersion::V4).then(|| state.partition_uses());
         replica.member().read_state(uses).await?.unwrap_or_default()
     }
 
@@ -208,13 +208,13 @@ queries! {
 
     /// None if the shard has executed this request.
     query_use_before UseBefore(replica, queue: QueueId, request: Option<RequestId>) -> Option<PartitionUse> {
-        let is_new = |state: &State| request.is_none_or(|id| !state.knows_request(id));
+        let is_new = |state: &StateMachine| request.is_none_or(|id| !state.knows_request(id));
         replica.member().read_state(|state| is_new(state).then(|| state.partition_use(queue))).await?
     }
 
     /// Whether the group has executed a request, and why it would refuse these settlements of a transaction.
     query_refusal Refusal(replica, id: Option<RequestId>, numbered: Vec<(usize, Settlement)>) -> (bool, Option<Rejection>) {
-        let is_known = |state: &State| id.is_some_and(|id| state.knows_request(id));
+        let is_known = |state: &StateMachine| id.is_some_and(|id| state.knows_request(id));
         replica.member().read_state(|state| (is_known(state), state.refusal_of_settlements(&numbered))).await?
     }
 
@@ -301,7 +301,11 @@ impl Requester {
 
 /// The replica's end of a query.
 #[inline(never)]
-pub(crate) fn serve_query<'a>(groups: &'a Groups, shard: ShardId, request: &'a [u8]) -> BoxFuture<'a, Bytes> {
+pub(crate) fn serve_query<'a>(
+    groups: &'a RaftGroups,
+    shard: ShardId,
+    request: &'a [u8],
+) -> BoxFuture<'a, Bytes> {
     let serve = async move || {
         let Request {
             caller,

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_core::Broker as State;
+use quorate_core::StateMachine;
 use quorate_core::ids::{MessageId, Millis, QueueId, QueueName, ShardId};
 use quorate_core::limits::BLOCK_BYTES_MAX;
 use quorate_core::outcome::Rejection;
@@ -20,7 +20,6 @@ use super::queries::QUERY_WAIT_MAX;
 use crate::common::content::Content;
 use crate::common::error::BrokerError;
 use crate::common::wait;
-use crate::groups::NOT_HERE;
 use crate::net::memory::{Charge, Use};
 
 /// A page ends with the chunk that brings it to this many bytes, so it has one block.
@@ -208,7 +207,7 @@ impl Requester {
                 return Err(Rejection::QueueNotFound(name.clone()).into());
             }
             let shards = self.groups().known_groups_of(name);
-            let shard = *shards.get(partition).ok_or(NOT_HERE)?;
+            let shard = *shards.get(partition).ok_or(Rejection::REROUTE)?;
             match query(shard).await {
                 Ok(Some(answer)) => return Ok((shard, answer)),
                 // The placement that the queue has left may be gone.
@@ -229,7 +228,7 @@ impl Requester {
             self.member.read_state(|_| ()).await?;
         }
         let bytes = if read.with_messages { PAGE_BYTES } else { 0 };
-        let look = |state: &State| state.read_stream(read.queue, read.start, bytes);
+        let look = |state: &StateMachine| state.read_stream(read.queue, read.start, bytes);
         let is_at_end = |it: &Slice| it.chunks.is_empty() && read.start == Start::Offset(it.from);
         if read.wait > Millis(0) {
             let mut tail = self.shard().observers.tails.watch(read.queue);

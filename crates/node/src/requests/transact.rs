@@ -10,7 +10,7 @@ use quorate_core::ids::{RequestId, ShardId};
 
 use super::Requester;
 use crate::common::error::BrokerError;
-use crate::groups::NOT_HERE;
+use quorate_core::outcome::Rejection;
 
 impl Requester {
     /// Refuses the transaction if one of its groups would. A retry passes, so that it gets its first outcome.
@@ -53,7 +53,7 @@ impl Requester {
         let is_current = self.groups().root().catch_up_if_possible().await;
         match is_current && self.groups().regrouped_at() == routed_at {
             true => Err(refusal),
-            false => Err(NOT_HERE.into()),
+            false => Err(Rejection::REROUTE.into()),
         }
     }
 }

@@ -11,7 +11,7 @@ use quorate_core::limits::CONSUMERS_PER_QUEUE_MAX;
 use quorate_core::outcome::Rejection;
 use serde::{Deserialize, Serialize};
 
-use crate::groups::Groups;
+use crate::groups::RaftGroups;
 use crate::requests::Requester;
 
 /// The pause between two measurements of all lags.
@@ -111,7 +111,7 @@ impl Readers {
     }
 
     /// Measures the lags of the streams that have readers, one at a time and forever.
-    pub(crate) async fn measure_lags(&self, groups: &Groups) {
+    pub(crate) async fn measure_lags(&self, groups: &RaftGroups) {
         let node = Requester::of_node(groups);
         loop {
             tokio::time::sleep(MEASURE_LAGS_EVERY).await;

@@ -20,7 +20,7 @@ use tokio::sync::{Mutex, mpsc};
 use tonic::{Status, Streaming};
 
 use crate::access::Login;
-use crate::groups::Groups;
+use crate::groups::RaftGroups;
 use crate::net::socket::{Origin, Socket};
 
 /// The protocol of the clients for which connections are relayed.
@@ -44,13 +44,13 @@ pub struct RelayedClient {
 type Incoming = (DuplexStream, RelayedClient);
 
 pub(crate) struct Relays {
-    groups: Groups,
+    groups: RaftGroups,
     incoming: mpsc::Sender<Incoming>,
     waiting: Mutex<mpsc::Receiver<Incoming>>,
 }
 
 impl Relays {
-    pub(crate) fn new(groups: Groups) -> Self {
+    pub(crate) fn new(groups: RaftGroups) -> Self {
         let (incoming, waiting) = mpsc::channel(64);
         Self {
             groups,

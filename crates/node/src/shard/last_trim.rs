@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_core::Broker as State;
+use quorate_core::StateMachine;
 use quorate_core::command::{Command, Settings};
 use quorate_raft::Payload;
 use tokio::time::Instant;
@@ -12,7 +12,7 @@ use tokio::time::Instant;
 pub(crate) struct LastTrim(Mutex<Option<Instant>>);
 
 impl LastTrim {
-    pub(crate) fn applied(&self, payload: Payload<'_>, state: &State) {
+    pub(crate) fn applied(&self, payload: Payload<'_>, state: &StateMachine) {
         let trims_history = |command: &Command| match command {
             Command::TrimStream { name, .. } => state.settings(name).is_some_and(Settings::keeps_history),
             _ => false,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_core::command::{Command, Request};
 use quorate_core::ids::Timestamp;
-use quorate_core::{Broker as State, MachineVersion, WallOffset, batch};
+use quorate_core::{MachineVersion, StateMachine, WallOffset, batch};
 use quorate_raft::{Consensus, Epoch};
 
 /// Pause while the time is unknown, and after a refused first entry, which usually means that the leadership is ending.
@@ -14,7 +14,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(10);
 /// The same entry upgrades a new cluster to the newest machine version. None means that the caller should
 /// retry.
 pub(crate) async fn begin(consensus: &Consensus, epoch: Epoch) -> Option<Timestamp> {
-    let (index, mut version) = consensus.with_state(|state| (State::index(state), state.machine_version()));
+    let (index, mut version) =
+        consensus.with_state(|state| (StateMachine::index(state), state.machine_version()));
     let mut commands = vec![Command::BeginLeadership];
     // If that fails, `upgrade::run` raises the version later.
     let newest = consensus.version_max();
@@ -25,7 +26,7 @@ pub(crate) async fn begin(consensus: &Consensus, epoch: Epoch) -> Option<Timesta
     // A new shard begins with the root's offset.
     let offset = (version >= MachineVersion::V4).then(|| match index {
         0 => consensus.root_wall_offset(),
-        _ => consensus.with_state(State::wall_offset),
+        _ => consensus.with_state(StateMachine::wall_offset),
     });
     let Some(at) = consensus.sample_time(offset).await else {
         tokio::time::sleep(RETRY_PAUSE).await;

@@ -78,7 +78,7 @@ pub(crate) async fn watch(shard: Arc<Shard>, down_after: Duration) {
         }
         let mut known = shard
             .consensus
-            .with_state(quorate_core::Broker::nodes_with_sessions);
+            .with_state(quorate_core::StateMachine::nodes_with_sessions);
         known.retain(|(node, _)| *node != shard.consensus.node_id());
         if known.is_empty() {
             continue;

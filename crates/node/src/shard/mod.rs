@@ -10,7 +10,7 @@
 //! | `clock` | cluster time of a leadership: quorum median, then monotonic |
 //! | `ticker` | proposes a `Tick` when a deadline is due |
 //! | `liveness` | reports node liveness to the state machine |
-//! | `currency` | catches up with the leader before this node decides on access |
+//! | `freshness` | catches up with the leader before this node decides on access |
 //! | `outages` | notes when the group last came back from an outage |
 //! | `alarm` | lets publishes wait for the end of a short alarm |
 //! | `upgrade` | raises the machine version |
@@ -29,9 +29,9 @@ pub(crate) mod budget;
 pub(crate) mod clock;
 pub(crate) mod consumer_bias;
 pub(crate) mod counters;
-mod currency;
 pub(crate) mod dispatch;
 pub(crate) mod forward;
+mod freshness;
 pub mod journal;
 mod last_trim;
 pub(crate) mod leadership;
@@ -55,7 +55,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_core::command::{Command, Request};
 use quorate_core::ids::{Incarnation, Timestamp};
-use quorate_core::{Broker as State, MachineVersion};
+use quorate_core::{MachineVersion, StateMachine};
 use quorate_raft::{Consensus, ReadError, Role};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -63,9 +63,9 @@ use tokio::time::Instant;
 use self::batcher::{Batcher, Committed, Proposal};
 use self::clock::ClusterClock;
 use self::counters::Counters;
-use self::currency::Currency;
 use self::dispatch::Dispatch;
 use self::forward::{IdleStreams, Submission};
+use self::freshness::Freshness;
 use self::observers::Observers;
 use self::outages::Outages;
 use self::request_ids::RequestIds;
@@ -97,7 +97,7 @@ pub(crate) struct Shard {
     pub(crate) trimmed_history_bytes: AtomicU64,
     /// Held while a backup is read.
     pub(crate) backup: Arc<tokio::sync::Mutex<()>>,
-    currency: Currency,
+    freshness: Freshness,
     outages: Outages,
     request_timeout: Duration,
 }
@@ -124,7 +124,7 @@ impl Shard {
             history_excess_bytes: AtomicU64::new(0),
             trimmed_history_bytes: AtomicU64::new(0),
             backup: Arc::default(),
-            currency: Currency::default(),
+            freshness: Freshness::default(),
             outages: Outages::default(),
             request_timeout: limits.request_timeout,
         })
@@ -155,7 +155,7 @@ impl Shard {
     }
 
     pub(crate) fn machine_version(&self) -> MachineVersion {
-        self.consensus.with_state(State::machine_version)
+        self.consensus.with_state(StateMachine::machine_version)
     }
 
     pub(crate) fn deadline(&self) -> Instant {
@@ -166,7 +166,7 @@ impl Shard {
     pub(crate) fn time(&self) -> Timestamp {
         self.clock
             .now()
-            .unwrap_or_else(|| self.consensus.with_state(State::now))
+            .unwrap_or_else(|| self.consensus.with_state(StateMachine::now))
     }
 
     /// Proposes an idempotent command of the node itself through any leader, until it is applied, `give_up` has
@@ -249,7 +249,7 @@ impl Shard {
     /// Returns the index of a state that includes everything committed so far. Leader only.
     pub(crate) async fn read_index_here(&self) -> Result<u64, BrokerError> {
         self.read_barrier(self.request_timeout).await?;
-        Ok(self.consensus.with_state(State::index))
+        Ok(self.consensus.with_state(StateMachine::index))
     }
 
     /// Returns the read index on any node, asking the leader if necessary, within the request timeout.
@@ -293,7 +293,7 @@ impl Shard {
     }
 
     /// Waits until the state meets a condition, and returns whether it does.
-    pub(crate) async fn wait_for(&self, within: Duration, is_met: impl Fn(&State) -> bool) -> bool {
+    pub(crate) async fn wait_for(&self, within: Duration, is_met: impl Fn(&StateMachine) -> bool) -> bool {
         let until = Instant::now() + within;
         loop {
             let (index, is_met) = self.consensus.with_state(|state| (state.index(), is_met(state)));

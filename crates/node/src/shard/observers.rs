@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::Mutex;
 use quorate_core::ids::{NodeId, ShardId, Timestamp};
 use quorate_core::outcome::Reply;
-use quorate_core::{Broker as State, WallOffset};
+use quorate_core::{StateMachine, WallOffset};
 use quorate_raft::{BeforeReply, Journal as Chunks, Leadership, Observed, Observer, Payload};
 use tokio::sync::watch;
 
@@ -37,9 +37,9 @@ pub(crate) struct Observers {
     pub(crate) history: Mutex<History>,
     pub(crate) progress: Mutex<Progress>,
     pub(crate) unroutable: Unroutable,
-    /// Signals a change of [`State::next_advance`], in cluster time.
+    /// Signals a change of [`StateMachine::next_advance`], in cluster time.
     pub(crate) next_advance: watch::Sender<Option<Timestamp>>,
-    /// Signals a change of [`State::has_runs`].
+    /// Signals a change of [`StateMachine::has_runs`].
     pub(crate) has_runs: watch::Sender<bool>,
     pub(crate) tails: Tails,
     pub(crate) last_trim: LastTrim,
@@ -52,7 +52,7 @@ pub(crate) struct Observers {
     node: OnceLock<NodeId>,
     /// A copy of [`Moves::regrouped_at`](quorate_core::placement::Moves::regrouped_at).
     pub(crate) regrouped_at: AtomicU64,
-    /// A copy of [`State::wall_offset`].
+    /// A copy of [`StateMachine::wall_offset`].
     wall_offset: AtomicI64,
     audit: Audit,
     on_payload: OnPayload,
@@ -101,7 +101,7 @@ impl Observers {
         WallOffset(self.wall_offset.load(Ordering::Relaxed))
     }
 
-    fn follow_placements(&self, state: &State) {
+    fn follow_placements(&self, state: &StateMachine) {
         let changed_at = state.placements().changed_at;
         if changed_at != 0 {
             self.placements_changed_at
@@ -110,7 +110,7 @@ impl Observers {
     }
 
     /// Runs before an entry is answered, so that its caller's next read includes it.
-    fn count(&self, entry: BeforeReply<'_>, state: &State) {
+    fn count(&self, entry: BeforeReply<'_>, state: &StateMachine) {
         let queues = state.queue_count();
         let queues_before = self.queue_count.swap(queues, Ordering::Relaxed);
         // Not `leading`, which is false while the lease has lapsed.
@@ -136,7 +136,7 @@ impl Observers {
     }
 
     /// Signals the work that the state has for this node's tasks.
-    fn follow_duties(&self, state: &State) {
+    fn follow_duties(&self, state: &StateMachine) {
         let has_runs = state.has_runs();
         (self.has_runs).send_if_modified(|known| std::mem::replace(known, has_runs) != has_runs);
         self.wall_offset.store(state.wall_offset().0, Ordering::Relaxed);
@@ -153,7 +153,7 @@ impl Observer for Observers {
         self.journal.opened(journal);
     }
 
-    fn changed(&self, state: &State) {
+    fn changed(&self, state: &StateMachine) {
         let is_standby = self
             .node
             .get()
@@ -168,7 +168,7 @@ impl Observer for Observers {
         }
     }
 
-    fn before_reply(&self, entry: BeforeReply<'_>, state: &State) {
+    fn before_reply(&self, entry: BeforeReply<'_>, state: &StateMachine) {
         self.audit.before_reply(entry, state);
         self.follow_placements(state);
         self.count(entry, state);
@@ -176,7 +176,7 @@ impl Observer for Observers {
         (self.on_payload)(entry.payload);
     }
 
-    fn applied(&self, entry: Observed<'_>, state: &State) {
+    fn applied(&self, entry: Observed<'_>, state: &StateMachine) {
         // Dispatch goes first, because only deliveries are latency-sensitive.
         let position = Position {
             index: entry.index,
@@ -192,7 +192,7 @@ impl Observer for Observers {
         self.follow_duties(state);
     }
 
-    fn restored(&self, index: u64, term: u64, state: &State) {
+    fn restored(&self, index: u64, term: u64, state: &StateMachine) {
         self.audit.restored(index, term, state);
         self.follow_placements(state);
         self.queue_count.store(state.queue_count(), Ordering::Relaxed);
@@ -212,10 +212,10 @@ mod tests {
 
     use super::*;
 
-    /// Otherwise a loop that waits for the entry after [`State::index`] never sleeps.
+    /// Otherwise a loop that waits for the entry after [`StateMachine::index`] never sleeps.
     #[test]
     fn a_snapshot_that_ends_in_entries_without_commands_ends_no_wait_for_the_next_command() {
-        let (dispatch, state) = (Dispatch::new().0, State::new());
+        let (dispatch, state) = (Dispatch::new().0, StateMachine::new());
         let observers = Observers::new(
             dispatch.clone(),
             Arc::default(),

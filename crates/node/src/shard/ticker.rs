@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use quorate_core::command::{Command, Request};
 use quorate_core::ids::{Millis, Timestamp};
-use quorate_core::{Broker as State, MachineVersion};
+use quorate_core::{MachineVersion, StateMachine};
 use tokio::time::Instant;
 
 use crate::shard::Shard;
@@ -25,7 +25,7 @@ const RESOLUTION: Duration = Duration::from_millis(4);
 const LEASE_TICK: Millis = Millis(1_000);
 
 /// When the next entry is needed.
-fn next_tick(state: &State, now: Option<Timestamp>) -> Option<Timestamp> {
+fn next_tick(state: &StateMachine, now: Option<Timestamp>) -> Option<Timestamp> {
     let quiet_from = state.now().after(LEASE_TICK);
     // Checking for leases iterates over the queues, so it is done only once the log is idle.
     let for_leases = state.machine_version() > MachineVersion::V1

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_core::command::{Command, Request};
-use quorate_core::{Broker as State, MachineVersion};
+use quorate_core::{MachineVersion, StateMachine};
 use quorate_raft::Consensus;
 
 use crate::common::error::BrokerError;
@@ -18,7 +18,7 @@ pub(crate) async fn run(shard: Arc<Shard>) {
     let mut logged = String::new();
     loop {
         tokio::time::sleep(ASK_EVERY).await;
-        let in_force = shard.consensus.with_state(State::machine_version);
+        let in_force = shard.consensus.with_state(StateMachine::machine_version);
         if in_force == MachineVersion::NEWEST {
             return;
         }
@@ -65,7 +65,7 @@ pub(crate) fn fitted(command: Command, in_force: MachineVersion) -> Result<Comma
 pub(crate) async fn check(consensus: &Consensus, requests: &[Request]) -> Result<(), BrokerError> {
     for Request { command, .. } in requests {
         let needed = command.machine_version();
-        if needed == MachineVersion::V1 || needed <= consensus.with_state(State::machine_version) {
+        if needed == MachineVersion::V1 || needed <= consensus.with_state(StateMachine::machine_version) {
             continue;
         }
         let allowed = Box::pin(consensus.allow_upgrade(needed)).await;

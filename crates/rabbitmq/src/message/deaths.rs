@@ -5,7 +5,7 @@
 use std::cmp::Reverse;
 
 use amq_protocol::types::{AMQPValue, FieldArray, FieldTable};
-use quorate_node::types::{DeadLetter, Death, History, LeaseDetails, Route};
+use quorate_node::types::{DeadLetter, Death, DeathRecords, LeaseDetails, Route};
 
 use super::Result;
 use super::property_list::{Property, PropertyList};
@@ -33,7 +33,7 @@ impl<'a> Published<'a> {
 }
 
 /// The history in wall time. A queue that was not declared over AMQP keeps no history, and only its dead letter's last death is known.
-pub(super) fn history(dead_letter: Option<&DeadLetter>, details: &LeaseDetails) -> History {
+pub(super) fn history(dead_letter: Option<&DeadLetter>, details: &LeaseDetails) -> DeathRecords {
     let mut history = details.history.clone().unwrap_or_default();
     if let Some(letter) = dead_letter.filter(|_| history.deaths.is_empty()) {
         history.deaths.push(Death {
@@ -54,7 +54,7 @@ pub(super) fn history(dead_letter: Option<&DeadLetter>, details: &LeaseDetails) 
 /// Changes properties into those of a dead letter. It loses its expiration, or it would expire again in its new queue.
 pub(super) fn describe(
     properties: &mut PropertyList<'_>,
-    history: &History,
+    history: &DeathRecords,
     published: &Published<'_>,
 ) -> Result<()> {
     let (headers, mut added) = (properties.headers()?, FieldTable::default());

@@ -17,7 +17,7 @@ use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 use quorate_core::ids::{Incarnation, MessageId, NodeId, ShardId, Timestamp};
 use quorate_core::outcome::Outcome;
-use quorate_core::{Broker, MachineVersion, Repeated, WallOffset};
+use quorate_core::{MachineVersion, Repeated, StateMachine, WallOffset};
 use quorate_mutants::mutant;
 use quorate_proto::internal as wire;
 use quorate_storage::{DiskSpace, StorageError, Store};
@@ -250,7 +250,7 @@ impl Consensus {
     pub fn read_barrier(&self) -> BoxFuture<'_, Result<u64, ReadError>> {
         Box::pin(async move {
             if mutant!("stale-reads") || (mutant!("lease-reads") && mutants::holds_lease(&self.inner.raft)) {
-                return Ok(self.with_state(Broker::index));
+                return Ok(self.with_state(StateMachine::index));
             }
             reads::barrier(
                 &self.inner.raft,
@@ -293,13 +293,13 @@ impl Consensus {
     }
 
     /// Reads the state under its lock, which blocks apply. Keep `look` short, and do not nest calls.
-    pub fn with_state<T>(&self, look: impl FnOnce(&Broker) -> T) -> T {
+    pub fn with_state<T>(&self, look: impl FnOnce(&StateMachine) -> T) -> T {
         look(&self.inner.shared.broker.read())
     }
 
     /// As [`with_state`](Self::with_state), for a caller that may hold the lock already. It overtakes a waiting apply, so it is for
     /// rare reads.
-    pub fn with_state_nested<T>(&self, look: impl FnOnce(&Broker) -> T) -> T {
+    pub fn with_state_nested<T>(&self, look: impl FnOnce(&StateMachine) -> T) -> T {
         look(&self.inner.shared.broker.read_recursive())
     }
 
@@ -356,7 +356,7 @@ impl Consensus {
             if voters.len() == 1 && self.shard() != ShardId::ROOT {
                 return inner.groups.time.now().or_else(|| match offset {
                     Some(_) => None,
-                    None if self.with_state(Broker::index) == 0 => inner.groups.root_time(),
+                    None if self.with_state(StateMachine::index) == 0 => inner.groups.root_time(),
                     None => Some(Timestamp(self.clock().wall_ms())),
                 });
             }
@@ -398,7 +398,7 @@ impl Consensus {
                 lower_median(&mut Vec::from_iter(known.map(Timestamp)))
             };
             let wall = median(|sample| sample.wall_ms).unwrap_or_default();
-            let by_wall_clocks = |offset| time_after_outage(wall, offset, self.with_state(Broker::now));
+            let by_wall_clocks = |offset| time_after_outage(wall, offset, self.with_state(StateMachine::now));
             let cluster =
                 |offset| median(|sample| sample.cluster_ms).unwrap_or_else(|| by_wall_clocks(offset));
             Some(offset.map_or(wall, cluster))

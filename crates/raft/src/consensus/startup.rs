@@ -46,7 +46,7 @@ use crate::network::traffic::Traffic;
 use crate::recovery::Recovery;
 use crate::second_cluster::SecondCluster;
 use crate::snapshot::Receiver;
-use crate::state_machine::{Observer, StateMachine};
+use crate::state_machine::{MachineAdapter, Observer};
 use crate::transport::Listener;
 use crate::types::{Member, Raft};
 use crate::versions::Versions;
@@ -170,7 +170,7 @@ impl Consensus {
 
         let (dir, options) = (config.data_dir.clone(), config.storage.clone());
         let store = Arc::new(open(dir, options).await?);
-        let machine = StateMachine::new(store.identity().node_id, Arc::clone(&store), observer);
+        let machine = MachineAdapter::new(store.identity().node_id, Arc::clone(&store), observer);
         #[cfg(feature = "simulation")]
         if let Some(disk) = &config.storage.disk {
             machine.shared().simulated_disk.get_or_init(|| disk.clone());

@@ -7,7 +7,7 @@
 use std::io;
 use std::sync::atomic::Ordering;
 
-use quorate_core::Broker;
+use quorate_core::StateMachine;
 use quorate_proto::internal as wire;
 use quorate_storage::{LiveContent, TransferProgress};
 
@@ -30,7 +30,7 @@ pub(super) fn first_needed(shared: &Shared, cluster: [u8; 16], index: u64) -> Id
 
 /// Checks that the contents of a received state that were left out are here, and returns the ids of all its contents in ascending
 /// order. Reading them would take as long as sending them, so this compares them with this node's state and its volumes' ranges.
-pub(super) fn check(shared: &Shared, received: &Broker, from: Id) -> io::Result<Vec<LiveContent>> {
+pub(super) fn check(shared: &Shared, received: &StateMachine, from: Id) -> io::Result<Vec<LiveContent>> {
     let live = sorted_contents(&received.snapshot());
 
     let base = shared.snapshot_index.load(Ordering::Acquire);

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use quorate_core::command::{Command, NewMessage, Publish, Request, SettingsPatch};
 use quorate_core::ids::{NodeId, QueueName, Timestamp};
-use quorate_core::{Broker, batch};
+use quorate_core::{StateMachine, batch};
 use quorate_raft::{Config, Consensus, Journal, Observed, Observer, ProposeError, Proposed, StartError};
 use tonic::service::Routes;
 
@@ -34,7 +34,7 @@ impl Observer for Counter {
         assert!(!self.opened.swap(true, Ordering::SeqCst));
     }
 
-    fn applied(&self, entry: Observed<'_>, state: &Broker) {
+    fn applied(&self, entry: Observed<'_>, state: &StateMachine) {
         assert!(self.opened.load(Ordering::SeqCst));
         assert_eq!(state.index(), entry.index);
         let before = self.last.swap(entry.index, Ordering::SeqCst);
@@ -42,7 +42,7 @@ impl Observer for Counter {
         self.applied.fetch_add(1, Ordering::SeqCst);
     }
 
-    fn restored(&self, index: u64, _: u64, state: &Broker) {
+    fn restored(&self, index: u64, _: u64, state: &StateMachine) {
         assert!(self.opened.load(Ordering::SeqCst));
         assert!(state.index() <= index);
         self.last.store(index, Ordering::SeqCst);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use quorate_core::Broker;
+use quorate_core::StateMachine;
 use quorate_core::ids::NodeId;
 use quorate_raft::{Consensus, Journal, Observed, Observer};
 use tokio::sync::oneshot;
@@ -18,12 +18,12 @@ struct Slow(AtomicBool);
 
 impl Observer for Slow {
     fn opened(&self, _: NodeId, _: Journal) {}
-    fn applied(&self, _: Observed<'_>, _: &Broker) {
+    fn applied(&self, _: Observed<'_>, _: &StateMachine) {
         if self.0.swap(false, Ordering::SeqCst) {
             std::thread::sleep(Duration::from_secs(4));
         }
     }
-    fn restored(&self, _: u64, _: u64, _: &Broker) {}
+    fn restored(&self, _: u64, _: u64, _: &StateMachine) {}
     fn keep(&self, _: u64) {}
 }
 

@@ -7,7 +7,7 @@ use quorate_core::command::{Command, Request};
 use quorate_core::ids::{PlacementName, ShardId, Timestamp};
 use quorate_core::placement::PlacementChange;
 use quorate_core::sites::SiteChange;
-use quorate_core::{Broker, MachineVersion, Meta, batch};
+use quorate_core::{MachineVersion, Meta, StateMachine, batch};
 use quorate_raft::Consensus;
 
 use crate::cluster::{Cluster, Counter, Place, declare, free_address, wait_for};
@@ -96,7 +96,7 @@ async fn a_shard_on_a_standby_takes_no_definitions_that_its_root_lacks() {
         id: leader.node_id(),
         revision: 1,
     });
-    let (mut ahead, at) = (Broker::new(), Timestamp(1_000));
+    let (mut ahead, at) = (StateMachine::new(), Timestamp(1_000));
     let requests = [create, raise.clone()].map(|command| Request { id: None, command });
     ahead.apply(
         Meta {
@@ -118,7 +118,7 @@ async fn a_shard_on_a_standby_takes_no_definitions_that_its_root_lacks() {
     );
     propose(root, raise).await;
     wait_for("the definitions", || {
-        (learner.with_state(Broker::defined_revision) == 2).then_some(())
+        (learner.with_state(StateMachine::defined_revision) == 2).then_some(())
     })
     .await;
 

@@ -7,10 +7,10 @@ use openraft::storage::{RaftLogStorage as _, RaftLogStorageExt as _};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::testing::{blank_ent, log_id};
 use openraft::{RaftLogReader as _, StorageError};
-use quorate_core::Broker;
+use quorate_core::StateMachine;
 use quorate_core::ids::NodeId;
 use quorate_raft::log_store::LogStore;
-use quorate_raft::state_machine::StateMachine;
+use quorate_raft::state_machine::MachineAdapter;
 use quorate_raft::types::TypeConfig;
 use quorate_raft::{Journal, Observed, Observer};
 use quorate_storage::{LogEngine, Options, Store};
@@ -19,22 +19,22 @@ struct Nobody;
 
 impl Observer for Nobody {
     fn opened(&self, _: NodeId, _: Journal) {}
-    fn applied(&self, _: Observed<'_>, _: &Broker) {}
-    fn restored(&self, _: u64, _: u64, _: &Broker) {}
+    fn applied(&self, _: Observed<'_>, _: &StateMachine) {}
+    fn restored(&self, _: u64, _: u64, _: &StateMachine) {}
     fn keep(&self, _: u64) {}
 }
 
 struct Builder(LogEngine);
 
-impl StoreBuilder<TypeConfig, LogStore, StateMachine, tempfile::TempDir> for Builder {
-    async fn build(&self) -> Result<(tempfile::TempDir, LogStore, StateMachine), StorageError<TypeConfig>> {
+impl StoreBuilder<TypeConfig, LogStore, MachineAdapter, tempfile::TempDir> for Builder {
+    async fn build(&self) -> Result<(tempfile::TempDir, LogStore, MachineAdapter), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
         let options = Options {
             log_engine: Some(self.0),
             ..Options::default()
         };
         let store = Arc::new(Store::open(dir.path(), options).unwrap());
-        let machine = StateMachine::new(0, Arc::clone(&store), Arc::new(Nobody));
+        let machine = MachineAdapter::new(0, Arc::clone(&store), Arc::new(Nobody));
         Ok((dir, LogStore::new(store.log.clone()), machine))
     }
 }

@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_core::command::{Command, NewMessage, Publish, Request, SettingsPatch};
 use quorate_core::ids::{NodeId, QueueName, Timestamp};
-use quorate_core::{Broker, batch};
+use quorate_core::{StateMachine, batch};
 use quorate_raft::simulation::{Disk, DurableLog, EntryId, Unflushed, run_disk};
 use quorate_raft::{
     Clock, Config, Consensus, Failure, Journal, Observed, Observer, ProposeError, Proposed, Role,
@@ -35,8 +35,8 @@ impl Observer for Nobody {
     fn opened(&self, _: NodeId, journal: Journal) {
         assert!(!journal.is_on(), "a simulated node keeps no journal");
     }
-    fn applied(&self, _: Observed<'_>, _: &Broker) {}
-    fn restored(&self, _: u64, _: u64, _: &Broker) {}
+    fn applied(&self, _: Observed<'_>, _: &StateMachine) {}
+    fn restored(&self, _: u64, _: u64, _: &StateMachine) {}
     fn keep(&self, _: u64) {}
 }
 

@@ -420,7 +420,7 @@ fn a_sealed_queue_holds_still_and_its_leases_outlast_the_pause() {
     let switch = cluster.copy(id);
     cluster.step(switch);
     for command in refused {
-        assert_eq!(cluster.root().refusal(command), Rejection::Moving(0));
+        assert_eq!(cluster.root().refusal(command), Rejection::REROUTE);
     }
     cluster.pass(900);
     cluster.settle(&leased[0], Verdict::Ack);
@@ -505,7 +505,7 @@ fn a_shard_does_not_drop_what_the_default_exchange_routes_to_a_queue_that_has_le
         transact(vec![to(&["stays"]), to(&["jobs"])]),
         Command::Offer(to(&["stays", "jobs"])),
     ] {
-        assert_eq!(cluster.group(ONE).outcome(command), Err(Rejection::Moving(0)));
+        assert_eq!(cluster.group(ONE).outcome(command), Err(Rejection::REROUTE));
     }
     cluster.group(ONE).run(transact(vec![to(&["stays", "missing"])]));
     assert_eq!(cluster.group(ONE).counts("stays").ready, 1);

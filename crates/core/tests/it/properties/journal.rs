@@ -6,7 +6,7 @@ use quorate_core::browse::Filter;
 use quorate_core::event::{Change, Event};
 use quorate_core::ids::{MessageId, QueueId};
 use quorate_core::outcome::{MessageState, RemovalReason};
-use quorate_core::{Broker, QueueCounts, QueueView};
+use quorate_core::{QueueCounts, QueueView, StateMachine};
 
 /// The state that follows from all events.
 #[derive(Default)]
@@ -71,7 +71,7 @@ impl Journal {
     }
 
     /// Checks that this state agrees with the broker's.
-    pub(crate) fn agrees_with(&self, broker: &Broker) -> Result<(), String> {
+    pub(crate) fn agrees_with(&self, broker: &StateMachine) -> Result<(), String> {
         let queues = broker.queues(None, usize::MAX);
         let here: Vec<QueueId> = queues.iter().map(|queue| queue.id).collect();
         let ghosts = self
@@ -84,7 +84,7 @@ impl Journal {
         queues.iter().try_for_each(|queue| self.agrees_on(queue, broker))
     }
 
-    fn agrees_on(&self, queue: &QueueView, broker: &Broker) -> Result<(), String> {
+    fn agrees_on(&self, queue: &QueueView, broker: &StateMachine) -> Result<(), String> {
         let left = |removal| self.left.get(&(queue.id, removal)).copied().unwrap_or(0);
         let expected = QueueCounts {
             published: self.entered.get(&queue.id).copied().unwrap_or(0),

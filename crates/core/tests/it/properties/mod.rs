@@ -1,7 +1,7 @@
 //! Property tests over random logs.
 //!
 //! This is the cheapest layer of jepsen-lite: no node, network or disk, only
-//! [`Broker::apply`](quorate_core::Broker::apply) and snapshots. A log is generated from all kinds of commands, and
+//! [`StateMachine::apply`](quorate_core::StateMachine::apply) and snapshots. A log is generated from all kinds of commands, and
 //! then
 //!
 //! - applied to the broker and to a [model] of unindexed vectors, written from `docs/semantics.md`: their results and

@@ -16,7 +16,7 @@ use quorate_core::event::{Change, Event, Returned};
 use quorate_core::ids::{MessageId, Millis, QueueId, Timestamp, Token};
 use quorate_core::outcome::{Outcome, Published, Rejection, RemovalReason, Reply, Settled};
 use quorate_core::schedule::{Occurrence, OccurrenceResult};
-use quorate_core::{Applied, Broker};
+use quorate_core::{Applied, StateMachine};
 
 use super::random_log::Entry;
 
@@ -95,7 +95,12 @@ impl Lease {
 impl Observer {
     /// Checks an entry and its results; `broker` has applied it. An error starts with the number of the violated
     /// invariant.
-    pub(crate) fn see(&mut self, entry: &Entry, applied: &Applied, broker: &Broker) -> Result<(), String> {
+    pub(crate) fn see(
+        &mut self,
+        entry: &Entry,
+        applied: &Applied,
+        broker: &StateMachine,
+    ) -> Result<(), String> {
         assert!(entry.requests.len() <= 1, "one command at a time");
         let expected = self.now.max(entry.meta.at);
         ensure(broker.now() == expected, || {
@@ -567,7 +572,7 @@ impl Observer {
         Ok(())
     }
 
-    fn learn_queues(&mut self, broker: &Broker) {
+    fn learn_queues(&mut self, broker: &StateMachine) {
         self.settings.clear();
         for queue in broker.queues(None, usize::MAX) {
             let settings = queue.settings;
@@ -583,7 +588,7 @@ impl Observer {
     }
 
     /// What entered a queue is in it, or left it by a way that is counted.
-    fn check_conservation(&self, broker: &Broker) -> Result<(), String> {
+    fn check_conservation(&self, broker: &StateMachine) -> Result<(), String> {
         for queue in broker.queues(None, usize::MAX) {
             let c = queue.counts;
             let held = c.ready + c.delayed + c.leased + c.dead;

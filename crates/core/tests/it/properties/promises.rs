@@ -11,7 +11,7 @@ use quorate_core::effect::Effect;
 use quorate_core::event::{Change, Event};
 use quorate_core::ids::{MessageId, QueueId, QueueName, Timestamp};
 use quorate_core::outcome::{Outcome, Published, Rejection, RemovalReason, Reply};
-use quorate_core::{Applied, Broker, invariants};
+use quorate_core::{Applied, StateMachine, invariants};
 
 use super::grants::Grants;
 use super::journal::Journal;
@@ -26,7 +26,7 @@ proptest! {
     #[test]
     fn the_invariants_hold(plan in plan()) {
         for plan in [one_by_one(&plan), plan] {
-            let mut broker = Broker::new();
+            let mut broker = StateMachine::new();
             for entry in log_of(&plan) {
                 entry.apply(&mut broker);
                 let violations = invariants::check(&broker);
@@ -40,7 +40,7 @@ proptest! {
     #[test]
     fn what_is_seen_is_what_was_promised(plan in plan(), restores in any::<bool>()) {
         let log = log_of(&one_by_one(&plan));
-        let mut broker = Broker::new();
+        let mut broker = StateMachine::new();
         let mut observer = Observer::default();
         for entry in &log {
             let applied = entry.apply(&mut broker);
@@ -60,7 +60,7 @@ proptest! {
     /// However often an advance is proposed, its planned time is published at most once, and not early.
     #[test]
     fn no_planned_time_is_published_twice(plan in plan()) {
-        let (mut broker, mut occurrences) = (Broker::new(), Occurrences::default());
+        let (mut broker, mut occurrences) = (StateMachine::new(), Occurrences::default());
         for entry in log_of(&plan) {
             let events = entry.apply(&mut broker).events;
             occurrences.see(&entry, &events).map_err(|found| told(&entry, &found))?;
@@ -70,7 +70,7 @@ proptest! {
     /// Events report every change, and nothing that did not happen.
     #[test]
     fn events_alone_say_where_every_message_is(plan in plan()) {
-        let mut broker = Broker::new();
+        let mut broker = StateMachine::new();
         let mut journal = Journal::default();
         for entry in log_of(&plan) {
             for event in entry.apply(&mut broker).events {
@@ -83,7 +83,7 @@ proptest! {
     /// Contents are dropped once, after their last message.
     #[test]
     fn every_content_is_live_or_was_dropped(plan in plan()) {
-        let mut broker = Broker::new();
+        let mut broker = StateMachine::new();
         let mut live = BTreeSet::new();
         for entry in log_of(&plan) {
             let applied = entry.apply(&mut broker);
@@ -116,7 +116,7 @@ fn told(entry: &Entry, found: &str) -> TestCaseError {
 
 /// Checks the grants of a log against the broker's settings, after `change` has changed them.
 fn check_grants(log: &[Entry], change: fn(&mut Settings)) -> Result<(), String> {
-    let (mut broker, mut grants) = (Broker::new(), Grants::default());
+    let (mut broker, mut grants) = (StateMachine::new(), Grants::default());
     log.iter().try_for_each(|entry| {
         let events = entry.apply(&mut broker).events;
         let queues = broker.queues(None, usize::MAX).into_iter();
@@ -138,7 +138,7 @@ fn fixed_logs(count: usize) -> Vec<Vec<Entry>> {
 fn random_logs_reach_every_limit_and_every_result_of_a_schedule() {
     let mut logs_with: BTreeMap<String, usize> = BTreeMap::new();
     for log in fixed_logs(300) {
-        let (mut broker, mut seen) = (Broker::new(), BTreeSet::new());
+        let (mut broker, mut seen) = (StateMachine::new(), BTreeSet::new());
         for entry in log {
             let applied = entry.apply(&mut broker);
             for queue in broker.queues(None, usize::MAX) {
@@ -182,7 +182,7 @@ fn random_logs_do_every_command() {
     let mut done: BTreeMap<String, usize> = BTreeMap::new();
     for _ in 0..200 {
         let log = log_of(&plan().new_tree(&mut runner).unwrap().current());
-        let mut broker = Broker::new();
+        let mut broker = StateMachine::new();
         for entry in log {
             let applied = entry.apply(&mut broker);
             let all = entry.requests.iter().zip(&applied.outcomes);
@@ -468,7 +468,7 @@ fn repeated_and_early_occurrences_are_found() {
 
 /// Injects an anomaly at the first place in a log where it fits, and returns the checker's finding.
 fn find_injected(log: &[Entry], inject: fn(&mut Applied) -> bool) -> Option<String> {
-    let (mut broker, mut observer) = (Broker::new(), Observer::default());
+    let (mut broker, mut observer) = (StateMachine::new(), Observer::default());
     let mut injected = false;
     for entry in log {
         let mut applied = entry.apply(&mut broker);

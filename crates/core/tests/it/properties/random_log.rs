@@ -21,7 +21,7 @@ use quorate_core::ids::{
 };
 use quorate_core::outcome::Reply;
 use quorate_core::rate_limit::Rate;
-use quorate_core::{Applied, Broker, Meta};
+use quorate_core::{Applied, Meta, StateMachine};
 
 use super::random_schedules::{self, Leader, PlannedChange};
 
@@ -34,7 +34,7 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    pub(crate) fn apply(&self, broker: &mut Broker) -> Applied {
+    pub(crate) fn apply(&self, broker: &mut StateMachine) -> Applied {
         broker.apply(self.meta, &self.requests, &self.contents)
     }
 
@@ -701,7 +701,7 @@ fn settle(settlements: &[(prop::sample::Index, Verdict)], tokens: &[Token]) -> V
 /// Names messages with which it can be done: of that queue if it has such, else
 /// of another.
 fn operate(
-    broker: &Broker,
+    broker: &StateMachine,
     queue: &QueueName,
     messages: &[(prop::sample::Index, bool)],
     operation: &Operation,
@@ -768,7 +768,7 @@ fn before_version_3(mut command: Command) -> Command {
 
 /// Turns a plan into a log, by running it.
 pub(crate) fn log_of(plan: &[PlannedEntry]) -> Vec<Entry> {
-    let mut broker = Broker::new();
+    let mut broker = StateMachine::new();
     let mut tokens: Vec<Token> = Vec::new();
     let mut epochs: Vec<u64> = vec![0];
     let mut asked = [0_u64; 4];

@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 use proptest::sample::{Index, select};
-use quorate_core::Broker;
+use quorate_core::StateMachine;
 use quorate_core::access::Secret;
 use quorate_core::command::{Command, Publish};
 use quorate_core::ids::{Millis, ScheduleName, Timestamp, UserName};
@@ -111,7 +111,7 @@ impl Leader {
     pub(crate) fn propose(
         &mut self,
         planned: &PlannedChange,
-        broker: &Broker,
+        broker: &StateMachine,
         now: Timestamp,
     ) -> Option<Command> {
         let all = Vec::from_iter(broker.schedules(None));

@@ -9,7 +9,7 @@ use quorate_core::effect::Effect;
 use quorate_core::ids::Timestamp;
 use quorate_core::outcome::{Outcome, Rejection, Reply};
 use quorate_core::schedule::Refusal;
-use quorate_core::{Applied, Broker};
+use quorate_core::{Applied, StateMachine};
 
 use super::model::{self, Model};
 use super::random_log::{log_of, plan};
@@ -20,7 +20,7 @@ proptest! {
     /// The broker does what a naive one does, and shows what that shows.
     #[test]
     fn the_broker_does_what_the_model_does(plan in plan()) {
-        let mut broker = Broker::new();
+        let mut broker = StateMachine::new();
         let mut model = Model::default();
         for entry in log_of(&plan) {
             let applied = entry.apply(&mut broker);
@@ -101,7 +101,7 @@ fn coarse_rejection(rejection: Rejection) -> Rejection {
     }
 }
 
-fn compare_views(broker: &Broker, model: &Model) -> Result<(), TestCaseError> {
+fn compare_views(broker: &StateMachine, model: &Model) -> Result<(), TestCaseError> {
     prop_assert_eq!(broker.next_deadline().map(|at| at.0), model.next_deadline());
     prop_assert_eq!(broker.totals().queues, model.queues.len() as u64);
     for queue in &model.queues {
@@ -136,7 +136,7 @@ fn compare_views(broker: &Broker, model: &Model) -> Result<(), TestCaseError> {
     compare_schedules(broker, model)
 }
 
-fn compare_schedules(broker: &Broker, model: &Model) -> Result<(), TestCaseError> {
+fn compare_schedules(broker: &StateMachine, model: &Model) -> Result<(), TestCaseError> {
     let coarse = |(occurrence, refusal)| match refusal {
         Refusal::Rejected(rejection) => (occurrence, Refusal::Rejected(coarse_rejection(rejection))),
         by_leader @ Refusal::ByLeader { .. } => (occurrence, by_leader),
@@ -176,7 +176,7 @@ fn compare_schedules(broker: &Broker, model: &Model) -> Result<(), TestCaseError
 }
 
 /// All messages of a queue, and how they are found.
-fn compare_messages(broker: &Broker, model: &Model, queue: &model::Queue) -> Result<(), TestCaseError> {
+fn compare_messages(broker: &StateMachine, model: &Model, queue: &model::Queue) -> Result<(), TestCaseError> {
     let browsed = broker.browse(&queue.name, 0, usize::MAX, usize::MAX, &Filter::default());
     let known = |view: MessageView| MessageView {
         lease: None,

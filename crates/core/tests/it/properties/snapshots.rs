@@ -10,7 +10,7 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 use proptest::test_runner::TestRunner;
 use quorate_core::batch::{self, Batch};
-use quorate_core::{Applied, Broker, MachineVersion};
+use quorate_core::{Applied, MachineVersion, StateMachine};
 
 use super::random_log::{Entry, log_of, plan};
 
@@ -21,7 +21,7 @@ proptest! {
     #[test]
     fn the_same_log_gives_the_same_state_answers_and_effects(plan in plan()) {
         let log = log_of(&plan);
-        let (mut one, mut other) = (Broker::new(), Broker::new());
+        let (mut one, mut other) = (StateMachine::new(), StateMachine::new());
         for entry in &log {
             prop_assert_eq!(entry.apply(&mut one), entry.apply(&mut other), "I10: at {}", entry.meta.index);
             prop_assert_eq!(one.state_hash(), other.state_hash(), "I10: at {}", entry.meta.index);
@@ -34,7 +34,7 @@ proptest! {
     #[test]
     fn every_snapshot_of_a_log_leads_to_the_same_end(plan in plan()) {
         let log = log_of(&plan);
-        let passed = pass_through(&log, &mut Broker::new());
+        let passed = pass_through(&log, &mut StateMachine::new());
         for (at, taken) in passed.iter().enumerate() {
             let mut restored = restore(&taken.bytes);
             prop_assert_eq!(restored.next_deadline(), taken.next_deadline, "I22: restored after entry {}", at);
@@ -49,7 +49,7 @@ proptest! {
     #[test]
     fn a_broker_that_is_always_restored_is_the_one_that_never_was(plan in plan()) {
         let log = log_of(&plan);
-        let (mut original, mut restored) = (Broker::new(), Broker::new());
+        let (mut original, mut restored) = (StateMachine::new(), StateMachine::new());
         for entry in &log {
             let expected = entry.apply(&mut original);
             prop_assert_eq!(entry.apply(&mut restored), expected, "I22: at {}", entry.meta.index);
@@ -65,7 +65,7 @@ proptest! {
     fn a_snapshot_does_not_see_what_comes_after(plan in plan(), at in any::<prop::sample::Index>()) {
         let log = log_of(&plan);
         let at = at.index(log.len());
-        let mut broker = Broker::new();
+        let mut broker = StateMachine::new();
         let mut taken = None;
         for (n, entry) in log.iter().enumerate() {
             entry.apply(&mut broker);
@@ -80,7 +80,7 @@ proptest! {
     /// Corrupt bytes are refused without a panic.
     #[test]
     fn a_damaged_snapshot_is_refused(plan in plan(), at in any::<prop::sample::Index>(), bit in 0..8_u8) {
-        let mut broker = Broker::new();
+        let mut broker = StateMachine::new();
         for entry in log_of(&plan) {
             entry.apply(&mut broker);
         }
@@ -88,7 +88,7 @@ proptest! {
         let at = at.index(bytes.len());
         let mut flipped = bytes.clone();
         flipped[at] ^= 1 << bit;
-        let refused = |bytes: &[u8]| Broker::restore([Ok::<_, Infallible>(bytes)].into_iter()).is_err();
+        let refused = |bytes: &[u8]| StateMachine::restore([Ok::<_, Infallible>(bytes)].into_iter()).is_err();
         prop_assert!(refused(&flipped), "I21: bit {} of byte {}", bit, at);
         prop_assert!(refused(&bytes[..at]), "I21: cut at {}", at);
         prop_assert!(refused(&[&bytes[..], &[0]].concat()), "I21: a byte too many");
@@ -104,7 +104,7 @@ struct Passed {
     bytes: Vec<u8>,
 }
 
-fn pass_through(log: &[Entry], broker: &mut Broker) -> Vec<Passed> {
+fn pass_through(log: &[Entry], broker: &mut StateMachine) -> Vec<Passed> {
     let pass = |entry: &Entry| Passed {
         applied: entry.apply(broker),
         state_hash: broker.state_hash(),
@@ -114,7 +114,7 @@ fn pass_through(log: &[Entry], broker: &mut Broker) -> Vec<Passed> {
     log.iter().map(pass).collect()
 }
 
-pub(crate) fn bytes_of(broker: &Broker) -> Vec<u8> {
+pub(crate) fn bytes_of(broker: &StateMachine) -> Vec<u8> {
     write(&broker.snapshot())
 }
 
@@ -129,8 +129,8 @@ fn write(snapshot: &quorate_core::Snapshot) -> Vec<u8> {
     bytes
 }
 
-pub(crate) fn restore(bytes: &[u8]) -> Broker {
-    match Broker::restore(bytes.chunks(1000).map(Ok::<_, Infallible>)) {
+pub(crate) fn restore(bytes: &[u8]) -> StateMachine {
+    match StateMachine::restore(bytes.chunks(1000).map(Ok::<_, Infallible>)) {
         Ok(broker) => broker,
         Err(error) => panic!("I22: what was written cannot be restored: {error}"),
     }
@@ -214,7 +214,7 @@ fn encoded(log: &[Entry]) -> Vec<(u64, Bytes)> {
 fn digests(logs: &[Vec<(u64, Bytes)>]) -> Vec<String> {
     let mut lines = Vec::new();
     for (number, log) in logs.iter().enumerate() {
-        let mut broker = Broker::new();
+        let mut broker = StateMachine::new();
         for (index, bytes) in log {
             let batch = Batch::decode(bytes.clone()).unwrap();
             broker.apply(batch.meta(*index), &batch.requests, &batch.content_lengths());

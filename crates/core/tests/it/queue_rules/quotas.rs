@@ -10,7 +10,7 @@ use quorate_core::effect::Leased;
 use quorate_core::ids::{ConsumerId, Millis, QueueName, Timestamp, UserName, VhostName};
 use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::quota::{Quota, QuotaOwner};
-use quorate_core::{Broker, Meta, invariants};
+use quorate_core::{Meta, StateMachine, invariants};
 
 use crate::log::{Log, SESSION, message};
 use crate::support;
@@ -45,7 +45,8 @@ fn quotas_refuse_exactly_what_machine_version_2_refuses() {
             assert_eq!(invariants::check(&broker), [], "{requests:?}");
             if entry % 50 == 49 {
                 broker =
-                    Broker::restore([Ok::<_, std::io::Error>(support::image(&broker))].into_iter()).unwrap();
+                    StateMachine::restore([Ok::<_, std::io::Error>(support::image(&broker))].into_iter())
+                        .unwrap();
             }
         }
         hashes ^= broker.state_hash();

@@ -12,7 +12,7 @@ use quorate_core::ids::{ConsumerId, Millis};
 use quorate_core::outcome::Reply;
 use quorate_core::policy::PolicyKind;
 use quorate_core::rate_limit::Rate;
-use quorate_core::{Broker, MachineVersion, invariants};
+use quorate_core::{MachineVersion, StateMachine, invariants};
 
 use super::policies::policy;
 use crate::log::{Log, SESSION, attach, binding, declare_exchange, exchange, get, message, queue, subscribe};
@@ -47,7 +47,7 @@ fn random_logs_of_machine_version_5_give_the_released_state_hashes() {
     assert_eq!(hashes.fold(0, |all, hash| all ^ hash), HASHES_OF_VERSION_5);
 }
 
-fn after_random_log(seed: u8, version: MachineVersion) -> Broker {
+fn after_random_log(seed: u8, version: MachineVersion) -> StateMachine {
     eprintln!("seed {seed}");
     let mut random = Random(TestRng::from_seed(RngAlgorithm::ChaCha, &[seed; 32]));
     let (mut kept, mut restored, mut now) = (Log::at(version).broker, Log::at(version).broker, 1_000);

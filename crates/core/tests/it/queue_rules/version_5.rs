@@ -9,7 +9,7 @@ use quorate_core::command::{
 };
 use quorate_core::effect::Leased;
 use quorate_core::ids::{ConsumerId, Millis, Timestamp, UserName};
-use quorate_core::{Broker, MachineVersion};
+use quorate_core::{MachineVersion, StateMachine};
 
 use crate::log::{Log, SESSION, binding, declare_exchange, exchange, message, patch, queue};
 use crate::support;
@@ -46,7 +46,7 @@ impl Log {
         let entry = batch::encode(version, Timestamp(self.now), &requests, &[Bytes::from(content)]);
         (self.broker).apply_batch(self.broker.index() + 1, &Batch::decode(entry).unwrap());
         let image = support::image(&self.broker);
-        self.broker = Broker::restore([Ok::<_, std::io::Error>(image)].into_iter()).unwrap();
+        self.broker = StateMachine::restore([Ok::<_, std::io::Error>(image)].into_iter()).unwrap();
     }
 }
 

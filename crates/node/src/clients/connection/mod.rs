@@ -31,7 +31,7 @@ use quorate_core::history::LeaseDetails;
 use quorate_core::ids::{ExchangeName, QueueName, SessionId, ShardId, Token, VhostName};
 use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::policy::QueueType;
-use quorate_core::{Broker as State, QueueCounts};
+use quorate_core::{QueueCounts, StateMachine};
 use tokio::sync::{OnceCell, watch};
 
 pub use self::logins::{LoggedIn, Logins};
@@ -226,7 +226,7 @@ impl Connection {
         name: QueueName,
         settings: SettingsPatch,
     ) -> Result<Reply, BrokerError> {
-        let is_declared = |state: &State| state.is_declared(&name, &settings);
+        let is_declared = |state: &StateMachine| state.is_declared(&name, &settings);
         let declare = Command::DeclareQueue {
             name: name.clone(),
             settings: settings.clone(),
@@ -375,7 +375,7 @@ impl Connection {
     /// Whether no other delivery and no publish can be waiting for the ack of a message.
     #[must_use]
     pub fn may_delay_ack(&self, leased: &Leased, content: &Content) -> bool {
-        let has_no_limit = |state: &State| {
+        let has_no_limit = |state: &StateMachine| {
             is_unlimited(state, &leased.queue)
                 && state
                     .settings(&leased.queue)
@@ -459,7 +459,7 @@ impl Connection {
         }
     }
 
-    fn look<T>(&self, look: impl FnOnce(&State) -> T) -> T {
+    fn look<T>(&self, look: impl FnOnce(&StateMachine) -> T) -> T {
         self.requester.look_at_root(look)
     }
 }

@@ -21,7 +21,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_core::Broker as State;
+use quorate_core::StateMachine;
 use quorate_core::ids::{NodeId, ShardId};
 use quorate_raft::{BeforeReply, Payload};
 use xxhash_rust::xxh3::xxh3_64;
@@ -72,14 +72,14 @@ impl Audit {
         self.record(|| object! { opened: object! { format: FORMAT, node: text(node.0) } });
     }
 
-    pub(crate) fn before_reply(&self, entry: BeforeReply<'_>, state: &State) {
+    pub(crate) fn before_reply(&self, entry: BeforeReply<'_>, state: &StateMachine) {
         self.record(|| {
             let payload = payload(entry.payload, state, ShardId(self.shard));
             object! { entry: position(entry.index, entry.term, state).and(payload) }
         });
     }
 
-    pub(crate) fn restored(&self, index: u64, term: u64, state: &State) {
+    pub(crate) fn restored(&self, index: u64, term: u64, state: &StateMachine) {
         self.record(|| object! { restored: position(index, term, state) });
     }
 
@@ -90,12 +90,12 @@ impl Audit {
     }
 }
 
-fn position(index: u64, term: u64, state: &State) -> Object {
+fn position(index: u64, term: u64, state: &StateMachine) -> Object {
     let hash = text(format_args!("{:032x}", state.state_hash()));
     object! { index: index, term: term, at_ms: state.now().0, hash: hash }
 }
 
-fn payload(payload: Payload<'_>, state: &State, shard: ShardId) -> Object {
+fn payload(payload: Payload<'_>, state: &StateMachine, shard: ShardId) -> Object {
     match payload {
         Payload::Blank => object! {},
         Payload::Members { voters, learners } => {

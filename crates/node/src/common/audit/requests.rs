@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use quorate_core::Broker as State;
+use quorate_core::StateMachine;
 use quorate_core::command::{
     Binding, Command, Destination, NewMessage, Operation, Publish, Request, Selector, Settings, Settlement,
     Target, Verdict,
@@ -17,7 +17,12 @@ use super::json::{Json, Object, list, object, text, unless_empty};
 use crate::common::error::Reason;
 
 /// `repeats` is the index of the entry that executed a retried request.
-pub(super) fn request(request: &Request, outcome: &Outcome, repeats: Option<u64>, state: &State) -> Object {
+pub(super) fn request(
+    request: &Request,
+    outcome: &Outcome,
+    repeats: Option<u64>,
+    state: &StateMachine,
+) -> Object {
     let id = request
         .id
         .map(|id| text(format_args!("{}-{}", id.client.0, id.sequence)));
@@ -47,7 +52,7 @@ fn refused<T>(outcome: &Result<T, Rejection>) -> Option<&'static str> {
     outcome.as_ref().err().map(|why| Reason::of(why).name())
 }
 
-fn command(command: &Command, reply: Option<&Reply>, state: &State) -> (&'static str, Object) {
+fn command(command: &Command, reply: Option<&Reply>, state: &StateMachine) -> (&'static str, Object) {
     let removed = match reply {
         Some(Reply::Purged { count } | Reply::Deleted { count }) => unless_empty(*count),
         _ => None,

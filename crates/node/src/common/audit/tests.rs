@@ -11,7 +11,7 @@ use quorate_core::ids::{
 };
 use quorate_core::rate_limit::Rate;
 use quorate_core::schedule::{Advance, Attempt, Definition, ScheduleChange, Timing};
-use quorate_core::{Broker as State, MachineVersion, Meta};
+use quorate_core::{MachineVersion, Meta, StateMachine};
 use quorate_raft::{BeforeReply, Payload};
 use serde_json::{Value, json};
 
@@ -30,7 +30,7 @@ impl AuditSink for Kept {
 /// A state machine that reports to the audit log as the raft crate does.
 struct Life {
     audit: Audit,
-    state: State,
+    state: StateMachine,
     index: u64,
     sequence: u64,
 }
@@ -40,7 +40,7 @@ impl Life {
         audit.opened(NodeId(11));
         Self {
             audit,
-            state: State::new(),
+            state: StateMachine::new(),
             index: 0,
             sequence: 0,
         }

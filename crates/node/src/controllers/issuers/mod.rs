@@ -30,7 +30,7 @@ use crate::access::jwt::USABLE_KEYS;
 use crate::access::without_tokens;
 use crate::common::error::BrokerError;
 use crate::common::wait;
-use crate::groups::Groups;
+use crate::groups::RaftGroups;
 
 /// While its provider answers, a withdrawn key is accepted for this long.
 const REFRESH_EVERY: Duration = Duration::from_secs(5 * 60);
@@ -48,7 +48,7 @@ struct LastFetch {
 }
 
 /// Runs on every node.
-pub(crate) async fn keep_keys_current(groups: Groups) {
+pub(crate) async fn keep_keys_current(groups: RaftGroups) {
     let (root, fetches) = (groups.root(), &groups.access().fetches);
     let mut last_fetches = BTreeMap::<IssuerName, LastFetch>::new();
     let mut running = FuturesUnordered::new();
@@ -107,7 +107,7 @@ pub(crate) async fn keep_keys_current(groups: Groups) {
 }
 
 /// Returns the issuer's name.
-async fn refresh(groups: &Groups, name: IssuerName, issuer: Arc<Issuer>) -> IssuerName {
+async fn refresh(groups: &RaftGroups, name: IssuerName, issuer: Arc<Issuer>) -> IssuerName {
     let _request = groups.access().fetches.requests.lock().remove(&name);
     let fetched = provider::fetch(&issuer.settings).await;
     record_fetch(groups, &name, &issuer.settings, fetched).await;
@@ -139,7 +139,7 @@ pub(crate) async fn try_replacement(
 
 /// Stores the keys of a fetch with these settings, or notes its failure.
 pub(crate) async fn record_fetch(
-    groups: &Groups,
+    groups: &RaftGroups,
     name: &IssuerName,
     settings: &IssuerSettings,
     fetched: Result<Fetched, String>,
@@ -188,7 +188,7 @@ fn no_usable_key() -> String {
 }
 
 async fn store(
-    groups: &Groups,
+    groups: &RaftGroups,
     name: &IssuerName,
     settings: &IssuerSettings,
     fetched: &Fetched,

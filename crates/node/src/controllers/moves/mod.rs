@@ -18,7 +18,7 @@ use self::mover::Progress;
 pub(crate) use self::plan::target_shards;
 pub use self::plan::{MoveMember, MoveView};
 use crate::controllers::summaries::Summaries;
-use crate::groups::Groups;
+use crate::groups::RaftGroups;
 use crate::requests::Requester;
 
 /// Describes moves, and on the root's leader carries them out.
@@ -29,7 +29,7 @@ pub(crate) struct Mover {
 }
 
 impl Mover {
-    pub(crate) fn new(groups: &Groups, summaries: Arc<Summaries>) -> Self {
+    pub(crate) fn new(groups: &RaftGroups, summaries: Arc<Summaries>) -> Self {
         Self {
             node: Requester::of_node(groups),
             summaries,
@@ -37,7 +37,7 @@ impl Mover {
         }
     }
 
-    fn groups(&self) -> &Groups {
+    fn groups(&self) -> &RaftGroups {
         self.node.groups()
     }
 

@@ -23,7 +23,7 @@ use crate::common::error::BrokerError;
 use crate::common::task::Task;
 use crate::common::wait;
 use crate::common::words::span;
-use crate::groups::{Groups, Pending, Pipeline};
+use crate::groups::{Pending, Pipeline, RaftGroups};
 use crate::shard::forward::transfer;
 
 const CHECK_EVERY: Duration = Duration::from_millis(250);
@@ -55,14 +55,14 @@ pub(crate) struct Progress {
 
 enum Failure {
     /// Another copy may succeed.
-    Passing(BrokerError),
+    Transient(BrokerError),
     /// The move must be undone, for this reason.
     Final(String),
 }
 
 /// The imports of one copy.
 struct Transfer {
-    groups: Groups,
+    groups: RaftGroups,
     /// One for each target. In the node's pipelines, an import could be in or behind a batch that waits for this move.
     pipelines: BTreeMap<ShardId, (Arc<Pipeline>, Task)>,
     id: u64,
@@ -92,13 +92,13 @@ impl Mover {
                 biased;
                 () = self.groups().until_move_ends(id) => continue,
                 reason = self.until_overdue(&current) => Err(Failure::Final(reason)),
-                _ = leadership.wait_for(|now| now.term != term) => Err(Failure::Passing(BrokerError::NoLeader)),
+                _ = leadership.wait_for(|now| now.term != term) => Err(Failure::Transient(BrokerError::NoLeader)),
                 copied = self.copy(&current, last_error.take()) => copied,
             };
             let step = match copied {
                 Ok(switch) => switch,
                 Err(Failure::Final(reason)) => MoveStep::Cancel { id, reason },
-                Err(Failure::Passing(error)) => {
+                Err(Failure::Transient(error)) => {
                     tracing::warn!(id, %error, "the copy of a move has failed");
                     last_error = Some(error);
                     tokio::select! {
@@ -151,7 +151,7 @@ impl Mover {
         }
         let (id, copy) = (current.id, rand::random::<u64>().max(1));
         let Some(mut copier) = self.groups().look_at_root(|state| state.copier(copy)) else {
-            return Err(Failure::Final("it has ended".to_owned()));
+            return Err(Failure::Final(format!("move {id} is not running")));
         };
         self.wait_for_leaders([copier.sources(), copier.targets()].concat())
             .await?;
@@ -411,6 +411,6 @@ pub(super) fn too_many_leases() -> String {
 
 impl From<BrokerError> for Failure {
     fn from(error: BrokerError) -> Self {
-        Self::Passing(error)
+        Self::Transient(error)
     }
 }

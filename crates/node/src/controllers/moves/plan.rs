@@ -7,7 +7,7 @@ use quorate_core::ids::{Millis, PlacementName, ShardId, VhostName};
 use quorate_core::limits::MOVED_LEASES_MAX;
 use quorate_core::outcome::Rejection;
 use quorate_core::placement::{MovePlan, Selection};
-use quorate_core::{Broker as State, QueueView};
+use quorate_core::{QueueView, StateMachine};
 
 use super::Mover;
 use super::mover::too_many_leases;
@@ -145,7 +145,7 @@ fn check_history_fits(queue: &QueueView, bytes: u64, partitions: usize) -> Resul
     Ok(())
 }
 
-pub(crate) fn target_shards(state: &State, plan: &MovePlan) -> Vec<ShardId> {
+pub(crate) fn target_shards(state: &StateMachine, plan: &MovePlan) -> Vec<ShardId> {
     let to = plan
         .to
         .as_ref()
@@ -191,7 +191,7 @@ fn changes(
     }
     if partitions > 1 && !queues.is_empty() {
         changes.push(format!(
-            "Order, priorities and deduplication hold within each of {partitions} partitions. Groups stay in order. Messages \
+            "Order, priorities and deduplication hold within each of {partitions} partitions. RaftGroups stay in order. Messages \
              without a group can be overtaken by those that are published after the move."
         ));
         changes

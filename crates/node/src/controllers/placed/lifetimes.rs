@@ -10,7 +10,7 @@ use quorate_core::command::Command;
 use quorate_core::ids::Millis;
 use quorate_core::placement::{DeleteCheckStep, PlacementChange};
 
-use crate::groups::Groups;
+use crate::groups::RaftGroups;
 use crate::requests::{Requester, delete_check_command};
 use crate::shard::COMMIT_WITHIN;
 
@@ -27,7 +27,7 @@ pub(crate) struct Lifetimes {
 }
 
 impl Lifetimes {
-    pub(crate) fn new(groups: &Groups) -> Self {
+    pub(crate) fn new(groups: &RaftGroups) -> Self {
         Self {
             node: Requester::of_node(groups),
         }
@@ -48,7 +48,7 @@ impl Lifetimes {
         join_all(ends.into_iter().map(end)).await;
     }
 
-    pub(crate) fn groups(&self) -> &Groups {
+    pub(crate) fn groups(&self) -> &RaftGroups {
         self.node.groups()
     }
 

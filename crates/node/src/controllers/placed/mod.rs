@@ -21,24 +21,24 @@ pub(crate) use self::lifetimes::Lifetimes;
 pub(crate) use self::planner::Zone;
 pub(crate) use self::recovery::{Source, recover_command};
 pub use self::status::{PlacementView, PlacementsView, ReplicaRole, ReplicaView, ShardState, ShardView};
-use crate::groups::Groups;
+use crate::groups::RaftGroups;
 
 /// Plans the replicas of all shards. Every node has one, and that of the root's leader changes them.
 pub(crate) struct PlacementController {
-    groups: Groups,
+    groups: RaftGroups,
     /// The root's leader holds it from reading a shard's record until its change is applied, so that none is planned from an outdated one.
     pub(crate) deciding: tokio::sync::Mutex<()>,
 }
 
 impl PlacementController {
-    pub(crate) fn new(groups: Groups) -> Self {
+    pub(crate) fn new(groups: RaftGroups) -> Self {
         Self {
             groups,
             deciding: tokio::sync::Mutex::default(),
         }
     }
 
-    pub(crate) fn groups(&self) -> &Groups {
+    pub(crate) fn groups(&self) -> &RaftGroups {
         &self.groups
     }
 }

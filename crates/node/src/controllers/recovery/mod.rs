@@ -28,7 +28,7 @@ use crate::common::error::BrokerError;
 use crate::common::words::count;
 use crate::controllers::placed::PlacementController;
 use crate::controllers::sites::site_command;
-use crate::groups::Groups;
+use crate::groups::RaftGroups;
 use crate::requests::Requester;
 use crate::shard::COMMIT_WITHIN;
 
@@ -107,7 +107,7 @@ impl ClusterRecovery<'_> {
         })
     }
 
-    pub(crate) fn groups(&self) -> &Groups {
+    pub(crate) fn groups(&self) -> &RaftGroups {
         self.operator.groups()
     }
 

@@ -35,7 +35,7 @@ pub(super) async fn define(replica: Member) {
     loop {
         let is_behind = replica
             .consensus()
-            .with_state(quorate_core::Broker::defined_revision)
+            .with_state(quorate_core::StateMachine::defined_revision)
             < replica.groups().revision_of(shard);
         if is_behind && leadership.borrow_and_update().leading {
             let wanted = replica

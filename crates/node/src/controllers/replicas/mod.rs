@@ -23,7 +23,7 @@ use std::time::Duration;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use parking_lot::MutexGuard;
-use quorate_core::Broker as State;
+use quorate_core::StateMachine;
 use quorate_core::command::Command;
 use quorate_core::ids::ShardId;
 use quorate_core::placement::{PlacementChange, Replica, ShardRecord};
@@ -40,7 +40,7 @@ use crate::common::wait;
 use crate::controllers::dead_letters::DeadLetterRouter;
 use crate::controllers::sites::measure_lags;
 use crate::groups::{
-    Dir, Dirs, Groups, Log, Member, SUPERSEDED_PREFIX, Thread, UNUSED_PREFIX, describe_replica,
+    Dir, Dirs, Log, Member, RaftGroups, SUPERSEDED_PREFIX, Thread, UNUSED_PREFIX, describe_replica,
     follow_outages,
 };
 use crate::shard::dispatch::Dispatch;
@@ -56,7 +56,7 @@ const BUFFER_DIVISOR: usize = 8;
 
 /// The task that owns this node's replicas.
 pub(crate) struct Replicas {
-    groups: Groups,
+    groups: RaftGroups,
     disk: ShardDirs,
     #[cfg(feature = "simulation")]
     simulated: Option<Arc<dyn crate::common::config::ShardDisks>>,
@@ -90,7 +90,7 @@ struct Opened {
 impl Replicas {
     /// Finds the directories, and adds those of a backup that is being restored.
     pub(crate) async fn new(
-        groups: Groups,
+        groups: RaftGroups,
         config: &Config,
         has_resources: bool,
     ) -> Result<Self, StartError> {
@@ -294,7 +294,7 @@ impl Replicas {
                 self.record_forks_of(&replica).await?;
                 let (since, revision) = (
                     assigned.since,
-                    replica.consensus().with_state(State::defined_revision),
+                    replica.consensus().with_state(StateMachine::defined_revision),
                 );
                 self.propose(PlacementChange::Register {
                     shard,

@@ -11,7 +11,7 @@ use quorate_core::command::{Command, Request};
 use quorate_core::ids::{QueueId, ShardId};
 use quorate_core::limits::DEFINITIONS_PER_ENTRY_MAX;
 use quorate_core::placement::{Division, Excess, ShardChange, Share};
-use quorate_core::{Broker as State, MachineVersion};
+use quorate_core::{MachineVersion, StateMachine};
 use tokio::time::Instant;
 
 use crate::groups::Member;
@@ -84,7 +84,7 @@ impl Round {
         let (shards, reads): (Vec<_>, Vec<_>) = reads.unzip();
         let queues = Vec::from_iter(reads.first().into_iter().flat_map(BTreeMap::keys).copied());
         for queues in queues.chunks(DEFINITIONS_PER_ENTRY_MAX) {
-            let divide = |state: &State, queue: QueueId| {
+            let divide = |state: &StateMachine, queue: QueueId| {
                 let uses: Option<Vec<_>> = reads.iter().map(|read| read.get(&queue).copied()).collect();
                 Some((queue, state.divide(queue, &uses?)))
             };

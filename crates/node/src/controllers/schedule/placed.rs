@@ -12,7 +12,7 @@ use ring::digest;
 
 use super::scheduler::SMALL_BYTES_MAX;
 use crate::common::error::{BrokerError, unexpected};
-use crate::groups::{Groups, Partition};
+use crate::groups::{Partition, RaftGroups};
 use crate::requests::Requester;
 
 /// With the routing key of its message.
@@ -22,13 +22,13 @@ pub(super) fn target_of(schedule: &Schedule) -> (&Target, &str) {
 }
 
 /// Whether the next occurrence of a schedule goes to a shard, or went to one before its target moved to the root.
-pub(crate) fn is_schedule_placed(groups: &Groups, schedule: &Schedule) -> bool {
+pub(crate) fn is_schedule_placed(groups: &RaftGroups, schedule: &Schedule) -> bool {
     let (target, key) = target_of(schedule);
     groups.is_target_placed(target, key)
         || groups.has_moved_messages() && root_knows_occurrence(groups, schedule)
 }
 
-fn root_knows_occurrence(groups: &Groups, schedule: &Schedule) -> bool {
+fn root_knows_occurrence(groups: &RaftGroups, schedule: &Schedule) -> bool {
     let id = Requester::for_peer(groups, schedule.into())
         .login()
         .scoped_request(occurrence_id(groups, schedule));
@@ -36,7 +36,7 @@ fn root_knows_occurrence(groups: &Groups, schedule: &Schedule) -> bool {
 }
 
 /// The shard without a leader for which a due occurrence waits.
-pub(crate) fn awaited_shard(groups: &Groups, schedule: &Schedule) -> Option<ShardId> {
+pub(crate) fn awaited_shard(groups: &RaftGroups, schedule: &Schedule) -> Option<ShardId> {
     let is_due = matches!(schedule.next, Next::At(due) if due <= groups.wall_time());
     let command = is_due.then(|| Command::Publish(schedule.definition.publish.clone()))?;
     let shard = groups
@@ -46,7 +46,7 @@ pub(crate) fn awaited_shard(groups: &Groups, schedule: &Schedule) -> Option<Shar
 }
 
 /// The id of the occurrence that a schedule is due for. A restored cluster has other ones, because its revisions repeat.
-pub(super) fn occurrence_id(groups: &Groups, schedule: &Schedule) -> RequestId {
+pub(super) fn occurrence_id(groups: &RaftGroups, schedule: &Schedule) -> RequestId {
     let cluster = groups
         .root()
         .consensus

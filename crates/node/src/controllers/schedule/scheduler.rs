@@ -27,7 +27,7 @@ use super::message;
 use super::placed::{is_schedule_placed, occurrence_id, publish_placed_occurrence, target_of};
 use crate::access::Rights;
 use crate::common::error::{BrokerError, Class};
-use crate::groups::{Groups, Member};
+use crate::groups::{Member, RaftGroups};
 use crate::requests::Requester;
 use crate::shard::batcher::Proposal;
 use crate::shard::ticker;
@@ -57,7 +57,7 @@ pub(crate) struct Scheduler {
 }
 
 impl Scheduler {
-    pub(crate) fn new(groups: &Groups) -> Self {
+    pub(crate) fn new(groups: &RaftGroups) -> Self {
         Self {
             root: groups.root_member(),
         }

@@ -21,14 +21,14 @@ pub use self::standbys::StandbyView;
 pub(crate) use self::standbys::measure_lags;
 pub use self::zones::ZoneRisk;
 use crate::controllers::placed::PlacementController;
-use crate::groups::Groups;
+use crate::groups::RaftGroups;
 use crate::shard::COMMIT_WITHIN;
 
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 
 /// Keeps this node's zone recorded, and on the root's leader manages standbys and switches.
 pub(crate) struct SiteController {
-    groups: Groups,
+    groups: RaftGroups,
     placements: Arc<PlacementController>,
     /// From the settings.
     zone: Option<ZoneName>,

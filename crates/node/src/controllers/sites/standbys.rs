@@ -11,7 +11,7 @@ use quorate_raft::{Lag, MembershipError};
 use tokio::time::Instant;
 
 use super::{CHECK_EVERY, SiteController, site_command};
-use crate::groups::{Groups, Lags, Member};
+use crate::groups::{Lags, Member, RaftGroups};
 use crate::shard::COMMIT_WITHIN;
 
 /// A standby that has not answered the leader for this long is down.
@@ -31,7 +31,7 @@ pub struct StandbyView {
     pub is_up: bool,
     /// The age of the oldest entry that it lacks in any group, if that is known for all.
     pub behind: Option<Duration>,
-    /// What it lacks in all groups together, if that is known for all.
+    /// Total replication lag in bytes, if that is known for all groups.
     pub behind_bytes: Option<u64>,
 }
 
@@ -154,7 +154,7 @@ impl SiteController {
 }
 
 /// Each standby's id in the root, and in a group.
-fn standby_members(groups: &Groups, shard: ShardId) -> Vec<(NodeId, NodeId)> {
+fn standby_members(groups: &RaftGroups, shard: ShardId) -> Vec<(NodeId, NodeId)> {
     groups.look_at_root(|state| {
         let record = state.placements().shards.get(&shard);
         let member = |node: NodeId| match shard {

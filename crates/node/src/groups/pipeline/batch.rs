@@ -186,7 +186,7 @@ impl Item {
 }
 
 /// Whether a queue has neither a length limit nor a byte quota. With one, it may take only some messages of a merged publish.
-pub(crate) fn is_unlimited(state: &quorate_core::Broker, queue: &QueueName) -> bool {
+pub(crate) fn is_unlimited(state: &quorate_core::StateMachine, queue: &QueueName) -> bool {
     let settings = state.settings(queue);
     settings.is_some_and(|it| !it.limits_length() && !state.counts_toward_byte_quota(queue, it))
 }

@@ -11,7 +11,7 @@ use super::batch::Item;
 use super::turns::Source;
 use super::{Pipeline, SHARD_WITHIN};
 use crate::common::error::BrokerError;
-use crate::groups::Groups;
+use crate::groups::RaftGroups;
 
 /// The refused commands of one source, which takes no turns meanwhile.
 pub(super) struct Hold {
@@ -32,7 +32,7 @@ impl Item {
     }
 
     /// Its parts, by the groups that they belong to now. A publish that no longer fits into one is refused.
-    fn route(mut self, groups: &Groups, shard: ShardId) -> Vec<(ShardId, Self)> {
+    fn route(mut self, groups: &RaftGroups, shard: ShardId) -> Vec<(ShardId, Self)> {
         match (&mut self.command, &self.sender.routed) {
             (Some(command), Some(routed)) => match groups.known_group_of(command, routed.number) {
                 Ok(group) => vec![(group, self)],
@@ -61,7 +61,7 @@ impl Item {
 
 impl Pipeline {
     /// Passes a publish or a settlement on to another group.
-    fn pass_on(groups: &Groups, group: ShardId, item: Item) {
+    fn pass_on(groups: &RaftGroups, group: ShardId, item: Item) {
         item.place.iter().for_each(|place| place.set_group(group));
         // Only the root's leader takes a native client's request id, so that client repeats the publish there.
         match group == ShardId::ROOT && item.sender.id.is_some() {
@@ -92,7 +92,7 @@ impl Pipeline {
 
     pub(super) async fn end_hold(
         &self,
-        groups: &Groups,
+        groups: &RaftGroups,
         shard: ShardId,
         Hold {
             source,

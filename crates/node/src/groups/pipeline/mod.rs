@@ -56,7 +56,7 @@ pub use self::order::Order;
 pub(crate) use self::order::{Place, Routing};
 use self::send::Slot;
 use self::turns::{Source, Turns};
-use super::Groups;
+use super::RaftGroups;
 use super::admission::is_refused_by_alarm;
 use super::link::Link;
 use super::publisher::Routed;
@@ -108,7 +108,7 @@ enum RouteCheck {
 }
 
 /// The pipeline's task. Dropping it fails all commands.
-pub(crate) struct Commands(Arc<Pipeline>);
+pub(crate) struct PipelineTask(Arc<Pipeline>);
 
 /// What a pipeline needs to know of the sender of a command.
 #[derive(Default)]
@@ -139,7 +139,7 @@ impl Sender {
 }
 
 impl Pipeline {
-    pub(crate) fn new() -> (Arc<Self>, Commands) {
+    pub(crate) fn new() -> (Arc<Self>, PipelineTask) {
         let pipeline = Arc::new(Self {
             turns: Mutex::new(Some(Turns::default())),
             ready: Notify::new(),
@@ -148,7 +148,7 @@ impl Pipeline {
             held: watch::Sender::default(),
             route_checks: watch::Sender::default(),
         });
-        (pipeline.clone(), Commands(pipeline))
+        (pipeline.clone(), PipelineTask(pipeline))
     }
 
     /// Whether it has no command.
@@ -233,7 +233,12 @@ impl Pipeline {
     }
 
     /// Sends one batch after another.
-    async fn send_batches(&self, mut slot: Slot<'_>, groups: &Groups, holds: &mpsc::UnboundedSender<Hold>) {
+    async fn send_batches(
+        &self,
+        mut slot: Slot<'_>,
+        groups: &RaftGroups,
+        holds: &mpsc::UnboundedSender<Hold>,
+    ) {
         let is_unlimited = |queue: &_| {
             groups
                 .root()
@@ -277,7 +282,7 @@ impl Pipeline {
 
 /// Submits the commands of one caller, in the order of its connection if it has one.
 pub(crate) struct Submitter<'a> {
-    pub(crate) groups: &'a Groups,
+    pub(crate) groups: &'a RaftGroups,
     pub(crate) caller: &'a Arc<Caller>,
     pub(crate) order: Option<&'a Arc<Order>>,
 }
@@ -389,9 +394,9 @@ fn stopped() -> BrokerError {
     BrokerError::Unknown("the node stopped while it was in flight".to_owned())
 }
 
-impl Commands {
+impl PipelineTask {
     /// Sends to the shard of a link, or else to the root.
-    pub(crate) async fn run(self, groups: Groups, link: Option<Arc<Link>>) {
+    pub(crate) async fn run(self, groups: RaftGroups, link: Option<Arc<Link>>) {
         // A source has at most one hold.
         let (holds, mut begun) = mpsc::unbounded_channel();
         let shard = link.as_ref().map_or(ShardId::ROOT, |link| link.shard);
@@ -412,7 +417,7 @@ impl Commands {
     }
 }
 
-impl Drop for Commands {
+impl Drop for PipelineTask {
     fn drop(&mut self) {
         self.0.turns.lock().take();
     }

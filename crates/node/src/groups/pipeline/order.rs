@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use super::batch::Item;
 use super::{Pipeline, SHARD_WITHIN};
 use crate::common::wait;
-use crate::groups::Groups;
+use crate::groups::RaftGroups;
 
 /// The unanswered publishes and settlements of one connection or stream.
 #[derive(Default)]
@@ -68,7 +68,7 @@ struct Deferred {
 
 impl Order {
     /// Waits until the commands so far are answered, except those of groups without a leader.
-    pub(crate) async fn wait_for_answers(&self, groups: &Groups) {
+    pub(crate) async fn wait_for_answers(&self, groups: &RaftGroups) {
         let next = self.unanswered.borrow().next;
         self.wait_while_led(next, |_| true, |group| groups.has_leader(group))
             .await;
@@ -80,7 +80,7 @@ impl Order {
     }
 
     /// Records a command that its caller submits itself, and waits until it may do so.
-    pub(crate) async fn enter(&self, groups: &Groups, routing: Routing) -> Option<Place> {
+    pub(crate) async fn enter(&self, groups: &RaftGroups, routing: Routing) -> Option<Place> {
         let (turn, place) = self.add(groups, Some(routing));
         self.wait_for_turn(turn, |group| groups.has_leader(group)).await;
         place
@@ -89,7 +89,7 @@ impl Order {
     /// Passes a command to its pipeline, now or after the outdated ones. `routing` is that of a publish or a settlement.
     pub(super) fn push(
         self: &Arc<Self>,
-        groups: &Groups,
+        groups: &RaftGroups,
         pipeline: Arc<Pipeline>,
         mut item: Item,
         routing: Option<Routing>,
@@ -108,7 +108,7 @@ impl Order {
         }
     }
 
-    fn add(&self, groups: &Groups, routing: Option<Routing>) -> (Turn, Option<Place>) {
+    fn add(&self, groups: &RaftGroups, routing: Option<Routing>) -> (Turn, Option<Place>) {
         let (routing, mut number) = (routing.filter(|_| groups.has_placements()), 0);
         self.unanswered.send_if_modified(|all| {
             number = all.next;
@@ -129,7 +129,7 @@ impl Order {
         (Turn { number, regrouped_at }, place)
     }
 
-    async fn pass_on_deferred(self: Arc<Self>, groups: Groups, mut turn: Turn) {
+    async fn pass_on_deferred(self: Arc<Self>, groups: RaftGroups, mut turn: Turn) {
         loop {
             self.wait_for_turn(turn, |group| groups.has_leader(group)).await;
             let mut deferred = self.deferred.lock();

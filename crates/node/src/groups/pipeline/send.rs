@@ -14,9 +14,9 @@ use super::hold::{Hold, Holds};
 use super::{Answer, Pipeline, RouteCheck};
 use crate::common::error::BrokerError;
 use crate::common::position::Position;
+use crate::groups::RaftGroups;
 use crate::groups::link::Link;
 use crate::groups::resend::until_applied;
-use crate::groups::{Groups, NOT_HERE};
 use crate::shard::batcher::{Committed, Sequence};
 use crate::shard::forward::{Decided, Submission};
 use crate::shard::upgrade;
@@ -37,7 +37,7 @@ pub(super) struct Slot<'a> {
     pipeline: &'a Pipeline,
     number: usize,
     shard: ShardId,
-    groups: &'a Groups,
+    groups: &'a RaftGroups,
     link: Option<&'a Link>,
     client: Option<Client>,
 }
@@ -54,7 +54,7 @@ impl<'a> Slot<'a> {
     pub(super) fn new(
         pipeline: &'a Pipeline,
         number: usize,
-        groups: &'a Groups,
+        groups: &'a RaftGroups,
         link: Option<&'a Link>,
     ) -> Self {
         Self {
@@ -235,7 +235,7 @@ impl<'a> Slot<'a> {
 
 /// Sends the settlements whose leases have left a group that does not answer to their current groups too.
 fn copy_moved_settlements(
-    groups: &Groups,
+    groups: &RaftGroups,
     shard: ShardId,
     sent: &[(&mut Option<Item>, &Request)],
     pipeline: &Pipeline,
@@ -268,7 +268,7 @@ fn copy_moved_settlements(
 /// Fails the publishes whose target has left a group that does not answer. Those that were sent may have been applied, and
 /// later ones must not overtake them, so none is routed again.
 fn fail_misrouted<'a>(
-    groups: &Groups,
+    groups: &RaftGroups,
     shard: ShardId,
     sent: impl Iterator<Item = (&'a mut Option<Item>, &'a Request)>,
     pipeline: &Pipeline,
@@ -316,6 +316,7 @@ fn is_fenced_session_end(item: &Item, answer: &Answer) -> bool {
         item.command,
         Some(Command::CloseSession { .. } | Command::InterruptSession { .. } | Command::AbortSession { .. })
     );
-    let is_fenced = matches!(answer, Err(BrokerError::Rejected(rejection)) if *rejection == NOT_HERE);
+    let is_fenced =
+        matches!(answer, Err(BrokerError::Rejected(rejection)) if *rejection == Rejection::REROUTE);
     is_end && is_fenced && item.is_own_and_unawaited() && !item.can_be_held()
 }

@@ -127,7 +127,10 @@ fn gone(broker: &Broker, queues: &BTreeMap<QueueId, (QueueName, Counts)>) -> Vec
 }
 
 fn totals(broker: &Broker, families: &mut Families) {
-    let mut totals = broker.root().consensus.with_state(quorate_core::Broker::totals);
+    let mut totals = broker
+        .root()
+        .consensus
+        .with_state(quorate_core::StateMachine::totals);
     broker
         .services()
         .summaries

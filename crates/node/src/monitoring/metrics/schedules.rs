@@ -36,7 +36,7 @@ pub(super) fn collect(broker: &Broker, families: &mut Families) {
     let due = broker
         .root()
         .consensus
-        .with_state(quorate_core::Broker::next_advance);
+        .with_state(quorate_core::StateMachine::next_advance);
     let overdue_ms = due.map_or(0, |due| now.since(due).0);
     families.number(metric::SCHEDULES_OVERDUE, &[], seconds(overdue_ms));
 }

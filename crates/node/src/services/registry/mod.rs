@@ -25,7 +25,7 @@ pub use self::details::{ChannelConsumer, ChannelInfo, ChannelMode, ChannelSetup,
 pub use self::listing::ConnectionInfo;
 use crate::access::Login;
 use crate::common::error::{BrokerError, Reason};
-use crate::groups::{Groups, Publisher};
+use crate::groups::{Publisher, RaftGroups};
 use crate::net::growth::{Counted, Kind};
 use crate::services::events::EventLog;
 use crate::shard::stats::activity::{Count, Samples};
@@ -74,7 +74,7 @@ pub enum Availability {
 }
 
 pub(crate) struct Registry {
-    groups: Groups,
+    groups: RaftGroups,
     events: Arc<EventLog>,
     entries: Mutex<BTreeMap<u64, Arc<Entry>>>,
     next_id: AtomicU64,
@@ -100,7 +100,7 @@ pub(crate) struct Entry {
 }
 
 impl Registry {
-    pub(crate) fn new(groups: Groups, events: Arc<EventLog>) -> Self {
+    pub(crate) fn new(groups: RaftGroups, events: Arc<EventLog>) -> Self {
         Self {
             groups,
             events,
@@ -295,7 +295,7 @@ fn owned<'a>(
 }
 
 impl Entry {
-    fn groups(&self) -> &Groups {
+    fn groups(&self) -> &RaftGroups {
         &self.registry.groups
     }
 

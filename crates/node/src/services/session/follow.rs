@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_core::Broker as State;
+use quorate_core::StateMachine;
 use quorate_core::command::Command;
 use quorate_core::ids::{ConsumerId, QueueName, ShardId};
 use quorate_core::placement::Arrival;
@@ -18,7 +18,7 @@ const STANDBY_DELAY: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// The Raft groups of a queue, and its last move.
-pub(super) fn locate(state: &State, queue: &QueueName) -> (Vec<ShardId>, Option<Arc<Arrival>>) {
+pub(super) fn locate(state: &StateMachine, queue: &QueueName) -> (Vec<ShardId>, Option<Arc<Arrival>>) {
     let shards = state.placement_of_queue(queue).map(|it| it.shards.clone());
     let arrival = state.queue_named(queue).and_then(|id| state.moves().arrival(id));
     (shards.unwrap_or_else(|| vec![ShardId::ROOT]), arrival.cloned())

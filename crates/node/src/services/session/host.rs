@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
 use quorate_core::ids::{ConsumerId, SessionId, ShardId};
-use quorate_core::{Broker as State, MachineVersion};
+use quorate_core::{MachineVersion, StateMachine};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -20,7 +20,7 @@ use super::local::{self, BYTES_AT_ONCE};
 use crate::common::caller::Caller;
 use crate::common::error::BrokerError;
 use crate::groups::wire::{Frame, Usage};
-use crate::groups::{Groups, Member};
+use crate::groups::{Member, RaftGroups};
 use crate::requests::Requester;
 use crate::shard::outbox::{Event, Notice};
 
@@ -35,7 +35,7 @@ const PAUSE: Duration = Duration::from_millis(25);
 /// Attaches the session of a caller. Each item of `requests` asks for one chunk of deliveries. The hosting ends with
 /// either stream.
 pub(crate) fn host_session(
-    groups: &Groups,
+    groups: &RaftGroups,
     shard: ShardId,
     caller: Caller,
     requests: BoxStream<'static, ()>,
@@ -182,7 +182,7 @@ async fn frame(replica: &Requester, mut notices: Vec<Notice>) -> Result<Frame, B
     Ok(Frame::Deliveries(replica.shard().time(), deliveries.collect()))
 }
 
-fn usages(state: &State, session: SessionId) -> Vec<(ConsumerId, Usage)> {
+fn usages(state: &StateMachine, session: SessionId) -> Vec<(ConsumerId, Usage)> {
     let consumers = state
         .session(session)
         .into_iter()

@@ -119,7 +119,7 @@ pub struct Session {
     shared: Option<Arc<Shared>>,
     /// The limits of [groups](ConsumerId::group) of consumers.
     shared_credits: BTreeMap<u16, u32>,
-    /// The [index](crate::groups::Groups::regrouped_at) as of which its consumers are in the groups of their queues.
+    /// The [index](crate::groups::RaftGroups::regrouped_at) as of which its consumers are in the groups of their queues.
     regrouped_at: u64,
     /// While it is [paused](Self::pause): the credits that its consumers get afterwards.
     paused_credits: Option<BTreeMap<ConsumerId, u32>>,
@@ -268,7 +268,7 @@ impl Session {
         let arrival_index = || {
             requester
                 .groups()
-                .look_for_placement(|state| locate(state, &queue))?
+                .read_root_if_placed(|state| locate(state, &queue))?
                 .1
                 .map(|it| it.index)
         };
@@ -305,7 +305,7 @@ impl Session {
         let located = self
             .requester
             .groups()
-            .look_for_placement(|state| locate(state, &asked.queue));
+            .read_root_if_placed(|state| locate(state, &asked.queue));
         let (shards, arrival) = located.unwrap_or_else(|| (vec![ShardId::ROOT], None));
         let (id, first, after) = (asked.consumer, shards[0], arrival.as_ref().map(|it| it.index));
         let mut passed = self.consumers.remove(&id).map(|it| it.passed).unwrap_or_default();

@@ -107,7 +107,7 @@ impl Search<'_> {
     /// Reads from the newest entry backwards.
     async fn in_log(&mut self) {
         let consensus = self.requester.consensus();
-        let applied = consensus.with_state(quorate_core::Broker::index);
+        let applied = consensus.with_state(quorate_core::StateMachine::index);
         for index in (consensus.status().purged_index + 1..=applied).rev() {
             if !self.may_continue() {
                 break;

@@ -134,7 +134,9 @@ async fn trace_in_group(
 /// its events are recorded.
 async fn wait_for_journal(requester: &Requester) {
     const LOOK_EVERY: Duration = Duration::from_millis(1);
-    let index = requester.consensus().with_state(quorate_core::Broker::index);
+    let index = requester
+        .consensus()
+        .with_state(quorate_core::StateMachine::index);
     let until = Instant::now() + requester.groups().limits().request_timeout;
     while !requester.shard().observers.journal.has_reached(index) && Instant::now() < until {
         tokio::time::sleep(LOOK_EVERY).await;

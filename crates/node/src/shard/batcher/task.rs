@@ -153,7 +153,7 @@ impl Task {
             self.take_role(leadership);
             return;
         };
-        let applied = self.consensus.with_state(quorate_core::Broker::now);
+        let applied = self.consensus.with_state(quorate_core::StateMachine::now);
         let base = applied.max(sample);
         info!(term = leadership.term, cluster_time_ms = base.0, "leading");
         self.clock.start(base);
@@ -214,7 +214,9 @@ impl Task {
         let fabricate_for = mutant!("ack-before-apply").then(|| requests.clone());
         let content_bytes = contents.iter().map(Bytes::len).sum();
         self.counters.entry(requests.len(), content_bytes);
-        let version = self.consensus.with_state(quorate_core::Broker::machine_version);
+        let version = self
+            .consensus
+            .with_state(quorate_core::StateMachine::machine_version);
         let entry = batch::encode(version, at, &requests, &contents);
         drop((requests, contents));
         self.entries += 1;

@@ -137,7 +137,7 @@ pub(crate) async fn send(
     deadline: Instant,
 ) -> Result<Decided, BrokerError> {
     let (mut client, envelope) = to_node(to.group, to.node)?;
-    let version = to.group.with_state(quorate_core::Broker::machine_version);
+    let version = to.group.with_state(quorate_core::StateMachine::machine_version);
     let request = ForwardRequest {
         shard: to.shard.0.into(),
         revision: to.revision,

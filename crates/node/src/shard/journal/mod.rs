@@ -21,7 +21,7 @@ use std::ops::RangeInclusive;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
-use quorate_core::Broker as State;
+use quorate_core::StateMachine;
 use quorate_core::event::Event;
 use quorate_core::ids::Timestamp;
 use quorate_raft::{Coverage, Journal as Chunks};
@@ -146,7 +146,7 @@ impl Journal {
     }
 
     /// Records the events of an entry, unless they are already recorded.
-    pub(crate) fn applied(&self, index: u64, events: &[Event], state: &State) {
+    pub(crate) fn applied(&self, index: u64, events: &[Event], state: &StateMachine) {
         let Some(chunks) = self.chunks.get() else {
             return;
         };

@@ -423,7 +423,7 @@ fn opened(dir: &Path) -> Journal {
 
 /// Entries that each publish one message.
 fn apply(journal: &Journal, indexes: RangeInclusive<u64>) {
-    let state = State::new();
+    let state = StateMachine::new();
     for index in indexes {
         journal.applied(index, &[event(id(index, 0), 1, published())], &state);
     }
@@ -547,7 +547,7 @@ fn a_damaged_chunk_is_a_gap() {
 fn full_tails_become_chunks_and_are_searched_like_the_rest() {
     let dir = tempfile::tempdir().unwrap();
     let journal = opened(dir.path());
-    let state = State::new();
+    let state = StateMachine::new();
     let chunk_bytes = journal.chunks.get().unwrap().chunk_bytes();
     // The text alone fills a chunk with each twenty entries.
     let error = "x".repeat(chunk_bytes / 20);
@@ -571,7 +571,7 @@ fn full_tails_become_chunks_and_are_searched_like_the_rest() {
 fn messages_are_found_by_their_dedup_id_with_all_that_follows() {
     let journal_dir = tempfile::tempdir().unwrap();
     let journal = opened(journal_dir.path());
-    let state = State::new();
+    let state = StateMachine::new();
     let with = |dedup_id: &str| Change::Published {
         exchange: None,
         delayed_until: None,
@@ -620,7 +620,7 @@ fn measure() {
     const MESSAGES: u32 = 50;
     let dir = tempfile::tempdir().unwrap();
     let journal = opened(dir.path());
-    let state = State::new();
+    let state = StateMachine::new();
     let entries: Vec<_> = (1..=ENTRIES)
         .map(|index| {
             let of_entry = |number| match index % 3 {

@@ -7,7 +7,7 @@ use quorate_core::command::DEFAULT_EXCHANGE;
 use quorate_core::effect::DeadReason;
 use quorate_core::ids::{ExchangeName, Millis, QueueId, QueueName, Timestamp};
 use quorate_core::limits::SESSION_LEASE;
-use quorate_core::{Broker as State, QueueCounts, QueueProbe};
+use quorate_core::{QueueCounts, QueueProbe, StateMachine};
 
 use serde::{Deserialize, Serialize};
 
@@ -353,7 +353,7 @@ impl Target {
         queue.or_else(|| settings.dead_letter_exchange.clone().map(exchange))
     }
 
-    fn queues(&self, state: &State) -> Vec<QueueName> {
+    fn queues(&self, state: &StateMachine) -> Vec<QueueName> {
         match self {
             Self::Queue(name) => Vec::from_iter(state.queue_named(name).map(|_| name.clone())),
             Self::Exchange(name, None) => state.queues_behind(name),
@@ -365,7 +365,7 @@ impl Target {
     }
 
     /// Whether no message can reach a queue, whatever its own routing key and headers.
-    fn is_dead_end(&self, state: &State) -> bool {
+    fn is_dead_end(&self, state: &StateMachine) -> bool {
         match self {
             Self::Exchange(name, None) if name.as_str() == DEFAULT_EXCHANGE => false,
             Self::Exchange(name, _) if name.as_str() != DEFAULT_EXCHANGE => {

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
-use quorate_core::Broker as State;
+use quorate_core::StateMachine;
 use quorate_core::command::{DEFAULT_EXCHANGE, PUBSUB_EXCHANGE, REPLY_TO};
 use quorate_core::event::{Change, Event};
 use quorate_core::ids::{ExchangeName, Millis, QueueName, Timestamp, VhostName};
@@ -41,7 +41,7 @@ struct Stream {
 }
 
 impl Unroutable {
-    pub(crate) fn applied(&self, at: Timestamp, events: &[Event], state: &State) {
+    pub(crate) fn applied(&self, at: Timestamp, events: &[Event], state: &StateMachine) {
         for event in events {
             match &event.change {
                 // Such an event has the name of its exchange.

@@ -210,6 +210,6 @@ fn a_target_cannot_be_declared_elsewhere_before_its_policy_has_been_applied() {
     let applied = root
         .broker
         .apply(meta, &requests.map(|command| Request { id: None, command }), &[]);
-    assert_eq!(applied.outcomes[1], Err(Rejection::Moving(0)));
+    assert_eq!(applied.outcomes[1], Err(Rejection::REROUTE));
     root.assert_refused(declare_spare, "placement move");
 }

@@ -176,7 +176,7 @@ fn a_group_follows_a_step_of_the_clocks_only_after_its_move() {
     let switch = cluster.copy(id);
     for group in [ROOT, ONE, THREE[0]] {
         let outcome = cluster.group(group).outcome(step_clock(YEAR_MS));
-        assert_eq!(outcome, Err(Rejection::Moving(0)));
+        assert_eq!(outcome, Err(Rejection::REROUTE));
     }
     cluster.step(switch);
     for group in [ROOT, ONE, THREE[0]] {

@@ -1,6 +1,6 @@
 //! The work that placements and moves add to one entry. It is counted, never timed.
 
-use quorate_core::Broker;
+use quorate_core::StateMachine;
 use quorate_core::ids::Timestamp;
 use quorate_core::limits::{DUE_PER_ENTRY_MAX, PUBLISH_MESSAGES_MAX, TTLS_EXTENDED_PER_ENTRY_MAX};
 
@@ -47,7 +47,7 @@ fn finish_work(log: &mut Log) -> usize {
     entries
 }
 
-fn expiries(broker: &Broker) -> Vec<(u64, Option<Timestamp>)> {
+fn expiries(broker: &StateMachine) -> Vec<(u64, Option<Timestamp>)> {
     let page = broker.browse(&queue("jobs"), 0, usize::MAX, usize::MAX, &Filter::default());
     (page
         .unwrap()

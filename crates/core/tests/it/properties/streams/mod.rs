@@ -19,7 +19,7 @@ use quorate_core::event::Change;
 use quorate_core::ids::{MessageId, Millis, NodeId, ShardId, Timestamp};
 use quorate_core::outcome::{RemovalReason, Reply};
 use quorate_core::stream::{Extent, Pack, Start};
-use quorate_core::{Applied, Broker, MachineVersion, Meta};
+use quorate_core::{Applied, MachineVersion, Meta, StateMachine};
 
 use self::model::{Message, Model};
 use crate::log::{Log, binding, declare_exchange, exchange, message, patch, queue};
@@ -76,7 +76,7 @@ fn streams_and_histories_of_machine_version_5_give_the_released_state_hashes() {
 struct RandomLog<'a> {
     random: TestRng,
     log: Log,
-    never_restored: Broker,
+    never_restored: StateMachine,
     model: Model,
     held: Vec<Leased>,
     /// Blocks that were read, and are not yet proposed.

@@ -11,7 +11,7 @@ use quorate_core::event::{Change, Event};
 use quorate_core::ids::{MessageId, QueueId, QueueName};
 use quorate_core::outcome::{RemovalReason, Reply};
 use quorate_core::stream::{KeptMessage, Pack};
-use quorate_core::{Applied, Broker};
+use quorate_core::{Applied, StateMachine};
 
 /// Messages expire at multiples of this.
 const SWEEP_MS: u64 = 1_000;
@@ -61,7 +61,7 @@ impl Model {
         command: &Command,
         contents: &[Bytes],
         applied: &Applied,
-        broker: &Broker,
+        broker: &StateMachine,
     ) {
         let (index, now) = (broker.index(), broker.now().0);
         let ids = (0..).map(|number| MessageId { index, number });
@@ -90,7 +90,7 @@ impl Model {
     }
 
     /// Takes over the next offsets of a recovered broker, which must be far above all earlier ones.
-    pub(super) fn recover(&mut self, broker: &Broker) {
+    pub(super) fn recover(&mut self, broker: &StateMachine) {
         for (id, stream) in &mut self.streams {
             let is_stream = broker
                 .settings(broker.name_of_queue(*id).unwrap())
@@ -105,7 +105,7 @@ impl Model {
         }
     }
 
-    fn follow_queues(&mut self, broker: &Broker) {
+    fn follow_queues(&mut self, broker: &StateMachine) {
         self.streams.retain(|id, _| broker.name_of_queue(*id).is_some());
         for queue in broker.queues(None, usize::MAX) {
             self.streams.entry(queue.id).or_insert_with(|| {
@@ -128,7 +128,7 @@ impl Model {
         }
     }
 
-    fn see(&mut self, event: &Event, broker: &Broker) {
+    fn see(&mut self, event: &Event, broker: &StateMachine) {
         let Some(stream) = self.streams.get_mut(&event.queue) else {
             return;
         };
@@ -162,7 +162,7 @@ impl Model {
     }
 }
 
-fn next_offset(broker: &Broker, id: QueueId) -> u64 {
+fn next_offset(broker: &StateMachine, id: QueueId) -> u64 {
     broker
         .read_stream(id, quorate_core::stream::Start::Next, 0)
         .unwrap()

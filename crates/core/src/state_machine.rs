@@ -1,4 +1,4 @@
-//! [`Broker`], the state of the state machine, and [`apply`](Broker::apply), which changes it.
+//! [`StateMachine`], the state of the state machine, and [`apply`](StateMachine::apply), which changes it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -77,9 +77,9 @@ pub struct Repeated {
 
 /// The broker's state machine.
 ///
-/// Fields marked as an index are derived from the others and are rebuilt by [`restore`](Broker::restore).
+/// Fields marked as an index are derived from the others and are rebuilt by [`restore`](StateMachine::restore).
 #[derive(Debug, Default)]
-pub struct Broker {
+pub struct StateMachine {
     pub(crate) index: u64,
     pub(crate) now: Timestamp,
     pub(crate) wall_offset: WallOffset,
@@ -166,7 +166,7 @@ pub struct Broker {
     pub(crate) served_first: VecDeque<QueueId>,
 }
 
-impl Broker {
+impl StateMachine {
     /// An empty broker.
     #[must_use]
     pub fn new() -> Self {
@@ -625,7 +625,7 @@ impl Broker {
                 self.time_out_holder(queue, position);
                 self.fail(queue, position, Returned::LeaseExpired, "lease expired", None);
             }
-            State::Delayed { .. } if self.held(queue).head.settings.is_delay_queue() => {
+            State::Delayed { .. } if self.existing_queue(queue).head.settings.is_delay_queue() => {
                 self.release_delayed(queue, position);
             }
             State::Delayed { .. } if !self.is_expired(queue, position, record) => {
@@ -633,7 +633,7 @@ impl Broker {
                 self.change(queue, position, |record| record.state = State::Ready);
                 self.restart_age(queue, position);
                 self.follow_due_suspect(queue, position);
-                self.tell(queue, message, Change::Due);
+                self.emit_event(queue, message, Change::Due);
             }
             State::Delayed { .. } | State::Ready => self.expire(queue, position),
             State::Dead { .. } => unreachable!("nothing falls due in a dead set"),

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use quorate_core::Broker as State;
+use quorate_core::StateMachine;
 use quorate_core::ids::Timestamp;
 use tokio::time::Instant;
 
@@ -21,7 +21,7 @@ const CURRENT_FOR: Duration = Duration::from_secs(1);
 /// How long a caller waits for this node to catch up, and how long a starting node expects to find a leader.
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(2);
 
-pub(crate) struct Currency {
+pub(crate) struct Freshness {
     started_at: Instant,
     /// The state includes everything that was committed before this time.
     current_at: Mutex<Option<Instant>>,
@@ -29,7 +29,7 @@ pub(crate) struct Currency {
     turn: tokio::sync::Mutex<()>,
 }
 
-impl Default for Currency {
+impl Default for Freshness {
     fn default() -> Self {
         Self {
             started_at: Instant::now(),
@@ -62,17 +62,17 @@ impl Shard {
 
     /// [`catch_up_if_possible`](Self::catch_up_if_possible), unless that was done since this time.
     pub(crate) async fn catch_up_since(&self, time: Instant) -> bool {
-        let is_current = self.currency.current_at.lock().is_some_and(|at| at >= time);
+        let is_current = self.freshness.current_at.lock().is_some_and(|at| at >= time);
         is_current || self.catch_up_if_possible().await
     }
 
     /// Returns whether the state includes everything that was committed `age` before this call.
     #[inline(never)]
     fn catch_up_within(&self, age: Duration) -> BoxFuture<'_, bool> {
-        let (currency, asked_at) = (&self.currency, Instant::now());
-        let is_current = move || currency.current_at.lock().is_some_and(|at| at + age > asked_at);
+        let (freshness, asked_at) = (&self.freshness, Instant::now());
+        let is_current = move || freshness.current_at.lock().is_some_and(|at| at + age > asked_at);
         let caught_up = async move {
-            let _turn = currency.turn.lock().await;
+            let _turn = freshness.turn.lock().await;
             if is_current() {
                 return true;
             }
@@ -81,7 +81,7 @@ impl Shard {
             let result = self.catch_up().await;
             let is_done = matches!(result, Ok(()) | Err(BrokerError::UpgradePending(_)));
             if is_done {
-                *currency.current_at.lock() = Some(began_at);
+                *freshness.current_at.lock() = Some(began_at);
             }
             is_done
         };
@@ -89,7 +89,7 @@ impl Shard {
             let from = if self.consensus.hears_leader() {
                 asked_at
             } else {
-                currency.started_at
+                freshness.started_at
             };
             let until = from + CATCH_UP_WITHIN + self.consensus.recent_delay();
             // Discarded: false tells the caller that the state may be old.
@@ -99,7 +99,7 @@ impl Shard {
     }
 
     /// On the root: cluster time on any node, also while nothing is written.
-    pub(crate) fn running_time(&self, root: &State) -> Timestamp {
+    pub(crate) fn running_time(&self, root: &StateMachine) -> Timestamp {
         let consensus = &self.consensus;
         let by_own_clock = || {
             root.wall_offset()

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_core::Broker as State;
+use quorate_core::StateMachine;
 use tokio::time::Instant;
 
 use super::admission::is_refused_by_alarm;
@@ -22,7 +22,7 @@ impl Member {
     }
 
     /// On the leader: proposes those requests of a node that its group owns and their callers may make, and refuses the others.
-    pub(crate) async fn decide(
+    pub(crate) async fn authorize_and_propose(
         &self,
         submission: Submission,
         deadline: Instant,
@@ -66,7 +66,7 @@ impl Member {
         }
         let proposal = proposal.without(refused.iter().map(|(ordinal, _)| *ordinal));
         let committed = if proposal.requests.is_empty() {
-            Committed::empty(self.consensus().with_state(State::index))
+            Committed::empty(self.consensus().with_state(StateMachine::index))
         } else {
             self.shard()
                 .batcher
