@@ -2028,14 +2028,10 @@ proptest! {
     }
 
     #[test]
-    fn noise_is_refused(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-        let mut bytes = bytes;
-        let _ = Batch::decode(bytes.clone().into());
-        if let Some(version) = bytes.first_mut() {
-            *version = 1;
-        }
-        let bytes = Bytes::from(bytes);
-        let _ = Batch::decode(bytes.clone());
-        let _ = batch::content(&bytes, 0);
+    fn noise_is_refused(version in 1..=MachineVersion::NEWEST.0, noise in prop::collection::vec(any::<u8>(), 1..200)) {
+        let after_version = Bytes::from([&[version][..], &noise].concat());
+        prop_assert!(batch::content(&after_version, 0).is_err());
+        prop_assert!(Batch::decode(after_version).is_err());
+        prop_assert!(Batch::decode([&sample()[..], &noise].concat().into()).is_err());
     }
 }
