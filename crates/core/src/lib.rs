@@ -148,7 +148,6 @@ pub mod sites;
 pub mod snapshot;
 mod state_machine;
 pub mod stream;
-mod subject;
 mod timed_out;
 mod transact;
 mod usage;

@@ -68,12 +68,9 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::access::AccessChange;
-use crate::codec::v1;
-use crate::command::{Command, ExchangeKind, Selector, SettingsPatch, Target};
+use crate::command::{Command, SettingsPatch};
 use crate::limits::{CREDIT_MAX, UNLIMITED_CREDIT};
-use crate::placement::{MoveStep, PlacementChange, ShardChange};
 use crate::policy::QueueType;
-use crate::sites::SiteChange;
 
 /// A version of the state machine. It is also the first byte of a batch and of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -140,157 +137,6 @@ impl fmt::Display for MachineVersion {
 pub struct UnsupportedVersion(pub MachineVersion);
 
 impl Command {
-    /// The first version that has this command. A node that supports only older ones cannot decode it.
-    ///
-    /// Names are not looked at: one in another vhost than `/` is proposed only if that vhost exists, which takes
-    /// version 2.
-    #[must_use]
-    pub fn machine_version(&self) -> MachineVersion {
-        let v1_if = |fits: bool| {
-            if fits {
-                MachineVersion::V1
-            } else {
-                MachineVersion::V2
-            }
-        };
-        // No wildcard: a new command must name its version.
-        match self {
-            Self::Transact {
-                settlements,
-                publishes,
-            } if crate::transact::is_large(settlements, publishes) => MachineVersion::V6,
-            Self::ChangePlacement(change)
-                if matches!(**change, PlacementChange::Move(MoveStep::VerifiedSwitch { .. })) =>
-            {
-                MachineVersion::V6
-            }
-            Self::ChangeShard(ShardChange::Import(import)) if import.needs_v6() => MachineVersion::V6,
-            Self::ChangeShard(ShardChange::RouteLetters(_)) => MachineVersion::V6,
-            _ if (self.publishes().iter()).any(|it| matches!(it.target, Target::Replayed { .. })) => {
-                MachineVersion::V6
-            }
-            Self::ChangePlacement(change)
-                if matches!(
-                    **change,
-                    PlacementChange::DeleteCheck(..) | PlacementChange::Move(MoveStep::BeginWithin(..))
-                ) =>
-            {
-                MachineVersion::V5
-            }
-            Self::ChangeSites(change)
-                if matches!(
-                    **change,
-                    SiteChange::RecordFork(_) | SiteChange::RecordSalvaged(_)
-                ) =>
-            {
-                MachineVersion::V5
-            }
-            Self::ChangeAccess(change) if change.needs_v5() => MachineVersion::V5,
-            _ if (self.publishes().iter())
-                .any(|it| matches!(it.target, Target::Import(_) | Target::Replay(_))) =>
-            {
-                MachineVersion::V5
-            }
-            Self::DeclareQueue { settings, .. } | Self::UpdateQueue { settings, .. }
-                if settings.needs_v5() =>
-            {
-                MachineVersion::V5
-            }
-            Self::SetPolicy(policy) if policy.queue.needs_v5() => MachineVersion::V5,
-            Self::TrimStream { .. } | Self::Pack(_) => MachineVersion::V5,
-            Self::SetWallOffset(_)
-            | Self::RouteLetters { .. }
-            | Self::SetCopyLimits(_)
-            | Self::BindAsDeclared { .. }
-            | Self::ChangeSites(_)
-            | Self::ChangeShard(_) => MachineVersion::V4,
-            Self::ChangePlacement(change)
-                if matches!(
-                    **change,
-                    PlacementChange::SetUnavailable(_)
-                        | PlacementChange::Restart(..)
-                        | PlacementChange::Move(_)
-                        | PlacementChange::CreateReplicated { .. }
-                ) =>
-            {
-                MachineVersion::V4
-            }
-            Self::DeclareExchange { settings, .. } if settings.declared_by.is_some() => MachineVersion::V4,
-            Self::DeclareQueue { settings, .. } | Self::UpdateQueue { settings, .. }
-                if settings.needs_v3() =>
-            {
-                MachineVersion::V3
-            }
-            Self::DeclareExchange {
-                kind: ExchangeKind::ConsistentHash | ExchangeKind::ModulusHash,
-                ..
-            }
-            | Self::Offer(_)
-            | Self::SetPolicy(_)
-            | Self::ClearPolicy(_)
-            | Self::ChangeSchedule { .. }
-            | Self::ChangePlacement(_)
-            | Self::Define(_)
-            | Self::SetCreditInEpoch { .. }
-            | Self::AttachConnection { .. }
-            | Self::InterruptSession { .. }
-            | Self::NodeGone { .. }
-            | Self::DeleteQueueIgnoringLeases { .. }
-            | Self::DeleteExchangeIfNoSource { .. } => MachineVersion::V3,
-            Self::DeclareExchange { settings, .. } | Self::UpdateExchange { settings, .. }
-                if settings.hash_header.is_some()
-                    || settings.placement.is_some()
-                    || settings.declared_arguments.is_some() =>
-            {
-                MachineVersion::V3
-            }
-            Self::DeclareQueue { settings, .. } | Self::UpdateQueue { settings, .. } => {
-                v1_if(v1::has_settings(settings))
-            }
-            Self::DeclareExchange { settings, .. } | Self::UpdateExchange { settings, .. } => {
-                v1_if(v1::has_exchange_settings(settings))
-            }
-            Self::ChangeAccess(change) if change.needs_v3() => MachineVersion::V3,
-            Self::Operate { messages, .. } if messages.iter().any(|it| matches!(it, Selector::Copy(_))) => {
-                MachineVersion::V3
-            }
-            Self::Publish(publish) => v1_if(publish.target.extra_keys().is_none()),
-            Self::Transact { publishes, .. } => v1_if(
-                publishes
-                    .iter()
-                    .all(|publish| publish.target.extra_keys().is_none()),
-            ),
-            Self::PurgeQueue { .. }
-            | Self::DeleteQueue { .. }
-            | Self::Lease { .. }
-            | Self::Settle { .. }
-            | Self::AttachSession { .. }
-            | Self::CloseSession { .. }
-            | Self::Consume { .. }
-            | Self::CancelConsumer { .. }
-            | Self::SetCredit { .. }
-            | Self::NodeUp { .. }
-            | Self::NodeDown { .. }
-            | Self::Tick
-            | Self::DeleteExchange { .. }
-            | Self::Bind(_)
-            | Self::Unbind(_)
-            | Self::PauseQueue { .. }
-            | Self::DetachSession { .. }
-            | Self::NodeSilent { .. }
-            | Self::Operate { .. } => MachineVersion::V1,
-            Self::AbortSession { .. }
-            | Self::BeginLeadership
-            | Self::Subscribe { .. }
-            | Self::Get { .. }
-            | Self::SetSharedCredit { .. }
-            | Self::DeclareVhost { .. }
-            | Self::DeleteVhost { .. }
-            | Self::ChangeAccess(_) => MachineVersion::V2,
-            Self::Upgrade { to } => MachineVersion::V2.max(*to),
-        }
-    }
-
     /// The command that stands in for this one while an older version is in force: the one that an earlier release
     /// proposed. A command that has none stays as it is.
     #[must_use]
@@ -343,7 +189,7 @@ impl Command {
 }
 
 impl SettingsPatch {
-    fn needs_v3(&self) -> bool {
+    pub(crate) fn needs_v3(&self) -> bool {
         self.dead_letter_overflow.is_some()
             || self.consumer_timeout.is_some()
             || self.rate_limit.is_some()
@@ -357,14 +203,14 @@ impl SettingsPatch {
 }
 
 impl AccessChange {
-    fn needs_v5(&self) -> bool {
+    pub(crate) fn needs_v5(&self) -> bool {
         match self {
             Self::SetVhostInfo(_, info) => info.default_queue_type == Some(QueueType::Stream),
             other => matches!(other, Self::SetLoginRule(_) | Self::ChangeIssuer(..)),
         }
     }
 
-    fn needs_v3(&self) -> bool {
+    pub(crate) fn needs_v3(&self) -> bool {
         matches!(
             self,
             Self::PutUser { .. }

@@ -59,7 +59,13 @@ impl Requester {
             Command::Publish(_) | Command::Offer(_) | Command::Transact { .. } => {
                 self.publish_in_its_group(id, command, contents).await
             }
-            Command::PurgeQueue { ref name, .. } | Command::TrimStream { ref name, .. } => {
+            Command::Operate {
+                queue,
+                messages,
+                operation,
+            } => self.operate_in_each(id, &queue, &messages, &operation).await,
+            // It removes messages from every partition.
+            _ if let Subject::Messages(name) = command.subject() => {
                 let shards = self.groups().groups_of(name).await.into_iter();
                 let must_keep_history = || {
                     self.login
@@ -84,11 +90,6 @@ impl Requester {
                 let count = counts.sum::<Result<_, _>>()?;
                 Ok((position, Reply::Purged { count }))
             }
-            Command::Operate {
-                queue,
-                messages,
-                operation,
-            } => self.operate_in_each(id, &queue, &messages, &operation).await,
             _ => self.propose_in_root(id, command, contents).await,
         }
     }
