@@ -149,3 +149,57 @@ fn nested(message: &MessageDescriptor, paths: Vec<(String, &str)>) -> Result<Str
     }
     Ok(format!("Message(&[{}])", fields.join(", ")))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn generate_with(request: &str, option: &str) -> Result<String> {
+        let folder = tempfile::tempdir()?;
+        let source = format!(
+            "syntax = 'proto3'; package quorate.v1; import 'quorate/v1/broker.proto';
+             service New {{ rpc DoIt({request}) returns (Commit) {{ {option} }} }}"
+        );
+        std::fs::write(folder.path().join("new.proto"), source)?;
+        let mut compiler =
+            protox::Compiler::new([folder.path(), concat!(env!("CARGO_MANIFEST_DIR"), "/..").as_ref()])?;
+        generate(&compiler.open_file("new.proto")?.descriptor_pool())
+    }
+
+    #[test]
+    fn an_incomplete_or_wrong_declaration_is_refused() {
+        let problem = |request, option: &str| generate_with(request, option).unwrap_err().to_string();
+        assert_eq!(
+            problem("Commit", ""),
+            "/quorate.v1.New/DoIt: set `kind` in `option (operation)`"
+        );
+        for (request, fields, expected) in [
+            ("Commit", "kind: READ, retry: ALWAYS", "set `role`"),
+            ("Commit", "kind: READ, role: ANY", "set `retry`"),
+            (
+                "Commit",
+                "kind: CHANGE, role: ADMIN, retry: NEVER",
+                "needs `audit`",
+            ),
+            (
+                "Commit",
+                "kind: MESSAGES, role: ADMIN, retry: NEVER",
+                "early check of the role",
+            ),
+            ("Commit", "kind: READ, role: ANY, retry: WITH_ID", "`request_id`"),
+            (
+                "PublishRequest",
+                "kind: PUBLISH, role: ANY, retry: WITH_ID",
+                "carries messages",
+            ),
+            (
+                "PublishRequest",
+                "kind: PUBLISH, role: ANY, retry: WITH_ID, messages: 'x'",
+                "has no field `x`",
+            ),
+        ] {
+            let problem = problem(request, &format!("option (operation) = {{ {fields} }};"));
+            assert!(problem.contains(expected), "{fields}: {problem}");
+        }
+    }
+}
