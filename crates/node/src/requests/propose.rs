@@ -22,6 +22,7 @@ use crate::common::position::{Answered, Position};
 use crate::groups::{Link, Pending, Sender, Submitter, is_refused_by_alarm, until_applied};
 use crate::shard::batcher::{Proposal, Sequence};
 use crate::shard::forward::{Submission, transfer};
+use crate::shard::work;
 
 /// How long a call that is served on any node waits for a leader. The time for its contents is added.
 const CALL_WITHIN: Duration = Duration::from_secs(15);
@@ -190,6 +191,8 @@ impl Requester {
             id: Some(*id),
             command: self.authorize(command).await?,
         };
+        // A leader of a released version does not check it.
+        work::weight(self.consensus(), &request.command)?;
         let has_leader = || self.consensus().hears_leader();
         let extension = if has_leader() {
             transfer::time_for(&contents)

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use quorate_core::access::Secret;
 use quorate_core::ids::{SessionId, Timestamp, UserName};
+use quorate_core::outcome::Rejection;
 use quorate_core::{MachineVersion, Repeated, batch};
 use quorate_proto::internal::forward_refusal::Why;
 use quorate_proto::internal::forward_response::Result as Forwarded;
@@ -98,6 +99,13 @@ pub(crate) fn response(result: Result<Decided, BrokerError>) -> Forwarded {
             BrokerError::LoginRefused(why) => Why::Login(why.into_owned()),
             BrokerError::ResourcesLow(why) => Why::Resources(why),
             BrokerError::Rejected(rejection) => Why::Rejection(batch::encode_outcomes(&[Err(rejection)])),
+            BrokerError::Invalid { field, problem } => {
+                let field = field.to_owned();
+                Why::Rejection(batch::encode_outcomes(&[Err(Rejection::InvalidArgument {
+                    field,
+                    problem,
+                })]))
+            }
             error => Why::Access(error.to_string()),
         }),
     };
@@ -167,7 +175,7 @@ pub(super) fn decided(response: Option<Forwarded>) -> Result<Decided, BrokerErro
 mod tests {
     use quorate_core::command::{Command, Request};
     use quorate_core::ids::QueueName;
-    use quorate_core::outcome::{Rejection, Reply};
+    use quorate_core::outcome::Reply;
 
     use super::*;
 
@@ -207,6 +215,13 @@ mod tests {
             refused: vec![
                 (0, BrokerError::LoginRefused("revoked".into())),
                 (2, locked.into()),
+                (
+                    4,
+                    BrokerError::Invalid {
+                        field: "messages",
+                        problem: "too much work".to_owned(),
+                    },
+                ),
             ],
         };
         let answers = decided(Some(response(Ok(sent)))).unwrap().into_answers();
@@ -219,7 +234,8 @@ mod tests {
                 Some("LOGIN_REFUSED"),
                 None,
                 Some("QUEUE_LOCKED"),
-                Some("STALE_LEASE")
+                Some("STALE_LEASE"),
+                Some("INVALID_ARGUMENT"),
             ]
         );
     }
