@@ -16,7 +16,7 @@ use crate::common::error::BrokerError;
 use crate::common::position::Answered;
 use crate::groups::Order;
 use crate::net::listener::{Listener, Task};
-use crate::net::socket::{CLOSED_BY_OPERATOR, Socket, SocketInfo, Sockets};
+use crate::net::socket::{CLOSED_BY_OPERATOR, Control, Socket, SocketInfo, Sockets};
 use crate::requests::Requester;
 use crate::services::registry::{ChannelStatus, ConnectionInfo, Registration};
 use crate::services::relay::{RelayedClient, is_relayed};
@@ -66,11 +66,11 @@ impl Broker {
     /// The caller's socket. The default if it has none.
     #[must_use]
     pub fn socket_info(&self) -> SocketInfo {
-        self.requester
-            .login()
-            .socket()
-            .map(|socket| socket.info())
-            .unwrap_or_default()
+        self.socket().map(|socket| socket.info()).unwrap_or_default()
+    }
+
+    pub(crate) fn socket(&self) -> Option<&Arc<Control>> {
+        self.requester.login().socket()
     }
 
     /// The node to which a stream should go.

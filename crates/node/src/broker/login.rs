@@ -108,6 +108,21 @@ impl Broker {
         self.requester.login().revoked(vhost, queue).await
     }
 
+    /// Whether a new login with the same credentials would have the same rights.
+    pub(crate) fn is_login_current(&self) -> bool {
+        self.requester.login().is_current()
+    }
+
+    /// Whether its user or token has been revoked.
+    pub(crate) fn is_revoked(&self) -> bool {
+        self.user().is_some() && self.rights().is_err()
+    }
+
+    /// Whether the credentials are an identity provider's token that has expired.
+    pub(crate) fn is_expired_token(&self, credentials: &Credentials) -> bool {
+        self.requester.login().is_expired_token(credentials)
+    }
+
     /// A handle for settlements only. They are accepted for five minutes after the token of an identity provider has expired.
     #[must_use]
     pub fn for_settling(&self) -> Self {

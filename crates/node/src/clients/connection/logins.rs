@@ -58,7 +58,7 @@ impl Logins {
     #[must_use]
     pub fn cached(&self, authorization: Option<&[u8]>) -> Option<Arc<LoggedIn>> {
         let login = self.known.lock().get(authorization.unwrap_or_default()).cloned();
-        login.filter(|login| login.with_password.requester().login().is_current())
+        login.filter(|login| login.with_password.is_login_current())
     }
 
     /// The login for this header, or without one for the client's certificate.
@@ -87,7 +87,7 @@ impl Logins {
             return Ok(login);
         }
         let credentials = self.credentials(authorization);
-        if !self.anonymous.requester().login().is_expired_token(&credentials) {
+        if !self.anonymous.is_expired_token(&credentials) {
             return self.login(authorization).await;
         }
         // It is not cached, so no other request can use it.
@@ -108,9 +108,7 @@ impl Logins {
     #[must_use]
     pub fn remove_revoked(&self) -> Vec<Weak<LoggedIn>> {
         let mut known = self.known.lock();
-        let revoked = known.extract_if(.., |_, login| {
-            login.broker.user().is_some() && login.broker.rights().is_err()
-        });
+        let revoked = known.extract_if(.., |_, login| login.broker.is_revoked());
         revoked.map(|(_, login)| Arc::downgrade(&login)).collect()
     }
 
@@ -130,7 +128,7 @@ impl Logins {
 /// The HTTP layer refuses oversized headers without telling the gateway, so their audit line is written when the socket closes.
 impl Drop for Logins {
     fn drop(&mut self) {
-        if let Some(socket) = self.anonymous.requester().login().socket()
+        if let Some(socket) = self.anonymous.socket()
             && socket.bytes_before_first_request() >= OVERSIZED_BYTES_MIN
         {
             audit_oversized_login(socket.origin());
