@@ -6,7 +6,7 @@
 //!
 //! - A *slot* is a key in the space `slots` of the same database. Slots are created empty and ahead of time, so their
 //!   leaf has split before it holds a chunk. Three of four keys stay empty, so a leaf takes two chunks and empties
-//!   them again in fewer than ten updates. The keys are removed when their neighbours are empty too.
+//!   them again in fewer than ten updates. The keys are removed much later, when the chunks in their part of the file are gone.
 //! - Longer chunks, which [hold only large bodies](Engine::chunk_bytes_max), go to a second database, of segment files.
 //!
 //! ```text
@@ -37,8 +37,11 @@ use crate::meta::{LOG, SLOTS};
 const INLINE_BYTES_MAX: usize = 4 << 10;
 const FILE_CHUNK_BYTES_MAX: usize = 512 << 10;
 const KEYS_PER_SLOT: u64 = 4;
-/// Empty slots on either side of those in use: more keys than a leaf has.
+/// Empty slots after those in use: more keys than a leaf has.
 const SPARE_SLOTS: u64 = 6;
+/// Emptied slots whose keys stay. When keys go and half of a segment of sled's file is obsolete, sled copies the other half to the
+/// end of the file. These slots cover several segments, so it copies empty leaves, and not the chunks that a purge removes next.
+const EMPTIED_SLOTS: usize = 192;
 /// The only space of the files.
 const FILES: Space = Space(0);
 
@@ -205,7 +208,7 @@ impl Indirect {
             Some(Reference::Slot(slot)) => {
                 self.db.put(SLOTS, &slot_key(slot), &[])?;
                 state.emptied.push_back(slot);
-                if state.emptied.len() as u64 > SPARE_SLOTS
+                if state.emptied.len() > EMPTIED_SLOTS
                     && let Some(oldest) = state.emptied.pop_front()
                 {
                     self.remove_slot(oldest)?;
