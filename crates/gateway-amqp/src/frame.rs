@@ -1,10 +1,12 @@
-//! Decodes and encodes frames. `amq-protocol` parses and generates the payloads.
+//! Decodes and encodes frames. `amq-protocol` parses and generates the payloads, except those of `basic.publish`, `deliver` and `ack`:
+//! it allocates a list of names for the flags of a method, and every message has these methods.
 //!
 //! The frame itself is split off here, so that its size is checked before it is buffered and a body is never copied.
 
 use amq_protocol::frame::{SerializeFn, WriteContext};
 use amq_protocol::protocol::constants::{FRAME_BODY, FRAME_END, FRAME_HEADER, FRAME_HEARTBEAT, FRAME_METHOD};
 use amq_protocol::protocol::{AMQPClass, basic, confirm, exchange, gen_class, parse_class, queue};
+use amq_protocol::types::ShortString;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use quorate_node::memory::Decoding;
 use quorate_rabbitmq::message::NESTING_MAX;
@@ -16,6 +18,9 @@ const HEAD_BYTES: usize = 7;
 /// The head and the end octet.
 const OVERHEAD_BYTES: usize = HEAD_BYTES + 1;
 const BASIC_CLASS: u16 = 60;
+pub(crate) const BASIC_PUBLISH: MethodId = (BASIC_CLASS, 40);
+const BASIC_DELIVER: MethodId = (BASIC_CLASS, 60);
+const BASIC_ACK: MethodId = (BASIC_CLASS, 80);
 /// Bytes of a decoded field table and its copies, for each byte on the wire. A field of four bytes becomes an entry of four
 /// maps, and an array's item of one byte becomes three values.
 const TABLE_EXPANSION: usize = 128;
@@ -137,12 +142,15 @@ pub(crate) fn properties_decoding(encoded: &[u8]) -> Decoding {
 pub(crate) fn method_decoding(payload: &[u8]) -> Decoding {
     match method_id(payload) {
         // `connection.close` and `basic.publish` have no table.
-        (10, 50) | (BASIC_CLASS, 40) => Decoding::default(),
+        (10, 50) | BASIC_PUBLISH => Decoding::default(),
         _ => Decoding::bytes(ARGUMENTS_COPIES * TABLE_EXPANSION * payload.len()),
     }
 }
 
 pub(crate) fn method(payload: &[u8]) -> Result<AMQPClass> {
+    if let Some(method) = publish_or_ack(payload) {
+        return Ok(AMQPClass::Basic(method));
+    }
     check_nesting(payload)?;
     match parse_class(payload) {
         Ok(([], method)) => Ok(method),
@@ -154,6 +162,43 @@ pub(crate) fn method(payload: &[u8]) -> Result<AMQPClass> {
             Err(Code::FrameError.because(problem))
         }
     }
+}
+
+/// None for any other method, and for a malformed one.
+fn publish_or_ack(payload: &[u8]) -> Option<basic::AMQPMethod> {
+    let mut arguments = payload.get(4..)?;
+    match method_id(payload) {
+        BASIC_PUBLISH => {
+            let _reserved = arguments.split_off(..2)?;
+            let (exchange, routing_key) = (
+                take_short_string(&mut arguments)?,
+                take_short_string(&mut arguments)?,
+            );
+            let [flags] = arguments else { return None };
+            Some(basic::AMQPMethod::Publish(basic::Publish {
+                exchange,
+                routing_key,
+                mandatory: flags & 1 != 0,
+                immediate: flags & 2 != 0,
+            }))
+        }
+        BASIC_ACK => {
+            let delivery_tag = u64::from_be_bytes(*arguments.split_off(..8)?.first_chunk()?);
+            let [flags] = arguments else { return None };
+            let multiple = flags & 1 != 0;
+            Some(basic::AMQPMethod::Ack(basic::Ack {
+                delivery_tag,
+                multiple,
+            }))
+        }
+        _ => None,
+    }
+}
+
+fn take_short_string(input: &mut &[u8]) -> Option<ShortString> {
+    let length = usize::from(*input.split_off_first()?);
+    // Discarded: the library reports a malformed method.
+    Some(str::from_utf8(input.split_off(..length)?).ok()?.into())
 }
 
 /// The size of the body, and the properties as they are on the wire.
@@ -195,9 +240,32 @@ pub(crate) fn nested_too_deeply() -> Fault {
 }
 
 pub(crate) fn put_method(output: &mut Vec<u8>, channel: u16, method: &AMQPClass) {
-    put(output, FRAME_METHOD, channel, |output| {
-        *output = generate(std::mem::take(output), gen_class(method));
+    put(output, FRAME_METHOD, channel, |output| match method {
+        AMQPClass::Basic(basic::AMQPMethod::Deliver(deliver)) => {
+            put_method_id(output, BASIC_DELIVER);
+            put_short_string(output, &deliver.consumer_tag);
+            output.put_u64(deliver.delivery_tag);
+            output.put_u8(deliver.redelivered.into());
+            put_short_string(output, &deliver.exchange);
+            put_short_string(output, &deliver.routing_key);
+        }
+        AMQPClass::Basic(basic::AMQPMethod::Ack(ack)) => {
+            put_method_id(output, BASIC_ACK);
+            output.put_u64(ack.delivery_tag);
+            output.put_u8(ack.multiple.into());
+        }
+        _ => *output = generate(std::mem::take(output), gen_class(method)),
     });
+}
+
+fn put_method_id(output: &mut Vec<u8>, (class, method): MethodId) {
+    output.put_u16(class);
+    output.put_u16(method);
+}
+
+fn put_short_string(output: &mut Vec<u8>, text: &ShortString) {
+    output.put_u8(u8::try_from(text.as_str().len()).expect("its type bounds it"));
+    output.put_slice(text.as_str().as_bytes());
 }
 
 pub(crate) fn put_content(
@@ -267,6 +335,40 @@ mod tests {
             }
         }
         assert_eq!((parts, input.len()), (vec![4_088, 912], 0));
+    }
+
+    #[test]
+    fn the_methods_of_every_message_have_the_librarys_bytes() {
+        use basic::AMQPMethod::{Ack, Deliver, Publish};
+        for (one, other) in [(false, false), (true, false), (false, true)] {
+            let (exchange, routing_key): (ShortString, ShortString) = ("".into(), "é".repeat(127).into());
+            let delivery_tag = 0x0102_0304_0506_0708;
+            let deliver = basic::Deliver {
+                consumer_tag: "tag".into(),
+                delivery_tag,
+                redelivered: one,
+                exchange: exchange.clone(),
+                routing_key: routing_key.clone(),
+            };
+            let publish = basic::Publish {
+                exchange,
+                routing_key,
+                mandatory: one,
+                immediate: other,
+            };
+            let ack = basic::Ack {
+                delivery_tag,
+                multiple: one,
+            };
+            for sent in [Deliver(deliver), Publish(publish), Ack(ack)].map(AMQPClass::Basic) {
+                let (expected, mut frame) = (generate(Vec::new(), gen_class(&sent)), Vec::new());
+                put_method(&mut frame, 1, &sent);
+                assert_eq!(frame[HEAD_BYTES..frame.len() - 1], expected);
+                assert_eq!(method(&expected).unwrap(), sent);
+                assert!((0..expected.len()).all(|end| method(&expected[..end]).is_err()));
+                assert!(method(&[&expected[..], &[0]].concat()).is_err());
+            }
+        }
     }
 
     #[test]

@@ -20,11 +20,10 @@ use quorate_rabbitmq::exchanges;
 
 use crate::channel::{Header, Incoming, Mode};
 use crate::connection::{Connection, check};
-use crate::error::{Code, Fault, MethodId, Result};
-use crate::frame;
+use crate::error::{Code, Fault, Result};
+use crate::frame::{self, BASIC_PUBLISH};
 use crate::properties::{self, Inbound, PropertyList};
 
-const BASIC_PUBLISH: MethodId = (60, 40);
 /// The bounds of the bytes of one connection's messages that are half received or wait for `tx.commit`. Between them, the limit is
 /// the budget of all connections. The least has room for a full transaction and a message.
 const BUFFERED_BYTES_MIN: usize = 2 * BODY_BYTES_MAX + (1 << 20);
