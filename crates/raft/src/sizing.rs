@@ -33,7 +33,7 @@ impl Config {
             (&mut self.snapshot_log_bytes, 4),
             (&mut self.replay_bytes_max, 4),
             (&mut self.log_keep_bytes, 4),
-            (&mut storage.tail_bytes, 8),
+            (&mut storage.tail_bytes, 4),
             (&mut storage.log_segment_bytes, 4),
             (&mut storage.contents_volume_bytes, 4),
             (&mut storage.contents_cache_bytes, 8),

@@ -47,7 +47,7 @@ pub struct Options {
     /// if this names the other. Default `None`.
     pub log_engine: Option<LogEngine>,
     /// Bytes of flushed log entries cached in memory, so that followers and the state machine need no disk reads.
-    /// Unflushed entries are kept even beyond this limit. Default 32 MiB.
+    /// Unflushed entries are kept even beyond this limit. Default 16 MiB.
     pub tail_bytes: u64,
     /// Approximate size in bytes of a log file of the segments engine, or of large bodies. Files are freed or reused whole, so smaller ones
     /// free space sooner. Default 16 MiB.
@@ -91,7 +91,7 @@ impl Default for Options {
     fn default() -> Self {
         Options {
             log_engine: None,
-            tail_bytes: 32 << 20,
+            tail_bytes: 16 << 20,
             log_segment_bytes: 16 << 20,
             log_unused_bytes_max: 32 << 20,
             contents_cache_bytes: 64 << 20,
