@@ -79,7 +79,10 @@ impl Broker {
             let (id, mut encoder) = (publish.id, Encoder::new(&routed, self.limits()));
             let admitted = encoder.publish(publish).and_then(|publish| {
                 let request = self.requester.request(id, Command::Publish(publish));
-                let admitted = self.requester.member().admit(&rights, alarm.as_deref(), &request);
+                let admitted = self
+                    .requester
+                    .member()
+                    .admit(&rights, alarm.as_deref(), &request, None);
                 if let Err(BrokerError::Invalid { .. }) = admitted {
                     work_refused = self.limits().entry_bytes;
                 }

@@ -11,7 +11,7 @@ use crate::shard::work;
 
 impl Member {
     /// Checks a request against its caller's rights, an [alarm](Self::alarm), the quotas and the limit on work. Returns its
-    /// [work](work::weight). The request's id is as the log has it.
+    /// [work](work::weight). `estimated` is that work, if the request's origin has checked it. The request's id is as the log has it.
     ///
     /// A retry of an applied request needs only the rights, because it gets its first outcome and changes nothing.
     pub(crate) fn admit(
@@ -19,6 +19,7 @@ impl Member {
         rights: &Rights<'_>,
         alarm: Option<&str>,
         request: &Request,
+        estimated: Option<usize>,
     ) -> Result<usize, BrokerError> {
         let command = &request.command;
         rights.command(command)?;
@@ -28,7 +29,7 @@ impl Member {
             }
             self.check_byte_quotas(command)?;
             self.check_growth(command)?;
-            work::weight(self.consensus(), command)
+            estimated.map_or_else(|| work::weight(self.consensus(), command), Ok)
         };
         let is_applied = |id| self.consensus().with_state(|state| state.knows_request(id));
         match check_resources() {

@@ -1,15 +1,12 @@
 //! On a group's leader: authorizes the requests that any node has sent, and proposes them.
 
-use std::sync::Arc;
-
 use quorate_core::StateMachine;
 use tokio::time::Instant;
 
 use super::admission::is_refused_by_alarm;
 use super::member::Member;
-use crate::common::caller::Caller;
 use crate::common::error::BrokerError;
-use crate::shard::batcher::{Committed, Proposal};
+use crate::shard::batcher::Committed;
 use crate::shard::forward::{Decided, Submission};
 use crate::shard::work;
 
@@ -32,7 +29,9 @@ impl Member {
             self.check_leading()?;
             fenced = Box::pin(self.fence(&submission)).await?;
         }
-        let Submission { proposal, callers } = submission;
+        let Submission {
+            proposal, callers, ..
+        } = &submission;
         let is_call = callers.iter().flatten().any(|caller| caller.is_call());
         let publishes = || {
             proposal
@@ -46,7 +45,7 @@ impl Member {
             None
         };
         self.check_leading()?;
-        let (mut work, mut refused) = self.admit_each(&proposal, &callers, alarm.as_deref());
+        let (mut work, mut refused) = self.admit_each(&submission, alarm.as_deref());
         // On a shard's leader the root may lag, and lack a permission that was just granted.
         let is_denied = |(_, error): &(u32, BrokerError)| {
             matches!(
@@ -56,7 +55,7 @@ impl Member {
         };
         if self.is_replica() && refused.iter().any(is_denied) {
             self.groups.root().catch_up_if_possible().await;
-            (work, refused) = self.admit_each(&proposal, &callers, alarm.as_deref());
+            (work, refused) = self.admit_each(&submission, alarm.as_deref());
         }
         if !fenced.is_empty() {
             // The sort is stable, so a request with both refusals keeps the final one.
@@ -64,7 +63,9 @@ impl Member {
             refused.sort_by_key(|(ordinal, _)| *ordinal);
             refused.dedup_by_key(|(ordinal, _)| *ordinal);
         }
-        let proposal = proposal.without(refused.iter().map(|(ordinal, _)| *ordinal));
+        let proposal = submission
+            .proposal
+            .without(refused.iter().map(|(ordinal, _)| *ordinal));
         let committed = if proposal.requests.is_empty() {
             Committed::empty(self.consensus().with_state(StateMachine::index))
         } else {
@@ -79,8 +80,11 @@ impl Member {
     /// [Admits](Self::admit) each request that has a caller. Returns the work of those to propose, and the others by their places.
     fn admit_each(
         &self,
-        proposal: &Proposal,
-        callers: &[Option<Arc<Caller>>],
+        Submission {
+            proposal,
+            callers,
+            works,
+        }: &Submission,
         alarm: Option<&str>,
     ) -> (usize, Vec<(u32, BrokerError)>) {
         let (mut all_work, mut refused, mut rights) = (0, Vec::new(), None);
@@ -95,7 +99,11 @@ impl Member {
             // A connection is blocked by an alarm, and the publishes that it has sent before are applied.
             let alarm = alarm.filter(|_| caller.is_call());
             let rights = rights.as_ref().map_err(BrokerError::clone);
-            match rights.and_then(|rights| self.admit(rights, alarm, request)) {
+            let estimated = works
+                .get(ordinal as usize)
+                .filter(|work| **work > 0)
+                .map(|work| *work as usize);
+            match rights.and_then(|rights| self.admit(rights, alarm, request, estimated)) {
                 Ok(work) => all_work += work,
                 Err(error) => refused.push((ordinal, error)),
             }

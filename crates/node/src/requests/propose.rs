@@ -86,7 +86,9 @@ impl Requester {
             return Ok(Box::pin(answer));
         }
         let request = self.request(id, command);
-        let work = self.member.admit(&self.rights_on_leader()?, None, &request)?;
+        let work = self
+            .member
+            .admit(&self.rights_on_leader()?, None, &request, None)?;
         let (requests, contents) = (vec![request], Vec::new());
         let (batcher, sequence) = (&self.shard().batcher, Sequence::default());
         let submitted = batcher.submit(
@@ -165,7 +167,7 @@ impl Requester {
         let request = self.request(id, command);
         let work = self
             .member
-            .admit(&self.rights_on_leader()?, alarm.as_deref(), &request)?;
+            .admit(&self.rights_on_leader()?, alarm.as_deref(), &request, None)?;
         let (id, requests) = (request.id, vec![request]);
         let (shard, proposal) = (self.shard(), Proposal { requests, contents });
         let committed = shard
@@ -191,8 +193,7 @@ impl Requester {
             id: Some(*id),
             command: self.authorize(command).await?,
         };
-        // A leader of a released version does not check it.
-        work::weight(self.consensus(), &request.command)?;
+        let work = work::weight(self.consensus(), &request.command)?;
         let has_leader = || self.consensus().hears_leader();
         let extension = if has_leader() {
             transfer::time_for(&contents)
@@ -200,6 +201,7 @@ impl Requester {
             Duration::ZERO
         };
         let mut submission = Submission::of(request, contents, Some(self.caller().clone()));
+        submission.works.push(work as u64);
         submission.proposal.checked_bytes()?;
         on_id(*id);
         let mut renew = |requests: &mut [Request]| {

@@ -1708,7 +1708,11 @@ pub struct BroadcastMessage {
     pub is_sharded: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct BroadcastResponse {}
+pub struct BroadcastResponse {
+    /// Never set by release 0.5.0 and earlier.
+    #[prost(bool, tag = "1")]
+    pub has_no_subscribers: bool,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RelayBytes {
     /// Set in the caller's first message, which carries no bytes.
@@ -1766,6 +1770,9 @@ pub struct ForwardRequest {
     /// The revision of that shard's placement by which the sender routed them. The shard waits until it has that.
     #[prost(uint64, tag = "5")]
     pub revision: u64,
+    /// For each request, the work of its routing as the sender has estimated it. The leader estimates any that is zero or missing.
+    #[prost(uint64, repeated, tag = "6")]
+    pub works: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ForwardCaller {

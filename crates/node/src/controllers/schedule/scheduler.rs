@@ -149,7 +149,7 @@ impl Scheduler {
                 let (id, command) = (None, Command::Publish(publish.clone()));
                 let admit = |rights: &Rights<'_>| {
                     self.root
-                        .admit(rights, alarm.as_deref(), &Request { id, command })
+                        .admit(rights, alarm.as_deref(), &Request { id, command }, None)
                 };
                 weight += content.len() + self.root.groups().access().check_as_owner(&schedule, admit)?;
                 if is_large(&schedule) {

@@ -20,7 +20,7 @@ use crate::shard::batcher::Sequence;
 use crate::shard::budget::Reservation;
 
 /// Maximum commands in one batch, before any are merged. The state keeps 4,096 outcomes per client.
-const COMMANDS_MAX: usize = 2048;
+pub(super) const COMMANDS_MAX: usize = 2048;
 
 /// A longer message is not worth merging.
 const MERGED_CONTENT_BYTES_MAX: usize = 16 << 10;
@@ -34,6 +34,8 @@ pub(super) struct Item {
     pub(super) sender: Sender,
     pub(super) contents: Vec<Bytes>,
     pub(super) weight: usize,
+    /// The part of the weight that is the work of routing.
+    pub(super) work: usize,
     /// Of a connection's publish or settlement. The parts of a settlement share it.
     pub(super) place: Option<Arc<Place>>,
     waiter: Waiter,
@@ -107,6 +109,7 @@ impl Item {
             sender: Sender::default(),
             contents: Vec::new(),
             weight,
+            work: 0,
             place: None,
             waiter: Waiter {
                 reply,

@@ -184,7 +184,8 @@ impl Pipeline {
         contents: &[Bytes],
     ) -> Result<(), BrokerError> {
         let bytes: usize = contents.iter().map(|content| content.len() + COMMAND_BYTES).sum();
-        let weight = bytes + work::weight(consensus, command)?;
+        item.work = work::weight(consensus, command)?;
+        let weight = bytes + item.work;
         if weight > BUFFER_BYTES {
             // It will be alone in its batch, which an entry must be able to hold.
             let requests = vec![Request {

@@ -108,7 +108,9 @@ impl<'a> Slot<'a> {
                 let Committed { index, term, at, .. } = decided.committed;
                 (Position { index, term, at }, decided.into_answers())
             });
-        let Submission { proposal, callers } = submission;
+        let Submission {
+            proposal, callers, ..
+        } = submission;
         let (mut sent, mut contents) = (
             proposal.requests.into_iter().zip(callers),
             proposal.contents.into_iter(),
@@ -172,6 +174,7 @@ impl<'a> Slot<'a> {
         submission.proposal.requests.push(Request { id, command });
         submission.proposal.contents.append(&mut item.contents);
         submission.callers.push(item.caller.take());
+        submission.works.push(item.work as u64);
         Ok(true)
     }
 

@@ -45,6 +45,9 @@ pub(crate) struct Submission {
     pub(crate) proposal: Proposal,
     /// One for each request. None is the node itself, which needs no permission.
     pub(crate) callers: Vec<Option<Arc<Caller>>>,
+    /// The [work](crate::shard::work::weight) of each request, so that the leader does not route its messages again. It is zero or
+    /// missing if the origin has not estimated it.
+    pub(crate) works: Vec<u64>,
 }
 
 /// The leader's response to a [`Submission`].
@@ -72,6 +75,7 @@ impl Submission {
         Self {
             proposal: Proposal { requests, contents },
             callers: vec![caller],
+            works: Vec::new(),
         }
     }
 

@@ -48,6 +48,7 @@ pub(super) fn request(
         envelope: Some(envelope),
         batch: batch::encode(version, Timestamp(0), requests, contents),
         callers: runs.map(run).collect(),
+        works: submission.works.clone(),
         ..ForwardRequest::default()
     }
 }
@@ -69,7 +70,11 @@ pub(crate) fn submission(request: ForwardRequest) -> Result<Submission, String> 
     // Release 0.2.0 names no callers, and has checked them itself.
     callers.resize(requests.len(), None);
     let proposal = Proposal { requests, contents };
-    Ok(Submission { proposal, callers })
+    Ok(Submission {
+        proposal,
+        callers,
+        works: request.works,
+    })
 }
 
 fn principal(user: ForwardUser) -> Option<Principal> {
@@ -198,10 +203,15 @@ mod tests {
             requests: vec![tick; callers.len()],
             contents: Vec::new(),
         };
-        let sent = Submission { proposal, callers };
+        let sent = Submission {
+            proposal,
+            callers,
+            works: vec![0, 9],
+        };
         let wire = request(Envelope::default(), MachineVersion::NEWEST, &sent);
         assert_eq!(wire.callers.len(), 4);
-        assert_eq!(submission(wire).unwrap().callers, sent.callers);
+        let received = submission(wire).unwrap();
+        assert_eq!((received.callers, received.works), (sent.callers, sent.works));
     }
 
     #[test]
