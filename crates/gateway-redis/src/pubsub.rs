@@ -85,7 +85,10 @@ impl Connection {
                 None if message.is_sharded => writer.push(3).bulk("smessage"),
                 None => writer.push(3).bulk("message"),
             };
-            writer.bulk(message.channel()).bulk(message.body());
+            match &message.frames[..] {
+                [channel, body] => writer.bulk(channel).bulk(body),
+                _ => writer.bulk(message.channel()).bulk(message.body()),
+            };
         }
         Ok(())
     }

@@ -157,8 +157,11 @@ impl Forward for Service {
     ) -> Result<Response<BroadcastResponse>, Status> {
         let BroadcastRequest { envelope, messages } = request.into_inner();
         self.admit(envelope.as_ref())?;
-        self.services()?.subscriptions.receive(messages);
-        Ok(Response::new(BroadcastResponse {}))
+        let subscriptions = &self.services()?.subscriptions;
+        subscriptions.receive(messages);
+        Ok(Response::new(BroadcastResponse {
+            has_no_subscribers: subscriptions.is_empty(),
+        }))
     }
 
     async fn count_subscribers(

@@ -1,4 +1,7 @@
 //! Broadcasts pub/sub messages to the other nodes, with one batch in flight per node and no retries.
+//!
+//! A node that had no subscribers is first sent an empty batch. If it still has none, the messages that were published before that are
+//! discarded. So a subscriber gets every message that is published after its subscription was confirmed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,7 +11,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_core::ids::{NodeId, VhostName};
 use quorate_proto::internal::forward_client::ForwardClient;
-use quorate_proto::internal::{BroadcastMessage, BroadcastRequest};
+use quorate_proto::internal::{BroadcastMessage, BroadcastRequest, BroadcastResponse};
 use quorate_raft::Consensus;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::Instant;
@@ -22,6 +25,9 @@ const BATCH_BYTES: usize = 1 << 20;
 
 /// Pause after a batch that was not full. One call per message would cost more than its local deliveries.
 const PAUSE: Duration = Duration::from_millis(1);
+
+/// Pause after a node has had no subscribers. It can delay the first messages of a new one.
+const PAUSE_WITHOUT_SUBSCRIBERS: Duration = Duration::from_millis(10);
 
 /// A node that is down would otherwise be dialled for each message.
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(50);
@@ -104,7 +110,19 @@ async fn run(
     mut outgoing: mpsc::UnboundedReceiver<Outgoing>,
     dropped: Arc<AtomicU64>,
 ) {
+    let mut had_no_subscribers = false;
     while let Some(first) = outgoing.recv().await {
+        let earlier = outgoing.len();
+        if had_no_subscribers
+            && broadcast(&consensus, node, Vec::new(), 0)
+                .await
+                .is_some_and(|response| response.has_no_subscribers)
+        {
+            drop(first);
+            outgoing.recv_many(&mut Vec::new(), earlier).await;
+            tokio::time::sleep(PAUSE_WITHOUT_SUBSCRIBERS).await;
+            continue;
+        }
         let (mut messages, mut bytes, mut next) = (Vec::new(), 0, Some(first));
         while let Some((vhost, message, _)) = next {
             bytes += message.weight() + vhost.as_str().len();
@@ -116,23 +134,31 @@ async fn run(
             next = (bytes < BATCH_BYTES).then(|| outgoing.try_recv().ok()).flatten();
         }
         let count = messages.len() as u64;
-        let Some(mut client) = consensus.peer_channel(node).map(ForwardClient::new) else {
-            dropped.fetch_add(count, Ordering::Relaxed);
-            continue;
-        };
-        let envelope = Some(consensus.envelope(node));
-        let sent = tokio::time::timeout(
-            SEND_WITHIN + transfer_time(bytes),
-            client.broadcast(BroadcastRequest { envelope, messages }),
-        )
-        .await;
-        if !matches!(sent, Ok(Ok(_))) {
+        let response = broadcast(&consensus, node, messages, bytes).await;
+        had_no_subscribers = response.is_some_and(|response| response.has_no_subscribers);
+        if response.is_none() {
             dropped.fetch_add(count, Ordering::Relaxed);
             tracing::debug!(node = node.0, "a node may have missed pub/sub messages");
             tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
         } else if bytes < BATCH_BYTES {
             tokio::time::sleep(PAUSE).await;
         }
+    }
+}
+
+/// None if the node has not answered.
+async fn broadcast(
+    consensus: &Consensus,
+    node: NodeId,
+    messages: Vec<BroadcastMessage>,
+    bytes: usize,
+) -> Option<BroadcastResponse> {
+    let mut client = ForwardClient::new(consensus.peer_channel(node)?);
+    let envelope = Some(consensus.envelope(node));
+    let sent = client.broadcast(BroadcastRequest { envelope, messages });
+    match tokio::time::timeout(SEND_WITHIN + transfer_time(bytes), sent).await {
+        Ok(Ok(response)) => Some(response.into_inner()),
+        _ => None,
     }
 }
 
