@@ -13,7 +13,7 @@ use quorate_values::{Rate, Size, duration};
 
 use crate::BoxFuture;
 use crate::disk_space;
-use crate::patterns::{Pattern, Run};
+use crate::patterns::{self, Pattern, Run};
 use crate::progress::{Progress, grouped, short};
 use crate::report::{Latency, Phase, Report};
 use crate::streams;
@@ -178,7 +178,7 @@ async fn run_pattern(
     let measure = async { print_report(args, &run.measure().await?) };
     on_queues(
         &Target::Amqp(urls.clone()),
-        (&queues, "quorum"),
+        (&queues, patterns::QUEUE_TYPE),
         true,
         measure,
         interrupted,

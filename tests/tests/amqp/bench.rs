@@ -56,6 +56,10 @@ async fn each_pattern_times_its_steps_and_removes_its_queues() -> Result<()> {
         "--pattern=neighbour",
         "--pattern=channels-commit",
         "--pattern=channels-get",
+        "--pattern=connect-publish",
+        "--pattern=connect-subscribe",
+        "--pattern=fan-out",
+        "--pattern=fan-out-burst",
     ] {
         let arguments = [
             "bench",
@@ -67,6 +71,8 @@ async fn each_pattern_times_its_steps_and_removes_its_queues() -> Result<()> {
         ];
         let report: Value = serde_json::from_str(&program::at("", &arguments)?.exits(0)?.output)?;
         ensure!(report["latency"]["count"].as_u64() > Some(0), "{report}");
+        let has_rate = report["deliveries_per_second"].as_f64() > Some(0.0);
+        ensure!(has_rate == (pattern == "--pattern=fan-out-burst"), "{report}");
         ensure!(cluster.nodes.client().await?.list_queues().next().await.is_none());
         program::at("", &["bench", pattern])?.exits(2)?;
     }

@@ -24,19 +24,24 @@ const CONNECTS_MAX: usize = 1_000;
 const NEXT_NODE_AFTER: Duration = Duration::from_millis(500);
 
 pub(super) async fn declare(urls: &[Url], queue: &str, queue_type: &str) -> Result<()> {
+    let declare = durable_queue(queue, queue_type)?;
+    // A queue that exists keeps its arguments.
+    if ready(urls, queue).await.is_err() {
+        call(urls, declare).await?;
+    }
+    Ok(())
+}
+
+/// The method that declares a queue of a run.
+pub(crate) fn durable_queue(queue: &str, queue_type: &str) -> Result<queue::AMQPMethod> {
     let mut arguments = FieldTable::default();
     arguments.insert("x-queue-type".into(), AMQPValue::LongString(queue_type.into()));
-    let declare = queue::Declare {
+    Ok(queue::AMQPMethod::Declare(queue::Declare {
         queue: name(queue)?,
         durable: true,
         arguments,
         ..queue::Declare::default()
-    };
-    // A queue that exists keeps its arguments.
-    if ready(urls, queue).await.is_err() {
-        call(urls, queue::AMQPMethod::Declare(declare)).await?;
-    }
-    Ok(())
+    }))
 }
 
 pub(super) async fn ready(urls: &[Url], queue: &str) -> Result<u64> {

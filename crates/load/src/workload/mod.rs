@@ -26,6 +26,8 @@ use crate::series::{Second, Series};
 use crate::stamp::{Stamp, filler};
 use crate::timer::Timer;
 
+pub(crate) use amqp::durable_queue;
+
 /// Upper bound of the histograms, in microseconds.
 const LATENCY_MAX_US: u64 = 600_000_000;
 /// The largest publish window that the client supports, in messages.
