@@ -33,6 +33,8 @@ const CHANNELS: Range<u16> = 2..52;
 const SUBSCRIBERS: usize = 50;
 /// The messages of one burst: so many that the rate limits a step, not the latency.
 const BURST_MESSAGES: usize = 500;
+/// The messages that are published, untimed, whenever a consumer with a prefetch of 1 has emptied the queue.
+const REFILL_MESSAGES: u64 = 1_000;
 /// Properties with only `delivery_mode` 1.
 const TRANSIENT: &[u8] = &[0x10, 0, 1];
 const COMMIT: AMQPClass = AMQPClass::Tx(tx::AMQPMethod::Commit(tx::Commit {}));
@@ -40,6 +42,10 @@ const COMMIT: AMQPClass = AMQPClass::Tx(tx::AMQPMethod::Commit(tx::Commit {}));
 #[derive(Clone, Copy, Debug, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Pattern {
+    /// A publish and its confirm, on a queue without consumers
+    Confirm,
+    /// An ack and the next delivery, for one consumer with a prefetch of 1
+    PrefetchOne,
     /// A request on the queue, and its reply on an exclusive queue
     RequestReply,
     /// A confirm, while another connection to the same node publishes 16 KiB bodies to another queue at full speed
@@ -83,6 +89,8 @@ struct Clients {
     timed: Connection,
     /// `None` unless the pattern is a fan-out.
     fan_out: Option<FanOut>,
+    /// The messages of the last refill that `timed` has not received.
+    backlog: u64,
 }
 
 /// A temporary exchange, which the broker deletes with the queue of its last subscriber.
@@ -96,7 +104,12 @@ impl Pattern {
     pub(crate) fn queues(self) -> usize {
         match self {
             Self::ConnectSubscribe | Self::FanOut | Self::FanOutBurst => 0,
-            Self::RequestReply | Self::ChannelsCommit | Self::ChannelsGet | Self::ConnectPublish => 1,
+            Self::Confirm
+            | Self::PrefetchOne
+            | Self::RequestReply
+            | Self::ChannelsCommit
+            | Self::ChannelsGet
+            | Self::ConnectPublish => 1,
             Self::Neighbour => 2,
         }
     }
@@ -111,7 +124,8 @@ impl Run<'_> {
         let mut fan_out = None;
         match self.pattern {
             Pattern::RequestReply => reply_queue = Some(subscribe(&mut client, None).await?),
-            Pattern::Neighbour => select_confirms(&mut client).await?,
+            Pattern::Confirm | Pattern::Neighbour => select_confirms(&mut client).await?,
+            Pattern::PrefetchOne => consume_one_by_one(&mut client, &self.queues[0]).await?,
             Pattern::ChannelsCommit | Pattern::ChannelsGet => self.open_channels(&mut client).await?,
             Pattern::ConnectPublish | Pattern::ConnectSubscribe => {}
             Pattern::FanOut | Pattern::FanOutBurst => {
@@ -121,6 +135,7 @@ impl Run<'_> {
         let mut clients = Clients {
             timed: client,
             fan_out,
+            backlog: 0,
         };
         let other = async {
             let (url, ended) = match (&reply_queue, self.pattern) {
@@ -170,7 +185,20 @@ impl Run<'_> {
         let client = &mut clients.timed;
         let mut began = Instant::now();
         let answers = match self.pattern {
-            Pattern::RequestReply | Pattern::Neighbour => {
+            Pattern::PrefetchOne => {
+                if clients.backlog == 0 {
+                    self.refill().await?;
+                    clients.backlog = REFILL_MESSAGES;
+                    began = Instant::now();
+                }
+                clients.backlog -= 1;
+                // The ack is written when the next step waits for its delivery.
+                if let Received::Delivery(delivery) = next(client).await? {
+                    client.send(ack(delivery.delivery_tag));
+                }
+                return Ok(began);
+            }
+            Pattern::Confirm | Pattern::RequestReply | Pattern::Neighbour => {
                 client.publish(to(&self.queues[0]), &self.body);
                 1
             }
@@ -211,6 +239,20 @@ impl Run<'_> {
         Ok(began)
     }
 
+    async fn refill(&self) -> Result<()> {
+        let mut publisher = Connection::open(&self.urls[0]).await?;
+        select_confirms(&mut publisher).await?;
+        (0..REFILL_MESSAGES).for_each(|_| publisher.publish(to(&self.queues[0]), &self.body));
+        let mut confirmed = 0;
+        while confirmed < REFILL_MESSAGES {
+            if let Received::Method(AMQPClass::Basic(Basic::Ack(ack))) = next(&mut publisher).await? {
+                confirmed = ack.delivery_tag;
+            }
+        }
+        publisher.close().await;
+        Ok(())
+    }
+
     async fn connect_and_publish(&self) -> Result<()> {
         let queue = &self.queues[0];
         let mut publisher = Connection::open(&self.urls[0]).await?;
@@ -249,10 +291,7 @@ impl Run<'_> {
         loop {
             if let Received::Delivery(Delivery { delivery_tag, .. }) = next(&mut server).await? {
                 server.publish(to(reply_queue), &self.body);
-                server.send(AMQPClass::Basic(Basic::Ack(basic::Ack {
-                    delivery_tag,
-                    multiple: false,
-                })));
+                server.send(ack(delivery_tag));
             }
         }
     }
@@ -360,6 +399,15 @@ async fn subscribe(connection: &mut Connection, exchange: Option<&str>) -> Resul
     Ok(declared.queue.to_string())
 }
 
+async fn consume_one_by_one(connection: &mut Connection, queue: &str) -> Result<()> {
+    let qos = Basic::Qos(basic::Qos {
+        prefetch_count: 1,
+        global: false,
+    });
+    connection.call(AMQPClass::Basic(qos)).await?;
+    consume(connection, queue, false).await
+}
+
 async fn consume(connection: &mut Connection, queue: &str, no_ack: bool) -> Result<()> {
     let consume = Basic::Consume(basic::Consume {
         queue: queue.into(),
@@ -381,6 +429,13 @@ async fn close(mut connection: Connection) -> Result<()> {
         ..connection::Close::default()
     });
     connection.call(AMQPClass::Connection(close)).await.map(drop)
+}
+
+fn ack(delivery_tag: u64) -> AMQPClass {
+    AMQPClass::Basic(Basic::Ack(basic::Ack {
+        delivery_tag,
+        multiple: false,
+    }))
 }
 
 fn to(queue: &str) -> basic::Publish {
@@ -413,7 +468,8 @@ impl fmt::Display for Report {
         Latency::heading(f)?;
         let name = match self.pattern {
             Pattern::RequestReply => "  until replied",
-            Pattern::Neighbour => "  until confirmed",
+            Pattern::Confirm | Pattern::Neighbour => "  until confirmed",
+            Pattern::PrefetchOne => "  until delivered",
             Pattern::ChannelsCommit | Pattern::ChannelsGet => "  until all are answered",
             Pattern::ConnectPublish | Pattern::ConnectSubscribe => "  until closed",
             Pattern::FanOut | Pattern::FanOutBurst => "  until all are delivered",

@@ -52,6 +52,8 @@ async fn each_pattern_times_its_steps_and_removes_its_queues() -> Result<()> {
     let cluster = AmqpCluster::start(1).await?;
     let url = format!("--amqp=127.0.0.1:{}", cluster.ports[0]);
     for pattern in [
+        "--pattern=confirm",
+        "--pattern=prefetch-one",
         "--pattern=request-reply",
         "--pattern=neighbour",
         "--pattern=channels-commit",
