@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::Write as _;
+use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -39,6 +40,9 @@ pub struct BenchArgs {
         "endpoint", "connections", "publishers", "consumers", "window", "prefetch", "rate", "count", "fill", "drain", "queue", "drain_timeout", "plot",
     ])]
     pattern: Option<Pattern>,
+    /// Connect the timed client of --pattern to the Nth URL; the queues are still declared at the first [default: 1]
+    #[arg(long, value_name = "N", requires = "pattern")]
+    timed_url: Option<NonZeroUsize>,
     /// Publish this many messages to a temporary stream instead, and read them with one reader and with ten; needs --amqp
     #[arg(long, value_name = "N", requires = "amqp", value_parser = clap::value_parser!(u64).range(1..), conflicts_with_all = [
         "endpoint", "connections", "publishers", "consumers", "window", "prefetch", "rate", "count", "fill", "drain", "queue", "drain_timeout", "plot",
@@ -166,10 +170,18 @@ async fn run_pattern(
     interrupted: Interrupted<'_>,
 ) -> Result<bool> {
     ensure!(!args.duration.is_zero(), "--duration must be more than 0");
+    let timed_index = args.timed_url.map_or(0, |position| position.get() - 1);
+    ensure!(
+        timed_index < urls.len(),
+        "--timed-url must be at most {}, the number of URLs in --amqp",
+        urls.len()
+    );
+    let mut client_urls = urls.clone();
+    client_urls.rotate_left(timed_index);
     let queues = Vec::from_iter((0..pattern.queues()).map(|_| temporary_queue()));
     let run = Run {
         pattern,
-        urls: &urls,
+        urls: &client_urls,
         queues: &queues,
         body: vec![0; usize::try_from(args.size.0)?],
         warm_up: args.warm_up,

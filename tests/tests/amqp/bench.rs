@@ -82,6 +82,31 @@ async fn each_pattern_times_its_steps_and_removes_its_queues() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_pattern_times_the_chosen_url() -> Result<()> {
+    let cluster = AmqpCluster::start(1).await?;
+    let port = cluster.ports[0];
+    // The login at the second URL fails, which shows whether that URL is used.
+    let urls = format!("--amqp=127.0.0.1:{port},guest:secret@127.0.0.1:{port}");
+    let bench = |timed_url: &str| {
+        let arguments = [
+            "bench",
+            &urls,
+            "--pattern=confirm",
+            "--warm-up=10ms",
+            "--duration=10ms",
+            timed_url,
+        ];
+        program::at("", &arguments)
+    };
+    bench("--timed-url=1")?.exits(0)?;
+    let refused = bench("--timed-url=2")?.exits(1)?;
+    ensure!(refused.error.contains("password is wrong"), "{}", refused.error);
+    let refused = bench("--timed-url=3")?.exits(1)?;
+    ensure!(refused.error.contains("at most 2"), "{}", refused.error);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_pattern_whose_queue_is_deleted_fails() -> Result<()> {
     let cluster = AmqpCluster::start(1).await?;
     let client = cluster.nodes.client().await?;
