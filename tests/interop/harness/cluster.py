@@ -2,17 +2,16 @@
 
 import json
 import os
-import re
 import signal
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
 from .broker import HOST, PORT, amqp_url, is_listening, management_port, metrics_port
 from .paths import CACHE, ROOT
-from .process import HarnessError, Process, call, wait_for
+from .process import HarnessError, Process, call, memory_bytes, wait_for
 
 # From a node's client port, as in `quorate dev`.
 PORT_OFFSETS = {"line": 2, "redis": 4, "zmq-in": 5, "zmq-out": 6, "web": 7}
@@ -22,19 +21,36 @@ def binary() -> Path:
     return Path(os.environ.get("QUORATE_BIN", ROOT / "target" / "release" / "quorate")).resolve()
 
 
+def client_port(index: int) -> int:
+    return 7400 + 10 * index
+
+
+def peer_port(index: int) -> int:
+    return client_port(index) + 1
+
+
 def threads_env(index: int = 0) -> dict[str, str]:
     """Several threads on two of three nodes, as in crates/test-cluster. The flag `--threads` overrides it."""
     return {"QUORATE_THREADS": str((4, 2, 1)[index % 3])}
 
 
 class Node:
-    def __init__(self, index: int, data: Path, logs: Path, management: bool) -> None:
-        self._env = threads_env(index)
+    def __init__(
+        self,
+        index: int,
+        data: Path,
+        logs: Path,
+        management: bool,
+        program: Path,
+        env: Mapping[str, str] | None,
+    ) -> None:
+        self._program = program
+        self._env = threads_env(index) if env is None else env
         self._management = management
         self.name = f"rabbit@node-{index}" if management else f"node-{index}"
-        self.client_port = 7400 + 10 * index
+        self.client_port = client_port(index)
         self.address = f"{HOST}:{self.client_port}"
-        self.peer_port = self.client_port + 1
+        self.peer_port = peer_port(index)
         # Not 5673: the Java suite would take that for a second RabbitMQ node.
         self.amqp_port = PORT + 10 * index
         self.url = amqp_url(self.amqp_port)
@@ -64,7 +80,7 @@ class Node:
         if self._management:
             flags["extra-web-port"] = management_port(self.amqp_port)
             flags["rabbitmq-metrics-port"] = metrics_port(self.amqp_port)
-        command = [str(binary()), "serve", *(f"--{flag}={value}" for flag, value in flags.items())]
+        command = [str(self._program), "serve", *(f"--{flag}={value}" for flag, value in flags.items())]
         self.process = Process([*command, *(f"--{flag}" for flag in self.flags)], self.log, self._env)
 
     def stop(self, how: signal.Signals) -> None:
@@ -84,14 +100,26 @@ class Node:
 
     def resident_bytes(self) -> int:
         assert self.process, "the node runs"
-        status = Path(f"/proc/{self.process.pid}/status").read_text()
-        return int(re.findall(r"VmRSS:\s+(\d+) kB", status)[0]) * 1024
+        return memory_bytes(self.process.pid, "VmRSS")
 
 
 class Cluster:
-    def __init__(self, data: Path, logs: Path, management: bool = False) -> None:
-        """With `management`, nodes have the names and the ports that RabbitMQ's tools expect."""
-        self._new_node = partial(Node, data=data, logs=logs, management=management)
+    def __init__(
+        self,
+        data: Path,
+        logs: Path,
+        management: bool = False,
+        program: Path | None = None,
+        env: Mapping[str, str] | None = None,
+    ) -> None:
+        """With `management`, nodes have the names and the ports that RabbitMQ's tools expect.
+
+        `program` replaces `binary()`. `env` replaces `threads_env()`, so an empty one gives default settings.
+        """
+        self._program = program or binary()
+        self._new_node = partial(
+            Node, data=data, logs=logs, management=management, program=self._program, env=env
+        )
         self.nodes = [self._new_node(index) for index in range(3)]
 
     def start(self, *nodes: Node, until_ready: bool = True) -> None:
@@ -139,7 +167,7 @@ class Cluster:
 
     def cli(self, *arguments: str) -> str:
         endpoints = ",".join(node.address for node in self._running())
-        return call([binary(), *arguments], env={"QUORATE_ENDPOINT": endpoints})
+        return call([self._program, *arguments], env={"QUORATE_ENDPOINT": endpoints})
 
     def check(self) -> None:
         for node in self.nodes:
@@ -167,10 +195,16 @@ class Cluster:
 
 
 @contextmanager
-def running_cluster(logs: Path, management: bool = False, flags: Sequence[str] = ()) -> Iterator[Cluster]:
+def running_cluster(
+    logs: Path,
+    management: bool = False,
+    flags: Sequence[str] = (),
+    program: Path | None = None,
+    env: Mapping[str, str] | None = None,
+) -> Iterator[Cluster]:
     """A new cluster. On exit it is killed and its data removed; a node that crashed is an error."""
     with tempfile.TemporaryDirectory(prefix="data-", dir=CACHE) as data:
-        cluster = Cluster(Path(data), logs, management)
+        cluster = Cluster(Path(data), logs, management, program, env)
         for node in cluster.nodes:
             node.flags += flags
         try:

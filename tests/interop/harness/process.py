@@ -1,13 +1,14 @@
 """Child processes that are stopped with their descendants, and waiting for conditions."""
 
 import os
+import re
 import signal
 import subprocess
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Self, TypeVar
+from typing import Literal, Self, TypeVar
 
 T = TypeVar("T")
 Command = Sequence[str | Path]
@@ -87,6 +88,33 @@ def call(
     if done.returncode != 0:
         raise HarnessError(f"`{line}` exited with {done.returncode}:\n{done.stdout}{done.stderr}")
     return done.stdout
+
+
+def is_running(pid: int) -> bool:
+    """False also for a process that has exited, but that its parent has not waited for."""
+    try:
+        return _stat(pid)[0] != "Z"
+    except OSError:
+        return False
+
+
+def cpu_seconds(pid: int) -> float:
+    """The user and system time of all threads of a process."""
+    fields = _stat(pid)
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+def _stat(pid: int) -> list[str]:
+    """The fields of /proc/PID/stat from the state on."""
+    return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+
+
+def memory_bytes(pid: int, field: Literal["VmRSS", "VmHWM"]) -> int:
+    """The resident set of a process, or its peak."""
+    status = Path(f"/proc/{pid}/status").read_text()
+    if not (found := re.search(rf"{field}:\s+(\d+) kB", status)):
+        raise HarnessError(f"process {pid} has exited")
+    return int(found[1]) * 1024
 
 
 def wait_for(what: str, condition: Callable[[], T | None], timeout_s: float = 120) -> T:

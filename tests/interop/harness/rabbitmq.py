@@ -1,10 +1,12 @@
-"""One RabbitMQ node with default settings, to compare Quorate with."""
+"""One RabbitMQ node or three, with default settings, to compare Quorate with."""
 
+import json
 import os
+import secrets
 import signal
 import tempfile
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from . import fetch
@@ -15,6 +17,9 @@ from .process import HarnessError, Process, call, wait_for
 
 EPMD_PORT = 4369
 VERSION = "4.2.5"
+# The AMQP ports of a cluster, and those on which its nodes reach each other.
+CLUSTER_PORTS = (PORT, PORT + 10, PORT + 20)
+PEER_PORTS = tuple(port + 20_000 for port in CLUSTER_PORTS)
 MANAGEMENT_PLUGIN = "rabbitmq_management"
 PROMETHEUS_PLUGIN = "rabbitmq_prometheus"
 DEBIAN_ERLANG = (
@@ -29,6 +34,7 @@ class RabbitMq:
     ) -> None:
         self._logs = logs
         self._port = port
+        self._pid_file = data / "pid"
         self._server: Process | None = None
         (data / "plugins").write_text(f"[{','.join(plugins)}].\n")
         # The management API shows a change only after the statistics interval, by default 5 s.
@@ -48,13 +54,30 @@ class RabbitMq:
             "RABBITMQ_CONFIG_FILE": str(data / "rabbitmq.conf"),
             "RABBITMQ_MNESIA_BASE": str(data),
             "RABBITMQ_LOG_BASE": str(logs),
+            "RABBITMQ_PID_FILE": str(self._pid_file),
         }
 
+    def use_all_cores(self) -> None:
+        """Gives the next start Erlang's default schedulers."""
+        del self.env["RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS"]
+
     def start(self) -> None:
-        server = self._server = Process(["rabbitmq-server"], self._logs / "rabbitmq.log", self.env)
+        self.spawn()
+        self.wait_until_listening()
+
+    def spawn(self) -> None:
+        self._server = Process(["rabbitmq-server"], self._logs / "rabbitmq.log", self.env)
+
+    def wait_until_listening(self) -> None:
+        server = self._server
+        assert server, "the node was spawned"
         wait_for("RabbitMQ to listen", lambda: is_listening(self._port) or server.status() is not None)
         if server.status() is not None:
             raise HarnessError(f"RabbitMQ did not start:\n{server.output()}")
+
+    def pid(self) -> int:
+        """The id of the Erlang VM, which is a child of the start script."""
+        return int(self._pid_file.read_text())
 
     def kill(self) -> None:
         if self._server:
@@ -86,10 +109,8 @@ def running_rabbitmq(
     with tempfile.TemporaryDirectory(prefix="data-", dir=CACHE) as data:
         broker = RabbitMq(prefix, Path(data), logs, port, plugins, config)
         if uses_all_cores:
-            del broker.env["RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS"]
-        # Erlang would otherwise start its port mapper as a daemon that outlives the run.
-        with Process(["epmd"], logs / "epmd.log", broker.env):
-            wait_for("epmd to listen", lambda: is_listening(EPMD_PORT))
+            broker.use_all_cores()
+        with _running_epmd(logs, broker.env):
             try:
                 broker.start()
                 if MANAGEMENT_PLUGIN in plugins:
@@ -97,6 +118,47 @@ def running_rabbitmq(
                 yield broker
             finally:
                 broker.kill()
+
+
+@contextmanager
+def running_rabbitmq_cluster(prefix: Path, logs: Path, env: Mapping[str, str]) -> Iterator[list[RabbitMq]]:
+    """Three clustered nodes at CLUSTER_PORTS that use all cores, with `env` added to their environment."""
+    with tempfile.TemporaryDirectory(prefix="data-", dir=CACHE) as directory, ExitStack() as stack:
+        names = [f"node-{index}@localhost" for index in range(len(CLUSTER_PORTS))]
+        cookie = secrets.token_hex()
+        nodes = []
+        for name, port, peer_port in zip(names, CLUSTER_PORTS, PEER_PORTS, strict=True):
+            data = Path(directory) / name
+            data.mkdir()
+            (data / ".erlang.cookie").touch(0o600)
+            (data / ".erlang.cookie").write_text(cookie)
+            (logs / name).mkdir(exist_ok=True)
+            node = RabbitMq(prefix, data, logs / name, port, plugins=(), config="")
+            node.use_all_cores()
+            node.env |= {"RABBITMQ_NODENAME": name, "RABBITMQ_DIST_PORT": str(peer_port), **env}
+            nodes.append(node)
+        stack.enter_context(_running_epmd(logs, nodes[0].env))
+        for node in nodes:
+            stack.callback(node.kill)
+            node.spawn()
+        for node in nodes:
+            node.wait_until_listening()
+        for node in nodes[1:]:
+            node.rabbitmqctl(["join_cluster", names[0]])
+            node.wait_until_listening()
+        # A quorum queue on fewer nodes would still work, and be faster.
+        status = json.loads(call(["rabbitmqctl", "cluster_status", "--formatter=json"], nodes[0].env))
+        if sorted(status["running_nodes"]) != names:
+            raise HarnessError(f"RabbitMQ's cluster has only the nodes {status['running_nodes']}")
+        yield nodes
+
+
+@contextmanager
+def _running_epmd(logs: Path, env: Mapping[str, str]) -> Iterator[None]:
+    """Erlang would otherwise start its port mapper as a daemon that outlives the run."""
+    with Process(["epmd"], logs / "epmd.log", env):
+        wait_for("epmd to listen", lambda: is_listening(EPMD_PORT))
+        yield
 
 
 def _has_statistics(api: Management) -> bool:
