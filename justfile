@@ -107,6 +107,15 @@ bench-standby:
     cargo build --release
     bash -c '. tests/interop/venv.sh && python -u -m harness.standby'
 
+# Measures three nodes of Quorate and of RabbitMQ for docs/performance.md (needs root and micromamba); see `--help`
+compare *ARGS:
+    #!/usr/bin/env bash
+    set -euo pipefail
+    [ "${QUORATE_BIN:-}" ] || cargo build --release
+    export QUORATE_BIN=${QUORATE_BIN:-${CARGO_TARGET_DIR:-target}/release/quorate}
+    . tests/interop/venv.sh >&2
+    exec python -u -m harness.compare {{ARGS}}
+
 # Compares `quorate migrate` with RabbitMQ's shovel
 bench-migrate:
     cargo build --release
