@@ -3,6 +3,7 @@
 import json
 import os
 import signal
+import sys
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -32,6 +33,14 @@ def peer_port(index: int) -> int:
 def threads_env(index: int = 0) -> dict[str, str]:
     """Several threads on two of three nodes, as in crates/test-cluster. The flag `--threads` overrides it."""
     return {"QUORATE_THREADS": str((4, 2, 1)[index % 3])}
+
+
+def drop_broker_settings() -> None:
+    """Nodes inherit this process's environment. Call this if they must have their default settings."""
+    for name in list(os.environ):
+        if name.startswith(("QUORATE_", "RABBITMQ_", "ERL_")) and name != "QUORATE_BIN":
+            print(f"ignoring {name}", file=sys.stderr)
+            del os.environ[name]
 
 
 class Node:

@@ -12,6 +12,7 @@ from typing import Literal, Self, TypeVar
 
 T = TypeVar("T")
 Command = Sequence[str | Path]
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 class HarnessError(Exception):
@@ -88,6 +89,18 @@ def call(
     if done.returncode != 0:
         raise HarnessError(f"`{line}` exited with {done.returncode}:\n{done.stdout}{done.stderr}")
     return done.stdout
+
+
+def interrupt_on_stop_signals() -> None:
+    """The first one raises KeyboardInterrupt. Further ones are ignored: they would cut the cleanup short."""
+
+    def interrupt(*_: object) -> None:
+        for number in STOP_SIGNALS:
+            signal.signal(number, signal.SIG_IGN)
+        raise KeyboardInterrupt
+
+    for number in STOP_SIGNALS:
+        signal.signal(number, interrupt)
 
 
 def is_running(pid: int) -> bool:

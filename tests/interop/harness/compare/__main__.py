@@ -1,8 +1,6 @@
 """Runs the comparison. The tables go to standard output, and progress and errors to standard error."""
 
-import os
 import shutil
-import signal
 import sys
 import tempfile
 from collections import defaultdict
@@ -10,15 +8,13 @@ from contextlib import redirect_stdout
 from pathlib import Path
 
 from .. import namespace, rabbitmq
-from ..cluster import binary
+from ..cluster import binary, drop_broker_settings
 from ..paths import CACHE
-from ..process import HarnessError, call, is_running
+from ..process import HarnessError, call, interrupt_on_stop_signals, is_running
 from . import brokers, tables, zones
 from .brokers import BASELINE, QUORATE, RABBITMQ, ZONES
 from .options import Options, parse
 from .rows import FIGURE, FIXED_RATE, MEASURED_LAST, Figures, Row
-
-STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 def main() -> int:
@@ -26,9 +22,8 @@ def main() -> int:
     _check_machine(options)
     installations = _install(options)
     namespace.enter()
-    _drop_broker_settings()
-    for number in STOP_SIGNALS:
-        signal.signal(number, _interrupt)
+    drop_broker_settings()
+    interrupt_on_stop_signals()
 
     (CACHE / "logs").mkdir(parents=True, exist_ok=True)
     logs = Path(tempfile.mkdtemp(prefix="compare-", dir=CACHE / "logs"))
@@ -86,21 +81,6 @@ def _install(options: Options) -> dict[str, Path]:
         with redirect_stdout(sys.stderr):
             installations[RABBITMQ] = rabbitmq.install()
     return installations
-
-
-def _drop_broker_settings() -> None:
-    """The nodes inherit this environment, and must have their default settings."""
-    for name in list(os.environ):
-        if name.startswith(("QUORATE_", "RABBITMQ_", "ERL_")) and name != "QUORATE_BIN":
-            _say(f"ignoring {name}")
-            del os.environ[name]
-
-
-def _interrupt(*_: object) -> None:
-    """Ignores further signals, which would cut the cleanup short and leave nodes running."""
-    for number in STOP_SIGNALS:
-        signal.signal(number, signal.SIG_IGN)
-    raise KeyboardInterrupt
 
 
 def _measure(
