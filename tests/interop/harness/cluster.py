@@ -69,6 +69,8 @@ class Node:
         self.process: Process | None = None
         # Further flags of the next start, without the dashes.
         self.flags: list[str] = []
+        # A command that runs the program at the next start, such as valgrind.
+        self.wrapper: list[str] = []
 
     def port(self, name: str) -> int:
         return self.client_port + PORT_OFFSETS[name]
@@ -89,7 +91,8 @@ class Node:
         if self._management:
             flags["extra-web-port"] = management_port(self.amqp_port)
             flags["rabbitmq-metrics-port"] = metrics_port(self.amqp_port)
-        command = [str(self._program), "serve", *(f"--{flag}={value}" for flag, value in flags.items())]
+        command = [*self.wrapper, str(self._program), "serve"]
+        command += [f"--{flag}={value}" for flag, value in flags.items()]
         self.process = Process([*command, *(f"--{flag}" for flag in self.flags)], self.log, self._env)
 
     def stop(self, how: signal.Signals) -> None:
