@@ -153,6 +153,15 @@ instructions *ARGS:
 accept-instructions WHY:
     .ci/instructions --accept {{quote(WHY)}}
 
+# Compares the allocations and copied bytes of one message with the baseline (needs valgrind); see `--help`
+message-cost *ARGS:
+    #!/usr/bin/env bash
+    set -euo pipefail
+    [ "${QUORATE_BIN:-}" ] || cargo build --release
+    export QUORATE_BIN=${QUORATE_BIN:-${CARGO_TARGET_DIR:-target}/release/quorate}
+    . tests/interop/venv.sh >&2
+    exec python -u -m harness.message_cost {{ARGS}}
+
 # Simulates CUTS power losses on each log engine, discarding unsynced writes, in release mode
 power-loss CUTS="5000" *ARGS:
     QUORATE_POWER_LOSS_CUTS={{CUTS}} cargo test --release -p quorate-storage --test power_loss {{ARGS}}
