@@ -44,7 +44,7 @@ test *ARGS:
 test-all *ARGS:
     cargo test --workspace {{ARGS}}
 
-# The long tier, or some of its PARTS: tests, simulation, processes, clients, package (needs root)
+# The long tier, or some of its PARTS: tests, simulation, processes, clients, package, cost (needs root)
 test-long *PARTS:
     .ci/long {{PARTS}}
 
