@@ -173,7 +173,7 @@ impl Command {
             },
             Self::DeclareQueue { name, settings } => Self::DeclareQueue {
                 name,
-                settings: settings.without_adopted(),
+                settings: Box::new(settings.without_adopted()),
             },
             Self::DeclareExchange {
                 name,

@@ -64,7 +64,7 @@ impl StateMachine {
             Command::DeclareExchange { name, .. } => {
                 of_objects(self.links_to_new(Destination::Exchange(name.clone())))
             }
-            Command::UpdateQueue { settings, .. } if *settings == SettingsPatch::default() => 0,
+            Command::UpdateQueue { settings, .. } if **settings == SettingsPatch::default() => 0,
             Command::UpdateQueue { name, .. } | Command::PurgeQueue { name, .. } => self.message_count(name),
             Command::DeleteQueue { name, .. } | Command::DeleteQueueIgnoringLeases { name, .. } => self
                 .names

@@ -285,7 +285,11 @@ impl Connection {
             }
         };
         let exchange = publish.target.exchange().cloned();
-        let pending = self.wire.during(self.handle.offer_on(id, publish)).await??;
+        // Pinned here, because `during` would copy the large future.
+        let pending = self
+            .wire
+            .during(pin!(self.handle.offer_on(id, publish)))
+            .await??;
         if let Some(decoded) = &mut decoded {
             decoded.shrink_to(headers_bytes);
         }

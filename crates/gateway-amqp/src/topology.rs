@@ -325,7 +325,7 @@ impl Scope {
                 self.handle
                     .execute(Command::UpdateQueue {
                         name: name.clone(),
-                        settings: SettingsPatch::default(),
+                        settings: Box::default(),
                     })
                     .await?;
             }

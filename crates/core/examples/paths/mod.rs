@@ -22,7 +22,7 @@ use quorate_core::MachineVersion;
 use quorate_core::batch::{self, Batch};
 use quorate_core::command::{
     Binding, Command, Destination, ExchangeKind, ExchangeSettingsPatch, NewMessage, Publish, PurgeStates,
-    Request, RoutingFields, SettingsPatch, Settlement, Target, Verdict,
+    Request, RoutingFields, Settlement, Target, Verdict,
 };
 use quorate_core::effect::{Effect, Leased};
 use quorate_core::event::{Change, Returned};
@@ -514,7 +514,7 @@ impl Bed {
     fn declare(&mut self, queue: &str) {
         self.done(Command::DeclareQueue {
             name: name(queue),
-            settings: SettingsPatch::default(),
+            settings: Box::default(),
         });
     }
 

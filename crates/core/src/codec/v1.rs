@@ -125,13 +125,13 @@ pub(crate) fn encode_command(command: &Command, bytes: &mut Vec<u8>) {
     match command {
         Command::DeclareQueue { name, settings } => {
             encode_into(
-                &(DECLARE_QUEUE, name, SettingsPatch::from(settings.clone())),
+                &(DECLARE_QUEUE, name, SettingsPatch::from((**settings).clone())),
                 bytes,
             );
         }
         Command::UpdateQueue { name, settings } => {
             encode_into(
-                &(UPDATE_QUEUE, name, SettingsPatch::from(settings.clone())),
+                &(UPDATE_QUEUE, name, SettingsPatch::from((**settings).clone())),
                 bytes,
             );
         }
@@ -152,7 +152,7 @@ pub(crate) fn take_command(bytes: &[u8]) -> postcard::Result<(Command, &[u8])> {
     match bytes {
         [variant @ (DECLARE_QUEUE | UPDATE_QUEUE), fields @ ..] => {
             let ((name, settings), rest) = postcard::take_from_bytes::<(_, SettingsPatch)>(fields)?;
-            let settings = settings.into();
+            let settings = Box::new(settings.into());
             match *variant {
                 DECLARE_QUEUE => Ok((Command::DeclareQueue { name, settings }, rest)),
                 _ => Ok((Command::UpdateQueue { name, settings }, rest)),

@@ -56,14 +56,14 @@ pub enum Command {
         /// Its name.
         name: QueueName,
         /// An unset field is the default for a new queue, and is not compared for an existing one.
-        settings: SettingsPatch,
+        settings: Box<SettingsPatch>,
     },
     /// Changes the set fields of a queue's settings.
     UpdateQueue {
         /// Its name.
         name: QueueName,
         /// Unset fields stay unchanged.
-        settings: SettingsPatch,
+        settings: Box<SettingsPatch>,
     },
     /// Removes the messages in certain states.
     PurgeQueue {
@@ -425,6 +425,9 @@ pub enum Subject<'a> {
     /// Anything else: several targets or leases, a schedule, a policy, or the cluster.
     Other,
 }
+
+// Every request is moved many times on its way to the log, so a large variant must box its fields.
+const _: () = assert!(size_of::<Command>() <= 192);
 
 impl Command {
     /// Releases leases without using an attempt.

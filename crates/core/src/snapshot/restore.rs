@@ -709,7 +709,13 @@ mod tests {
                 ..SettingsPatch::default()
             };
             let destination = Destination::Queue(name.clone());
-            apply(&mut broker, Command::DeclareQueue { name, settings });
+            apply(
+                &mut broker,
+                Command::DeclareQueue {
+                    name,
+                    settings: Box::new(settings),
+                },
+            );
             apply(
                 &mut broker,
                 Command::Bind(Binding {

@@ -190,7 +190,7 @@ impl Log {
         });
         log.apply(Command::DeclareQueue {
             name: queue("jobs"),
-            settings,
+            settings: Box::new(settings),
         });
         log
     }
@@ -214,7 +214,7 @@ impl Log {
         let settings = SettingsPatch::default();
         self.apply(Command::DeclareQueue {
             name: queue(name),
-            settings,
+            settings: Box::new(settings),
         });
         self.apply(Command::Bind(Binding {
             source: source.clone(),

@@ -134,11 +134,11 @@ fn requests() -> Vec<Request> {
     let commands = vec![
         Command::DeclareQueue {
             name: queue(),
-            settings: settings.clone(),
+            settings: Box::new(settings.clone()),
         },
         Command::UpdateQueue {
             name: queue(),
-            settings,
+            settings: Box::new(settings),
         },
         Command::PurgeQueue {
             name: queue(),
@@ -456,7 +456,7 @@ fn requests_of_version_3() -> Vec<Request> {
     let commands = [
         Command::DeclareQueue {
             name: name.clone(),
-            settings,
+            settings: Box::new(settings),
         },
         Command::DeclareExchange {
             name: exchange("ring"),
@@ -594,7 +594,7 @@ fn limits_of_version_3() -> [Command; 5] {
     ]
     .map(|settings| Command::UpdateQueue {
         name: QueueName::new("limited").unwrap(),
-        settings,
+        settings: Box::new(settings),
     })
 }
 
@@ -670,7 +670,7 @@ fn limits_and_schedules() -> Vec<Request> {
     let queue = QueueName::new("limited").unwrap();
     let declare = Command::DeclareQueue {
         name: queue.clone(),
-        settings: SettingsPatch::default(),
+        settings: Box::default(),
     };
     let get = Command::Get {
         session: SessionId(2),
@@ -770,10 +770,10 @@ fn the_entries_and_snapshots_of_a_root_and_a_shard_stay_readable() {
     let uses = [
         Command::DeclareQueue {
             name: queue.clone(),
-            settings: SettingsPatch {
+            settings: Box::new(SettingsPatch {
                 placement: placement.clone(),
                 ..SettingsPatch::default()
-            },
+            }),
         },
         Command::DeclareExchange {
             name: exchange("x"),
@@ -907,7 +907,7 @@ fn the_remaining_commands_and_frames_of_version_3_stay_readable() {
             name: PlacementName::new("orders").unwrap(),
             partitions: vec![vec![NodeId(1)]],
         })),
-        declare("poison", two_attempts),
+        declare("poison", Box::new(two_attempts)),
         publish(Target::Queue(queue("poison"))),
         publish(Target::Queue(queue("poison"))),
         attach(1),
@@ -935,7 +935,7 @@ fn the_remaining_commands_and_frames_of_version_3_stay_readable() {
         }],
     };
     let mut last = vec![
-        declare("circle", in_a_circle),
+        declare("circle", Box::new(in_a_circle)),
         abort(2),
         attach(3),
         subscribe(3, "poison"),
@@ -981,7 +981,7 @@ fn the_remaining_commands_and_frames_of_version_3_stay_readable() {
             delayed_retry: Some(Some(DelayedRetry { of, min, max })),
             ..SettingsPatch::default()
         };
-        declare(&format!("q{number}"), settings)
+        declare(&format!("q{number}"), Box::new(settings))
     }));
     last.extend(remaining_definitions_of_version_3());
 
@@ -1098,7 +1098,7 @@ fn version_4_can_be_read_and_its_snapshot_restored() {
     let commands = [
         Command::DeclareQueue {
             name: name.clone(),
-            settings: SettingsPatch::default(),
+            settings: Box::default(),
         },
         Command::Publish(Publish::to_queue(name, vec![message])),
         Command::SetWallOffset(quorate_core::WallOffset(-7_000)),
@@ -1276,8 +1276,8 @@ fn version_5_is_written_as_it_was() {
     let jobs = patch!(deliveries_max: 1, lease: Millis(1_000), dead_letter_queue: Some(name("full")));
     let check = |step| Command::ChangePlacement(Box::new(PlacementChange::DeleteCheck(name("full"), step)));
     let commands = [
-        declare("full", full),
-        declare("jobs", jobs),
+        declare("full", Box::new(full)),
+        declare("jobs", Box::new(jobs)),
         crate::log::attach(),
         Command::Consume {
             session: crate::log::SESSION,
@@ -1486,7 +1486,7 @@ fn the_remaining_commands_of_version_5_stay_readable() {
         login_rule(LoginRule::RequiredOnceGuestChanges),
         Command::UpdateQueue {
             name: queue.clone(),
-            settings: stream(patch!(offset_min: 1 << 40)),
+            settings: Box::new(stream(patch!(offset_min: 1 << 40))),
         },
         Command::Publish(Publish {
             target: Target::Import(queue.clone()),
@@ -1514,11 +1514,11 @@ fn the_commands_of_streams_are_written_as_they_were() {
     let commands = [
         Command::DeclareQueue {
             name: name.clone(),
-            settings: stream(patch!(max_age: Millis(60_000))),
+            settings: Box::new(stream(patch!(max_age: Millis(60_000)))),
         },
         Command::UpdateQueue {
             name: name.clone(),
-            settings: with_history(),
+            settings: Box::new(with_history()),
         },
         Command::SetPolicy(crate::queue_rules::policies::policy("p", "^jobs$", with_history()).into()),
         Command::ChangeAccess(AccessChange::SetVhostInfo(VhostName::default(), info).into()),
@@ -1803,14 +1803,14 @@ fn history() -> Vec<Bytes> {
     };
     // Its copy in one of the queues becomes a dead letter that waits.
     let routed = vec![
-        declare("left", SettingsPatch::default()),
+        declare("left", Box::default()),
         declare(
             "right",
-            SettingsPatch {
+            Box::new(SettingsPatch {
                 message_ttl: Some(Millis(10)),
                 dead_letter_exchange: Some(Some(exchange("missing"))),
                 ..SettingsPatch::default()
-            },
+            }),
         ),
         Command::DeclareExchange {
             name: exchange("all"),
@@ -1845,10 +1845,10 @@ fn history() -> Vec<Bytes> {
         ..SettingsPatch::default()
     };
     let first = vec![
-        declare("failed", SettingsPatch::default()),
-        declare("jobs", target),
-        declare("pushed", SettingsPatch::default()),
-        declare("single", single),
+        declare("failed", Box::default()),
+        declare("jobs", Box::new(target)),
+        declare("pushed", Box::default()),
+        declare("single", Box::new(single)),
         Command::AttachSession {
             session,
             node,
@@ -1943,11 +1943,11 @@ fn remembered() -> Vec<Request> {
     let commands = [
         Command::DeclareQueue {
             name: queue.clone(),
-            settings: SettingsPatch {
+            settings: Box::new(SettingsPatch {
                 message_ttl: Some(Millis(10)),
                 dead_letter_queue: Some(Some(queue.clone())),
                 ..SettingsPatch::default()
-            },
+            }),
         },
         Command::DeclareExchange {
             name: exchange.clone(),

@@ -17,7 +17,7 @@ fn jobs() -> QueueName {
 fn declare(settings: SettingsPatch) -> Command {
     Command::DeclareQueue {
         name: jobs(),
-        settings,
+        settings: Box::new(settings),
     }
 }
 

@@ -907,11 +907,11 @@ impl Script {
         let parsed = match command.name.as_str() {
             "declare" => Command::DeclareQueue {
                 name: queue(&mut args)?,
-                settings: settings(&mut args)?,
+                settings: Box::new(settings(&mut args)?),
             },
             "update" => Command::UpdateQueue {
                 name: queue(&mut args)?,
-                settings: settings(&mut args)?,
+                settings: Box::new(settings(&mut args)?),
             },
             "purge" => Command::PurgeQueue {
                 name: queue(&mut args)?,

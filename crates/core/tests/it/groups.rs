@@ -188,7 +188,14 @@ impl Run {
             live: BTreeMap::new(),
         };
         let name = run.queue.clone();
-        run.command(Command::DeclareQueue { name, settings }, 0).unwrap();
+        run.command(
+            Command::DeclareQueue {
+                name,
+                settings: Box::new(settings),
+            },
+            0,
+        )
+        .unwrap();
         run
     }
 

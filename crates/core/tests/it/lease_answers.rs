@@ -54,7 +54,15 @@ fn with_queue(to: MachineVersion) -> StateMachine {
     let mut broker = StateMachine::new();
     apply(&mut broker, None, Command::Upgrade { to }, &[]);
     let (name, settings) = (queue(), SettingsPatch::default());
-    apply(&mut broker, None, Command::DeclareQueue { name, settings }, &[]);
+    apply(
+        &mut broker,
+        None,
+        Command::DeclareQueue {
+            name,
+            settings: Box::new(settings),
+        },
+        &[],
+    );
     broker
 }
 

@@ -89,7 +89,7 @@ impl Log {
     pub(crate) fn declare(&mut self, name: &str, settings: SettingsPatch) {
         self.run(Command::DeclareQueue {
             name: queue(name),
-            settings,
+            settings: Box::new(settings),
         });
     }
 

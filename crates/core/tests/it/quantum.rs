@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 
-use quorate_core::command::{Command, NewMessage, Publish, Request, SettingsPatch, Settlement, Verdict};
+use quorate_core::command::{Command, NewMessage, Publish, Request, Settlement, Verdict};
 use quorate_core::effect::Effect;
 use quorate_core::ids::{ConsumerId, Incarnation, Millis, NodeId, QueueName, SessionId, Timestamp, Token};
 use quorate_core::limits::{FEW_CONSUMERS, QUANTUM_MAX, QUICK_ACK};
@@ -84,7 +84,7 @@ impl Pool {
             0,
             Command::DeclareQueue {
                 name: jobs(),
-                settings: SettingsPatch::default(),
+                settings: Box::default(),
             },
         );
         pool.after(

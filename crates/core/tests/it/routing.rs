@@ -20,7 +20,10 @@ fn exchange(name: &str) -> ExchangeName {
 }
 
 fn declare(name: QueueName, settings: SettingsPatch) -> Command {
-    Command::DeclareQueue { name, settings }
+    Command::DeclareQueue {
+        name,
+        settings: Box::new(settings),
+    }
 }
 
 fn declare_exchange(name: &str, kind: ExchangeKind) -> Command {

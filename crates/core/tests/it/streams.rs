@@ -303,7 +303,10 @@ fn either_byte_limit_of_a_policy_becomes_the_one_limit_of_a_stream() {
         assert_eq!((settings.bytes_max, settings.ready_bytes_max), (expected, None));
     }
     let (name, settings) = (queue("events"), patch!(ready_bytes_max: Some(200)));
-    let refused = log.outcome(Command::UpdateQueue { name, settings });
+    let refused = log.outcome(Command::UpdateQueue {
+        name,
+        settings: Box::new(settings),
+    });
     assert!(
         matches!(refused, Err(Rejection::InvalidArgument { .. })),
         "{refused:?}"

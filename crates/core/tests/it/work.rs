@@ -40,7 +40,7 @@ fn pause(paused: bool) -> Command {
 fn update(settings: SettingsPatch) -> Command {
     Command::UpdateQueue {
         name: queue("jobs"),
-        settings,
+        settings: Box::new(settings),
     }
 }
 
@@ -275,7 +275,7 @@ fn the_policies_of_a_kind_share_their_steps_and_a_sweep_counts_them() {
         let name = "a".repeat(250);
         let declare = Command::DeclareQueue {
             name: queue(&name),
-            settings: patch!(),
+            settings: Box::new(patch!()),
         };
         assert!(log.broker.work(&declare, usize::MAX) > 100_000);
         log.run(declare);

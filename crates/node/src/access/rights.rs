@@ -295,7 +295,7 @@ impl Rights<'_> {
                 self.dead_letter_targets(name, settings)
             }
             // It changes nothing, and keeps the queue from expiring.
-            Command::UpdateQueue { name, settings } if *settings == SettingsPatch::default() => {
+            Command::UpdateQueue { name, settings } if **settings == SettingsPatch::default() => {
                 self.check(Inspect, name)
             }
             Command::DeclareQueue { name, settings } | Command::UpdateQueue { name, settings } => {

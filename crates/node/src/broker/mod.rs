@@ -136,10 +136,6 @@ impl Broker {
         }
     }
 
-    pub(crate) fn requester(&self) -> &Requester {
-        &self.requester
-    }
-
     pub(crate) fn services(&self) -> &Services {
         &self.services
     }

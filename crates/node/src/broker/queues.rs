@@ -48,7 +48,15 @@ impl Broker {
         name: QueueName,
         settings: SettingsPatch,
     ) -> Answered<bool> {
-        let declared = self.created(id, Command::DeclareQueue { name, settings }).await?;
+        let declared = self
+            .created(
+                id,
+                Command::DeclareQueue {
+                    name,
+                    settings: Box::new(settings),
+                },
+            )
+            .await?;
         self.counter().add(Count::QueuesDeclared, 1);
         Ok(declared)
     }
@@ -60,8 +68,14 @@ impl Broker {
         name: QueueName,
         settings: SettingsPatch,
     ) -> Answered<()> {
-        self.propose_change(id, Command::UpdateQueue { name, settings })
-            .await
+        self.propose_change(
+            id,
+            Command::UpdateQueue {
+                name,
+                settings: Box::new(settings),
+            },
+        )
+        .await
     }
 
     /// Pauses or resumes delivery from a queue.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
-use quorate_core::command::{Command, SettingsPatch};
+use quorate_core::command::Command;
 use quorate_core::effect::Leased;
 use quorate_core::ids::{Millis, NodeId, QueueName, RequestId, ShardId};
 use quorate_core::limits::WAIT_MAX;
@@ -135,7 +135,7 @@ impl Requester {
         if self.idle_ttl(queue).is_some() && self.login.root().consensus.hears_leader() {
             let update = Command::UpdateQueue {
                 name: queue.clone(),
-                settings: SettingsPatch::default(),
+                settings: Box::default(),
             };
             drop(self.submit_own(ShardId::ROOT, Some(update)));
         }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use quorate_core::command::{Command, NewMessage, Publish, Request, SettingsPatch};
+use quorate_core::command::{Command, NewMessage, Publish, Request};
 use quorate_core::ids::{NodeId, QueueName, Timestamp};
 use quorate_core::{StateMachine, batch};
 use quorate_raft::{Config, Consensus, Journal, Observed, Observer, ProposeError, Proposed, StartError};
@@ -231,7 +231,7 @@ pub(crate) fn declare() -> (Command, Vec<Bytes>) {
     (
         Command::DeclareQueue {
             name: queue(),
-            settings: SettingsPatch::default(),
+            settings: Box::default(),
         },
         Vec::new(),
     )

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_core::command::{Command, NewMessage, Publish, Request, SettingsPatch};
+use quorate_core::command::{Command, NewMessage, Publish, Request};
 use quorate_core::ids::{NodeId, QueueName, Timestamp};
 use quorate_core::{StateMachine, batch};
 use quorate_raft::simulation::{Disk, DurableLog, EntryId, Unflushed, run_disk};
@@ -184,7 +184,7 @@ fn queue() -> QueueName {
 fn declare() -> Command {
     Command::DeclareQueue {
         name: queue(),
-        settings: SettingsPatch::default(),
+        settings: Box::default(),
     }
 }
 

@@ -142,12 +142,18 @@ fn set_policy(pattern: &str, queue: SettingsPatch, exchange: ExchangeSettingsPat
 
 fn declare(queue: &str, settings: SettingsPatch) -> Command {
     let name = log::queue(queue);
-    Command::DeclareQueue { name, settings }
+    Command::DeclareQueue {
+        name,
+        settings: Box::new(settings),
+    }
 }
 
 fn update(queue: &str, settings: SettingsPatch) -> Command {
     let name = log::queue(queue);
-    Command::UpdateQueue { name, settings }
+    Command::UpdateQueue {
+        name,
+        settings: Box::new(settings),
+    }
 }
 
 fn delete(queue: &str) -> Command {

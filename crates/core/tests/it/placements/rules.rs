@@ -273,7 +273,7 @@ fn a_delete_if_empty_is_refused_without_a_delete_check() {
     root.run(Command::DeclareVhost { name: name.clone() });
     root.run(Command::DeclareQueue {
         name: QueueName::in_vhost(&name, "q").unwrap(),
-        settings: placed("one", patch!()),
+        settings: Box::new(placed("one", patch!())),
     });
     root.assert_crosses(Command::DeleteVhost { name, if_empty });
     root.run(delete("q"));

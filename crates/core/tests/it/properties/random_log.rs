@@ -148,7 +148,7 @@ fn busy_queue() -> impl Strategy<Value = PlannedEntry> {
         at_once([Planned::Command(
             Command::DeclareQueue {
                 name: busy(),
-                settings,
+                settings: Box::new(settings),
             }
             .into(),
         )])
@@ -174,7 +174,7 @@ fn planned_for_busy_queue() -> impl Strategy<Value = Planned> {
     };
     let update = patch_of_limits().prop_map(|settings| Command::UpdateQueue {
         name: busy(),
-        settings,
+        settings: Box::new(settings),
     });
     prop_oneof![
         4 => publish().prop_map(|(_, messages)| Planned::Publish { target: Target::Queue(busy()), messages }),
@@ -226,7 +226,7 @@ fn setting_up() -> impl Strategy<Value = PlannedEntry> {
     let declare = |name: &'static str| {
         patch().prop_map(move |settings| Command::DeclareQueue {
             name: QueueName::new(name).unwrap(),
-            settings,
+            settings: Box::new(settings),
         })
     };
     let attach = |n| Command::AttachSession {
@@ -320,7 +320,7 @@ fn planned() -> impl Strategy<Value = Planned> {
         1 => (session(), any::<prop::sample::Index>()).prop_map(|(s, n)| Planned::Close(s, n)),
         5 => random_schedules::change().prop_map(Planned::Schedule),
         2 => (queue(), patch_of_limits())
-            .prop_map(|(name, settings)| Planned::Command(Command::UpdateQueue { name, settings }.into())),
+            .prop_map(|(name, settings)| Planned::Command(Command::UpdateQueue { name, settings: Box::new(settings) }.into())),
     ]
 }
 
@@ -349,8 +349,8 @@ fn operation() -> impl Strategy<Value = Operation> {
 
 fn command() -> impl Strategy<Value = Command> {
     prop_oneof![
-        3 => (queue(), patch()).prop_map(|(name, settings)| Command::DeclareQueue { name, settings }),
-        2 => (queue(), patch()).prop_map(|(name, settings)| Command::UpdateQueue { name, settings }),
+        3 => (queue(), patch()).prop_map(|(name, settings)| Command::DeclareQueue { name, settings: Box::new(settings) }),
+        2 => (queue(), patch()).prop_map(|(name, settings)| Command::UpdateQueue { name, settings: Box::new(settings) }),
         1 => (queue(), any::<[bool; 3]>()).prop_map(|(name, [ready, delayed, dead])| Command::PurgeQueue {
             name,
             states: PurgeStates { ready, delayed, dead },
@@ -761,7 +761,7 @@ fn operate(
 /// A command without the limits that snapshots of versions 1 and 2 cannot hold.
 fn before_version_3(mut command: Command) -> Command {
     if let Command::DeclareQueue { settings, .. } | Command::UpdateQueue { settings, .. } = &mut command {
-        *settings = with_limits(std::mem::take(settings), &SettingsPatch::default());
+        *settings = Box::new(with_limits(std::mem::take(settings), &SettingsPatch::default()));
     }
     command
 }

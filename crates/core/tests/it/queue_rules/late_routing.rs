@@ -85,7 +85,10 @@ impl Stored {
 impl Log {
     fn update(&mut self, name: &str, settings: SettingsPatch) {
         let name = queue(name);
-        self.run(Command::UpdateQueue { name, settings });
+        self.run(Command::UpdateQueue {
+            name,
+            settings: Box::new(settings),
+        });
     }
 
     fn send_to(&mut self, name: &str, messages: Vec<NewMessage>) {

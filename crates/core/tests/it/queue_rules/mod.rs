@@ -38,7 +38,7 @@ fn a_vhost_has_queues_of_its_own_and_takes_them_along() {
         settings,
     };
     assert_eq!(
-        log.outcome(declare(SettingsPatch::default())),
+        log.outcome(declare(Box::default())),
         Err(Rejection::VhostNotFound(name.clone()))
     );
 
@@ -49,10 +49,10 @@ fn a_vhost_has_queues_of_its_own_and_takes_them_along() {
         ..SettingsPatch::default()
     };
     assert!(matches!(
-        log.outcome(declare(leaking)),
+        log.outcome(declare(Box::new(leaking))),
         Err(Rejection::InvalidArgument { .. })
     ));
-    log.run(declare(SettingsPatch::default()));
+    log.run(declare(Box::default()));
     log.run(Command::Publish(Publish::to_queue(
         jobs.clone(),
         vec![message("", 0)],
@@ -114,17 +114,17 @@ fn a_setting_that_version_1_cannot_encode_needs_version_2() {
         .machine_version()
     };
     assert_eq!(
-        version(SettingsPatch {
+        version(Box::new(SettingsPatch {
             length_max: Some(1),
             ..SettingsPatch::default()
-        }),
+        })),
         MachineVersion::V1
     );
     assert_eq!(
-        version(SettingsPatch {
+        version(Box::new(SettingsPatch {
             auto_delete: Some(false),
             ..SettingsPatch::default()
-        }),
+        })),
         MachineVersion::V2
     );
 }

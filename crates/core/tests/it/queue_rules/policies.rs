@@ -102,7 +102,7 @@ fn the_smallest_limit_applies_and_other_declared_settings_yield_only_to_an_opera
     assert!(log.broker.is_declared(&queue("jobs"), &declared));
     log.run(Command::UpdateQueue {
         name: queue("jobs"),
-        settings: patch!(lease: Millis(600)),
+        settings: Box::new(patch!(lease: Millis(600))),
     });
     assert_eq!(log.settings("jobs").lease, Millis(900));
     log.run(Command::ClearPolicy(cap));
@@ -198,7 +198,7 @@ fn a_change_takes_several_entries_and_ends_while_other_policies_keep_changing() 
             log.now,
             Command::DeclareQueue {
                 name: queue(&number.to_string()),
-                settings: patch!(),
+                settings: Box::new(patch!()),
             },
         );
     }

@@ -115,11 +115,11 @@ impl Random {
         match self.0.random_range(0..50) {
             0..=4 => Command::DeclareQueue {
                 name,
-                settings: self.settings(),
+                settings: Box::new(self.settings()),
             },
             5..=6 => Command::UpdateQueue {
                 name,
-                settings: self.settings(),
+                settings: Box::new(self.settings()),
             },
             7 => Command::DeleteQueue {
                 name,

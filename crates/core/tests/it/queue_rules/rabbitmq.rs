@@ -257,7 +257,7 @@ fn two_priorities_share_the_deliveries_and_a_queue_adopts_them_at_a_redeclare() 
     };
     let older = Command::DeclareQueue {
         name: queue("mail"),
-        settings: declared(Some(true)),
+        settings: Box::new(declared(Some(true))),
     }
     .under(MachineVersion::V2);
     assert_eq!(older.machine_version(), MachineVersion::V2);

@@ -94,7 +94,7 @@ impl Random {
         match self.0.random_range(0..40) {
             0..=3 => Command::DeclareQueue {
                 name: queue(self.name()),
-                settings: self.settings(),
+                settings: Box::new(self.settings()),
             },
             4..=5 => {
                 let settings = ExchangeSettingsPatch {

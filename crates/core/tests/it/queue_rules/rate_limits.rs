@@ -51,7 +51,7 @@ fn consume() -> Command {
 fn update(settings: SettingsPatch) -> Command {
     Command::UpdateQueue {
         name: queue("jobs"),
-        settings,
+        settings: Box::new(settings),
     }
 }
 
@@ -294,7 +294,7 @@ fn limits_out_of_bounds_are_refused_wherever_they_are_set() {
         for command in [
             Command::DeclareQueue {
                 name: queue("new"),
-                settings: settings.clone(),
+                settings: Box::new(settings.clone()),
             },
             Command::SetPolicy(Box::new(policy("p", "", settings.clone()))),
             update(settings),

@@ -144,7 +144,7 @@ fn a_schedule_stays_within_its_vhost_and_is_deleted_with_it() {
         log.run(Command::DeclareVhost { name: vhost.clone() });
         log.run(Command::DeclareQueue {
             name: jobs_in(vhost),
-            settings: SettingsPatch::default(),
+            settings: Box::default(),
         });
         log.run(set(name_in(vhost), to_jobs_in(vhost)));
     }

@@ -146,7 +146,10 @@ fn the_limit_on_ready_bytes_counts_bodies_also_of_earlier_messages() {
             log.declare("jobs", patch!(overflow: overflow));
             (0..3).for_each(|_| log.publish_content(200, 100));
             let (name, settings) = (queue("jobs"), patch!(ready_bytes_max: Some(1_000)));
-            log.run(Command::UpdateQueue { name, settings });
+            log.run(Command::UpdateQueue {
+                name,
+                settings: Box::new(settings),
+            });
             (0..9).for_each(|_| log.publish_content(200, 100));
             assert_eq!(log.counts("jobs").ready, expected, "{version}, {overflow:?}");
         }

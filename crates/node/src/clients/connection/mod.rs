@@ -229,7 +229,7 @@ impl Connection {
         let is_declared = |state: &StateMachine| state.is_declared(&name, &settings);
         let declare = Command::DeclareQueue {
             name: name.clone(),
-            settings: settings.clone(),
+            settings: Box::new(settings.clone()),
         };
         if self.look(is_declared) {
             self.end_sessions_of_gone_nodes().await;

@@ -128,7 +128,7 @@ fn life_of_a_queue(audit: Audit) {
     };
     let declare = life.ask(Command::DeclareQueue {
         name: jobs(),
-        settings,
+        settings: Box::new(settings),
     });
     life.apply(1_000, std::slice::from_ref(&declare));
     let to_jobs = |messages| Command::Publish(Publish::to_queue(jobs(), messages));
@@ -304,7 +304,13 @@ fn a_limit_and_an_occurrence_are_recorded_with_their_numbers() {
     let name = jobs();
     life.apply(
         1_000,
-        &[own(Command::DeclareQueue { name, settings }), change(set)],
+        &[
+            own(Command::DeclareQueue {
+                name,
+                settings: Box::new(settings),
+            }),
+            change(set),
+        ],
     );
     let advance = ScheduleChange::Advance(Advance {
         revision: life.index,

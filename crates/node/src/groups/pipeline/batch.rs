@@ -20,7 +20,7 @@ use crate::shard::batcher::Sequence;
 use crate::shard::budget::Reservation;
 
 /// Maximum commands in one batch, before any are merged. The state keeps 4,096 outcomes per client.
-pub(super) const COMMANDS_MAX: usize = 2048;
+const COMMANDS_MAX: usize = 2048;
 
 /// A longer message is not worth merging.
 const MERGED_CONTENT_BYTES_MAX: usize = 16 << 10;

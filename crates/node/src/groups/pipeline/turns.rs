@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use quorate_core::command::Command;
 use quorate_core::ids::{ClientId, SessionId};
 
-use super::batch::{Batch, COMMANDS_MAX, Item};
+use super::batch::{Batch, Item};
 use super::{BUFFER_BYTES, Sender};
 
 /// The least bytes of a large message, which costs little besides its transfer.
@@ -107,14 +107,7 @@ impl Turns {
             LARGE_RUN_BYTES.. => (LARGE_BATCH_BYTES, LARGE_BATCH_BYTES),
             _ => (weight_max, weight_max / self.queues.len().clamp(1, 2)),
         };
-        // Items are large, so a list that grows would copy much.
-        let waiting: usize = self
-            .ready
-            .iter()
-            .take(COMMANDS_MAX)
-            .map(|source| self.queues[source].items.len())
-            .sum();
-        let mut taken = Vec::with_capacity(waiting.min(COMMANDS_MAX));
+        let mut taken = Vec::new();
         for turn in 0.. {
             let Some(&source) = batch.sources.get(turn).or(self.ready.front()) else {
                 break;

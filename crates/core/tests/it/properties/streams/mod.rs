@@ -149,7 +149,7 @@ impl<'a> RandomLog<'a> {
             }
             82..=84 => Command::UpdateQueue {
                 name: queue(name),
-                settings: self.limits(name),
+                settings: Box::new(self.limits(name)),
             },
             85..=86 => {
                 let policy = policy(name, &format!("^{name}$"), self.limits(name));
@@ -195,7 +195,7 @@ impl<'a> RandomLog<'a> {
         let applied = self.apply(
             Command::DeclareQueue {
                 name: queue(name),
-                settings,
+                settings: Box::new(settings),
             },
             &[],
         );
