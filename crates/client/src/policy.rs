@@ -9,7 +9,7 @@ use crate::error::Result;
 use crate::message::{Commit, commit, given};
 use crate::queue::Declared;
 
-/// A policy in the client's vhost. `docs/policies.md` has the keys and the rules of precedence.
+/// A policy or an operator policy. `docs/policies.md` has the keys and the rules of precedence.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 #[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]

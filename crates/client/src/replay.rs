@@ -38,13 +38,13 @@ pub struct Replay {
 pub struct Replayed {
     /// The messages that it has published, or that a dry run would have.
     pub replayed: u64,
-    /// Of their bodies.
+    /// Total length of their bodies.
     pub bytes: u64,
     /// Whether retention has removed messages before the replay reached them.
     pub has_missed: bool,
-    /// About how many kept messages are still to be examined, matching or not. `None` until the broker has answered.
+    /// About how many kept messages are still to be examined, matching or not. Unset while that is unknown.
     pub remaining: Option<u64>,
-    /// Where to `resume`. `None` when the replay is complete, or has not begun.
+    /// Resumes the replay, with the same filter. Unset when the replay is complete, or has not begun.
     pub cursor: Option<String>,
     /// Set while the replay waits, because its target is full or a node is short of disk space or memory.
     #[cfg_attr(feature = "json", serde(skip))]

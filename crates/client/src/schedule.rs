@@ -88,23 +88,23 @@ pub struct ScheduleMessage {
     /// The body.
     #[cfg_attr(feature = "json", serde(flatten, serialize_with = "crate::json::body"), schema(value_type = crate::json::Body))]
     pub body: Bytes,
-    /// The headers, without the two that each occurrence adds.
+    /// The headers. Each occurrence also gets `x-schedule` and `x-scheduled-at`.
     pub headers: BTreeMap<String, String>,
     /// The AMQP properties, as a JSON object.
     #[cfg_attr(feature = "json", serde(rename = "properties", serialize_with = "crate::json::properties"), schema(value_type = Option<crate::json::Properties>))]
     pub properties_json: Option<String>,
-    /// The routing key.
+    /// The key that an exchange compares with its bindings.
     pub routing_key: Option<String>,
-    /// The priority.
+    /// Higher ones are leased first.
     pub priority: u32,
     /// The message group.
     pub group: Option<String>,
-    /// The dedup id.
+    /// An occurrence is skipped while the destination remembers this id.
     pub dedup_id: Option<String>,
-    /// The delay of each message.
+    /// Each message becomes ready after this long.
     #[cfg_attr(feature = "json", serde(rename = "delay_ms", serialize_with = "crate::json::optional_millis"), schema(value_type = Option<u64>))]
     pub delay: Option<Duration>,
-    /// The TTL of each message.
+    /// Each message expires after this long.
     #[cfg_attr(feature = "json", serde(rename = "ttl_ms", serialize_with = "crate::json::optional_millis"), schema(value_type = Option<u64>))]
     pub ttl: Option<Duration>,
 }

@@ -247,12 +247,12 @@ pub(crate) async fn import_definitions(
     request: v1::ImportDefinitionsRequest,
 ) -> Result<v1::ImportDefinitionsResponse, BrokerError> {
     let Report { counts, notes } = definitions::import(&broker, vhost, request.json, request.dry_run).await?;
-    let counts = counts.into_iter().map(|it| v1::DefinitionCounts {
-        kind: it.kind.to_owned(),
-        created: it.created,
-        updated: it.updated,
-        unchanged: it.unchanged,
-        skipped: it.skipped,
+    let counts = counts.into_iter().map(|counts| v1::DefinitionCounts {
+        kind: counts.kind.to_owned(),
+        created: counts.created,
+        updated: counts.updated,
+        unchanged: counts.unchanged,
+        skipped: counts.skipped,
     });
     Ok(v1::ImportDefinitionsResponse {
         counts: counts.collect(),

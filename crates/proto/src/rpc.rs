@@ -38,6 +38,22 @@ pub enum Nested {
 /// Deep enough for the requests that list no fields.
 const UNLISTED: Nested = Unknown(3);
 
+/// For the routes of the HTTP APIs that have no RPC.
+pub const READ: Rpc = without_rpc(Kind::Read, Role::Any, None);
+pub const LIST: Rpc = without_rpc(Kind::List, Role::Any, None);
+pub const CHANGE: Rpc = without_rpc(Kind::Change, Role::Any, None);
+pub const ADMIN_CHANGE: Rpc = without_rpc(Kind::Change, Role::Admin, Some("change the cluster"));
+
+const fn without_rpc(kind: Kind, role: Role, audit: Option<&'static str>) -> Rpc {
+    Rpc {
+        path: "",
+        kind,
+        role,
+        audit,
+        ..STATUS
+    }
+}
+
 impl Rpc {
     /// Whether it reads or changes definitions or the cluster, instead of passing messages.
     pub fn is_administrative(&self) -> bool {

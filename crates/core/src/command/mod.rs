@@ -414,7 +414,8 @@ pub enum Subject<'a> {
     Queue(&'a QueueName),
     /// The ready messages of a queue, which it takes as a worker.
     Deliveries(&'a QueueName),
-    /// The stored messages of a queue, which it changes as an operator.
+    /// The stored messages of a queue, which it changes as an operator. A node sends it to each partition, and adds up
+    /// their [`Reply::Purged`](crate::outcome::Reply::Purged), unless it is [`Command::Operate`].
     Messages(&'a QueueName),
     /// The definition of an exchange.
     Exchange(&'a ExchangeName),

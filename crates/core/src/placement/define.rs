@@ -321,7 +321,7 @@ impl StateMachine {
             Node::Queue(id) => wanted
                 .queues
                 .get(&id)
-                .is_some_and(|it| it.name == self.existing_queue(id).head.name),
+                .is_some_and(|queue| queue.name == self.existing_queue(id).head.name),
             Node::Exchange(id) => keeps_exchange(id),
         };
         keeps_destination

@@ -168,7 +168,7 @@ impl StateMachine {
     /// Refuses delayed messages that are addressed to a stream.
     pub(crate) fn check_not_delayed(&self, id: QueueId, messages: &[NewMessage]) -> Result<(), Rejection> {
         match self.existing_queue(id).head.settings.is_stream()
-            && messages.iter().any(|it| self.due(it).is_some())
+            && messages.iter().any(|message| self.due(message).is_some())
         {
             true => self.check_not_stream(
                 id,

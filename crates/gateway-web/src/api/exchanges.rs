@@ -120,7 +120,7 @@ struct BindingRemoved {
 pub(super) fn routes() -> Routes {
     routes! {
         list_exchanges as LIST_EXCHANGES,
-        show_exchange as DESCRIBE_QUEUE,
+        show_exchange as READ,
         declare_exchange as DECLARE_EXCHANGE,
         update_exchange as UPDATE_EXCHANGE,
         delete_exchange as DELETE_EXCHANGE,

@@ -157,7 +157,7 @@ pub(super) fn routes() -> Routes {
         overview as LIST_QUEUES,
         list_findings as LIST_FINDINGS,
         list_summaries as LIST_QUEUES,
-        queue_summary as LIST_CONSUMERS,
+        queue_summary as LIST,
     }
     .merge(history::routes())
 }

@@ -6,7 +6,7 @@ use axum::http::{Method, StatusCode};
 use futures_util::future::BoxFuture;
 use percent_encoding::percent_decode_str;
 use quorate_node::Reason;
-use quorate_node::admin::Rpc;
+use quorate_node::admin::{Rpc, rpc};
 
 use super::answer::{Answer, not_found};
 use super::{
@@ -24,13 +24,6 @@ pub(super) struct Route {
     pub(super) parameters: Parameters,
     /// Release 0.2.0 had this route, with the errors of the HTTP API.
     pub(super) has_problem_format: bool,
-}
-
-/// The RPCs, and stand-ins for routes that have none.
-mod rpc {
-    pub(super) use quorate_node::admin::rpc::{
-        DECLARE_VHOST as ADMIN_CHANGE, STATUS as READ, UPDATE_QUEUE as CHANGE, *,
-    };
 }
 
 /// A row ends with the RPC whose [first step](crate::first_step) it shares.
@@ -57,7 +50,7 @@ const ROUTES: &[(&str, &[&str], &Rpc, Handler)] = routes! {
     GET "feature-flags" => features::flags as READ,
     PUT "feature-flags/:name/enable" => features::enable as CHANGE,
     GET "deprecated-features" => features::deprecated as READ,
-    GET "deprecated-features/used" => features::deprecated_in_use as LIST_QUEUES,
+    GET "deprecated-features/used" => features::deprecated_in_use as LIST,
     GET "definitions" | "definitions/:vhost" => definitions::export as EXPORT_DEFINITIONS,
     POST "definitions" | "definitions/:vhost" => definitions::import as IMPORT_DEFINITIONS,
 
@@ -128,7 +121,7 @@ const ROUTES: &[(&str, &[&str], &Rpc, Handler)] = routes! {
     PUT "parameters/:component/:vhost/:name" => limits::replace as SET_QUOTA,
     DELETE "parameters/:component/:vhost/:name" => limits::replace as SET_QUOTA,
 
-    GET "global-parameters" | "global-parameters/:name" => parameters::get as LIST_VHOSTS,
+    GET "global-parameters" | "global-parameters/:name" => parameters::get as LIST,
     PUT "global-parameters/:name" => parameters::put as ADMIN_CHANGE,
     DELETE "global-parameters/:name" => parameters::delete as ADMIN_CHANGE,
     GET "cluster-name" => parameters::show_cluster_name as READ,

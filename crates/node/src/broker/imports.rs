@@ -58,12 +58,12 @@ impl Broker {
             let body_bytes = publish
                 .messages
                 .iter()
-                .map(|it| it.content.body.len() as u64)
+                .map(|message| message.content.body.len() as u64)
                 .sum();
             let mut encoder = Encoder::new(&routed, self.limits());
             let (command, contents) = (Command::Publish(encoder.publish(publish)?), encoder.contents);
             self.requester.rights_on_leader()?.command(&command)?;
-            let content_bytes = contents.iter().map(|it| it.len() as u64).sum();
+            let content_bytes = contents.iter().map(|content| content.len() as u64).sum();
             let more = PartitionUse::of_messages(contents.len() as u64, content_bytes, body_bytes);
             let request = id.map(|id| self.requester.login().scoped_request(id));
 

@@ -277,7 +277,7 @@ impl StreamReader {
 /// Changes with each entry that this node applies, in any Raft group.
 fn applied_entries(groups: &RaftGroups) -> u64 {
     let members = groups.replicas().into_iter().chain([groups.root_member()]);
-    let indexes = members.map(|it| it.consensus().with_state(StateMachine::index));
+    let indexes = members.map(|member| member.consensus().with_state(StateMachine::index));
     indexes.fold(0, u64::wrapping_add)
 }
 

@@ -57,12 +57,8 @@ pub(crate) struct Usage {
 
 impl From<BrokerError> for Refusal {
     fn from(error: BrokerError) -> Self {
-        match error {
+        match error.for_other_node() {
             BrokerError::Rejected(rejection) => Self::Rejected(rejection),
-            BrokerError::Invalid { field, problem } => Self::Rejected(Rejection::InvalidArgument {
-                field: field.to_owned(),
-                problem,
-            }),
             BrokerError::LoginRefused(why) => Self::Login(why.into_owned()),
             BrokerError::AccessRefused(why) => Self::Access(why),
             BrokerError::Unknown(why) | BrokerError::UnknownInShard(why) | BrokerError::Internal(why) => {

@@ -168,11 +168,15 @@ impl Requester {
         let work = self
             .member
             .admit(&self.rights_on_leader()?, alarm.as_deref(), &request, None)?;
-        let (id, requests) = (request.id, vec![request]);
-        let (shard, proposal) = (self.shard(), Proposal { requests, contents });
-        let committed = shard
+        let id = request.id;
+        let proposal = Proposal {
+            requests: vec![request],
+            contents,
+        };
+        let committed = self
+            .shard()
             .batcher
-            .propose_admitted(proposal, work, shard.deadline())
+            .propose_admitted(proposal, work, self.shard().deadline())
             .await?;
         self.member.check_retry(id, &committed).await?;
         let is_repeated = !committed.repeated.is_empty();

@@ -11,7 +11,7 @@ use crate::common::error::BrokerError;
 const BYTES_PER_STEP: usize = 4;
 
 /// The work of a command in bytes, in addition to its size. Refuses a publish that would block apply for too
-/// long. The state machine bounds the work of other commands in one entry.
+/// long. Later entries continue the work of other commands.
 pub(crate) fn weight(consensus: &Consensus, command: &Command) -> Result<usize, BrokerError> {
     let weight = estimate(consensus, command);
     if weight > REQUEST_STEPS_MAX * BYTES_PER_STEP && command.contents() > 0 {

@@ -322,7 +322,8 @@ impl Connection {
         self.broker
             .declare_on_use(self.broker.missing_for(&command))
             .await;
-        let (publisher, on_group) = (&self.entry.0.publisher, |group| self.entry.0.note_use(group));
+        let publisher = &self.entry.0.publisher;
+        let on_group = |group| self.entry.0.note_use(group);
         self.requester
             .enqueue_on_channel((publisher, channel), command, contents, on_group)
             .await

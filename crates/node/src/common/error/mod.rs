@@ -109,6 +109,17 @@ pub enum BrokerError {
 }
 
 impl BrokerError {
+    /// The same error in a form that another node can decode: an invalid argument becomes a rejection.
+    pub(crate) fn for_other_node(self) -> Self {
+        match self {
+            Self::Invalid { field, problem } => Self::Rejected(Rejection::InvalidArgument {
+                field: field.to_owned(),
+                problem,
+            }),
+            other => other,
+        }
+    }
+
     /// Whether a transaction was refused because one of its leases has ended.
     #[must_use]
     pub fn is_stale_transaction(&self) -> bool {

@@ -146,12 +146,13 @@ impl Scheduler {
             let mut untaken = None;
             let mut step = advance(&schedule, now, |planned| {
                 let (publish, content) = self.occurrence(&schedule, planned)?;
-                let (id, command) = (None, Command::Publish(publish.clone()));
-                let admit = |rights: &Rights<'_>| {
-                    self.root
-                        .admit(rights, alarm.as_deref(), &Request { id, command }, None)
+                weight += content.len();
+                let request = Request {
+                    id: None,
+                    command: Command::Publish(publish.clone()),
                 };
-                weight += content.len() + self.root.groups().access().check_as_owner(&schedule, admit)?;
+                let admit = |rights: &Rights<'_>| self.root.admit(rights, alarm.as_deref(), &request, None);
+                weight += self.root.groups().access().check_as_owner(&schedule, admit)?;
                 if is_large(&schedule) {
                     let bytes = u32::try_from(content.len()).unwrap_or(u32::MAX);
                     untaken = match shard

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use quorate_core::access::Secret;
 use quorate_core::ids::{SessionId, Timestamp, UserName};
-use quorate_core::outcome::Rejection;
 use quorate_core::{MachineVersion, Repeated, batch};
 use quorate_proto::internal::forward_refusal::Why;
 use quorate_proto::internal::forward_response::Result as Forwarded;
@@ -98,19 +97,12 @@ pub(crate) fn response(result: Result<Decided, BrokerError>) -> Forwarded {
         log_index: repeated.index,
         cluster_time_ms: repeated.at.0,
     };
-    let refusal = |(ordinal, error)| ForwardRefusal {
+    let refusal = |(ordinal, error): (u32, BrokerError)| ForwardRefusal {
         ordinal,
-        why: Some(match error {
+        why: Some(match error.for_other_node() {
             BrokerError::LoginRefused(why) => Why::Login(why.into_owned()),
             BrokerError::ResourcesLow(why) => Why::Resources(why),
             BrokerError::Rejected(rejection) => Why::Rejection(batch::encode_outcomes(&[Err(rejection)])),
-            BrokerError::Invalid { field, problem } => {
-                let field = field.to_owned();
-                Why::Rejection(batch::encode_outcomes(&[Err(Rejection::InvalidArgument {
-                    field,
-                    problem,
-                })]))
-            }
             error => Why::Access(error.to_string()),
         }),
     };
@@ -180,7 +172,7 @@ pub(super) fn decided(response: Option<Forwarded>) -> Result<Decided, BrokerErro
 mod tests {
     use quorate_core::command::{Command, Request};
     use quorate_core::ids::QueueName;
-    use quorate_core::outcome::Reply;
+    use quorate_core::outcome::{Rejection, Reply};
 
     use super::*;
 
