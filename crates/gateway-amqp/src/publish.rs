@@ -231,7 +231,7 @@ impl Connection {
         let inbound = properties::inbound(
             &header.encoded,
             body,
-            method.routing_key.to_string(),
+            method.routing_key.as_str().to_owned(),
             &user,
             || self.handle.identity(),
             reply_queue,

@@ -15,6 +15,9 @@
 //! files       u64 BE number -> a chunk
 //! ```
 //!
+//! A purge releases two thirds of the log at once. If sled had half of its file free, it would copy live chunks to shrink
+//! the file, which the next appends grow again. So each write frees one released slot, and the purge frees only the excess.
+//!
 //! A chunk is durable no later than its reference, and is removed no earlier. For slots, sled's write order ensures
 //! that. After a write to the files, all writes to sled wait in memory until the files are flushed. A crash can leave
 //! chunks without a reference, which [`Indirect::remove_orphans`] removes.
@@ -42,6 +45,8 @@ const SPARE_SLOTS: u64 = 6;
 /// Emptied slots whose keys stay. When keys go and half of a segment of sled's file is obsolete, sled copies the other half to the
 /// end of the file. These slots cover several segments, so it copies empty leaves, and not the chunks that a purge removes next.
 const EMPTIED_SLOTS: usize = 192;
+/// Most released slots that keep their chunk, for each slot in use.
+const RELEASED_PER_USED_SLOT: u64 = 2;
 /// The only space of the files.
 const FILES: Space = Space(0);
 
@@ -66,6 +71,8 @@ struct State {
     next_file: u64,
     /// Writes that wait for a flush of the files.
     waiting: VecDeque<(Space, Bytes, Bytes)>,
+    /// Slots without a reference that still have their chunk, oldest first.
+    released: VecDeque<u64>,
     /// Slots whose keys are still to be removed, oldest first.
     emptied: VecDeque<u64>,
     /// Chunks in the files that are to be removed once the removal of their references is durable.
@@ -151,6 +158,7 @@ impl Indirect {
         };
         let mut state = self.state.lock();
         let referenced = self.references(&[])?;
+        state.released.clear();
         state.emptied.clear();
         state.unreferenced.clear();
         let first_slot =
@@ -186,6 +194,7 @@ impl Indirect {
         if space != LOG || !self.is_enabled() {
             return self.db.put(space, key, value);
         }
+        self.free_slot(state)?;
         let replaced = self.db.get(LOG, key)?;
         if value.len() <= INLINE_BYTES_MAX {
             self.db.put(LOG, key, value)?;
@@ -202,20 +211,36 @@ impl Indirect {
         self.release(state, replaced)
     }
 
-    /// Frees the chunk that a removed value referred to, if any.
+    /// Releases the chunk that a removed value referred to, if any.
     fn release(&self, state: &mut State, removed: Option<Bytes>) -> Result<(), StorageError> {
         match removed.as_deref().and_then(Reference::decode) {
             Some(Reference::Slot(slot)) => {
-                self.db.put(SLOTS, &slot_key(slot), &[])?;
-                state.emptied.push_back(slot);
-                if state.emptied.len() > EMPTIED_SLOTS
-                    && let Some(oldest) = state.emptied.pop_front()
-                {
-                    self.remove_slot(oldest)?;
+                state.released.push_back(slot);
+                let later_slots = state.next_slot.saturating_sub(slot + 1);
+                let excess =
+                    (state.released.len() as u64).saturating_sub(RELEASED_PER_USED_SLOT * later_slots);
+                // That keeps up with a purge. A truncation leaves no later slots, and must not wait for all the released ones.
+                for _ in 0..excess.min(RELEASED_PER_USED_SLOT + 1) {
+                    self.free_slot(state)?;
                 }
             }
             Some(Reference::File(number)) => state.unreferenced.push(number),
             None => {}
+        }
+        Ok(())
+    }
+
+    /// Empties the oldest released slot, if there is one.
+    fn free_slot(&self, state: &mut State) -> Result<(), StorageError> {
+        let Some(slot) = state.released.pop_front() else {
+            return Ok(());
+        };
+        self.db.put(SLOTS, &slot_key(slot), &[])?;
+        state.emptied.push_back(slot);
+        if state.emptied.len() > EMPTIED_SLOTS
+            && let Some(oldest) = state.emptied.pop_front()
+        {
+            self.remove_slot(oldest)?;
         }
         Ok(())
     }

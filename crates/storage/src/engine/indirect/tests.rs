@@ -1,4 +1,5 @@
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use proptest::prelude::*;
 
@@ -53,6 +54,32 @@ fn references_look_like_this_and_are_written_only_once_enabled() {
     files.remove(FILES, &[0; 8]).unwrap();
     let lost = log.get(LOG, b"d").unwrap_err();
     assert!(lost.to_string().contains("is missing"), "{lost}");
+}
+
+#[test]
+fn a_purge_frees_its_slots_as_new_ones_are_written_and_all_if_it_leaves_none() {
+    let (db, files) = (Arc::new(Memory::default()), Arc::new(Memory::default()));
+    let log = open(&db, &files);
+    let append =
+        |keys: Range<u16>| keys.for_each(|key| log.put(LOG, &key.to_be_bytes(), &[1; LENGTHS[1]]).unwrap());
+    let purge = |keys: Range<u16>| keys.for_each(|key| log.remove(LOG, &key.to_be_bytes()).unwrap());
+    let chunks = || {
+        all(&*db, SLOTS)
+            .values()
+            .filter(|chunk| !chunk.is_empty())
+            .count()
+    };
+
+    append(0..300);
+    purge(0..200);
+    assert_eq!(chunks(), 300);
+    append(300..500);
+    assert_eq!(chunks(), 300);
+    purge(200..490);
+    assert_eq!(chunks(), 30);
+    purge(490..500);
+    assert_eq!(chunks(), 0);
+    assert_eq!(all(&*db, SLOTS).len(), 4 * (EMPTIED_SLOTS + SPARE_SLOTS as usize));
 }
 
 proptest! {
