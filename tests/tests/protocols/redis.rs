@@ -38,6 +38,31 @@ async fn pubsub_crosses_nodes_without_a_majority() -> Result<()> {
     Ok(())
 }
 
+/// A node without subscribers is sent no messages.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_first_subscriber_of_a_node_gets_every_message_after_its_subscription() -> Result<()> {
+    let nodes = Nodes::start(3).await?;
+    let mut publisher = nodes.connect(0, "redis").await?;
+    let mut subscriber = nodes.connect(1, "redis").await?;
+    for _ in 0..20 {
+        for _ in 0..50 {
+            publisher.ask("PUBLISH other unheard", ":0").await?;
+        }
+        subscribe(&mut subscriber, "news").await?;
+        for body in ["first", "second"] {
+            publisher.ask(&format!("PUBLISH news {body}"), ":0").await?;
+        }
+        for body in [&b"first"[..], b"second"] {
+            subscriber.expect(resp(&[b"message", b"news", body])).await?;
+        }
+        subscriber.send("UNSUBSCRIBE news\r\n").await?;
+        subscriber
+            .expect("*3\r\n$11\r\nunsubscribe\r\n$4\r\nnews\r\n:0\r\n")
+            .await?;
+    }
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_subscriber_gets_the_occurrences_that_are_published_and_not_those_that_are_skipped() -> Result<()> {
     let nodes = Nodes::start(1).await?;
