@@ -191,6 +191,11 @@ impl Writer<'_> {
     }
 
     fn header(&mut self, kind: u8, number: usize) -> &mut Self {
+        // Most counts and lengths have one digit.
+        if let Ok(digit @ 0..=9) = u8::try_from(number) {
+            self.output.extend_from_slice(&[kind, b'0' + digit, b'\r', b'\n']);
+            return self;
+        }
         self.output.push(kind);
         self.output
             .extend_from_slice(itoa::Buffer::new().format(number).as_bytes());

@@ -195,6 +195,17 @@ impl StateMachine {
     /// Whether a message with this routing key and no headers would reach a queue, and the steps of routing it.
     #[must_use]
     pub fn probe_route(&self, exchange: &ExchangeName, own: &str) -> (bool, usize) {
+        // Every pub/sub message asks this, mostly of an exchange without bindings.
+        let found = self
+            .exchanges
+            .names
+            .get(exchange)
+            .map(|id| self.exchanges.existing(*id));
+        if found
+            .is_none_or(|exchange| exchange.bindings.len() == 0 && exchange.head.settings.alternate.is_none())
+        {
+            return (false, 0);
+        }
         self.dry_route(exchange, own, &NO_HEADERS)
             .map_or((false, 0), |routed| (!routed.queues.is_empty(), routed.steps))
     }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -13,7 +13,7 @@ use quorate_core::ids::{NodeId, VhostName};
 use quorate_proto::internal::forward_client::ForwardClient;
 use quorate_proto::internal::{BroadcastMessage, BroadcastRequest, BroadcastResponse};
 use quorate_raft::Consensus;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::Message;
@@ -38,7 +38,7 @@ const SEND_WITHIN: Duration = Duration::from_secs(5);
 /// How long the list of members is used before it is read again.
 const MEMBERS_FOR: Duration = Duration::from_millis(200);
 
-type Outgoing = (VhostName, Arc<Message>, OwnedSemaphorePermit);
+type Outgoing = (VhostName, Arc<Message>);
 
 #[derive(Default)]
 pub(crate) struct Peers(Mutex<Members>);
@@ -48,8 +48,8 @@ struct Members {
     read_at: Option<Instant>,
     published: u64,
     dropped: Arc<AtomicU64>,
-    /// Each member's send queue and its free bytes.
-    queues: BTreeMap<NodeId, (mpsc::UnboundedSender<Outgoing>, Arc<Semaphore>)>,
+    /// Each member's send queue, and the bytes in it.
+    queues: BTreeMap<NodeId, (mpsc::UnboundedSender<Outgoing>, Arc<AtomicUsize>)>,
 }
 
 impl Peers {
@@ -65,19 +65,20 @@ impl Peers {
 
     /// Queues a message for every other node. A node with a backlog of [`MAILBOX_BYTES_MAX`] misses it.
     pub(crate) fn send(&self, consensus: &Consensus, vhost: &VhostName, message: &Arc<Message>) {
-        let weight = u32::try_from(message.weight()).unwrap_or(u32::MAX);
+        let weight = message.weight();
         let mut members = self.0.lock();
         members.published += 1;
         if members.read_at.is_none_or(|at| at.elapsed() > MEMBERS_FOR) {
             members.read(consensus);
         }
-        for (queue, free) in members.queues.values() {
-            if let Ok(bytes) = free.clone().try_acquire_many_owned(weight) {
+        for (queue, waiting_bytes) in members.queues.values() {
+            if waiting_bytes.load(Ordering::Relaxed) + weight <= MAILBOX_BYTES_MAX {
+                waiting_bytes.fetch_add(weight, Ordering::Relaxed);
                 #[expect(
                     clippy::let_underscore_must_use,
                     reason = "the task ends only with its sender"
                 )]
-                let _ = queue.send((vhost.clone(), message.clone(), bytes));
+                let _ = queue.send((vhost.clone(), message.clone()));
             } else {
                 members.dropped.fetch_add(1, Ordering::Relaxed);
             }
@@ -92,8 +93,15 @@ impl Members {
             let node = member.node_id;
             let start = || {
                 let (queue, outgoing) = mpsc::unbounded_channel();
-                tokio::spawn(run(consensus.clone(), node, outgoing, self.dropped.clone()));
-                (queue, Arc::new(Semaphore::new(MAILBOX_BYTES_MAX)))
+                let waiting_bytes = Arc::<AtomicUsize>::default();
+                tokio::spawn(run(
+                    consensus.clone(),
+                    node,
+                    outgoing,
+                    waiting_bytes.clone(),
+                    self.dropped.clone(),
+                ));
+                (queue, waiting_bytes)
             };
             if node != consensus.node_id() && !member.standby {
                 self.queues
@@ -108,6 +116,7 @@ async fn run(
     consensus: Consensus,
     node: NodeId,
     mut outgoing: mpsc::UnboundedReceiver<Outgoing>,
+    waiting_bytes: Arc<AtomicUsize>,
     dropped: Arc<AtomicU64>,
 ) {
     let mut had_no_subscribers = false;
@@ -118,13 +127,16 @@ async fn run(
                 .await
                 .is_some_and(|response| response.has_no_subscribers)
         {
-            drop(first);
-            outgoing.recv_many(&mut Vec::new(), earlier).await;
+            let mut discarded = vec![first];
+            outgoing.recv_many(&mut discarded, earlier).await;
+            let bytes = discarded.into_iter().map(|(_, message)| message.weight()).sum();
+            waiting_bytes.fetch_sub(bytes, Ordering::Relaxed);
             tokio::time::sleep(PAUSE_WITHOUT_SUBSCRIBERS).await;
             continue;
         }
         let (mut messages, mut bytes, mut next) = (Vec::new(), 0, Some(first));
-        while let Some((vhost, message, _)) = next {
+        while let Some((vhost, message)) = next {
+            waiting_bytes.fetch_sub(message.weight(), Ordering::Relaxed);
             bytes += message.weight() + vhost.as_str().len();
             messages.push(BroadcastMessage {
                 vhost: vhost.as_str().to_owned(),

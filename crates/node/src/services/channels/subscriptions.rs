@@ -26,6 +26,9 @@ pub const MAILBOX_BYTES_MAX: usize = 32 << 20;
 /// Bytes of deliveries that are taken at a time.
 const TAKE_BYTES: usize = 256 * 1024;
 
+/// A mailbox reserves memory in steps of this many bytes, because a reservation costs more than a small delivery.
+const CHARGE_STEP_BYTES: usize = 4096;
+
 /// What a subscription names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -99,6 +102,8 @@ struct Waiting {
     /// Each with this subscriber's share of the message's memory.
     deliveries: VecDeque<(Delivery, usize)>,
     /// The sum of those shares.
+    shares: usize,
+    /// At least that sum.
     charge: Charge,
     /// Once above the limit, it stays there.
     bytes: usize,
@@ -240,6 +245,7 @@ impl Mailbox {
     pub(crate) fn new(account: Arc<Account>) -> Self {
         let waiting = Waiting {
             deliveries: VecDeque::new(),
+            shares: 0,
             charge: account.charge(Use::Output, 0),
             bytes: 0,
         };
@@ -256,8 +262,9 @@ impl Mailbox {
             waiting.deliveries.is_empty(),
             share + size_of::<(Delivery, usize)>(),
         );
-        let charged = waiting.charge.bytes();
-        let has_space = was_empty || waiting.charge.try_grow(share);
+        waiting.shares += share;
+        let missing = waiting.shares.saturating_sub(waiting.charge.bytes());
+        let has_space = missing == 0 || was_empty || waiting.charge.try_grow(missing.max(CHARGE_STEP_BYTES));
         waiting.bytes = waiting.bytes.saturating_add(if has_space {
             delivery.message.weight()
         } else {
@@ -265,10 +272,12 @@ impl Mailbox {
         });
         if waiting.bytes > MAILBOX_BYTES_MAX {
             waiting.deliveries = VecDeque::new();
+            waiting.shares = 0;
             waiting.charge.set(0);
         } else {
             waiting.deliveries.push_back((delivery, share));
-            waiting.charge.set(charged + share);
+            let charged = waiting.shares.max(waiting.charge.bytes());
+            waiting.charge.set(charged);
         }
         if was_empty || waiting.deliveries.is_empty() {
             drop(waiting);
@@ -287,11 +296,8 @@ impl Mailbox {
             Amount::Batch => TAKE_BYTES,
             Amount::All => usize::MAX,
         };
-        let (rest, mut taken, mut charged) = (
-            waiting.bytes.saturating_sub(bytes),
-            Vec::new(),
-            waiting.charge.bytes(),
-        );
+        let rest = waiting.bytes.saturating_sub(bytes);
+        let mut taken = Vec::new();
         while waiting.bytes > rest
             && (amount == Amount::All
                 || waiting
@@ -300,10 +306,10 @@ impl Mailbox {
             && let Some((delivery, share)) = waiting.deliveries.pop_front()
         {
             waiting.bytes -= delivery.message.weight();
-            charged -= share;
+            waiting.shares -= share;
             taken.push(delivery);
         }
-        waiting.charge.set(charged);
+        waiting.charge.set(waiting.shares);
         Ok(taken)
     }
 
