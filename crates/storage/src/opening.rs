@@ -84,7 +84,7 @@ pub(crate) fn open(dir: &Path, options: &Options) -> Result<Opened, OpenError> {
     if let Some(sled) = sled_log {
         drop(log);
         let sled = sled_log::shrink(sled, &paths, &recovered, options)?;
-        sled.remove_orphans()?;
+        sled.release_orphans()?;
         (log, sled_log) = (sled.clone(), Some(sled));
     }
     report_engine(dir, log_engine, options.log_engine);

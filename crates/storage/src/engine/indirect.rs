@@ -20,7 +20,7 @@
 //!
 //! A chunk is durable no later than its reference, and is removed no earlier. For slots, sled's write order ensures
 //! that. After a write to the files, all writes to sled wait in memory until the files are flushed. A crash can leave
-//! chunks without a reference, which [`Indirect::remove_orphans`] removes.
+//! chunks without a reference, which [`Indirect::release_orphans`] finds.
 
 #[cfg(test)]
 mod tests;
@@ -71,7 +71,7 @@ struct State {
     next_file: u64,
     /// Writes that wait for a flush of the files.
     waiting: VecDeque<(Space, Bytes, Bytes)>,
-    /// Slots without a reference that still have their chunk, oldest first.
+    /// Slots without a reference that may still have their chunk, oldest first.
     released: VecDeque<u64>,
     /// Slots whose keys are still to be removed, oldest first.
     emptied: VecDeque<u64>,
@@ -151,23 +151,22 @@ impl Indirect {
         self.db.ascend(LOG, from).filter_map(reference).collect()
     }
 
-    /// Removes the chunks and slots that no key refers to. Everything must be flushed.
-    pub(crate) fn remove_orphans(&self) -> Result<(), StorageError> {
+    /// Releases the slots that no key refers to, and removes such chunks from the files. Everything must be flushed.
+    ///
+    /// Later writes free those slots. To free them all here would grow sled's file, and a node must start on a nearly full disk.
+    pub(crate) fn release_orphans(&self) -> Result<(), StorageError> {
         let Some(files) = self.files.get() else {
             return Ok(());
         };
         let mut state = self.state.lock();
         let referenced = self.references(&[])?;
-        state.released.clear();
         state.emptied.clear();
         state.unreferenced.clear();
         let first_slot =
             first_number(self.db.ascend(SLOTS, &[]))?.map_or(state.next_slot, |key| key / KEYS_PER_SLOT);
-        for slot in first_slot..state.next_slot {
-            if !referenced.contains(&Reference::Slot(slot)) {
-                self.remove_slot(slot)?;
-            }
-        }
+        state.released = (first_slot..state.next_slot)
+            .filter(|slot| !referenced.contains(&Reference::Slot(*slot)))
+            .collect();
         for key in files.keys(FILES, &[], usize::MAX)? {
             if !referenced.contains(&Reference::File(number(&key)?)) {
                 files.remove(FILES, &key)?;

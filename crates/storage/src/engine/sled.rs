@@ -142,17 +142,22 @@ impl SledEngine {
         first_blob(&self.path)
     }
 
-    fn failed(&self, action: &str, error: &sled::Error) -> StorageError {
-        StorageError::Engine {
-            path: self.path.clone(),
-            what: format!("{action}: {error}"),
+    fn failed(&self, action: &str, error: sled::Error) -> StorageError {
+        match error {
+            sled::Error::Io(error) if error.kind() == ErrorKind::StorageFull => {
+                StorageError::io(format!("{action} in {}", self.path.display()))(error)
+            }
+            _ => StorageError::Engine {
+                path: self.path.clone(),
+                what: format!("{action}: {error}"),
+            },
         }
     }
 
     /// Runs one call into sled; a panic inside it is an error like any other.
     fn call<T>(&self, action: &str, call: impl FnOnce() -> sled::Result<T>) -> Result<T, StorageError> {
         match caught(call) {
-            Ok(result) => result.map_err(|error| self.failed(action, &error)),
+            Ok(result) => result.map_err(|error| self.failed(action, error)),
             Err(panic) => Err(StorageError::Engine {
                 path: self.path.clone(),
                 what: format!("{action} panicked: {panic}"),

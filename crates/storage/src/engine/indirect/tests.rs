@@ -28,6 +28,10 @@ fn all(engine: &dyn Engine, space: Space) -> Chunks {
     engine.ascend(space, &[]).map(Result::unwrap).collect()
 }
 
+fn chunks_in_slots(db: &Memory) -> usize {
+    all(db, SLOTS).values().filter(|chunk| !chunk.is_empty()).count()
+}
+
 #[test]
 fn references_look_like_this_and_are_written_only_once_enabled() {
     let (db, files) = (Arc::new(Memory::default()), Arc::new(Memory::default()));
@@ -63,12 +67,7 @@ fn a_purge_frees_its_slots_as_new_ones_are_written_and_all_if_it_leaves_none() {
     let append =
         |keys: Range<u16>| keys.for_each(|key| log.put(LOG, &key.to_be_bytes(), &[1; LENGTHS[1]]).unwrap());
     let purge = |keys: Range<u16>| keys.for_each(|key| log.remove(LOG, &key.to_be_bytes()).unwrap());
-    let chunks = || {
-        all(&*db, SLOTS)
-            .values()
-            .filter(|chunk| !chunk.is_empty())
-            .count()
-    };
+    let chunks = || chunks_in_slots(&db);
 
     append(0..300);
     purge(0..200);
@@ -80,6 +79,21 @@ fn a_purge_frees_its_slots_as_new_ones_are_written_and_all_if_it_leaves_none() {
     purge(490..500);
     assert_eq!(chunks(), 0);
     assert_eq!(all(&*db, SLOTS).len(), 4 * (EMPTIED_SLOTS + SPARE_SLOTS as usize));
+}
+
+#[test]
+fn a_restart_writes_nothing_and_later_writes_free_the_released_slots() {
+    let (db, files) = (Arc::new(Memory::default()), Arc::new(Memory::default()));
+    let log = open(&db, &files);
+    (0..30_u8).for_each(|key| log.put(LOG, &[key], &[1; LENGTHS[1]]).unwrap());
+    (0..20_u8).for_each(|key| log.remove(LOG, &[key]).unwrap());
+    log.flush().unwrap();
+
+    let log = open(&db, &files);
+    log.release_orphans().unwrap();
+    assert_eq!((db.unflushed(), chunks_in_slots(&db)), (0, 30));
+    (30..50_u8).for_each(|key| log.put(LOG, &[key], b"short").unwrap());
+    assert_eq!(chunks_in_slots(&db), 10);
 }
 
 proptest! {
@@ -111,10 +125,13 @@ proptest! {
 
         let (db, files) = (Arc::new(db_left), Arc::new(files_left));
         let log = open(&db, &files);
-        log.remove_orphans().unwrap();
+        log.release_orphans().unwrap();
         let found = all(&log, LOG);
         prop_assert!(possible.contains(&found));
         let long = found.values().filter(|chunk| chunk.len() > INLINE_BYTES_MAX).count();
-        prop_assert_eq!(all(&*db, SLOTS).len() / 4 + all(&*files, FILES).len(), long);
+        for _ in 0..all(&*db, SLOTS).len() {
+            log.put(LOG, b"short", b"chunk").unwrap();
+        }
+        prop_assert_eq!(chunks_in_slots(&db) + all(&*files, FILES).len(), long);
     }
 }
