@@ -201,9 +201,10 @@ impl StateMachine {
             .names
             .get(exchange)
             .map(|id| self.exchanges.existing(*id));
-        if found
-            .is_none_or(|exchange| exchange.bindings.len() == 0 && exchange.head.settings.alternate.is_none())
-        {
+        if found.is_none_or(|exchange| {
+            let settings = &exchange.head.settings;
+            exchange.bindings.is_empty() && settings.alternate.is_none() && !settings.by_queue_name
+        }) {
             return (false, 0);
         }
         self.dry_route(exchange, own, &NO_HEADERS)

@@ -309,6 +309,14 @@ fn log_with_default_exchange() -> (Log, ExchangeName) {
 }
 
 #[test]
+fn a_probe_of_the_default_exchange_finds_a_queue_without_bindings() {
+    let (mut log, by_name) = log_with_default_exchange();
+    log.declare("work", SettingsPatch::default());
+    assert!(log.broker.probe_route(&by_name, "work").0);
+    assert!(!log.broker.probe_route(&by_name, "other").0);
+}
+
+#[test]
 fn a_rejected_message_cycles_through_a_waiting_queue_and_its_history_stays_small() {
     let (mut log, _) = log_with_default_exchange();
     log.declare("work", dead_lettering_to("wait"));
