@@ -26,9 +26,6 @@ const BATCH_BYTES: usize = 1 << 20;
 /// Pause after a batch that was not full. One call per message would cost more than its local deliveries.
 const PAUSE: Duration = Duration::from_millis(1);
 
-/// Pause after a node has had no subscribers. It can delay the first messages of a new one.
-const PAUSE_WITHOUT_SUBSCRIBERS: Duration = Duration::from_millis(10);
-
 /// A node that is down would otherwise be dialled for each message.
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(50);
 
@@ -131,7 +128,7 @@ async fn run(
             outgoing.recv_many(&mut discarded, earlier).await;
             let bytes = discarded.into_iter().map(|(_, message)| message.weight()).sum();
             waiting_bytes.fetch_sub(bytes, Ordering::Relaxed);
-            tokio::time::sleep(PAUSE_WITHOUT_SUBSCRIBERS).await;
+            tokio::time::sleep(PAUSE).await;
             continue;
         }
         let (mut messages, mut bytes, mut next) = (Vec::new(), 0, Some(first));
