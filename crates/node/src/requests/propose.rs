@@ -197,7 +197,7 @@ impl Requester {
             id: Some(*id),
             command: self.authorize(command).await?,
         };
-        let work = work::weight(self.consensus(), &request.command)?;
+        work::weight(self.consensus(), &request.command)?;
         let has_leader = || self.consensus().hears_leader();
         let extension = if has_leader() {
             transfer::time_for(&contents)
@@ -205,7 +205,6 @@ impl Requester {
             Duration::ZERO
         };
         let mut submission = Submission::of(request, contents, Some(self.caller().clone()));
-        submission.works.push(work as u64);
         submission.proposal.checked_bytes()?;
         on_id(*id);
         let mut renew = |requests: &mut [Request]| {

@@ -34,7 +34,7 @@ pub(super) struct Item {
     pub(super) sender: Sender,
     pub(super) contents: Vec<Bytes>,
     pub(super) weight: usize,
-    /// The part of the weight that is the work of routing.
+    /// The work of routing, if the leader need not estimate it again. Otherwise zero.
     pub(super) work: usize,
     /// Of a connection's publish or settlement. The parts of a settlement share it.
     pub(super) place: Option<Arc<Place>>,

@@ -184,8 +184,10 @@ impl Pipeline {
         contents: &[Bytes],
     ) -> Result<(), BrokerError> {
         let bytes: usize = contents.iter().map(|content| content.len() + COMMAND_BYTES).sum();
-        item.work = work::weight(consensus, command)?;
-        let weight = bytes + item.work;
+        let work = work::weight(consensus, command)?;
+        // Bindings can be added before the leader admits it, so the leader estimates a batch of messages again.
+        item.work = if contents.len() == 1 { work } else { 0 };
+        let weight = bytes + work;
         if weight > BUFFER_BYTES {
             // It will be alone in its batch, which an entry must be able to hold.
             let requests = vec![Request {
