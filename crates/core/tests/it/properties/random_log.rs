@@ -761,7 +761,7 @@ fn operate(
 /// A command without the limits that snapshots of versions 1 and 2 cannot hold.
 fn before_version_3(mut command: Command) -> Command {
     if let Command::DeclareQueue { settings, .. } | Command::UpdateQueue { settings, .. } = &mut command {
-        *settings = Box::new(with_limits(std::mem::take(settings), &SettingsPatch::default()));
+        **settings = with_limits(std::mem::take(settings), &SettingsPatch::default());
     }
     command
 }

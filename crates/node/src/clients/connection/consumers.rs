@@ -149,7 +149,7 @@ impl Connection {
         // Its own requeues may still be on their way to a partition, or wait for a move.
         self.wait_for_shards().await;
         let leased = Session::get(attached, &self.requester, queue, |group| {
-            self.entry.0.note_use(group)
+            self.entry.0.note_use(group);
         })
         .await?;
         if leased.is_none()

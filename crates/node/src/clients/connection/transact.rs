@@ -4,10 +4,10 @@
 //! lag, so it only leaves out the settlements of queues that it knows to be deleted. As in RabbitMQ, those refuse nothing.
 
 use bytes::Bytes;
-use quorate_core::MachineVersion;
 use quorate_core::command::{self, Command, Settlement};
 use quorate_core::limits::{TRANSACTION_MESSAGES_MAX, TRANSACTION_SETTLEMENTS_MAX};
 use quorate_core::outcome::Reply;
+use quorate_core::{MachineVersion, StateMachine};
 use quorate_mutants::mutant;
 
 use super::Connection;
@@ -40,7 +40,7 @@ impl Connection {
             false => MESSAGES_PER_REQUEST_MAX,
         };
         let needs_parts = messages.max(settlements.len()) > part_max
-            && (self.look(|state| state.machine_version()) < MachineVersion::V6
+            && (self.look(StateMachine::machine_version) < MachineVersion::V6
                 || mutant!("transaction-in-parts"));
         match needs_parts {
             true => Box::pin(self.commit_in_parts(channel, settlements, publishes, part_max)).await,
