@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 import signal
 import subprocess
 import time
@@ -101,6 +102,12 @@ def interrupt_on_stop_signals() -> None:
 
     for number in STOP_SIGNALS:
         signal.signal(number, interrupt)
+
+
+def missing_programs(packages: Mapping[str, str]) -> list[str]:
+    """Takes the Debian packages of each program. Returns the programs that are absent, with their remedy."""
+    absent = (program for program in packages if not shutil.which(program))
+    return [f"{program}: apt-get install {packages[program]}" for program in absent]
 
 
 def is_running(pid: int) -> bool:

@@ -10,7 +10,7 @@ from pathlib import Path
 from .. import namespace, rabbitmq
 from ..cluster import binary, drop_broker_settings
 from ..paths import CACHE
-from ..process import HarnessError, call, interrupt_on_stop_signals, is_running
+from ..process import HarnessError, call, interrupt_on_stop_signals, is_running, missing_programs
 from . import brokers, tables, zones
 from .brokers import BASELINE, QUORATE, RABBITMQ, ZONES
 from .options import Options, parse
@@ -52,11 +52,7 @@ def main() -> int:
 
 
 def _check_machine(options: Options) -> None:
-    missing = [
-        f"{program}: apt-get install {package}"
-        for program, package in (("ip", "iproute2"), ("unshare", "util-linux"))
-        if not shutil.which(program)
-    ]
+    missing = missing_programs({"ip": "iproute2", "unshare": "util-linux"})
     if not shutil.which(binary()):
         missing.append(f"the program {binary()}: run `cargo build --release`, or set QUORATE_BIN")
     if options.baseline and not shutil.which(options.baseline):

@@ -5,7 +5,6 @@ a sync, but it also journals every write, which would be measured too.
 """
 
 import os
-import shutil
 import sys
 import tempfile
 from collections.abc import Iterator, Sequence
@@ -13,7 +12,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from ..paths import CACHE
-from ..process import HarnessError, Process, call, wait_for
+from ..process import HarnessError, Process, call, missing_programs, wait_for
 
 ROUND_TRIP_US = 2_000
 SYNC_US = 2_000
@@ -22,10 +21,7 @@ SYNC_US = 2_000
 def missing() -> list[str]:
     """What this machine lacks for the simulation, each with its remedy."""
     found = [] if os.geteuid() == 0 else ["root: run it with sudo"]
-    for program, package in ("cc", "gcc libc6-dev"), ("iptables", "iptables"):
-        if not shutil.which(program):
-            found.append(f"{program}: apt-get install {package}")
-    return found
+    return found + missing_programs({"cc": "gcc libc6-dev", "iptables": "iptables"})
 
 
 @contextmanager

@@ -10,7 +10,7 @@ from pathlib import Path
 from .. import namespace
 from ..cluster import binary, drop_broker_settings
 from ..paths import CACHE
-from ..process import HarnessError, interrupt_on_stop_signals
+from ..process import HarnessError, interrupt_on_stop_signals, missing_programs
 from . import baseline, measure
 from .baseline import MARGIN, Cost
 from .measure import MESSAGE_COUNT
@@ -60,11 +60,7 @@ def _parse_options() -> argparse.Namespace:
 
 
 def _check_machine() -> None:
-    missing = [
-        f"{program}: apt-get install {package}"
-        for program, package in PACKAGES.items()
-        if not shutil.which(program)
-    ]
+    missing = missing_programs(PACKAGES)
     if not shutil.which(binary()):
         missing.append(f"the program {binary()}: run `cargo build --release`, or set QUORATE_BIN")
     if missing:
