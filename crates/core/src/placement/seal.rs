@@ -13,7 +13,9 @@ use quorate_mutants::mutant;
 use serde::{Deserialize, Serialize};
 
 use crate::capacity::Reservations;
-use crate::command::{Command, DEFAULT_EXCHANGE, Destination, Publish, Request, Subject, Target};
+use crate::command::{
+    Command, DEFAULT_EXCHANGE, Destination, Publish, Request, SettingsPatch, Subject, Target,
+};
 use crate::deadlines::Due;
 use crate::dedup::Window;
 use crate::exchange::Node;
@@ -97,7 +99,7 @@ impl StateMachine {
         match (command, command.subject()) {
             (Command::DeclareQueue { .. } | Command::DeclareExchange { .. }, _) => Ok(()),
             (Command::Consume { .. } | Command::Subscribe { .. }, _) => Ok(()),
-            (Command::UpdateQueue { settings, .. }, _) if *settings == Box::default() => Ok(()),
+            (Command::UpdateQueue { settings, .. }, _) if **settings == SettingsPatch::default() => Ok(()),
             (Command::Settle { settlements } | Command::Transact { settlements, .. }, _) => {
                 (settlements.iter()).try_for_each(|it| self.check_is_here(it.token.queue, CLIENT_TTL))
             }
