@@ -325,7 +325,7 @@ impl StateMachine {
             grants: record.grants,
             published_at: record.published_at,
             expires_at: Some(self.expiry_of(queue.head.id, position, record))
-                .filter(|at| *at != Timestamp::NEVER),
+                .filter(|at| *at != Timestamp::NEVER && record.successor().is_none()),
             content_bytes: record.content_bytes,
             first_error: text(extra.map(|extra| &*extra.first_error)),
             last_error: text(extra.map(|extra| &*extra.last_error)),

@@ -101,7 +101,7 @@ pub enum Change {
     Redriven,
     /// That was undone.
     RedriveUndone,
-    /// It left the queue. There is one such event for each exit that is
+    /// It left the queue. There is one such event or one [`Replaced`](Self::Replaced) for each exit that is
     /// counted; of messages that were purged or deleted with their queue it comes
     /// when their contents are dropped, which may be some entries later.
     Left {
@@ -115,6 +115,16 @@ pub enum Change {
         to: Vec<QueueName>,
         /// Since the current lease began; set if it was acked.
         held: Option<Millis>,
+    },
+    /// It left the queue, because a later message or a cancel has its dedup id.
+    Replaced {
+        /// That message or cancel.
+        successor: MessageId,
+    },
+    /// It reached a queue as a cancel, and did not enter it.
+    Cancel {
+        /// The id that it cancels.
+        dedup_id: String,
     },
 }
 
@@ -182,6 +192,8 @@ impl Change {
             Self::Died { .. } => "died",
             Self::Redriven => "redriven",
             Self::RedriveUndone => "redrive-undone",
+            Self::Replaced { .. } => "replaced",
+            Self::Cancel { .. } => "cancel",
             Self::Left { removal, .. } => MessageState::Gone(*removal).as_str(),
         }
     }

@@ -113,6 +113,9 @@ fn code(rejection: &Rejection) -> u8 {
         Rejection::PlacementConflict { .. } => 29,
         Rejection::Moving(_) => 30,
         Rejection::WrongQueueType { .. } => 31,
+        Rejection::ReaderNotFound(..) => 32,
+        Rejection::ReaderActive(..) => 33,
+        Rejection::StaleReader(..) => 34,
     }
 }
 

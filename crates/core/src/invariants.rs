@@ -68,6 +68,11 @@ pub fn check(broker: &StateMachine) -> Vec<Violation> {
             .all(|pending_delete| pending_delete.records.first_position().is_some()),
         || "a pending delete is empty".into(),
     );
+    let mut streams = broker.streams_with_named_readers();
+    checker.ensure(
+        broker.readers.is_consistent() && streams.all(|id| broker.queues.contains_key(&id)),
+        || "named readers are miscounted, or their stream is gone".into(),
+    );
     checker.ensure(broker.effects.is_empty(), || {
         "effects are left from an entry".into()
     });

@@ -7,8 +7,8 @@
 //!
 //! # Guarantees
 //!
-//! A published message stays until it is acked, expires, is evicted by a limit that the user set to drop messages, or
-//! is deleted by a user (singly, by a purge or with its queue). Each removal is counted and reported as an [event]. A
+//! A published message stays until it is acked, expires, is evicted by a limit that the user set to drop messages, is
+//! replaced by a later one with its dedup id, or is deleted by a user (singly, by a purge or with its queue). Each removal is counted and reported as an [event]. A
 //! message that exhausts its attempts or is rejected moves to the queue's dead-letter queue, is routed by its
 //! dead-letter exchange, or stays in its dead set. Only a queue with `discard_dead_letters` drops it instead.
 //!
@@ -35,7 +35,8 @@
 //!                it, in the dead set of the queue it is in until all can
 //! ```
 //!
-//! A queue or exchange drops a message whose dedup id is in its deduplication window. A transaction applies settlements
+//! A queue or exchange drops a message whose dedup id is in its deduplication window. A queue can instead
+//! replace the waiting message with that id. A transaction applies settlements
 //! and publishes atomically. Operators can browse, delete, move and reschedule messages, and redrive dead letters, but
 //! cannot change a leased message.
 //!
@@ -61,7 +62,7 @@
 //!
 //! 1. A message is ready, delayed, leased or dead, and its queue's counts and indexes have it in exactly that state.
 //! 2. Every message that entered a queue is still in it or was counted when it left: `published = ready + delayed +
-//!    leased + dead + acked + expired + dead_lettered + dropped + deleted + moved`.
+//!    leased + dead + acked + expired + dead_lettered + dropped + deleted + moved + replaced`.
 //! 3. Every timed transition has exactly one deadline, and there are no other deadlines.
 //! 4. A lease belongs to an existing session or to none. A consumer's in-flight count is the number of leases that it
 //!    holds in its queue. A grant never raises that count above its credit.

@@ -39,7 +39,7 @@ impl StateMachine {
         let settings = self.existing_queue(queue).head.settings.clone();
         let record = self.record(queue, position);
         let used = u32::from(record.failures) - u32::from(mutant!("max-attempts-off-by-one"));
-        if settings.deliveries_max != 0 && used >= settings.deliveries_max {
+        if settings.deliveries_max != 0 && used >= settings.deliveries_max && record.successor().is_none() {
             self.dead_letter(
                 queue,
                 position,
@@ -86,11 +86,13 @@ impl StateMachine {
         self.emit_event(queue, message, Change::Returned { reason, error, until });
     }
 
-    /// Dead-letters or removes a message whose TTL has passed.
+    /// Dead-letters or removes a message whose TTL has passed, or was ended by a successor.
     pub(crate) fn expire(&mut self, queue: QueueId, position: u64) {
         // A recipient may be waiting for the next message.
         self.dirty_queues.insert(queue);
-        if self.existing_queue(queue).head.settings.sends_dead_letters() {
+        if let Some(successor) = self.record(queue, position).successor() {
+            self.remove_replaced(queue, position, successor);
+        } else if self.existing_queue(queue).head.settings.sends_dead_letters() {
             self.dead_letter(queue, position, DeadReason::Expired, &mut Evictions::default());
         } else {
             self.remove(queue, position, RemovalReason::Expired);
@@ -154,6 +156,18 @@ impl StateMachine {
     /// Appends a record to a queue, in the named group or in none if the name is empty. Returns its position, at which
     /// a stream has no record.
     pub(crate) fn insert(&mut self, id: QueueId, mut record: Record, group: &str) -> u64 {
+        record.leave_queue();
+        self.insert_at(id, None, record, group)
+    }
+
+    /// As [`insert`](Self::insert), for a record that has nothing left of another queue. `position` is that of a replaced one.
+    pub(crate) fn insert_at(
+        &mut self,
+        id: QueueId,
+        position: Option<u64>,
+        mut record: Record,
+        group: &str,
+    ) -> u64 {
         let head = &self.existing_queue(id).head;
         if head.settings.is_stream() {
             let position = head.next_position;
@@ -163,9 +177,8 @@ impl StateMachine {
         self.count_bytes(id, Tally::of(&record).bytes.cast_signed());
         let queue = self.existing_queue_mut(id);
         record.group = queue.join_group(group);
-        record.leave_queue();
         let has_arrived = record.arrived().is_some();
-        let position = queue.append(record);
+        let position = queue.add(position, record);
         if has_arrived {
             self.restart_age(id, position);
         }
@@ -182,10 +195,15 @@ impl StateMachine {
     pub(crate) fn change(&mut self, queue: QueueId, position: u64, change: impl FnOnce(&mut Record)) {
         self.catch_up_ttl(queue, position);
         self.unindex_record(queue, position);
-        let record = self.existing_queue_mut(queue).records.get_mut(position);
-        let record = record.expect("the caller saw it");
+        let Queue { records, lookup, .. } = self.existing_queue_mut(queue);
+        let record = records.get_mut(position).expect("the caller saw it");
         let was_delayed = matches!(record.state, State::Delayed { .. });
+        let was_replaceable = record.is_replaceable();
         change(record);
+        if record.is_replaceable() != was_replaceable {
+            lookup.remove(position, record);
+            lookup.insert(position, record);
+        }
         if was_delayed && !matches!(record.state, State::Delayed { .. }) {
             self.existing_queue_mut(queue).forget_delivery_time(position);
         }

@@ -292,3 +292,8 @@ pub const RETENTION_SWEEP: Millis = Millis(1_000);
 pub const RETENTION_GRACE: Millis = Millis(1_000);
 /// The most bytes that a stream keeps for that reason. It is about the largest publish.
 pub const RETENTION_GRACE_BYTES: u64 = 16 * 1024 * 1024;
+
+/// Most stored offsets of one stream. A listing has them all.
+pub const NAMED_READERS_PER_STREAM_MAX: usize = 1_000;
+/// Most stored offsets of all streams. Each has a series in the metrics.
+pub const NAMED_READERS_MAX: usize = 100_000;

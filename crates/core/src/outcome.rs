@@ -76,6 +76,10 @@ pub enum Reply {
 /// Messages were accepted: they have the id `first`, and the `count - 1` numbers
 /// after it, except those that are named as duplicates.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(
+    from = "crate::codec::published::Stored",
+    into = "crate::codec::published::Stored"
+)]
 pub struct Published {
     /// Id of the first message.
     pub first: MessageId,
@@ -85,6 +89,17 @@ pub struct Published {
     pub unroutable: Vec<u32>,
     /// The messages that were dropped as duplicates, in order.
     pub duplicates: Vec<Duplicate>,
+    /// The messages that have replaced a waiting one, in order.
+    pub replacements: Vec<Replacement>,
+}
+
+/// A message that has replaced a waiting one with its dedup id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Replacement {
+    /// Its place in the publish, from 0.
+    pub place: u32,
+    /// The removed message. Of several, it is the newest in the queue with the lowest id.
+    pub replaced: MessageId,
 }
 
 /// A message that had been published before, by its dedup id.
@@ -129,6 +144,8 @@ pub enum RemovalReason {
     Deleted,
     /// By a user, to another queue of the broker: moved or redriven.
     Moved,
+    /// By a later message with its dedup id, or by a cancel.
+    Replaced,
 }
 
 /// One settlement was done.
@@ -302,6 +319,17 @@ pub enum Rejection {
         /// What it is, and what to do.
         problem: String,
     },
+    /// The stream stores no offset under that name.
+    #[error("stream {0} has no stored offset for a reader {1:?}")]
+    ReaderNotFound(QueueName, String),
+    /// A reader of that name is active.
+    #[error("reader {1:?} of stream {0} is active; stop it first")]
+    ReaderActive(QueueName, String),
+    /// Another reader has taken the name since, or its offset was reset or deleted.
+    #[error(
+        "this is no longer the active reader {1:?} of stream {0}: another has taken over, or its offset was reset"
+    )]
+    StaleReader(QueueName, String),
 }
 
 impl Rejection {
@@ -325,6 +353,7 @@ impl MessageState {
             Self::Gone(RemovalReason::Dropped) => "dropped",
             Self::Gone(RemovalReason::Deleted) => "deleted",
             Self::Gone(RemovalReason::Moved) => "moved",
+            Self::Gone(RemovalReason::Replaced) => "replaced",
         }
     }
 }

@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use crate::capacity::{Evictions, Reservations};
 use crate::command::{DEFAULT_EXCHANGE, NewMessage, Publish, RoutingFields, Target};
+use crate::contents::ContentRef;
 use crate::dead_letter::{Fields, RoutingInfo};
 use crate::dedup::DedupHits;
 use crate::effect::DeadReason;
@@ -19,7 +20,7 @@ use crate::event::{Change, Event};
 use crate::exchange::{ExchangeId, Flow, NO_HEADERS, Routed, check_header_bytes, check_routing_key};
 use crate::ids::{ExchangeName, MessageId, QueueId, QueueName, Timestamp};
 use crate::limits;
-use crate::outcome::{Duplicate, Outcome, Published, Rejection, Reply};
+use crate::outcome::{Duplicate, Outcome, Published, Rejection, Replacement, Reply};
 use crate::queue::{Extra, Record, State, Tally, check_label, check_span, invalid};
 use crate::state_machine::StateMachine;
 use crate::stream::Letter;
@@ -48,6 +49,8 @@ pub(crate) struct Plan<'a> {
     pub(crate) duplicates: Vec<Duplicate>,
     /// The deduplication results.
     pub(crate) dedup_hits: DedupHits,
+    /// The queues in which its messages [replace](crate::dedup) others, each with the capacity that is needed beyond those.
+    pub(crate) replacing: BTreeMap<QueueId, Tally>,
     /// The full queues, which dead-letter these messages at once.
     overflowing: BTreeSet<QueueId>,
     /// Its target is that of an import or a replay.
@@ -76,6 +79,10 @@ struct Copies {
     routing_infos: BTreeMap<u32, Arc<RoutingInfo>>,
     /// Those that entered a full queue.
     overflowed: Vec<(QueueId, u64)>,
+    /// Further references to shared contents, because a later message of the plan may remove a copy before the others have entered.
+    pinned: Vec<ContentRef>,
+    /// By place: the message that it has replaced in the first queue where it did.
+    replaced: BTreeMap<u32, MessageId>,
 }
 
 impl StateMachine {
@@ -153,6 +160,8 @@ impl StateMachine {
         }
         self.check_byte_quotas(plan.needs(), reservations)?;
         plan.overflowing = dead_lettering;
+        plan.replacing
+            .retain(|queue, _| !plan.overflowing.contains(queue));
         Ok(Reply::Overflowed(self.carry_out_alone(&plan)))
     }
 
@@ -204,6 +213,7 @@ impl StateMachine {
             flows: BTreeMap::new(),
             duplicates: Vec::new(),
             dedup_hits: DedupHits::default(),
+            replacing: BTreeMap::new(),
             overflowing: BTreeSet::new(),
             is_import: matches!(
                 publish.target,
@@ -230,6 +240,9 @@ impl StateMachine {
             }
         }
         self.deduplicate(&mut plan, &mut reservations.pending_ids);
+        if !plan.is_import {
+            self.plan_replacements(&mut plan, &mut reservations.pending_ids.replacements)?;
+        }
         Ok(plan)
     }
 
@@ -302,12 +315,15 @@ impl StateMachine {
                 self.dead_letter(queue, position, DeadReason::DroppedByLimit, evictions);
             }
         }
+        for content in copies.pinned {
+            self.drop_content(content);
+        }
         self.count_flows(&plan.flows);
         self.record_dedup_hits(plan);
         if !plan.unroutable.is_empty() && self.version >= MachineVersion::V3 {
             self.emit_unroutable_events(plan);
         }
-        plan.published(self.index)
+        plan.published(self.index, copies.replaced)
     }
 
     fn emit_unroutable_events(&mut self, plan: &Plan<'_>) {
@@ -345,7 +361,9 @@ impl StateMachine {
             return;
         }
         let overflows = plan.overflowing.contains(&queue);
-        if !overflows {
+        let replacing = plan.replacing.get(&queue).copied();
+        let more = replacing.unwrap_or(more);
+        if !overflows && replacing.is_none() {
             self.evict_to_fit(queue, more, evictions);
         }
         evictions.release(queue, more);
@@ -358,7 +376,22 @@ impl StateMachine {
             .is_some();
         let addressed = has_exchange && self.version < MachineVersion::V4;
         for place in places {
+            let message = &plan.messages[place as usize];
             let mut record = self.new_record(queue, plan, place);
+            if replacing.is_some() && message.is_cancel() {
+                copies.note_replaced(place, self.apply_cancel(queue, &record));
+                continue;
+            }
+            let predecessors =
+                replacing.map(|_| self.make_room_for(queue, &mut record, message.group(), evictions));
+            copies.note_replaced(place, predecessors.as_ref().and_then(|found| found.newest));
+            let is_hurried = replacing.is_some() && self.limit_delay(queue, &mut record, message.ttl);
+            if message.is_cancel()
+                && self.version >= MachineVersion::V6
+                && self.existing_queue(queue).head.settings.is_delay_queue()
+            {
+                record.succession_mut().is_cancel = message.dedup_id().is_some();
+            }
             if addressed && let Some(routing_info) = copies.routing_info(self, plan, place) {
                 record.extra_mut().routing_info = Some(routing_info);
                 if self.version >= MachineVersion::V3 {
@@ -374,8 +407,11 @@ impl StateMachine {
             if copies.is_shared(place) {
                 record.shared = true;
                 self.shared.count(record.content());
+                if !plan.replacing.is_empty() {
+                    self.shared.count(record.content());
+                    copies.pinned.push(record.content());
+                }
             }
-            let message = &plan.messages[place as usize];
             if !overflows {
                 self.remember_in_queue(queue, &record, message);
             }
@@ -390,7 +426,7 @@ impl StateMachine {
                 dedup_id: record.dedup_id().map(ToString::to_string).unwrap_or_default(),
             };
             self.emit_event(queue, record.id, published);
-            let position = self.insert(queue, record, message.group());
+            let position = self.insert_successor(queue, record, message.group(), predecessors.as_ref());
             if plan.replay.is_some_and(|(source, _)| source == queue) {
                 self.mark_replayed(queue, position);
             }
@@ -398,7 +434,9 @@ impl StateMachine {
                 let fields = copies.fields(self, plan, place);
                 self.keep_fields(queue, position, &fields);
             }
-            self.note_delivery_time(queue, position, message.deliver_at, self.now.after(message.delay));
+            if !is_hurried {
+                self.note_delivery_time(queue, position, message.deliver_at, self.now.after(message.delay));
+            }
             if overflows {
                 copies.overflowed.push((queue, position));
             }
@@ -496,8 +534,13 @@ fn check_routing_fields(routing_fields: &RoutingFields, header_bytes_max: usize)
 }
 
 impl Plan<'_> {
-    /// The messages and bytes that each target queue will receive, in the order of queue ids.
+    /// The capacity that it needs in each target queue, in the order of queue ids.
     pub(crate) fn needs(&self) -> impl Iterator<Item = (QueueId, Tally)> + '_ {
+        (self.copies()).map(|(queue, all)| (queue, self.replacing.get(&queue).copied().unwrap_or(all)))
+    }
+
+    /// The messages and bytes that each target queue will receive, in the order of queue ids.
+    pub(crate) fn copies(&self) -> impl Iterator<Item = (QueueId, Tally)> + '_ {
         let (one, many) = match &self.routes {
             Routes::One(queue) => {
                 let tally: Tally = self.taken().map(|place| self.tally(place)).sum();
@@ -510,6 +553,18 @@ impl Plan<'_> {
             (routes[0].0, tallies.sum())
         });
         one.into_iter().chain(many)
+    }
+
+    /// The places of the messages that go to one of its queues.
+    pub(crate) fn places_in(&self, queue: QueueId) -> Vec<u32> {
+        match &self.routes {
+            Routes::One(_) => self.taken().collect(),
+            Routes::Many(routes) => {
+                let later = routes[routes.partition_point(|(other, _)| *other < queue)..].iter();
+                let own = later.take_while(|(other, _)| *other == queue);
+                own.map(|(_, place)| *place).collect()
+            }
+        }
     }
 
     /// The places of the messages that are no duplicates.
@@ -558,7 +613,7 @@ impl Plan<'_> {
         }))
     }
 
-    fn tally(&self, place: u32) -> Tally {
+    pub(crate) fn tally(&self, place: u32) -> Tally {
         Tally {
             count: 1,
             bytes: u64::from(self.contents[place as usize]),
@@ -576,12 +631,14 @@ impl Plan<'_> {
         u32::try_from(self.messages.len()).expect("within its bound")
     }
 
-    fn published(&self, index: u64) -> Published {
+    fn published(&self, index: u64, replaced: BTreeMap<u32, MessageId>) -> Published {
+        let replacement = |(place, replaced)| Replacement { place, replaced };
         Published {
             first: self.id(index, 0),
             count: self.count(),
             unroutable: self.unroutable.clone(),
             duplicates: self.duplicates.clone(),
+            replacements: replaced.into_iter().map(replacement).collect(),
         }
     }
 }
@@ -595,6 +652,12 @@ impl Copies {
         Self {
             counts,
             ..Self::default()
+        }
+    }
+
+    fn note_replaced(&mut self, place: u32, replaced: Option<MessageId>) {
+        if let Some(replaced) = replaced {
+            self.replaced.entry(place).or_insert(replaced);
         }
     }
 

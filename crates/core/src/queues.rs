@@ -309,6 +309,7 @@ impl StateMachine {
         self.count_queue(id, -1);
         self.unindex_node(Node::Queue(id));
         self.queues.remove(&id);
+        self.readers.remove_stream(id);
         self.queues_with_unread.remove(&id);
         count
     }

@@ -178,7 +178,7 @@ impl StateMachine {
             return Ok(());
         };
         let mut totals = BTreeMap::new();
-        for (queue, more) in needs.filter(|(_, more)| more.count > 0) {
+        for (queue, more) in needs.filter(|(_, more)| more.count > 0 || more.bytes > 0) {
             let head = &self.existing_queue(queue).head;
             // A stream counts only up to its own limit, because its retention removes the rest.
             let room =

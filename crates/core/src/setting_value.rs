@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::command::{DelayedRetry, DelayedReturns, Overflow};
+use crate::command::{DedupMode, DelayedRetry, DelayedReturns, Overflow};
 use crate::ids::{ExchangeName, Millis, PlacementName, QueueName, SessionId, UserName, VhostName};
 use crate::rate_limit::Rate;
 
@@ -76,6 +76,7 @@ values! {
     SessionId: "a number", |id| id.0.to_string(), |given| u64::parse(given).map(Self), |id| number(&id.0);
     Overflow: "reject or drop-head", |overflow| overflow.name().to_owned(),
         |given| [Self::Reject, Self::DropHead].into_iter().find(|overflow| overflow.name() == given.text), text;
+    DedupMode: "drop or replace", |mode| mode.name().to_owned(), |given| Self::named(&given.text), text;
     DelayedRetry: "an object with type (failed, returned or all), min_ms and max_ms",
         |retry| format!("{} {} to {} ms", retry.of.name(), retry.min.0, retry.max.0),
         |given| {

@@ -34,6 +34,7 @@ use crate::requests::{Admission, Executed, Requests};
 use crate::schedule::Schedules;
 use crate::session::{ConsumerOptions, Ending, Sessions, check_credit};
 use crate::sites::Sites;
+use crate::stream::NamedReaders;
 use crate::usage::{Sums, Usage};
 use crate::version::MachineVersion;
 use crate::wall_time::WallOffset;
@@ -104,6 +105,7 @@ pub struct StateMachine {
     pub(crate) access: Access,
     pub(crate) policies: PolicyTable,
     pub(crate) schedules: Schedules,
+    pub(crate) readers: NamedReaders,
     pub(crate) placements: Placements,
     /// Index.
     pub(crate) placement_index: PlacementIndex,
@@ -523,6 +525,11 @@ impl StateMachine {
             Command::SetCopyLimits(limits) => self.set_copy_limits(limits),
             Command::TrimStream { name, before } => self.trim_stream(name, *before),
             Command::Pack(pack) => self.pack(*pack, contents),
+            Command::ChangeReader {
+                queue,
+                reader,
+                change,
+            } => self.change_reader(queue, reader, *change),
             Command::Tick => Ok(Reply::Done),
             Command::Upgrade { to } => {
                 self.upgrade = self.upgrade.max(Some(*to));

@@ -105,8 +105,8 @@ impl StateMachine {
             let (first, bytes) = contents.next(publish.messages.len());
             let plan = self.plan_publish(publish, first, bytes, &mut planned.reservations);
             let plan = plan.map_err(refused)?;
+            records += plan.copies().map(|(_, copies)| copies.count).sum::<u64>();
             for (queue, more) in plan.needs() {
-                records += more.count;
                 planned.reservations.claim(queue, more);
                 self.reserve_for_quotas(&mut planned.reservations, queue, more.bytes.cast_signed());
             }

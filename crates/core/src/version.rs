@@ -59,6 +59,7 @@
 //! | 6 | the declare of a policy's target waits until the policy has been applied | `placement::rules` |
 //! | 6 | in a shard, a dead letter waits until the root has confirmed that its missing targets do not exist | `dead_letter::locate` |
 //! | 6 | undoing a redrive puts no message into a queue that is moving, or in another placement | `operate` |
+//! | 6 | a delay queue remembers which of its messages are cancels | `publish` |
 //!
 //! Each branch compares with [`MachineVersion::V1`] or a later constant and has a row here. Versions 1 to 5 are
 //! released and frozen, so a new command, rule or shape needs a later one.
@@ -189,6 +190,10 @@ impl Command {
 }
 
 impl SettingsPatch {
+    pub(crate) fn needs_v6(&self) -> bool {
+        self.dedup_mode.is_some() || self.dedup_delay_max.is_some()
+    }
+
     pub(crate) fn needs_v3(&self) -> bool {
         self.dead_letter_overflow.is_some()
             || self.consumer_timeout.is_some()

@@ -92,7 +92,7 @@ impl Partial {
 
 /// What a queue holds, and what went through it since it was declared:
 /// `published = ready + delayed + leased + dead + acked + expired +
-/// dead_lettered + dropped + deleted + moved`.
+/// dead_lettered + dropped + deleted + moved + replaced`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueCounts {
     /// Messages that can be leased, or all messages of a stream.
@@ -129,6 +129,9 @@ pub struct QueueCounts {
     pub groups: u64,
     /// Messages dropped as duplicates.
     pub duplicates: u64,
+    /// Messages that a later one with their dedup id has replaced or cancelled. Nodes send it by itself.
+    #[serde(skip)]
+    pub replaced: u64,
 }
 
 /// The recipients that could take a message of a queue now, ignoring a pause or a single active consumer.
@@ -393,7 +396,7 @@ impl StateMachine {
 
     /// What clients can create up to a limit for the whole cluster: the name, the count and the limit of each. Walks through the users.
     #[must_use]
-    pub fn limited_counts(&self) -> [(&'static str, usize, usize); 14] {
+    pub fn limited_counts(&self) -> [(&'static str, usize, usize); 15] {
         let of_users = |count: fn(&User) -> usize| self.users().values().map(|user| count(user)).sum();
         let [queues, exchanges, bindings, schedules, policies] = self.definition_counts();
         [
@@ -402,6 +405,7 @@ impl StateMachine {
             ("bindings", bindings, limits::BINDINGS_MAX),
             ("schedules", schedules, limits::SCHEDULES_MAX),
             ("policies", policies, limits::POLICIES_MAX),
+            ("named readers", self.readers.count, limits::NAMED_READERS_MAX),
             ("sessions", self.sessions.by_id.len(), limits::SESSIONS_MAX),
             (
                 "waiting lease calls",
@@ -661,6 +665,7 @@ impl Queue {
             dropped: totals.dropped,
             deleted: totals.deleted,
             moved: totals.moved,
+            replaced: totals.replaced,
             redelivered: totals.redelivered,
             groups: self.groups.count(),
             duplicates: totals.duplicates,
@@ -700,6 +705,7 @@ impl QueueCounts {
         self.dropped += other.dropped;
         self.deleted += other.deleted;
         self.moved += other.moved;
+        self.replaced += other.replaced;
         self.redelivered += other.redelivered;
         self.groups += other.groups;
         self.duplicates += other.duplicates;

@@ -122,6 +122,7 @@ impl StateMachine {
             | Command::SetCopyLimits(_)
             | Command::ChangeShard(ShardChange::Import(_))
             | Command::TrimStream { .. }
+            | Command::ChangeReader { .. }
             | Command::Pack(_)
             | Command::Tick => 0,
         };

@@ -123,10 +123,10 @@ pub struct RoutingFields {
     pub routing_key: String,
     /// Messages of one group are in order, one at a time; up to 255 bytes.
     pub group: String,
-    /// A later message with this id is dropped as a duplicate; up to 255 bytes.
+    /// A later message with this id is dropped as a duplicate, or replaces this one; up to 255 bytes.
     pub dedup_id: String,
-    /// By name. The proposer includes them only where an exchange may match on them: in publishes to exchanges, and to
-    /// queues with a dead-letter exchange or a `dedup_header`.
+    /// By name. The proposer includes them only where an exchange may match on them: in publishes to exchanges, to
+    /// queues with a dead-letter exchange or a `dedup_header`, and in a cancel.
     pub headers: BTreeMap<String, String>,
 }
 
@@ -232,7 +232,7 @@ pub enum Selector {
     Copy(CopyId),
 }
 
-/// One copy of a message in a queue, written `17-0@5`. A queue never reuses a position.
+/// One copy of a message in a queue, written `17-0@5`. A queue gives a position only to the message that replaces its holder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct CopyId {
     /// The id that all copies have.
@@ -356,4 +356,40 @@ impl Overflow {
             Self::DropHead => "drop-head",
         }
     }
+}
+
+/// What a queue does with a message whose dedup id it knows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum DedupMode {
+    /// Drop the new message.
+    #[default]
+    Drop,
+    /// Replace the waiting message.
+    Replace,
+}
+
+impl DedupMode {
+    /// The mode with this name, in any case.
+    #[must_use]
+    pub fn named(name: &str) -> Option<Self> {
+        ([Self::Drop, Self::Replace].into_iter()).find(|mode| mode.name().eq_ignore_ascii_case(name))
+    }
+
+    /// As the public API spells it.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Drop => "drop",
+            Self::Replace => "replace",
+        }
+    }
+}
+
+/// In a queue that [replaces](DedupMode::Replace), a message with this header only removes the waiting message with its dedup id.
+pub const DEDUP_CANCEL_HEADER: &str = "x-dedup-cancel";
+
+/// Whether a value of [`DEDUP_CANCEL_HEADER`] is true. The type of an AMQP value follows it after a space.
+#[must_use]
+pub fn means_cancel(value: &str) -> bool {
+    (value.split_whitespace().next()).is_some_and(|word| word.eq_ignore_ascii_case("true") || word == "1")
 }

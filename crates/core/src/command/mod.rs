@@ -405,6 +405,15 @@ pub enum Command {
     },
     /// Replaces messages of a stream or a history by a block.
     Pack(crate::stream::Pack),
+    /// In the root: changes the [stored offset](crate::stream::NamedReader) of a reader.
+    ChangeReader {
+        /// The stream.
+        queue: QueueName,
+        /// 1 to 255 bytes.
+        reader: String,
+        /// What to do.
+        change: crate::stream::ReaderChange,
+    },
 }
 
 /// What a command acts on. Permissions, reserved names and the routing to shards all follow from it.
@@ -517,6 +526,7 @@ impl Command {
             | Self::SetWallOffset(_)
             | Self::RouteLetters { .. }
             | Self::Pack(_)
+            | Self::ChangeReader { .. }
             | Self::SetCopyLimits(_)
             | Self::ChangeShard(_)
             | Self::ChangeSites(_)
@@ -551,6 +561,13 @@ impl Command {
             }
             Self::ChangeShard(ShardChange::Import(import)) if import.needs_v6() => MachineVersion::V6,
             Self::ChangeShard(ShardChange::RouteLetters(_)) => MachineVersion::V6,
+            Self::DeclareQueue { settings, .. } | Self::UpdateQueue { settings, .. }
+                if settings.needs_v6() =>
+            {
+                MachineVersion::V6
+            }
+            Self::SetPolicy(policy) if policy.queue.needs_v6() => MachineVersion::V6,
+            Self::ChangeReader { .. } => MachineVersion::V6,
             _ if (self.publishes().iter())
                 .any(|publish| matches!(publish.target, Target::Replayed { .. })) =>
             {

@@ -172,6 +172,9 @@ impl StateMachine {
         self.change(queue, position, |record| {
             record.state = State::Dead { reason, at, backlog };
             record.forget_redrive();
+            if let Some(extra) = &mut record.extra {
+                extra.succession.take_if(|succession| !succession.is_cancel);
+            }
         });
         let record = self.record(queue, position);
         let error = record.last_error().to_owned();
@@ -208,7 +211,8 @@ impl StateMachine {
             !may_cycle && (target == queue || letter.died_in(target)) || evictions.queues.contains(&target)
         };
         queues.retain(|target| !circular(*target));
-        if self.existing_queue(queue).head.settings.is_delay_queue() {
+        let is_delayed = self.existing_queue(queue).head.settings.is_delay_queue();
+        if is_delayed {
             queues.retain(|target| !self.is_duplicate_in(*target, letter));
         }
         let weary =
@@ -228,8 +232,11 @@ impl StateMachine {
         }
         let full = |target: &QueueId| {
             let reserved = evictions.reserved.get(target).copied().unwrap_or_default();
-            let more = Tally::of(letter).plus(reserved);
             let target = self.existing_queue(*target);
+            let more = reserved.plus(match is_delayed {
+                true => target.need_of_delayed(letter),
+                false => Tally::of(letter),
+            });
             target.head.settings.placement.is_some()
                 || target.is_sealed()
                 || target.limit_against(more, Tally::default()).is_some()
@@ -392,16 +399,27 @@ impl StateMachine {
             evictions.reserve(*target, tally);
         }
         for target in targets {
-            self.evict_to_fit(*target, tally, evictions);
-            evictions.release(*target, tally);
             let mut letter = letter.clone();
+            let replaces = is_delayed && self.existing_queue(*target).head.settings.replaces();
+            if replaces && letter.is_cancel() {
+                evictions.release(*target, tally);
+                self.apply_cancel(*target, &letter);
+                self.drop_content(letter.content());
+                continue;
+            }
+            letter.leave_queue();
+            let predecessors = replaces.then(|| self.make_room_for(*target, &mut letter, &group, evictions));
+            if !replaces {
+                self.evict_to_fit(*target, tally, evictions);
+            }
+            evictions.release(*target, tally);
             letter.expires_at = (letter.expires_at).min(self.life_end(*target, self.now, Millis(0)));
             if is_delayed {
                 self.remember_arrival(*target, &letter);
             }
             let from = from.clone();
             self.emit_event(*target, letter.id, Change::Arrived { from, removal });
-            let position = self.insert(*target, letter, &group);
+            let position = self.insert_successor(*target, letter, &group, predecessors.as_ref());
             if let Some(fields) = fields {
                 self.keep_fields(*target, position, fields);
             }

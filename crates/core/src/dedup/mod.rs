@@ -6,8 +6,9 @@
 //! are deduplicated, those in a delay queue when they leave it. Dead-lettered and moved messages keep their ids, but are not checked.
 //!
 //! A queue with a `dedup_header` does not use its window for messages with that header. Their ids are taken while a
-//! message with the same id is ready, delayed or leased.
+//! message with the same id is ready, delayed or leased. A queue that [replaces](replace) has no duplicates.
 
+mod replace;
 mod window;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,6 +25,8 @@ use crate::publish::Plan;
 use crate::queue::{Queue, Record, State};
 use crate::state_machine::StateMachine;
 
+use replace::PendingReplacements;
+pub(crate) use replace::Succession;
 use window::PendingWindow;
 pub(crate) use window::{DedupEntry, Original, Span, Window};
 
@@ -34,6 +37,7 @@ pub(crate) struct PendingIds {
     exchanges: BTreeMap<ExchangeId, PendingWindow>,
     /// Messages that the same transaction acks or rejects, which frees the key of their `dedup_header`.
     pub(crate) leaving: BTreeSet<(QueueId, u64)>,
+    pub(crate) replacements: PendingReplacements,
 }
 
 /// The deduplication results for the messages of a plan.
@@ -121,7 +125,7 @@ impl StateMachine {
             },
             queue,
         };
-        for queue in taking {
+        for queue in (taking.iter()).filter(|queue| !self.existing_queue(**queue).head.settings.replaces()) {
             pending_ids
                 .queues
                 .entry(*queue)
@@ -157,12 +161,15 @@ impl StateMachine {
         pending_ids: &PendingIds,
     ) -> Option<Original> {
         let (queue, dedup_id) = (self.existing_queue(id), message.dedup_id()?);
+        if queue.head.settings.replaces() {
+            return None;
+        }
         let (span, pending) = (queue.head.settings.dedup(), pending_ids.queues.get(&id));
         if queue.uses_window_for(message) {
             return self.known(&queue.dedup, span, dedup_id, pending);
         }
         // The last is enough: while it was in the queue, no publish added another.
-        let last = queue.with_dedup_id(dedup_id).next_back();
+        let last = queue.last_with_dedup_id(dedup_id);
         let last = last.filter(|position| !pending_ids.leaving.contains(&(id, *position)));
         let live = last.and_then(|position| queue.records.get(position));
         let live = live.filter(|record| !matches!(record.state, State::Dead { .. }));
@@ -318,7 +325,8 @@ impl Queue {
             .dedup_header
             .as_ref()
             .zip(message.routing_fields.as_ref());
-        header.is_none_or(|(name, fields)| !fields.headers.contains_key(name))
+        !self.head.settings.replaces()
+            && header.is_none_or(|(name, fields)| !fields.headers.contains_key(name))
     }
 }
 

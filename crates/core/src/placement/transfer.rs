@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::consumers::CopiedConsumer;
 use super::{CopiedLease, PARTITION_BITS, Placement};
-use crate::dedup::DedupEntry;
+use crate::dedup::{DedupEntry, Succession};
 use crate::event::Change;
 use crate::exchange::{Exchange, ExchangeId, Head as ExchangeHead, Node};
 use crate::hash::encoded_len;
@@ -58,6 +58,10 @@ enum Piece {
     Marks(QueueId, MessageId, Option<Suspect>, bool),
     /// From machine version 6 on: a group's name, and how far its next turn is ahead of the queue's virtual time.
     Turn(QueueId, Arc<str>, u64),
+    /// From machine version 6 on. It follows its message, in the same page.
+    Succession(QueueId, MessageId, Succession),
+    /// From machine version 6 on: the count of replaced messages. It follows the totals, in the same page.
+    Replaced(QueueId, u64),
 }
 
 /// The parts of an export, in order. A [`Cursor`] has their numbers, so new ones go to the end.
@@ -173,7 +177,10 @@ impl Item {
     #[must_use]
     pub fn shard(&self, from: ShardId, to: Option<&Placement>) -> Option<ShardId> {
         let (queue, key) = match &self.0 {
-            Piece::Totals(queue, _) | Piece::Chunk(queue, _) | Piece::StreamHead(queue, _) => (queue, None),
+            Piece::Totals(queue, _)
+            | Piece::Replaced(queue, _)
+            | Piece::Chunk(queue, _)
+            | Piece::StreamHead(queue, _) => (queue, None),
             Piece::Message(queue, it) => {
                 let group = Some(&it.group).filter(|group| !group.is_empty());
                 (queue, group.or(it.record.dedup_id()))
@@ -217,7 +224,12 @@ impl Import {
         self.items.iter().any(|Item(piece)| {
             matches!(
                 piece,
-                Piece::Bucket(..) | Piece::Consumer(..) | Piece::Marks(..) | Piece::Turn(..)
+                Piece::Bucket(..)
+                    | Piece::Consumer(..)
+                    | Piece::Marks(..)
+                    | Piece::Turn(..)
+                    | Piece::Succession(..)
+                    | Piece::Replaced(..)
             )
         })
     }
@@ -234,7 +246,12 @@ impl StateMachine {
         let (mut page, mut bytes) = (Export::default(), 0);
         for (cursor, mut piece) in self.pieces(copy, from) {
             let is_full = bytes >= PAGE_BYTES || page.items.len() >= PAGE_ITEMS_MAX;
-            if is_full && !matches!(piece, Piece::Marks(..)) {
+            if is_full
+                && !matches!(
+                    piece,
+                    Piece::Marks(..) | Piece::Succession(..) | Piece::Replaced(..)
+                )
+            {
                 page.next = Some(cursor);
                 break;
             }
@@ -325,7 +342,14 @@ impl StateMachine {
         } = queue;
         let id = *id;
         match part {
-            Part::Totals => Box::new(std::iter::once((0, Piece::Totals(id, *totals)))),
+            Part::Totals => {
+                let replaced = (totals.replaced > 0).then_some((0, Piece::Replaced(id, totals.replaced)));
+                let totals = Totals {
+                    replaced: 0,
+                    ..*totals
+                };
+                Box::new(std::iter::once((0, Piece::Totals(id, totals))).chain(replaced))
+            }
             Part::Messages => Box::new(records.iter_from(start).flat_map(move |(position, record)| {
                 let pieces = self.pieces_of_message(queue, position, record);
                 pieces.map(move |piece| (position, piece))
@@ -385,7 +409,10 @@ impl StateMachine {
             suspect,
             is_replayed,
         ));
-        std::iter::once(Piece::Message(id, Box::new(message))).chain(marks)
+        let succession = (record.succession()).map(|succession| Piece::Succession(id, record.id, succession));
+        std::iter::once(Piece::Message(id, Box::new(message)))
+            .chain(marks)
+            .chain(succession)
     }
 
     /// A shard does not know which of its exchanges move. The target ignores the others.
@@ -493,6 +520,13 @@ impl StateMachine {
                 Piece::Chunk(id, chunk) => self.import_chunk(id, *chunk, key),
                 Piece::StreamHead(id, head) => self.import_stream_head(id, head),
                 Piece::Totals(id, totals) => self.existing_queue_mut(id).add_totals(totals),
+                Piece::Replaced(id, replaced) => {
+                    self.existing_queue_mut(id).add_totals(Totals {
+                        replaced,
+                        ..Totals::default()
+                    });
+                }
+                Piece::Succession(id, message, succession) => self.import_succession(id, message, succession),
                 Piece::Message(id, message) => self.import_message(id, *message, key),
                 Piece::QueueDedupId(id, entry) => self.import_queue_dedup_id(id, entry),
                 Piece::ExchangeDedupId(id, entry) => self.import_exchange_dedup_id(id, entry),
@@ -603,6 +637,14 @@ impl StateMachine {
         }
     }
 
+    /// As [`import_marks`](Self::import_marks).
+    fn import_succession(&mut self, queue: QueueId, message: MessageId, succession: Succession) {
+        let position = self.existing_queue(queue).with_id(message).next_back();
+        if let Some(position) = position {
+            self.change(queue, position, |record| *record.succession_mut() = succession);
+        }
+    }
+
     fn import_request(&mut self, id: RequestId, outcome: Option<Outcome>) {
         let (admission, given_up) = self.requests.admit(id, self.now);
         for (client, sequence) in given_up {
@@ -628,6 +670,7 @@ impl Queue {
             moved,
             redelivered,
             duplicates,
+            replaced,
         } = other;
         let totals = &mut self.head.totals;
         totals.published += other.left();
@@ -639,6 +682,7 @@ impl Queue {
         totals.moved += moved;
         totals.redelivered += redelivered;
         totals.duplicates += duplicates;
+        totals.replaced += replaced;
         self.head.next_position += other.left();
     }
 }
@@ -677,6 +721,7 @@ impl Message {
                 // These have a piece of their own.
                 suspect,
                 is_replayed,
+                succession,
                 // These stay in the record.
                 redrive: _,
                 dedup_id: _,
@@ -687,7 +732,7 @@ impl Message {
                 dead_letter: _,
                 deaths: _,
             } = extra;
-            (*arrived, *suspect, *is_replayed) = (None, None, false);
+            (*arrived, *suspect, *is_replayed, *succession) = (None, None, false, None);
             history.take()
         });
         Self {
@@ -751,6 +796,8 @@ impl Piece {
             | Self::Consumer(id, _)
             | Self::Marks(id, ..)
             | Self::Turn(id, ..)
+            | Self::Succession(id, ..)
+            | Self::Replaced(id, _)
             | Self::StreamHead(id, _) => Some(*id),
             Self::ExchangeDedupId(..) | Self::Request(..) | Self::Forgotten(_) => None,
         }
@@ -781,7 +828,14 @@ impl Piece {
                 }
             }
             Self::Marks(_, message, ..) => *message = id(*message),
+            Self::Succession(_, message, succession) => {
+                *message = id(*message);
+                succession.successor = succession.successor.map(id);
+                succession.first_published_at = time(succession.first_published_at);
+                succession.turn_published_at = time(succession.turn_published_at);
+            }
             Self::Totals(..)
+            | Self::Replaced(..)
             | Self::StreamHead(..)
             | Self::Turn(..)
             | Self::Request(_, None)
@@ -802,6 +856,9 @@ impl Reply {
         for it in published {
             it.first = map(it.first);
             it.duplicates.iter_mut().for_each(|it| it.first = map(it.first));
+            for replacement in &mut it.replacements {
+                replacement.replaced = map(replacement.replaced);
+            }
         }
     }
 

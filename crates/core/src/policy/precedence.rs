@@ -197,6 +197,9 @@ impl Settings {
             (_, limit @ Some(_)) => limit < current.limit(name) || !is_operator && !declared.contains(name),
             ("overflow" | "dead_letter_overflow", _) => self.is_quorum() || !declared.contains(&"overflow"),
             ("dead_letter_queue" | "dead_letter_exchange", _) => is_operator || !self.sends_dead_letters(),
+            // A queue cannot have both.
+            ("dedup_mode", _) if current.dedup_header.is_some() => false,
+            ("dedup_header", _) if current.replaces() => false,
             _ => is_operator || !declared.contains(name),
         };
         let mut patch = asked.patch_of(&given.names().filter(wins).collect::<Vec<_>>());
@@ -229,6 +232,7 @@ impl Settings {
             "max_leased" => nonzero(self.leased_max.into()),
             "max_age_ms" => nonzero(self.max_age.0),
             "keep_bytes" => nonzero(self.keep_bytes),
+            "dedup_delay_max_ms" => nonzero(self.dedup_delay_max.0),
             _ => return None,
         };
         Some(limit.unwrap_or(u64::MAX))

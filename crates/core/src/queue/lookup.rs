@@ -2,7 +2,7 @@
 //!
 //! There is no map of all ids, because it would take as much memory as the records. Published messages enter in id
 //! order and records are stored in arrival order, so a binary search finds them. Messages that arrived another way
-//! (dead-lettered or moved) have their own index, and so do messages with a dedup id.
+//! (dead-lettered, moved, or in the position of a replaced message) have their own index, and so do messages with a dedup id.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,9 +18,13 @@ use crate::ids::MessageId;
 pub(crate) struct Lookup {
     /// Those that did not come by a publish, with their positions.
     arrived: BTreeSet<(MessageId, u64)>,
-    /// Those with a dedup id.
-    dedup_ids: BTreeSet<(Arc<str>, MessageId, u64)>,
+    /// Those with a dedup id that are [replaceable](Record::is_replaceable).
+    replaceable: DedupIds,
+    /// The others with a dedup id. They are apart, so that no publish walks through the dead messages with its id.
+    irreplaceable: DedupIds,
 }
+
+type DedupIds = BTreeSet<(Arc<str>, MessageId, u64)>;
 
 impl Lookup {
     /// A record entered the queue.
@@ -32,7 +36,11 @@ impl Lookup {
             self.arrived.insert((record.id, position));
         }
         if let Some(dedup_id) = record.dedup_id() {
-            self.dedup_ids.insert((Arc::clone(dedup_id), record.id, position));
+            let index = match record.is_replaceable() {
+                true => &mut self.replaceable,
+                false => &mut self.irreplaceable,
+            };
+            index.insert((Arc::clone(dedup_id), record.id, position));
         }
     }
 
@@ -43,28 +51,38 @@ impl Lookup {
         }
         self.arrived.remove(&(record.id, position));
         if let Some(dedup_id) = record.dedup_id() {
-            self.dedup_ids
-                .remove(&(Arc::clone(dedup_id), record.id, position));
+            let key = (Arc::clone(dedup_id), record.id, position);
+            if !self.replaceable.remove(&key) {
+                self.irreplaceable.remove(&key);
+            }
         }
     }
 
     /// The number of messages that have a dedup id.
     pub(crate) fn dedup_ids(&self) -> usize {
-        self.dedup_ids.len()
+        self.replaceable.len() + self.irreplaceable.len()
+    }
+
+    /// The positions of the replaceable messages with a dedup id, in the order of their ids.
+    pub(crate) fn replaceable(&self, dedup_id: &Arc<str>) -> impl Iterator<Item = u64> {
+        with_dedup_id(&self.replaceable, dedup_id).map(|(_, position)| position)
     }
 
     fn arrived(&self, id: MessageId) -> impl DoubleEndedIterator<Item = u64> {
         let positions = self.arrived.range((id, 0)..=(id, u64::MAX));
         positions.map(|(_, position)| *position)
     }
+}
 
-    fn with_dedup_id(&self, dedup_id: &str) -> impl DoubleEndedIterator<Item = u64> {
-        let dedup_id: Arc<str> = dedup_id.into();
-        let first = (Arc::clone(&dedup_id), MessageId { index: 0, number: 0 }, 0);
-        let last = (dedup_id, MessageId::MAX, u64::MAX);
-        let found = self.dedup_ids.range(first..=last);
-        found.map(|(_, _, position)| *position)
-    }
+fn with_dedup_id<'a>(
+    index: &'a DedupIds,
+    dedup_id: &Arc<str>,
+) -> impl DoubleEndedIterator<Item = (MessageId, u64)> + use<'a> {
+    let first = (Arc::clone(dedup_id), MessageId { index: 0, number: 0 }, 0);
+    let last = (Arc::clone(dedup_id), MessageId::MAX, u64::MAX);
+    index
+        .range(first..=last)
+        .map(|(_, id, position)| (*id, *position))
 }
 
 impl Queue {
@@ -72,7 +90,7 @@ impl Queue {
     pub(crate) fn find(&self, selector: &Selector) -> Option<u64> {
         match selector {
             Selector::Message(id) => self.with_id(*id).next_back(),
-            Selector::DedupId(dedup_id) => self.with_dedup_id(dedup_id).next_back(),
+            Selector::DedupId(dedup_id) => self.last_with_dedup_id(dedup_id),
             Selector::Copy(copy) => {
                 let id = self.records.get(copy.position)?.id;
                 [copy.message, copy.message.as_moved()]
@@ -92,10 +110,21 @@ impl Queue {
             .chain(self.lookup.arrived(id))
     }
 
-    /// Where the messages with a dedup id are, in the order in which they were
-    /// published.
-    pub(crate) fn with_dedup_id(&self, dedup_id: &str) -> impl DoubleEndedIterator<Item = u64> {
-        self.lookup.with_dedup_id(dedup_id)
+    /// Where the messages with a dedup id are.
+    pub(crate) fn with_dedup_id(&self, dedup_id: &str) -> impl Iterator<Item = u64> {
+        let found = self.by_dedup_id(dedup_id).into_iter().flatten();
+        found.map(|(_, position)| position)
+    }
+
+    /// Where the message is that was published with a dedup id last.
+    pub(crate) fn last_with_dedup_id(&self, dedup_id: &str) -> Option<u64> {
+        let last = (self.by_dedup_id(dedup_id).into_iter()).filter_map(|mut found| found.next_back());
+        last.max().map(|(_, position)| position)
+    }
+
+    fn by_dedup_id(&self, dedup_id: &str) -> [impl DoubleEndedIterator<Item = (MessageId, u64)>; 2] {
+        let dedup_id = dedup_id.into();
+        [&self.lookup.replaceable, &self.lookup.irreplaceable].map(|index| with_dedup_id(index, &dedup_id))
     }
 }
 

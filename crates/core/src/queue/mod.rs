@@ -93,7 +93,7 @@ pub(crate) struct Head {
     pub(crate) name: QueueName,
     pub(crate) id: QueueId,
     pub(crate) settings: Arc<Settings>,
-    /// The next message that enters gets this position.
+    /// The next message that enters gets this position, or skips it and takes the position of a replaced one.
     pub(crate) next_position: u64,
     /// The counter from which recipients get their next turn.
     pub(crate) next_turn: u64,
@@ -126,6 +126,9 @@ pub(crate) struct Totals {
     pub(crate) moved: u64,
     pub(crate) redelivered: u64,
     pub(crate) duplicates: u64,
+    /// Persisted by itself.
+    #[serde(skip)]
+    pub(crate) replaced: u64,
 }
 
 /// The sort key of a recipient's turn; lower comes first.
@@ -203,9 +206,9 @@ impl Queue {
         self.head.next_turn
     }
 
-    /// Appends a record and returns its position. The caller indexes it.
-    pub(crate) fn append(&mut self, record: Record) -> u64 {
-        let position = self.head.next_position;
+    /// Adds a record at the position of a replaced one, or else at the end. Returns its position. The caller indexes it.
+    pub(crate) fn add(&mut self, position: Option<u64>, record: Record) -> u64 {
+        let position = position.unwrap_or(self.head.next_position);
         self.head.next_position += 1;
         self.head.totals.published += 1;
         self.lookup.insert(position, &record);
@@ -214,7 +217,7 @@ impl Queue {
     }
 
     /// Describes the limit that adding `more` would exceed after `freed` has left, if any. Ready messages do not count
-    /// if they can be evicted.
+    /// if they can be evicted. A replacement that adds no message or no bytes passes the limits on those.
     pub(crate) fn limit_against(&self, more: Tally, freed: Tally) -> Option<String> {
         let Settings {
             length_max,
@@ -232,28 +235,29 @@ impl Queue {
         if self.head.settings.overflow == Overflow::DropHead {
             held = held.minus(self.tallies.ready);
         }
-        if length_max != 0 && held.count + more.count > length_max {
+        if length_max != 0 && more.count > 0 && held.count + more.count > length_max {
             let (held, more) = (held.count, more.count);
             return Some(format!(
                 "max_length is {length_max}, it holds {held} and {more} would come"
             ));
         }
-        if bytes_max != 0 && held.bytes + more.bytes > bytes_max {
+        let adds_bytes = more.count > 0 || more.bytes > 0;
+        if bytes_max != 0 && adds_bytes && held.bytes + more.bytes > bytes_max {
             let (held, more) = (held.bytes, more.bytes);
             return Some(format!(
                 "max_bytes is {bytes_max}, it holds {held} and {more} would come"
             ));
         }
-        if self.groups.idle >= IDLE_GROUPS_MAX {
+        if more.count > 0 && self.groups.idle >= IDLE_GROUPS_MAX {
             return Some(format!(
                 "group_rate_limit remembers the recent deliveries of {IDLE_GROUPS_MAX} groups without messages"
             ));
         }
         match self.head.settings.overflow {
-            Overflow::Reject => self
+            Overflow::Reject if adds_bytes => self
                 .ready_limit_passed_by(more.plus(elsewhere.ready_elsewhere))
                 .map(|(name, max)| format!("{name} is {max}")),
-            Overflow::DropHead => None,
+            Overflow::Reject | Overflow::DropHead => None,
         }
     }
 
@@ -295,12 +299,19 @@ impl Totals {
             RemovalReason::Dropped => &mut self.dropped,
             RemovalReason::Deleted => &mut self.deleted,
             RemovalReason::Moved => &mut self.moved,
+            RemovalReason::Replaced => &mut self.replaced,
         }
     }
 
     /// All that left, in whatever way.
     pub(crate) fn left(&self) -> u64 {
-        self.acked + self.expired + self.dead_lettered + self.dropped + self.deleted + self.moved
+        self.acked
+            + self.expired
+            + self.dead_lettered
+            + self.dropped
+            + self.deleted
+            + self.moved
+            + self.replaced
     }
 }
 
@@ -369,6 +380,18 @@ impl Tally {
             count: self.count + other.count,
             bytes: self.bytes + other.bytes,
             properties_bytes: self.properties_bytes + other.properties_bytes,
+        }
+    }
+
+    /// What it has more than `other`, in messages and in bytes.
+    #[must_use]
+    pub(crate) fn beyond(self, other: Self) -> Self {
+        let bytes = self.bytes.saturating_sub(other.bytes);
+        let bodies = self.bodies().bytes.saturating_sub(other.bodies().bytes);
+        Self {
+            count: self.count.saturating_sub(other.count),
+            bytes,
+            properties_bytes: bytes.saturating_sub(bodies),
         }
     }
 

@@ -67,7 +67,10 @@ impl Place {
                 (0, _) => NORMAL,
             },
             Millis(0) => below,
-            Millis(ageing) => record.published_at.0.saturating_add(below.saturating_mul(ageing)),
+            Millis(ageing) => record
+                .turn_published_at()
+                .0
+                .saturating_add(below.saturating_mul(ageing)),
         };
         let rank = match record.grants {
             1.. if mutant!("requeue-at-tail") => rank.saturating_add(1),

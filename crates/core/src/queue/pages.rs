@@ -92,6 +92,21 @@ impl<T: Clone> Pages<T> {
         item
     }
 
+    /// Frees the unused space of the page of a position, if that is more than half of it.
+    pub(crate) fn shrink_page(&mut self, position: u64) {
+        let (directory, page) = numbers(position);
+        let directory = self
+            .find(directory)
+            .ok()
+            .and_then(|at| Arc::get_mut(&mut self.directories[at].1));
+        if let Some(Page { items, .. }) =
+            directory.and_then(|directory| Arc::get_mut(directory.get_mut(page)?))
+            && 2 * items.len() < items.capacity()
+        {
+            items.shrink_to_fit();
+        }
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.directories.is_empty()
     }

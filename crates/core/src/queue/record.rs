@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::contents::ContentRef;
 use crate::dead_letter::RoutingInfo;
+use crate::dedup::Succession;
 use crate::effect::{DeadLetter, DeadReason};
 use crate::event::LeasedBy;
 use crate::history::DeathRecords;
@@ -96,7 +97,8 @@ impl From<LeasedBy> for Holder {
 /// The rarely used fields of a record: optional publish fields, and the history of failures.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Extra {
-    /// Index of the entry by which it came into this queue, if not by a publish.
+    /// Index of the entry by which it came into this queue, if not by a publish. A message that has the position of a
+    /// replaced one has that message's index.
     pub(crate) arrived: Option<u64>,
     /// Shared with the index of them.
     pub(crate) dedup_id: Option<Arc<str>>,
@@ -123,6 +125,9 @@ pub(crate) struct Extra {
     /// It was replayed from the history of its own queue, so its ack does not enter that history. Persisted by itself.
     #[serde(skip)]
     pub(crate) is_replayed: bool,
+    /// Set once it has [replaced](crate::dedup) a message, or has a successor. Persisted by itself.
+    #[serde(skip)]
+    pub(crate) succession: Option<Box<Succession>>,
 }
 
 impl Record {
@@ -184,6 +189,7 @@ impl Record {
     pub(crate) fn leave_queue(&mut self) {
         if let Some(extra) = &mut self.extra {
             extra.is_replayed = false;
+            extra.succession = None;
         }
         self.clear_suspicion();
     }

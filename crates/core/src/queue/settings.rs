@@ -51,6 +51,11 @@ impl Settings {
         }
         check_span("consumer_timeout_ms", self.consumer_timeout.unwrap_or_default())?;
         check_label("dedup_header", self.dedup_header.as_deref().unwrap_or_default())?;
+        if self.replaces() && self.dedup_header.is_some() {
+            let problem = "a queue with dedup_header (x-message-deduplication) cannot replace messages";
+            return Err(invalid("dedup_mode", problem.to_owned()));
+        }
+        check_span("dedup_delay_max_ms", self.dedup_delay_max)?;
         self.delayed_retry
             .map_or(Ok(()), |retry| check_span("delayed_retry", retry.max))?;
         check_rate("rate", self.rate_limit, self.rate_burst)?;

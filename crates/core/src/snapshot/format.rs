@@ -12,7 +12,7 @@ use crate::codec::v1;
 use crate::command::{Binding, CopyLimits};
 use crate::contents::MovedContent;
 use crate::dead_letter::{Ceilings, Fields, Unread};
-use crate::dedup::DedupEntry;
+use crate::dedup::{DedupEntry, Succession};
 use crate::exchange::Head as ExchangeHead;
 use crate::fork::Forks;
 use crate::history::DeathRecords;
@@ -33,7 +33,7 @@ use crate::requests::{ClientHead, Executed};
 use crate::schedule::Schedule;
 use crate::session::{Consumer, SessionHead};
 use crate::sites::Sites;
-use crate::stream::{Chunk, StreamHead};
+use crate::stream::{Chunk, ReadersByName, StreamHead};
 use crate::timed_out::TimedOut;
 use crate::vhost::VhostInfo;
 use crate::wall_time::{DeliveryTime, WallOffset};
@@ -193,6 +193,12 @@ pub(super) enum Frame<'a> {
     TtlExtensions(Cow<'a, [TtlExtension]>),
     /// The position of a replayed message of the queue before it.
     Replayed(u64),
+    /// Of the message at a position of the queue before it.
+    Succession(u64, Succession),
+    /// The count of replaced messages of the queue before it, unless it is 0.
+    Replaced(u64),
+    /// Of the stream before it, if it has any.
+    NamedReaders(Cow<'a, ReadersByName>),
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -367,6 +367,22 @@ impl Restoring {
                 let record = self.queue().and_then(|queue| queue.records.get_mut(position));
                 record.is_some_and(|record| !std::mem::replace(&mut record.extra_mut().is_replayed, true))
             }
+            Frame::Succession(position, succession) => {
+                let record = self.queue().and_then(|queue| queue.records.get_mut(position));
+                record.is_some_and(|record| {
+                    record
+                        .extra_mut()
+                        .succession
+                        .replace(Box::new(succession))
+                        .is_none()
+                })
+            }
+            Frame::Replaced(count) => (self.queue())
+                .is_some_and(|queue| std::mem::replace(&mut queue.head.totals.replaced, count) == 0),
+            Frame::NamedReaders(readers) => {
+                let stream = self.queue().map(|queue| queue.head.id);
+                stream.is_some_and(|id| self.broker.readers.restore(id, readers.into_owned()))
+            }
             Frame::SuspectsWait(wait) => self
                 .queue()
                 .is_some_and(|queue| queue.suspects_wait.replace(wait).is_none()),

@@ -77,6 +77,9 @@ impl Snapshot {
                     if record.is_replayed() {
                         writer.frame(&Frame::Replayed(position))?;
                     }
+                    if let Some(succession) = record.succession() {
+                        writer.frame(&Frame::Succession(position, succession))?;
+                    }
                     if let Some(suspect) = record.suspect() {
                         writer.frame(&Frame::Suspect(position, suspect))?;
                     }
@@ -111,6 +114,12 @@ impl Snapshot {
             }
             if let Some(extensions) = self.ttl_extensions.get(&head.id) {
                 writer.frame(&Frame::TtlExtensions(Cow::Borrowed(extensions)))?;
+            }
+            if head.totals.replaced > 0 {
+                writer.frame(&Frame::Replaced(head.totals.replaced))?;
+            }
+            if let Some(readers) = self.readers.by_stream.get(&head.id) {
+                writer.frame(&Frame::NamedReaders(Cow::Borrowed(readers)))?;
             }
             if let Some(stream) = stream {
                 writer.frame(&Frame::Stream(stream.head))?;

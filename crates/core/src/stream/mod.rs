@@ -1,7 +1,7 @@
 //! Streams: sequences of messages that are read by offset, and that only retention shortens. From machine version 5 on.
 //!
 //! A queue of the type stream appends every message that enters it. Any other queue with `keep_acked` appends its acked
-//! messages, which are its *history*. Readers are not part of the state.
+//! messages, which are its *history*. Only the offsets of named readers are part of the state.
 //!
 //! A stream is a list of [chunks](Chunk). A new message is a chunk of its own, and the leader later packs runs of
 //! those into blocks, so that memory grows with the bytes of a stream and not with its messages.
@@ -11,12 +11,14 @@
 //! | `block` | the stored format of a block, and the messages of a chunk |
 //! | `pack` | which messages become a block |
 //! | `read` | finds chunks by offset or by time |
+//! | `readers` | the stored offsets of named readers |
 //! | `retention` | removes the oldest chunks |
 //! | `settings` | the type of a queue, and what a stream refuses |
 
 mod block;
 mod pack;
 mod read;
+mod readers;
 mod retention;
 mod settings;
 
@@ -27,7 +29,9 @@ use serde::{Deserialize, Serialize};
 
 pub use self::block::{BlockError, KeptMessage, encode_block};
 pub use self::pack::{Pack, Run};
-pub use self::read::{Extent, Slice, Start};
+pub use self::read::{Backlog, Extent, Slice, Start};
+pub use self::readers::{NamedReader, ReaderChange, check_reader_name};
+pub(crate) use self::readers::{NamedReaders, ReadersByName};
 pub use self::settings::parse_max_age;
 use crate::contents::ContentRef;
 use crate::effect::DeadLetter;

@@ -51,6 +51,17 @@ pub struct Slice {
     pub chunks: Vec<Chunk>,
 }
 
+/// What a reader at some offset has still to read. A format between nodes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Backlog {
+    /// Its messages.
+    pub lag: u64,
+    /// The larger of its shares of the stream's `max_age` and `max_bytes`. At 100, retention may remove its oldest message.
+    pub retention_percent: u64,
+    /// The stream begins after the offset, so the reader will miss messages.
+    pub is_overtaken: bool,
+}
+
 impl StateMachine {
     /// The chunks of a queue's stream or history from `start` on, until they have `bytes` of contents. None unless this group has
     /// the messages of that queue.
@@ -94,6 +105,28 @@ impl StateMachine {
     #[must_use]
     pub fn stream_lag(&self, id: QueueId, offset: u64) -> Option<u64> {
         Some(self.readable_stream(id)?.map_or(0, |it| it.messages_from(offset)))
+    }
+
+    /// As [`stream_lag`](Self::stream_lag), with how close retention is. `now` is in cluster time.
+    #[must_use]
+    pub fn stream_backlog(&self, id: QueueId, offset: u64, now: Timestamp) -> Option<Backlog> {
+        let Some(stream) = self.readable_stream(id)? else {
+            return Some(Backlog::default());
+        };
+        let (age_max, bytes_max) = self.existing_queue(id).head.settings.retention();
+        let lag = stream.messages_from(offset);
+        let age = (stream.chunks_at(offset).next()).map_or(0, |chunk| now.since(chunk.at).0);
+        // An estimate, because chunks do not know the bytes before them.
+        let bytes = u128::from(stream.tally.bytes) * u128::from(lag) / u128::from(stream.tally.count.max(1));
+        let percents = [
+            age_max.map(|max| age.saturating_mul(100) / max.0),
+            bytes_max.map(|max| (bytes * 100 / u128::from(max.max(1))) as u64),
+        ];
+        Some(Backlog {
+            lag,
+            retention_percent: percents.into_iter().flatten().max().unwrap_or(0),
+            is_overtaken: offset < stream.offset_from(0),
+        })
     }
 
     /// The oldest chunk of each stream and history, if it is a block, by the key of its content. Only those can be trimmed in part.

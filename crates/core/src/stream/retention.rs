@@ -192,7 +192,7 @@ impl Settings {
     }
 
     /// The limits on the age and on the bytes of its stream or history.
-    fn retention(&self) -> (Option<Millis>, Option<u64>) {
+    pub(super) fn retention(&self) -> (Option<Millis>, Option<u64>) {
         let (age, bytes) = match self.is_stream() {
             true => (self.max_age, Some(self.bytes_max).filter(|max| *max != 0)),
             false => (self.keep_acked, Some(self.keep_bytes)),

@@ -1,7 +1,7 @@
 //! The type of a queue, and the settings, policies and commands that go with a stream.
 
 use crate::command::{NewMessage, Settings, SettingsPatch};
-use crate::ids::{Millis, QueueId};
+use crate::ids::{Millis, QueueId, QueueName};
 use crate::limits::SPAN_MAX;
 use crate::outcome::Rejection;
 use crate::policy::{Policy, QueueType};
@@ -62,6 +62,17 @@ impl Settings {
     #[must_use]
     pub fn is_stream_or_keeps_history(&self) -> bool {
         self.is_stream() || self.keeps_history()
+    }
+
+    /// Refuses a read by offset, unless the queue is a stream.
+    pub fn check_has_offsets(&self, queue: &QueueName) -> Result<(), Rejection> {
+        match self.is_stream() {
+            true => Ok(()),
+            false => Err(Rejection::WrongQueueType {
+                queue: queue.clone(),
+                problem: "is no stream, so it has no offsets; consume from it".to_owned(),
+            }),
+        }
     }
 
     /// Refuses the declared settings that its type does not have.

@@ -1067,6 +1067,7 @@ fn the_outcomes_that_version_3_adds_stay_readable() {
             count: 2,
             unroutable: vec![1],
             duplicates: Vec::new(),
+            replacements: Vec::new(),
         })),
         Ok(Reply::Occurred(Occurrence {
             planned: Timestamp(1),

@@ -9,7 +9,7 @@
 //!
 //! | Command | |
 //! |---|---|
-//! | `declare`, `update` QUEUE [setting=…] | `lease max_deliveries dead_letter_queue dead_letter_exchange dead_letter_routing_key max_length max_bytes overflow ttl backoff backoff_max ageing group_concurrency group_weights single_active dedup_window dedup_max_ids rate burst group_rate group_burst max_leased type max_age keep_acked keep_bytes` |
+//! | `declare`, `update` QUEUE [setting=…] | `lease max_deliveries dead_letter_queue dead_letter_exchange dead_letter_routing_key max_length max_bytes overflow ttl backoff backoff_max ageing group_concurrency group_weights single_active dedup_window dedup_max_ids dedup_mode dedup_delay_max rate burst group_rate group_burst max_leased type max_age keep_acked keep_bytes` |
 //! | `pause`, `resume` QUEUE | |
 //! | `purge` QUEUE [states=ready,delayed,dead], `delete` QUEUE [if_empty] [if_unused] | |
 //! | `publish` QUEUE LABEL… [delay= at= ttl= bytes= priority= group= dedup=] | or `count=` instead of labels |
@@ -25,6 +25,7 @@
 //! | `pause-schedule`, `resume-schedule`, `delete-schedule` NAME, `run` NAME LABEL | |
 //! | `advance` NAME next= [LABEL or refused=REASON] [planned= missed= revision=] | the leader's step; planned and revision: the schedule's unless given |
 //! | `trim` QUEUE OFFSET, `pack` QUEUE from= count= | the leader's step, also for fewer messages than it would pack |
+//! | `claim`, `store` QUEUE READER SESSION OFFSET, `reset` QUEUE READER OFFSET, `forget` QUEUE READER, `readers` QUEUE | stored offsets; the offset of a claim is its start |
 //! | `read` QUEUE [from= since=] | a stream or a history; from: `first`, `last`, `next` or an offset |
 //! | `upgrade` | from machine version 1 to the newest |
 //! | `failover` | a new leadership begins |
@@ -51,9 +52,9 @@ use bytes::Bytes;
 use goldenscript::{ArgumentConsumer, Context, Runner};
 use quorate_core::browse::{ExchangeView, Filter, MessageView, Obstacle};
 use quorate_core::command::{
-    Binding, Command, Destination, ExchangeKind, ExchangeSettingsPatch, HeaderMatch, NewMessage, Operation,
-    Overflow, Publish, PurgeStates, Request, RoutingFields, Selector, SettingsPatch, Settlement, Target,
-    Verdict,
+    Binding, Command, DedupMode, Destination, ExchangeKind, ExchangeSettingsPatch, HeaderMatch, NewMessage,
+    Operation, Overflow, Publish, PurgeStates, Request, RoutingFields, Selector, SettingsPatch, Settlement,
+    Target, Verdict,
 };
 use quorate_core::effect::{DeadReason, Effect, Leased};
 use quorate_core::event::{Change, Event, LeasedBy};
@@ -68,7 +69,7 @@ use quorate_core::schedule::{
     Advance, Attempt, Definition, Next, Occurrence, OccurrenceResult, Refusal, Schedule, ScheduleChange,
     Timing,
 };
-use quorate_core::stream::{Chunk, Extent, KeptMessage, Pack, Run, Start, encode_block};
+use quorate_core::stream::{Chunk, Extent, KeptMessage, Pack, ReaderChange, Run, Start, encode_block};
 use quorate_core::{MachineVersion, Meta, Repeated, StateMachine, invariants};
 
 /// A test for each topic, and one that no topic is left out.
@@ -361,6 +362,10 @@ impl Script {
             let first = self.label(*first);
             writeln!(out, "    {place} is a duplicate of {first}, which is {state}").unwrap();
         }
+        for replacement in &published.replacements {
+            let (place, replaced) = (replacement.place, self.label(replacement.replaced));
+            writeln!(out, "    {place} replaces {replaced}").unwrap();
+        }
     }
 
     fn effect(&mut self, effect: &Effect, out: &mut String) {
@@ -548,6 +553,8 @@ impl Script {
             Change::Redriven => "redriven".to_owned(),
             Change::RedriveUndone => "redrive undone".to_owned(),
             Change::Unroutable { .. } => "unroutable".to_owned(),
+            Change::Replaced { successor } => format!("replaced by {}", self.label(*successor)),
+            Change::Cancel { dedup_id } => format!("cancels {dedup_id}"),
             Change::Left {
                 removal,
                 reason: why,
@@ -627,6 +634,49 @@ impl Script {
                 }
                 writeln!(out, "{}", if chunk.is_block() { ", packed" } else { "" })?;
             }
+        }
+        Ok(())
+    }
+
+    fn change_reader(&self, verb: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command> {
+        let (queue, reader) = (queue(args)?, args.next_pos().ok_or("reader?")?.to_owned());
+        let offset = |args: &mut ArgumentConsumer<'_>| -> Result<u64> {
+            Ok(args.next_pos().ok_or("offset?")?.parse()?)
+        };
+        let change = match verb {
+            "claim" => ReaderChange::Claim {
+                stream: self.broker.queue_named(&queue).unwrap_or(QueueId(0)),
+                session: session(args)?,
+                start: offset(args)?,
+            },
+            "store" => ReaderChange::Store {
+                session: session(args)?,
+                offset: offset(args)?,
+            },
+            "reset" => ReaderChange::Reset(offset(args)?),
+            _ => ReaderChange::Delete,
+        };
+        Ok(Command::ChangeReader {
+            queue,
+            reader,
+            change,
+        })
+    }
+
+    fn readers(&self, args: &mut ArgumentConsumer<'_>, out: &mut String) -> Result<()> {
+        let stream = self.broker.queue_named(&queue(args)?).ok_or("no such queue")?;
+        for (name, reader) in self.broker.named_readers(stream) {
+            let state = (self.broker.active_reader(reader))
+                .map_or("away".to_owned(), |session| format!("s{}", session.0));
+            let backlog = self
+                .broker
+                .stream_backlog(stream, reader.offset, self.broker.now());
+            writeln!(
+                out,
+                "{name} at {}, {state}: {:?}",
+                reader.offset,
+                backlog.ok_or("no stream")?
+            )?;
         }
         Ok(())
     }
@@ -735,6 +785,7 @@ impl Script {
                     ("dropped", c.dropped),
                     ("deleted", c.deleted),
                     ("moved", c.moved),
+                    ("replaced", c.replaced),
                     ("redelivered", c.redelivered),
                     ("groups", c.groups),
                     ("duplicates", c.duplicates),
@@ -800,6 +851,7 @@ impl Script {
                 }
             }
             "read" => self.read(&mut args, &mut out)?,
+            "readers" => self.readers(&mut args, &mut out)?,
             "find" => {
                 let queue = queue(&mut args)?;
                 let selector = self.selectors(&mut args)?.pop().ok_or("which?")?;
@@ -925,6 +977,7 @@ impl Script {
                 name: queue(&mut args)?,
                 before: args.next_pos().ok_or("offset?")?.parse()?,
             },
+            "claim" | "store" | "reset" | "forget" => self.change_reader(&command.name, &mut args)?,
             "pack" => Command::Pack(self.pack(&mut args, entry)?),
             "schedule" | "pause-schedule" | "resume-schedule" | "delete-schedule" | "run" | "advance" => {
                 let name = ScheduleName::new(args.next_pos().ok_or("schedule?")?)?;
@@ -1409,6 +1462,7 @@ fn removal_name(removal: RemovalReason) -> &'static str {
         RemovalReason::Dropped => "dropped",
         RemovalReason::Deleted => "deleted",
         RemovalReason::Moved => "moved",
+        RemovalReason::Replaced => "replaced",
     }
 }
 
@@ -1557,6 +1611,11 @@ fn settings(args: &mut ArgumentConsumer<'_>) -> Result<SettingsPatch> {
         single_active_consumer: args.take_key("single_active").map(str::parse).transpose()?,
         dedup_window: span(args, "dedup_window")?,
         dedup_count_max: int(args, "dedup_max_ids")?.map(u32::try_from).transpose()?,
+        dedup_mode: (args
+            .take_key("dedup_mode")
+            .map(|name| DedupMode::named(name).ok_or("no such mode")))
+        .transpose()?,
+        dedup_delay_max: span(args, "dedup_delay_max")?,
         rate_limit: rate(args, "rate")?,
         rate_burst: args.take_key("burst").map(str::parse).transpose()?,
         group_rate_limit: rate(args, "group_rate")?,

@@ -47,7 +47,10 @@ impl Grants {
                     leased.push(event.message);
                     self.check_grant(event, &settings[&event.queue])?;
                 }
-                Change::Returned { .. } | Change::Died { .. } | Change::Left { .. } => {
+                Change::Returned { .. }
+                | Change::Died { .. }
+                | Change::Left { .. }
+                | Change::Replaced { .. } => {
                     leased.retain(|message| *message != event.message);
                 }
                 _ => {}

@@ -26,7 +26,7 @@ impl Journal {
         let (from, to): (&[MessageState], _) = match &event.change {
             Change::Published { delayed_until, .. } => return self.enter(event, due(*delayed_until)),
             Change::Arrived { .. } => return self.enter(event, Ready),
-            Change::Duplicate { .. } | Change::Unroutable { .. } => return Ok(()),
+            Change::Duplicate { .. } | Change::Unroutable { .. } | Change::Cancel { .. } => return Ok(()),
             Change::Due => (&[Delayed], Ready),
             Change::Leased { .. } => (&[Ready], Leased),
             Change::Extended { .. } => (&[Leased], Leased),
@@ -35,6 +35,13 @@ impl Journal {
             Change::Died { .. } => (&[Ready, Delayed, Leased], Dead),
             Change::Redriven => (&[Dead], Ready),
             Change::RedriveUndone => (&[Ready, Delayed], Dead),
+            Change::Replaced { .. } => {
+                *self
+                    .left
+                    .entry((event.queue, RemovalReason::Replaced))
+                    .or_default() += 1;
+                (&[Ready, Delayed, Leased], Gone(RemovalReason::Replaced))
+            }
             Change::Left { removal, .. } => {
                 *self.left.entry((event.queue, *removal)).or_default() += 1;
                 let from: &[MessageState] = match removal {
@@ -94,6 +101,7 @@ impl Journal {
             dropped: left(RemovalReason::Dropped),
             deleted: left(RemovalReason::Deleted),
             moved: left(RemovalReason::Moved),
+            replaced: left(RemovalReason::Replaced),
             ..queue.counts
         };
         if queue.counts != expected {

@@ -367,6 +367,7 @@ impl Observer {
                 }
                 return Ok(true);
             }
+            Change::Replaced { .. } | Change::Cancel { .. } => unreachable!("its logs replace nothing"),
             Change::Published { .. }
             | Change::Arrived { .. }
             | Change::Duplicate { .. }
@@ -641,11 +642,11 @@ fn check_moves(events: &[Event]) -> Result<(), String> {
 fn comes_of_a_command(change: &Change) -> bool {
     match change {
         Change::Published { .. } | Change::Extended { .. } | Change::Rescheduled { .. } => true,
-        Change::Redriven | Change::RedriveUndone | Change::Unroutable { .. } => true,
+        Change::Redriven | Change::RedriveUndone | Change::Unroutable { .. } | Change::Cancel { .. } => true,
         Change::Returned { reason, .. } => matches!(reason, Returned::Nacked | Returned::Released),
         Change::Left { removal, .. } => matches!(removal, RemovalReason::Acked | RemovalReason::Moved),
         Change::Arrived { .. } | Change::Duplicate { .. } | Change::Due => false,
-        Change::Leased { .. } | Change::Died { .. } => false,
+        Change::Leased { .. } | Change::Died { .. } | Change::Replaced { .. } => false,
     }
 }
 

@@ -17,14 +17,14 @@ use super::grants::Grants;
 use super::journal::Journal;
 use super::observer::{Observer, occurrence};
 use super::occurrences::Occurrences;
-use super::random_log::{Entry, log_of, one_by_one, plan};
+use super::random_log::{Entry, any_plan, log_of, one_by_one, plan};
 
 proptest! {
     #![proptest_config(crate::support::few_cases())]
 
     /// The invariants hold after every entry and after every command.
     #[test]
-    fn the_invariants_hold(plan in plan()) {
+    fn the_invariants_hold(plan in any_plan()) {
         for plan in [one_by_one(&plan), plan] {
             let mut broker = StateMachine::new();
             for entry in log_of(&plan) {
@@ -53,7 +53,7 @@ proptest! {
 
     /// No interval has more grants than a limit allows, and no grant exceeds the cap on leased messages.
     #[test]
-    fn grants_stay_within_the_limits(plan in plan()) {
+    fn grants_stay_within_the_limits(plan in any_plan()) {
         prop_assert_eq!(check_grants(&log_of(&one_by_one(&plan)), |_| ()), Ok(()));
     }
 
@@ -69,7 +69,7 @@ proptest! {
 
     /// Events report every change, and nothing that did not happen.
     #[test]
-    fn events_alone_say_where_every_message_is(plan in plan()) {
+    fn events_alone_say_where_every_message_is(plan in any_plan()) {
         let mut broker = StateMachine::new();
         let mut journal = Journal::default();
         for entry in log_of(&plan) {

@@ -10,9 +10,9 @@ use proptest::sample::select;
 use quorate_core::MachineVersion;
 use quorate_core::browse::{Filter, MessageView};
 use quorate_core::command::{
-    Binding, Command, Destination, ExchangeKind, ExchangeSettingsPatch, HeaderMatch, NewMessage, Operation,
-    Overflow, Publish, PurgeStates, Request, RoutingFields, Selector, SettingsPatch, Settlement, Target,
-    Verdict,
+    Binding, Command, DEDUP_CANCEL_HEADER, DedupMode, Destination, ExchangeKind, ExchangeSettingsPatch,
+    HeaderMatch, NewMessage, Operation, Overflow, Publish, PurgeStates, Request, RoutingFields, Selector,
+    SettingsPatch, Settlement, Target, Verdict,
 };
 use quorate_core::effect::Effect;
 use quorate_core::ids::{
@@ -134,6 +134,66 @@ pub(crate) fn plan() -> impl Strategy<Value = Vec<PlannedEntry>> {
         });
     // Boxed here and below, because the nested value trees would overflow the stack of a test.
     prop_oneof![3 => general.boxed(), 1 => busy.boxed()]
+}
+
+/// As [`plan`], but some logs have queues that replace by dedup id.
+pub(crate) fn any_plan() -> impl Strategy<Value = Vec<PlannedEntry>> {
+    prop_oneof![plan().boxed(), plan_with_replacements().boxed()]
+}
+
+fn plan_with_replacements() -> impl Strategy<Value = Vec<PlannedEntry>> {
+    let update = || {
+        let mode = prop_oneof![5 => Just(DedupMode::Replace), 1 => Just(DedupMode::Drop)];
+        (queue(), mode, select(vec![0, 700, 3_000])).prop_map(|(name, mode, delay_max)| {
+            let settings = Box::new(SettingsPatch {
+                dedup_mode: Some(mode),
+                dedup_delay_max: Some(Millis(delay_max)),
+                ..SettingsPatch::default()
+            });
+            Planned::Command(Command::UpdateQueue { name, settings }.into())
+        })
+    };
+    let upgrade = Planned::Command(
+        Command::Upgrade {
+            to: MachineVersion::V3,
+        }
+        .into(),
+    );
+    let entries = prop_oneof![12 => planned_entry(planned()), 1 => planned_entry(update()), 1 => crash()];
+    let parts = (
+        setting_up(),
+        prop::collection::vec(update(), 4),
+        prop::collection::vec(entries, 1..80),
+    );
+    parts.prop_map(move |(first, updates, mut rest)| {
+        for (_, planned) in rest.iter_mut().flat_map(|entry| &mut entry.requests) {
+            match planned {
+                Planned::Publish { messages, .. } => give_dedup_ids(messages),
+                Planned::Transact(_, publishes) => {
+                    publishes
+                        .iter_mut()
+                        .for_each(|(_, messages)| give_dedup_ids(messages));
+                }
+                _ => {}
+            }
+        }
+        [vec![at_once([upgrade.clone()]), first, at_once(updates)], rest].concat()
+    })
+}
+
+/// Gives most messages one of two ids, and makes cancels of some. Their random sizes decide.
+fn give_dedup_ids(messages: &mut [(NewMessage, u32)]) {
+    for (place, (message, bytes)) in (0..).zip(messages) {
+        let fields = message.routing_fields.get_or_insert_default();
+        if fields.dedup_id.is_empty() {
+            ["x", "y", "x", ""][(*bytes + place) as usize % 4].clone_into(&mut fields.dedup_id);
+        }
+        if fields.headers.get("i").is_some_and(|value| value == "2") && !fields.dedup_id.is_empty() {
+            fields
+                .headers
+                .insert(DEDUP_CANCEL_HEADER.to_owned(), "true".to_owned());
+        }
+    }
 }
 
 /// The queue of a log that concentrates on limits. Two attempts make a suspect of a message after one crash.

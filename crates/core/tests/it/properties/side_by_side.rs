@@ -12,14 +12,14 @@ use quorate_core::schedule::Refusal;
 use quorate_core::{Applied, StateMachine};
 
 use super::model::{self, Model};
-use super::random_log::{log_of, plan};
+use super::random_log::{any_plan, log_of};
 
 proptest! {
     #![proptest_config(crate::support::few_cases())]
 
     /// The broker does what a naive one does, and shows what that shows.
     #[test]
-    fn the_broker_does_what_the_model_does(plan in plan()) {
+    fn the_broker_does_what_the_model_does(plan in any_plan()) {
         let mut broker = StateMachine::new();
         let mut model = Model::default();
         for entry in log_of(&plan) {

@@ -12,7 +12,7 @@ use proptest::test_runner::TestRunner;
 use quorate_core::batch::{self, Batch};
 use quorate_core::{Applied, MachineVersion, StateMachine};
 
-use super::random_log::{Entry, log_of, plan};
+use super::random_log::{Entry, any_plan, log_of, plan};
 
 proptest! {
     #![proptest_config(crate::support::few_cases())]
@@ -47,7 +47,7 @@ proptest! {
 
     /// The same holds for a chain of snapshots, each taken of the broker restored from the previous one.
     #[test]
-    fn a_broker_that_is_always_restored_is_the_one_that_never_was(plan in plan()) {
+    fn a_broker_that_is_always_restored_is_the_one_that_never_was(plan in any_plan()) {
         let log = log_of(&plan);
         let (mut original, mut restored) = (StateMachine::new(), StateMachine::new());
         for entry in &log {

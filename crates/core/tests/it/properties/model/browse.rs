@@ -35,7 +35,8 @@ fn view(queue: &Queue, message: &Message) -> MessageView {
         failures: message.failures,
         grants: message.grants,
         published_at: Timestamp(message.published_at),
-        expires_at: (message.expires_at != u64::MAX).then_some(Timestamp(message.expires_at)),
+        expires_at: (message.expires_at != u64::MAX && !message.is_outdated)
+            .then_some(Timestamp(message.expires_at)),
         content_bytes: message.bytes,
         first_error: message.first_error.clone(),
         last_error: message.last_error.clone(),

@@ -46,6 +46,7 @@ impl Model {
         self.messages[i].isolated = false;
         self.messages[i].suspect = None;
         self.messages[i].redrive = None;
+        self.messages[i].forget_replacements();
     }
 
     fn fate(&mut self, i: usize, evicting: &[QueueId]) -> Fate {

@@ -28,6 +28,7 @@ pub(super) struct DedupEntry {
 pub(super) struct Windows {
     queues: Vec<(QueueId, Window)>,
     exchanges: Vec<(ExchangeName, Window)>,
+    pub(super) waiting: super::replace::Waiting,
 }
 
 struct Window {
@@ -80,7 +81,12 @@ impl Model {
     pub(super) fn windows(&self) -> Windows {
         let queues = self.queues.iter().map(|queue| {
             let settings = &queue.settings;
-            let window = Window::new(&queue.remembered, settings.dedup_window, settings.dedup_count_max);
+            let time = if settings.replaces() {
+                Millis(0)
+            } else {
+                settings.dedup_window
+            };
+            let window = Window::new(&queue.remembered, time, settings.dedup_count_max);
             (queue.id, window)
         });
         let exchanges = self.exchanges.iter().map(|exchange| {
@@ -95,6 +101,7 @@ impl Model {
         Windows {
             queues: queues.collect(),
             exchanges: exchanges.collect(),
+            waiting: Vec::new(),
         }
     }
 
@@ -133,7 +140,9 @@ impl Model {
         route: &mut Vec<QueueId>,
     ) -> Option<DedupEntry> {
         let id = dedup_id(message);
-        let Windows { queues, exchanges } = windows;
+        let Windows {
+            queues, exchanges, ..
+        } = windows;
         let mut exchange = exchanges.iter_mut().find(|(name, _)| exchange == Some(name));
         if let Some((_, window)) = &mut exchange
             && let Some(known) = window.find(id, self.now)

@@ -12,6 +12,7 @@ mod order;
 mod poison;
 mod publish;
 mod rate_limit;
+mod replace;
 mod routing;
 mod schedule;
 
@@ -54,6 +55,8 @@ pub(crate) struct Model {
     promised: Vec<publish::Need>,
     /// Dead letters that have left their queue and are still to enter another.
     under_way: Vec<MessageId>,
+    /// The group of a message that is replacing others.
+    entering: Option<(QueueId, String)>,
     pub(crate) sessions: Vec<Session>,
     consumers: Vec<Consumer>,
     waiters: Vec<Waiter>,
@@ -102,12 +105,23 @@ pub(crate) struct Message {
     dead_letter: Option<DeadLetter>,
     deaths: Vec<QueueId>,
     dedup_id: String,
+    /// Its dedup id was published again during its lease.
+    is_outdated: bool,
+    /// Of the first message that it has replaced, and of the one whose turn it has.
+    first_published_at: u64,
+    turn_published_at: u64,
     redrive: Option<Box<operate::Redrive>>,
     /// Routing key and headers, if an exchange may want to know.
     routing_info: Option<(Option<String>, BTreeMap<String, String>)>,
 }
 
 impl Message {
+    /// When it dies, or enters another queue.
+    fn forget_replacements(&mut self) {
+        self.is_outdated = false;
+        (self.first_published_at, self.turn_published_at) = (self.published_at, self.published_at);
+    }
+
     fn failed(&mut self, error: &str) {
         if self.failures == 0 {
             error.clone_into(&mut self.first_error);
@@ -599,6 +613,7 @@ impl Model {
             | Command::ChangeShard(_)
             | Command::TrimStream { .. }
             | Command::Pack(_)
+            | Command::ChangeReader { .. }
             | Command::ChangeAccess(_) => unreachable!("random logs have none"),
             Command::PauseQueue { name, paused } => {
                 let q = self.queue(name)?;
@@ -701,52 +716,53 @@ impl Model {
         Ok(Reply::Deleted { count })
     }
 
-    fn enter_new(&mut self, queue: QueueId, publish: &Publish, n: usize, first: usize, bytes: u32) {
+    fn new_message(&self, queue: QueueId, publish: &Publish, n: usize, first: usize, bytes: u32) -> Message {
         let message = &publish.messages[n];
         let settings = &self.queues[self.by_id(queue)].settings;
         let ttls = [message.ttl.0, settings.message_ttl.0];
         let ttl = ttls.into_iter().filter(|ttl| *ttl > 0).min();
         let due = message.deliver_at.0.max(self.now + message.delay.0);
-        self.enter(
+        Message {
             queue,
-            Message {
-                queue,
-                position: 0,
-                id: MessageId {
-                    index: self.index,
-                    number: (first + n) as u32,
-                },
-                bytes,
-                priority: message.priority,
-                group: group(message).to_owned(),
-                failures: 0,
-                isolated: false,
-                suspect: None,
-                granted_at: 0,
-                grants: 0,
-                published_at: self.now,
-                due_at: self.now,
-                expires_at: ttl.map_or(u64::MAX, |ttl| due + ttl),
-                state: if due > self.now {
-                    State::Delayed(due)
-                } else {
-                    State::Ready
-                },
-                first_error: String::new(),
-                last_error: String::new(),
-                dead_letter: None,
-                deaths: Vec::new(),
-                dedup_id: dedup_id(message).to_owned(),
-                redrive: None,
-                routing_info: routing_info(publish, message, settings),
+            position: 0,
+            id: MessageId {
+                index: self.index,
+                number: (first + n) as u32,
             },
-        );
+            bytes,
+            priority: message.priority,
+            group: group(message).to_owned(),
+            failures: 0,
+            isolated: false,
+            suspect: None,
+            granted_at: 0,
+            grants: 0,
+            published_at: self.now,
+            due_at: self.now,
+            expires_at: ttl.map_or(u64::MAX, |ttl| due + ttl),
+            state: if due > self.now {
+                State::Delayed(due)
+            } else {
+                State::Ready
+            },
+            first_error: String::new(),
+            last_error: String::new(),
+            dead_letter: None,
+            deaths: Vec::new(),
+            dedup_id: dedup_id(message).to_owned(),
+            redrive: None,
+            is_outdated: false,
+            first_published_at: self.now,
+            turn_published_at: self.now,
+            routing_info: routing_info(publish, message, settings),
+        }
     }
 
     fn enter(&mut self, queue: QueueId, mut message: Message) {
         let q = self.by_id(queue);
         message.queue = queue;
         (message.isolated, message.suspect) = (false, None);
+        message.forget_replacements();
         message.position = self.queues[q].entered;
         self.queues[q].entered += 1;
         self.join_group(queue, &message.group);
@@ -774,8 +790,8 @@ impl Model {
             .map(|(_, m)| m)
             .collect();
         let held_bytes: u64 = held.iter().map(|m| u64::from(m.bytes)).sum();
-        (settings.length_max == 0 || held.len() as u64 + count <= settings.length_max)
-            && (settings.bytes_max == 0 || held_bytes + bytes <= settings.bytes_max)
+        (settings.length_max == 0 || count == 0 || held.len() as u64 + count <= settings.length_max)
+            && (settings.bytes_max == 0 || count + bytes == 0 || held_bytes + bytes <= settings.bytes_max)
     }
 
     fn evict_to_fit(&mut self, queue: QueueId, count: u64, bytes: u64, evicting: &[QueueId]) {
@@ -810,7 +826,8 @@ impl Model {
         let settings = &self.queues[self.by_id(self.messages[i].queue)].settings;
         let message = &mut self.messages[i];
         message.failed(error);
-        if settings.deliveries_max > 0 && message.failures >= settings.deliveries_max {
+        if settings.deliveries_max > 0 && message.failures >= settings.deliveries_max && !message.is_outdated
+        {
             self.dead_letter(i, DeadReason::DeliveriesMax, &[]);
             return;
         }
@@ -822,6 +839,9 @@ impl Model {
     }
 
     fn put_back(&mut self, i: usize, delay: u64) {
+        if self.messages[i].is_outdated {
+            return self.drop_message(i, RemovalReason::Replaced);
+        }
         if self.messages[i].expires_at <= self.now {
             return self.expire(i);
         }
@@ -853,6 +873,7 @@ impl Model {
             RemovalReason::Dropped => gone.dropped += 1,
             RemovalReason::Deleted => gone.deleted += 1,
             RemovalReason::Moved => gone.moved += 1,
+            RemovalReason::Replaced => gone.replaced += 1,
         }
         self.follow_backlogs();
         let mut others = self

@@ -50,7 +50,7 @@ fn rank(message: &Message, settings: &Settings) -> u64 {
     let below = 9 - u64::from(message.priority);
     match settings.priority_ageing.0 {
         0 => below,
-        ageing => message.published_at + below * ageing,
+        ageing => message.turn_published_at + below * ageing,
     }
 }
 
@@ -165,7 +165,8 @@ impl Model {
     /// A message left, or a bucket was dropped.
     pub(super) fn leave_group(&mut self, queue: QueueId, group: &str) {
         let q = self.by_id(queue);
-        if self.has_messages(queue, group) || self.queues[q].buckets.contains_key(group) {
+        let is_awaited = self.entering == Some((queue, group.to_owned()));
+        if is_awaited || self.has_messages(queue, group) || self.queues[q].buckets.contains_key(group) {
             return;
         }
         let turns = &mut self.queues[q].turns;

@@ -1,8 +1,9 @@
 //! The model's publishes and transactions, which are planned in full before they are executed.
 
 use quorate_core::command::{Publish, Settlement, Target, Verdict};
+use quorate_core::effect::Effect;
 use quorate_core::ids::{MessageId, QueueId};
-use quorate_core::outcome::{Outcome, Published, Rejection, Reply, Settled};
+use quorate_core::outcome::{Outcome, Published, Rejection, Replacement, Reply, Settled};
 
 use super::dedup::Windows;
 use super::{Model, invalid};
@@ -103,11 +104,15 @@ impl Model {
         let mut needs = Vec::new();
         for id in queues {
             let coming: Vec<usize> = places.clone().filter(|n| routes[*n].contains(&id)).collect();
-            let need = (
-                id,
-                coming.len() as u64,
-                coming.iter().map(|n| u64::from(bytes[*n])).sum(),
-            );
+            let sized = coming.iter().map(|n| (&publish.messages[*n], bytes[*n]));
+            let (count, sum) = match self.replaces(id) {
+                true => self.growth(id, sized, &mut windows.waiting),
+                false => (
+                    coming.len() as u64,
+                    sized.map(|(_, bytes)| u64::from(bytes)).sum(),
+                ),
+            };
+            let need = (id, count, sum);
             let before = claimed.iter().filter(|(queue, ..)| *queue == id);
             let (_, count, sum) = before.fold(need, |sum, next| (id, sum.1 + next.1, sum.2 + next.2));
             if !self.fits_without(acked, id, count, sum) {
@@ -180,6 +185,7 @@ impl Model {
             count: messages.len() as u32,
             unroutable,
             duplicates,
+            replacements: Vec::new(),
         };
         Ok((routes, answer))
     }
@@ -189,15 +195,38 @@ impl Model {
         if let Target::Exchange { name, .. } = &publish.target {
             self.route_all(name, &publish.messages, true).unwrap();
         }
+        // A message that has entered one queue keeps its content until it has entered all.
+        let (mut answer, mut entered) = (plan.answer, Vec::new());
         for need in plan.needs {
             let (id, count, sum) = need;
-            self.evict_to_fit(id, count, sum, &[]);
+            if !self.replaces(id) {
+                self.evict_to_fit(id, count, sum, &[]);
+            }
             let place = self.promised.iter().position(|promised| *promised == need);
             self.promised.remove(place.unwrap());
             for n in (0..routes.len()).filter(|n| routes[*n].contains(&id)) {
-                self.enter_new(id, publish, n, plan.first, plan.bytes[n]);
+                let message = self.new_message(id, publish, n, plan.first, plan.bytes[n]);
+                let is_cancel = self.replaces(id) && publish.messages[n].is_cancel();
+                if !is_cancel && !entered.contains(&message.id) {
+                    entered.push(message.id);
+                    self.under_way.push(message.id);
+                }
+                if !self.replaces(id) {
+                    self.enter(id, message);
+                } else if let Some(replaced) = self.replace(message, is_cancel) {
+                    answer.replacements.push(Replacement {
+                        place: n as u32,
+                        replaced,
+                    });
+                }
             }
         }
-        plan.answer
+        self.under_way.clear();
+        entered.retain(|id| self.messages.iter().all(|message| message.id != *id));
+        self.effects
+            .extend(entered.into_iter().map(|id| Effect::ContentDropped { id }));
+        answer.replacements.sort_by_key(|replacement| replacement.place);
+        answer.replacements.dedup_by_key(|replacement| replacement.place);
+        answer
     }
 }

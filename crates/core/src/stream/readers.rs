@@ -1,0 +1,195 @@
+//! The stored offsets of named readers, from machine version 6 on.
+//!
+//! They are in the root, also for a placed stream. A move keeps a stream's offsets, so it need not carry these.
+//!
+//! A reader claims its name for a session of its own, and is active until that session ends. Only the session of the last claim
+//! can store an offset, so a reader that was taken for dead cannot overwrite the offset of the next one.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use quorate_mutants::mutant;
+use serde::{Deserialize, Serialize};
+
+use crate::ids::{QueueId, QueueName, SessionId, Timestamp};
+use crate::limits::{CONSUMER_NAME_BYTES_MAX, NAMED_READERS_MAX, NAMED_READERS_PER_STREAM_MAX};
+use crate::outcome::{Outcome, Rejection, Reply};
+use crate::queue::invalid;
+use crate::state_machine::StateMachine;
+
+/// The state of one name. Persisted in snapshots.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NamedReader {
+    /// The reader continues here. It has acked all earlier messages.
+    pub offset: u64,
+    /// When the offset last changed, in cluster time.
+    pub stored_at: Timestamp,
+    /// The session of the last claim, which may have ended. None after a reset.
+    pub session: Option<SessionId>,
+}
+
+/// A change of one name. Persisted: new variants go to the end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ReaderChange {
+    /// Makes a session the active reader, unless another one is.
+    Claim {
+        /// The session.
+        session: SessionId,
+        /// The stream that `start` is an offset of.
+        stream: QueueId,
+        /// The offset of a name that is new.
+        start: u64,
+    },
+    /// Raises the offset.
+    Store {
+        /// Must be that of the last claim.
+        session: SessionId,
+        /// The offset after the acked messages.
+        offset: u64,
+    },
+    /// Sets the offset, also of a name that is new, and ends the last claim.
+    Reset(u64),
+    /// Forgets a name whose reader is not active.
+    Delete,
+}
+
+/// The names of all streams. A snapshot shares those of each stream.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct NamedReaders {
+    /// No map is empty.
+    pub(crate) by_stream: BTreeMap<QueueId, Arc<ReadersByName>>,
+    /// Index.
+    pub(crate) count: usize,
+}
+
+pub(crate) type ReadersByName = BTreeMap<Arc<str>, NamedReader>;
+
+/// Checks the name under which a reader's offset is stored.
+///
+/// # Errors
+///
+/// If it is empty or too long.
+pub fn check_reader_name(name: &str) -> Result<(), Rejection> {
+    match name.len() {
+        1..=CONSUMER_NAME_BYTES_MAX => Ok(()),
+        bytes => Err(invalid(
+            "reader",
+            format!("1 to {CONSUMER_NAME_BYTES_MAX} bytes, not {bytes}"),
+        )),
+    }
+}
+
+impl StateMachine {
+    /// The state of a name, if the stream has it.
+    #[must_use]
+    pub fn named_reader(&self, stream: QueueId, name: &str) -> Option<NamedReader> {
+        self.readers.by_stream.get(&stream)?.get(name).copied()
+    }
+
+    /// The names of a stream, in order.
+    pub fn named_readers(&self, stream: QueueId) -> impl Iterator<Item = (&str, NamedReader)> {
+        let readers = self.readers.by_stream.get(&stream).into_iter();
+        (readers.flat_map(|readers| readers.iter())).map(|(name, reader)| (&**name, *reader))
+    }
+
+    /// The streams that have named readers.
+    pub fn streams_with_named_readers(&self) -> impl Iterator<Item = QueueId> {
+        self.readers.by_stream.keys().copied()
+    }
+
+    /// The session of a name's active reader.
+    #[must_use]
+    pub fn active_reader(&self, reader: NamedReader) -> Option<SessionId> {
+        (reader.session).filter(|session| self.sessions.by_id.contains_key(session))
+    }
+
+    /// See [`Command::ChangeReader`](crate::command::Command::ChangeReader).
+    pub(crate) fn change_reader(&mut self, queue: &QueueName, name: &str, change: ReaderChange) -> Outcome {
+        let id = self.queue_id(queue)?;
+        self.existing_queue(id).head.settings.check_has_offsets(queue)?;
+        check_reader_name(name)?;
+        let known = self.named_reader(id, name);
+        let active = known.and_then(|reader| self.active_reader(reader));
+        let refused =
+            |rejection: fn(QueueName, String) -> Rejection| Err(rejection(queue.clone(), name.to_owned()));
+        let (offset, session) = match (change, known) {
+            (ReaderChange::Claim { stream, .. }, _) if stream != id => {
+                return Err(Rejection::QueueNotFound(queue.clone()));
+            }
+            (ReaderChange::Claim { session, start, .. }, _)
+                if active.is_none_or(|active| active == session) =>
+            {
+                self.sessions.get(session)?;
+                (known.map_or(start, |reader| reader.offset), Some(session))
+            }
+            (ReaderChange::Store { session, offset }, Some(reader))
+                if reader.session == Some(session) || mutant!("stale-reader-stores") =>
+            {
+                (reader.offset.max(offset), reader.session)
+            }
+            (ReaderChange::Store { .. }, _) => return refused(Rejection::StaleReader),
+            (ReaderChange::Reset(offset), _) => (offset, None),
+            (ReaderChange::Delete, None) => return refused(Rejection::ReaderNotFound),
+            (ReaderChange::Delete, Some(_)) if active.is_none() => {
+                self.readers.remove(id, name);
+                return Ok(Reply::Done);
+            }
+            (ReaderChange::Claim { .. } | ReaderChange::Delete, _) => {
+                return refused(Rejection::ReaderActive);
+            }
+        };
+        let unchanged = known.filter(|reader| reader.offset == offset);
+        let reader = NamedReader {
+            offset,
+            stored_at: unchanged.map_or(self.now, |reader| reader.stored_at),
+            session,
+        };
+        self.readers.set(id, name, reader)?;
+        Ok(Reply::Done)
+    }
+}
+
+impl NamedReaders {
+    /// Adds the names of a stream from a snapshot. Returns false if there are none, or the stream has some already.
+    pub(crate) fn restore(&mut self, stream: QueueId, readers: ReadersByName) -> bool {
+        self.count += readers.len();
+        !readers.is_empty() && self.by_stream.insert(stream, Arc::new(readers)).is_none()
+    }
+
+    pub(crate) fn remove_stream(&mut self, stream: QueueId) {
+        self.count -= self.by_stream.remove(&stream).map_or(0, |readers| readers.len());
+    }
+
+    pub(crate) fn is_consistent(&self) -> bool {
+        let counts = || self.by_stream.values().map(|readers| readers.len());
+        counts().all(|count| count > 0) && counts().sum::<usize>() == self.count
+    }
+
+    fn set(&mut self, stream: QueueId, name: &str, reader: NamedReader) -> Result<(), Rejection> {
+        let mut readers = self.by_stream.get_mut(&stream).map(Arc::make_mut);
+        if let Some(known) = readers.as_mut().and_then(|readers| readers.get_mut(name)) {
+            *known = reader;
+            return Ok(());
+        }
+        if readers.map_or(0, |readers| readers.len()) >= NAMED_READERS_PER_STREAM_MAX
+            || self.count >= NAMED_READERS_MAX
+        {
+            return Err(Rejection::LimitExceeded(format!(
+                "{NAMED_READERS_PER_STREAM_MAX} named readers of one stream, or {NAMED_READERS_MAX} of all streams; \
+                 delete unused ones with `quorate reader delete`"
+            )));
+        }
+        self.count += 1;
+        Arc::make_mut(self.by_stream.entry(stream).or_default()).insert(name.into(), reader);
+        Ok(())
+    }
+
+    fn remove(&mut self, stream: QueueId, name: &str) {
+        let readers = Arc::make_mut(self.by_stream.get_mut(&stream).expect("the caller saw the name"));
+        readers.remove(name);
+        self.count -= 1;
+        if readers.is_empty() {
+            self.by_stream.remove(&stream);
+        }
+    }
+}

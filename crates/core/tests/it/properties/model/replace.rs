@@ -1,0 +1,124 @@
+//! The model's queues that replace by dedup id.
+
+use quorate_core::command::{NewMessage, Overflow};
+use quorate_core::ids::{MessageId, QueueId};
+use quorate_core::outcome::RemovalReason;
+
+use super::dedup::dedup_id;
+use super::{Message, Model, State};
+
+/// The bytes of the message that the earlier publishes of a command leave waiting under an id. None after a cancel.
+pub(super) type Waiting = Vec<(QueueId, String, Option<u64>)>;
+
+impl Model {
+    pub(super) fn replaces(&self, queue: QueueId) -> bool {
+        self.queues[self.by_id(queue)].settings.replaces()
+    }
+
+    /// The messages and bytes by which these messages make a queue grow. Ready ones take no room in a drop-head queue.
+    pub(super) fn growth<'a>(
+        &self,
+        queue: QueueId,
+        coming: impl Iterator<Item = (&'a NewMessage, u32)>,
+        waiting: &mut Waiting,
+    ) -> (u64, u64) {
+        let rejects = self.queues[self.by_id(queue)].settings.overflow == Overflow::Reject;
+        let (mut entering, mut leaving) = (Vec::new(), Vec::new());
+        for (message, bytes) in coming {
+            let (id, size) = (
+                dedup_id(message),
+                Some(u64::from(bytes)).filter(|_| !message.is_cancel()),
+            );
+            entering.extend(size);
+            if id.is_empty() {
+                continue;
+            }
+            match waiting
+                .iter()
+                .rev()
+                .find(|(of, other, _)| (*of, other.as_str()) == (queue, id))
+            {
+                Some((.., earlier)) => leaving.extend(*earlier),
+                None => {
+                    let takes_room = |m: &&Message| {
+                        matches!(m.state, State::Delayed(_)) || m.state == State::Ready && rejects
+                    };
+                    let old = self
+                        .messages
+                        .iter()
+                        .filter(|m| m.queue == queue && m.dedup_id == id);
+                    leaving.extend(old.filter(takes_room).map(|m| u64::from(m.bytes)));
+                }
+            }
+            waiting.push((queue, id.to_owned(), size));
+        }
+        let [entered, left] = [&entering, &leaving].map(|sizes| sizes.iter().sum::<u64>());
+        (
+            entering.len().saturating_sub(leaving.len()) as u64,
+            entered.saturating_sub(left),
+        )
+    }
+
+    /// Publishes a message in a queue that replaces. Returns the newest message that it has removed.
+    pub(super) fn replace(&mut self, mut new: Message, is_cancel: bool) -> Option<MessageId> {
+        let (queue, id) = (new.queue, new.dedup_id.clone());
+        let has_id = |m: &Message| m.queue == queue && m.dedup_id == id && !id.is_empty();
+        if !is_cancel {
+            self.join_group(queue, &new.group);
+            self.entering = Some((queue, new.group.clone()));
+        }
+        for leased in self
+            .messages
+            .iter_mut()
+            .filter(|m| has_id(m) && matches!(m.state, State::Leased { .. }))
+        {
+            leased.is_outdated = true;
+        }
+        let mut removed = Vec::new();
+        while let Some(i) = (self.messages.iter())
+            .position(|m| has_id(m) && matches!(m.state, State::Ready | State::Delayed(_)))
+        {
+            removed.push(self.messages[i].clone());
+            self.drop_message(i, RemovalReason::Replaced);
+        }
+        let newest = removed.iter().map(|old| old.id).max();
+        if is_cancel {
+            return newest;
+        }
+        self.evict_to_fit(queue, 1, new.bytes.into(), &[]);
+        self.entering = None;
+
+        let q = self.by_id(queue);
+        let delay_max = self.queues[q].settings.dedup_delay_max.0;
+        if let Some(first) = removed.iter().map(|old| old.first_published_at).min() {
+            new.first_published_at = first;
+            if let (State::Delayed(until), 1..) = (new.state, delay_max) {
+                let due = until.min(first + delay_max).max(self.now);
+                new.state = if due > self.now {
+                    State::Delayed(due)
+                } else {
+                    State::Ready
+                };
+                if new.expires_at != u64::MAX {
+                    new.expires_at -= until - due;
+                }
+            }
+        }
+        let is_alike = |old: &&Message| {
+            (old.state, old.priority, &old.group) == (State::Ready, new.priority, &new.group)
+        };
+        new.position = self.queues[q].entered;
+        self.queues[q].entered += 1;
+        if let Some(old) = removed
+            .iter()
+            .find(is_alike)
+            .filter(|_| new.state == State::Ready)
+        {
+            (new.position, new.turn_published_at, new.due_at) =
+                (old.position, old.turn_published_at, old.due_at);
+        }
+        self.messages.push(new);
+        self.messages.sort_by_key(|m| (m.queue, m.position));
+        newest
+    }
+}
