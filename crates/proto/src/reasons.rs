@@ -135,4 +135,12 @@ macro_rules! with_reasons { ($declare:ident) => { $declare! {
     /// The call does not apply to a queue of this type: a stream has no leases, and another queue has no offsets.
     WrongQueueType "WRONG_QUEUE_TYPE" Conflict
         "`quorate queue show {queue}` shows its type and its history. `quorate read` reads a stream.";
+    /// The stream stores no offset under that name.
+    ReaderNotFound "READER_NOT_FOUND" NotFound
+        "`quorate reader list {queue}` lists the stored offsets.";
+    /// A reader of that name is active.
+    ReaderActive "READER_ACTIVE" Conflict
+        "`quorate queue show {queue}` shows its node. `quorate reader reset` changes the offset of an active reader.";
+    /// Another reader has taken the name, or its offset was reset or deleted.
+    StaleReader "STALE_READER" Conflict;
 } } }

@@ -350,6 +350,12 @@ pub struct QueueSettings {
     /// The maximum bytes of the history. Its oldest messages are removed first.
     #[prost(uint64, optional, tag = "31")]
     pub keep_bytes: ::core::option::Option<u64>,
+    /// `drop` (default) discards a message whose dedup id is known. With `replace` it removes the waiting message with that id.
+    #[prost(string, optional, tag = "32")]
+    pub dedup_mode: ::core::option::Option<::prost::alloc::string::String>,
+    /// A replacement is delayed until at most this long after the first of the replaced publishes; 0 (default) = no limit.
+    #[prost(uint64, optional, tag = "33")]
+    pub dedup_delay_max_ms: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GroupWeights {
@@ -409,6 +415,9 @@ pub struct QueueCounts {
     /// Groups that have messages.
     #[prost(uint64, tag = "17")]
     pub groups: u64,
+    /// Messages that a later one with their dedup id has replaced or cancelled; part of the sum above.
+    #[prost(uint64, tag = "18")]
+    pub replaced: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct QueueInfo {
@@ -869,6 +878,18 @@ pub struct PublishResponse {
     /// The messages that were discarded as duplicates.
     #[prost(message, repeated, tag = "4")]
     pub duplicates: ::prost::alloc::vec::Vec<Duplicate>,
+    /// The messages that have replaced or cancelled a waiting one.
+    #[prost(message, repeated, tag = "5")]
+    pub replacements: ::prost::alloc::vec::Vec<Replacement>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Replacement {
+    /// The message's zero-based index in the request.
+    #[prost(uint32, tag = "1")]
+    pub place: u32,
+    /// The message that was removed. Of several, it is the newest in the oldest queue.
+    #[prost(string, tag = "2")]
+    pub replaced_message_id: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Duplicate {
@@ -1570,6 +1591,10 @@ pub struct ReadStreamRequest {
     /// Include StreamMessage.properties_json.
     #[prost(bool, tag = "6")]
     pub with_properties: bool,
+    /// The name of a stored offset, of up to 255 bytes; needs machine version 6. The reader begins there, and `start` applies only to a
+    /// new name. One reader of a name is active, and the others wait.
+    #[prost(string, tag = "7")]
+    pub reader: ::prost::alloc::string::String,
 }
 /// The first response comes at once, without messages. Later ones come at least about once a second, and may be empty.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1590,6 +1615,10 @@ pub struct ReadStreamResponse {
     /// What the stream holds now. The reader is at its end if `next_offset` is not below the end of this range.
     #[prost(message, optional, tag = "5")]
     pub stream: ::core::option::Option<OffsetRange>,
+    /// Set for a named reader: the token for StoreOffset, or 0 while it waits. A response with another token than the last has no
+    /// messages, and the reader continues at its `next_offset`.
+    #[prost(fixed64, optional, tag = "6")]
+    pub reader_token: ::core::option::Option<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OffsetRange {
@@ -1662,6 +1691,32 @@ pub struct GetStreamResponse {
     pub lacks_readers: bool,
     #[prost(uint64, tag = "8")]
     pub read_index: u64,
+    /// The stored offsets, by name.
+    #[prost(message, repeated, tag = "9")]
+    pub named_readers: ::prost::alloc::vec::Vec<NamedReaderInfo>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NamedReaderInfo {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The reader continues here.
+    #[prost(uint64, tag = "2")]
+    pub offset: u64,
+    /// The messages from that offset on.
+    #[prost(uint64, tag = "3")]
+    pub lag: u64,
+    /// A reader has the name now.
+    #[prost(bool, tag = "4")]
+    pub is_active: bool,
+    /// When the offset last changed, in cluster time.
+    #[prost(uint64, tag = "5")]
+    pub stored_at_ms: u64,
+    /// The larger of the lag's shares of `max_age_ms` and `max_bytes`. From 100 on, retention may remove unread messages.
+    #[prost(uint64, tag = "6")]
+    pub retention_percent: u64,
+    /// The stream begins after the offset, so the reader will miss messages.
+    #[prost(bool, tag = "7")]
+    pub is_overtaken: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StreamReaderInfo {
@@ -1675,6 +1730,58 @@ pub struct StreamReaderInfo {
     /// The messages from that offset on, whether or not they pass its filter.
     #[prost(uint64, tag = "4")]
     pub lag: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StoreOffsetRequest {
+    #[prost(string, tag = "1")]
+    pub queue: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub reader: ::prost::alloc::string::String,
+    /// From ReadStreamResponse. It stays valid after its call has ended, until another reader takes the name.
+    #[prost(fixed64, tag = "3")]
+    pub reader_token: u64,
+    /// The offset after the messages that are done. A lower one than the stored offset has no effect.
+    #[prost(uint64, tag = "4")]
+    pub offset: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StoreOffsetResponse {
+    #[prost(message, optional, tag = "1")]
+    pub commit: ::core::option::Option<Commit>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ResetReaderRequest {
+    #[prost(message, optional, tag = "1")]
+    pub request_id: ::core::option::Option<RequestId>,
+    #[prost(string, tag = "2")]
+    pub queue: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub reader: ::prost::alloc::string::String,
+    /// The next message that the reader gets. An offset beyond the end is refused.
+    #[prost(message, optional, tag = "4")]
+    pub to: ::core::option::Option<StreamStart>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ResetReaderResponse {
+    #[prost(message, optional, tag = "1")]
+    pub commit: ::core::option::Option<Commit>,
+    /// The offset that `to` stands for.
+    #[prost(uint64, tag = "2")]
+    pub offset: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteReaderRequest {
+    #[prost(message, optional, tag = "1")]
+    pub request_id: ::core::option::Option<RequestId>,
+    #[prost(string, tag = "2")]
+    pub queue: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub reader: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteReaderResponse {
+    #[prost(message, optional, tag = "1")]
+    pub commit: ::core::option::Option<Commit>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TrimStreamRequest {
@@ -1812,7 +1919,7 @@ pub struct TraceEvent {
     pub queue: ::prost::alloc::string::String,
     /// published, arrived, duplicate, due, leased, extended, nacked, lease-expired,
     /// connection-broke, released, session-ended, rescheduled, died, redriven, redrive-undone, acked,
-    /// expired, dead-lettered, dropped, deleted, moved, unroutable (which has no queue)
+    /// expired, dead-lettered, dropped, deleted, moved, replaced, cancel, unroutable (which has no queue)
     #[prost(string, tag = "6")]
     pub change: ::prost::alloc::string::String,
     /// For a lease: the attempt number, starting at 1, and the fence.
@@ -1849,6 +1956,9 @@ pub struct TraceEvent {
     /// For a first lease, the time since the message became due. For an ack, the time since the lease.
     #[prost(uint64, optional, tag = "20")]
     pub took_ms: ::core::option::Option<u64>,
+    /// For a replaced message: the message or the cancel that has replaced it.
+    #[prost(string, tag = "21")]
+    pub successor: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ConsumeRequest {
@@ -2019,6 +2129,12 @@ pub enum Reason {
     PlacementConflict = 64,
     /// The call does not apply to a queue of this type: a stream has no leases, and another queue has no offsets.
     WrongQueueType = 65,
+    /// The stream stores no offset under that name.
+    ReaderNotFound = 66,
+    /// A reader of that name is active.
+    ReaderActive = 67,
+    /// The token is not that of the name's last reader: another has taken over, or the offset was reset or deleted.
+    StaleReader = 68,
     /// This node is not the leader. `leader` names the leader, if it is known.
     NotLeader = 30,
     /// There is no leader at the moment, or it has lost its majority.
@@ -2084,6 +2200,9 @@ impl Reason {
             Self::PlacementNotFound => "REASON_PLACEMENT_NOT_FOUND",
             Self::PlacementConflict => "REASON_PLACEMENT_CONFLICT",
             Self::WrongQueueType => "REASON_WRONG_QUEUE_TYPE",
+            Self::ReaderNotFound => "REASON_READER_NOT_FOUND",
+            Self::ReaderActive => "REASON_READER_ACTIVE",
+            Self::StaleReader => "REASON_STALE_READER",
             Self::NotLeader => "REASON_NOT_LEADER",
             Self::NoLeader => "REASON_NO_LEADER",
             Self::Overloaded => "REASON_OVERLOADED",
@@ -2134,6 +2253,9 @@ impl Reason {
             "REASON_PLACEMENT_NOT_FOUND" => Some(Self::PlacementNotFound),
             "REASON_PLACEMENT_CONFLICT" => Some(Self::PlacementConflict),
             "REASON_WRONG_QUEUE_TYPE" => Some(Self::WrongQueueType),
+            "REASON_READER_NOT_FOUND" => Some(Self::ReaderNotFound),
+            "REASON_READER_ACTIVE" => Some(Self::ReaderActive),
+            "REASON_STALE_READER" => Some(Self::StaleReader),
             "REASON_NOT_LEADER" => Some(Self::NotLeader),
             "REASON_NO_LEADER" => Some(Self::NoLeader),
             "REASON_OVERLOADED" => Some(Self::Overloaded),
@@ -2226,6 +2348,7 @@ pub enum MessageState {
     Dropped = 8,
     Deleted = 9,
     Moved = 10,
+    Replaced = 11,
 }
 impl MessageState {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2245,6 +2368,7 @@ impl MessageState {
             Self::Dropped => "MESSAGE_STATE_DROPPED",
             Self::Deleted => "MESSAGE_STATE_DELETED",
             Self::Moved => "MESSAGE_STATE_MOVED",
+            Self::Replaced => "MESSAGE_STATE_REPLACED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2261,6 +2385,7 @@ impl MessageState {
             "MESSAGE_STATE_DROPPED" => Some(Self::Dropped),
             "MESSAGE_STATE_DELETED" => Some(Self::Deleted),
             "MESSAGE_STATE_MOVED" => Some(Self::Moved),
+            "MESSAGE_STATE_REPLACED" => Some(Self::Replaced),
             _ => None,
         }
     }
@@ -3085,7 +3210,7 @@ pub mod broker_client {
             req.extensions_mut().insert(GrpcMethod::new("quorate.v1.Broker", "Trace"));
             self.inner.unary(req, path, codec).await
         }
-        /// Reads a stream in order, and waits at its end for more. Any node serves it, and it writes nothing to the log. After a
+        /// Reads a stream in order, and waits at its end for more. Any node serves it, and only a named reader writes to the log. After a
         /// retryable error, call it again on any node with the last `next_offset`, and compare `stream_id`.
         pub async fn read_stream(
             &mut self,
@@ -3159,6 +3284,81 @@ pub mod broker_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("quorate.v1.Broker", "TrimStream"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Raises the stored offset of a named reader. Call it a few times a second while the reader acks, and before it ends.
+        pub async fn store_offset(
+            &mut self,
+            request: impl tonic::IntoRequest<super::StoreOffsetRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::StoreOffsetResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.v1.Broker/StoreOffset",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("quorate.v1.Broker", "StoreOffset"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Sets the stored offset of a named reader, also of a new one. An active reader continues there.
+        pub async fn reset_reader(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ResetReaderRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ResetReaderResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.v1.Broker/ResetReader",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("quorate.v1.Broker", "ResetReader"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Deletes the stored offset of a named reader that is not active.
+        pub async fn delete_reader(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DeleteReaderRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DeleteReaderResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.v1.Broker/DeleteReader",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("quorate.v1.Broker", "DeleteReader"));
             self.inner.unary(req, path, codec).await
         }
         /// Publishes the next messages of a history or a stream again. A replay is a series of these calls.
@@ -3409,7 +3609,7 @@ pub mod broker_server {
             >
             + std::marker::Send
             + 'static;
-        /// Reads a stream in order, and waits at its end for more. Any node serves it, and it writes nothing to the log. After a
+        /// Reads a stream in order, and waits at its end for more. Any node serves it, and only a named reader writes to the log. After a
         /// retryable error, call it again on any node with the last `next_offset`, and compare `stream_id`.
         async fn read_stream(
             &self,
@@ -3429,6 +3629,30 @@ pub mod broker_server {
             request: tonic::Request<super::TrimStreamRequest>,
         ) -> std::result::Result<
             tonic::Response<super::TrimStreamResponse>,
+            tonic::Status,
+        >;
+        /// Raises the stored offset of a named reader. Call it a few times a second while the reader acks, and before it ends.
+        async fn store_offset(
+            &self,
+            request: tonic::Request<super::StoreOffsetRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::StoreOffsetResponse>,
+            tonic::Status,
+        >;
+        /// Sets the stored offset of a named reader, also of a new one. An active reader continues there.
+        async fn reset_reader(
+            &self,
+            request: tonic::Request<super::ResetReaderRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ResetReaderResponse>,
+            tonic::Status,
+        >;
+        /// Deletes the stored offset of a named reader that is not active.
+        async fn delete_reader(
+            &self,
+            request: tonic::Request<super::DeleteReaderRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DeleteReaderResponse>,
             tonic::Status,
         >;
         /// Publishes the next messages of a history or a stream again. A replay is a series of these calls.
@@ -4825,6 +5049,141 @@ pub mod broker_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = TrimStreamSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.v1.Broker/StoreOffset" => {
+                    #[allow(non_camel_case_types)]
+                    struct StoreOffsetSvc<T: Broker>(pub Arc<T>);
+                    impl<
+                        T: Broker,
+                    > tonic::server::UnaryService<super::StoreOffsetRequest>
+                    for StoreOffsetSvc<T> {
+                        type Response = super::StoreOffsetResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::StoreOffsetRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Broker>::store_offset(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = StoreOffsetSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.v1.Broker/ResetReader" => {
+                    #[allow(non_camel_case_types)]
+                    struct ResetReaderSvc<T: Broker>(pub Arc<T>);
+                    impl<
+                        T: Broker,
+                    > tonic::server::UnaryService<super::ResetReaderRequest>
+                    for ResetReaderSvc<T> {
+                        type Response = super::ResetReaderResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ResetReaderRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Broker>::reset_reader(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ResetReaderSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.v1.Broker/DeleteReader" => {
+                    #[allow(non_camel_case_types)]
+                    struct DeleteReaderSvc<T: Broker>(pub Arc<T>);
+                    impl<
+                        T: Broker,
+                    > tonic::server::UnaryService<super::DeleteReaderRequest>
+                    for DeleteReaderSvc<T> {
+                        type Response = super::DeleteReaderResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DeleteReaderRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Broker>::delete_reader(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DeleteReaderSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -8508,7 +8867,7 @@ pub struct Finding {
     pub exchange: ::prost::alloc::string::String,
     #[prost(string, tag = "8")]
     pub schedule: ::prost::alloc::string::String,
-    /// Of a queue: full, stuck-consumer, paused, no-consumer, dead-letters, dropping, unlimited-stream or history-trimmed.
+    /// Of a queue: full, stuck-consumer, paused, no-consumer, dead-letters, dropping, unlimited-stream, reader-behind or history-trimmed.
     /// Of an exchange: unroutable. Of a schedule: schedule-refused or schedule-unroutable. Later releases may add kinds.
     #[prost(string, tag = "3")]
     pub kind: ::prost::alloc::string::String,

@@ -29,6 +29,9 @@ pub const TRACE: Rpc = Rpc { path: "/quorate.v1.Broker/Trace", kind: Kind::Read,
 pub const READ_STREAM: Rpc = Rpc { path: "/quorate.v1.Broker/ReadStream", kind: Kind::Messages, role: Role::Any, retry: Retry::Always, audit: None, action: "read stream", nested: UNLISTED, has_messages: false, has_file: false, is_stream: false };
 pub const GET_STREAM: Rpc = Rpc { path: "/quorate.v1.Broker/GetStream", kind: Kind::Read, role: Role::Any, retry: Retry::Always, audit: None, action: "get stream", nested: UNLISTED, has_messages: false, has_file: false, is_stream: false };
 pub const TRIM_STREAM: Rpc = Rpc { path: "/quorate.v1.Broker/TrimStream", kind: Kind::Change, role: Role::Any, retry: Retry::WithId, audit: None, action: "trim stream", nested: UNLISTED, has_messages: false, has_file: false, is_stream: false };
+pub const STORE_OFFSET: Rpc = Rpc { path: "/quorate.v1.Broker/StoreOffset", kind: Kind::Messages, role: Role::Any, retry: Retry::Idempotent, audit: None, action: "store offset", nested: UNLISTED, has_messages: false, has_file: false, is_stream: false };
+pub const RESET_READER: Rpc = Rpc { path: "/quorate.v1.Broker/ResetReader", kind: Kind::Change, role: Role::Any, retry: Retry::WithId, audit: None, action: "reset reader", nested: UNLISTED, has_messages: false, has_file: false, is_stream: false };
+pub const DELETE_READER: Rpc = Rpc { path: "/quorate.v1.Broker/DeleteReader", kind: Kind::Change, role: Role::Any, retry: Retry::WithId, audit: None, action: "delete reader", nested: UNLISTED, has_messages: false, has_file: false, is_stream: false };
 pub const REPLAY: Rpc = Rpc { path: "/quorate.v1.Broker/Replay", kind: Kind::Messages, role: Role::Any, retry: Retry::WithId, audit: None, action: "replay", nested: UNLISTED, has_messages: false, has_file: false, is_stream: false };
 /// Passes the unary RPCs of this service to a macro.
 #[macro_export]
@@ -60,6 +63,9 @@ macro_rules! broker_rpcs { ($rows:ident) => { $rows! {
     TRACE Always trace(TraceRequest) -> TraceResponse;
     GET_STREAM Always get_stream(GetStreamRequest) -> GetStreamResponse;
     TRIM_STREAM WithId trim_stream(TrimStreamRequest) -> TrimStreamResponse;
+    STORE_OFFSET Idempotent store_offset(StoreOffsetRequest) -> StoreOffsetResponse;
+    RESET_READER WithId reset_reader(ResetReaderRequest) -> ResetReaderResponse;
+    DELETE_READER WithId delete_reader(DeleteReaderRequest) -> DeleteReaderResponse;
     REPLAY WithId replay(ReplayRequest) -> ReplayResponse;
 } } }
 pub const STATUS: Rpc = Rpc { path: "/quorate.v1.Cluster/Status", kind: Kind::Read, role: Role::Any, retry: Retry::Always, audit: None, action: "status", nested: UNLISTED, has_messages: false, has_file: false, is_stream: false };
@@ -222,6 +228,9 @@ pub fn find(path: &str) -> Option<&'static Rpc> {
         "/quorate.v1.Broker/ReadStream" => Some(&READ_STREAM),
         "/quorate.v1.Broker/GetStream" => Some(&GET_STREAM),
         "/quorate.v1.Broker/TrimStream" => Some(&TRIM_STREAM),
+        "/quorate.v1.Broker/StoreOffset" => Some(&STORE_OFFSET),
+        "/quorate.v1.Broker/ResetReader" => Some(&RESET_READER),
+        "/quorate.v1.Broker/DeleteReader" => Some(&DELETE_READER),
         "/quorate.v1.Broker/Replay" => Some(&REPLAY),
         "/quorate.v1.Cluster/Status" => Some(&STATUS),
         "/quorate.v1.Cluster/AddNode" => Some(&ADD_NODE),
