@@ -87,9 +87,9 @@ pub mod types {
     };
     pub use quorate_core::browse::{ExchangeView, Filter, LeaseView, MessageView, Obstacle};
     pub use quorate_core::command::{
-        Binding, Command, DelayedRetry, DelayedReturns, Destination, ExchangeKind, ExchangeSettings,
-        ExchangeSettingsPatch, Given, HeaderMatch, Literal, Operation, Overflow, PurgeStates, Selector,
-        Settings, SettingsPatch, Settlement, Target, Verdict,
+        Binding, Command, DedupMode, DelayedRetry, DelayedReturns, Destination, ExchangeKind,
+        ExchangeSettings, ExchangeSettingsPatch, Given, HeaderMatch, Literal, Operation, Overflow,
+        PurgeStates, Selector, Settings, SettingsPatch, Settlement, Target, Verdict,
     };
     pub use quorate_core::effect::{DeadLetter, DeadReason, Leased};
     pub use quorate_core::event::{Change, Event, LeasedBy, Returned};
@@ -116,7 +116,7 @@ pub mod types {
     pub use quorate_core::quota::{Quota, QuotaOwner};
     pub use quorate_core::rate_limit::{Rate, RateLimit};
     pub use quorate_core::schedule::{Next, Occurrence, OccurrenceResult, Schedule, ScheduleCounts, Timing};
-    pub use quorate_core::stream::{Details, Extent, Letter, Start, parse_max_age};
+    pub use quorate_core::stream::{Details, Extent, Letter, Start, check_reader_name, parse_max_age};
     pub use quorate_core::vhost::{DEFAULT_QUEUE_TYPE, VhostInfo};
     pub use quorate_core::{
         ConsumerView, HeldLeases, MachineVersion, Partial, QueueCounts, QueueView, WallOffset,

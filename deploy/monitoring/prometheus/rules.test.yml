@@ -396,6 +396,7 @@ tests:
       - { series: 'quorate_queue_finding{instance="a", queue="jobs", kind="stuck-consumer"}', values: 1x15 stale }
       - { series: 'quorate_queue_finding{instance="a", queue="jobs", kind="paused"}', values: 1x15 stale }
       - { series: 'quorate_queue_finding{instance="a", queue="jobs", kind="no-consumer"}', values: 1x15 stale }
+      - { series: 'quorate_queue_finding{instance="a", queue="events", kind="reader-behind"}', values: 1x15 stale }
     alert_rule_test:
       - { alertname: QuorateQueueFull, eval_time: 18m }
       - alertname: QuorateQueueFull
@@ -409,6 +410,12 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, queue: jobs, kind: stuck-consumer }
             exp_annotations: { summary: "Queue jobs in vhost / has a consumer that acks nothing. Run `quorate queue explain`." }
+      - { alertname: QuorateReaderNearRetention, eval_time: 18m }
+      - alertname: QuorateReaderNearRetention
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { severity: warning, queue: events, kind: reader-behind }
+            exp_annotations: { summary: "Stream events in vhost / is about to remove unread messages. Run `quorate reader list`." }
       - { alertname: QuorateQueuePaused, eval_time: 18m }
       - alertname: QuorateQueuePaused
         eval_time: 15m

@@ -279,6 +279,15 @@ groups:
             Queue {{ $labels.queue }} in vhost {{ or $labels.vhost "/" }}
             has a consumer that acks nothing. Run `quorate queue explain`.
 
+      - alert: QuorateReaderNearRetention
+        expr: max_over_time(quorate:queue_finding{kind="reader-behind"}[30s])
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: >-
+            Stream {{ $labels.queue }} in vhost {{ or $labels.vhost "/" }}
+            is about to remove unread messages. Run `quorate reader list`.
+
       - alert: QuorateReaderBehind
         expr: quorate_queue_reader_lag_messages > 1000 and delta(quorate_queue_reader_lag_messages[5m]) >= 0
         for: 10m

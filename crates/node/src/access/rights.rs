@@ -304,6 +304,7 @@ impl Rights<'_> {
                 self.dead_letter_targets(name, settings)
             }
             Command::TrimStream { name, .. } => self.trim(name),
+            Command::ChangeReader { queue, .. } => self.check(Read, queue),
             Command::DeclareExchange { name, settings, .. } | Command::UpdateExchange { name, settings } => {
                 self.check(Configure, name)?;
                 settings.alternate.iter().flatten().try_for_each(|alternate| {

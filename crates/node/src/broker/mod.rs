@@ -107,9 +107,10 @@ use crate::groups::RaftGroups;
 pub use crate::groups::{Counter, Order, Publisher};
 use crate::requests::Requester;
 pub use crate::requests::{
-    Browse, BrowsedMessage, ContentFilter, LeaseOptions, Leases, Page, Redrive, Redriven, StreamMessage,
-    Undone,
+    Browse, BrowsedMessage, ContentFilter, LeaseOptions, Leases, NamedReaderInfo, Page, Redrive, Redriven,
+    StreamMessage, Undone,
 };
+pub use crate::services::claim::Claim;
 pub use crate::services::readers::{ReaderInfo, ReaderProgress};
 use crate::shard::Shard;
 

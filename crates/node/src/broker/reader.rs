@@ -1,4 +1,4 @@
-//! The reader of a stream, for all protocols. Any node serves one, and it writes nothing to the log.
+//! The reader of a stream, for all protocols. Any node serves one, and only a named reader writes to the log.
 
 use std::collections::BTreeSet;
 use std::mem::replace;
@@ -9,19 +9,21 @@ use futures_util::future::BoxFuture;
 use quorate_core::StateMachine;
 use quorate_core::ids::{Millis, QueueId, QueueName};
 use quorate_core::limits::{BLOCK_MESSAGES_MAX, CONSUMER_NAME_BYTES_MAX, LABEL_BYTES_MAX};
-use quorate_core::outcome::Rejection;
-use quorate_core::stream::{Extent, Start};
+use quorate_core::stream::{Extent, Start, check_reader_name};
 use quorate_mutants::mutant;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::Broker;
 use crate::common::caller::Route;
 use crate::common::content::Content;
 use crate::common::error::{BrokerError, Class};
+use crate::common::wait;
 use crate::groups::RaftGroups;
 use crate::net::growth::{Counted, Kind};
 use crate::net::memory::Charge;
 use crate::requests::{Requester, StreamMessage, StreamRead};
+use crate::services::claim::{Claim, ReaderName, Standing};
 use crate::services::readers::{ListedReader, ReaderProgress};
 
 /// The header that a [`StreamFilter`] selects by.
@@ -59,6 +61,10 @@ pub struct ReadOptions {
     pub filter: StreamFilter,
     /// For listings; up to 255 bytes.
     pub name: String,
+    /// The name of a stored offset, which replaces `start` if it exists. The reader of a
+    /// [`Connection`](crate::clients::connection::Connection) stores the offset that its gateway has [settled](Claim::settle). The
+    /// client of any other [stores it](Broker::store_offset).
+    pub reader: Option<String>,
 }
 
 /// Selects messages by their [`FILTER_HEADER`]. Without values it selects all.
@@ -88,6 +94,10 @@ pub struct StreamReader {
     page_bytes: usize,
     /// When it got its last page, and whether that was full.
     last_page: Option<(Instant, bool)>,
+    /// Of a named reader.
+    standing: Option<watch::Receiver<Standing>>,
+    /// Of a named reader that is active.
+    claim: Option<Claim>,
     _counted: Counted,
 }
 
@@ -122,14 +132,23 @@ impl Broker {
             let name = options.queue;
             requester.begin_read(false).await?.1.read(&name)?;
             let (id, settings) = self.id_and_settings(&name)?;
-            if !settings.is_stream() {
-                let problem = "is no stream, so it has no offsets; consume from it".to_owned();
-                return Err(Rejection::WrongQueueType { queue: name, problem }.into());
-            }
+            settings.check_has_offsets(&name)?;
             let (offset, extent) = seek(&requester, (&name, id), 0, options.start).await?;
-            Ok(StreamReader {
+            let listed_as = options.reader.clone().unwrap_or(options.name);
+            let mut reader = StreamReader {
                 _counted: self.groups().growth().add(Kind::Readers)?,
-                listed: self.services.readers.add(id, options.name, offset)?,
+                listed: self.services.readers.add(id, listed_as, offset)?,
+                standing: options.reader.map(|reader| {
+                    let (queue, stream) = (name.clone(), id);
+                    ReaderName {
+                        queue,
+                        stream,
+                        name: reader,
+                        start: offset,
+                    }
+                    .hold(&requester)
+                }),
+                claim: None,
                 requester,
                 name,
                 id,
@@ -140,7 +159,16 @@ impl Broker {
                 applied: applied_entries(self.groups()),
                 page_bytes: PAGE_BYTES_MIN,
                 last_page: None,
-            })
+            };
+            if let Some(standing) = &mut reader.standing {
+                let started = standing
+                    .wait_for(|standing| !matches!(standing, Standing::Starting))
+                    .await
+                    .map(drop);
+                started.map_err(|_| BrokerError::ShuttingDown)?;
+                reader.follow_claim()?;
+            }
+            Ok(reader)
         })
     }
 }
@@ -187,13 +215,25 @@ impl StreamReader {
         self.extent
     }
 
+    /// Of a named reader that is active. It changes only with a page without messages.
+    #[must_use]
+    pub fn claim(&self) -> Option<&Claim> {
+        self.claim.as_ref()
+    }
+
+    /// Of a named reader: the token of its claim, or 0 while it waits for its name.
+    #[must_use]
+    pub fn token(&self) -> Option<u64> {
+        (self.standing.is_some()).then(|| self.claim.as_ref().map_or(0, Claim::token))
+    }
+
     /// Listings count a page as read when the next one is asked for. A gateway that passes a page on slowly can say more.
     #[must_use]
     pub fn progress(&self) -> ReaderProgress {
         self.listed.progress.clone()
     }
 
-    /// The next page. At the end of the stream it waits for a message, for about a second. Cancel-safe.
+    /// The next page. At the end of the stream it waits for a message, for about a second, and so it does for its name. Cancel-safe.
     ///
     /// # Errors
     ///
@@ -206,18 +246,55 @@ impl StreamReader {
             self.listed.progress.reach(self.offset);
             self.follow_pace();
             self.give_way().await;
+            if let (Some(standing), None) = (&mut self.standing, &self.claim) {
+                let has_turn = async {
+                    standing
+                        .wait_for(|standing| !matches!(standing, Standing::Waiting))
+                        .await
+                        .map(drop)
+                };
+                wait::at_most(Duration::from_millis(CHECK_EVERY.0), has_turn).await;
+            }
             let page = loop {
                 match self.read().await {
                     Err(error) if self.waits_out(&error) => tokio::time::sleep(RETRY_PAUSE).await,
                     result => break result?,
                 }
             };
+            if self.follow_claim()? || self.token() == Some(0) {
+                return Ok(StreamPage {
+                    next_offset: self.offset,
+                    extent: page.extent,
+                    ..StreamPage::default()
+                });
+            }
+            if let Some(claim) = (self.claim.as_ref()).filter(|_| self.requester.route() == Route::Pipeline) {
+                claim.add_page(
+                    page.messages.iter().map(|message| message.offset),
+                    page.next_offset,
+                );
+            }
             let read = page.next_offset - page.missed.as_ref().map_or(self.offset, |it| it.end);
             self.due = (page.next_offset < page.extent.next_offset)
                 .then(|| Instant::now() + TIME_PER_MESSAGE * read.min(BLOCK_MESSAGES_MAX as u64) as u32);
             (self.offset, self.last_page) = (page.next_offset, Some((Instant::now(), page.is_full)));
             Ok(page)
         })
+    }
+
+    /// Takes the current claim of a named reader, and its offset. Returns whether that is another one.
+    fn follow_claim(&mut self) -> Result<bool, BrokerError> {
+        let claim = match self.standing.as_ref().map(|standing| standing.borrow().clone()) {
+            Some(Standing::Failed(error)) => return Err(error),
+            Some(Standing::Active(claim)) => Some(claim),
+            Some(Standing::Starting | Standing::Waiting) | None => None,
+        };
+        let is_other = claim.as_ref().map(Claim::token) != self.claim.as_ref().map(Claim::token);
+        if is_other {
+            self.offset = claim.as_ref().map_or(self.offset, Claim::start);
+            self.claim = claim;
+        }
+        Ok(is_other)
     }
 
     fn follow_pace(&mut self) {
@@ -243,16 +320,18 @@ impl StreamReader {
     async fn read(&self) -> Result<StreamPage, BrokerError> {
         let (requester, root) = (&self.requester, self.requester.groups().root());
         requester.member().check_open()?;
+        let is_waiting = self.token() == Some(0);
         let read = StreamRead {
             is_current: false,
-            wait: CHECK_EVERY,
+            with_messages: !is_waiting,
+            wait: if is_waiting { Millis(0) } else { CHECK_EVERY },
             decoded_bytes_max: Some(self.page_bytes),
             ..StreamRead::page(self.id, Start::Offset(self.offset))
         };
         let mut page = requester.read_kept(&self.name, 0, read).await?;
         requester.login().rights()?.read(&self.name)?;
-        // A node that is cut off must not look like a stream without news.
-        if page.messages.is_empty() && root.check_current().is_err() {
+        // A node that is cut off must not look like a stream without news, and its reader may have lost its name.
+        if (page.messages.is_empty() || self.claim.is_some()) && root.check_current().is_err() {
             root.catch_up().await?;
         }
         let next_offset = page.from + page.messages.len() as u64;
@@ -283,6 +362,7 @@ fn applied_entries(groups: &RaftGroups) -> u64 {
 
 impl ReadOptions {
     fn check(&self) -> Result<(), BrokerError> {
+        self.reader.as_deref().map_or(Ok(()), check_reader_name)?;
         let values = &self.filter.values;
         let (field, problem) = if self.name.len() > CONSUMER_NAME_BYTES_MAX {
             (

@@ -1,10 +1,10 @@
-//! Describes and trims the stream or the history of a queue.
+//! Describes and trims the stream or the history of a queue, and changes the stored offsets of a stream.
 
 use futures_util::future::BoxFuture;
 use quorate_core::command::{Command, Settings};
-use quorate_core::ids::{QueueId, QueueName, RequestId, Timestamp};
+use quorate_core::ids::{QueueId, QueueName, RequestId, SessionId, Timestamp};
 use quorate_core::outcome::{Rejection, Reply};
-use quorate_core::stream::{Extent, Start};
+use quorate_core::stream::{Extent, ReaderChange, Start};
 
 use super::Broker;
 use super::reader::seek;
@@ -12,7 +12,7 @@ use crate::access::Action;
 use crate::common::error::{BrokerError, unexpected};
 use crate::common::position::Answered;
 use crate::groups::{RaftGroups, wire};
-use crate::requests::StreamRead;
+use crate::requests::{NamedReaderInfo, StreamRead};
 use crate::services::readers::ReaderInfo;
 
 /// What the stream or the history of a queue holds, in all partitions.
@@ -33,6 +33,8 @@ pub struct StreamInfo {
     pub readers: Vec<ReaderInfo>,
     /// Whether a node has not answered, so that readers may be missing.
     pub lacks_readers: bool,
+    /// The stored offsets of a stream, by name.
+    pub named_readers: Vec<NamedReaderInfo>,
 }
 
 impl Broker {
@@ -69,6 +71,7 @@ impl Broker {
                 let offsets = Vec::from_iter(info.readers.iter().map(|it| it.offset));
                 let lags = requester.stream_lags((name, id), 0, offsets).await?;
                 (info.readers.iter_mut().zip(lags)).for_each(|(reader, lag)| reader.lag = lag);
+                info.named_readers = requester.named_readers(name, id).await?;
             }
             Ok((index, info))
         })
@@ -114,6 +117,92 @@ impl Broker {
             (position, Reply::Purged { count }) => Ok((position, count)),
             (_, other) => Err(unexpected(&other)),
         }
+    }
+
+    /// Raises the stored offset of a named reader. `token` is [that of its claim](super::Claim::token).
+    pub async fn store_offset(
+        &self,
+        queue: QueueName,
+        reader: String,
+        token: u64,
+        offset: u64,
+    ) -> Answered<()> {
+        let offset = self.offset_of(&queue, "offset", Start::Offset(offset)).await?;
+        let change = ReaderChange::Store {
+            session: SessionId(token),
+            offset,
+        };
+        self.propose_change(
+            None,
+            Command::ChangeReader {
+                queue,
+                reader,
+                change,
+            },
+        )
+        .await
+    }
+
+    /// Sets the stored offset of a named reader, and returns it. An active reader continues there.
+    pub async fn reset_reader(
+        &self,
+        id: Option<RequestId>,
+        queue: QueueName,
+        reader: String,
+        to: Start,
+    ) -> Answered<u64> {
+        let offset = self.offset_of(&queue, "to", to).await?;
+        let change = ReaderChange::Reset(offset);
+        let (position, ()) = self
+            .propose_change(
+                id,
+                Command::ChangeReader {
+                    queue,
+                    reader,
+                    change,
+                },
+            )
+            .await?;
+        Ok((position, offset))
+    }
+
+    /// Deletes the stored offset of a named reader that is not active.
+    pub async fn delete_reader(
+        &self,
+        id: Option<RequestId>,
+        queue: QueueName,
+        reader: String,
+    ) -> Answered<()> {
+        let change = ReaderChange::Delete;
+        self.propose_change(
+            id,
+            Command::ChangeReader {
+                queue,
+                reader,
+                change,
+            },
+        )
+        .await
+    }
+
+    /// The offset of a place in a stream. One beyond the end is refused, because its reader would skip later messages.
+    async fn offset_of(
+        &self,
+        name: &QueueName,
+        field: &'static str,
+        place: Start,
+    ) -> Result<u64, BrokerError> {
+        self.requester.begin_read(false).await?.1.read(name)?;
+        let (id, settings) = self.id_and_settings(name)?;
+        settings.check_has_offsets(name)?;
+        let (offset, Extent { next_offset, .. }) = seek(&self.requester, (name, id), 0, place).await?;
+        if offset > next_offset {
+            let problem = format!(
+                "offset {offset} is beyond the end of stream {name}, whose next offset is {next_offset}"
+            );
+            return Err(BrokerError::Invalid { field, problem });
+        }
+        Ok(offset)
     }
 }
 

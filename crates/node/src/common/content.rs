@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use prost::Message as _;
-use quorate_core::command::RoutingFields;
+use quorate_core::command::{DEDUP_CANCEL_HEADER, RoutingFields, means_cancel};
 use quorate_core::history::LeaseDetails;
 use quorate_proto::internal::Properties;
 use serde::{Deserialize, Serialize};
@@ -143,6 +143,11 @@ impl Content {
 }
 
 impl Content {
+    /// Whether it has the header of a cancel.
+    pub(crate) fn is_cancel(&self) -> bool {
+        (self.headers.get(DEDUP_CANCEL_HEADER)).is_some_and(|value| means_cancel(value))
+    }
+
     /// The routing fields that the state machine needs, or None if all are empty.
     pub(crate) fn routing_fields(&self, with_headers: bool) -> Option<Box<RoutingFields>> {
         let with_headers = with_headers && !self.headers.is_empty();

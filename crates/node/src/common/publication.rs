@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_core::command::{self, NewMessage, Target};
 use quorate_core::ids::{MessageId, Millis, QueueName, RequestId, Timestamp};
 use quorate_core::limits::{PRIORITY_MAX, TRANSACTION_MESSAGES_MAX};
-use quorate_core::outcome::{self, Duplicate};
+use quorate_core::outcome::{self, Duplicate, Replacement};
 
 use crate::common::config::{
     COMMAND_BYTES_MAX, Limits, MESSAGES_PER_REQUEST_MAX, check_count, check_count_up_to,
@@ -52,6 +52,8 @@ pub struct Published {
     pub unroutable: Vec<u32>,
     /// The messages that were deduplicated, in order.
     pub duplicates: Vec<Duplicate>,
+    /// The messages that have replaced a waiting one, in order.
+    pub replacements: Vec<Replacement>,
 }
 
 impl Publish {
@@ -67,6 +69,7 @@ impl From<outcome::Published> for Published {
             count,
             unroutable,
             duplicates,
+            replacements,
         } = published;
         let id = |place| MessageId {
             index: first.index,
@@ -80,6 +83,7 @@ impl From<outcome::Published> for Published {
             ids,
             unroutable,
             duplicates,
+            replacements,
         }
     }
 }
@@ -139,7 +143,8 @@ impl<'a> Encoder<'a> {
                 publication.content.exchange.clone_from(&exchange);
                 publication.content.extra_keys = target.extra_keys().unwrap_or_default().to_vec();
             }
-            encoded.push(self.message(publication, with_headers)?);
+            let is_cancel = !is_import && publication.content.is_cancel();
+            encoded.push(self.message(publication, with_headers || is_cancel)?);
         }
         Ok(command::Publish {
             target,
@@ -368,6 +373,7 @@ mod tests {
             count: 3,
             unroutable: vec![2],
             duplicates: vec![duplicate],
+            replacements: Vec::new(),
         });
         assert_eq!(published.ids, [id(9, 2), id(3, 7), id(9, 4)]);
     }

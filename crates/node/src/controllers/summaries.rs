@@ -64,7 +64,7 @@ impl Summaries {
 
     async fn read_shard(&self, shard: ShardId, scope: Scope) {
         let began = Instant::now();
-        let mut read = self.node.query_summary(shard, scope.clone()).await;
+        let mut read = self.node.read_summary(shard, scope.clone()).await;
         if let (Ok(read), Scope::All) = (&mut read, &scope)
             // A dead letter without a route counts in its queue, and not in its exchange.
             && (read.exchanges.values().any(|[_, unroutable, _]| *unroutable > 0)

@@ -330,6 +330,7 @@ mod tests {
                 count: 1,
                 unroutable: Vec::from_iter((!is_routed).then_some(0)),
                 duplicates: Vec::new(),
+                replacements: Vec::new(),
             });
             let reply = Reply::Transacted {
                 settled: vec![Settled { leased_until: None }; settlements],

@@ -25,7 +25,7 @@ pub async fn findings(broker: &Broker) -> Result<Vec<QueueFinding>, BrokerError>
     Ok(findings)
 }
 
-/// Adds the findings of the shards, as last read, to those of the root, and sorts them.
+/// Adds the findings of the shards and of named readers, as last read, to those of the root, and sorts them.
 pub(crate) fn with_partitions(broker: &Broker, mut findings: Vec<QueueFinding>) -> Vec<QueueFinding> {
     let mut parts: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for finding in broker.services().summaries.findings_of_partitions() {
@@ -48,6 +48,7 @@ pub(crate) fn with_partitions(broker: &Broker, mut findings: Vec<QueueFinding>) 
     };
     let mut after = None;
     while broker.groups().has_placements() && broker.root().probe_page(&mut after, &mut join) {}
+    findings.extend(broker.services().readers.findings());
     let silent = BTreeSet::from_iter(broker.services().summaries.shards_without_current_read());
     for finding in findings.iter_mut().filter(|_| !silent.is_empty()) {
         let shards = broker.groups().shards_of_queue(&finding.queue);

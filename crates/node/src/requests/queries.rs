@@ -19,6 +19,7 @@ use quorate_core::limits::CONTENT_BYTES_MAX;
 use quorate_core::outcome::Rejection;
 use quorate_core::placement::{Cursor, Droppable, Excess, Export, Inventory, PartitionUse};
 use quorate_core::schedule::{OccurrenceResult, Schedule};
+use quorate_core::stream::Backlog;
 use quorate_core::{ConsumerView, LeaseHolders, MachineVersion, StateMachine};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -220,6 +221,20 @@ queries! {
 
     query_inventory Inventory(replica, copy: u64, from: Option<QueueId>) -> Inventory {
         replica.member().read_state(|state| state.inventory(copy, from)).await?
+    }
+
+    /// From machine version 6 on: `query_summary`, with the counts of replaced messages that are not 0.
+    query_summary_and_replaced SummaryAndReplaced(replica, scope: Scope) -> (ShardSummary, BTreeMap<QueueId, u64>) {
+        let summary = replica.summarize(&scope).await?;
+        let replaced = summary.queues.iter().map(|(id, queue)| (*id, queue.counts.replaced));
+        let replaced = replaced.filter(|(_, count)| *count > 0).collect();
+        (summary, replaced)
+    }
+
+    /// From machine version 6 on: as `query_lags`, with how close retention is.
+    query_backlogs Backlogs(replica, queue: QueueId, offsets: Vec<u64>) -> Option<Vec<Backlog>> {
+        let now = replica.shard().observers.meter.now();
+        replica.member().read_state(|state| offsets.iter().map(|offset| state.stream_backlog(queue, *offset, now)).collect()).await?
     }
 }
 

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_core::StateMachine;
-use quorate_core::ids::{MessageId, Millis, QueueId, QueueName, ShardId};
+use quorate_core::ids::{MessageId, Millis, QueueId, QueueName, ShardId, Timestamp};
 use quorate_core::limits::BLOCK_BYTES_MAX;
 use quorate_core::outcome::Rejection;
-use quorate_core::stream::{Chunk, Details, Extent, KeptMessage, Slice, Start};
+use quorate_core::stream::{Backlog, Chunk, Details, Extent, KeptMessage, Slice, Start};
 use quorate_raft::ContentError;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -45,6 +45,21 @@ pub struct StreamMessage {
     pub content: Content,
     /// The stored length of that.
     pub content_bytes: u32,
+}
+
+/// The stored offset of a named reader.
+#[derive(Clone, Debug)]
+pub struct NamedReaderInfo {
+    /// Its name.
+    pub name: String,
+    /// The reader continues here.
+    pub offset: u64,
+    /// When the offset last changed, in wall time.
+    pub stored_at: Timestamp,
+    /// A reader has the name now.
+    pub is_active: bool,
+    /// What it has still to read.
+    pub backlog: Backlog,
 }
 
 /// What to read of one partition.
@@ -191,6 +206,32 @@ impl Requester {
     ) -> Result<Vec<u64>, BrokerError> {
         let query = |shard| self.query_lags(shard, id, offsets.clone());
         Ok(self.in_partition(name, id, partition, query).await?.1)
+    }
+
+    /// The stored offsets of a stream in this node's root, by name.
+    pub(crate) async fn named_readers(
+        &self,
+        name: &QueueName,
+        id: QueueId,
+    ) -> Result<Vec<NamedReaderInfo>, BrokerError> {
+        let mut readers = self.groups().look_at_root(|state| {
+            Vec::from_iter(state.named_readers(id).map(|(name, reader)| NamedReaderInfo {
+                name: name.to_owned(),
+                offset: reader.offset,
+                stored_at: state.wall_offset().to_wall(reader.stored_at),
+                is_active: state.active_reader(reader).is_some(),
+                backlog: Backlog::default(),
+            }))
+        });
+        if !readers.is_empty() {
+            let offsets = Vec::from_iter(readers.iter().map(|reader| reader.offset));
+            let query = |shard| self.query_backlogs(shard, id, offsets.clone());
+            let (_, backlogs) = self.in_partition(name, id, 0, query).await?;
+            for (reader, backlog) in readers.iter_mut().zip(backlogs) {
+                reader.backlog = backlog;
+            }
+        }
+        Ok(readers)
     }
 
     /// Repeats a query until it has reached the group that has the messages of the queue.

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use quorate_core::browse::Obstacle;
-use quorate_core::ids::{ExchangeName, QueueId, QueueName};
-use quorate_core::{Oldest, QueueCounts};
+use quorate_core::ids::{ExchangeName, QueueId, QueueName, ShardId};
+use quorate_core::{MachineVersion, Oldest, QueueCounts};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -60,6 +60,22 @@ pub(crate) struct QueueSummary {
 }
 
 impl Requester {
+    /// Reads a shard, with the counts that release 0.5.0 does not send.
+    pub(crate) async fn read_summary(
+        &self,
+        shard: ShardId,
+        scope: Scope,
+    ) -> Result<ShardSummary, BrokerError> {
+        if self.shard().machine_version() < MachineVersion::V6 {
+            return self.query_summary(shard, scope).await;
+        }
+        let (mut summary, replaced) = self.query_summary_and_replaced(shard, scope).await?;
+        for (id, queue) in &mut summary.queues {
+            queue.counts.replaced = replaced.get(id).copied().unwrap_or(0);
+        }
+        Ok(summary)
+    }
+
     /// Reads the shard that its member leads.
     pub(super) async fn summarize(&self, scope: &Scope) -> Result<ShardSummary, BrokerError> {
         let (meter, mut summary) = (&self.shard().observers.meter, ShardSummary::default());

@@ -4,6 +4,7 @@
 //!
 //! | module | purpose |
 //! | --- | --- |
+//! | `claim` | holds the name of a stream's reader, and stores its offset |
 //! | [`session`] | the consumers and leases of a client, and the delivery loop |
 //! | `registry` | this node's connections, which it blocks and closes |
 //! | `readers` | this node's readers of streams, for listings |
@@ -15,6 +16,7 @@
 
 pub mod admin;
 pub(crate) mod channels;
+pub(crate) mod claim;
 pub(crate) mod events;
 pub(crate) mod readers;
 pub(crate) mod registry;

@@ -1,4 +1,5 @@
-//! The readers of streams on this node, for listings and metrics. No other node and no log entry knows their offsets.
+//! The readers of streams on this node, for listings and metrics. No other node and no log entry knows how far
+//! they have read. It also keeps the lags of all stored offsets, as this node has last measured them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -6,13 +7,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_core::ids::{NodeId, QueueId};
+use quorate_core::ids::{NodeId, QueueId, QueueName};
 use quorate_core::limits::CONSUMERS_PER_QUEUE_MAX;
 use quorate_core::outcome::Rejection;
 use serde::{Deserialize, Serialize};
 
 use crate::groups::RaftGroups;
-use crate::requests::Requester;
+use crate::requests::{NamedReaderInfo, Requester};
+use crate::shard::stats::QueueFinding;
 
 /// The pause between two measurements of all lags.
 const MEASURE_LAGS_EVERY: Duration = Duration::from_secs(2);
@@ -47,6 +49,8 @@ struct Table {
     last_number: u64,
     /// For each stream with readers: the largest lag, as last measured.
     lags: BTreeMap<QueueId, u64>,
+    /// For each stream with stored offsets, as last measured.
+    named: BTreeMap<QueueId, (QueueName, Vec<NamedReaderInfo>)>,
 }
 
 /// Lists a reader until it is dropped.
@@ -110,31 +114,56 @@ impl Readers {
         )
     }
 
-    /// Measures the lags of the streams that have readers, one at a time and forever.
+    /// The stored offsets of a stream, if they could be measured.
+    pub(crate) fn named(&self, queue: QueueId) -> Vec<NamedReaderInfo> {
+        let table = self.0.lock();
+        (table.named.get(&queue)).map_or_else(Vec::new, |(_, readers)| readers.clone())
+    }
+
+    /// The streams whose retention is about to overtake a stored offset, or has.
+    pub(crate) fn findings(&self) -> Vec<QueueFinding> {
+        let table = self.0.lock();
+        let findings = table.named.values().filter_map(|(queue, readers)| {
+            let backlogs = readers
+                .iter()
+                .map(|reader| (reader.name.as_str(), reader.backlog));
+            QueueFinding::of_readers(queue, backlogs)
+        });
+        findings.collect()
+    }
+
+    /// Measures the lags of the streams that have readers or stored offsets, one at a time and forever.
     pub(crate) async fn measure_lags(&self, groups: &RaftGroups) {
         let node = Requester::of_node(groups);
         loop {
             tokio::time::sleep(MEASURE_LAGS_EVERY).await;
-            let (streams, mut lags) = (
-                Vec::from_iter(self.0.lock().by_queue.keys().copied()),
-                BTreeMap::new(),
-            );
-            let mut silent = BTreeSet::new();
+            let mut streams =
+                groups.look_at_root(|state| BTreeSet::from_iter(state.streams_with_named_readers()));
+            streams.extend(self.0.lock().by_queue.keys());
+            let (mut lags, mut named, mut silent) = (BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
             for id in streams {
                 let Some(name) = groups.look_at_root(|state| state.name_of_queue(id).cloned()) else {
                     continue;
                 };
                 let shards = groups.known_groups_of(&name);
-                let (Some(offset), false) = (self.lowest_offset(id), silent.contains(&shards)) else {
+                if silent.contains(&shards) {
                     continue;
+                }
+                let measure = async {
+                    if let Some(offset) = self.lowest_offset(id) {
+                        let measured = node.stream_lags((&name, id), 0, vec![offset]).await?;
+                        lags.extend(measured.into_iter().map(|lag| (id, lag)));
+                    }
+                    node.named_readers(&name, id).await
                 };
-                match node.stream_lags((&name, id), 0, vec![offset]).await {
-                    Ok(measured) => lags.extend(measured.into_iter().map(|lag| (id, lag))),
+                match measure.await {
+                    Ok(readers) => drop(named.insert(id, (name, readers))),
                     // The lags in that Raft group are unknown, and have no series.
                     Err(_) => drop(silent.insert(shards)),
                 }
             }
-            self.0.lock().lags = lags;
+            let mut table = self.0.lock();
+            (table.lags, table.named) = (lags, named);
         }
     }
 

@@ -45,6 +45,7 @@ fn outcomes(requests: &[Request], index: u64) -> Option<Vec<Outcome>> {
                 count,
                 unroutable,
                 duplicates,
+                replacements: Vec::new(),
             })))
         }
         Command::Settle { settlements } => {

@@ -37,6 +37,8 @@ fn change(change: &Change) -> (&'static str, Object) {
         Change::Duplicate { refused } => ("duplicate", object! { refused: text(refused) }),
         Change::Unroutable { .. } => ("unroutable", object! {}),
         Change::Due => ("due", object! {}),
+        Change::Replaced { successor } => ("replaced", object! { successor: text(successor) }),
+        Change::Cancel { .. } => ("cancel", object! {}),
         Change::Leased {
             grant,
             attempt,

@@ -165,6 +165,10 @@ fn command(command: &Command, reply: Option<&Reply>, state: &StateMachine) -> (&
             "trim-stream",
             object! { queue: text(name), before: text(before), purged: removed },
         ),
+        Command::ChangeReader { queue, reader, .. } => (
+            "change-reader",
+            object! { queue: text(queue), reader: text(reader) },
+        ),
         Command::Pack(pack) => (
             "pack",
             object! { queue: state.name_of_queue(pack.queue).map(text), offset: text(pack.offset), count: pack.count },

@@ -124,6 +124,9 @@ impl Reason {
             Rejection::PlacementConflict { .. } => Self::PlacementConflict,
             Rejection::Moving(_) => Self::NoLeader,
             Rejection::WrongQueueType { .. } => Self::WrongQueueType,
+            Rejection::ReaderNotFound(..) => Self::ReaderNotFound,
+            Rejection::ReaderActive(..) => Self::ReaderActive,
+            Rejection::StaleReader(..) => Self::StaleReader,
         }
     }
 }
@@ -182,6 +185,9 @@ fn rejection_context(rejection: &Rejection) -> BTreeMap<String, String> {
         | Rejection::ExclusiveConsumer(queue)
         | Rejection::QueueNotFound(queue)
         | Rejection::WrongQueueType { queue, .. }
+        | Rejection::ReaderNotFound(queue, _)
+        | Rejection::ReaderActive(queue, _)
+        | Rejection::StaleReader(queue, _)
         | Rejection::SingleActiveConsumer(queue) => {
             vec![pair("queue", queue)]
         }

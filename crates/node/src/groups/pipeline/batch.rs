@@ -222,6 +222,7 @@ fn part(all: &Published, place: u32) -> Published {
         count: 1,
         unroutable: Vec::from_iter(all.unroutable.contains(&place).then_some(0)),
         duplicates: Vec::new(),
+        replacements: Vec::new(),
     }
 }
 
@@ -278,6 +279,7 @@ mod tests {
                 count,
                 unroutable: unroutable.to_vec(),
                 duplicates: Vec::new(),
+                replacements: Vec::new(),
             })
         };
         let position = Position {

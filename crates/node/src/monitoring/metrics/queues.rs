@@ -285,12 +285,13 @@ fn state(queue: &QueueView, demand: Demand, now: Timestamp, families: &mut Famil
         ("dropped", counts.dropped),
         ("deleted", counts.deleted),
         ("moved", counts.moved),
+        ("replaced", counts.replaced),
     ] {
         families.count(metric::QUEUE_LEFT, &with(&labels, ("reason", reason)), count);
     }
 }
 
-/// The readers of a stream on this node.
+/// The readers of a stream on this node, and its stored offsets.
 fn readers(broker: &Broker, queue: &QueueView, families: &mut Families) {
     let ((count, lag), labels) = (
         broker.services().readers.count_and_lag(queue.id),
@@ -299,6 +300,11 @@ fn readers(broker: &Broker, queue: &QueueView, families: &mut Families) {
     families.count(metric::QUEUE_READERS, &labels, count as u64);
     if let Some(lag) = lag {
         families.count(metric::QUEUE_READER_LAG, &labels, lag);
+    }
+    for reader in broker.services().readers.named(queue.id) {
+        let labels = with(&labels, ("reader", &reader.name));
+        families.count(metric::NAMED_READER_ACTIVE, &labels, reader.is_active.into());
+        families.count(metric::NAMED_READER_LAG, &labels, reader.backlog.lag);
     }
 }
 

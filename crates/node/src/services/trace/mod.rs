@@ -27,7 +27,9 @@ fn qualify_trace(member: &Member, trace: &mut Trace) {
     for event in trace.events.iter_mut().map(|traced| &mut traced.event) {
         event.message = event.message.in_shard(shard);
         match &mut event.change {
-            Change::Duplicate { refused } => *refused = refused.in_shard(shard),
+            Change::Duplicate { refused: other } | Change::Replaced { successor: other } => {
+                *other = other.in_shard(shard)
+            }
             Change::Leased { holder, .. } => member.groups().name_origin(holder),
             _ => {}
         }

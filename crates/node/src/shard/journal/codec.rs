@@ -44,13 +44,14 @@ const HAS_EXCHANGE: u8 = 1;
 const HAS_DELAY: u8 = 2;
 const HAS_DEDUP_ID: u8 = 4;
 
-const REMOVAL_REASONS: [RemovalReason; 6] = [
+const REMOVAL_REASONS: [RemovalReason; 7] = [
     RemovalReason::Acked,
     RemovalReason::Expired,
     RemovalReason::DeadLettered,
     RemovalReason::Dropped,
     RemovalReason::Deleted,
     RemovalReason::Moved,
+    RemovalReason::Replaced,
 ];
 const REASONS: [DeadReason; 4] = [
     DeadReason::Rejected,
@@ -281,6 +282,14 @@ impl Writer {
                 self.text(routing_key);
                 self.text(dedup_id);
                 12
+            }
+            Change::Replaced { successor } => {
+                self.message(*successor);
+                13
+            }
+            Change::Cancel { dedup_id } => {
+                self.text(dedup_id);
+                14
             }
             Change::Left {
                 removal,
@@ -563,6 +572,12 @@ impl<'a> Reader<'a> {
             10 => Change::RedriveUndone,
             12 => Change::Unroutable {
                 routing_key: self.text()?,
+                dedup_id: self.text()?,
+            },
+            13 => Change::Replaced {
+                successor: self.message()?,
+            },
+            14 => Change::Cancel {
                 dedup_id: self.text()?,
             },
             11 => {

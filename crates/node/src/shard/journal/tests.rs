@@ -355,6 +355,8 @@ fn changes() -> impl Strategy<Value = Change> {
             }),
         (queue_names(), removal_reasons()).prop_map(|(from, removal)| Change::Arrived { from, removal }),
         messages().prop_map(|refused| Change::Duplicate { refused }),
+        messages().prop_map(|successor| Change::Replaced { successor }),
+        ".{0,9}".prop_map(|dedup_id| Change::Cancel { dedup_id }),
         Just(Change::Due),
         (any::<u64>(), any::<u32>(), holders(), times(), spans()).prop_map(
             |(grant, attempt, holder, until, waited)| Change::Leased {

@@ -172,7 +172,10 @@ impl Search {
         if self.messages.contains(&message) {
             return true;
         }
-        let (Change::Published { dedup_id, .. } | Change::Unroutable { dedup_id, .. }) = change else {
+        let (Change::Published { dedup_id, .. }
+        | Change::Unroutable { dedup_id, .. }
+        | Change::Cancel { dedup_id }) = change
+        else {
             return false;
         };
         let more = self.dedup_id.as_ref() == Some(dedup_id);

@@ -7,6 +7,7 @@ use quorate_core::command::DEFAULT_EXCHANGE;
 use quorate_core::effect::DeadReason;
 use quorate_core::ids::{ExchangeName, Millis, QueueId, QueueName, Timestamp};
 use quorate_core::limits::SESSION_LEASE;
+use quorate_core::stream;
 use quorate_core::{QueueCounts, QueueProbe, StateMachine};
 
 use serde::{Deserialize, Serialize};
@@ -21,6 +22,9 @@ const STALL_MIN: Millis = Millis(2 * PERIOD_MS);
 
 /// A stream without retention is a finding from this many bytes on. A smaller one may well be meant to keep everything.
 const UNLIMITED_STREAM_BYTES: u64 = 1 << 30;
+
+/// A named reader is a finding when its unread messages take this share of the stream's `max_age` or `max_bytes`.
+const READER_BEHIND_PERCENT: u64 = 80;
 
 /// Why a queue needs attention, the most severe first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -39,6 +43,8 @@ pub enum FindingKind {
     Dropping,
     /// It is a large stream without a limit on age or size, so it will fill the disk.
     UnlimitedStream,
+    /// Retention is about to remove messages that a named reader has not read, or has removed some.
+    ReaderBehind,
 }
 
 /// A queue that needs attention.
@@ -55,6 +61,9 @@ pub struct QueueFinding {
     /// A partition of the queue does not answer, so `messages` is not current. The node that joins the partitions sets it.
     #[serde(skip)]
     pub(crate) is_partial: bool,
+    /// The named reader that is furthest behind. Each node finds it by itself.
+    #[serde(skip)]
+    reader: (String, stream::Backlog),
 }
 
 /// One pass over all queues.
@@ -118,6 +127,7 @@ impl FindingKind {
             Self::DeadLetters => "dead-letters",
             Self::Dropping => "dropping",
             Self::UnlimitedStream => "unlimited-stream",
+            Self::ReaderBehind => "reader-behind",
         }
     }
 
@@ -134,6 +144,9 @@ impl FindingKind {
             Self::DeadLetters => "fix the cause, then redrive them",
             Self::Dropping => "unless that is intended, add consumers or raise its limit",
             Self::UnlimitedStream => "set its max_age or max_bytes, or trim it",
+            Self::ReaderBehind => {
+                "start the reader or raise the stream's limits; delete a reader that is not used"
+            }
         }
     }
 }
@@ -171,6 +184,25 @@ impl QueueFinding {
         whole.collect()
     }
 
+    /// The finding for the named readers of a stream, if one is too far behind.
+    pub(crate) fn of_readers<'a>(
+        queue: &QueueName,
+        readers: impl Iterator<Item = (&'a str, stream::Backlog)>,
+    ) -> Option<Self> {
+        let behind = readers.filter(|(_, backlog)| {
+            backlog.is_overtaken || backlog.retention_percent >= READER_BEHIND_PERCENT
+        });
+        let (name, backlog) = behind.max_by_key(|(_, backlog)| (backlog.is_overtaken, backlog.lag))?;
+        Some(Self {
+            queue: queue.clone(),
+            kind: FindingKind::ReaderBehind,
+            messages: backlog.lag,
+            stalled_for: Millis(0),
+            is_partial: false,
+            reader: (name.to_owned(), backlog),
+        })
+    }
+
     /// None if it affects no message. A queue with a limit of 0 drops messages while it is empty.
     fn new(queue: &QueueName, kind: FindingKind, messages: u64, stalled_for: Millis) -> Option<Self> {
         (messages > 0 || kind == FindingKind::Dropping).then(|| Self {
@@ -179,6 +211,7 @@ impl QueueFinding {
             messages,
             stalled_for,
             is_partial: false,
+            reader: Default::default(),
         })
     }
 
@@ -203,6 +236,16 @@ impl QueueFinding {
             FindingKind::UnlimitedStream => {
                 format!("is a stream of {} that nothing removes", messages("message"))
             }
+            FindingKind::ReaderBehind => match &self.reader {
+                (name, backlog) if backlog.is_overtaken => {
+                    format!("has removed messages that reader {name:?} has not read")
+                }
+                (name, backlog) => format!(
+                    "has {} for reader {name:?}, which is {}% of what it keeps",
+                    messages("unread message"),
+                    backlog.retention_percent.min(100)
+                ),
+            },
         }
     }
 }

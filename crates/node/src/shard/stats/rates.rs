@@ -121,7 +121,7 @@ impl Meter {
                         traffic.left += 1;
                         traffic.acked += u32::from(removal == RemovalReason::Acked);
                     }
-                    Change::Died { .. } => traffic.left += 1,
+                    Change::Died { .. } | Change::Replaced { .. } => traffic.left += 1,
                     _ => {}
                 }
             }

@@ -1,0 +1,250 @@
+//! Holds the name of a stream's reader, and stores its offset.
+//!
+//! A task waits until no reader has the name, and claims it for a session of its own. So the name is free again whenever a session
+//! would end: with its reader, or with its node. The task waits again if it loses the name.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quorate_core::command::Command;
+use quorate_core::ids::{QueueId, QueueName, SessionId, ShardId};
+use quorate_core::outcome::Rejection;
+use quorate_core::stream::{NamedReader, ReaderChange};
+use quorate_mutants::mutant;
+use tokio::sync::watch;
+
+use super::session::Session;
+use crate::common::error::BrokerError;
+use crate::requests::Requester;
+
+/// An active reader's offset is stored this often, if it has changed. A waiting reader looks at its name as often.
+const STORE_EVERY: Duration = Duration::from_millis(250);
+
+/// One period in which a reader has its name, with the messages that it has not acked. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Claim(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    session: SessionId,
+    start: u64,
+    has_ended: AtomicBool,
+    acks: Mutex<Acks>,
+}
+
+#[derive(Debug)]
+struct Acks {
+    /// Those of one page, and of the consumer's prefetch.
+    unsettled: BTreeSet<u64>,
+    /// The offset after the last page.
+    read_to: u64,
+    /// The lowest offset that was settled without an ack.
+    first_returned: Option<u64>,
+}
+
+/// The state of a reader's name.
+#[derive(Clone, Debug)]
+pub(crate) enum Standing {
+    Starting,
+    Waiting,
+    Active(Claim),
+    Failed(BrokerError),
+}
+
+/// What a reader claims.
+pub(crate) struct ReaderName {
+    pub(crate) queue: QueueName,
+    pub(crate) stream: QueueId,
+    pub(crate) name: String,
+    /// The offset of a name that is new.
+    pub(crate) start: u64,
+}
+
+impl Claim {
+    /// Lets a client store an offset. It differs between any two claims, and is never 0.
+    #[must_use]
+    pub fn token(&self) -> u64 {
+        self.0.session.0
+    }
+
+    /// Whether the reader has lost its name, so that its remaining messages belong to the next reader.
+    #[must_use]
+    pub fn has_ended(&self) -> bool {
+        self.0.has_ended.load(Ordering::Relaxed)
+    }
+
+    /// Settles a message of a connection's reader. The stored offset stays before one that is not done.
+    pub fn settle(&self, offset: u64, is_done: bool) {
+        let mut acks = self.0.acks.lock();
+        if acks.unsettled.remove(&offset) && !is_done {
+            acks.first_returned = Some(acks.first_returned.map_or(offset, |first| first.min(offset)));
+        }
+    }
+
+    /// The stored offset at the claim.
+    pub(crate) fn start(&self) -> u64 {
+        self.0.start
+    }
+
+    /// Adds a page, with the offsets that the client must settle.
+    pub(crate) fn add_page(&self, offsets: impl Iterator<Item = u64>, next_offset: u64) {
+        let mut acks = self.0.acks.lock();
+        acks.unsettled.extend(offsets);
+        acks.read_to = next_offset;
+    }
+
+    fn new(session: SessionId, start: u64) -> Self {
+        let acks = Acks {
+            unsettled: BTreeSet::new(),
+            read_to: start,
+            first_returned: None,
+        };
+        Self(Arc::new(Shared {
+            session,
+            start,
+            has_ended: AtomicBool::new(false),
+            acks: Mutex::new(acks),
+        }))
+    }
+
+    /// The offset of the first message that is not done.
+    fn offset(&self) -> u64 {
+        let acks = self.0.acks.lock();
+        let unacked = acks
+            .unsettled
+            .first()
+            .copied()
+            .into_iter()
+            .chain(acks.first_returned);
+        (unacked.min().filter(|_| !mutant!("offset-passes-unacked"))).unwrap_or(acks.read_to)
+    }
+}
+
+impl ReaderName {
+    /// Starts the task. It stores the last offset and frees the name when the receiver is dropped.
+    pub(crate) fn hold(self, requester: &Requester) -> watch::Receiver<Standing> {
+        let (standing, receiver) = watch::channel(Standing::Starting);
+        let requester = requester.without_expiry();
+        tokio::spawn(async move {
+            while !standing.is_closed() {
+                if let Err(error) = self.take_turn(&requester, &standing).await {
+                    standing.send_replace(Standing::Failed(error));
+                    return;
+                }
+            }
+        });
+        receiver
+    }
+
+    /// Waits for the name, and holds it until it is lost or the reader ends.
+    async fn take_turn(
+        &self,
+        requester: &Requester,
+        standing: &watch::Sender<Standing>,
+    ) -> Result<(), BrokerError> {
+        let id = SessionId(rand::random::<u64>().max(1));
+        let requester = &requester.for_connection(id);
+        let turn = async {
+            while self.is_taken(requester) {
+                standing.send_if_modified(|standing| {
+                    !matches!(std::mem::replace(standing, Standing::Waiting), Standing::Waiting)
+                });
+                tokio::time::sleep(STORE_EVERY).await;
+            }
+            Session::open(requester, id).await
+        };
+        let (_, mut session) = tokio::select! {
+            biased;
+            () = standing.closed() => return Ok(()),
+            opened = turn => opened?,
+        };
+        let result = tokio::select! {
+            biased;
+            () = standing.closed() => Ok(()),
+            // It has no consumers, and this keeps it attached.
+            failed = session.wait_for_event(false) => failed,
+            ended = self.claim_and_store(requester, id, standing) => ended,
+        };
+        if let Standing::Active(claim) = standing.send_replace(Standing::Waiting) {
+            claim.0.has_ended.store(true, Ordering::Relaxed);
+            let store = self.store_command(requester, &claim);
+            // Discarded: without it, the next reader repeats the last messages. The end of the session follows it.
+            drop(store.map(|store| requester.submit_own(ShardId::ROOT, Some(store))));
+        }
+        result
+    }
+
+    /// Returns when another session has the name.
+    async fn claim_and_store(
+        &self,
+        requester: &Requester,
+        session: SessionId,
+        standing: &watch::Sender<Standing>,
+    ) -> Result<(), BrokerError> {
+        let (stream, start) = (self.stream, self.start);
+        execute(
+            requester,
+            self.command(ReaderChange::Claim {
+                session,
+                stream,
+                start,
+            }),
+        )
+        .await?;
+        let Some(reader) = self.held_by(requester, session) else {
+            return Ok(());
+        };
+        let claim = Claim::new(session, reader.offset);
+        standing.send_replace(Standing::Active(claim.clone()));
+        while self.held_by(requester, session).is_some() {
+            tokio::time::sleep(STORE_EVERY).await;
+            if let Some(store) = self.store_command(requester, &claim) {
+                execute(requester, store).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// None unless the claim is current, and its offset is above the stored one.
+    fn store_command(&self, requester: &Requester, claim: &Claim) -> Option<Command> {
+        let (session, offset) = (claim.0.session, claim.offset());
+        let stored = self.held_by(requester, session)?.offset;
+        (offset > stored).then(|| self.command(ReaderChange::Store { session, offset }))
+    }
+
+    fn command(&self, change: ReaderChange) -> Command {
+        Command::ChangeReader {
+            queue: self.queue.clone(),
+            reader: self.name.clone(),
+            change,
+        }
+    }
+
+    fn is_taken(&self, requester: &Requester) -> bool {
+        let active = |state: &quorate_core::StateMachine| {
+            state.active_reader(state.named_reader(self.stream, &self.name)?)
+        };
+        requester.groups().look_at_root(active).is_some()
+    }
+
+    fn held_by(&self, requester: &Requester, session: SessionId) -> Option<NamedReader> {
+        let reader = (requester.groups()).look_at_root(|state| state.named_reader(self.stream, &self.name));
+        reader.filter(|reader| reader.session == Some(session))
+    }
+}
+
+/// A command that lost a race or has an unknown outcome is no error, because the caller reads the state afterwards.
+async fn execute(requester: &Requester, command: Command) -> Result<(), BrokerError> {
+    match requester.execute_own(Some(command)).await {
+        Err(
+            BrokerError::Rejected(
+                Rejection::ReaderActive(..) | Rejection::StaleReader(..) | Rejection::SessionNotFound,
+            )
+            | BrokerError::Unknown(_),
+        ) => requester.execute_own(None).await.map(drop),
+        result => result.map(drop),
+    }
+}
