@@ -72,6 +72,7 @@ mod queue;
 mod queue_settings;
 mod quota;
 mod read;
+mod readers;
 mod reconcile;
 mod redrive;
 mod replay;
@@ -137,6 +138,8 @@ pub enum Command {
     Consume(consume::ConsumeArgs),
     /// Print the messages of a stream, from any offset or time
     Read(read::ReadArgs),
+    /// List, reset or delete the stored offsets of a stream's readers
+    Reader(readers::ReaderArgs),
     /// List the messages of a queue without consuming them
     Browse(browse::BrowseArgs),
     /// Show, delete, move or reschedule individual messages
@@ -184,7 +187,7 @@ pub const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
     ),
     (
         "Publish and consume",
-        &["publish", "cron", "consume", "lease", "read"],
+        &["publish", "cron", "consume", "lease", "read", "reader"],
     ),
     (
         "Settle leases",
@@ -272,6 +275,7 @@ impl Command {
             Command::Transact(args) => &args.options,
             Command::Consume(args) => &args.options,
             Command::Read(args) => &args.options,
+            Command::Reader(args) => &args.options,
             Command::Browse(args) => &args.options,
             Command::Message(args) => &args.options,
             Command::Schedule(args) => &args.options,
@@ -311,6 +315,7 @@ impl Command {
             Command::Transact(args) => transact::run(args, context).await,
             Command::Consume(args) => consume::run(args, context).await,
             Command::Read(args) => read::run(args, context).await,
+            Command::Reader(args) => readers::run(args, context).await,
             Command::Browse(args) => browse::run(args, context).await,
             Command::Message(args) => message::run(args, context).await,
             Command::Schedule(args) => browse::delayed(args, context).await,

@@ -47,9 +47,13 @@ pub(crate) struct MessageOptions {
     // An empty value would mean no group, and usually comes from an unset variable in a script.
     #[arg(long, value_parser = NonEmptyStringValueParser::new())]
     group: Option<String>,
-    /// Deduplication id; a repeat within the dedup window of the queue or exchange is not stored again
+    /// Deduplication id; a repeat within the dedup window of the queue or exchange is not stored again, and in a
+    /// queue with --dedup-mode replace it replaces the waiting message
     #[arg(long, value_parser = NonEmptyStringValueParser::new())]
     dedup_id: Option<String>,
+    /// In a queue with --dedup-mode replace, only remove the waiting message with --dedup-id; sets the header x-dedup-cancel
+    #[arg(long, requires = "dedup_id")]
+    pub(crate) cancel: bool,
     /// Add a header; may be repeated
     #[arg(long, value_name = "NAME=VALUE", value_parser = header)]
     header: Vec<(String, String)>,
@@ -100,6 +104,9 @@ impl MessageOptions {
         }
         if let Some(dedup_id) = &self.dedup_id {
             message = message.dedup_id(dedup_id);
+        }
+        if self.cancel {
+            message = message.cancel();
         }
         if let Some(key) = &self.routing_key {
             message = message.routing_key(key);

@@ -98,8 +98,26 @@ async fn publish(mut args: PublishArgs, context: &Context) -> Result<(), Failure
             let bodies = (1..=count).map(|n| Ok((n, body.clone().unwrap_or_else(|| numbered(n, args.size)))));
             publish_many(&args, bodies, context).await
         }
+        None if args.message.cancel => {
+            check_replaces(&args, context).await?;
+            publish_one(&args, body.unwrap_or_default(), context).await
+        }
         None => publish_one(&args, body.map_or_else(piped_body, Ok)?, context).await,
     }
+}
+
+/// Another queue would enqueue a cancel. A user who may not see the queue's settings is not stopped.
+async fn check_replaces(args: &PublishArgs, context: &Context) -> Result<(), Failure> {
+    if let Subject::Queue(queue) = args.subject()
+        && let Ok(details) = context.client.queue_details(&queue).await
+        && details.settings.dedup_mode().as_deref() != Some("replace")
+    {
+        let queue = quoted(&queue);
+        return Err(Failure::Usage(format!(
+            "--cancel needs a queue that replaces; run `quorate queue update {queue} --dedup-mode replace`, or use `quorate message delete`"
+        )));
+    }
+    Ok(())
 }
 
 fn given_body(args: &PublishArgs) -> Result<Option<Bytes>, Failure> {
@@ -124,11 +142,12 @@ fn lines(path: &Path) -> Result<impl Iterator<Item = Result<(u64, Bytes), Failur
 }
 
 async fn publish_one(args: &PublishArgs, body: Bytes, context: &Context) -> Result<(), Failure> {
-    let call = context.client.publish(args.target(), message(args, body));
-    let published = call.await.map_err(Failure::of(args.subject()))?;
+    let call = (context.client).publish_with_details(args.target(), [message(args, body)]);
+    let details = call.await.map_err(Failure::of(args.subject()))?;
+    let published = &details.published;
     context.output.show(
         || {
-            let mut value = json!(json::published(&published));
+            let mut value = json!(json::messages::Published::from(&details));
             let subject = args.subject();
             value[subject.kind()] = subject.name().into();
             json::with_commit(value, &published.commit)
@@ -136,7 +155,15 @@ async fn publish_one(args: &PublishArgs, body: Bytes, context: &Context) -> Resu
         || format!("{}\n", published.message_id()),
     )?;
     if !context.output.is_json() {
-        write_error(&context.hint(&note(&args.subject(), &published)));
+        let note = match (details.replacements.first(), args.message.cancel) {
+            (Some(replacement), true) => format!("cancelled message {}\n", replacement.replaced_message_id),
+            (Some(replacement), false) => format!("replaced message {}\n", replacement.replaced_message_id),
+            (None, true) if published.duplicate().is_none() && published.unroutable.is_empty() => {
+                "no message with this dedup id was waiting\n".to_owned()
+            }
+            (None, _) => context.hint(&note(&args.subject(), published)),
+        };
+        write_error(&note);
     }
     Ok(())
 }

@@ -454,6 +454,7 @@ fn show_text(
         ("dropped", count(counts.dropped)),
         ("deleted", count(counts.deleted)),
         ("moved", count(counts.moved)),
+        ("replaced", count(details.replaced)),
         ("redelivered", count(counts.redelivered)),
         ("duplicates", count(counts.duplicates)),
     ]);

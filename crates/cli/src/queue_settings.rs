@@ -188,6 +188,13 @@ pub(crate) fn settings_pairs(values: &SettingValues) -> Vec<(String, String)> {
                 "priority-ageing" => ("priorities", priorities_text(settings)),
                 "group-concurrency" => ("groups", groups_text(settings)),
                 "single-active-consumer" => ("active consumers", active_consumers_text(settings)),
+                "dedup-window" if values.dedup_mode().as_deref() == Some("replace") => (
+                    "dedup",
+                    match values.dedup_delay_max().unwrap_or_default() {
+                        Duration::ZERO => "replaces the waiting message".to_owned(),
+                        max => format!("replaces the waiting message, which waits at most {}", span(max)),
+                    },
+                ),
                 "dedup-window" => ("dedup", dedup_text(settings.dedup_window, settings.dedup_max_ids)),
                 "rate-limit" => ("rate limit", rate_text(values.rate_limit(), values.rate_burst())),
                 "group-rate-limit" => (
@@ -199,6 +206,8 @@ pub(crate) fn settings_pairs(values: &SettingValues) -> Vec<(String, String)> {
                 | "backoff-max"
                 | "group-weight"
                 | "dedup-max-ids"
+                | "dedup-mode"
+                | "dedup-delay-max"
                 | "type"
                 | "keep-bytes"
                 | "rate-burst"

@@ -1,6 +1,7 @@
 //! `quorate read`
 
 use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
 use futures_util::FutureExt as _;
 use quorate_client::{Error, StreamItem, StreamReader, StreamStart};
 use quorate_values::{StreamPlace, stream_place};
@@ -18,7 +19,7 @@ use crate::{body, json};
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  quorate read events\n  quorate read events --from 1h --filter eu --json\n  \
-    quorate read events --from last --follow"
+    quorate read events --from last --follow\n  quorate read events --reader billing --follow"
 )]
 pub struct ReadArgs {
     #[command(flatten)]
@@ -28,6 +29,9 @@ pub struct ReadArgs {
     /// Where to begin: first, last, next (which implies --follow), an offset, an age such as 1h, or a time
     #[arg(long, value_name = "START", default_value = "first", value_parser = start)]
     from: StreamStart,
+    /// Continue after the last message that was printed under this name; --from then applies only to the first start
+    #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    reader: Option<String>,
     /// Wait for more messages at the end of the stream, instead of exiting
     #[arg(long, short)]
     follow: bool,
@@ -57,6 +61,8 @@ struct Printer<'a> {
     unwritten: Vec<u8>,
     /// The offset after the lines that have been written.
     written_to: u64,
+    /// Of the last message among the unwritten lines.
+    last_offset: Option<u64>,
 }
 
 pub(crate) async fn run(args: ReadArgs, context: &Context) -> Result<(), Failure> {
@@ -65,6 +71,9 @@ pub(crate) async fn run(args: ReadArgs, context: &Context) -> Result<(), Failure
     let mut read = (context.client.read_stream(&args.queue).from(args.from))
         .filter(args.filter)
         .name(name);
+    if let Some(name) = &args.reader {
+        read = read.reader(name);
+    }
     if args.match_unfiltered {
         read = read.match_unfiltered();
     }
@@ -76,6 +85,9 @@ pub(crate) async fn run(args: ReadArgs, context: &Context) -> Result<(), Failure
     }
     let of_stream = Failure::of(Subject::Stream(args.queue.clone()));
     let reader = read.open().await.map_err(of_stream)?;
+    if let Some(name) = args.reader.as_ref().filter(|_| reader.is_waiting()) {
+        note!("quorate: another reader {name:?} is active; waiting until it ends");
+    }
     let (mut interrupts, pipe) = (Interrupts::listen()?, Pipe::of(output));
     let mut printer = Printer {
         queue: &args.queue,
@@ -86,12 +98,13 @@ pub(crate) async fn run(args: ReadArgs, context: &Context) -> Result<(), Failure
         reader,
         left: args.count.unwrap_or(u64::MAX),
         unwritten: Vec::new(),
+        last_offset: None,
     };
     let (result, is_interrupted) = tokio::select! {
         biased;
         () = interrupts.next() => (Ok(()), true),
         printed = printer.print() => (printed, false),
-        () = closed(pipe.as_ref()) => return Err(Failure::OutputClosed),
+        () = closed(pipe.as_ref()) => (Err(Failure::OutputClosed), false),
     };
     let has_lost_nodes = matches!(
         result,
@@ -100,7 +113,14 @@ pub(crate) async fn run(args: ReadArgs, context: &Context) -> Result<(), Failure
             ..
         })
     );
-    if (is_interrupted || has_lost_nodes) && !output.is_json() {
+    if args.reader.is_some() && !has_lost_nodes {
+        let closed = tokio::select! {
+            closed = printer.reader.close() => closed.map_err(Failure::of_queue(&args.queue)),
+            () = interrupts.next() => Ok(()),
+        };
+        return result.and(closed);
+    }
+    if (is_interrupted || has_lost_nodes) && args.reader.is_none() && !output.is_json() {
         note!(
             "quorate: to continue, repeat the command with --from {}",
             printer.written_to
@@ -125,7 +145,7 @@ impl Printer<'_> {
             let line = match item {
                 None => break,
                 Some(Ok(StreamItem::Message(message))) => {
-                    self.left -= 1;
+                    (self.left, self.last_offset) = (self.left - 1, Some(message.offset));
                     match is_json {
                         true => json_line(&json!(json::StreamMessage::from(message))),
                         false => body::line(&message.body, is_terminal),
@@ -168,6 +188,9 @@ impl Printer<'_> {
         }
         self.unwritten.clear();
         self.written_to = offset;
+        if let Some(offset) = self.last_offset.take() {
+            self.reader.ack(offset);
+        }
         // A reader that never waits would keep an interrupt from being seen.
         tokio::task::yield_now().await;
         Ok(())
@@ -178,7 +201,7 @@ fn json_line(value: &serde_json::Value) -> Vec<u8> {
     (json::text(value) + "\n").into_bytes()
 }
 
-fn start(text: &str) -> Result<StreamStart, String> {
+pub(crate) fn start(text: &str) -> Result<StreamStart, String> {
     Ok(match stream_place(text)? {
         StreamPlace::First => StreamStart::First,
         StreamPlace::Last => StreamStart::Last,

@@ -10,6 +10,7 @@ use crate::connections::node_text;
 use crate::exit::Failure;
 use crate::json;
 use crate::options::Context;
+use crate::readers::readers_table;
 use crate::table::{Align, indented, pairs, table};
 use crate::timestamp::{at, ms_ago};
 use crate::values::{bytes, duration, messages};
@@ -75,8 +76,15 @@ pub(crate) fn kept_text(
     add(oldest, info.oldest_at_ms.map(|ms| at(ms, now_ms)));
     add(newest, info.newest_at_ms.map(|ms| at(ms, now_ms)));
     let text = format!("\n{title}\n{}", indented(&pairs(&lines)));
+    let stored = match &info.named_readers[..] {
+        [] => String::new(),
+        readers => format!("\nstored offsets\n{}", indented(&readers_table(readers, now_ms))),
+    };
     match is_stream {
-        true => format!("{text}\nreaders\n{}", indented(&readers_text(info, members))),
+        true => format!(
+            "{text}\nreaders\n{}{stored}",
+            indented(&readers_text(info, members))
+        ),
         false => text,
     }
 }

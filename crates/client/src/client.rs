@@ -11,7 +11,7 @@ use crate::backoff::Backoff;
 use crate::call::{Caller, Limits};
 use crate::config::{Builder, Config};
 use crate::error::{Error, Result};
-use crate::message::{Message, PUBLISH_BYTES_MAX, Published};
+use crate::message::{Message, PUBLISH_BYTES_MAX, PublishDetails, Published, Replacement};
 use crate::method::Call;
 use crate::random::Random;
 use crate::request_id::RequestId;
@@ -117,11 +117,34 @@ impl Client {
     where
         I: IntoIterator<Item = Message>,
     {
+        Ok(self.publish_with_details(target, messages).await?.published)
+    }
+
+    /// As [`publish_all`](Self::publish_all), and also returns the messages that a queue with the `dedup_mode` `replace` has removed.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`publish_all`](Self::publish_all).
+    pub async fn publish_with_details<I>(
+        &self,
+        target: impl Into<Target>,
+        messages: I,
+    ) -> Result<PublishDetails>
+    where
+        I: IntoIterator<Item = Message>,
+    {
         let messages = Message::into_wire(messages.into_iter().collect())?;
-        let (answer, request_id) = self.call_named(target.into().request(messages)).await?;
-        Ok(Published {
-            request_id,
-            ..answer.into()
+        let (mut answer, request_id) = self.call_named(target.into().request(messages)).await?;
+        let replacements = answer.replacements.drain(..).map(|wire| Replacement {
+            place: wire.place as usize,
+            replaced_message_id: wire.replaced_message_id,
+        });
+        Ok(PublishDetails {
+            replacements: replacements.collect(),
+            published: Published {
+                request_id,
+                ..answer.into()
+            },
         })
     }
 

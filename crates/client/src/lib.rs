@@ -133,6 +133,7 @@ mod message;
 mod method;
 pub mod monitoring;
 mod moves;
+mod offsets;
 mod operate;
 mod pages;
 mod pipeline;
@@ -197,7 +198,11 @@ pub use filter::MessageFilter;
 pub use import::ImportedMessage;
 pub use issuer::{IssuerInfo, IssuerMapping, IssuerSettings, KEY_FETCH_TIMEOUT, TokenRights, TokenRule};
 pub use lease::Lease;
-pub use message::{Commit, Duplicate, Message, PUBLISH_BYTES_MAX, PUBLISH_MESSAGES_MAX, Published};
+pub use message::{
+    Commit, Duplicate, Message, PUBLISH_BYTES_MAX, PUBLISH_MESSAGES_MAX, PublishDetails, Published,
+    Replacement,
+};
+pub use offsets::{NamedReaderInfo, ReaderReset};
 pub use operate::{OPERATE_MAX, OperateResponse, OperateResult, Schedule};
 pub use policy::{AppliedPolicies, Cleared, Policy, PolicyKind, SettingSource};
 pub use publisher::{Confirm, Publisher, PublisherBuilder};

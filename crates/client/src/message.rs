@@ -53,6 +53,26 @@ pub struct Published {
     pub request_id: Option<RequestId>,
 }
 
+/// The confirm of a publish, with the messages that it has replaced.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PublishDetails {
+    /// The confirm.
+    pub published: Published,
+    /// The messages that have replaced or cancelled a waiting one.
+    pub replacements: Vec<Replacement>,
+}
+
+/// A message that has replaced or cancelled a waiting one with its dedup id.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Replacement {
+    /// The message's zero-based index in the request.
+    pub place: usize,
+    /// The message that was removed. Of several, it is the newest in the oldest queue.
+    pub replaced_message_id: String,
+}
+
 /// A message that was discarded as a duplicate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Duplicate {
@@ -77,6 +97,13 @@ impl Message {
                 ..Default::default()
             },
         }
+    }
+
+    /// Makes it a cancel. A queue whose `dedup_mode` is `replace` removes the waiting message with its [dedup id](Self::dedup_id),
+    /// and does not enqueue it. To other queues it is an ordinary message.
+    #[must_use]
+    pub fn cancel(self) -> Self {
+        self.header("x-dedup-cancel", "true")
     }
 
     /// Adds a header. Names and values are limited to 64 KiB in total.

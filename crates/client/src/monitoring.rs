@@ -50,7 +50,7 @@ pub struct Finding {
     /// The schedule's name, if the finding is of one.
     #[cfg_attr(feature = "json", serde(skip_serializing_if = "Option::is_none"))]
     pub schedule: Option<String>,
-    /// Of a queue: `full`, `stuck-consumer`, `paused`, `no-consumer`, `dead-letters`, `dropping`, `unlimited-stream` or
+    /// Of a queue: `full`, `stuck-consumer`, `paused`, `no-consumer`, `dead-letters`, `dropping`, `unlimited-stream`, `reader-behind` or
     /// `history-trimmed`. Of an exchange: `unroutable`. Of a schedule: `schedule-refused` or `schedule-unroutable`. Later
     /// releases may add kinds.
     pub kind: String,

@@ -65,6 +65,8 @@ pub struct QueueDetails {
     pub declared_settings: SettingValues,
     /// `None` if the counts are current.
     pub partial: Option<Partial>,
+    /// Messages that a later one with their dedup id has replaced or cancelled.
+    pub replaced: u64,
 }
 
 /// An item of [`Client::queue_listing`].
@@ -105,7 +107,7 @@ impl QueueDetails {
 }
 
 /// Counts of a queue. `published` = ready + delayed + leased + dead + acked +
-/// expired + dead_lettered + dropped + deleted + moved.
+/// expired + dead_lettered + dropped + deleted + moved + [replaced](QueueDetails::replaced).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct QueueCounts {
@@ -254,6 +256,7 @@ impl Client {
     /// if no response arrives.
     pub async fn queue_details(&self, name: impl Into<String>) -> Result<QueueDetails> {
         let answer = self.call(v1::DescribeQueueRequest { name: name.into() }).await?;
+        let counts = answer.queue.as_ref().and_then(|queue| queue.counts);
         let ListedQueue {
             info,
             settings,
@@ -271,6 +274,7 @@ impl Client {
             auto_delete: answer.auto_delete,
             transient: answer.transient,
             arguments: answer.arguments,
+            replaced: counts.map_or(0, |counts| counts.replaced),
             partial,
         })
     }

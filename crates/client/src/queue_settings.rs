@@ -274,6 +274,16 @@ queue_settings! {
         keep_bytes: u64 = keep_bytes, Size, Retention, "keep-bytes",
             "Max bytes of the history",
             "Maximum total size of the kept acked messages, such as 10GiB; the oldest are removed first";
+        /// What a publish with a known dedup id does: `drop` (default) discards it, and `replace` removes the waiting message.
+        dedup_mode: String = dedup_mode, Text("MODE"), Dedup, "dedup-mode",
+            "Dedup mode (drop or replace)",
+            "drop discards a message whose dedup id is known; with replace, it replaces the waiting message with that id \
+             [new queue: drop]";
+        /// A replacement is delayed until at most this long after the first of the replaced publishes. Default: zero, no limit.
+        dedup_delay_max: Duration = dedup_delay_max_ms, Duration, Dedup, "dedup-delay-max",
+            "Longest delay by replacements (0: unlimited)",
+            "With --dedup-mode replace: the longest wait from the first of the replaced publishes, 0s = unlimited [new \
+             queue: 0s]";
     }
 }
 

@@ -9,6 +9,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
 use quorate_proto::rpc::{self, Rpc};
 use quorate_proto::v1;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tonic::{Status, Streaming};
 
@@ -18,6 +19,7 @@ use crate::config::ANSWER_MAX;
 use crate::error::{CallTarget, Error, Refusal, Result};
 use crate::failure::Failure;
 use crate::method::{self, AnyAnswer, Call, Method};
+use crate::offsets::{OffsetStore, Progress};
 use crate::pool::Link;
 use crate::reason::Reason;
 use crate::stream::{StreamMessage, StreamStart};
@@ -32,10 +34,12 @@ const RESPONSE_LATE: Duration = Duration::from_secs(2);
 pub struct ReadStream {
     client: Client,
     request: v1::ReadStreamRequest,
+    reader: Option<String>,
     stops_at_end: bool,
 }
 
-/// Returns the messages of a stream in order, each once, and reports the offsets that it has missed.
+/// Returns the messages of a stream in order, each once, and reports the offsets that it has missed. A [named](ReadStream::reader)
+/// one goes back to its stored offset whenever it has to take its name again.
 pub struct StreamReader {
     responses: BoxStream<'static, Result<v1::ReadStreamResponse>>,
     stream_id: u64,
@@ -45,6 +49,16 @@ pub struct StreamReader {
     missed: Option<Range<u64>>,
     messages: std::vec::IntoIter<v1::StreamMessage>,
     next_offset: u64,
+    named: Option<Named>,
+}
+
+/// The acks of a named reader.
+struct Named {
+    store: OffsetStore,
+    sender: watch::Sender<Progress>,
+    progress: Progress,
+    /// The offset after the last message that was returned under the current token.
+    returned_to: u64,
 }
 
 /// What a [`StreamReader`] returns.
@@ -61,8 +75,9 @@ pub enum StreamItem {
 /// The calls of one reader.
 struct Source {
     client: Client,
-    /// Once a node has answered, its start is the next offset.
+    /// Once a node has answered, its start is the next offset, unless the reader is named.
     request: v1::ReadStreamRequest,
+    store: Option<OffsetStore>,
     stream_id: Option<u64>,
     call: Option<OpenCall>,
     /// Selects the node of the next call.
@@ -77,7 +92,7 @@ pub(crate) struct OpenCall {
 
 impl Client {
     /// Reads a stream, by default from the next message on. Any node serves a reader, and the first endpoint is tried first.
-    /// The broker does not store its position: to continue later, keep its [offset](StreamReader::offset).
+    /// To continue later, give it a [name](ReadStream::reader), or keep its [offset](StreamReader::offset).
     ///
     /// ```no_run
     /// use quorate_client::{StreamItem, StreamStart};
@@ -99,6 +114,7 @@ impl Client {
                 queue: queue.into(),
                 ..Default::default()
             },
+            reader: None,
             stops_at_end: false,
         }
     }
@@ -133,6 +149,29 @@ impl ReadStream {
         self
     }
 
+    /// Begins at the offset that the broker stores under this name, of up to 255 bytes. [`from`](Self::from) then applies only if the
+    /// name is new. One reader of a name is active, and any other [waits](StreamReader::is_waiting).
+    ///
+    /// ```no_run
+    /// use quorate_client::{StreamItem, StreamStart};
+    ///
+    /// # async fn example(client: quorate_client::Client) -> quorate_client::Result<()> {
+    /// let read = client.read_stream("events").reader("billing").from(StreamStart::First);
+    /// let mut reader = read.until_end().open().await?;
+    /// while let Some(item) = reader.next().await {
+    ///     if let StreamItem::Message(message) = item? {
+    ///         println!("{:?}", message.body);
+    ///         reader.ack(message.offset);
+    ///     }
+    /// }
+    /// reader.close().await
+    /// # }
+    /// ```
+    pub fn reader(mut self, name: impl Into<String>) -> Self {
+        self.reader = Some(name.into());
+        self
+    }
+
     /// Includes [`StreamMessage::properties_json`].
     pub fn with_properties(mut self) -> Self {
         self.request.with_properties = true;
@@ -156,14 +195,31 @@ impl ReadStream {
     }
 
     #[inline(never)]
-    fn open_boxed(self) -> BoxFuture<'static, Result<StreamReader>> {
+    fn open_boxed(mut self) -> BoxFuture<'static, Result<StreamReader>> {
         Box::pin(async move {
             // A discovery learns the other members, which the reader needs when its node fails.
             drop(self.client.caller.pool.leader().await);
+            if self.reader.as_ref().is_some_and(String::is_empty) {
+                return Err(
+                    Refusal::of(Reason::InvalidArgument, "reader: the name is empty".to_owned()).into(),
+                );
+            }
+            let named = self.reader.map(|name| {
+                self.request.reader.clone_from(&name);
+                let (sender, store) =
+                    OffsetStore::start(self.client.clone(), self.request.queue.clone(), name);
+                Named {
+                    store,
+                    sender,
+                    progress: Progress::default(),
+                    returned_to: 0,
+                }
+            });
             let mut source = Source {
                 backoff: Backoff::new(&self.client.caller.config),
                 client: self.client,
                 request: self.request,
+                store: named.as_ref().map(|named| named.store.clone()),
                 stream_id: None,
                 call: None,
                 turn: 0,
@@ -175,14 +231,17 @@ impl ReadStream {
                 let goes_on = matches!(response, Ok(_) | Err(Error::Unreachable { .. }));
                 Some((response, goes_on.then_some(source)))
             });
-            Ok(StreamReader {
+            let mut reader = StreamReader {
                 responses: responses.fuse().boxed(),
                 stream_id: first.stream_id,
                 end: (first.stream.filter(|_| self.stops_at_end)).map_or(u64::MAX, |it| it.next_offset),
                 missed: None,
                 messages: Vec::new().into_iter(),
-                next_offset: first.next_offset,
-            })
+                next_offset: 0,
+                named,
+            };
+            reader.take(first);
+            Ok(reader)
         })
     }
 }
@@ -194,22 +253,58 @@ impl StreamReader {
     /// again. Any other error is final, and `None` follows: `QUEUE_NOT_FOUND` if the stream was deleted, also if it has been
     /// declared again, or a refusal of the user.
     pub async fn next(&mut self) -> Option<Result<StreamItem>> {
-        while self.offset() < self.end {
+        if (self.named.as_ref()).is_some_and(|named| named.store.is_stale(named.progress.token)) {
+            self.drop_messages();
+        }
+        while self.offset() < self.end || self.is_waiting() {
             if let Some(missed) = self.missed.take() {
                 return Some(Ok(StreamItem::Missed(missed)));
             }
             if let Some(message) = self.messages.next() {
+                if let Some(named) = &mut self.named {
+                    named.returned_to = message.offset + 1;
+                }
                 return Some(Ok(StreamItem::Message(message.into())));
             }
+            self.advance(0);
             match self.responses.next().await? {
-                Ok(response) => {
-                    self.missed = response.missed.map(|it| it.first_offset..it.next_offset);
-                    (self.messages, self.next_offset) = (response.messages.into_iter(), response.next_offset);
-                }
+                Ok(response) => self.take(response),
                 Err(error) => return Some(Err(error)),
             }
         }
+        self.advance(0);
         None
+    }
+
+    /// Acks the message at this offset and all earlier ones. A task stores the offset after them within a moment. It has no effect
+    /// on a reader without a name, or for a message that this reader has not returned since it last took its name.
+    pub fn ack(&mut self, offset: u64) {
+        if self
+            .named
+            .as_ref()
+            .is_some_and(|named| offset < named.returned_to)
+        {
+            self.advance(offset + 1);
+        }
+    }
+
+    /// Whether it is a named reader, and another reader has the name.
+    #[must_use]
+    pub fn is_waiting(&self) -> bool {
+        (self.named.as_ref())
+            .is_some_and(|named| named.progress.token == 0 || named.store.is_stale(named.progress.token))
+    }
+
+    /// Ends the reader. A named one first stores its offset, so that the next reader repeats no acked message.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Client::store_offset`].
+    pub async fn close(self) -> Result<()> {
+        match &self.named {
+            Some(named) => named.store.store().await,
+            None => Ok(()),
+        }
     }
 
     /// The offset at which another reader would continue after the items that this one has returned.
@@ -224,6 +319,50 @@ impl StreamReader {
     #[must_use]
     pub fn stream_id(&self) -> u64 {
         self.stream_id
+    }
+
+    fn take(&mut self, response: v1::ReadStreamResponse) {
+        self.missed = response.missed.map(|it| it.first_offset..it.next_offset);
+        (self.messages, self.next_offset) = (response.messages.into_iter(), response.next_offset);
+        let Some((named, token)) = self.named.as_mut().zip(response.reader_token) else {
+            return;
+        };
+        if token != named.progress.token {
+            let start = response.next_offset;
+            (named.progress, named.returned_to) = (
+                Progress {
+                    token,
+                    start,
+                    offset: start,
+                },
+                start,
+            );
+            named.sender.send_replace(named.progress);
+        }
+        if self.is_waiting() {
+            self.drop_messages();
+        }
+    }
+
+    /// For a reader that has lost its name.
+    fn drop_messages(&mut self) {
+        (self.missed, self.messages) = (None, Vec::new().into_iter());
+    }
+
+    /// Raises the offset to store. Once all returned messages are acked, it passes those that were filtered out or missed.
+    fn advance(&mut self, acked_to: u64) {
+        let (read_to, is_waiting) = (self.offset(), self.is_waiting());
+        let Some(named) = self.named.as_mut().filter(|_| !is_waiting) else {
+            return;
+        };
+        let offset = match named.progress.offset.max(acked_to) {
+            acked_to if acked_to >= named.returned_to => read_to,
+            acked_to => acked_to,
+        };
+        if offset > named.progress.offset {
+            named.progress.offset = offset;
+            named.sender.send_replace(named.progress);
+        }
     }
 }
 
@@ -253,6 +392,12 @@ impl Source {
                     );
                     return Err(Refusal::of(Reason::QueueNotFound, problem).into());
                 }
+                Ok(response) if self.store.is_some() && response.reader_token.is_none() => {
+                    let problem =
+                        "reader: this node does not store offsets; upgrade all nodes to release 0.6.0";
+                    return Err(Refusal::of(Reason::InvalidArgument, problem.to_owned()).into());
+                }
+                Ok(response) if self.store.is_some() => return Ok(response),
                 Ok(response) => {
                     self.request.start = Some(StreamStart::Offset(response.next_offset).into_wire());
                     return Ok(response);
@@ -276,6 +421,10 @@ impl Source {
     }
 
     async fn begin_call(&mut self, patience: Duration) -> Result<v1::ReadStreamResponse> {
+        if let Some(store) = &self.store {
+            // If this fails, the next call repeats the last messages.
+            drop(store.store().await);
+        }
         let (caller, request) = (&self.client.caller, self.request.clone());
         let addresses = caller.pool.addresses();
         let address = &addresses[self.turn % addresses.len()];

@@ -31,12 +31,14 @@ pub enum MessageState {
     Deleted,
     /// Moved to another queue by an operator.
     Moved,
+    /// Removed by a later message with its dedup id, or by a cancel.
+    Replaced,
     /// A state that this version of the library does not recognize.
     Other,
 }
 
 /// The name and wire value of every state except [`MessageState::Other`].
-const STATES: [(MessageState, &str, v1::MessageState); 10] = [
+const STATES: [(MessageState, &str, v1::MessageState); 11] = [
     (MessageState::Ready, "ready", v1::MessageState::Ready),
     (MessageState::Delayed, "delayed", v1::MessageState::Delayed),
     (MessageState::Leased, "leased", v1::MessageState::Leased),
@@ -51,6 +53,7 @@ const STATES: [(MessageState, &str, v1::MessageState); 10] = [
     (MessageState::Dropped, "dropped", v1::MessageState::Dropped),
     (MessageState::Deleted, "deleted", v1::MessageState::Deleted),
     (MessageState::Moved, "moved", v1::MessageState::Moved),
+    (MessageState::Replaced, "replaced", v1::MessageState::Replaced),
 ];
 
 impl MessageState {

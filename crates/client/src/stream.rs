@@ -9,6 +9,7 @@ use crate::client::Client;
 use crate::delivery::DeadLetterInfo;
 use crate::error::Result;
 use crate::message::{commit, given, nonzero};
+use crate::offsets::NamedReaderInfo;
 use crate::queue::Removed;
 use crate::wire::from_wire;
 
@@ -82,6 +83,8 @@ pub struct StreamInfo {
     pub readers: Vec<StreamReaderInfo>,
     /// Readers may be missing, because a node has not answered or there are too many to list.
     pub lacks_readers: bool,
+    /// The stored offsets of a stream, by name.
+    pub named_readers: Vec<NamedReaderInfo>,
 }
 
 /// A reader of a stream, in any protocol.
@@ -118,6 +121,7 @@ impl Client {
             newest_at_ms: nonzero(answer.newest_at_ms),
             readers: answer.readers.into_iter().map(Into::into).collect(),
             lacks_readers: answer.lacks_readers,
+            named_readers: answer.named_readers.into_iter().map(Into::into).collect(),
         })
     }
 

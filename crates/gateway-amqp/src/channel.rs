@@ -10,6 +10,7 @@ use quorate_node::broker::Publish;
 use quorate_node::connection::ChannelStatus;
 use quorate_node::types::{ConsumerId, Settlement, Token};
 
+use crate::consume::Decision;
 use crate::error::{Code, Result};
 use crate::publish::Returnable;
 use crate::stream::Sent;
@@ -68,8 +69,8 @@ pub(crate) struct Transaction {
     pub(crate) publishes: Vec<(Publish, Option<Box<Returnable>>)>,
     /// By delivery tag.
     pub(crate) settlements: Vec<(u64, Settlement)>,
-    /// The settled deliveries from streams by delivery tag, each with whether it was acked.
-    pub(crate) offsets: Vec<(u64, Sent, bool)>,
+    /// The settled deliveries from streams by delivery tag, each with what the client has said of it.
+    pub(crate) offsets: Vec<(u64, Sent, Decision)>,
     pub(crate) bytes: usize,
 }
 

@@ -109,7 +109,7 @@ impl Connection {
         for (tag, held) in self.take_settled(id, tag, multiple)? {
             match held {
                 Held::Lease(token) => settled.push((tag, self.settlement(token, decision))),
-                Held::Offset(sent) => offsets.push((tag, sent, matches!(decision, Decision::Ack))),
+                Held::Offset(sent) => offsets.push((tag, sent, decision)),
             }
         }
         self.settle_at = None;
@@ -124,8 +124,8 @@ impl Connection {
                     .acks(settled.iter().map(|(_, settlement)| settlement));
                 self.settlements
                     .extend(settled.into_iter().map(|(_, settlement)| settlement));
-                for (_, sent, is_ack) in offsets {
-                    self.settle_offset(sent, is_ack);
+                for (_, sent, decision) in offsets {
+                    self.settle_offset(sent, decision);
                 }
             }
         }
@@ -155,7 +155,7 @@ impl Connection {
                 Held::Lease(token) => {
                     (self.settlements).push(self.settlement(token, Decision::Requeue(Requeue::Recover)));
                 }
-                Held::Offset(sent) => self.settle_offset(sent, false),
+                Held::Offset(sent) => self.settle_offset(sent, Decision::Requeue(Requeue::Recover)),
             }
         }
         self.reply(id, nowait, Basic::RecoverOk(basic::RecoverOk {}));
@@ -242,7 +242,7 @@ impl Connection {
         if channel.consumers.contains_key(&tag) {
             return Err(Code::NotAllowed.because(format_args!("attempt to reuse consumer tag '{tag}'")));
         }
-        let options = is_stream.then(|| stream::options(channel, &consume.arguments, no_ack));
+        let options = is_stream.then(|| stream::options(channel, &consume));
         let (priority, timeout) = match is_stream {
             true => (0, None),
             false => arguments::consumer(&consume.arguments)?,

@@ -1,7 +1,7 @@
 //! The consumers of streams.
 //!
 //! Such a consumer is a [`StreamReader`], and a subscription without credit that lists it. Its offset and its prefetch exist only
-//! here, so its acks write nothing to the log. It holds one page at a time, and a task reads the next when that is sent.
+//! here. Its acks write nothing to the log, unless it has a stored offset. It holds one page at a time, and a task reads the next when that is sent.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -9,18 +9,19 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use std::vec;
 
 use amq_protocol::protocol::basic::{self, AMQPMethod as Basic};
-use amq_protocol::types::FieldTable;
 use quorate_node::activity::Count;
-use quorate_node::broker::{ReadOptions, StreamFilter, StreamMessage, StreamPage, StreamReader};
+use quorate_node::broker::{Claim, ReadOptions, StreamMessage, StreamPage, StreamReader};
 use quorate_node::connection::Connection as Handle;
 use quorate_node::session::Subscription;
-use quorate_node::types::{ConsumerId, QueueId, QueueName, Start, Timestamp};
+use quorate_node::types::{ConsumerId, QueueId, QueueName, Timestamp};
 use quorate_node::{BrokerError, Class};
-use quorate_rabbitmq::{message, streams};
+use quorate_rabbitmq::message;
+use quorate_rabbitmq::streams::{self, ConsumerOptions};
 use tokio::task::{AbortHandle, JoinError, JoinSet};
 
 use crate::channel::{Channel, Held};
 use crate::connection::Connection;
+use crate::consume::Decision;
 use crate::error::{Code, Fault, Result};
 
 /// The reads of a connection's stream consumers, and their turns.
@@ -45,6 +46,8 @@ pub(crate) struct Reading {
     /// Its deliveries that are unacked, or settled in a transaction that is not committed.
     held: u32,
     has_turn: bool,
+    /// Of its last page, if it has a stored offset.
+    claim: Option<Claim>,
 }
 
 struct Page {
@@ -60,22 +63,25 @@ struct Page {
 pub(crate) struct Sent {
     consumer: ConsumerId,
     stream: QueueId,
+    offset: u64,
+    /// Of the claim under which it was sent, or 0.
+    token: u64,
 }
 
 /// Where a consumer with these arguments begins on this channel and what it selects, or why a stream refuses it.
-pub(crate) fn options(
-    channel: &Channel,
-    arguments: &FieldTable,
-    no_ack: bool,
-) -> Result<(Start, StreamFilter)> {
+pub(crate) fn options(channel: &Channel, consume: &basic::Consume) -> Result<ConsumerOptions> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let options = streams::consumer(arguments, Timestamp(now.as_millis() as u64))?;
+    let options = streams::consumer(
+        &consume.arguments,
+        consume.consumer_tag.as_str(),
+        Timestamp(now.as_millis() as u64),
+    )?;
     if channel.prefetch == 0 {
         return Err(Code::PreconditionFailed.because(
             "consumer prefetch count is not set for stream queue; call basic.qos first, without global",
         ));
     }
-    if no_ack {
+    if consume.no_ack {
         return Err(Code::NotImplemented
             .because("automatic acknowledgement not supported by stream queues; consume with manual acks"));
     }
@@ -90,14 +96,19 @@ pub(crate) fn options(
 pub(crate) async fn open(
     handle: &Handle,
     subscription: Subscription,
-    options: Result<(Start, StreamFilter)>,
+    options: Result<ConsumerOptions>,
 ) -> Result<Result<StreamReader>, BrokerError> {
-    let (start, filter) = options.as_ref().cloned().unwrap_or_default();
+    let ConsumerOptions {
+        start,
+        filter,
+        reader,
+    } = options.as_ref().cloned().unwrap_or_default();
     let read = handle.read_stream(ReadOptions {
         queue: subscription.queue.clone(),
         start,
         filter,
         name: subscription.name.clone(),
+        reader,
     });
     let reader = read.await?;
     if options.is_ok() {
@@ -122,6 +133,7 @@ impl Streams {
             read: self.read(handle, id, reader),
             held: 0,
             has_turn: false,
+            claim: None,
         })
     }
 
@@ -169,7 +181,10 @@ impl Connection {
     pub(crate) fn take_pages(&mut self) -> Result<()> {
         while let Some(joined) = (self.streams.done.take()).or_else(|| self.streams.reads.try_join_next()) {
             match joined {
-                Ok((id, Ok(page))) => self.change_reading(id, |reading| reading.page = Some(page)),
+                Ok((id, Ok(page))) => self.change_reading(id, |reading| {
+                    reading.claim = page.reader.claim().cloned();
+                    reading.page = Some(page);
+                }),
                 Ok((id, Err(error))) if cancels(&error) => self.on_cancelled(id)?,
                 Ok((_, Err(error))) => return Err(Fault::from(error).fatal()),
                 Err(error) if error.is_cancelled() => {}
@@ -190,6 +205,11 @@ impl Connection {
         let Some(reading) = &mut consumer.reading else {
             return Ok(true);
         };
+        let has_lost_name = reading.claim.as_ref().is_some_and(Claim::has_ended);
+        if let Some(page) = reading.page.take_if(|_| has_lost_name) {
+            reading.read = self.streams.read(&self.handle, id, page.reader);
+            reading.has_turn = false;
+        }
         let Some((message, page)) = (reading.page.as_mut()).and_then(|it| Some((it.unsent.next()?, it)))
         else {
             return Ok(true);
@@ -199,8 +219,13 @@ impl Connection {
             reading.read = self.streams.read(&self.handle, id, sent.reader);
         }
         let (channel, consumer_tag, stream) = (consumer.channel, consumer.tag.clone(), reading.stream);
+        let held = Held::Offset(Sent {
+            consumer: id,
+            stream,
+            offset: message.offset,
+            token: reading.claim.as_ref().map_or(0, Claim::token),
+        });
         let message = message::outbound_of_stream(&reading.queue, message);
-        let held = Held::Offset(Sent { consumer: id, stream });
         let method = basic::Deliver {
             consumer_tag,
             delivery_tag: self.channel(channel)?.hold(channel, held)?,
@@ -221,12 +246,17 @@ impl Connection {
         Ok(true)
     }
 
-    /// Whatever the client says of a delivery, it only frees prefetch.
-    pub(crate) fn settle_offset(&mut self, Sent { consumer, stream }: Sent, is_ack: bool) {
-        if is_ack {
-            self.handle.counter().add_to_queue(stream, Count::Acked, 1);
+    /// Frees prefetch, whatever the client says of a delivery. A stored offset stays before one that it has requeued.
+    pub(crate) fn settle_offset(&mut self, sent: Sent, decision: Decision) {
+        if matches!(decision, Decision::Ack) {
+            self.handle.counter().add_to_queue(sent.stream, Count::Acked, 1);
         }
-        self.change_reading(consumer, |reading| reading.held = reading.held.saturating_sub(1));
+        self.change_reading(sent.consumer, |reading| {
+            reading.held = reading.held.saturating_sub(1);
+            if let Some(claim) = reading.claim.as_ref().filter(|claim| claim.token() == sent.token) {
+                claim.settle(sent.offset, !matches!(decision, Decision::Requeue(_)));
+            }
+        });
     }
 
     /// Changes a consumer if it is still there, and gives it a turn if it can send.

@@ -76,8 +76,8 @@ impl Connection {
                     .handle
                     .counter()
                     .acks(settlements.iter().map(|(_, settlement)| settlement));
-                for (_, sent, is_ack) in offsets {
-                    connection.settle_offset(sent, is_ack);
+                for (_, sent, decision) in offsets {
+                    connection.settle_offset(sent, decision);
                 }
             }
             connection

@@ -1,6 +1,6 @@
 //! RPCs for queues.
 
-use quorate_node::types::{MachineVersion, Millis, QueueName, Settings, SettingsPatch, VhostName};
+use quorate_node::types::{DedupMode, MachineVersion, Millis, QueueName, Settings, SettingsPatch, VhostName};
 use quorate_node::{Broker, BrokerError, Reason};
 use quorate_proto::v1;
 
@@ -37,14 +37,18 @@ pub(crate) async fn update_queue(
     })
 }
 
-/// A client may send back all the settings that it was shown. Before machine version 5, those of that version are left out where
-/// they change nothing.
+/// A client may send back all the settings that it was shown. Those of a machine version that is not in force yet are left out
+/// where they change nothing.
 async fn patch_of(
     broker: &Broker,
     (vhost, name): (&VhostName, &QueueName),
     settings: Option<v1::QueueSettings>,
 ) -> Answer<SettingsPatch> {
     let mut patch = convert::settings_patch(vhost, settings)?;
+    if broker.status().machine_version < MachineVersion::V6 {
+        patch.dedup_mode.take_if(|mode| *mode == DedupMode::Drop);
+        patch.dedup_delay_max.take_if(|max| *max == Millis(0));
+    }
     let has_new = patch.queue_type.is_some() || patch.max_age.is_some() || patch.sets_history();
     if !has_new || broker.status().machine_version >= MachineVersion::V5 {
         return Ok(patch);

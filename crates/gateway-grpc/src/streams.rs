@@ -1,4 +1,4 @@
-//! RPCs that read, describe and trim a stream, and that replay a history.
+//! RPCs that read, describe and trim a stream, that change its stored offsets, and that replay a history.
 //!
 //! A reader has no task: the next page is read when the connection has taken the previous one.
 
@@ -43,6 +43,7 @@ pub(crate) async fn read(
             match_unfiltered: request.match_unfiltered,
         },
         name: request.name,
+        reader: Some(request.reader).filter(|name| !name.is_empty()),
     };
     let reader = broker.read_stream(options).await?;
     let first = progress(&reader, reader.offset(), reader.extent());
@@ -93,6 +94,7 @@ fn progress(reader: &StreamReader, next_offset: u64, extent: Extent) -> v1::Read
     v1::ReadStreamResponse {
         next_offset,
         stream_id: reader.stream_id().0,
+        reader_token: reader.token(),
         stream: Some(convert::offsets((extent.first_offset, extent.next_offset))),
         ..Default::default()
     }
@@ -121,6 +123,43 @@ pub(crate) async fn trim_stream(
         commit: Some(convert::commit(position, broker.wall_offset())),
         trimmed,
     })
+}
+
+pub(crate) async fn store_offset(
+    broker: Broker,
+    vhost: VhostName,
+    request: v1::StoreOffsetRequest,
+) -> Answer<v1::StoreOffsetResponse> {
+    let queue = convert::queue_name(&vhost, &request.queue)?;
+    let stored = broker.store_offset(queue, request.reader, request.reader_token, request.offset);
+    let (position, ()) = stored.await?;
+    let commit = Some(convert::commit(position, broker.wall_offset()));
+    Ok(v1::StoreOffsetResponse { commit })
+}
+
+pub(crate) async fn reset_reader(
+    broker: Broker,
+    vhost: VhostName,
+    request: v1::ResetReaderRequest,
+) -> Answer<v1::ResetReaderResponse> {
+    let id = convert::request_id(request.request_id)?;
+    let queue = convert::queue_name(&vhost, &request.queue)?;
+    let to = convert::start("to", request.to)?.ok_or_else(|| invalid("to", "is missing"))?;
+    let (position, offset) = broker.reset_reader(id, queue, request.reader, to).await?;
+    let commit = Some(convert::commit(position, broker.wall_offset()));
+    Ok(v1::ResetReaderResponse { commit, offset })
+}
+
+pub(crate) async fn delete_reader(
+    broker: Broker,
+    vhost: VhostName,
+    request: v1::DeleteReaderRequest,
+) -> Answer<v1::DeleteReaderResponse> {
+    let id = convert::request_id(request.request_id)?;
+    let queue = convert::queue_name(&vhost, &request.queue)?;
+    let (position, ()) = broker.delete_reader(id, queue, request.reader).await?;
+    let commit = Some(convert::commit(position, broker.wall_offset()));
+    Ok(v1::DeleteReaderResponse { commit })
 }
 
 pub(crate) async fn replay(

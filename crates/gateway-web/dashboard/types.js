@@ -38,6 +38,15 @@
  * @property {number | null} newest_at_ms
  * @property {{ name: string, node_id: string, offset: number, lag: number }[]} readers
  * @property {boolean} lacks_readers
+ * @property {NamedReader[]} named_readers
+ *
+ * @typedef {object} NamedReader A stored offset.
+ * @property {string} name
+ * @property {number} offset
+ * @property {number} lag
+ * @property {boolean} is_active
+ * @property {boolean} is_overtaken
+ * @property {number} stored_at_ms
  *
  * @typedef {object} Message
  * @property {string} message_id

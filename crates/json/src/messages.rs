@@ -62,8 +62,21 @@ pub struct Published {
     pub duplicates: Vec<Duplicate>,
     /// In the order of the request. A duplicate has the id of its original.
     pub message_ids: Vec<String>,
+    /// The messages that have replaced or cancelled a waiting one, if there are any.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub replacements: Vec<Replacement>,
     /// The places of the messages that were dropped because no binding matched.
     pub unroutable: Vec<usize>,
+}
+
+/// A message that has replaced or cancelled a waiting one with its dedup id.
+#[derive(Serialize, ToSchema)]
+pub struct Replacement {
+    /// Its index in the request, from 0.
+    pub place: usize,
+    /// The message that was removed.
+    pub replaced_message_id: String,
 }
 
 /// A message that was deduplicated.
@@ -113,6 +126,12 @@ impl FromIterator<Self> for Published {
                     place: first + it.place,
                     ..it
                 }));
+            let replacements = part.replacements.into_iter();
+            all.replacements
+                .extend(replacements.map(|replacement| Replacement {
+                    place: first + replacement.place,
+                    ..replacement
+                }));
             all.unroutable
                 .extend(part.unroutable.iter().map(|place| first + place));
             all.message_ids.extend(part.message_ids);
@@ -155,7 +174,21 @@ pub fn published(published: &quorate_client::Published) -> Published {
     Published {
         duplicates: published.duplicates.iter().map(duplicate).collect(),
         message_ids: published.message_ids.clone(),
+        replacements: Vec::new(),
         unroutable: published.unroutable.clone(),
+    }
+}
+
+impl From<&quorate_client::PublishDetails> for Published {
+    fn from(details: &quorate_client::PublishDetails) -> Self {
+        let replacements = details.replacements.iter().map(|replacement| Replacement {
+            place: replacement.place,
+            replaced_message_id: replacement.replaced_message_id.clone(),
+        });
+        Self {
+            replacements: replacements.collect(),
+            ..published(&details.published)
+        }
     }
 }
 

@@ -48,6 +48,8 @@ pub struct QueueDetails {
     pub declared_settings: QueueSettings,
     /// It is deleted when the connection that declared it closes.
     pub exclusive: bool,
+    /// Messages that a later one with their dedup id has replaced or cancelled.
+    pub replaced: u64,
     /// It was declared as non-durable. It is still replicated.
     pub transient: bool,
 }
@@ -131,6 +133,7 @@ pub fn queue_details(details: &client::QueueDetails) -> QueueDetails {
         auto_delete: details.auto_delete,
         declared_settings: queue_settings(&details.declared_settings),
         exclusive: details.exclusive,
+        replaced: details.replaced,
         transient: details.transient,
     }
 }

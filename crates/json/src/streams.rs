@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use quorate_client as client;
-pub use quorate_client::{Replayed, StreamInfo, StreamReaderInfo};
+pub use quorate_client::{NamedReaderInfo, ReaderReset, Replayed, StreamInfo, StreamReaderInfo};
 use serde::Serialize;
 use utoipa::ToSchema;
 

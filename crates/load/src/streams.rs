@@ -25,6 +25,8 @@ pub(crate) struct Report {
     messages: u64,
     publish_rate: u64,
     one_reader_rate: u64,
+    /// Of one reader with a stored offset. A broker without those ignores its name.
+    named_reader_rate: u64,
     /// Of all ten together.
     ten_readers_rate: u64,
 }
@@ -32,14 +34,14 @@ pub(crate) struct Report {
 /// The stream exists and is empty. The publisher and a single reader use the first URL, and ten readers are spread over all.
 pub(crate) async fn measure(urls: &[Url], stream: &str, messages: u64, body: &[u8]) -> Result<Report> {
     let rate = |count: u64, began: Instant| (count as f64 / began.elapsed().as_secs_f64()) as u64;
-    let read_with = async |readers: usize| {
+    let read_with = async |readers: usize, name: Option<&'static str>| {
         let (mut connections, mut reads) = (Vec::new(), JoinSet::new());
         for url in urls.iter().cycle().take(readers) {
             connections.push(Connection::open(url).await?);
         }
         let began = Instant::now();
         for connection in connections {
-            reads.spawn(read(connection, stream.to_owned(), messages));
+            reads.spawn(read(connection, stream.to_owned(), messages, name));
         }
         while let Some(read) = reads.join_next().await {
             read?.context("read the stream")?;
@@ -52,8 +54,9 @@ pub(crate) async fn measure(urls: &[Url], stream: &str, messages: u64, body: &[u
     Ok(Report {
         messages,
         publish_rate: rate(messages, began),
-        one_reader_rate: read_with(1).await?,
-        ten_readers_rate: read_with(10).await?,
+        one_reader_rate: read_with(1, None).await?,
+        named_reader_rate: read_with(1, Some("bench")).await?,
+        ten_readers_rate: read_with(10, None).await?,
     })
 }
 
@@ -87,9 +90,12 @@ async fn fill(mut connection: Connection, stream: &str, messages: u64, body: &[u
 }
 
 /// Fails unless the offsets rise.
-async fn read(mut connection: Connection, stream: String, messages: u64) -> Result<()> {
+async fn read(mut connection: Connection, stream: String, messages: u64, name: Option<&str>) -> Result<()> {
     let mut arguments = FieldTable::default();
     arguments.insert(STREAM_OFFSET.into(), AMQPValue::LongString("first".into()));
+    if let Some(name) = name {
+        arguments.insert("x-stream-reader".into(), AMQPValue::LongString(name.into()));
+    }
     connection.send(AMQPClass::Basic(Basic::Qos(basic::Qos {
         prefetch_count: WINDOW,
         global: false,
@@ -132,6 +138,7 @@ impl fmt::Display for Report {
         let rates = [
             ("publish", self.publish_rate),
             ("one reader", self.one_reader_rate),
+            ("named reader", self.named_reader_rate),
             ("ten readers", self.ten_readers_rate),
         ];
         (rates.iter()).try_for_each(|(what, rate)| writeln!(f, "{what:<12}{:>12} msg/s", grouped(*rate)))

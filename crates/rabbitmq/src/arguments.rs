@@ -7,9 +7,9 @@ use std::ops::RangeInclusive;
 
 use amq_protocol::types::{AMQPValue, FieldTable};
 use quorate_node::types::{
-    DELIVERIES_MAX, DelayedRetry, DelayedReturns, ExchangeKind, ExchangeSettingsPatch, HeaderMatch, Millis,
-    Overflow, PlacementName, QueueType, RATE_COUNT_MAX, Rate, SPAN_MAX, Settings, SettingsPatch, VhostName,
-    parse_max_age,
+    DELIVERIES_MAX, DedupMode, DelayedRetry, DelayedReturns, ExchangeKind, ExchangeSettingsPatch,
+    HeaderMatch, Millis, Overflow, PlacementName, QueueType, RATE_COUNT_MAX, Rate, SPAN_MAX, Settings,
+    SettingsPatch, VhostName, parse_max_age,
 };
 
 use crate::table::{as_integer, as_str, field, text, typed_text};
@@ -368,6 +368,10 @@ impl<'a> Reader<'a> {
             backoff_initial: self.span("x-retry-backoff")?,
             backoff_max: self.span("x-retry-backoff-max")?,
             dedup_window: self.span(DEDUP_WINDOW)?,
+            dedup_mode: self.get("x-dedup-mode", "drop or replace", |value| {
+                DedupMode::named(as_str(value)?)
+            })?,
+            dedup_delay_max: self.span("x-dedup-delay-max")?,
             group_concurrency: self.integer("x-group-concurrency", 1..=u32::MAX.into())?,
             rate_limit: self.rate("x-rate-limit")?,
             rate_burst: self.integer("x-rate-burst", BURSTS)?,

@@ -3,7 +3,7 @@
 use amq_protocol::types::{AMQPValue, FieldTable};
 use quorate_node::broker::StreamFilter;
 use quorate_node::types::{
-    Millis, QueueType, Settings, SettingsPatch, Start, Timestamp, VhostName, parse_max_age,
+    Millis, QueueType, Settings, SettingsPatch, Start, Timestamp, VhostName, check_reader_name, parse_max_age,
 };
 
 use crate::arguments::{
@@ -16,6 +16,9 @@ use crate::table::{as_integer, as_str, field, text};
 pub const OFFSET: &str = "x-stream-offset";
 const FILTER: &str = "x-stream-filter";
 const MATCH_UNFILTERED: &str = "x-stream-match-unfiltered";
+const READER: &str = "x-stream-reader";
+/// LavinMQ's: the consumer tag is the reader's name.
+const TRACKING: &str = "x-stream-automatic-offset-tracking";
 const SEGMENT_SIZE: &str = "x-stream-max-segment-size-bytes";
 const CLUSTER_SIZE: &str = "x-initial-cluster-size";
 
@@ -32,6 +35,17 @@ const OF_OTHER_QUEUES: [&str; 8] = [
     "x-max-in-memory-length",
     "x-max-in-memory-bytes",
 ];
+
+/// The arguments of a stream's consumer.
+#[derive(Clone, Debug, Default)]
+pub struct ConsumerOptions {
+    /// Where it begins, unless it has a stored offset.
+    pub start: Start,
+    /// Which messages it gets.
+    pub filter: StreamFilter,
+    /// The name of its stored offset.
+    pub reader: Option<String>,
+}
 
 /// The settings of a stream that is declared over AMQP. As in RabbitMQ, only a new one refuses the arguments of other queues.
 pub(crate) fn settings(vhost: &VhostName, table: &FieldTable, is_new: bool) -> Result<SettingsPatch> {
@@ -116,20 +130,42 @@ pub(crate) fn fit_to_native(redeclare: &mut SettingsPatch, existing: &Settings) 
 /// One of a consumer's arguments that only a stream takes.
 #[must_use]
 pub fn consumer_argument(table: &FieldTable) -> Option<&'static str> {
-    [OFFSET, FILTER, MATCH_UNFILTERED]
+    [OFFSET, FILTER, MATCH_UNFILTERED, READER, TRACKING]
         .into_iter()
         .find(|name| table.contains_key(name))
 }
 
-/// Where the consumer of a stream begins, and which messages it gets. `now` is the wall time.
-pub fn consumer(table: &FieldTable, now: Timestamp) -> Result<(Start, StreamFilter)> {
+/// Reads the arguments of a stream's consumer. `tag` is the one that its client has given, and `now` is the wall time.
+pub fn consumer(table: &FieldTable, tag: &str, now: Timestamp) -> Result<ConsumerOptions> {
     if table.contains_key("x-priority") {
         let problem = "each consumer of a stream gets every message, so none has a priority";
         return Err(invalid("x-priority", problem));
     }
     let expected = "first, last, next, an offset, a timestamp, or an age such as 30s, 5m, 1h or 7D";
     let start = Reader::new(table).get(OFFSET, expected, |value| start(value, now))?;
-    Ok((start.unwrap_or_default(), filter(table)?))
+    Ok(ConsumerOptions {
+        start: start.unwrap_or_default(),
+        filter: filter(table)?,
+        reader: reader(table, tag)?,
+    })
+}
+
+fn reader(table: &FieldTable, tag: &str) -> Result<Option<String>> {
+    let mut arguments = Reader::new(table);
+    let name = arguments.get(READER, "a name of 1 to 255 bytes", |value| {
+        as_str(value).filter(|name| check_reader_name(name).is_ok())
+    })?;
+    let tracks = arguments.get(TRACKING, "true or false", |value| {
+        text(value).to_ascii_lowercase().parse().ok()
+    })?;
+    match (name, tracks) {
+        (None, Some(true)) if tag.is_empty() => Err(invalid(
+            TRACKING,
+            "the consumer tag names the stored offset, so give one, or use x-stream-reader",
+        )),
+        (None, Some(true)) => Ok(Some(tag.to_owned())),
+        (name, _) => Ok(name.map(str::to_owned)),
+    }
 }
 
 fn start(value: &AMQPValue, now: Timestamp) -> Option<Start> {

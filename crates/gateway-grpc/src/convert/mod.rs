@@ -121,6 +121,7 @@ fn state(state: MessageState) -> v1::MessageState {
         MessageState::Gone(RemovalReason::Dropped) => v1::MessageState::Dropped,
         MessageState::Gone(RemovalReason::Deleted) => v1::MessageState::Deleted,
         MessageState::Gone(RemovalReason::Moved) => v1::MessageState::Moved,
+        MessageState::Gone(RemovalReason::Replaced) => v1::MessageState::Replaced,
     }
 }
 

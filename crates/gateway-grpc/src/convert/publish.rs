@@ -91,7 +91,12 @@ pub(crate) fn published(position: Position, published: Published, offset: WallOf
         place: duplicate.place,
         state: state(duplicate.state).into(),
     };
+    let replacements = published.replacements.iter().map(|replacement| v1::Replacement {
+        place: replacement.place,
+        replaced_message_id: super::text(replacement.replaced),
+    });
     v1::PublishResponse {
+        replacements: replacements.collect(),
         commit: Some(commit(position, offset)),
         message_ids: published.ids.iter().map(super::text).collect(),
         unroutable: published.unroutable,

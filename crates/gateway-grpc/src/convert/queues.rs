@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use quorate_node::BrokerError;
 use quorate_node::rates::Rates;
 use quorate_node::types::{
-    ExchangeName, Millis, Overflow, Partial, PlacementName, PurgeStates, QueueCounts, QueueName, QueueType,
-    QueueView, Rate, Settings, SettingsPatch, VhostName, WallOffset,
+    DedupMode, ExchangeName, Millis, Overflow, Partial, PlacementName, PurgeStates, QueueCounts, QueueName,
+    QueueType, QueueView, Rate, Settings, SettingsPatch, VhostName, WallOffset,
 };
 use quorate_proto::v1;
 
@@ -76,6 +76,8 @@ settings! {
     max_age_ms => max_age,
     keep_acked_ms => keep_acked,
     keep_bytes => keep_bytes,
+    dedup_mode => dedup_mode,
+    dedup_delay_max_ms => dedup_delay_max,
 }
 
 /// A type of the core's settings.
@@ -116,6 +118,11 @@ setting_types! {
         |groups, _, _| Ok(Some(groups.weights)),
         |weights| Some(v1::GroupWeights { weights: weights.clone() });
     Overflow as i32: |policy, _, _| overflow(policy), |policy| Some(wire_overflow(*policy).into());
+    DedupMode as String:
+        |text, field, _| optional(text.trim(), |text| {
+            DedupMode::named(text).ok_or_else(|| invalid(field, format!("drop or replace, not {text:?}")))
+        }),
+        |mode| Some(mode.name().to_owned());
     Option<Rate> as String:
         |text, field, _| Rate::parse(&text).map(Some).ok_or_else(|| invalid(field, format!("expected {}", Rate::EXPECTED))),
         |rate| Some(rate.map(|rate| rate.to_string()).unwrap_or_default());
@@ -218,6 +225,7 @@ fn counts(counts: &QueueCounts) -> v1::QueueCounts {
         deleted: counts.deleted,
         redelivered: counts.redelivered,
         moved: counts.moved,
+        replaced: counts.replaced,
         duplicates: counts.duplicates,
         dead_letter_backlog: counts.dead_letter_backlog,
         groups: counts.groups,
@@ -305,6 +313,8 @@ mod tests {
     #[test]
     fn settings_come_back_as_they_were_given() {
         let asked = v1::QueueSettings {
+            dedup_mode: Some("replace".to_owned()),
+            dedup_delay_max_ms: Some(9),
             lease_ms: Some(1),
             max_deliveries: Some(2),
             dead_letter_queue: None,

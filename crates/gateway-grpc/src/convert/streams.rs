@@ -67,7 +67,17 @@ pub(crate) fn stream_info(read_index: u64, info: StreamInfo) -> v1::GetStreamRes
         offset: reader.offset,
         lag: reader.lag,
     }));
+    let named_readers = info.named_readers.into_iter().map(|reader| v1::NamedReaderInfo {
+        name: reader.name,
+        offset: reader.offset,
+        lag: reader.backlog.lag,
+        is_active: reader.is_active,
+        stored_at_ms: reader.stored_at.0,
+        retention_percent: reader.backlog.retention_percent,
+        is_overtaken: reader.backlog.is_overtaken,
+    });
     v1::GetStreamResponse {
+        named_readers: named_readers.collect(),
         offsets: info.offsets.map(offsets),
         messages: info.messages,
         bytes: info.bytes,

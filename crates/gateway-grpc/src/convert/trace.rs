@@ -119,6 +119,12 @@ fn described(change: Change, offset: WallOffset) -> v1::TraceEvent {
             error,
             ..named
         },
+        Change::Replaced { successor } => v1::TraceEvent {
+            reason: format!("by {successor}"),
+            successor: successor.to_string(),
+            ..named
+        },
+        Change::Cancel { dedup_id } => v1::TraceEvent { dedup_id, ..named },
         Change::Due | Change::Redriven | Change::RedriveUndone => named,
         Change::Left {
             reason,

@@ -61,6 +61,7 @@ function repairAction(view, { vhost, queue, kind }) {
   return {
     full: link(view, "Show its limits", ["queues", queue], { vhost }),
     dropping: link(view, "Show its limits", ["queues", queue], { vhost }),
+    "reader-behind": link(view, "Show its readers", ["queues", queue], { vhost }),
     "stuck-consumer": link(view, "Show its consumers", ["queues", queue], { vhost }),
     paused: button("Resume", () => perform(view, resume)),
     "dead-letters": link(view, "Show them", ["queues", queue, kind], { vhost }),

@@ -7,7 +7,8 @@ import { link } from "../widgets.js";
 
 /**
  * @typedef {import("../route.js").View} View
- * @typedef {{ message_id: string, unroutable: number[], duplicates: { state: string }[] }} Published
+ * @typedef {{ message_id: string, unroutable: number[], duplicates: { state: string }[],
+ *   replacements?: { replaced_message_id: string }[] }} Published
  */
 
 /** The AMQP properties that have a field. */
@@ -108,9 +109,11 @@ export async function messageOf(view, values) {
  * @param {Published} published
  * @returns {import("../dom.js").Child[]} Throws for a dropped message, so that the dialog keeps it for another attempt.
  */
-function report(view, { message_id: id, unroutable, duplicates: [duplicate] }) {
+function report(view, { message_id: id, unroutable, duplicates: [duplicate], replacements }) {
   const trace = link(view, id, ["trace"], { id });
   if (duplicate) return ["Not published: it is a duplicate of ", trace, `, which is ${duplicate.state}.`];
   if (unroutable.length) throw new Error("The message was dropped as unroutable: no binding leads it to a queue");
+  const replaced = replacements?.[0]?.replaced_message_id;
+  if (replaced) return ["Published ", trace, ", which replaces ", link(view, replaced, ["trace"], { id: replaced }), "."];
   return ["Published ", trace, "."];
 }

@@ -1,4 +1,4 @@
-// The summary of a stream: its offsets, its retention and its readers, and the dialog that trims it.
+// The summary of a stream: its offsets, its retention and its readers, and the dialogs that change them.
 
 import { ask } from "../actions.js";
 import { get, request } from "../api.js";
@@ -6,7 +6,7 @@ import { charts } from "../chart.js";
 import { h } from "../dom.js";
 import { parseTime, read } from "../fields.js";
 import { age, bytes, count, duration, number, rate } from "../format.js";
-import { alert, link, note, section, table, tiles } from "../widgets.js";
+import { alert, button, link, note, section, table, tiles } from "../widgets.js";
 import { bindingsSection } from "./bindings.js";
 import { findingAlert } from "./findings.js";
 import { settingsSection } from "./settings.js";
@@ -61,6 +61,7 @@ export async function streamTab(view, queue) {
       ["In/s", rate(health.in_per_second, health.partial)],
     ]),
     await readersSection(view, info),
+    info.named_readers.length > 0 && namedReadersSection(view, name, info.named_readers),
     chart,
     bindings,
     settingsSection(view, queue, health.queue_type),
@@ -118,12 +119,87 @@ export function trim(view, name) {
     submit: "Trim",
     isDestructive: true,
     run: async (values) => {
-      const before = await read(view, values, "before", async (text) =>
-        /^(\d+|first|last|next)$/i.test(text) ? text : new Date(await parseTime(text, view)).toISOString(),
-      );
+      const before = await read(view, values, "before", parsePlace);
       /** @type {{ trimmed: number }} */
       const { trimmed } = await request(view, "POST", ["queues", name, "trim"], {}, { before });
       return [`Removed ${count(trimmed, "message")}.`];
     },
   });
+}
+
+/**
+ * @param {View} view
+ * @param {string} stream
+ * @param {StreamInfo["named_readers"]} readers
+ * @returns {HTMLElement}
+ */
+function namedReadersSection(view, stream, readers) {
+  const slowest = [...readers].sort((one, other) => other.lag - one.lag).slice(0, READERS_SHOWN_MAX);
+  const title = "Stored offsets";
+  return section(
+    slowest.length < readers.length ? `${title} (${slowest.length} of ${number(readers.length)})` : title,
+    table(slowest, ({ name }) => name, "", [
+      ["Reader", ({ name }) => name, "text"],
+      ["State", (reader) => (reader.is_active ? "active" : "away") + (reader.is_overtaken ? ", overtaken" : "")],
+      ["Offset", ({ offset }) => offset, "number"],
+      ["Lag", ({ lag }) => number(lag), "number"],
+      ["Unchanged for", ({ stored_at_ms }) => age(stored_at_ms), "number"],
+      [
+        "",
+        ({ name, is_active }) => [
+          button("Reset", () => resetReader(view, stream, name)),
+          !is_active && button("Delete", () => deleteReader(view, stream, name), "danger"),
+        ],
+        "actions",
+      ],
+    ]),
+  );
+}
+
+/**
+ * @param {View} view
+ * @param {string} stream
+ * @param {string} reader
+ */
+function resetReader(view, stream, reader) {
+  ask(view, {
+    title: `Reset reader ${reader}?`,
+    text: "The reader continues at an offset, a time or an age, also if it is active. It repeats or skips the messages in between.",
+    fields: [{ name: "to", label: "Continue at", hint: "1200, 2026-12-24 18:00, 7d, first or next", required: true }],
+    submit: "Reset",
+    isDestructive: true,
+    run: async (values) => {
+      const to = await read(view, values, "to", parsePlace);
+      /** @type {{ offset: number }} */
+      const { offset } = await request(view, "POST", ["queues", stream, "readers", reader, "reset"], {}, { to });
+      return [`Reader ${reader} continues at offset ${offset}.`];
+    },
+  });
+}
+
+/**
+ * @param {View} view
+ * @param {string} stream
+ * @param {string} reader
+ */
+function deleteReader(view, stream, reader) {
+  ask(view, {
+    title: `Delete the offset of reader ${reader}?`,
+    text: "The next reader with this name begins where its client says.",
+    submit: "Delete",
+    isDestructive: true,
+    run: async () => {
+      await request(view, "DELETE", ["queues", stream, "readers", reader]);
+      return [`Deleted the offset of reader ${reader}.`];
+    },
+  });
+}
+
+/**
+ * @param {string} text
+ * @param {View} view
+ * @returns {Promise<string>} A place in a stream, as the API takes it.
+ */
+async function parsePlace(text, view) {
+  return /^(\d+|first|last|next)$/i.test(text) ? text : new Date(await parseTime(text, view)).toISOString();
 }

@@ -36,6 +36,8 @@ const CHANGES = {
   dropped: ["Dropped", "danger"],
   deleted: ["Deleted", "danger"],
   moved: ["Moved", "info"],
+  replaced: ["Replaced", ""],
+  cancel: ["Published as a cancel", ""],
 };
 const EVENTS_SHOWN_MAX = 2_000;
 /** A lease without a timeout is granted for ten years. */

@@ -11,7 +11,7 @@
 //! | `consume` | leases, their settlements, and server-sent events |
 //! | `read` | a stream as server-sent events |
 //! | `event_stream` | the format of server-sent events |
-//! | `streams` | the contents and readers of a stream or a history, and trim |
+//! | `streams` | the contents and readers of a stream or a history, trim, and stored offsets |
 //! | `messages` | messages as an operator sees them |
 //! | `cluster` | nodes, vhosts and connections |
 //! | `placements` | placements, moves of queues, rebalancing and the recovery of shards |

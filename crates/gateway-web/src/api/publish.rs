@@ -236,8 +236,16 @@ fn results(published: &Published) -> json::Published {
         place: duplicate.place as usize,
         state: duplicate.state.as_str(),
     });
+    let replacements = published
+        .replacements
+        .iter()
+        .map(|replacement| json::Replacement {
+            place: replacement.place as usize,
+            replaced_message_id: replacement.replaced.to_string(),
+        });
     json::Published {
         duplicates: duplicates.collect(),
+        replacements: replacements.collect(),
         message_ids: published.ids.iter().map(ToString::to_string).collect(),
         unroutable: published.unroutable.iter().map(|place| *place as usize).collect(),
     }

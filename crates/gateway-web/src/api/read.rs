@@ -1,4 +1,4 @@
-//! Reads a stream as server-sent events. The node keeps nothing between two requests: a reader's state is its last event id.
+//! Reads a stream as server-sent events. A reader's state between two requests is its last event id, or its stored offset.
 //!
 //! An id is the offset before the next message that the reader needs. So it is the offset of the last message, also of one that
 //! was filtered out or missed, and -1 before offset 0.
@@ -55,6 +55,8 @@ struct ReadInput {
     /// For listings.
     #[serde(default)]
     name: String,
+    /// The name of a stored offset. The reader begins there, whatever `Last-Event-ID` says, and `from` applies only to a new name.
+    reader: Option<String>,
     /// A token, for a client that cannot set `Authorization`, which it overrides. Proxies may log it.
     access_token: Option<String>,
 }
@@ -66,7 +68,7 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Read a stream as server-sent events: `start`, then a `message` whose id is its offset, a `gap` for missed offsets, and a
-/// `problem` at the end.
+/// `problem` at the end. A named reader gets `active` with its token when it has the name, and `waiting` when another has.
 #[utoipa::path(
     get,
     path = "/api/v1/queues/{queue}/read",
@@ -81,7 +83,7 @@ async fn read_stream(
     Query(input): Query<ReadInput>,
 ) -> Result<Response> {
     let from = input.from.map_or(Ok(Start::Next), |text| start("from", &text))?;
-    let resumed = resumed_offset(&headers)?.map(Start::Offset);
+    let resumed = (resumed_offset(&headers)?.filter(|_| input.reader.is_none())).map(Start::Offset);
     if input.match_unfiltered && input.filter.is_empty() {
         let problem = "match_unfiltered has no effect without filter; give both, or neither";
         return Err(Problem::of_field("match_unfiltered", problem));
@@ -99,6 +101,7 @@ async fn read_stream(
             match_unfiltered: input.match_unfiltered,
         },
         name: input.name.clone(),
+        reader: input.reader.clone(),
     };
     let mut reader = broker.read_stream(options(resumed.unwrap_or(from))).await?;
     // Offsets only grow, so an id beyond the end is of an earlier stream with this name, unless `from` has asked for it.
@@ -219,8 +222,10 @@ async fn forward(connection: Connection, reader: StreamReader, output: Output) {
 impl Output {
     /// Returns why the reader has failed. None if the client does not read.
     async fn send_pages(mut self, mut reader: StreamReader) -> Option<Problem> {
+        self.announce_claim(&reader);
         self.flush().await?;
         loop {
+            let token = reader.token();
             // The offset that the client would resume at.
             let mut resumes_at = reader.offset();
             // The page counts against the memory budget until all of it is written.
@@ -228,6 +233,10 @@ impl Output {
                 Ok(page) => page,
                 Err(error) => return Some(error.into()),
             };
+            if reader.token() != token {
+                resumes_at = reader.offset();
+                self.announce_claim(&reader);
+            }
             if let Some(missed) = &page.missed {
                 resumes_at = missed.end;
                 let gap = Missed::from(missed.clone());
@@ -251,6 +260,19 @@ impl Output {
             }
             self.flush().await?;
         }
+    }
+
+    fn announce_claim(&mut self, reader: &StreamReader) {
+        let (event, data) = match reader.token() {
+            None => return,
+            Some(0) => ("waiting", json!({})),
+            Some(token) => (
+                "active",
+                json!({ "token": token.to_string(), "offset": reader.offset() }),
+            ),
+        };
+        let fields = format!("event: {event}\n{}", id_before(reader.offset()));
+        self.unsent.extend(encode(&fields, &data));
     }
 
     async fn flush(&mut self) -> Option<()> {

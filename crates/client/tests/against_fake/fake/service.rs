@@ -239,6 +239,27 @@ impl Broker for Node {
         self.reply(request)
     }
 
+    async fn store_offset(
+        &self,
+        request: Request<v1::StoreOffsetRequest>,
+    ) -> Answer<v1::StoreOffsetResponse> {
+        self.reply(request)
+    }
+
+    async fn reset_reader(
+        &self,
+        request: Request<v1::ResetReaderRequest>,
+    ) -> Answer<v1::ResetReaderResponse> {
+        self.reply(request)
+    }
+
+    async fn delete_reader(
+        &self,
+        request: Request<v1::DeleteReaderRequest>,
+    ) -> Answer<v1::DeleteReaderResponse> {
+        self.reply(request)
+    }
+
     async fn replay(&self, request: Request<v1::ReplayRequest>) -> Answer<v1::ReplayResponse> {
         self.reply(request)
     }
