@@ -460,6 +460,24 @@ pub const MUTANTS: &[Mutant] = &[
         hunts: &[MIXED],
     },
     Mutant {
+        name: "replaced-lease-returns",
+        does: "requeues a leased message although a later one has its dedup id",
+        breaks: &["I53"],
+        hunts: &[MIXED],
+    },
+    Mutant {
+        name: "offset-passes-unacked",
+        does: "stores the offset after the messages that were read, whether or not they are acked",
+        breaks: &["I54"],
+        hunts: &[MIXED],
+    },
+    Mutant {
+        name: "stale-reader-stores",
+        does: "stores the offset of a reader that has lost its name",
+        breaks: &["I54"],
+        hunts: &[PROPERTIES],
+    },
+    Mutant {
         name: "stream-hides-gap",
         does: "does not tell a reader that retention has overtaken it",
         breaks: &["I47"],

@@ -65,6 +65,12 @@ pub(crate) fn promise(invariant: &str) -> Option<&'static str> {
         "I52" => {
             "No message stays leased to nobody, consumers are served, and a shard's outage closes no connection."
         }
+        "I53" => {
+            "A queue that replaces delivers the last message of each id, and no older one after its confirm."
+        }
+        "I54" => {
+            "A stored offset never passes an unacked message, and only the last reader of a name stores one."
+        }
         _ => return None,
     })
 }

@@ -318,7 +318,7 @@ impl Workload for Placed {
     }
 
     /// I35: new definitions reach every shard, each shard has three replicas at the same index, and the first one leads.
-    fn check_end<'a>(&'a self, access: &'a Access, limit: Duration) -> BoxFuture<'a, Option<Finding>> {
+    fn check_end<'a>(&'a self, access: &'a Access, limit: Duration) -> BoxFuture<'a, Vec<Finding>> {
         Box::pin(async move {
             let (client, give_up) = (access.client(LIMIT), Instant::now() + LEADER_RETURN + limit);
             let me = Participant::alone(0, access, &Recorder::default());
@@ -332,7 +332,7 @@ impl Workload for Placed {
                 sleep(PAUSE).await;
             }
             let violations = Vec::from_iter(result.err().map(|error| format!("{error:#}")));
-            Some(Finding::of_one("I35", "placements converge", violations))
+            vec![Finding::of_one("I35", "placements converge", violations)]
         })
     }
 }

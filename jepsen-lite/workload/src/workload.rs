@@ -43,9 +43,9 @@ pub trait Workload: fmt::Debug + Send + Sync + 'static {
     }
 
     /// A last check of the healed and drained cluster, which has `limit` to pass it.
-    fn check_end<'a>(&'a self, access: &'a Access, limit: Duration) -> BoxFuture<'a, Option<Finding>> {
+    fn check_end<'a>(&'a self, access: &'a Access, limit: Duration) -> BoxFuture<'a, Vec<Finding>> {
         let _ = (access, limit);
-        Box::pin(async { None })
+        Box::pin(async { Vec::new() })
     }
 
     /// Whether it is started again for the runbooks that follow the run and may lose entries. Its checks must allow for that.

@@ -103,6 +103,10 @@ features! {
     Administration "administration",
     /// Readers of the stream that fall behind.
     SlowReaders "slow_readers",
+    /// A queue that replaces by dedup id, with cancels.
+    Replacements "replacements",
+    /// Readers of the stream that share the name of a stored offset.
+    NamedReaders "named_readers",
 }
 
 impl Feature {

@@ -87,25 +87,32 @@ struct Driver {
     closed: BTreeSet<u16>,
 }
 
+/// Opens a connection to a node, counted around, that is not recorded. After a failure it pauses, and returns None.
+pub(super) async fn connect(me: &Participant, node: usize) -> Option<Connection> {
+    let endpoints = me.access().amqp_endpoints();
+    let node = node % endpoints.len();
+    let open = async {
+        let options = Options {
+            heartbeat_seconds: HEARTBEAT_SECONDS,
+            understands_blocked: true,
+            ..Options::default()
+        };
+        let url: Url = endpoints[node].parse().expect("an endpoint is a host and a port");
+        let socket = Box::new(me.access().dial(&endpoints[node]).await?);
+        Connection::open_on(socket, &url, &options).await
+    };
+    let Ok(Ok(connection)) = timeout(CALL_LIMIT, Box::pin(open)).await else {
+        sleep(PAUSE).await;
+        return None;
+    };
+    Some(connection)
+}
+
 impl Link {
     /// Connects to a node, counted around. After a failure it pauses, and returns None.
     pub(super) async fn open(me: &Participant, node: usize) -> Option<Self> {
-        let endpoints = me.access().amqp_endpoints();
-        let node = node % endpoints.len();
-        let open = async {
-            let options = Options {
-                heartbeat_seconds: HEARTBEAT_SECONDS,
-                understands_blocked: true,
-                ..Options::default()
-            };
-            let url: Url = endpoints[node].parse().expect("an endpoint is a host and a port");
-            let socket = Box::new(me.access().dial(&endpoints[node]).await?);
-            Connection::open_on(socket, &url, &options).await
-        };
-        let Ok(Ok(connection)) = timeout(CALL_LIMIT, Box::pin(open)).await else {
-            sleep(PAUSE).await;
-            return None;
-        };
+        let node = node % me.access().amqp_endpoints().len();
+        let connection = connect(me, node).await?;
         let number = u32::try_from(me.recorder().number()).expect("a run is short");
         let life = operation(me, "", Act::Connect { number, node });
         let (requests, received) = unbounded_channel();

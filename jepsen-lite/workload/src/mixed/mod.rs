@@ -13,15 +13,19 @@
 //! | `topology` | declares the plan, and changes definitions during the run |
 //! | `publisher` | publishers, with confirms and in transactions |
 //! | `worker` | consumers, with every way to settle a delivery and to end |
+//! | `replacer` | publishes and leases versions in a queue that replaces, and checks them |
+//! | `named_reader` | readers that take turns with one stored offset, and its check |
 //! | `operator` | moves, policies and the other administrative steps |
 //! | `ending` | checks that consumers are served, and prepares the drain |
 
 mod ending;
 mod feature;
 mod link;
+mod named_reader;
 mod operator;
 mod plan;
 mod publisher;
+mod replacer;
 mod topology;
 mod worker;
 
@@ -62,6 +66,9 @@ const NATIVE_PUBLISHER: &str = "native publisher";
 const WORKER: &str = "worker";
 const NATIVE_WORKER: &str = "native worker";
 const SLOW_READER: &str = "slow reader";
+const REPLACER: &str = "replacer";
+const VERSION_WORKER: &str = "version worker";
+const NAMED_READER: &str = "named reader";
 const BINDER: &str = "binder";
 const MOVER: &str = "mover";
 const OPERATOR: &str = "operator";
@@ -111,6 +118,8 @@ struct Shared {
     is_winding_down: bool,
     /// The queues that then stayed with leased or undelivered messages, in words.
     stalls: Vec<String>,
+    versions: replacer::Versions,
+    acks: named_reader::Acks,
 }
 
 impl Mixed {
@@ -167,6 +176,7 @@ impl Workload for Mixed {
     fn prepare<'a>(&'a self, caretaker: &'a Participant) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             self.declare_plan(caretaker).await?;
+            self.declare_replacing_queue(caretaker).await?;
             self.shared().recorder = Some(caretaker.recorder().clone());
             Ok(())
         })
@@ -200,6 +210,13 @@ impl Workload for Mixed {
                 Side::Worker,
                 2 * one_with(Feature::Streams).min(one_with(Feature::SlowReaders)),
             ),
+            (REPLACER, Side::Publisher, one_with(Feature::Replacements)),
+            (VERSION_WORKER, Side::Worker, 2 * one_with(Feature::Replacements)),
+            (
+                NAMED_READER,
+                Side::Worker,
+                3 * u32::from(self.has_named_readers()),
+            ),
         ];
         let posts = roles.into_iter().flat_map(|(role, side, count)| {
             (0..count).map(move |place| Post {
@@ -222,6 +239,9 @@ impl Workload for Mixed {
             WORKER => Box::pin(this.keep_working(me)),
             NATIVE_WORKER => Box::pin(this.keep_working_natively(me)),
             SLOW_READER => Box::pin(this.keep_reading_slowly(me)),
+            REPLACER => Box::pin(this.keep_replacing(me)),
+            VERSION_WORKER => Box::pin(this.keep_leasing_versions(me)),
+            NAMED_READER => Box::pin(this.keep_reading_by_name(me)),
             BINDER => Box::pin(this.keep_binding(me)),
             MOVER => Box::pin(this.keep_moving(me)),
             OPERATOR => Box::pin(this.keep_operating(me)),
@@ -233,13 +253,40 @@ impl Workload for Mixed {
         Box::pin(self.prepare_drain(caretaker))
     }
 
-    fn check_end<'a>(&'a self, access: &'a Access, limit: Duration) -> BoxFuture<'a, Option<Finding>> {
+    fn check_end<'a>(&'a self, access: &'a Access, limit: Duration) -> BoxFuture<'a, Vec<Finding>> {
         Box::pin(async move {
             let mut stalls = self.shared().stalls.clone();
             let unread = self.read_streams(access, limit).await.err();
             stalls.extend(unread.map(|error| format!("{error:#}")));
-            Some(Finding::of_one("I52", "consumers are served", stalls))
+            let mut findings = vec![Finding::of_one("I52", "consumers are served", stalls)];
+            let client = access.client(limit);
+            if self.has(Feature::Replacements) {
+                let violations = violations_within(limit, self.check_versions(&client)).await;
+                findings.push(Finding::of_one(
+                    "I53",
+                    "the newest message is delivered",
+                    violations,
+                ));
+            }
+            if self.has_named_readers() {
+                let violations = violations_within(limit, self.check_stored_offset(&client)).await;
+                findings.push(Finding::of_one(
+                    "I54",
+                    "offsets pass only acked messages",
+                    violations,
+                ));
+            }
+            findings
         })
+    }
+}
+
+/// A check that fails or does not end is a violation too, because the faults are over.
+async fn violations_within(limit: Duration, check: impl Future<Output = Result<Vec<String>>>) -> Vec<String> {
+    match tokio::time::timeout(limit, Box::pin(check)).await {
+        Ok(Ok(violations)) => violations,
+        Ok(Err(error)) => vec![format!("{error:#}")],
+        Err(_) => vec![format!("the last reads did not end within {limit:?}")],
     }
 }
 
