@@ -13,7 +13,7 @@ from .cluster import binary, running_cluster
 from .paths import CACHE
 
 PORT = 5772
-RATES = ("publish_rate", "one_reader_rate", "ten_readers_rate")
+RATES = ("publish_rate", "one_reader_rate", "named_reader_rate", "ten_readers_rate")
 
 
 def measure(urls: list[str], messages: int) -> dict[str, int]:

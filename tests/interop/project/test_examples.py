@@ -48,6 +48,19 @@ def test_pipeline_gathers_every_result(cluster: Cluster, logs: Path) -> None:
         assert all("squared" in worker.output() for worker in workers), "a worker got nothing"
 
 
+def test_debounce_runs_only_the_last_edit(cluster: Cluster, logs: Path) -> None:
+    def start(*arguments: str) -> Process:
+        command = [sys.executable, "debounce.py", *arguments]
+        return Process(command, logs / f"{'-'.join(arguments)}.log", {"AMQP_URL": cluster.nodes[0].url}, EXAMPLES)
+
+    for arguments in [("edit", "gone", "3"), ("cancel", "gone"), ("edit", "kept", "5")]:
+        with start(*arguments) as client:
+            assert client.wait(60) == 0, client.output()
+    with start("work") as worker:
+        wait_for("the last edit", lambda: "kept after edit 5" in worker.output())
+        assert re.findall(r"reindexed (.*)", worker.output()) == ["kept after edit 5"]
+
+
 def test_celery_runs_every_task(cluster: Cluster, logs: Path) -> None:
     count = 2000
     follower = cluster.nodes[0]

@@ -83,7 +83,9 @@ def test_every_operation_succeeds_within_its_schema(cluster: Cluster, tmp_path: 
         api(name)
     api("switch_voters", {"nodes": [node["node_id"] for node in api("cluster_status")["nodes"]]})
     api("remove_node", node=api("cluster_status")["nodes"][-1]["node_id"])
-    assert set(api.uncalled) == {"add_node", "backup", "events", "read_stream", "recover_shard", "websocket"}
+    # An offset is stored with a token from the events of `read_stream`.
+    streaming = {"backup", "events", "read_stream", "store_offset", "websocket"}
+    assert set(api.uncalled) == {"add_node", "recover_shard", *streaming}
 
 
 def declare_everything(api: Api) -> None:
@@ -136,6 +138,10 @@ def use_history(api: Api) -> None:
     assert api("show_stream", queue="origin")["messages"]
     assert api("replay", {"cursor": api("replay", queue="origin")["cursor"]}, queue="origin")["replayed"]
     api("trim_stream", {"before": "next"}, queue="origin")
+    api("declare_queue", {"type": "stream"}, queue="log")
+    api("reset_reader", {"to": "first"}, queue="log", reader="billing")
+    assert api("show_stream", queue="log")["named_readers"]
+    api("delete_reader", queue="log", reader="billing")
 
 
 def use_issuer(api: Api, key: Path) -> None:

@@ -12,6 +12,7 @@ mod many_queues;
 mod message_memory;
 mod overload;
 mod rate_limits;
+mod replacements;
 mod scaling;
 mod streams;
 
@@ -40,6 +41,8 @@ enum Measurement {
     Overload(overload::Arguments),
     /// The accuracy of rate limits
     RateLimits(rate_limits::Arguments),
+    /// The time and memory of replacements by dedup id
+    Replacements(replacements::Arguments),
     /// The gains and costs of placements
     #[command(subcommand)]
     Scaling(scaling::Measure),
@@ -58,6 +61,7 @@ fn main() -> anyhow::Result<()> {
         Measurement::MessageMemory(arguments) => message_memory::run(arguments),
         Measurement::Overload(arguments) => overload::run(arguments),
         Measurement::RateLimits(arguments) => rate_limits::run(arguments),
+        Measurement::Replacements(arguments) => replacements::run(arguments),
         Measurement::Scaling(arguments) => scaling::run(arguments),
         Measurement::Streams(measure) => streams::run(measure),
     }

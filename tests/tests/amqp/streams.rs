@@ -14,7 +14,7 @@ use super::{AmqpCluster, PATIENCE, declare, next, publish, send, table, text};
 
 const OFFSET: &str = "x-stream-offset";
 
-fn stream(placement: &str) -> FieldTable {
+pub(super) fn stream(placement: &str) -> FieldTable {
     table([("x-queue-type", text("stream")), ("x-placement", text(placement))])
 }
 
@@ -22,7 +22,7 @@ fn first() -> FieldTable {
     table([(OFFSET, text("first"))])
 }
 
-async fn read(
+pub(super) async fn read(
     channel: &Channel,
     queue: &str,
     prefetch: u16,
@@ -32,7 +32,7 @@ async fn read(
     (channel.basic_consume(queue.into(), "".into(), Default::default(), arguments)).await
 }
 
-fn header<'a>(delivery: &'a Delivery, name: &str) -> Option<&'a AMQPValue> {
+pub(super) fn header<'a>(delivery: &'a Delivery, name: &str) -> Option<&'a AMQPValue> {
     delivery.properties.headers().as_ref()?.inner().get(name)
 }
 

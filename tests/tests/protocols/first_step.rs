@@ -19,7 +19,7 @@ const CLASSES: [(Class, &str); 5] = [
         Class::Messages,
         "/topics/ publish /get /lease /ack /nack /release /extend /dead-letter$ transact /queues/x/events /ws \
          -messages redrive Publish /Lease Settle /Consume$ Transact ImportMessages Salvage OperateMessages Redrive \
-         /read$ /replay$ ReadStream Replay",
+         /read$ /replay$ /offset$ ReadStream Replay StoreOffset",
     ),
     (
         Class::File,

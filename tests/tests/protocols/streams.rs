@@ -329,3 +329,39 @@ async fn a_replay_takes_steps_from_a_cursor() -> Result<()> {
     );
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_named_reader_stores_its_offset_until_another_takes_over() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    nodes
+        .succeed(0, &format!("PUT {LOG}"), json!({ "type": "stream" }))
+        .await?;
+    nodes
+        .publish_all("log", json!([{ "body": "a" }, { "body": "b" }]))
+        .await?;
+    let (query, store) = (
+        "reader=billing&from=first",
+        format!("POST {LOG}/readers/billing/offset"),
+    );
+    let mut first = nodes.read_log(0, query, "1").await?;
+    first.expect_event("start", "-1").await?;
+    let token = first.expect_event("active", "-1").await?["token"].clone();
+    first.expect_event("", "0").await?;
+    nodes
+        .succeed(0, &store, json!({ "token": token, "offset": 1 }))
+        .await?;
+
+    let mut second = nodes.read_log(0, query, "").await?;
+    second.expect_event("start", "-1").await?;
+    second.expect_event("waiting", "-1").await?;
+    drop(first);
+    second.expect_event("active", "0").await?;
+    assert_eq!(second.expect_event("", "1").await?["body"], "b");
+    for (offset, reason) in [(2, "STALE_READER"), (3, "INVALID_ARGUMENT")] {
+        let refused = nodes
+            .http(0, &store, json!({ "token": token, "offset": offset }).to_string())
+            .await?;
+        assert_eq!(refused.json["reason"], reason);
+    }
+    Ok(())
+}

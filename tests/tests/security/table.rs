@@ -164,6 +164,9 @@ fn rpcs(channel: &Channel, authorization: Option<String>, token: &str) -> Vec<Ro
         "ra" broker.read_stream ReadStreamRequest { queue: "stream" };
         "rwcma" broker.get_stream GetStreamRequest { queue: "stream" };
         "ca" broker.trim_stream TrimStreamRequest { queue: "stream", before: all };
+        "ra" broker.store_offset StoreOffsetRequest { queue: "stream", reader: "billing" };
+        "ra" broker.reset_reader ResetReaderRequest { queue: "stream", reader: "billing", to: all };
+        "ra" broker.delete_reader DeleteReaderRequest { queue: "stream", reader: "billing" };
         "a" broker.replay ReplayRequest { queue: "stream", to: "q" };
         // Its answer has only the queues that the caller may read.
         "rwcma" broker.trace TraceRequest { message: v1::trace_request::Message::MessageId("1-0".to_owned()) };

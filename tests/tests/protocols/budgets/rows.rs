@@ -9,7 +9,7 @@ use quorate_amqp_client::{Connection, Url};
 use quorate_client::schedule::Schedule;
 use quorate_client::{
     Binding, Client, Destination, ExchangeKind, HeaderMatch, IssuerSettings, Message, Permissions, Policy,
-    Role, Target, TopicPermissions,
+    Role, StreamStart, Target, TopicPermissions,
 };
 use serde_json::json;
 use tokio::io::AsyncReadExt as _;
@@ -55,12 +55,15 @@ pub(super) const ROWS: &[Row] = &[
     row!(schedules, 100_000, 256, true, ["Schedules of all"]),
     row!(batches_of_tiny_messages, 1_000, 2, false, []),
     row!(batches_in_rate_limited_groups, 500, 2, false, ["Empty groups"]),
+    row!(batches_of_replacements, 500, 2, false, []),
     row!(batches_that_stay_leased, 500, 1, false, ["Prefetch of a", "Prefetch over", "Leased messages of a consumer", "Leased messages of a channel", "Leased messages of a line"]),
     row!(clients_that_have_left, 100_000, 256, false, ["Remembered client ids", "Outcomes that"]),
     row!(sets_of_waiting_leases, 100_000 / WAITS, 1, true, ["Waiting `Lease` calls", "Concurrent calls"]),
     row!(idle_consumers, 100_000, 128, true, ["Sessions in the", "Consumers on one queue"]),
     row!(idle_readers, 100_000, 128, true, ["Readers on one node"]),
     row!(readers_with_filters, 10_000, 16, true, ["Values of a reader's"]),
+    row!(stored_offsets, 100_000, 256, true, ["Stored offsets"]),
+    row!(named_readers, 10_000, 64, false, []),
     row!(slow_readers, 10_000, 32, true, []),
     row!(idle_connections, 10_000, 64, false, ["Client connections", "HTTP connections"]),
     row!(connections_full_of_channels, 500, 2, false, ["Open channels"]),
@@ -266,6 +269,22 @@ async fn batches_of_tiny_messages(scene: &Scene, _: usize) -> Result<()> {
     Ok(())
 }
 
+/// Each batch has the ids of an earlier one, once there are 100,000.
+async fn batches_of_replacements(scene: &Scene, number: usize) -> Result<()> {
+    let client = &scene.client;
+    client
+        .declare_queue("latest")
+        .dedup_mode("replace")
+        .send()
+        .await?;
+    let ids = (number % 50 * BATCH..).map(|id| format!("article-{id}"));
+    let messages = tiny(BATCH)
+        .zip(ids)
+        .map(|(message, id)| message.dedup_id(id).delay(DAY));
+    client.publish_all("latest", messages).await?;
+    Ok(())
+}
+
 /// Each message leaves a group whose bucket refills for a day.
 async fn batches_in_rate_limited_groups(scene: &Scene, number: usize) -> Result<()> {
     let client = &scene.client;
@@ -364,6 +383,28 @@ async fn idle_consumers(scene: &Scene, number: usize) -> Result<impl Sized + use
 async fn idle_readers(scene: &Scene, number: usize) -> Result<impl Sized + use<>> {
     let stream = one_of_ten(&scene.client, number, "stream").await?;
     Ok(scene.client.read_stream(stream).open().await?)
+}
+
+/// Each stream gets the most that it may have, with the longest names.
+async fn stored_offsets(scene: &Scene, number: usize) -> Result<()> {
+    let client = &scene.client;
+    for stream in 0..if number == 0 { 100 } else { 0 } {
+        client
+            .declare_queue(stream.to_string())
+            .queue_type("stream")
+            .send()
+            .await?;
+    }
+    let (stream, name) = ((number % 100).to_string(), format!("{number:0255}"));
+    client.reset_reader(stream, name, StreamStart::First).await?;
+    Ok(())
+}
+
+/// Two share each name, so one of them waits.
+async fn named_readers(scene: &Scene, number: usize) -> Result<impl Sized + use<>> {
+    let stream = one_of_ten(&scene.client, number, "stream").await?;
+    let name = format!("reader-{}", number / 20);
+    Ok(scene.client.read_stream(stream).reader(name).open().await?)
 }
 
 async fn readers_with_filters(scene: &Scene, _: usize) -> Result<impl Sized + use<>> {
