@@ -14,10 +14,6 @@ use crate::{json, read};
 
 /// Arguments of `reader`.
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  quorate reader list events\n  quorate reader reset events billing --to 2h\n  \
-    quorate reader delete events billing"
-)]
 pub struct ReaderArgs {
     #[command(flatten)]
     pub(crate) options: Options,
@@ -28,11 +24,15 @@ pub struct ReaderArgs {
 #[derive(Debug, Subcommand)]
 enum ReaderCommand {
     /// List the stored offsets of a stream, with their lags
+    #[command(after_help = "Example:\n  quorate reader list events")]
     List {
         /// Name of the stream
         queue: String,
     },
     /// Set the offset at which a reader continues, also if it is new or active
+    #[command(
+        after_help = "Examples:\n  quorate reader reset events billing --to first\n  quorate reader reset events billing --to 2h"
+    )]
     Reset {
         #[command(flatten)]
         name: ReaderName,
@@ -41,6 +41,7 @@ enum ReaderCommand {
         to: StreamStart,
     },
     /// Delete the stored offset of a reader that is not active
+    #[command(after_help = "Example:\n  quorate reader delete events billing")]
     Delete(ReaderName),
 }
 

@@ -376,10 +376,10 @@ mod tests {
 
     #[test]
     fn every_invariant_of_the_plan_has_a_sentence() {
-        for number in 1..=52 {
+        for number in 1..=54 {
             assert!(promise(&format!("I{number}")).is_some(), "I{number}");
         }
-        assert_eq!(promise("I53"), None);
+        assert_eq!(promise("I55"), None);
     }
 
     #[test]

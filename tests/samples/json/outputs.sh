@@ -127,6 +127,10 @@ for name in events tags depot; do sample 'exchange show' "$name"; done
 # Publishes and settlements
 sample publish jobs --body first --group gold --dedup-id first --header trace=a1 --ttl 1day
 sample publish jobs --body first --dedup-id first
+q queue declare latest --dedup-mode replace >/dev/null
+for body in old new; do sample publish latest --body "$body" --dedup-id latest; done
+sample trace --dedup-id latest
+q queue delete latest >/dev/null
 sample publish --exchange events --routing-key lost --body lost --dedup-id lost
 printf '\xff' | sample publish full
 sample 'publish --count' 3 jobs --size 1
@@ -198,6 +202,9 @@ q queue declare kept --keep-acked 1h --keep-bytes 1MiB >/dev/null
 q publish feed --count 3 >/dev/null
 sample 'queue trim' feed --before 1
 sample read feed --from 0
+sample 'reader reset' feed billing --to first
+sample 'reader list' feed
+sample 'reader delete' feed billing
 request GET '/api/v1/queues/feed/read?from=0'
 for event in start gap message; do next_event && show "stream event $event"; done
 http GET /api/queues/%2F/feed

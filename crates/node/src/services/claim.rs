@@ -16,9 +16,9 @@ use quorate_core::stream::{NamedReader, ReaderChange};
 use quorate_mutants::mutant;
 use tokio::sync::watch;
 
-use super::session::Session;
 use crate::common::error::BrokerError;
 use crate::requests::Requester;
+use crate::services::session::Session;
 
 /// An active reader's offset is stored this often, if it has changed. A waiting reader looks at its name as often.
 const STORE_EVERY: Duration = Duration::from_millis(250);

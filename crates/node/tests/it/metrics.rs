@@ -194,6 +194,7 @@ async fn every_metric_is_there_and_says_what_happened() {
                 "partial_age_seconds",
                 "move_paused_seconds",
                 "reader_lag_messages",
+                "named_reader_active",
             ];
             !conditional.iter().any(|end| name.ends_with(end))
         })

@@ -148,6 +148,10 @@ metrics! {
         "The most messages of a queue that may be leased.";
     QUEUE_MESSAGES = Gauge "quorate_queue_messages":
         "Messages in a queue by state.";
+    NAMED_READER_ACTIVE = Gauge "quorate_queue_named_reader_active":
+        "1 while a reader has the name of a stored offset.";
+    NAMED_READER_LAG = Gauge "quorate_queue_named_reader_lag_messages":
+        "Messages from the stored offset of a named reader on, also while it is away.";
     QUEUE_NEEDS_NO_CONSUMER = Gauge "quorate_queue_needs_no_consumer":
         "1 for a delay queue, and for a temporary queue without a consumer.";
     QUEUE_OLDEST_LEASED = Gauge "quorate_queue_oldest_leased_age_seconds":
@@ -164,10 +168,6 @@ metrics! {
         "The deliveries that a rate limit allows at once.";
     QUEUE_RATE_LIMIT = Gauge "quorate_queue_rate_limit_per_second":
         "The rate limit of a queue, or of each of its groups, in deliveries per second.";
-    NAMED_READER_ACTIVE = Gauge "quorate_queue_named_reader_active":
-        "1 while a reader has the name of a stored offset.";
-    NAMED_READER_LAG = Gauge "quorate_queue_named_reader_lag_messages":
-        "Messages from the stored offset of a named reader on, also while it is away.";
     QUEUE_READER_LAG = Gauge "quorate_queue_reader_lag_messages":
         "Messages that the slowest reader of a stream on this node has still to read.";
     QUEUE_READERS = Gauge "quorate_queue_readers":
