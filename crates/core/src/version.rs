@@ -60,6 +60,7 @@
 //! | 6 | in a shard, a dead letter waits until the root has confirmed that its missing targets do not exist | `dead_letter::locate` |
 //! | 6 | undoing a redrive puts no message into a queue that is moving, or in another placement | `operate` |
 //! | 6 | a delay queue remembers which of its messages are cancels | `publish` |
+//! | 6 | a moved stream keeps its offsets also if its target is recovered during the copy | `stream` |
 //!
 //! Each branch compares with [`MachineVersion::V1`] or a later constant and has a row here. Versions 1 to 5 are
 //! released and frozen, so a new command, rule or shape needs a later one.

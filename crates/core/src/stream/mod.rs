@@ -39,6 +39,7 @@ use crate::history::DeathRecords;
 use crate::ids::{MessageId, QueueId, Timestamp};
 use crate::queue::{Page, Pages, Queue, Record, Tally};
 use crate::state_machine::StateMachine;
+use crate::version::MachineVersion;
 use crate::wall_time::WallOffset;
 
 /// The stream or the history of a queue. `head`, `packed` and `loose` are its state, and the rest are indexes.
@@ -195,15 +196,24 @@ impl StateMachine {
 
     /// Appends a chunk that a move brings. A stream keeps its offsets, and the histories of several partitions become one.
     pub(crate) fn import_chunk(&mut self, id: QueueId, mut chunk: Chunk, key: MessageId) {
+        let ignores_skips = self.version >= MachineVersion::V6;
         let queue = self.existing_queue_mut(id);
         if !queue.head.settings.is_stream_or_keeps_history() {
             return;
         }
+        let stream = queue.stream.get_or_insert_default();
+        let next_offset = stream.head.next_offset;
         if queue.head.settings.is_stream() && !mutant!("move-renumbers-stream") {
-            queue.continue_stream_at(chunk.offset);
+            // Offsets that a recovery has skipped during the copy come after all that the move brings.
+            let lowest = match ignores_skips {
+                true => stream.last().map_or(0, Chunk::end),
+                false => next_offset,
+            };
+            stream.head.next_offset = chunk.offset.max(lowest);
         }
         chunk.content = self.add_moved_content(chunk.content, key);
         self.append_chunk(id, chunk);
+        self.existing_queue_mut(id).continue_stream_at(next_offset);
     }
 
     /// Continues the offsets of a moved stream, and a trim that its source has not finished.

@@ -103,17 +103,26 @@ impl Cluster {
     }
 
     /// Applies each import as often as `times` says.
-    fn copy_with(&mut self, id: u64, mut times: impl FnMut(&Import) -> usize) -> Copier {
+    fn copy_with(&mut self, id: u64, times: impl FnMut(&Import) -> usize) -> Copier {
+        let copier = self.begin_copy(id);
+        self.import(copier, times)
+    }
+
+    fn begin_copy(&mut self, id: u64) -> Copier {
         self.copies += 1;
         let copy = self.copies;
-        let mut copier = self.root().broker.copier(copy).unwrap();
+        let copier = self.root().broker.copier(copy).unwrap();
         self.step(MoveStep::Copy { id, copy });
         for target in copier.targets() {
             while !self.group(target).broker.can_import() {
                 self.group(target).run(Command::Tick);
             }
         }
-        let mut imports = Vec::new();
+        copier
+    }
+
+    fn import(&mut self, mut copier: Copier, mut times: impl FnMut(&Import) -> usize) -> Copier {
+        let (copy, mut imports) = (self.copies, Vec::new());
         for source in copier.sources() {
             let (log, mut cursor) = (&self.groups[&source], Some(Cursor::default()));
             while let Some(from) = cursor {

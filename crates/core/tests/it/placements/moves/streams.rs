@@ -219,6 +219,22 @@ fn a_move_of_several_pages_into_a_recovered_group_keeps_low_offsets() {
     );
 }
 
+#[test]
+fn a_target_that_is_recovered_during_the_copy_keeps_low_offsets() {
+    let mut cluster = Cluster::new();
+    cluster.root().declare("events", stream(patch!()));
+    cluster.root().append("events", 3, 0);
+    let (before, id) = (cluster.kept("events"), cluster.begin("events", "one"));
+    let copier = cluster.begin_copy(id);
+    cluster.group(ONE).recover(RECOVERED_AT);
+    let copier = cluster.import(copier, |_| 1);
+    let switch = cluster.conclude(copier);
+    cluster.step(switch);
+    assert_eq!(cluster.home("events").0, ONE);
+    assert_eq!(cluster.kept("events"), before);
+    assert!(cluster.next_offset("events") > 1 << 40);
+}
+
 /// The shard has not learnt that its stream has left, and is not recovered.
 #[test]
 fn a_recovery_that_loses_the_end_of_a_move_reuses_no_offset_of_its_target() {
