@@ -183,7 +183,7 @@ impl StateMachine {
     }
 
     /// In a superseded copy: the messages that came after its fork, or all without one, oldest first. Left out are those of queues
-    /// that end with their connection, the unfinished copy of a move, and those in [blocks](Self::blocks_after).
+    /// that end with their connection, the unfinished copy of a move, leased ones that were replaced, and those in [blocks](Self::blocks_after).
     #[must_use]
     pub fn messages_after(&self, fork: Option<&Fork>) -> Vec<StoredMessage> {
         let last_shared = self.last_shared(fork);
@@ -193,12 +193,16 @@ impl StateMachine {
             let stored = |content| self.stored_after(last_shared, queue, content);
             let (window, mut dedup_ids) = (queue.head.settings.dedup_window, BTreeSet::new());
             messages.extend(queue.records.iter().filter_map(|(position, record)| {
-                let stored = stored(record.content())?;
+                let stored = stored(record.content()).filter(|_| record.successor().is_none())?;
                 // Dead letters and moved messages have passed no deduplication here, and a full window forgets ids early.
                 let dedup_id = record.dedup_id().filter(|_| record.arrived().is_none());
                 let is_first = dedup_id.is_some_and(|id| dedup_ids.insert(id));
                 Some(StoredMessage {
-                    dedup_until: wall(record.published_at.after(window)).filter(|_| is_first),
+                    dedup_until: match queue.head.settings.replaces() {
+                        // It drops no duplicates, and a later publish must find the id.
+                        true => Some(Timestamp::NEVER),
+                        false => wall(record.published_at.after(window)).filter(|_| is_first),
+                    },
                     due_at: match record.state {
                         State::Delayed { until } => wall(until),
                         _ => None,

@@ -10,6 +10,7 @@ mod quotas;
 mod rabbitmq;
 mod random;
 mod rate_limits;
+mod replacements;
 mod schedules;
 mod takeover;
 mod timeouts;
