@@ -390,7 +390,7 @@ impl StateMachine {
                 && self.version >= MachineVersion::V6
                 && self.existing_queue(queue).head.settings.is_delay_queue()
             {
-                record.succession_mut().is_cancel = message.dedup_id().is_some();
+                record.succession_mut().is_cancel = true;
             }
             if addressed && let Some(routing_info) = copies.routing_info(self, plan, place) {
                 record.extra_mut().routing_info = Some(routing_info);

@@ -18,7 +18,16 @@ async fn only_the_newest_message_of_an_id_is_delivered() -> Result<()> {
     a_delayed_exchange_replaces_when_its_delay_ends(&channel, &client).await?;
     a_move_keeps_successors_and_counts(&client).await?;
 
-    run(&cluster.nodes, "policy set latest ^mail$ --dedup-mode replace")?.exits(0)?;
+    run(
+        &cluster.nodes,
+        "policy set latest ^mail --dedup-mode replace --max-bytes 1000",
+    )?
+    .exits(0)?;
+    run(&cluster.nodes, "queue declare mails --type stream")?.exits(0)?;
+    assert_eq!(
+        client.queue_details("mails").await?.settings.max_bytes(),
+        Some(1_000)
+    );
     run(&cluster.nodes, "queue declare mail")?.exits(0)?;
     let first = run(&cluster.nodes, "publish mail one --dedup-id 7")?
         .exits(0)?
@@ -89,7 +98,7 @@ async fn a_delayed_exchange_replaces_when_its_delay_ends(channel: &Channel, clie
     for id in ["a", "b"] {
         publish(channel, "reminders", "old", table([("x-dedup-id", text(id))])).await?;
     }
-    for (id, is_cancel) in [("a", false), ("b", true)] {
+    for (id, is_cancel) in [("", true), ("a", false), ("b", true)] {
         let headers = table([
             ("x-dedup-id", text(id)),
             ("x-delay", AMQPValue::LongInt(50)),

@@ -391,5 +391,6 @@ pub const DEDUP_CANCEL_HEADER: &str = "x-dedup-cancel";
 /// Whether a value of [`DEDUP_CANCEL_HEADER`] is true. The type of an AMQP value follows it after a space.
 #[must_use]
 pub fn means_cancel(value: &str) -> bool {
-    (value.split_whitespace().next()).is_some_and(|word| word.eq_ignore_ascii_case("true") || word == "1")
+    let word = value.split_whitespace().next().unwrap_or_default();
+    (["true", "yes", "1"].iter()).any(|known| word.eq_ignore_ascii_case(known))
 }

@@ -134,9 +134,10 @@ impl Queue {
 
     /// The capacity that a message from a delay queue needs here.
     pub(crate) fn need_of_delayed(&self, record: &Record) -> Tally {
-        match record.dedup_id().filter(|_| self.head.settings.replaces()) {
+        match record.dedup_id() {
+            _ if !self.head.settings.replaces() => Tally::of(record),
+            _ if record.is_cancel() => Tally::default(),
             None => Tally::of(record),
-            Some(_) if record.is_cancel() => Tally::default(),
             Some(dedup_id) => Tally::of(record).beyond(self.freed_by(dedup_id)),
         }
     }

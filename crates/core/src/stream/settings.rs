@@ -22,8 +22,14 @@ const STREAM_SETTINGS: [&str; 6] = [
 ];
 
 /// The keys of a policy that have no effect on a stream, and do not keep the policy from matching one. RabbitMQ treats
-/// `consumer-timeout` like this. A stream must not lose its retention when a history is added to a policy that it shares with queues.
-const IGNORED_BY_STREAMS: [&str; 3] = ["consumer_timeout_ms", "keep_acked_ms", "keep_bytes"];
+/// `consumer-timeout` like this. A stream must not lose its retention when a history or a dedup mode is added to a policy that it shares with queues.
+const IGNORED_BY_STREAMS: [&str; 5] = [
+    "consumer_timeout_ms",
+    "keep_acked_ms",
+    "keep_bytes",
+    "dedup_mode",
+    "dedup_delay_max_ms",
+];
 
 /// Reads RabbitMQ's `max-age`: a positive number with one of the units `Y`, `M`, `D`, `h`, `m` and `s`. More than ten years
 /// count as ten.
@@ -140,6 +146,8 @@ impl Policy {
             ready_bytes_max: None,
             keep_acked: None,
             keep_bytes: None,
+            dedup_mode: None,
+            dedup_delay_max: None,
             ..self.queue.clone()
         }
     }
