@@ -46,7 +46,6 @@ pub(crate) struct Channel {
 }
 
 /// What a delivery tag stands for.
-#[derive(Clone, Copy)]
 pub(crate) enum Held {
     Lease(Token),
     Offset(Sent),
@@ -140,7 +139,9 @@ impl Channel {
                 settlements, offsets, ..
             } = std::mem::take(transaction);
             let leases = settlements.iter().map(|(tag, it)| (*tag, Held::Lease(it.token)));
-            let offsets = offsets.iter().map(|(tag, sent, _)| (*tag, Held::Offset(*sent)));
+            let offsets = offsets
+                .into_iter()
+                .map(|(tag, sent, _)| (tag, Held::Offset(sent)));
             self.unacked.extend(leases.chain(offsets));
             self.status.set_unacked(self.unacked.len());
         }
@@ -161,9 +162,9 @@ impl Channel {
 }
 
 impl Held {
-    pub(crate) fn token(self) -> Option<Token> {
+    pub(crate) fn token(&self) -> Option<Token> {
         match self {
-            Self::Lease(token) => Some(token),
+            Self::Lease(token) => Some(*token),
             Self::Offset(_) => None,
         }
     }

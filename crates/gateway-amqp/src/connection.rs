@@ -115,7 +115,7 @@ impl Connection {
         let tokens = self
             .channels
             .values()
-            .flat_map(|channel| channel.unacked.values().copied().filter_map(Held::token));
+            .flat_map(|channel| channel.unacked.values().filter_map(Held::token));
         let settlements = tokens.map(|token| self.settlement(token, Decision::Requeue(Requeue::Close)));
         let counted: Vec<_> = settlements
             .filter(|settlement| settlement.verdict != Verdict::Release)
@@ -399,7 +399,7 @@ impl Connection {
         let cancel = async move |handle: Arc<Handle>| handle.cancel(&consumers).await.map_err(fatal);
         self.wait_for(id, cancel, move |connection, unsent| {
             let requeue = |token| connection.settlement(token, Decision::Requeue(Requeue::Close));
-            let mut released = Vec::from_iter(unacked.into_values().filter_map(Held::token).map(requeue));
+            let mut released = Vec::from_iter(unacked.values().filter_map(Held::token).map(requeue));
             let unpassed = unsent?.into_iter().map(|(_, leased)| leased.token);
             released.extend(
                 channel

@@ -10,7 +10,7 @@ use std::vec;
 
 use amq_protocol::protocol::basic::{self, AMQPMethod as Basic};
 use quorate_node::activity::Count;
-use quorate_node::broker::{Claim, ReadOptions, StreamMessage, StreamPage, StreamReader};
+use quorate_node::broker::{Claim, ReadOptions, StreamMessage, StreamPage, StreamReader, Unsettled};
 use quorate_node::connection::Connection as Handle;
 use quorate_node::session::Subscription;
 use quorate_node::types::{ConsumerId, QueueId, QueueName, Timestamp};
@@ -59,13 +59,11 @@ struct Page {
 }
 
 /// An unacked delivery from a stream.
-#[derive(Clone, Copy)]
 pub(crate) struct Sent {
     consumer: ConsumerId,
     stream: QueueId,
-    offset: u64,
-    /// Of the claim under which it was sent, or 0.
-    token: u64,
+    /// Of a consumer with a stored offset.
+    named: Option<Unsettled>,
 }
 
 /// Where a consumer with these arguments begins on this channel and what it selects, or why a stream refuses it.
@@ -222,8 +220,7 @@ impl Connection {
         let held = Held::Offset(Sent {
             consumer: id,
             stream,
-            offset: message.offset,
-            token: reading.claim.as_ref().map_or(0, Claim::token),
+            named: reading.claim.as_ref().map(|claim| claim.deliver(message.offset)),
         });
         let message = message::outbound_of_stream(&reading.queue, message);
         let method = basic::Deliver {
@@ -251,11 +248,11 @@ impl Connection {
         if matches!(decision, Decision::Ack) {
             self.handle.counter().add_to_queue(sent.stream, Count::Acked, 1);
         }
+        if let Some(delivery) = sent.named {
+            delivery.settle(!matches!(decision, Decision::Requeue(_)));
+        }
         self.change_reading(sent.consumer, |reading| {
             reading.held = reading.held.saturating_sub(1);
-            if let Some(claim) = reading.claim.as_ref().filter(|claim| claim.token() == sent.token) {
-                claim.settle(sent.offset, !matches!(decision, Decision::Requeue(_)));
-            }
         });
     }
 

@@ -107,7 +107,10 @@ async fn a_reader_resumes_by_name_across_protocols_moves_and_a_killed_node() -> 
         let line = format!("read events --reader billing {options}");
         assert_eq!(run(&cluster.nodes, line.trim())?.exits(0)?.output, expected);
     }
+    run(&cluster.nodes, "read events --reader billing --from 99")?.exits(0)?;
+    run(&cluster.nodes, "read events --reader new --from 99")?.exits(1)?;
     the_consumer_tag_can_be_the_name(&cluster, second).await?;
+    an_ack_after_a_cancel_is_stored(&cluster, second).await?;
     a_reader_that_is_away_has_a_lag_and_a_finding(&cluster, second).await
 }
 
@@ -121,6 +124,27 @@ async fn the_consumer_tag_can_be_the_name(cluster: &AmqpCluster, node: usize) ->
     wait_for_offset(cluster, "search", 10, true).await?;
     ensure!(read(&channel, "events", 1, tracking()).await.is_err());
     wait_for_offset(cluster, "search", 10, false).await
+}
+
+async fn an_ack_after_a_cancel_is_stored(cluster: &AmqpCluster, node: usize) -> Result<()> {
+    run(&cluster.nodes, "reader reset events billing --to 0")?.exits(0)?;
+    let (_connection, channel) = cluster.channel(node).await?;
+    let mut active = read(&channel, "events", 1, billing()).await?;
+    let delivery = expect(&mut active, 0).await?;
+    let mut waiting = read(&channel, "events", 1, billing()).await?;
+    let client = cluster.nodes.client().await?;
+    let has_no_lag = async || {
+        let readers = client.stream_info("events").await?.readers;
+        ensure!(readers.iter().any(|reader| reader.lag == 0), "{readers:?}");
+        Ok(())
+    };
+    cluster
+        .nodes
+        .wait_until_ok("a waiting reader", has_no_lag)
+        .await?;
+    channel.basic_cancel(active.tag(), Default::default()).await?;
+    delivery.ack(Default::default()).await?;
+    expect(&mut waiting, 1).await.map(drop)
 }
 
 async fn a_reader_that_is_away_has_a_lag_and_a_finding(cluster: &AmqpCluster, node: usize) -> Result<()> {

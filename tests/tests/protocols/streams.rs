@@ -352,8 +352,8 @@ async fn a_named_reader_stores_its_offset_until_another_takes_over() -> Result<(
         .await?;
 
     let mut second = nodes.read_log(0, query, "").await?;
-    second.expect_event("start", "-1").await?;
-    second.expect_event("waiting", "-1").await?;
+    second.expect_event("start", "1").await?;
+    second.expect_event("waiting", "1").await?;
     drop(first);
     second.expect_event("active", "0").await?;
     assert_eq!(second.expect_event("", "1").await?["body"], "b");

@@ -110,7 +110,7 @@ pub use crate::requests::{
     Browse, BrowsedMessage, ContentFilter, LeaseOptions, Leases, NamedReaderInfo, Page, Redrive, Redriven,
     StreamMessage, Undone,
 };
-pub use crate::services::claim::Claim;
+pub use crate::services::claim::{Claim, Unsettled};
 pub use crate::services::readers::{ReaderInfo, ReaderProgress};
 use crate::shard::Shard;
 

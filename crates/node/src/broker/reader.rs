@@ -62,7 +62,7 @@ pub struct ReadOptions {
     /// For listings; up to 255 bytes.
     pub name: String,
     /// The name of a stored offset, which replaces `start` if it exists. The reader of a
-    /// [`Connection`](crate::clients::connection::Connection) stores the offset that its gateway has [settled](Claim::settle). The
+    /// [`Connection`](crate::clients::connection::Connection) stores the offset that its gateway has [settled](super::Unsettled::settle). The
     /// client of any other [stores it](Broker::store_offset).
     pub reader: Option<String>,
 }
@@ -134,6 +134,11 @@ impl Broker {
             let (id, settings) = self.id_and_settings(&name)?;
             settings.check_has_offsets(&name)?;
             let (offset, extent) = seek(&requester, (&name, id), 0, options.start).await?;
+            if let Some(reader) = &options.reader
+                && (self.groups().look_at_root(|state| state.named_reader(id, reader))).is_none()
+            {
+                check_within(&name, "start", offset, extent)?;
+            }
             let listed_as = options.reader.clone().unwrap_or(options.name);
             let mut reader = StreamReader {
                 _counted: self.groups().growth().add(Kind::Readers)?,
@@ -166,7 +171,7 @@ impl Broker {
                     .await
                     .map(drop);
                 started.map_err(|_| BrokerError::ShuttingDown)?;
-                reader.follow_claim()?;
+                reader.follow_claim(extent)?;
             }
             Ok(reader)
         })
@@ -261,7 +266,7 @@ impl StreamReader {
                     result => break result?,
                 }
             };
-            if self.follow_claim()? || self.token() == Some(0) {
+            if self.follow_claim(page.extent)? || self.token() == Some(0) {
                 return Ok(StreamPage {
                     next_offset: self.offset,
                     extent: page.extent,
@@ -282,8 +287,9 @@ impl StreamReader {
         })
     }
 
-    /// Takes the current claim of a named reader, and its offset. Returns whether that is another one.
-    fn follow_claim(&mut self) -> Result<bool, BrokerError> {
+    /// Takes the current claim of a named reader, and its offset. Returns whether that is another one. A waiting reader stays at the
+    /// end of the stream, so that it has no lag.
+    fn follow_claim(&mut self, extent: Extent) -> Result<bool, BrokerError> {
         let claim = match self.standing.as_ref().map(|standing| standing.borrow().clone()) {
             Some(Standing::Failed(error)) => return Err(error),
             Some(Standing::Active(claim)) => Some(claim),
@@ -293,6 +299,9 @@ impl StreamReader {
         if is_other {
             self.offset = claim.as_ref().map_or(self.offset, Claim::start);
             self.claim = claim;
+        }
+        if self.token() == Some(0) {
+            self.offset = extent.next_offset;
         }
         Ok(is_other)
     }
@@ -351,6 +360,21 @@ impl StreamReader {
             || error.is_limited_to_shard();
         self.requester.route() == Route::Pipeline && (is_passing || self.requester.login().has_expired())
     }
+}
+
+/// Refuses to store an offset beyond the end of a stream, because its reader would skip later messages.
+pub(super) fn check_within(
+    name: &QueueName,
+    field: &'static str,
+    offset: u64,
+    Extent { next_offset, .. }: Extent,
+) -> Result<(), BrokerError> {
+    if offset > next_offset {
+        let problem =
+            format!("offset {offset} is beyond the end of stream {name}, whose next offset is {next_offset}");
+        return Err(BrokerError::Invalid { field, problem });
+    }
+    Ok(())
 }
 
 /// Changes with each entry that this node applies, in any Raft group.

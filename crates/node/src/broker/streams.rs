@@ -7,7 +7,7 @@ use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::stream::{Extent, ReaderChange, Start};
 
 use super::Broker;
-use super::reader::seek;
+use super::reader::{check_within, seek};
 use crate::access::Action;
 use crate::common::error::{BrokerError, unexpected};
 use crate::common::position::Answered;
@@ -185,7 +185,7 @@ impl Broker {
         .await
     }
 
-    /// The offset of a place in a stream. One beyond the end is refused, because its reader would skip later messages.
+    /// The offset of a place in a stream. One beyond the end is refused.
     async fn offset_of(
         &self,
         name: &QueueName,
@@ -195,13 +195,8 @@ impl Broker {
         self.requester.begin_read(false).await?.1.read(name)?;
         let (id, settings) = self.id_and_settings(name)?;
         settings.check_has_offsets(name)?;
-        let (offset, Extent { next_offset, .. }) = seek(&self.requester, (name, id), 0, place).await?;
-        if offset > next_offset {
-            let problem = format!(
-                "offset {offset} is beyond the end of stream {name}, whose next offset is {next_offset}"
-            );
-            return Err(BrokerError::Invalid { field, problem });
-        }
+        let (offset, extent) = seek(&self.requester, (name, id), 0, place).await?;
+        check_within(name, field, offset, extent)?;
         Ok(offset)
     }
 }

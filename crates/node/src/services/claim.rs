@@ -17,11 +17,15 @@ use quorate_mutants::mutant;
 use tokio::sync::watch;
 
 use crate::common::error::BrokerError;
+use crate::common::wait;
 use crate::requests::Requester;
 use crate::services::session::Session;
 
 /// An active reader's offset is stored this often, if it has changed. A waiting reader looks at its name as often.
 const STORE_EVERY: Duration = Duration::from_millis(250);
+/// A reader that has ended keeps its name for at most this long, while its client can still settle deliveries. Frameworks cancel their
+/// consumers first, and then finish their work.
+const SETTLE_WITHIN: Duration = Duration::from_secs(5);
 
 /// One period in which a reader has its name, with the messages that it has not acked. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -33,6 +37,16 @@ struct Shared {
     start: u64,
     has_ended: AtomicBool,
     acks: Mutex<Acks>,
+    /// Each [`Unsettled`] has a receiver.
+    deliveries: watch::Sender<()>,
+}
+
+/// A delivery of a connection's named reader. If it is dropped, the stored offset stays before it.
+#[derive(Debug)]
+pub struct Unsettled {
+    claim: Claim,
+    offset: u64,
+    _held: watch::Receiver<()>,
 }
 
 #[derive(Debug)]
@@ -76,11 +90,13 @@ impl Claim {
         self.0.has_ended.load(Ordering::Relaxed)
     }
 
-    /// Settles a message of a connection's reader. The stored offset stays before one that is not done.
-    pub fn settle(&self, offset: u64, is_done: bool) {
-        let mut acks = self.0.acks.lock();
-        if acks.unsettled.remove(&offset) && !is_done {
-            acks.first_returned = Some(acks.first_returned.map_or(offset, |first| first.min(offset)));
+    /// Notes that a connection's reader sends a message of its page to the client.
+    #[must_use]
+    pub fn deliver(&self, offset: u64) -> Unsettled {
+        Unsettled {
+            claim: self.clone(),
+            offset,
+            _held: self.0.deliveries.subscribe(),
         }
     }
 
@@ -107,6 +123,7 @@ impl Claim {
             start,
             has_ended: AtomicBool::new(false),
             acks: Mutex::new(acks),
+            deliveries: watch::Sender::new(()),
         }))
     }
 
@@ -120,6 +137,16 @@ impl Claim {
             .into_iter()
             .chain(acks.first_returned);
         (unacked.min().filter(|_| !mutant!("offset-passes-unacked"))).unwrap_or(acks.read_to)
+    }
+}
+
+impl Unsettled {
+    /// The stored offset stays before a message that is not done.
+    pub fn settle(self, is_done: bool) {
+        let (mut acks, offset) = (self.claim.0.acks.lock(), self.offset);
+        if acks.unsettled.remove(&offset) && !is_done {
+            acks.first_returned = Some(acks.first_returned.map_or(offset, |first| first.min(offset)));
+        }
     }
 }
 
@@ -163,7 +190,7 @@ impl ReaderName {
         };
         let result = tokio::select! {
             biased;
-            () = standing.closed() => Ok(()),
+            () = reader_ended(standing) => Ok(()),
             // It has no consumers, and this keeps it attached.
             failed = session.wait_for_event(false) => failed,
             ended = self.claim_and_store(requester, id, standing) => ended,
@@ -233,6 +260,15 @@ impl ReaderName {
     fn held_by(&self, requester: &Requester, session: SessionId) -> Option<NamedReader> {
         let reader = (requester.groups()).look_at_root(|state| state.named_reader(self.stream, &self.name));
         reader.filter(|reader| reader.session == Some(session))
+    }
+}
+
+/// Waits until the reader is dropped, and its client has settled or given up its deliveries.
+async fn reader_ended(standing: &watch::Sender<Standing>) {
+    standing.closed().await;
+    let last = standing.borrow().clone();
+    if let Standing::Active(claim) = last {
+        wait::at_most(SETTLE_WITHIN, claim.0.deliveries.closed()).await;
     }
 }
 

@@ -28,7 +28,7 @@ fn qualify_trace(member: &Member, trace: &mut Trace) {
         event.message = event.message.in_shard(shard);
         match &mut event.change {
             Change::Duplicate { refused: other } | Change::Replaced { successor: other } => {
-                *other = other.in_shard(shard)
+                *other = other.in_shard(shard);
             }
             Change::Leased { holder, .. } => member.groups().name_origin(holder),
             _ => {}
