@@ -112,9 +112,8 @@ async fn check_replaces(args: &PublishArgs, context: &Context) -> Result<(), Fai
         && let Ok(details) = context.client.queue_details(&queue).await
         && details.settings.dedup_mode().as_deref() != Some("replace")
     {
-        let queue = quoted(&queue);
         return Err(Failure::Usage(format!(
-            "--cancel needs a queue that replaces; run `quorate queue update {queue} --dedup-mode replace`, or use `quorate message delete`"
+            "--cancel needs a queue whose --dedup-mode is replace, and {queue} is none; `quorate message delete` removes a message from any queue"
         )));
     }
     Ok(())

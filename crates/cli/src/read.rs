@@ -59,6 +59,8 @@ struct Printer<'a> {
     /// The messages that are still to be printed.
     left: u64,
     unwritten: Vec<u8>,
+    /// They are written when they have this many bytes.
+    write_bytes: usize,
     /// The offset after the lines that have been written.
     written_to: u64,
     /// Of the last message among the unwritten lines.
@@ -98,6 +100,12 @@ pub(crate) async fn run(args: ReadArgs, context: &Context) -> Result<(), Failure
         reader,
         left: args.count.unwrap_or(u64::MAX),
         unwritten: Vec::new(),
+        // The program behind a pipe may take all that is in it, and use only the first lines.
+        write_bytes: if args.reader.is_some() && pipe.is_some() {
+            1
+        } else {
+            WRITE_BYTES
+        },
         last_offset: None,
     };
     let (result, is_interrupted) = tokio::select! {
@@ -134,7 +142,7 @@ impl Printer<'_> {
         let (is_json, is_terminal) = (self.output.is_json(), self.output.is_terminal());
         while self.left > 0 {
             let before = self.reader.offset();
-            let has_room = self.unwritten.len() < WRITE_BYTES;
+            let has_room = self.unwritten.len() < self.write_bytes;
             let item = match has_room.then(|| self.reader.next().now_or_never()).flatten() {
                 Some(item) => item,
                 None => {
