@@ -39,7 +39,9 @@ def cancel(channel: BlockingChannel, article: str) -> None:
 def main() -> None:
     with pika.BlockingConnection(pika.URLParameters(URL)) as connection:
         channel = connection.channel()
-        channel.queue_declare(QUEUE, durable=True, arguments={"x-dedup-mode": "replace", "x-dedup-delay-max": LONGEST_WAIT_MS})
+        channel.queue_declare(
+            QUEUE, durable=True, arguments={"x-dedup-mode": "replace", "x-dedup-delay-max": LONGEST_WAIT_MS}
+        )
         channel.confirm_delivery()
         match sys.argv[1:]:
             case ["work"]:
@@ -49,7 +51,7 @@ def main() -> None:
             case ["cancel", article]:
                 cancel(channel, article)
             case _:
-                sys.exit("usage: debounce.py work | debounce.py edit ARTICLE COUNT | debounce.py cancel ARTICLE")
+                sys.exit("usage: debounce.py (work | edit ARTICLE COUNT | cancel ARTICLE)")
 
 
 if __name__ == "__main__":

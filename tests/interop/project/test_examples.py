@@ -51,7 +51,9 @@ def test_pipeline_gathers_every_result(cluster: Cluster, logs: Path) -> None:
 def test_debounce_runs_only_the_last_edit(cluster: Cluster, logs: Path) -> None:
     def start(*arguments: str) -> Process:
         command = [sys.executable, "debounce.py", *arguments]
-        return Process(command, logs / f"{'-'.join(arguments)}.log", {"AMQP_URL": cluster.nodes[0].url}, EXAMPLES)
+        return Process(
+            command, logs / f"{'-'.join(arguments)}.log", {"AMQP_URL": cluster.nodes[0].url}, EXAMPLES
+        )
 
     for arguments in [("edit", "gone", "3"), ("cancel", "gone"), ("edit", "kept", "5")]:
         with start(*arguments) as client:

@@ -55,12 +55,15 @@ async fn measure(mode: &str, delay: Duration, batches: u64, rounds: u64) -> Resu
         };
         let publish =
             |batch: u64| client.publish_all("jobs", (batch * BATCH..(batch + 1) * BATCH).map(message));
-        let began = Instant::now();
+        let (before, began) = (cluster.usage().await?[0], Instant::now());
         let published = stream::iter(0..batches).map(publish).buffer_unordered(2);
         published.try_for_each(async |_| Ok(())).await?;
-        let micros = began.elapsed().as_secs_f64() * 1e6 / ids as f64;
-        let mebibytes = cluster.usage().await?[0].resident_bytes >> 20;
-        println!("{mode}, delay {delay:?}, round {round}: {micros:.1} µs per message, {mebibytes} MiB");
+        let (elapsed, after) = (began.elapsed(), cluster.usage().await?[0]);
+        let [micros, cpu] = [elapsed, after.cpu - before.cpu].map(|all| all.as_secs_f64() * 1e6 / ids as f64);
+        let mebibytes = after.resident_bytes >> 20;
+        println!(
+            "{mode}, delay {delay:?}, round {round}: {micros:.1} µs per message, {cpu:.1} µs of CPU, {mebibytes} MiB"
+        );
     }
     let replaced = client.queue_details("jobs").await?.replaced;
     ensure!(

@@ -114,6 +114,7 @@ function report(view, { message_id: id, unroutable, duplicates: [duplicate], rep
   if (duplicate) return ["Not published: it is a duplicate of ", trace, `, which is ${duplicate.state}.`];
   if (unroutable.length) throw new Error("The message was dropped as unroutable: no binding leads it to a queue");
   const replaced = replacements?.[0]?.replaced_message_id;
-  if (replaced) return ["Published ", trace, ", which replaces ", link(view, replaced, ["trace"], { id: replaced }), "."];
+  if (replaced)
+    return ["Published ", trace, ", which replaces ", link(view, replaced, ["trace"], { id: replaced }), "."];
   return ["Published ", trace, "."];
 }
