@@ -1,6 +1,6 @@
 //! Listens for Ctrl-C and SIGTERM, so that a command can shut down cleanly.
 
-use futures_util::{Stream, StreamExt as _};
+use futures_util::{FutureExt as _, Stream, StreamExt as _};
 
 use crate::exit::Failure;
 
@@ -31,7 +31,11 @@ impl Interrupts {
                     note!("quorate: waiting for the batch to end; interrupt again to exit immediately");
                     *interrupted = true;
                 }
-                batch = batches.next() => return batch,
+                batch = batches.next() => {
+                    // It may have come between the two polls.
+                    *interrupted |= self.next().now_or_never().is_some();
+                    return batch;
+                }
             }
         }
     }
