@@ -295,5 +295,5 @@ pub const RETENTION_GRACE_BYTES: u64 = 16 * 1024 * 1024;
 
 /// Most stored offsets of one stream. A listing has them all.
 pub const NAMED_READERS_PER_STREAM_MAX: usize = 1_000;
-/// Most stored offsets of all streams. Each has a series in the metrics.
-pub const NAMED_READERS_MAX: usize = 100_000;
+/// Most stored offsets of all streams. Each has two series in the metrics, and a session while its reader is active.
+pub const NAMED_READERS_MAX: usize = 10_000;

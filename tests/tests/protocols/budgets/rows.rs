@@ -62,7 +62,7 @@ pub(super) const ROWS: &[Row] = &[
     row!(idle_consumers, 100_000, 128, true, ["Sessions in the", "Consumers on one queue"]),
     row!(idle_readers, 100_000, 128, true, ["Readers on one node"]),
     row!(readers_with_filters, 10_000, 16, true, ["Values of a reader's"]),
-    row!(stored_offsets, 100_000, 256, true, ["Stored offsets"]),
+    row!(stored_offsets, 10_000, 256, true, ["Stored offsets"]),
     row!(named_readers, 10_000, 64, false, []),
     row!(slow_readers, 10_000, 32, true, []),
     row!(idle_connections, 10_000, 64, false, ["Client connections", "HTTP connections"]),
@@ -388,14 +388,14 @@ async fn idle_readers(scene: &Scene, number: usize) -> Result<impl Sized + use<>
 /// Each stream gets the most that it may have, with the longest names.
 async fn stored_offsets(scene: &Scene, number: usize) -> Result<()> {
     let client = &scene.client;
-    for stream in 0..if number == 0 { 100 } else { 0 } {
+    for stream in 0..if number == 0 { 10 } else { 0 } {
         client
             .declare_queue(stream.to_string())
             .queue_type("stream")
             .send()
             .await?;
     }
-    let (stream, name) = ((number % 100).to_string(), format!("{number:0255}"));
+    let (stream, name) = ((number % 10).to_string(), format!("{number:0255}"));
     client.reset_reader(stream, name, StreamStart::First).await?;
     Ok(())
 }
