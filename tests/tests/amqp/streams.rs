@@ -363,7 +363,7 @@ async fn a_reader_goes_on_through_a_leader_kill(cluster: &mut AmqpCluster) -> Re
 async fn the_lag_of_a_reader_that_has_stopped_is_a_metric() -> Result<()> {
     let cluster = AmqpCluster::start(1).await?;
     let (_connection, channel) = cluster.channel(0).await?;
-    declare(&channel, "events", table([("x-queue-type", text("stream"))])).await?;
+    declare(&channel, "events", stream("root")).await?;
     channel.basic_qos(2, Default::default()).await?;
     let _reader = super::consume(&channel, "events").await?;
     crate::streams::publish(&cluster.nodes.client().await?, "events", 0..12).await?;
