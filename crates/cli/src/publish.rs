@@ -84,6 +84,9 @@ async fn publish(mut args: PublishArgs, context: &Context) -> Result<(), Failure
     if args.size.is_some_and(|size| size > BODY_BYTES_MAX) {
         return Err(too_large("a message"));
     }
+    if args.message.cancel {
+        check_replaces(&args, context).await?;
+    }
     if args.lines {
         return publish_many(
             &args,
@@ -98,10 +101,7 @@ async fn publish(mut args: PublishArgs, context: &Context) -> Result<(), Failure
             let bodies = (1..=count).map(|n| Ok((n, body.clone().unwrap_or_else(|| numbered(n, args.size)))));
             publish_many(&args, bodies, context).await
         }
-        None if args.message.cancel => {
-            check_replaces(&args, context).await?;
-            publish_one(&args, body.unwrap_or_default(), context).await
-        }
+        None if args.message.cancel => publish_one(&args, body.unwrap_or_default(), context).await,
         None => publish_one(&args, body.map_or_else(piped_body, Ok)?, context).await,
     }
 }
@@ -113,7 +113,7 @@ async fn check_replaces(args: &PublishArgs, context: &Context) -> Result<(), Fai
         && details.settings.dedup_mode().as_deref() != Some("replace")
     {
         return Err(Failure::Usage(format!(
-            "--cancel needs a queue whose --dedup-mode is replace, and {queue} is none; `quorate message delete` removes a message from any queue"
+            "--cancel needs a queue whose --dedup-mode is replace, and {queue} has another mode; `quorate message delete` removes a message from any queue"
         )));
     }
     Ok(())
