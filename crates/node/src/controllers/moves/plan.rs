@@ -191,7 +191,7 @@ fn changes(
     }
     if partitions > 1 && !queues.is_empty() {
         changes.push(format!(
-            "Order, priorities and deduplication hold within each of {partitions} partitions. RaftGroups stay in order. Messages \
+            "Order, priorities and deduplication hold within each of {partitions} partitions. Groups stay in order. Messages \
              without a group can be overtaken by those that are published after the move."
         ));
         changes
