@@ -172,6 +172,10 @@ impl StateMachine {
         self.change(queue, position, |record| {
             record.state = State::Dead { reason, at, backlog };
             record.forget_redrive();
+            // Its successor has ended its TTL, which was no expiry.
+            if record.successor().is_some() {
+                record.expires_at = Timestamp::NEVER;
+            }
             if let Some(extra) = &mut record.extra {
                 extra.succession.take_if(|succession| !succession.is_cancel);
             }

@@ -46,6 +46,9 @@ impl Model {
         self.messages[i].isolated = false;
         self.messages[i].suspect = None;
         self.messages[i].redrive = None;
+        if self.messages[i].is_outdated {
+            self.messages[i].expires_at = u64::MAX;
+        }
         self.messages[i].forget_replacements();
     }
 
