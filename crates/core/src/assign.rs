@@ -342,7 +342,11 @@ impl StateMachine {
             .get_mut(&id)
             .expect("recipients are live consumers");
         let (lease, may_isolate) = (consumer.lease, from.may_isolate());
-        let has_credit = consumer.in_flight + 1 < consumer.usable_credit();
+        let has_credit = consumer.free_credit() > 1;
+        if let Some(link) = &mut consumer.link_credit {
+            link.unreported
+                .insert(next_grant(self.grants, self.shard_role.is_some()));
+        }
         let goes_on = from.consumers.len() > limits::FEW_CONSUMERS
             && consumer.quantum.take(from.burst.add(self.index), has_credit);
         if !goes_on {
@@ -394,11 +398,7 @@ impl StateMachine {
     }
 
     fn grant(&mut self, id: QueueId, position: u64, holder: LeasedBy, lease: Option<Millis>) -> Leased {
-        self.grants += if self.shard_role.is_some() {
-            1 << PARTITION_BITS
-        } else {
-            1
-        };
+        self.grants = next_grant(self.grants, self.shard_role.is_some());
         self.existing_queue_mut(id).take_turn(position);
         let queue = self.existing_queue(id);
         let until = self.now.after(lease.unwrap_or(queue.head.settings.lease));
@@ -483,6 +483,11 @@ impl StateMachine {
                 .replace(client, sequence, Ok(Reply::Leased(Vec::new())));
         }
     }
+}
+
+/// The number of the grant that follows `last`. In a shard, the lowest bits name the partition.
+fn next_grant(last: u64, is_shard: bool) -> u64 {
+    last + if is_shard { 1 << PARTITION_BITS } else { 1 }
 }
 
 impl Queue {

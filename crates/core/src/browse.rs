@@ -154,7 +154,7 @@ pub enum Obstacle {
         /// Ready.
         ready: u64,
     },
-    /// Every consumer holds as many as its credit allows.
+    /// Every consumer holds as many as its credit allows, or has used up its link credit.
     NoCredit {
         /// Consumers.
         consumers: u64,

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::{CopyId, DEFAULT_EXCHANGE, Selector, Settings};
+use crate::command::{Annotations, CopyId, DEFAULT_EXCHANGE, Selector, Settings};
 use crate::dead_letter::AsPublished;
 use crate::effect::DeadReason;
 use crate::ids::{ExchangeName, QueueId, QueueName, Timestamp, Token};
@@ -59,39 +59,20 @@ pub struct Death {
     pub recency: u64,
 }
 
-/// What is known of a leased message beside its [`Leased`](crate::effect::Leased).
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// What is known of a leased message beside its [`Leased`](crate::effect::Leased). A format between nodes, which
+/// `codec::annotated` encodes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LeaseDetails {
     /// Its leases in this queue, the current one included.
     pub deliveries: u32,
     /// Its queue is neither transient nor owned by a session.
     pub is_durable: bool,
     /// None if no queue has kept one.
-    #[serde(with = "whole")]
     pub history: Option<DeathRecords>,
+    /// Those that the holders of its leases have attached.
+    pub annotations: Annotations,
     /// Converts the times of its deaths. It is not sent between nodes.
-    #[serde(skip)]
     pub wall_offset: crate::WallOffset,
-}
-
-/// Encodes a history with the field that its stored form leaves out.
-pub(crate) mod whole {
-    use serde::{Deserialize as _, Deserializer, Serialize as _, Serializer};
-
-    use super::DeathRecords;
-
-    #[allow(clippy::ref_option, reason = "serde passes the field by reference")]
-    pub(crate) fn serialize<S: Serializer>(history: &Option<DeathRecords>, to: S) -> Result<S::Ok, S::Error> {
-        history.as_ref().map(|it| (it, &it.last_exchange)).serialize(to)
-    }
-
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<DeathRecords>, D::Error> {
-        let parts = Option::<(DeathRecords, _)>::deserialize(from)?;
-        Ok(parts.map(|(history, last_exchange)| DeathRecords {
-            last_exchange,
-            ..history
-        }))
-    }
 }
 
 impl StateMachine {
@@ -118,6 +99,10 @@ impl StateMachine {
             deliveries: record.grants,
             is_durable: !settings.transient && settings.owner.is_none(),
             history: record.history().cloned(),
+            annotations: record
+                .annotations()
+                .map(|shared| Annotations::clone(shared))
+                .unwrap_or_default(),
             wall_offset: self.wall_offset,
         }
     }

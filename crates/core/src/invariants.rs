@@ -490,6 +490,19 @@ impl Checker<'_> {
                         id.0, consumer_id.0, consumer.in_flight
                     )
                 });
+                let unreported = consumer
+                    .link_credit
+                    .as_ref()
+                    .and_then(|link| link.unreported.last());
+                self.ensure(
+                    unreported.is_none_or(|grant| *grant <= self.broker.grants),
+                    || {
+                        format!(
+                            "session {}, consumer {}: an unreported grant is to come",
+                            id.0, consumer_id.0
+                        )
+                    },
+                );
                 self.ensure(self.broker.queues.contains_key(&consumer.queue), || {
                     format!("session {}, consumer {}: its queue is gone", id.0, consumer_id.0)
                 });

@@ -65,7 +65,8 @@
 //!    leased + dead + acked + expired + dead_lettered + dropped + deleted + moved + replaced`.
 //! 3. Every timed transition has exactly one deadline, and there are no other deadlines.
 //! 4. A lease belongs to an existing session or to none. A consumer's in-flight count is the number of leases that it
-//!    holds in its queue. A grant never raises that count above its credit.
+//!    holds in its queue. A grant never raises that count above its credit. For a consumer with link credit, the
+//!    credit limits its unreported grants instead.
 //! 5. No ready message waits while a recipient could take it, unless its group is busy, the queue is paused, isolation
 //!    or a [limit](rate_limit) withholds it, or more messages ahead of it have expired than one entry may remove,
 //!    or its queue continues its assignment in the next entry.
@@ -93,6 +94,7 @@
 #![forbid(unsafe_code)]
 
 pub mod access;
+mod annotations;
 mod assign;
 pub mod batch;
 pub mod browse;
@@ -120,6 +122,7 @@ mod leadership;
 mod lifecycle;
 mod lifetime;
 pub mod limits;
+mod link_credit;
 mod names;
 mod operate;
 pub mod outcome;

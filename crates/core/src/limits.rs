@@ -69,6 +69,10 @@ pub const TRANSACTION_SETTLEMENTS_MAX: usize = 262_144;
 pub const TRANSACTION_ROUTES_MAX: usize = 262_144;
 /// Most bytes of the reason of a nack or a dead-lettering.
 pub const REASON_BYTES_MAX: usize = 1_024;
+/// Most annotations of one message.
+pub const ANNOTATIONS_MAX: usize = 64;
+/// Most bytes of the annotations of one message, keys and values together: 16 KiB. Every node keeps them in memory.
+pub const ANNOTATIONS_BYTES_MAX: usize = 16 * 1024;
 /// Highest credit of a consumer.
 pub const CREDIT_MAX: u32 = 65_535;
 /// From machine version 5 on, the highest credit of a subscriber and of a change of credit. It stands for AMQP's "no prefetch".

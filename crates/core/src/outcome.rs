@@ -71,6 +71,14 @@ pub enum Reply {
     Overflowed(Published),
     /// Of ChangeSchedule, if it has an occurrence.
     Occurred(Occurrence),
+    /// Of SetLinkCredit, after the queue's messages were assigned.
+    LinkCredit {
+        /// The consumer's grants that its node has yet to report.
+        unreported: u32,
+        /// The consumer has unused credit, and the queue has no message for it now. False while the queue continues its assignment in
+        /// a later entry, is sealed by a move, or has its messages in another group.
+        is_empty: bool,
+    },
 }
 
 /// Messages were accepted: they have the id `first`, and the `count - 1` numbers

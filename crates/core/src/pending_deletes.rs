@@ -67,7 +67,7 @@ impl StateMachine {
         let (grouped, had_isolated) = (queue.groups.members(), !queue.isolated.is_empty());
         let leases = BTreeMap::from_iter(queue.order.leased.values().filter_map(|position| {
             let record = queue.records.get(*position).filter(|it| deleted(&it.state))?;
-            Some((*position, record.consumer()?))
+            Some((*position, (record.consumer()?, record.grant()?)))
         }));
         let (removed, garbage) = queue.split_off(count, deleted);
         self.garbage.extend(garbage);
@@ -87,7 +87,8 @@ impl StateMachine {
         }
         let bytes = bytes - queue.tallies.all().bytes;
         self.count_bytes(id, -bytes.cast_signed());
-        for (position, (session, consumer)) in leases {
+        for (position, ((session, consumer), grant)) in leases {
+            self.return_link_credit(session, consumer, grant);
             self.let_go(session, consumer, id, position);
         }
         let queue = self.existing_queue_mut(id);

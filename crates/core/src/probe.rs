@@ -8,6 +8,7 @@ use crate::command::{Destination, Overflow, Settings};
 use crate::effect::DeadLetter;
 use crate::ids::{ExchangeName, MessageId, QueueId, QueueName, Timestamp};
 use crate::queue::{Holder, Queue, Record, State, Tally};
+use crate::session::Consumer;
 use crate::state_machine::StateMachine;
 use crate::view::QueueCounts;
 
@@ -213,7 +214,7 @@ impl<'a> QueueProbe<'a> {
         };
         let own = self.0.leases().filter(|lease| lease.holder == holder);
         Some(OldestHolder {
-            free_credit: consumer.map_or(0, |it| it.usable_credit().saturating_sub(it.in_flight)),
+            free_credit: consumer.map_or(0, Consumer::free_credit),
             leased_at: own.map(|lease| lease.since).max()?,
         })
     }

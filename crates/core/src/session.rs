@@ -11,6 +11,7 @@ use crate::effect::{Effect, Leased};
 use crate::event::Returned;
 use crate::ids::{ConsumerId, Incarnation, Millis, NodeId, QueueId, QueueName, SessionId, Timestamp};
 use crate::limits;
+use crate::link_credit::LinkCredit;
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::poison::Trial;
 use crate::positions::Positions;
@@ -105,6 +106,9 @@ pub(crate) struct Consumer {
     /// Each expired lease [pauses](crate::timed_out) it. Persisted by itself.
     #[serde(skip)]
     pub(crate) pauses_on_expiry: bool,
+    /// If set, `credit` is ignored. Persisted by itself.
+    #[serde(skip)]
+    pub(crate) link_credit: Option<Box<LinkCredit>>,
 }
 
 impl Session {
@@ -159,6 +163,20 @@ impl Sessions {
 
     pub(crate) fn get_mut(&mut self, id: SessionId) -> Result<&mut Session, Rejection> {
         self.by_id.get_mut(&id).ok_or(Rejection::SessionNotFound)
+    }
+
+    pub(crate) fn consumer_mut(
+        &mut self,
+        session: SessionId,
+        id: ConsumerId,
+    ) -> Result<&mut Consumer, Rejection> {
+        let missing = || {
+            invalid(
+                "consumer",
+                format!("there is no consumer {} in this session", id.0),
+            )
+        };
+        self.get_mut(session)?.consumers.get_mut(&id).ok_or_else(missing)
     }
 }
 
@@ -436,6 +454,7 @@ impl StateMachine {
             trial: None,
             timed_out: None,
             pauses_on_expiry,
+            link_credit: None,
         };
         held.consumers.insert(id, consumer);
         if in_flight > 0 {
@@ -496,13 +515,7 @@ impl StateMachine {
 
     pub(crate) fn set_credit(&mut self, session: SessionId, consumer: ConsumerId, credit: u32) -> Outcome {
         check_credit(credit, self.version.credit_max())?;
-        match self.sessions.get_mut(session)?.consumers.get_mut(&consumer) {
-            Some(found) => found.credit = credit,
-            None => {
-                let problem = format!("there is no consumer {} in this session", consumer.0);
-                return Err(invalid("consumer", problem));
-            }
-        }
+        self.sessions.consumer_mut(session, consumer)?.credit = credit;
         self.refresh_recipient(session, consumer);
         Ok(Reply::Done)
     }

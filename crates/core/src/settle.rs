@@ -1,7 +1,8 @@
-//! Ack, nack, release, extend and dead-letter.
+//! Ack, nack, release, extend, annotate and dead-letter.
 
 use quorate_mutants::mutant;
 
+use crate::annotations::check_annotations;
 use crate::capacity::Evictions;
 use crate::command::{Settlement, Verdict};
 use crate::deadlines::Due;
@@ -42,6 +43,11 @@ impl StateMachine {
     /// Executes a validated verdict on a current lease.
     pub(crate) fn carry_out_verdict(&mut self, queue: QueueId, position: u64, verdict: &Verdict) -> Settled {
         self.note_settlement(queue, position, verdict);
+        if mutant!("link-credit-returned")
+            && !matches!(verdict, Verdict::Extend { .. } | Verdict::Annotate(_))
+        {
+            self.return_link_credit_of(queue, position);
+        }
         let mut leased_until = None;
         match verdict {
             Verdict::Ack => self.remove(queue, position, RemovalReason::Acked),
@@ -56,6 +62,7 @@ impl StateMachine {
             Verdict::Extend { lease } => {
                 leased_until = Some(self.extend(queue, position, *lease));
             }
+            Verdict::Annotate(annotations) => self.annotate(queue, position, annotations),
         }
         Settled { leased_until }
     }
@@ -151,6 +158,7 @@ impl Verdict {
             }
             Self::DeadLetter { reason } => check_reason(reason),
             Self::Extend { lease } => check_lease("lease_ms", *lease),
+            Self::Annotate(annotations) => check_annotations(annotations),
         }
     }
 }

@@ -23,8 +23,7 @@ impl Session {
     /// Both its own credit and that of its group allow a consumer another lease.
     pub(crate) fn has_free_credit(&self, id: ConsumerId, consumer: &Consumer) -> bool {
         let shared = || self.shared_credits.get(&id.group());
-        consumer.in_flight < consumer.usable_credit()
-            && shared().is_none_or(|shared| shared.in_flight < shared.credit)
+        consumer.free_credit() > 0 && shared().is_none_or(|shared| shared.in_flight < shared.credit)
     }
 
     pub(crate) fn leases_of_group(&self, group: u16) -> u32 {

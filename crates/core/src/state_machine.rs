@@ -511,6 +511,12 @@ impl StateMachine {
                 credit,
                 ..
             } => self.set_credit(*session, *consumer, *credit),
+            Command::SetLinkCredit {
+                session,
+                consumer,
+                passed,
+                credit,
+            } => self.set_link_credit(*session, *consumer, *passed, *credit),
             Command::NodeUp { node, incarnation } => self.node_up(*node, *incarnation),
             Command::NodeDown { node, incarnation } => self.node_down(*node, *incarnation),
             Command::DetachSession { session, epoch } => self.detach_session(*session, *epoch),
@@ -571,7 +577,7 @@ impl StateMachine {
     }
 
     /// Runs after each command and after the deadlines, so that their consequences are applied before the next command.
-    fn assign_dirty_queues(&mut self) {
+    pub(crate) fn assign_dirty_queues(&mut self) {
         self.delete_unused_exchanges();
         if mutant!("map-order") {
             let mut queues: Vec<QueueId> = std::iter::from_fn(|| self.dirty_queues.pop_first()).collect();
@@ -630,6 +636,7 @@ impl StateMachine {
             State::Leased(ref lease) => {
                 self.lease_ran_out(queue, lease.holder);
                 self.time_out_holder(queue, position);
+                self.return_link_credit_of(queue, position);
                 self.fail(queue, position, Returned::LeaseExpired, "lease expired", None);
             }
             State::Delayed { .. } if self.existing_queue(queue).head.settings.is_delay_queue() => {

@@ -2,7 +2,7 @@
 //!
 //! A hung worker would otherwise get every message until its attempts are used up. A consumer is *timed out* from the expiry of one of
 //! its leases until it settles a lease, current or expired. A release does not count, because nodes and client libraries release
-//! deliveries that no worker has seen.
+//! deliveries that no worker has seen. An annotation does not count either.
 //!
 //! In a queue with an attempt limit, such a consumer holds one message at a time. Each dead letter that it causes pauses it, first for
 //! one lease and then for twice as long as before, up to [`TIMEOUT_PAUSE_MAX`]. It is not stopped for good, because a worker may let a
@@ -38,18 +38,33 @@ pub(crate) struct TimedOut {
 }
 
 impl Consumer {
-    /// Its credit, or less while it is timed out.
-    pub(crate) fn usable_credit(&self) -> u32 {
+    /// The number of further leases that its credit or its link credit allows, or fewer while it is timed out.
+    #[inline]
+    pub(crate) fn free_credit(&self) -> u32 {
+        let free = match &self.link_credit {
+            None => self.credit.saturating_sub(self.in_flight),
+            Some(link) => link.unused(),
+        };
         match self.timed_out.as_deref() {
             Some(timed_out) if timed_out.paused_until.is_some() => 0,
-            Some(timed_out) if timed_out.is_limited => self.credit.min(1),
-            _ => self.credit,
+            Some(timed_out) if timed_out.is_limited => free.min(u32::from(self.in_flight == 0)),
+            _ => free,
         }
     }
 
     /// Whether it may be a single active consumer. One that is timed out and takes nothing would hold up the others for good.
     pub(crate) fn may_be_active(&self) -> bool {
-        self.timed_out.is_none() || self.usable_credit() > 0
+        self.timed_out.as_deref().is_none_or(|timed_out| {
+            let credit = self.link_credit.as_ref().map_or(self.credit, |link| link.credit);
+            timed_out.paused_until.is_none() && credit > 0
+        })
+    }
+}
+
+impl Verdict {
+    /// Whether it shows that a timed-out consumer works again.
+    fn ends_timeout(&self) -> bool {
+        !matches!(self, Self::Release | Self::Annotate(_))
     }
 }
 
@@ -93,7 +108,7 @@ impl StateMachine {
     #[inline]
     pub(crate) fn note_settlement(&mut self, queue: QueueId, position: u64, verdict: &Verdict) {
         if !self.existing_queue(queue).expired_grants.is_empty()
-            && *verdict != Verdict::Release
+            && verdict.ends_timeout()
             && let Some((session, id)) = self.record(queue, position).consumer()
         {
             self.set_timed_out(session, id, None);
@@ -102,10 +117,7 @@ impl StateMachine {
 
     /// A settlement was refused because its lease has ended.
     pub(crate) fn note_late_settlement(&mut self, token: Token, verdict: &Verdict) {
-        let queue = self
-            .queues
-            .get(&token.queue)
-            .filter(|_| *verdict != Verdict::Release);
+        let queue = self.queues.get(&token.queue).filter(|_| verdict.ends_timeout());
         if let Some(&(session, id)) = queue.and_then(|queue| queue.expired_grants.get(&token.grant)) {
             self.set_timed_out(session, id, None);
         }

@@ -1,8 +1,9 @@
 //! Transactions: settlements and publishes that are applied atomically or rejected together.
 //!
-//! The planning phase changes nothing. Each token must be current and appear only once, and each publish must have a
-//! route and capacity; the capacity that the acks free counts toward the publishes. The transaction is then executed in
-//! an order that cannot fail: the acks, the publishes, the other settlements.
+//! The planning phase changes nothing. Each token must be current and appear only once, apart from annotations before
+//! its other verdict. Each publish must have a route and capacity; the capacity that the acks free counts toward the
+//! publishes. The transaction is then executed in an order that cannot fail: the annotations and the acks, the publishes,
+//! the other settlements.
 
 use std::collections::BTreeMap;
 
@@ -71,7 +72,11 @@ impl StateMachine {
             let refused = |cause| refused(format!("settlement {number}"), cause);
             let (queue, position) = self.current(*token).map_err(refused)?;
             verdict.check().map_err(refused)?;
-            if let Some(before) = named.insert((queue, position), number) {
+            let before = match verdict {
+                Verdict::Annotate(_) => named.get(&(queue, position)).copied(),
+                _ => named.insert((queue, position), number),
+            };
+            if let Some(before) = before {
                 let problem = format!("the same lease as in settlement {before}");
                 return Err(refused(invalid("token", problem)));
             }
@@ -126,9 +131,9 @@ impl StateMachine {
             reservations,
         } = planned;
         let mut settled = vec![Settled { leased_until: None }; settlements.len()];
-        let is_ack = |verdict: &Verdict| matches!(verdict, Verdict::Ack);
+        let precedes_publishes = |verdict: &Verdict| matches!(verdict, Verdict::Ack | Verdict::Annotate(_));
         for (queue, position, verdict) in &settlements {
-            if is_ack(verdict) {
+            if precedes_publishes(verdict) {
                 self.carry_out_verdict(*queue, *position, verdict);
             }
         }
@@ -141,7 +146,7 @@ impl StateMachine {
             .map(|plan| self.carry_out(plan, &mut evictions))
             .collect();
         for (settled, (queue, position, verdict)) in settled.iter_mut().zip(&settlements) {
-            if !is_ack(verdict) {
+            if !precedes_publishes(verdict) {
                 *settled = self.carry_out_verdict(*queue, *position, verdict);
             }
         }

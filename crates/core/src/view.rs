@@ -14,6 +14,7 @@ use crate::ids::{
     Timestamp, VhostName,
 };
 use crate::limits::{self, SESSION_LEASE};
+use crate::link_credit::LinkCredit;
 use crate::policy::{Policies, PolicyTable};
 use crate::queue::{Holder, Queue, Recipient};
 use crate::session::Consumer;
@@ -213,6 +214,9 @@ pub struct ConsumerView {
     pub lease: Option<Millis>,
     /// For people.
     pub name: String,
+    /// Its unused link credit, if it has link credit in place of `credit`. It is not sent between nodes.
+    #[serde(skip)]
+    pub link_credit: Option<u32>,
 }
 
 /// The leases of one queue that a session holds under one consumer id.
@@ -353,6 +357,7 @@ impl StateMachine {
             in_flight: consumer.in_flight,
             lease: (lease < SESSION_LEASE).then_some(lease),
             name: consumer.name.clone(),
+            link_credit: consumer.link_credit.as_deref().map(LinkCredit::unused),
         }
     }
 

@@ -111,6 +111,7 @@ impl StateMachine {
             | Command::CancelConsumer { .. }
             | Command::SetCredit { .. }
             | Command::SetCreditInEpoch { .. }
+            | Command::SetLinkCredit { .. }
             | Command::SetSharedCredit { .. }
             | Command::DetachSession { .. }
             | Command::PauseQueue { .. }

@@ -5,6 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::annotations::Annotations;
 use crate::ids::{ExchangeName, MessageId, Millis, QueueId, QueueName, Timestamp, Token};
 use crate::stream::Letter;
 
@@ -311,7 +312,7 @@ impl Settlement {
     }
 }
 
-/// How a holder settles or extends its lease.
+/// How a holder settles or extends its lease, or annotates its message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Verdict {
     /// Done: the message leaves.
@@ -335,6 +336,9 @@ pub enum Verdict {
         /// From now.
         lease: Option<Millis>,
     },
+    /// Merges annotations into those of the message, and leaves the lease as it is. If the result would exceed the
+    /// [limits](super::check_annotations), they replace the old ones. In a transaction, it must come before the lease's other verdict.
+    Annotate(Annotations),
 }
 
 /// What to do when a queue is full.

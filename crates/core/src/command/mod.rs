@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::arguments::*;
 use crate::access::AccessChange;
+pub use crate::annotations::{Annotations, annotation_bytes, check_annotations};
 use crate::codec::v1;
 pub use crate::dead_letter::{CopyLimits, LettersOf, LocatedLetters, Locations, StoredFields, UnreadLetter};
 pub use crate::exchange::names_delayed_type;
@@ -414,6 +415,18 @@ pub enum Command {
         /// What to do.
         change: crate::stream::ReaderChange,
     },
+    /// Sets a consumer's link credit, which from then on takes the place of its own credit. Deliveries use it up, and settlements do
+    /// not give it back. Idempotent. The reply is [`LinkCredit`](crate::outcome::Reply::LinkCredit).
+    SetLinkCredit {
+        /// The session.
+        session: SessionId,
+        /// The consumer.
+        consumer: ConsumerId,
+        /// The highest [grant](Token::grant) of this group that the node has passed on to its client.
+        passed: u64,
+        /// Most deliveries after that one: 0 to [`MachineVersion::credit_max`].
+        credit: u32,
+    },
 }
 
 /// What a command acts on. Permissions, reserved names and the routing to shards all follow from it.
@@ -505,6 +518,7 @@ impl Command {
             | Self::CancelConsumer { .. }
             | Self::SetCredit { .. }
             | Self::SetCreditInEpoch { .. }
+            | Self::SetLinkCredit { .. }
             | Self::SetSharedCredit { .. }
             | Self::Tick => Subject::Session,
             Self::Publish(_)
@@ -567,7 +581,13 @@ impl Command {
                 MachineVersion::V6
             }
             Self::SetPolicy(policy) if policy.queue.needs_v6() => MachineVersion::V6,
-            Self::ChangeReader { .. } => MachineVersion::V6,
+            Self::ChangeReader { .. } | Self::SetLinkCredit { .. } => MachineVersion::V6,
+            Self::Settle { settlements } | Self::Transact { settlements, .. }
+                if (settlements.iter())
+                    .any(|settlement| matches!(settlement.verdict, Verdict::Annotate(_))) =>
+            {
+                MachineVersion::V6
+            }
             _ if (self.publishes().iter())
                 .any(|publish| matches!(publish.target, Target::Replayed { .. })) =>
             {

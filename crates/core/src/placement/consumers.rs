@@ -72,6 +72,8 @@ impl StateMachine {
                 name: _,
                 priority: _,
                 pauses_on_expiry: _,
+                // Its node sets it again.
+                link_credit: _,
                 // It follows from the leases.
                 in_flight: _,
                 // These are learnt again from the next deliveries.

@@ -566,7 +566,7 @@ impl StateMachine {
     }
 
     /// Answers the lease calls that wait here. The root has had no current prefetch of a placed queue's consumers, so those
-    /// of a queue that arrives wait until their nodes have set it.
+    /// of a queue that arrives wait until their nodes have set it. Link credit holds for one group, so it ends with any move.
     fn hand_over_recipients(&mut self, id: QueueId, has_arrived: bool) {
         for recipient in Vec::from_iter(self.existing_queue(id).recipients.values().copied()) {
             if let Recipient::Waiter(client, sequence) = recipient {
@@ -575,6 +575,7 @@ impl StateMachine {
         }
         for (session, consumer) in self.existing_queue(id).consumers.clone() {
             self.moves.regrouped_at = self.index;
+            self.reset_link_credit(session, consumer);
             if has_arrived {
                 drop(self.set_credit(session, consumer, 0));
                 self.redeliver_moved(session, consumer, id);

@@ -11,11 +11,11 @@ use serde::{Deserialize, Serialize};
 
 use super::consumers::CopiedConsumer;
 use super::{CopiedLease, PARTITION_BITS, Placement};
+use crate::codec::annotated::AnnotatedHistory;
 use crate::dedup::{DedupEntry, Succession};
 use crate::event::Change;
 use crate::exchange::{Exchange, ExchangeId, Head as ExchangeHead, Node};
 use crate::hash::encoded_len;
-use crate::history::DeathRecords;
 use crate::ids::{ClientId, MessageId, QueueId, RequestId, ShardId, Timestamp};
 use crate::outcome::{Outcome, Rejection, RemovalReason, Reply};
 use crate::poison::Suspect;
@@ -86,8 +86,7 @@ type Numbered<'a> = Box<dyn Iterator<Item = (u64, Piece)> + 'a>;
 struct Message {
     record: Record,
     group: Arc<str>,
-    #[serde(with = "crate::history::whole")]
-    history: Option<DeathRecords>,
+    annotated: AnnotatedHistory,
     due_at: Timestamp,
     delivery_time: Option<DeliveryTime>,
     /// The position in the token of its lease, if it has one.
@@ -221,16 +220,16 @@ impl Item {
 
 impl Import {
     pub(crate) fn needs_v6(&self) -> bool {
-        self.items.iter().any(|Item(piece)| {
-            matches!(
-                piece,
-                Piece::Bucket(..)
-                    | Piece::Consumer(..)
-                    | Piece::Marks(..)
-                    | Piece::Turn(..)
-                    | Piece::Succession(..)
-                    | Piece::Replaced(..)
-            )
+        self.items.iter().any(|Item(piece)| match piece {
+            Piece::Message(_, message) => !message.annotated.annotations.is_empty(),
+            Piece::Chunk(_, chunk) => chunk.annotations().is_some(),
+            Piece::Bucket(..)
+            | Piece::Consumer(..)
+            | Piece::Marks(..)
+            | Piece::Turn(..)
+            | Piece::Succession(..)
+            | Piece::Replaced(..) => true,
+            _ => false,
         })
     }
 
@@ -582,7 +581,7 @@ impl StateMachine {
         let Message {
             mut record,
             group,
-            history,
+            annotated: AnnotatedHistory { history, annotations },
             due_at,
             delivery_time,
             token_position,
@@ -595,6 +594,7 @@ impl StateMachine {
         if let Some(history) = history {
             *record.history_mut() = history;
         }
+        record.set_annotations(annotations);
         if let State::Leased(lease) = &mut record.state {
             lease.token_position = Some(token_position);
         }
@@ -712,10 +712,15 @@ impl Message {
         if let State::Leased(lease) = &mut copy.state {
             lease.token_position = None;
         }
+        let annotations = copy
+            .extra
+            .as_deref_mut()
+            .and_then(|extra| extra.annotations.take());
         let history = copy.extra.as_deref_mut().and_then(|extra| {
             let Extra {
-                // It is not encoded with its record.
+                // These are not encoded with their record.
                 history,
+                annotations: _,
                 // It refers to the source's log.
                 arrived,
                 // These have a piece of their own.
@@ -738,7 +743,10 @@ impl Message {
         Self {
             record: copy,
             group: queue.groups.name(record.group),
-            history: history.map(|history| *history),
+            annotated: AnnotatedHistory {
+                history: history.map(|history| *history),
+                annotations: annotations.map(Arc::unwrap_or_clone).unwrap_or_default(),
+            },
             due_at: queue.due_at(position, record),
             delivery_time: queue.delivery_times.get(position).copied(),
             token_position: record
@@ -775,7 +783,11 @@ impl Message {
             let letter = extra.dead_letter.iter_mut().map(|letter| &mut letter.at);
             letter.chain(extra.redrive.iter_mut().flat_map(|redrive| redrive.times_mut()))
         });
-        let deaths = self.history.iter_mut().flat_map(|history| &mut history.deaths);
+        let deaths = self
+            .annotated
+            .history
+            .iter_mut()
+            .flat_map(|history| &mut history.deaths);
         [published_at, expires_at, &mut self.due_at]
             .into_iter()
             .chain(of_state.into_iter().flatten())

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::annotations::Annotations;
 use crate::contents::ContentRef;
 use crate::dead_letter::RoutingInfo;
 use crate::dedup::Succession;
@@ -128,6 +129,9 @@ pub(crate) struct Extra {
     /// Set once it has [replaced](crate::dedup) a message, or has a successor. Persisted by itself.
     #[serde(skip)]
     pub(crate) succession: Option<Box<Succession>>,
+    /// Never empty. The copies of a dead letter share them. Persisted by itself.
+    #[serde(skip)]
+    pub(crate) annotations: Option<Arc<Annotations>>,
 }
 
 impl Record {

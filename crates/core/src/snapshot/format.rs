@@ -7,6 +7,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::access::{Access, LoginRule, TopicPermissions};
+use crate::annotations::Annotations;
 use crate::assign::Waiter;
 use crate::codec::v1;
 use crate::command::{Binding, CopyLimits};
@@ -22,6 +23,7 @@ use crate::ids::{
 };
 use crate::issuer::Issuer;
 use crate::leadership::LeadershipStart;
+use crate::link_credit::LinkCredit;
 use crate::pending_deletes::PendingDeleteHead;
 use crate::placement::{AwaitedConsumers, Moves, Placements, Replica, ShardRole, TtlExtension};
 use crate::poison::{Period, Suspect, Trial};
@@ -199,6 +201,10 @@ pub(super) enum Frame<'a> {
     Replaced(u64),
     /// Of the stream before it, if it has any.
     NamedReaders(Cow<'a, ReadersByName>),
+    /// Behind its session.
+    LinkCredit(SessionId, ConsumerId, Cow<'a, LinkCredit>),
+    /// Of the message at a position of the queue before it.
+    Annotations(u64, Arc<Annotations>),
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -10,6 +10,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::format::{FRAME_BYTES_MAX, Frame, Root};
 use super::mutants::{forget_part, highest_live_grant};
+use crate::annotations::Annotations;
 use crate::assign::{Waiter, Waiters};
 use crate::command::Binding;
 use crate::dead_letter::RoutingInfo;
@@ -173,6 +174,8 @@ struct Restoring {
     properties_bytes: Vec<u32>,
     /// The routing information of messages with several copies, so that the copies share it again.
     routing_infos: BTreeMap<MessageId, Arc<RoutingInfo>>,
+    /// The same for their annotations.
+    annotations: BTreeMap<MessageId, Arc<Annotations>>,
 }
 
 impl Restoring {
@@ -289,6 +292,13 @@ impl Restoring {
             Frame::TimedOut(session, id, timed_out) => self
                 .consumer(session, id)
                 .is_some_and(|it| it.timed_out.replace(Box::new(timed_out.into_owned())).is_none()),
+            Frame::LinkCredit(session, id, link) => self.consumer(session, id).is_some_and(|consumer| {
+                consumer
+                    .link_credit
+                    .replace(Box::new(link.into_owned()))
+                    .is_none()
+            }),
+            Frame::Annotations(position, annotations) => self.annotate(position, annotations),
             Frame::HeaderGeneration(generation) => self.header_generation.replace(generation).is_none(),
             Frame::CopyLimits(limits) => {
                 self.broker.copy_limits = limits.into_owned();
@@ -510,6 +520,26 @@ impl Restoring {
                 }
             }
         }
+    }
+
+    /// Gives a message its annotations, which it shares with an earlier copy if they are equal. False if they do not belong there.
+    fn annotate(&mut self, position: u64, mut annotations: Arc<Annotations>) -> bool {
+        let Owner::Queue(queue) = self.owner else {
+            return false;
+        };
+        let Some(record) = self.broker.existing_queue_mut(queue).records.get_mut(position) else {
+            return false;
+        };
+        if record.shared {
+            let first = self
+                .annotations
+                .entry(record.id)
+                .or_insert_with(|| annotations.clone());
+            if *first == annotations {
+                annotations.clone_from(first);
+            }
+        }
+        record.extra_mut().annotations.replace(annotations).is_none()
     }
 
     fn bind(&mut self, binding: Binding) -> Result<bool, RestoreError> {

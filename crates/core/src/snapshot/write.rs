@@ -80,6 +80,9 @@ impl Snapshot {
                     if let Some(succession) = record.succession() {
                         writer.frame(&Frame::Succession(position, succession))?;
                     }
+                    if let Some(annotations) = record.annotations() {
+                        writer.frame(&Frame::Annotations(position, annotations.clone()))?;
+                    }
                     if let Some(suspect) = record.suspect() {
                         writer.frame(&Frame::Suspect(position, suspect))?;
                     }
@@ -183,12 +186,16 @@ impl Snapshot {
                     trial,
                     timed_out,
                     pauses_on_expiry,
+                    link_credit,
                     ..
                 },
             ) in consumers
             {
                 if *pauses_on_expiry {
                     writer.frame(&Frame::PausesOnExpiry(*id, *consumer))?;
+                }
+                if let Some(link) = link_credit {
+                    writer.frame(&Frame::LinkCredit(*id, *consumer, Cow::Borrowed(link)))?;
                 }
                 if let Some(timed_out) = timed_out {
                     writer.frame(&Frame::TimedOut(*id, *consumer, Cow::Borrowed(timed_out)))?;

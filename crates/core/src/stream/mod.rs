@@ -33,6 +33,7 @@ pub use self::read::{Backlog, Extent, Slice, Start};
 pub use self::readers::{NamedReader, ReaderChange, check_reader_name};
 pub(crate) use self::readers::{NamedReaders, ReadersByName};
 pub use self::settings::parse_max_age;
+use crate::annotations::{Annotations, annotation_bytes};
 use crate::contents::ContentRef;
 use crate::effect::DeadLetter;
 use crate::history::DeathRecords;
@@ -100,14 +101,15 @@ pub struct Details {
     pub letter: Option<Box<Letter>>,
 }
 
-/// How a message came into its queue as a dead letter.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// How a message came into its queue as a dead letter. Persisted, as `codec::annotated` encodes it.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Letter {
     /// Its last death.
     pub dead_letter: DeadLetter,
     /// None if no queue has kept one.
-    #[serde(with = "crate::history::whole")]
     pub history: Option<DeathRecords>,
+    /// Those that the holders of its leases have attached.
+    pub annotations: Annotations,
 }
 
 impl Letter {
@@ -124,7 +126,12 @@ impl Letter {
 
     /// Makes a replayed message the dead letter that its original was.
     pub(crate) fn give_to(&self, record: &mut Record, offset: WallOffset) {
-        let Self { dead_letter, history } = self.clone().with_times(|at| offset.to_cluster(at));
+        let Self {
+            dead_letter,
+            history,
+            annotations,
+        } = self.clone().with_times(|at| offset.to_cluster(at));
+        record.set_annotations(annotations);
         let extra = record.extra_mut();
         (extra.dead_letter, extra.history) = (Some(dead_letter), history.map(Box::new));
     }
@@ -155,6 +162,17 @@ impl Chunk {
         self.details.is_none()
     }
 
+    /// The annotations of a single dead letter, if it has any. Those in a block are a part of its content.
+    pub(crate) fn annotations(&self) -> Option<&Annotations> {
+        let letter = self.details.as_ref()?.letter.as_ref()?;
+        Some(&letter.annotations).filter(|annotations| !annotations.is_empty())
+    }
+
+    /// The bytes of its content and its annotations.
+    fn read_bytes(&self) -> usize {
+        self.content.bytes as usize + self.annotations().map_or(0, annotation_bytes)
+    }
+
     fn tally(&self) -> Tally {
         Tally::new(self.count.into(), self.bytes.into())
     }
@@ -167,7 +185,13 @@ impl StateMachine {
         let content = record.content();
         let letter = record.extra.and_then(|extra| {
             let (dead_letter, history) = (extra.dead_letter?, extra.history.map(|it| *it));
-            Some(Box::new(Letter { dead_letter, history }.with_times(wall)))
+            let annotations = extra.annotations.map(Arc::unwrap_or_clone).unwrap_or_default();
+            let letter = Letter {
+                dead_letter,
+                history,
+                annotations,
+            };
+            Some(Box::new(letter.with_times(wall)))
         });
         let details = Details {
             entered_at: wall(self.now),

@@ -63,8 +63,8 @@ pub struct Backlog {
 }
 
 impl StateMachine {
-    /// The chunks of a queue's stream or history from `start` on, until they have `bytes` of contents. None unless this group has
-    /// the messages of that queue.
+    /// The chunks of a queue's stream or history from `start` on, until they have `bytes` of contents and annotations. None unless
+    /// this group has the messages of that queue.
     #[must_use]
     pub fn read_stream(&self, id: QueueId, start: Start, bytes: usize) -> Option<Slice> {
         let empty = Stream::default();
@@ -87,7 +87,7 @@ impl StateMachine {
             .take(BLOCK_MESSAGES_MAX)
             .take_while(|chunk| {
                 let is_wanted = read < bytes && chunk.offset <= end;
-                (read, end) = (read + chunk.content.bytes as usize, chunk.end());
+                (read, end) = (read + chunk.read_bytes(), chunk.end());
                 is_wanted
             });
         let extent = Extent {

@@ -18,8 +18,10 @@
 //! | `bind`, `unbind` NAME QUEUE or `exchange=`NAME [key=] [all= any=] | all, any: `name:value,name,…` |
 //! | `lease` QUEUE [max= lease= wait= node=] | |
 //! | `ack release` GRANT…, `nack` GRANT… [delay= reason=], `reject` GRANT… [reason=], `extend` GRANT… [lease=] | |
+//! | `annotate` GRANT… with=, `annotations` QUEUE LABEL | with: `name:value,…` |
 //! | `attach` SESSION [node= life=], `close`, `detach` SESSION [epoch=] | epoch: the last one unless given |
 //! | `consume` SESSION QUEUE [consumer= credit= lease= name= priority=], `cancel` SESSION, `credit` SESSION N | |
+//! | `link-credit` SESSION N [consumer= passed=] | |
 //! | `node-up`, `node-silent`, `node-down` NODE life= | |
 //! | `schedule` NAME QUEUE or `exchange=`NAME every= [skip_if_pending=true replace=true key= dedup= mandatory=true] | |
 //! | `pause-schedule`, `resume-schedule`, `delete-schedule` NAME, `run` NAME LABEL | |
@@ -254,6 +256,10 @@ impl Script {
                     let leased = self.leased(leased);
                     writeln!(out, "leased {leased}").unwrap();
                 }
+            }
+            Ok(Reply::LinkCredit { unreported, is_empty }) => {
+                let empty = if *is_empty { ", queue is empty" } else { "" };
+                writeln!(out, "{unreported} unreported{empty}").unwrap();
             }
             Ok(Reply::Waiting) => out.push_str("waiting\n"),
             Ok(Reply::Settled(settled)) => {
@@ -932,10 +938,25 @@ impl Script {
                             "consumer {} of {}: {} of {} in flight",
                             c.id.0, c.queue, c.in_flight, c.credit
                         )?;
+                        if let Some(unused) = c.link_credit {
+                            writeln!(out, "    link credit {unused}")?;
+                        }
                     }
                 }
                 None => out.push_str("none"),
             },
+            "annotations" => {
+                let name = queue(&mut args)?;
+                let selector = Selector::Message(self.id(args.next_pos().ok_or("label?")?));
+                let copy = self
+                    .broker
+                    .find(&name, &selector)
+                    .ok_or("no such message")?
+                    .copy_id();
+                let details = self.broker.message_details(&name, copy).ok_or("no such copy")?;
+                let pair = |(key, value): (&String, &Bytes)| format!("{key}:{}", value.escape_ascii());
+                out.push_str(&Vec::from_iter(details.annotations.iter().map(pair)).join(","));
+            }
             "deadline" => match self.broker.next_deadline() {
                 Some(at) => out.push_str(&time(at)),
                 None => out.push_str("none"),
@@ -1059,7 +1080,7 @@ impl Script {
                 wait: span(&mut args, "wait")?.unwrap_or_default(),
                 node: NodeId(number(&mut args, "node", 1)?),
             },
-            "ack" | "nack" | "release" | "reject" | "extend" => {
+            "ack" | "nack" | "release" | "reject" | "extend" | "annotate" => {
                 let delay = span(&mut args, "delay")?;
                 let lease = span(&mut args, "lease")?;
                 let reason = args.take_key("reason").unwrap_or_default().to_owned();
@@ -1068,6 +1089,10 @@ impl Script {
                     "nack" => Verdict::Nack { delay, reason },
                     "release" => Verdict::Release,
                     "reject" => Verdict::DeadLetter { reason },
+                    "annotate" => {
+                        let pairs = headers(args.take_key("with")).into_iter();
+                        Verdict::Annotate(pairs.map(|(key, value)| (key, value.into())).collect())
+                    }
                     _ => Verdict::Extend { lease },
                 };
                 let tokens = rest(&mut args).map(|grant| self.token(grant));
@@ -1132,6 +1157,12 @@ impl Script {
             "credit" => Command::SetCredit {
                 session: session(&mut args)?,
                 consumer: consumer(&mut args)?,
+                credit: args.next_pos().ok_or("credit?")?.parse()?,
+            },
+            "link-credit" => Command::SetLinkCredit {
+                session: session(&mut args)?,
+                consumer: consumer(&mut args)?,
+                passed: number(&mut args, "passed", 0)?,
                 credit: args.next_pos().ok_or("credit?")?.parse()?,
             },
             "node-up" | "node-silent" | "node-down" => {

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_core::command::{
-    Binding, Command, Destination, ExchangeKind, ExchangeSettingsPatch, NewMessage, Publish, Request,
-    RoutingFields, SettingsPatch, Settlement, Verdict,
+    Annotations, Binding, Command, Destination, ExchangeKind, ExchangeSettingsPatch, NewMessage, Publish,
+    Request, RoutingFields, SettingsPatch, Settlement, Verdict,
 };
 use quorate_core::effect::{Effect, Leased};
 use quorate_core::ids::{
@@ -173,6 +173,24 @@ pub(crate) fn subscribe(consumer: ConsumerId, name: &str, credit: u32, exclusive
         priority: 0,
         exclusive,
     }
+}
+
+pub(crate) fn link_credit(consumer: ConsumerId, passed: u64, credit: u32) -> Command {
+    Command::SetLinkCredit {
+        session: SESSION,
+        consumer,
+        passed,
+        credit,
+    }
+}
+
+pub(crate) fn annotations(pairs: &[(&str, &str)]) -> Annotations {
+    let owned = |(key, value): &(&str, &str)| ((*key).to_owned(), Bytes::copy_from_slice(value.as_bytes()));
+    pairs.iter().map(owned).collect()
+}
+
+pub(crate) fn annotate(pairs: &[(&str, &str)]) -> Verdict {
+    Verdict::Annotate(annotations(pairs))
 }
 
 pub(crate) fn declare_exchange(name: &str, settings: ExchangeSettingsPatch) -> Command {

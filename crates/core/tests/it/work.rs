@@ -90,6 +90,21 @@ fn a_subscriber_may_hold_more_than_the_largest_prefetch_from_version_5_on() {
 }
 
 #[test]
+fn a_queue_that_continues_in_the_next_entry_is_not_reported_as_empty() {
+    let mut log = deep_queue(MachineVersion::V6);
+    for id in 1..=2 {
+        apply(&mut log, crate::log::link_credit(ConsumerId(id), 0, 0));
+    }
+    apply(&mut log, pause(false));
+    let credit = crate::log::link_credit(ConsumerId(1), 0, log.broker.machine_version().credit_max());
+    let reply = Reply::LinkCredit {
+        unreported: ASSIGNED_PER_ENTRY_MAX as u32,
+        is_empty: false,
+    };
+    assert_eq!(apply(&mut log, credit).outcomes, [Ok(reply)]);
+}
+
+#[test]
 fn a_deep_queue_is_delivered_or_trimmed_over_several_entries_also_after_a_restore() {
     for command in [pause(false), update(patch!(ready_max: Some(0)))] {
         let mut released = deep_queue(MachineVersion::V3);

@@ -234,6 +234,8 @@ impl Broker {
                 deliveries: details.deliveries,
                 is_durable: true,
                 history: history.flatten(),
+                annotations: (details.letter.as_ref())
+                    .map_or_else(Default::default, |letter| letter.annotations.clone()),
                 ..LeaseDetails::default()
             },
             // A message can be acked several times, and only its position finds it without a search.

@@ -44,6 +44,7 @@ pub struct Content {
     /// Empty = none.
     pub dedup_id: String,
     /// The basic properties as they were on the wire, if it was published over AMQP. `headers` has its headers as text.
+    /// Those of an AMQP 1.0 message are converted, and followed by its sections without the body.
     pub amqp_properties: Bytes,
     /// Whether this is a copy of a [pub/sub](crate::clients::pubsub) message that subscribers have already received.
     pub is_from_pubsub: bool,

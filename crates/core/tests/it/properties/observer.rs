@@ -217,7 +217,7 @@ impl Observer {
             })?,
             Err(_) => {}
         }
-        if settled.is_ok() && !matches!(verdict, Verdict::Extend { .. }) {
+        if settled.is_ok() && !matches!(verdict, Verdict::Extend { .. } | Verdict::Annotate(_)) {
             // A second settlement of the same command comes too late.
             if let Some(lease) = self.leases.get_mut(&token.grant) {
                 lease.over = true;

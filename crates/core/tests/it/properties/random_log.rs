@@ -100,6 +100,8 @@ enum Planned {
     /// With its current epoch.
     Abort(SessionId),
     Schedule(PlannedChange),
+    /// With the grant of the n-th last lease as passed on.
+    LinkCredit(SessionId, ConsumerId, prop::sample::Index, u32),
 }
 
 pub(crate) fn plan() -> impl Strategy<Value = Vec<PlannedEntry>> {
@@ -136,9 +138,48 @@ pub(crate) fn plan() -> impl Strategy<Value = Vec<PlannedEntry>> {
     prop_oneof![3 => general.boxed(), 1 => busy.boxed()]
 }
 
-/// As [`plan`], but some logs have queues that replace by dedup id.
+/// As [`plan`], but some logs have queues that replace by dedup id, and some have link credit and annotations.
 pub(crate) fn any_plan() -> impl Strategy<Value = Vec<PlannedEntry>> {
-    prop_oneof![plan().boxed(), plan_with_replacements().boxed()]
+    prop_oneof![
+        plan().boxed(),
+        plan_with_replacements().boxed(),
+        plan_of_amqp_1().boxed()
+    ]
+}
+
+fn plan_of_amqp_1() -> impl Strategy<Value = Vec<PlannedEntry>> {
+    let link_credit = (session(), consumer(), any::<prop::sample::Index>(), 0..5_u32).prop_map(
+        |(session, consumer, passed, credit)| Planned::LinkCredit(session, consumer, passed, credit),
+    );
+    let transact = (annotated_settlements(), prop::collection::vec(publish(), 0..2))
+        .prop_map(|(settlements, publishes)| Planned::Transact(settlements, publishes));
+    let planned = prop_oneof![
+        8 => planned().boxed(),
+        4 => link_credit,
+        2 => annotated_settlements().prop_map(Planned::Settle),
+        1 => transact.boxed(),
+    ];
+    let entries = prop_oneof![15 => planned_entry(planned), 1 => crash()];
+    let consumes = prop::collection::vec(consume(), 4);
+    (setting_up(), consumes, prop::collection::vec(entries, 1..80)).prop_map(|(first, consumes, rest)| {
+        let upgrade = Command::Upgrade {
+            to: MachineVersion::V3,
+        };
+        let planned = |command: Command| Planned::Command(command.into());
+        let consumes = at_once(consumes.into_iter().map(planned));
+        [vec![at_once([planned(upgrade)]), first, consumes], rest].concat()
+    })
+}
+
+/// Annotations before each verdict. Two large values together exceed the limit.
+fn annotated_settlements() -> impl Strategy<Value = Vec<(prop::sample::Index, Verdict)>> {
+    static LARGE: [u8; 9_000] = [b'x'; 9_000];
+    let value = select(vec![&b""[..], b"1", &LARGE]).prop_map(bytes::Bytes::from_static);
+    let annotations = (select(vec!["a", "b", "c"]), value)
+        .prop_map(|(key, value)| Verdict::Annotate([(key.to_owned(), value)].into()));
+    let pair = (any::<prop::sample::Index>(), annotations, verdict())
+        .prop_map(|(lease, annotations, verdict)| [(lease, annotations), (lease, verdict)]);
+    prop::collection::vec(pair, 1..3).prop_map(|pairs| pairs.concat())
 }
 
 fn plan_with_replacements() -> impl Strategy<Value = Vec<PlannedEntry>> {
@@ -880,7 +921,12 @@ pub(crate) fn log_of(plan: &[PlannedEntry]) -> Vec<Entry> {
                     if n % 8 > 0 {
                         // Else there may be some that name a lease twice.
                         settlements.sort_by_key(|settlement| settlement.token);
-                        settlements.dedup_by_key(|settlement| settlement.token);
+                        settlements.dedup_by_key(|settlement| {
+                            (
+                                settlement.token,
+                                matches!(settlement.verdict, Verdict::Annotate(_)),
+                            )
+                        });
                     }
                     contents.extend(
                         publishes
@@ -897,6 +943,15 @@ pub(crate) fn log_of(plan: &[PlannedEntry]) -> Vec<Entry> {
                     }
                 }
                 Planned::Operate(queue, messages, operation) => operate(&broker, queue, messages, operation),
+                Planned::LinkCredit(session, consumer, n, credit) => {
+                    let recent = &tokens[tokens.len().saturating_sub(4)..];
+                    Command::SetLinkCredit {
+                        session: *session,
+                        consumer: *consumer,
+                        passed: if recent.is_empty() { 0 } else { n.get(recent).grant },
+                        credit: *credit,
+                    }
+                }
                 Planned::Abort(session) => Command::AbortSession {
                     session: *session,
                     epoch: broker.session(*session).map_or(0, |view| view.epoch),

@@ -129,7 +129,7 @@ fn compare_views(broker: &StateMachine, model: &Model) -> Result<(), TestCaseErr
         let consumers: Vec<_> = view
             .consumers
             .iter()
-            .map(|c| (c.id, c.credit, c.in_flight))
+            .map(|c| (c.id, c.credit, c.in_flight, c.link_credit))
             .collect();
         prop_assert_eq!(consumers, model.consumers_of(session.id));
     }
@@ -185,6 +185,13 @@ fn compare_messages(broker: &StateMachine, model: &Model, queue: &model::Queue) 
     };
     let messages: Vec<MessageView> = browsed.unwrap().messages.into_iter().map(known).collect();
     prop_assert_eq!(&messages, &model.browse(queue));
+    for message in &messages {
+        let details = broker.message_details(&queue.name, message.copy_id()).unwrap();
+        let found = broker
+            .find(&queue.name, &Selector::Copy(message.copy_id()))
+            .unwrap();
+        prop_assert_eq!(&details.annotations, model.annotations(queue, found.position));
+    }
     let ids = messages.iter().map(|message| Selector::Message(message.id));
     let dedup_ids = ["x", "y", "z"].map(|id| Selector::DedupId(id.to_owned()));
     let copies = messages.iter().map(|message| Selector::Copy(message.copy_id()));

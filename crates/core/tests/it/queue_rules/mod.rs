@@ -1,9 +1,11 @@
 //! Vhosts, users, automatic deletion, shared credit and dead-letter history: the rules that AMQP uses. Those
 //! in this file are of machine version 2, and hold under version 3 too.
 
+mod annotations;
 mod figures;
 mod isolation;
 mod late_routing;
+mod link_credit;
 mod outages;
 pub(crate) mod policies;
 mod quotas;

@@ -257,6 +257,15 @@ fn command(command: &Command, reply: Option<&Reply>, state: &StateMachine) -> (&
             "set-credit",
             object! { session: text(session.0), consumer: consumer.0, credit: *credit },
         ),
+        Command::SetLinkCredit {
+            session,
+            consumer,
+            passed,
+            credit,
+        } => (
+            "set-link-credit",
+            object! { session: text(session.0), consumer: consumer.0, passed: text(*passed), credit: *credit },
+        ),
         Command::SetSharedCredit {
             session,
             group,
@@ -458,6 +467,7 @@ fn settlement(asked: &Settlement, result: Option<&Result<Settled, Rejection>>) -
         Verdict::Release => ("release", None),
         Verdict::DeadLetter { .. } => ("dead-letter", None),
         Verdict::Extend { lease } => ("extend", *lease),
+        Verdict::Annotate(_) => ("annotate", None),
     };
     object! {
         token: text(asked.token),

@@ -41,7 +41,7 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use quorate_core::command::{Command, Request, Settlement};
+use quorate_core::command::{Command, Request, Settlement, Verdict, annotation_bytes};
 use quorate_core::ids::{RequestId, SessionId, ShardId};
 use quorate_core::outcome::Reply;
 use quorate_core::placement::ShardChange;
@@ -353,7 +353,13 @@ impl Submitter<'_> {
 
 fn own_item(session: Option<SessionId>, command: Option<Command>, contents: Vec<Bytes>) -> (Item, Pending) {
     let bytes = match &command {
-        Some(Command::Settle { settlements }) => size_of_val(&settlements[..]),
+        Some(Command::Settle { settlements }) => {
+            let annotations = settlements.iter().map(|settlement| match &settlement.verdict {
+                Verdict::Annotate(annotations) => annotation_bytes(annotations),
+                _ => 0,
+            });
+            size_of_val(&settlements[..]) + annotations.sum::<usize>()
+        }
         Some(Command::ChangeShard(ShardChange::Import(import))) => {
             import.items.len() * COMMAND_BYTES + contents.iter().map(Bytes::len).sum::<usize>()
         }

@@ -54,8 +54,34 @@ fn check_requests(json: &str, hex: &str) {
     check::<Request>(&serde_json::Value::from(requests).to_string(), hex);
 }
 
+/// The JSON has the details of a lease or a dead letter as a struct with an optional history. Its bytes must be those of the enum that a
+/// history is encoded with, together with annotations.
+fn encode_histories(value: &mut serde_json::Value) {
+    use serde_json::{Value, json};
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(encode_histories),
+        Value::Object(fields)
+            if fields.contains_key("is_durable")
+                || fields.contains_key("dead_letter") && fields.len() == 2 =>
+        {
+            let history = match &fields["history"] {
+                Value::Null => json!("Neither"),
+                history => json!({ "History": history }),
+            };
+            let before = ["dead_letter", "deliveries", "is_durable"]
+                .iter()
+                .filter_map(|name| fields.get(*name).cloned());
+            *value = before.chain([history]).collect();
+        }
+        Value::Object(fields) => fields.values_mut().for_each(encode_histories),
+        _ => {}
+    }
+}
+
 fn check<T: Serialize + DeserializeOwned>(json: &str, hex: &str) {
-    let values: Vec<T> = serde_json::from_str(json).expect(json);
+    let mut values = serde_json::from_str(json).expect(json);
+    encode_histories(&mut values);
+    let values: Vec<T> = serde_json::from_str(&values.to_string()).expect(json);
     let bytes = wire::encode(&values);
     assert_eq!(format!("{bytes:x}"), hex, "{json}");
     let decoded: Vec<T> = wire::decode(&bytes).unwrap();

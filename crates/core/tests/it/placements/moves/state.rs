@@ -3,8 +3,10 @@
 use quorate_core::QueueCounts;
 use quorate_core::limits::MOVED_CONSUMERS_WAIT;
 use quorate_core::rate_limit::Rate;
+use quorate_core::stream::Start;
 
 use super::*;
+use crate::log::{annotations, link_credit};
 use crate::placements::create;
 
 /// No run publishes more dedup ids, so a window loses one only if it holds another twice.
@@ -426,4 +428,71 @@ fn a_paused_queue_stays_paused() {
         cluster.move_to("jobs", to);
         assert!(cluster.get("jobs").is_none());
     }
+}
+
+#[test]
+fn annotations_stay_with_a_leased_message_and_with_a_dead_letter_in_a_stream() {
+    let mut cluster = Cluster::new();
+    cluster.root().declare("failed", crate::streams::stream(patch!()));
+    cluster
+        .root()
+        .declare("jobs", patch!(dead_letter_queue: Some(queue("failed"))));
+    cluster.publish("jobs", NewMessage::default());
+    let (leased, expected) = (cluster.get("jobs").unwrap(), annotations(&[("a", "1")]));
+    cluster.settle(&leased, Verdict::Annotate(expected.clone()));
+    for (to, group) in [("one", ONE), ("root", ROOT)] {
+        cluster.move_to("jobs", to);
+        let details = cluster.group(group).broker.lease_details(leased.token);
+        assert_eq!(details.unwrap().annotations, expected, "in {to}");
+    }
+    cluster.settle(
+        &leased,
+        Verdict::DeadLetter {
+            reason: String::new(),
+        },
+    );
+    cluster.move_to("jobs", "one");
+    let mut kept = cluster.group(ONE).read_from(ONE, "failed", Start::First);
+    assert_eq!(kept.remove(0).details.letter.unwrap().annotations, expected);
+}
+
+#[test]
+fn link_credit_ends_with_a_move_and_moved_leases_use_none() {
+    let reply = |unreported, is_empty| Ok(Reply::LinkCredit { unreported, is_empty });
+    let (mut cluster, link) = (with_jobs(patch!()), ConsumerId(1));
+    cluster.root().run(subscribe(link, "jobs", 0, false));
+    cluster.publish("jobs", NewMessage::default());
+    assert_eq!(cluster.root().outcome(link_credit(link, 0, 3)), reply(1, true));
+
+    let id = cluster.begin("jobs", "one");
+    assert_eq!(cluster.root().outcome(link_credit(link, 0, 3)), reply(1, false));
+    let switch = cluster.copy(id);
+    cluster.step(switch);
+    assert_eq!(cluster.root().outcome(link_credit(link, 0, 3)), reply(0, false));
+
+    cluster.group(ONE).run(attach());
+    cluster.group(ONE).run(subscribe(link, "jobs", 0, false));
+    assert_eq!(
+        cluster.group(ONE).outcome(link_credit(link, 0, 1)),
+        reply(0, true)
+    );
+    cluster.group(ONE).publish("jobs", &[0; 3]);
+    let held = cluster.group(ONE).broker.outstanding(SESSION);
+    let passed = held[1].1.token.grant;
+    assert_eq!(
+        cluster.group(ONE).outcome(link_credit(link, passed - 1, 1)),
+        reply(1, false)
+    );
+    assert_eq!(
+        cluster.group(ONE).outcome(link_credit(link, passed, 0)),
+        reply(0, false)
+    );
+
+    cluster.move_to("jobs", "root");
+    assert_eq!(
+        cluster.root().counts("jobs").ready,
+        2,
+        "the root's old credit is not used"
+    );
+    assert_eq!(cluster.root().outcome(link_credit(link, 0, 3)), reply(2, true));
 }

@@ -1,7 +1,7 @@
 //! The model's browsing of messages.
 
 use quorate_core::browse::MessageView;
-use quorate_core::command::Selector;
+use quorate_core::command::{Annotations, Selector};
 use quorate_core::ids::Timestamp;
 
 use super::{Message, Model, Queue, State};
@@ -12,6 +12,10 @@ impl Model {
     pub(crate) fn browse(&self, queue: &Queue) -> Vec<MessageView> {
         let messages = self.messages.iter().filter(|m| m.queue == queue.id);
         messages.map(|message| view(queue, message)).collect()
+    }
+
+    pub(crate) fn annotations(&self, queue: &Queue, position: u64) -> &Annotations {
+        &self.messages[self.find(queue.id, position)].annotations
     }
 
     /// Where a message is in a queue.

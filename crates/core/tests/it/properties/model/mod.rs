@@ -7,6 +7,7 @@
 mod browse;
 mod dead_letter;
 mod dedup;
+mod link_credit;
 mod operate;
 mod order;
 mod poison;
@@ -21,8 +22,8 @@ use std::collections::BTreeMap;
 use dedup::{DedupEntry, dedup_id};
 use order::{Turns, group};
 use quorate_core::command::{
-    Command, Destination, NewMessage, Overflow, Publish, Request, Settings, SettingsPatch, Settlement,
-    Target, Verdict,
+    Annotations, Command, Destination, NewMessage, Overflow, Publish, Request, Settings, SettingsPatch,
+    Settlement, Target, Verdict,
 };
 use quorate_core::effect::{DeadLetter, DeadReason, Effect, Leased};
 use quorate_core::ids::{
@@ -36,6 +37,7 @@ use quorate_core::{Applied, MachineVersion, QueueCounts, Repeated};
 const SESSION_GRACE: u64 = 10_000;
 const CLIENT_TTL: u64 = 600_000;
 const CLIENT_SWEEP: u64 = 10_000;
+const ANNOTATIONS_BYTES: usize = 16_384;
 
 #[derive(Default)]
 pub(crate) struct Model {
@@ -103,6 +105,7 @@ pub(crate) struct Message {
     first_error: String,
     last_error: String,
     dead_letter: Option<DeadLetter>,
+    annotations: Annotations,
     deaths: Vec<QueueId>,
     dedup_id: String,
     /// Its dedup id was published again during its lease.
@@ -129,6 +132,18 @@ impl Message {
         error.clone_into(&mut self.last_error);
         self.failures += 1;
         (self.isolated, self.suspect) = (false, None);
+    }
+
+    /// Random logs have few keys, so only the limit on bytes applies.
+    fn annotate(&mut self, new: &Annotations) {
+        self.annotations.extend(new.clone());
+        let bytes = self
+            .annotations
+            .iter()
+            .map(|(key, value)| key.len() + value.len());
+        if bytes.sum::<usize>() > ANNOTATIONS_BYTES {
+            self.annotations.clone_from(new);
+        }
     }
 }
 
@@ -164,6 +179,7 @@ struct Consumer {
     priority: i32,
     turn: u64,
     trial: Option<poison::Trial>,
+    link_credit: Option<link_credit::LinkCredit>,
 }
 
 struct Waiter {
@@ -289,10 +305,13 @@ impl Model {
         counts
     }
 
-    /// Of each consumer of a session: id, credit, leases of its queue.
-    pub(crate) fn consumers_of(&self, session: SessionId) -> Vec<(ConsumerId, u32, u32)> {
+    /// Of each consumer of a session: id, credit, leases of its queue, unused link credit.
+    pub(crate) fn consumers_of(&self, session: SessionId) -> Vec<(ConsumerId, u32, u32, Option<u32>)> {
         let consumers = self.consumers.iter().filter(|c| c.session == session);
-        let mut consumers: Vec<_> = consumers.map(|c| (c.id, c.credit, self.in_flight(c))).collect();
+        let unused = |c: &Consumer| c.link_credit.as_ref().map(link_credit::LinkCredit::unused);
+        let mut consumers: Vec<_> = consumers
+            .map(|c| (c.id, c.credit, self.in_flight(c), unused(c)))
+            .collect();
         consumers.sort();
         consumers
     }
@@ -354,7 +373,8 @@ impl Model {
             Due::Message(queue, position) => {
                 let i = self.find(queue, position);
                 match self.messages[i].state {
-                    State::Leased { holder, .. } => {
+                    State::Leased { holder, grant, .. } => {
+                        self.return_link_credit(grant);
                         self.pass_on(queue, holder);
                         self.fail(i, "lease expired", None);
                     }
@@ -537,6 +557,7 @@ impl Model {
                     priority: *priority,
                     turn,
                     trial: None,
+                    link_credit: None,
                 });
                 Ok(Reply::Done)
             }
@@ -556,6 +577,12 @@ impl Model {
                 self.consumers[there].credit = *credit;
                 Ok(Reply::Done)
             }
+            Command::SetLinkCredit {
+                session,
+                consumer,
+                passed,
+                credit,
+            } => self.set_link_credit(*session, *consumer, *passed, *credit),
             Command::NodeUp { node, incarnation } => {
                 self.node_up(*node, *incarnation);
                 Ok(Reply::Done)
@@ -748,6 +775,7 @@ impl Model {
             first_error: String::new(),
             last_error: String::new(),
             dead_letter: None,
+            annotations: Annotations::new(),
             deaths: Vec::new(),
             dedup_id: dedup_id(message).to_owned(),
             redrive: None,
@@ -1005,6 +1033,9 @@ impl Model {
                         self.consumers[c].turn = turn;
                         let i = self.next_for(&self.consumers[c]).unwrap();
                         let leased = self.grant(i, self.consumers[c].lease, Some((session, consumer)));
+                        if let Some(link) = &mut self.consumers[c].link_credit {
+                            link.unreported.push(leased.token.grant);
+                        }
                         self.follow_trial(c, i);
                         let s = &self.sessions[self.session(session).unwrap()];
                         let (node, epoch) = (s.node, s.epoch);
@@ -1054,7 +1085,7 @@ impl Model {
             .filter(|(_, c)| c.queue == queue)
         {
             let session = &self.sessions[self.session(consumer.session).unwrap()];
-            let can_take = self.in_flight(consumer) < consumer.credit && self.may_take(queue, Some(consumer));
+            let can_take = self.has_credit(consumer) && self.may_take(queue, Some(consumer));
             if session.orphaned_until.is_none() && can_take && self.next_for(consumer).is_some() {
                 recipients.push((-i64::from(consumer.priority), consumer.turn, Err(c)));
             }
@@ -1109,6 +1140,7 @@ impl Model {
                 self.messages[i].failed(reason);
                 self.dead_letter(i, DeadReason::Rejected, &[]);
             }
+            Verdict::Annotate(new) => self.messages[i].annotate(new),
             Verdict::Extend { lease } => {
                 let q = self.by_id(queue);
                 let end = self.now + lease.unwrap_or(self.queues[q].settings.lease).0;

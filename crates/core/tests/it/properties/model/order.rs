@@ -387,7 +387,7 @@ impl Model {
             let (leases, until) = (foreign.len() as u64, Timestamp(*until));
             return Some(Obstacle::SingleActiveBusy { leases, until });
         }
-        let able: Vec<_> = asking.iter().filter(|c| self.in_flight(c) < c.credit).collect();
+        let able: Vec<_> = asking.iter().filter(|c| self.has_credit(c)).collect();
         if self.waiters.iter().any(|w| w.queue == queue.id) || able.iter().any(|c| self.next_for(c).is_some())
         {
             return None;

@@ -53,7 +53,9 @@ impl Model {
             if named.contains(&i) {
                 return Err(refused("settlement", n, invalid()));
             }
-            named.push(i);
+            if !matches!(verdict, Verdict::Annotate(_)) {
+                named.push(i);
+            }
             if *verdict == Verdict::Ack {
                 acked.push(i);
             }
@@ -71,14 +73,14 @@ impl Model {
         self.take_note(windows);
         let mut settled: Vec<Option<Settled>> = vec![None; settlements.len()];
         for (n, settlement) in settlements.iter().enumerate() {
-            if settlement.verdict == Verdict::Ack {
+            if matches!(settlement.verdict, Verdict::Ack | Verdict::Annotate(_)) {
                 settled[n] = Some(self.settle(settlement)?);
             }
         }
         self.promised = plans.iter().flat_map(|plan| plan.needs.clone()).collect();
         let published = plans.into_iter().map(|plan| self.carry_out(plan)).collect();
         for (n, settlement) in settlements.iter().enumerate() {
-            if settlement.verdict != Verdict::Ack {
+            if settled[n].is_none() {
                 settled[n] = Some(self.settle(settlement)?);
             }
         }

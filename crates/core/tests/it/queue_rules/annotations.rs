@@ -1,0 +1,101 @@
+//! The limits of annotations, and their way into streams. The script `leases/annotations_stay_with_their_message` has the basics.
+
+use quorate_core::command::{
+    Annotations, Command, NewMessage, Publish, SettingsPatch, Settlement, Target, Verdict,
+};
+use quorate_core::ids::ShardId;
+use quorate_core::limits::{ANNOTATIONS_BYTES_MAX, ANNOTATIONS_MAX};
+use quorate_core::outcome::{Rejection, Reply};
+use quorate_core::stream::Start;
+
+use crate::log::{Log, annotations, patch, queue};
+use crate::streams::stream;
+
+fn with_keys(prefix: &str, count: usize) -> Annotations {
+    (0..count)
+        .map(|number| (format!("{prefix}{number}"), "".into()))
+        .collect()
+}
+
+fn with_bytes(key: &str, bytes: usize) -> Annotations {
+    annotations(&[(key, &"x".repeat(bytes - key.len()))])
+}
+
+#[test]
+fn a_verdict_above_a_limit_is_refused_and_a_merge_above_it_keeps_only_the_new_ones() {
+    for (full, excessive) in [
+        (
+            with_keys("a", ANNOTATIONS_MAX),
+            with_keys("b", ANNOTATIONS_MAX + 1),
+        ),
+        (
+            with_bytes("a", ANNOTATIONS_BYTES_MAX),
+            with_bytes("b", ANNOTATIONS_BYTES_MAX + 1),
+        ),
+    ] {
+        let mut log = Log::new();
+        log.declare("jobs", patch!());
+        log.publish("jobs", &[0]);
+        let token = log.get("jobs").unwrap().token;
+        let mut annotate = |new: &Annotations| {
+            let verdict = Verdict::Annotate(new.clone());
+            let settlements = vec![Settlement { token, verdict }];
+            let Ok(Reply::Settled(mut results)) = log.outcome(Command::Settle { settlements }) else {
+                panic!("a settlement has results");
+            };
+            (
+                results.remove(0).err(),
+                log.broker.lease_details(token).unwrap().annotations,
+            )
+        };
+        assert_eq!(annotate(&full), (None, full.clone()));
+        assert_eq!(annotate(&full), (None, full.clone()));
+        assert_eq!(annotate(&Annotations::new()), (None, full.clone()));
+        let (rejection, kept) = annotate(&excessive);
+        assert!(matches!(rejection, Some(Rejection::InvalidArgument { .. })));
+        assert_eq!(kept, full);
+        let one_more = annotations(&[("c", "1")]);
+        assert_eq!(annotate(&one_more), (None, one_more.clone()));
+    }
+}
+
+#[test]
+fn a_dead_letter_keeps_them_in_a_stream_in_a_block_and_in_a_replay() {
+    for has_history in [false, true] {
+        let mut log = Log::new();
+        log.declare("failed", stream(patch!()));
+        log.declare(
+            "jobs",
+            patch!(dead_letter_queue: Some(queue("failed")), dead_letter_history: has_history),
+        );
+        log.append("jobs", 1, 0);
+        let (held, expected) = ([log.get("jobs").unwrap()], annotations(&[("a", "1")]));
+        log.settle(&held, &Verdict::Annotate(expected.clone()));
+        log.settle(
+            &held,
+            &Verdict::DeadLetter {
+                reason: String::new(),
+            },
+        );
+
+        let loose = log.read_from(ShardId::ROOT, "failed", Start::First);
+        let run = log.short_run("failed", 1).unwrap();
+        log.pack(ShardId::ROOT, &run);
+        assert_eq!(log.read_from(ShardId::ROOT, "failed", Start::First), loose);
+        let letter = *loose[0].details.letter.clone().unwrap();
+        assert_eq!(
+            (&letter.annotations, letter.history.is_some()),
+            (&expected, has_history)
+        );
+
+        let target = Target::Replayed {
+            queue: queue("jobs"),
+            source: run.pack.queue,
+            letters: [(0, letter)].into(),
+        };
+        let messages = vec![NewMessage::default()];
+        log.run(Command::Publish(Publish { target, messages }));
+        let token = log.get("jobs").unwrap().token;
+        assert_eq!(log.broker.lease_details(token).unwrap().annotations, expected);
+    }
+}
