@@ -87,9 +87,10 @@ pub mod types {
     };
     pub use quorate_core::browse::{ExchangeView, Filter, LeaseView, MessageView, Obstacle};
     pub use quorate_core::command::{
-        Binding, Command, DedupMode, DelayedRetry, DelayedReturns, Destination, ExchangeKind,
+        Annotations, Binding, Command, DedupMode, DelayedRetry, DelayedReturns, Destination, ExchangeKind,
         ExchangeSettings, ExchangeSettingsPatch, Given, HeaderMatch, Literal, Operation, Overflow,
-        PurgeStates, Selector, Settings, SettingsPatch, Settlement, Target, Verdict,
+        PurgeStates, Selector, Settings, SettingsPatch, Settlement, Target, Verdict, annotation_bytes,
+        check_annotations,
     };
     pub use quorate_core::effect::{DeadLetter, DeadReason, Leased};
     pub use quorate_core::event::{Change, Event, LeasedBy, Returned};

@@ -124,22 +124,21 @@ impl Rights<'_> {
     }
 
     fn not_internal(&self, publish: &Publish) -> Checked {
-        let is_internal = |name: &&ExchangeName| {
-            self.look(|state| {
-                state
-                    .exchange_settings(name)
-                    .is_some_and(|(_, settings)| settings.internal)
-            })
-        };
-        publish
-            .target
-            .exchange()
-            .filter(is_internal)
-            .map_or(Ok(()), |name| {
-                Err(BrokerError::AccessRefused(format!(
-                    "cannot publish to internal exchange '{name}'"
-                )))
-            })
+        (publish.target.exchange()).map_or(Ok(()), |name| self.takes_publishes(name))
+    }
+
+    /// Refuses an internal exchange. Locks the state.
+    pub(crate) fn takes_publishes(&self, name: &ExchangeName) -> Checked {
+        match self.look(|state| {
+            state
+                .exchange_settings(name)
+                .is_some_and(|(_, settings)| settings.internal)
+        }) {
+            true => Err(BrokerError::AccessRefused(format!(
+                "cannot publish to internal exchange '{name}'"
+            ))),
+            false => Ok(()),
+        }
     }
 }
 

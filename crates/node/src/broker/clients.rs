@@ -15,6 +15,7 @@ use crate::common::config::check_count;
 use crate::common::error::BrokerError;
 use crate::common::position::Answered;
 use crate::groups::Order;
+use crate::net::growth::{Counted, Kind};
 use crate::net::listener::{Listener, Task};
 use crate::net::socket::{CLOSED_BY_OPERATOR, Control, Socket, SocketInfo, Sockets};
 use crate::requests::Requester;
@@ -123,6 +124,11 @@ impl Broker {
         number: u16,
     ) -> Result<Arc<ChannelStatus>, BrokerError> {
         self.services.registry.open_channel(&connection.0, number)
+    }
+
+    /// Counts a link of a connection among the channels, unless the node is short of memory.
+    pub(crate) fn count_link(&self) -> Result<Counted, BrokerError> {
+        Ok(self.groups().growth().add(Kind::Channels)?)
     }
 
     /// The registered connections of this node, oldest first: all, or those that have one of `sessions`. Without the role

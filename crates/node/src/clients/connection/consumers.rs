@@ -2,11 +2,14 @@
 
 use std::future::poll_fn;
 
+use futures_util::FutureExt as _;
+use futures_util::future::OptionFuture;
 use parking_lot::Mutex;
 use quorate_core::command::{Command, SettingsPatch, Settlement};
 use quorate_core::effect::Leased;
 use quorate_core::ids::{ConsumerId, QueueName};
 use quorate_core::outcome::Reply;
+use quorate_core::{MachineVersion, StateMachine};
 
 use super::Connection;
 use crate::broker::{ReadOptions, StreamReader};
@@ -117,7 +120,7 @@ impl Connection {
     /// The highest credit that a consumer may have.
     #[must_use]
     pub fn credit_max(&self) -> u32 {
-        self.look(|state| state.machine_version().credit_max())
+        self.machine_version().credit_max()
     }
 
     /// Sets a consumer's credit, if the consumer is still there.
@@ -125,6 +128,35 @@ impl Connection {
         if let Some(session) = self.session.get() {
             session.lock().set_credit(consumer, credit);
         }
+    }
+
+    /// Lets a consumer without a prefetch get this many further deliveries, whether it settles them or not. One may still arrive beyond
+    /// them, and the caller must release it. Needs [machine version 6](Self::machine_version).
+    pub fn set_link_credit(&self, consumer: ConsumerId, credit: u32) {
+        if let Some(session) = self.session.get() {
+            session.lock().set_link_credit(consumer, credit);
+        }
+    }
+
+    /// Resolves when a consumer has got the messages that are ready, and then leaves it without [link credit](Self::set_link_credit). It waits
+    /// while the credit is used up, and for a partition that does not answer.
+    pub fn drain(&self, consumer: ConsumerId) -> impl Future<Output = ()> + use<> {
+        let drained = self.session.get().map(|session| session.lock().drain(consumer));
+        // Discarded: the consumer has ended.
+        OptionFuture::from(drained).map(drop)
+    }
+
+    /// Cancels all consumers without waiting, before a close. They keep their leases.
+    pub fn stop_consumers(&self) {
+        if let Some(session) = self.session.get() {
+            session.lock().cancel_all();
+        }
+    }
+
+    /// The machine version in this node's state.
+    #[must_use]
+    pub fn machine_version(&self) -> MachineVersion {
+        self.look(StateMachine::machine_version)
     }
 
     /// Limits the unsettled deliveries of a [group](ConsumerId::group) of consumers together.

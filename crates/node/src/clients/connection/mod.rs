@@ -140,11 +140,23 @@ impl Connection {
         self.broker.open_channel(&self.entry, number)
     }
 
+    /// Counts an AMQP 1.0 link until the result is dropped. It takes about the memory of a channel, and a node that is short of memory
+    /// limits both together.
+    pub fn count_link(&self) -> Result<Box<dyn Send + Sync>, BrokerError> {
+        Ok(Box::new(self.broker.count_link()?))
+    }
+
     /// Removes a closed channel.
     pub fn close_channel(&self, number: u16) {
         self.entry.0.publisher.close_channel(number);
         let closed = self.entry.0.channels.lock().remove(&number);
         self.counter().add(Count::ChannelsClosed, closed.is_some().into());
+    }
+
+    /// The handle of its user, for queries.
+    #[must_use]
+    pub fn broker(&self) -> &Broker {
+        &self.broker
     }
 
     /// Counts on this node.
@@ -171,6 +183,11 @@ impl Connection {
             .login()
             .rights()?
             .write_to_exchange(name, [routing_key].into_iter())
+    }
+
+    /// Checks that the exchange takes the publishes of clients.
+    pub fn check_not_internal(&self, name: &ExchangeName) -> Result<(), BrokerError> {
+        self.requester.login().rights()?.takes_publishes(name)
     }
 
     /// Checks that the user may run a command, without running it.

@@ -13,6 +13,8 @@ use crate::access::without_secrets;
 /// What a client and its gateway have negotiated.
 #[derive(Clone, Debug, Default)]
 pub struct Handshake {
+    /// The protocol's name in listings, if it differs from the listener's.
+    pub protocol: Option<&'static str>,
     /// The SASL mechanism.
     pub auth_mechanism: String,
     /// Zero means no heartbeats.

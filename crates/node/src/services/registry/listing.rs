@@ -187,6 +187,7 @@ impl Entry {
             handshake: self.handshake.get().cloned().unwrap_or_default(),
             channel_details: Vec::new(),
         };
+        info.client.protocol = info.handshake.protocol.unwrap_or(info.client.protocol);
         if with_details {
             info.channel_details = channels
                 .iter()

@@ -83,7 +83,9 @@ impl Session {
             match &event {
                 Event::Deliver { consumer, leased, .. } => {
                     // The group to which a queue has moved sends its leases again.
-                    let Some(Consumer { passed, .. }) = self
+                    let Some(Consumer {
+                        passed, link_credit, ..
+                    }) = self
                         .consumers
                         .get_mut(consumer)
                         .filter(|it| it.shards.contains(&shard))
@@ -91,9 +93,13 @@ impl Session {
                         continue;
                     };
                     let grant = leased.token.grant;
-                    let may_repeat = may_repeat || passed.granted_elsewhere(grant).is_some();
+                    let has_moved = passed.granted_elsewhere(grant).is_some();
+                    let may_repeat = may_repeat || has_moved;
                     if leased.leased_until > now && !(may_repeat && passed.contains(shard, grant)) {
                         passed.insert(shard, grant);
+                        if let Some(link_credit) = link_credit {
+                            link_credit.note_passed((!has_moved).then_some((shard, grant)));
+                        }
                         return Ok(Some(event));
                     }
                 }

@@ -63,6 +63,11 @@ impl Session {
         }
     }
 
+    /// Removes all consumers of a session that is about to end, which releases their leases.
+    pub(crate) fn cancel_all(&mut self) {
+        drop(self.cancel(&Vec::from_iter(self.consumers.keys().copied()), Wanted::Unpassed));
+    }
+
     /// Releases the wanted leases that were not [taken](Cancelled::take_leases), as soon as their groups answer. A session that its
     /// client resumes ends with its consumer, which releases them.
     pub(crate) fn release_rest(&mut self, cancelled: Cancelled) {

@@ -32,13 +32,13 @@ use crate::groups::wire::Usage;
 pub(super) const CANCELLED: u32 = u32::MAX;
 
 /// How long a partition keeps credit that another one with a backlog lacks.
-const TURN: Duration = Duration::from_millis(100);
+pub(super) const TURN: Duration = Duration::from_millis(100);
 
 /// A prefetch that suffices for every partition is divided anew this often, and sooner only if a backlog waits for credit.
 const DIVIDE_EVERY: Duration = Duration::from_millis(500);
 
 /// Longer than an election.
-const LEND_AFTER: Duration = Duration::from_secs(2);
+pub(super) const LEND_AFTER: Duration = Duration::from_secs(2);
 
 /// How long a new consumer waits for all partitions, before it starts with those that have answered.
 const WAIT_FOR_ALL: Duration = Duration::from_secs(2);

@@ -46,6 +46,7 @@ impl Session {
 
     /// Sets the credit of all consumers to zero, until [`resume`](Self::resume). A repeat also pauses those that were added since.
     pub(crate) fn pause(&mut self) {
+        self.pause_link_credits(true);
         let mut paused = self.paused_credits.take().unwrap_or_default();
         for (id, consumer) in &self.consumers {
             if paused.contains_key(id) {
@@ -75,11 +76,20 @@ impl Session {
     }
 
     pub(crate) fn resume(&mut self) {
+        self.pause_link_credits(false);
         for (consumer, credit) in self.paused_credits.take().unwrap_or_default() {
             if self.consumers.contains_key(&consumer) {
                 self.set_credit(consumer, credit);
             }
         }
+    }
+
+    fn pause_link_credits(&self, is_paused: bool) {
+        let credits = self
+            .consumers
+            .values()
+            .filter_map(|consumer| consumer.link_credit.as_ref());
+        credits.for_each(|credit| credit.set_paused(is_paused));
     }
 
     /// Whether one of its Raft groups has a lease for it, or does not answer.

@@ -49,6 +49,7 @@ impl Session {
                 consumer.shards = shards;
                 consumer.passed.follow(arrival);
                 self.restart(id);
+                self.restart_link_credit(id);
             }
         }
         // The leases of gets and of cancelled consumers move too, and end with the session.

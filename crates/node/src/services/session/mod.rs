@@ -12,6 +12,7 @@
 //! | `get` | leases one message without a consumer |
 //! | `host` | serves those from a replica, for any node |
 //! | `credit` | divides a prefetch among partitions |
+//! | `link_credit` | gives the credit of an AMQP 1.0 link to partitions |
 //! | `follow` | takes consumers to the new groups of a moved queue |
 //! | `cancelled` | finds and releases the leases of cancelled consumers |
 //! | `passed` | recognizes a lease that arrives again |
@@ -24,6 +25,7 @@ mod follow;
 mod get;
 mod host;
 mod hosted;
+mod link_credit;
 mod local;
 mod passed;
 
@@ -48,6 +50,7 @@ pub(crate) use self::expiry::HOLDS_LEASES_EVERY;
 use self::follow::locate;
 pub(crate) use self::host::host_session;
 use self::hosted::{Hosted, Shared};
+use self::link_credit::LinkCredit;
 use self::local::Local;
 use self::passed::Passed;
 use crate::access::Login;
@@ -115,7 +118,7 @@ pub struct Session {
     consumers: BTreeMap<ConsumerId, Consumer>,
     /// None once it has ended.
     ending: Option<Ending>,
-    /// Set once it uses a shard.
+    /// Set once it uses a shard or link credit.
     shared: Option<Arc<Shared>>,
     /// The limits of [groups](ConsumerId::group) of consumers.
     shared_credits: BTreeMap<u16, u32>,
@@ -148,6 +151,8 @@ pub(crate) struct Consumer {
     granted: watch::Sender<u32>,
     /// Watches the prefetch and gives it to those groups. None while its queue has never been outside the root.
     task: Option<Task>,
+    /// Set once it has link credit, which replaces its prefetch.
+    link_credit: Option<LinkCredit>,
     _counted: Counted,
 }
 
@@ -317,6 +322,7 @@ impl Session {
             shards,
             passed,
             task: None,
+            link_credit: None,
             _counted: counted,
         };
         self.consumers.insert(id, consumer);
@@ -492,6 +498,7 @@ impl Session {
         // The task may be running on another thread, and must submit nothing after the cancel.
         consumer.prefetch.send_replace(credit::CANCELLED);
         consumer.task = None;
+        consumer.link_credit = None;
         // A session that can be resumed ends with its consumer, and a late cancel could remove that of a later resume.
         for shard in consumer
             .shards
